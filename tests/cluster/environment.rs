@@ -98,10 +98,12 @@ fn containers_get_the_real_name_servers_instead_of_the_local_dns_stub() {
                 echo nameserver 127.0.0.53 > /mnt/stub; mount --bind /mnt/stub /etc/resolv.conf; mount -t tmpfs tmpfs /run";
     let upstream = "mkdir -p /run/systemd/resolve; echo nameserver 10.9.9.9 > /run/systemd/resolve/resolv.conf";
     let machine = machine_after(&network, &format!("{stub}; {upstream}"));
-    assert_eq!(printed(&machine, "cat /etc/resolv.conf"), "nameserver 10.9.9.9\nend\n");
+    assert_eq!(printed(&machine, "cat /etc/resolv.conf"), "nameserver 127.0.0.11\nnameserver 10.9.9.9\nend\n");
     assert!(!machine.skep(&["info"]).err.contains("cannot resolve names"));
     let machine = machine_after(&network, stub);
-    assert_eq!(printed(&machine, "cat /etc/resolv.conf"), "end\n");
+    assert_eq!(printed(&machine, "cat /etc/resolv.conf"), "nameserver 127.0.0.11\nend\n");
+    let answer = printed(&machine, "busybox nslookup -type=a outside.example 2>&1");
+    assert!(answer.contains("SERVFAIL"), "the daemon answers on the default network: {answer}");
     assert!(machine.skep(&["info"]).err.contains("containers on this node cannot resolve names"));
     assert!(machine.log().contains("containers on this node cannot resolve names"), "{}", machine.log());
 }

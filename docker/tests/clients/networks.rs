@@ -44,7 +44,8 @@ fn published_port_survives_a_change_of_the_container_network(env: &TestEnv) {
     env.run(&["network", "create", "next"]);
     env.run(&["run", "--detach", "--name", "web", "--publish", "127.0.0.1:18080:80", IMAGE, "sleep", "1000"]);
     env.run(&["network", "connect", "next", "web"]);
-    assert!(env.run(&["exec", "web", "cat", "/etc/resolv.conf"]).starts_with("nameserver 127.0.0.11"));
+    let settings = env.run(&["exec", "web", "cat", "/etc/resolv.conf"]);
+    assert!(settings.starts_with("nameserver 127.0.0.11") && settings.contains("ndots:0"), "{settings}");
     env.run(&["network", "disconnect", "bridge", "web"]);
     let address = env.run(&["inspect", "--format", "{{.NetworkSettings.Networks.next.IPAddress}}", "web"]);
     let rules = std::process::Command::new("nft").args(["list", "ruleset", "ip"]).output().unwrap().stdout;

@@ -55,6 +55,31 @@ pub fn resolv_conf_with_names(spec: &ContainerSpec, machine: &str) -> String {
     if spec.dns_options.iter().any(|option| option.starts_with("ndots:")) { text } else { text + "options ndots:0\n" }
 }
 
+/// Returns the text of `/etc/resolv.conf` for a container on the default network. The name server of
+/// the daemon comes first. The servers of the machine follow, so the container can also resolve names
+/// while the daemon does not run. If the spec lists servers, the text contains only these, as in
+/// Docker. [`resolv_conf`] describes `machine`.
+#[must_use]
+pub fn resolv_conf_with_fallback(spec: &ContainerSpec, machine: [&str; 2]) -> String {
+    let text = resolv_conf(spec, machine);
+    if spec.dns.is_empty() { format!("nameserver {DNS_ADDRESS}\n{text}") } else { text }
+}
+
+/// Returns whether the machine has a name server to which the daemon can pass queries.
+/// [`resolv_conf`] describes the two texts. `is_listening` says whether a server runs on a loopback
+/// address.
+#[must_use]
+pub fn has_name_server([own, upstream]: [&str; 2], is_listening: impl Fn(IpAddr) -> bool) -> bool {
+    const SYSTEMD_RESOLVED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
+    let works = |server: IpAddr| match server {
+        SYSTEMD_RESOLVED if !upstream.is_empty() => name_servers(upstream).next().is_some(),
+        _ => !server.is_loopback() || is_listening(server),
+    };
+    let mut servers = name_servers(own).filter_map(|server| server.parse::<IpAddr>().ok()).peekable();
+    // A file without servers means the local machine. *Source:* resolv.conf(5).
+    if servers.peek().is_none() { works(Ipv4Addr::LOCALHOST.into()) } else { servers.any(works) }
+}
+
 /// Returns the text of `/etc/hosts` for a container that uses the network of the machine or of
 /// another container. `text` is the content of the `/etc/hosts` file of that machine or container.
 #[must_use]
@@ -130,7 +155,7 @@ fn name_servers(text: &str) -> impl Iterator<Item = &str> {
 /// Parses the text of a `resolv.conf` file and returns the name servers that a container can reach.
 /// Containers have no IPv6, and a loopback address in a container does not lead to the machine.
 /// *Source:* Docker.
-pub fn reachable(text: &str) -> impl Iterator<Item = &str> {
+fn reachable(text: &str) -> impl Iterator<Item = &str> {
     let servers = name_servers(text).filter_map(|server| Some((server, server.parse::<Ipv4Addr>().ok()?)));
     servers.filter(|(_, address)| !address.is_loopback() && !address.is_unspecified()).map(|(text, _)| text)
 }
@@ -178,6 +203,32 @@ mod tests {
         assert_eq!(text, "nameserver 127.0.0.11\nsearch lan\noptions ndots:0\n");
         let spec = ContainerSpec { dns_options: own(&["ndots:2"]), ..ContainerSpec::default() };
         assert_eq!(resolv_conf_with_names(&spec, ""), "nameserver 127.0.0.11\noptions ndots:2\n");
+    }
+
+    #[test]
+    fn default_network_has_the_servers_of_the_machine_as_fallback() {
+        let (plain, machine) = (ContainerSpec::default(), "nameserver 10.1.1.1\nsearch lan\n");
+        assert_eq!(resolv_conf_with_fallback(&plain, [machine, ""]), format!("nameserver 127.0.0.11\n{machine}"));
+        assert_eq!(resolv_conf_with_fallback(&plain, ["nameserver 127.0.0.1\n", ""]), "nameserver 127.0.0.11\n");
+        let chosen = resolv_conf_with_fallback(&with_server("9.9.9.9"), [machine, ""]);
+        assert_eq!(chosen, "nameserver 9.9.9.9\nsearch lan\n");
+    }
+
+    #[test]
+    fn local_resolver_counts_only_if_a_server_stands_behind_it() {
+        let stub = "nameserver 127.0.0.53\n";
+        let cases = [
+            (["nameserver 2001:db8::1\n", ""], false, true),
+            ([stub, "nameserver 10.9.9.9\n"], true, true),
+            ([stub, "# No DNS servers known.\n"], true, false),
+            ([stub, ""], false, false),
+            (["nameserver 127.0.0.1\n", ""], true, true),
+            (["", ""], true, true),
+            (["", ""], false, false),
+        ];
+        for (machine, is_listening, expected) in cases {
+            assert_eq!(has_name_server(machine, |_| is_listening), expected, "{machine:?}, {is_listening}");
+        }
     }
 
     #[test]

@@ -20,8 +20,10 @@
 //! - A container can use port 53 itself. The server's sockets use another port, and two firewall
 //!   rules in the namespace redirect the queries to that port (`network/port_alias.rs`).
 //!
-//! **Crash and restart.** Containers cannot resolve names while the daemon does not run. The next
-//! daemon opens the sockets again, and the owners set their records again.
+//! **Crash and restart.** The sockets close with the daemon. A container on a network with names then
+//! gets no error for a UDP query, so it waits and repeats the query. Other containers get an error,
+//! so they ask the next server in their `resolv.conf` immediately. The next daemon opens the sockets
+//! again, and the owners set their records again.
 //!
 //! **Why not `/etc/hosts`?** A change of one name would have to write a file in every container of
 //! the network, and many programs read this file only once.

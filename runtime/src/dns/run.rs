@@ -137,7 +137,7 @@ impl NameServer {
     /// If this function is called outside a tokio runtime.
     pub fn serve(&self, net_namespace: BorrowedFd<'_>, view: DnsView) -> Result<DnsListener, DnsError> {
         let namespace = Arc::new(net_namespace.try_clone_to_owned()?);
-        let (udp, tcp) = in_namespace(namespace.as_fd(), open_sockets)?;
+        let (udp, tcp) = in_namespace(namespace.as_fd(), || open_sockets(!view.networks.is_empty()))?;
         let (udp, tcp) = (UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?);
         let permits = [Arc::new(Semaphore::new(FORWARDED_RESERVED)), Arc::clone(&self.shared_permits)];
         let (records, view) = (Arc::clone(&self.records), RwLock::new(view));
@@ -176,13 +176,15 @@ impl Resolver {
     }
 }
 
-/// Opens the sockets in the thread's network namespace.
-fn open_sockets() -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
+/// Opens the sockets in the thread's network namespace. `has_names` says whether the container is
+/// on a network with names. Such a container has no other server, so its queries must not be refused
+/// while the daemon restarts.
+fn open_sockets(has_names: bool) -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
     let address = SocketAddr::from((DNS_ADDRESS, SOCKET_PORT));
     let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
     udp.set_nonblocking(true)?;
     tcp.set_nonblocking(true)?;
-    add_port_alias(DNS_ADDRESS, DNS_PORT, SOCKET_PORT)?;
+    add_port_alias(DNS_ADDRESS, DNS_PORT, SOCKET_PORT, has_names)?;
     Ok((udp, tcp))
 }
 

@@ -131,9 +131,11 @@ pub(crate) fn switch_on_loopback() -> io::Result<()> {
 }
 
 /// Makes `port` on a loopback address also reachable under the port number `alias`, in the network
-/// namespace of this thread. Does nothing if the namespace already has such an alias.
-pub(crate) fn add_port_alias(address: std::net::Ipv4Addr, alias: u16, port: u16) -> io::Result<()> {
-    let messages: Vec<_> = super::port_alias::messages(address, alias, port).into_iter().enumerate().collect();
+/// namespace of this thread. Does nothing if the namespace already has such an alias. If
+/// `is_silent` is true, a UDP client gets no error while no socket has the port.
+pub(crate) fn add_port_alias(address: std::net::Ipv4Addr, alias: u16, port: u16, is_silent: bool) -> io::Result<()> {
+    let messages: Vec<_> =
+        super::port_alias::messages(address, alias, port, is_silent).into_iter().enumerate().collect();
     match Socket::open(Family::Netfilter)?.batch(&messages) {
         Err((_, error)) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),

@@ -7,19 +7,21 @@
 //! ```text
 //! table ip skep-alias {
 //!   chain output { hook output: ip daddr 127.0.0.11 th dport 53    th dport set 61053
-//!                               ip saddr 127.0.0.11 th sport 61053 th sport set 53 }
+//!                               ip saddr 127.0.0.11 th sport 61053 th sport set 53
+//!                               ip saddr 127.0.0.11 icmp type destination-unreachable drop }
 //! }
 //! ```
-//! The checksum stays unchanged, because the loopback interface never checks it.
+//! The checksum stays unchanged, because the loopback interface never checks it. The last rule is
+//! optional.
 
 use std::net::Ipv4Addr;
 
 use super::netlink::wire::{NLM_F_CREATE, NLM_F_EXCL};
 use super::netlink::{Attributes, Message};
 use super::nftables::wire::{
-    NF_INET_LOCAL_OUT, NFT_MSG_NEWCHAIN, NFT_MSG_NEWRULE, NFT_MSG_NEWTABLE, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME,
+    NF_DROP, NF_INET_LOCAL_OUT, NFT_MSG_NEWCHAIN, NFT_MSG_NEWRULE, NFT_MSG_NEWTABLE, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME,
     NFTA_CHAIN_TABLE, NFTA_CHAIN_TYPE, NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY, NFTA_LIST_ELEM, NFTA_RULE_CHAIN,
-    NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_TABLE_NAME, message, value,
+    NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_TABLE_NAME, message, value, verdict,
 };
 
 const TABLE: &str = "skep-alias";
@@ -29,50 +31,74 @@ const CHAIN: &str = "output";
 /// container.
 const LAST: u32 = 500;
 
-/// A field of a packet: the header (1 for IP, 2 for TCP and UDP) and the offset in bytes.
+/// A field of a packet: the header (1 for IP, 2 for TCP, UDP and ICMP) and the offset in bytes.
 type HeaderField = (u32, u32);
 const PROTOCOL: HeaderField = (1, 9);
+const ICMP_TYPE: HeaderField = (2, 0);
 const SOURCE: (HeaderField, HeaderField) = ((1, 12), (2, 0));
 const DESTINATION: (HeaderField, HeaderField) = ((1, 16), (2, 2));
 
+/// The register that holds each field. The other numeric constants in this file are attribute types
+/// from `linux/netfilter/nf_tables.h`.
+const REGISTER: u32 = 1;
+
 /// Returns the messages that create the table. The kernel refuses the messages if the table already
-/// exists.
-pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16) -> Vec<Message> {
+/// exists. If `is_silent` is true, a UDP client gets no error while no socket has the port.
+pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16, is_silent: bool) -> Vec<Message> {
     let table = message(NFT_MSG_NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, &Attributes::new().text(NFTA_TABLE_NAME, TABLE));
     let hook = Attributes::new().be32(NFTA_HOOK_HOOKNUM, NF_INET_LOCAL_OUT).be32(NFTA_HOOK_PRIORITY, LAST);
     let chain = Attributes::new().text(NFTA_CHAIN_TABLE, TABLE).text(NFTA_CHAIN_NAME, CHAIN);
     let chain = chain.nest(NFTA_CHAIN_HOOK, &hook).text(NFTA_CHAIN_TYPE, "filter");
     let (tcp, udp) = (6, 17);
     let rules = [tcp, udp].into_iter().flat_map(|protocol| {
-        [rule(protocol, DESTINATION, address, (alias, port)), rule(protocol, SOURCE, address, (port, alias))]
+        [
+            change_port(protocol, DESTINATION, address, (alias, port)),
+            change_port(protocol, SOURCE, address, (port, alias)),
+        ]
     });
+    let rules = rules.chain(is_silent.then(|| drop_refusals(address)));
     [table, message(NFT_MSG_NEWCHAIN, NLM_F_CREATE, &chain)].into_iter().chain(rules).collect()
 }
 
 /// Returns the rule that changes the source port or the destination port of a packet from `old` to
-/// `new`. The numeric constants in this function are attribute types from
-/// `linux/netfilter/nf_tables.h`.
-fn rule(
+/// `new`.
+fn change_port(
     protocol: u8,
     (address_field, port_field): (HeaderField, HeaderField),
     address: Ipv4Addr,
     (old, new): (u16, u16),
 ) -> Message {
-    const REGISTER: u32 = 1;
-    let add = |list: Attributes, name: &str, data: Attributes| {
-        list.nest(NFTA_LIST_ELEM, &Attributes::new().text(1, name).nest(2, &data))
-    };
-    let place =
-        |(header, offset): HeaderField, length| Attributes::new().be32(2, header).be32(3, offset).be32(4, length);
-    let require = |list, field, length, bytes: &[u8]| {
-        let loaded = add(list, "payload", place(field, length).be32(1, REGISTER));
-        add(loaded, "cmp", Attributes::new().be32(1, REGISTER).be32(2, 0).nest(3, &value(bytes)))
-    };
     let list = require(Attributes::new(), address_field, 4, &address.octets());
     let list = require(list, PROTOCOL, 1, &[protocol]);
     let list = require(list, port_field, 2, &old.to_be_bytes());
-    let list = add(list, "immediate", Attributes::new().be32(1, REGISTER).nest(2, &value(&new.to_be_bytes())));
-    let list = add(list, "payload", place(port_field, 2).be32(5, REGISTER));
+    let list = add(list, "immediate", &Attributes::new().be32(1, REGISTER).nest(2, &value(&new.to_be_bytes())));
+    rule(&add(list, "payload", &place(port_field, 2).be32(5, REGISTER)))
+}
+
+/// Returns the rule that drops the ICMP messages "destination unreachable" from `address`.
+fn drop_refusals(address: Ipv4Addr) -> Message {
+    let (icmp, unreachable, verdict_register) = (1, 3, 0);
+    let list = require(Attributes::new(), SOURCE.0, 4, &address.octets());
+    let list = require(list, PROTOCOL, 1, &[icmp]);
+    let list = require(list, ICMP_TYPE, 1, &[unreachable]);
+    rule(&add(list, "immediate", &Attributes::new().be32(1, verdict_register).nest(2, &verdict(NF_DROP, None))))
+}
+
+fn add(list: Attributes, name: &str, data: &Attributes) -> Attributes {
+    list.nest(NFTA_LIST_ELEM, &Attributes::new().text(1, name).nest(2, data))
+}
+
+fn place((header, offset): HeaderField, length: u32) -> Attributes {
+    Attributes::new().be32(2, header).be32(3, offset).be32(4, length)
+}
+
+/// Adds the condition that a field of the packet is equal to `bytes`.
+fn require(list: Attributes, field: HeaderField, length: u32, bytes: &[u8]) -> Attributes {
+    let loaded = add(list, "payload", &place(field, length).be32(1, REGISTER));
+    add(loaded, "cmp", &Attributes::new().be32(1, REGISTER).be32(2, 0).nest(3, &value(bytes)))
+}
+
+fn rule(expressions: &Attributes) -> Message {
     let rule = Attributes::new().text(NFTA_RULE_TABLE, TABLE).text(NFTA_RULE_CHAIN, CHAIN);
-    message(NFT_MSG_NEWRULE, NLM_F_CREATE, &rule.nest(NFTA_RULE_EXPRESSIONS, &list))
+    message(NFT_MSG_NEWRULE, NLM_F_CREATE, &rule.nest(NFTA_RULE_EXPRESSIONS, expressions))
 }

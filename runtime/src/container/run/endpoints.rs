@@ -29,9 +29,9 @@ const FILE: &str = "endpoints";
 #[serde(default)]
 pub(crate) struct Connections {
     pub(crate) endpoints: Vec<Endpoint>,
-    /// Whether the container uses the name server of the daemon. The value never changes back to
-    /// false, even if the container leaves all networks with DNS names, because programs may read
-    /// `resolv.conf` only once.
+    /// Whether the name server of the daemon is the only server in the container's `resolv.conf`.
+    /// The value never changes back to false, even if the container leaves all networks with DNS
+    /// names, because programs may read this file only once.
     pub(crate) has_name_server: bool,
 }
 
@@ -39,6 +39,11 @@ impl Connections {
     fn add(&mut self, endpoints: Vec<Endpoint>) {
         self.has_name_server |= endpoints.iter().any(|endpoint| endpoint.network().has_names());
         self.endpoints.extend(endpoints);
+    }
+
+    /// Returns whether the daemon must answer at 127.0.0.11 in the container.
+    fn needs_listener(&self) -> bool {
+        self.has_name_server || !self.endpoints.is_empty()
     }
 
     /// Returns the address to which the published ports are forwarded.
@@ -172,7 +177,7 @@ impl EndpointChange<'_> {
             return Err(error);
         }
         if after.has_name_server && !before.has_name_server {
-            let text = host_setup::resolv_conf(self.runtime, spec, true);
+            let text = host_setup::resolv_conf(self.runtime, spec, &after);
             name_files::edit(self.container, "/etc/resolv.conf", |_| text);
         }
         let hostname = self.container.hostname();
@@ -294,7 +299,7 @@ fn wire(
     netns: BorrowedFd<'_>,
     connections: &Connections,
 ) -> Result<(), RuntimeError> {
-    if connections.has_name_server {
+    if connections.needs_listener() {
         let served = runtime.container_names.serve(id, netns, spec, &connections.endpoints);
         served.map_err(|source| RuntimeError::NameServer { id: id.clone(), source })?;
     }
@@ -312,7 +317,7 @@ pub(crate) fn unwire(runtime: &Runtime, id: &ContainerId) {
 /// Restores the network services for an adopted container. The container must not have ended.
 pub(crate) fn adopt(runtime: &Runtime, container: &Container) -> Result<(), RuntimeError> {
     let Some(network) = runtime.backend.network() else { return Ok(()) };
-    if !container.connections().has_name_server {
+    if !container.connections().needs_listener() {
         return Ok(());
     }
     let netns = namespace(container, "adopt")?;

@@ -97,7 +97,7 @@ impl Environment {
                 NetworkFiles::Inherited { hosts, .. } => files::inherited_hosts(hosts, spec),
             },
             match &network {
-                NetworkFiles::Generated => host_setup::resolv_conf(runtime, spec, connections.has_name_server),
+                NetworkFiles::Generated => host_setup::resolv_conf(runtime, spec, connections),
                 NetworkFiles::Inherited { resolv_conf, .. } => files::inherited_resolv_conf(spec, resolv_conf),
             },
         ];

@@ -4,6 +4,7 @@
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
+use std::net::{IpAddr, UdpSocket};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -11,6 +12,7 @@ use std::sync::atomic::Ordering;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
 use super::create::file_error;
+use super::endpoints::Connections;
 use super::registry::containers_dir;
 use super::runtime::Runtime;
 use crate::cgroup::device_access::{all_rules, own_rules_parent};
@@ -151,30 +153,45 @@ impl Runtime {
 /// of systemd-resolved itself.
 const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
-/// Warning for a machine without a name server that containers can reach.
-const NO_NAME_SERVER: &str = "containers on this node cannot resolve names: /etc/resolv.conf has no name server that they can reach; \
-                         add a server with an IPv4 address, or use --dns for services";
+/// Warning for a machine without a name server.
+const NO_NAME_SERVER: &str = "containers on this node cannot resolve names outside their networks: no name server stands behind \
+                              /etc/resolv.conf; add a server there, or use --dns";
 
 fn resolver_texts() -> [String; 2] {
     RESOLVER_FILES.map(|path| fs::read_to_string(path).unwrap_or_default())
 }
 
-/// Returns the text of `/etc/resolv.conf` for a container. If the text contains no name server,
-/// logs a warning, but only the first time.
-pub(super) fn resolv_conf(runtime: &Runtime, spec: &ContainerSpec, has_name_server: bool) -> String {
+/// Returns the text of `/etc/resolv.conf` for a container. If the machine has no name server, logs a
+/// warning, but only the first time.
+pub(super) fn resolv_conf(runtime: &Runtime, spec: &ContainerSpec, connections: &Connections) -> String {
     let [own, upstream] = &resolver_texts();
-    if has_name_server {
-        return files::resolv_conf_with_names(spec, own);
-    }
-    let text = files::resolv_conf(spec, [own, upstream]);
-    let has_server = files::reachable(&text).next().is_some() || !spec.dns.is_empty();
+    let has_server = !spec.dns.is_empty() || files::has_name_server([own, upstream], is_listening);
     if !has_server && !runtime.warned_no_dns.swap(true, Ordering::Relaxed) {
         tracing::warn!("{NO_NAME_SERVER}");
     }
-    text
+    if connections.has_name_server {
+        files::resolv_conf_with_names(spec, own)
+    } else if connections.endpoints.is_empty() {
+        files::resolv_conf(spec, [own, upstream])
+    } else {
+        files::resolv_conf_with_fallback(spec, [own, upstream])
+    }
 }
 
 /// Returns a warning if the machine has no name server for containers.
 fn dns_warning() -> Option<&'static str> {
-    resolver_texts().iter().all(|text| files::reachable(text).next().is_none()).then_some(NO_NAME_SERVER)
+    let [own, upstream] = &resolver_texts();
+    (!files::has_name_server([own, upstream], is_listening)).then_some(NO_NAME_SERVER)
+}
+
+/// Returns whether a program listens on the DNS port of a loopback address. If none listens, the
+/// kernel refuses a datagram before `send` returns, so this function need not wait.
+fn is_listening(address: IpAddr) -> bool {
+    let probe = || -> io::Result<Option<io::Error>> {
+        let socket = UdpSocket::bind((address, 0))?;
+        socket.connect((address, 53))?;
+        socket.send(&[])?;
+        socket.take_error()
+    };
+    matches!(probe(), Ok(None))
 }

@@ -101,3 +101,45 @@ async fn container_that_sends_too_many_queries_does_not_block_others() {
     client.send_to(&query("example.com", TYPE::A), SERVER).await.unwrap();
     assert_eq!(next_datagram(&upstream).await.0, query("example.com", TYPE::A));
 }
+
+#[tokio::test]
+async fn queries_are_refused_without_the_daemon_only_if_the_container_has_other_servers() {
+    for (has_names, expected) in [(true, None), (false, Some(io::ErrorKind::ConnectionRefused))] {
+        let namespace = new_namespace();
+        // The rules stay in the namespace when the sockets close, as after the end of a daemon.
+        in_namespace(namespace.as_fd(), || add_port_alias(DNS_ADDRESS, DNS_PORT, SOCKET_PORT, has_names)).unwrap();
+        let client = in_namespace(namespace.as_fd(), || std::net::UdpSocket::bind("0.0.0.0:0")).unwrap();
+        client.connect(SERVER).unwrap();
+        client.send(&query("web", TYPE::A)).unwrap();
+        // Only the absence of an error needs a short time limit.
+        client.set_read_timeout(Some(if has_names { Duration::from_millis(100) } else { BOUND })).unwrap();
+        let error = client.recv(&mut [0; 512]).unwrap_err().kind();
+        assert_eq!(Some(error).filter(|kind| *kind != io::ErrorKind::WouldBlock), expected);
+    }
+}
+
+#[tokio::test]
+async fn slow_or_lying_server_of_one_container_does_not_affect_another_container() {
+    let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
+    let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
+    let _listeners = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());
+    let [silent, working] = namespaces.each_ref().map(|it| udp_socket(it, "127.0.0.3:53"));
+    let [waiting, other] = namespaces.each_ref().map(|it| udp_socket(it, "0.0.0.0:0"));
+
+    waiting.send_to(&query("example.com", TYPE::A), SERVER).await.unwrap();
+    let (mut first, first_sender) = next_datagram(&silent).await;
+    other.send_to(&query("example.com", TYPE::A), SERVER).await.unwrap();
+    let (mut second, second_sender) = next_datagram(&working).await;
+    second[2] |= 0x80;
+    working.send_to(&second, second_sender).await.unwrap();
+    assert_eq!(next_datagram(&other).await.0, second);
+
+    // A false answer reaches only the container that has chosen this server. The code 3 means that
+    // the name does not exist.
+    (first[2], first[3]) = (first[2] | 0x80, 3);
+    silent.send_to(&first, first_sender).await.unwrap();
+    next_datagram(&waiting).await;
+    other.send_to(&query("example.com", TYPE::A), SERVER).await.unwrap();
+    working.send_to(&second, next_datagram(&working).await.1).await.unwrap();
+    assert_eq!(next_datagram(&other).await.0, second);
+}
