@@ -94,6 +94,20 @@ fn virtual_address_leads_only_to_its_current_backends() {
 }
 
 #[test]
+fn many_containers_get_the_changes_of_a_virtual_address_in_the_background() {
+    let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
+    let containers: Vec<Container> = (11..=30).map(|host| alone.start(host)).collect();
+    balance(&alone, 2, &[]);
+    balance(&alone, 2, &[11, 13]);
+    balance(&alone, 2, &[12]);
+    for container in &containers {
+        let answer = || container.namespace.ask([10, 5, 0, 2], 80);
+        wait_for("the last backend", || answer().is_ok_and(|text| text.starts_with("12 sees")));
+    }
+    assert_eq!(examine(&alone).repairs, []);
+}
+
+#[test]
 fn udp_packets_do_not_go_to_a_removed_backend() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);

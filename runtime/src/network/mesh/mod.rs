@@ -13,7 +13,9 @@
 //! **Virtual addresses** are rules in the network namespace of each client container
 //! (`tables/balancer.rs`). So the server sees the real client, and the bridge sees only real
 //! addresses. If the rules were in the machine's namespace, they would need source NAT, because
-//! answers go directly over the bridge and bypass the machine's IP layer.
+//! answers go directly over the bridge and bypass the machine's IP layer. The price is one small
+//! batch for each local container when an address changes. If there are many containers, the thread
+//! of the mesh sends these batches, so no caller waits for them.
 //!
 //! **Ingress** (`tables/ingress.rs`). When a connection arrives, a peer with local backends chooses
 //! one of these backends. A peer without local backends chooses another peer that has backends, and

@@ -6,7 +6,8 @@ use std::net::Ipv6Addr;
 use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::thread::Thread;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -40,7 +41,7 @@ pub struct Mesh(Arc<MeshInner>);
 #[derive(Debug)]
 struct MeshInner {
     state: Mutex<MeshState>,
-    has_thread: Mutex<bool>,
+    thread: Mutex<Option<Thread>>,
 }
 
 impl Mesh {
@@ -50,7 +51,7 @@ impl Mesh {
     #[must_use]
     pub fn new(network: Arc<Network>, key_file: PathBuf) -> Self {
         let state = Mutex::new(MeshState::new(network, key_file));
-        Self(Arc::new(MeshInner { state, has_thread: Mutex::new(false) }))
+        Self(Arc::new(MeshInner { state, thread: Mutex::new(None) }))
     }
 
     fn change(&self) -> MutexGuard<'_, MeshState> {
@@ -122,7 +123,8 @@ impl Mesh {
     }
 
     /// Sends the changes to the kernel, and starts the repairs. Does nothing before
-    /// [`Self::set_complete`].
+    /// [`Self::set_complete`]. If many containers need a change of virtual addresses, they get it
+    /// shortly after this call.
     ///
     /// # Errors
     /// Returns the first error. All other parts are updated nevertheless, and the failed parts are
@@ -133,15 +135,19 @@ impl Mesh {
             return Ok(());
         }
         let started = self.start_thread().map_err(|source| MeshError::Thread { source });
-        state.update(Depth::Nothing).and(started)
+        let updated = state.update(Depth::Nothing);
+        if let Some(thread) = self.0.thread.lock().as_ref().filter(|_| state.overlays.is_behind()) {
+            thread.unpark();
+        }
+        updated.and(started)
     }
 
     fn start_thread(&self) -> io::Result<()> {
-        let mut has_thread = self.0.has_thread.lock();
-        if !*has_thread {
+        let mut thread = self.0.thread.lock();
+        if thread.is_none() {
             let shared = Arc::downgrade(&self.0);
-            std::thread::Builder::new().name("skep:mesh".into()).spawn(move || check_regularly(&shared))?;
-            *has_thread = true;
+            let builder = std::thread::Builder::new().name("skep:mesh".into());
+            *thread = Some(builder.spawn(move || check_regularly(&shared))?.thread().clone());
         }
         Ok(())
     }
@@ -249,13 +255,23 @@ impl Mesh {
     }
 }
 
+/// Runs the periodic checks. Between them, sends the waiting changes of virtual addresses.
 fn check_regularly(shared: &Weak<MeshInner>) {
+    let (mut checked, mut is_behind) = (Instant::now(), false);
     loop {
-        std::thread::sleep(CHECK_INTERVAL);
+        if !is_behind {
+            std::thread::park_timeout(CHECK_INTERVAL.saturating_sub(checked.elapsed()));
+        }
         let Some(shared) = shared.upgrade() else { return };
         let mut state = shared.state.lock();
-        if state.is_complete {
-            state.check();
+        if checked.elapsed() >= CHECK_INTERVAL {
+            if state.is_complete {
+                state.check();
+            }
+            checked = Instant::now();
         }
+        is_behind = state.is_complete && state.catch_up();
+        // A waiting caller gets the lock before this thread takes it again.
+        MutexGuard::unlock_fair(state);
     }
 }

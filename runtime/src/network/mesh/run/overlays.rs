@@ -26,6 +26,10 @@ use crate::network::net::Socket;
 /// connections of all namespaces.
 const FLOWS_TIME_MAX: Duration = Duration::from_millis(50);
 
+/// Maximum number of containers that get a change of virtual addresses while the mesh is locked once.
+/// Further containers get the change in the background, so they do not delay the start of a task.
+const MEMBERS_AT_ONCE: usize = 16;
+
 /// One overlay.
 #[derive(Debug)]
 pub(super) struct OverlayState {
@@ -44,6 +48,15 @@ pub(super) struct OverlayMember {
     table: KernelTable,
     /// The virtual addresses that can have stale flows in this container.
     stale: BTreeSet<IpAddr>,
+    unsent: Option<UnsentChanges>,
+}
+
+/// The changes that the table of a container does not have yet.
+#[derive(Debug, Default)]
+struct UnsentChanges {
+    changes: ContentChanges,
+    /// The virtual addresses that can have stale flows after these changes.
+    stale: BTreeSet<IpAddr>,
 }
 
 /// Describes how overlays reach the peers. There is one value for encrypted overlays and one for
@@ -60,6 +73,8 @@ pub(super) struct PeerRoute<'a> {
 pub(super) struct Overlays {
     pub(super) by_id: BTreeMap<String, OverlayState>,
     clients: BTreeMap<ContainerId, OverlayMember>,
+    /// The queue of containers with unsent changes.
+    behind: VecDeque<ContainerId>,
     /// The queue of containers whose stale flows must still be deleted.
     waiting: VecDeque<ContainerId>,
     /// Whether the devices of removed overlays have been deleted from the kernel.
@@ -120,7 +135,7 @@ impl Overlays {
     ) -> io::Result<()> {
         let mut table = self.clients.remove(id).map_or_else(table, |client| Ok(client.table))?;
         table.forget();
-        self.clients.insert(id.clone(), OverlayMember { network_ids, table, stale: BTreeSet::new() });
+        self.clients.insert(id.clone(), OverlayMember { network_ids, table, stale: BTreeSet::new(), unsent: None });
         Ok(())
     }
 
@@ -175,35 +190,62 @@ impl Overlays {
         self.clients.values_mut().any(|client| client.table.is_suspect())
     }
 
-    /// Sends the changes of each overlay's virtual addresses to the containers on that overlay.
+    /// Sends the changes of each overlay's virtual addresses to the containers on that overlay. If
+    /// more than [`MEMBERS_AT_ONCE`] containers need changes, they wait for [`Self::catch_up`]. New
+    /// and damaged tables never wait.
     pub(super) fn update_clients(&mut self, pass: &mut Pass<'_>) {
         let changed = self.take_changes();
-        // Containers on the same overlays have the same layout.
-        let mut layouts = LayoutCache::new();
+        let mut urgent = Vec::new();
         for (id, client) in &mut self.clients {
-            let own: Vec<_> = client.network_ids.iter().filter_map(|network| changed.get(network)).collect();
-            if own.is_empty()
-                && pass.depth < Depth::Everything
-                && client.table.is_installed()
-                && !client.table.is_suspect()
-            {
-                continue;
+            for (changes, stale) in client.network_ids.iter().filter_map(|network| changed.get(network)) {
+                if client.unsent.is_none() {
+                    self.behind.push_back(id.clone());
+                }
+                let unsent = client.unsent.get_or_insert_default();
+                unsent.changes.append(changes);
+                unsent.stale.extend(stale);
             }
-            let overlays = client.network_ids.iter().filter_map(|network| self.by_id.get(network));
-            let contents: Vec<&TableContent> = overlays.clone().map(|overlay| &overlay.content).collect();
-            let changes: Vec<&ContentChanges> = own.iter().map(|(changes, _)| changes).collect();
-            let was_waiting = !client.stale.is_empty();
-            if client.table.is_installed() {
-                client.stale.extend(own.iter().flat_map(|(_, stale)| stale));
-            } else {
-                client.stale.extend(overlays.flat_map(|overlay| overlay.balancers.iter().map(|(address, _)| address)));
+            if pass.depth == Depth::Everything || !client.table.is_installed() || client.table.is_suspect() {
+                urgent.push(id.clone());
             }
-            if !was_waiting && !client.stale.is_empty() {
-                self.waiting.push_back(id.clone());
-            }
-            let layout = layouts.get(client.network_ids.clone(), || balancer::layout(&contents));
-            client.table.update(Some(WantedTable { layout, contents: &contents, changes: &changes }), pass);
         }
+        urgent.iter().for_each(|id| self.update_client(id, pass));
+        if self.behind.len() <= MEMBERS_AT_ONCE {
+            self.catch_up(pass);
+        }
+    }
+
+    /// Returns whether some containers wait for changes of their tables.
+    pub(super) fn is_behind(&self) -> bool {
+        !self.behind.is_empty()
+    }
+
+    /// Updates the tables of the containers that have waited longest.
+    pub(super) fn catch_up(&mut self, pass: &mut Pass<'_>) {
+        for _ in 0..MEMBERS_AT_ONCE {
+            let Some(id) = self.behind.pop_front() else { return };
+            if self.clients.get(&id).is_some_and(|client| client.unsent.is_some()) {
+                self.update_client(&id, pass);
+            }
+        }
+    }
+
+    /// Updates the table of one container, and then queues the deletion of its stale flows.
+    fn update_client(&mut self, id: &ContainerId, pass: &mut Pass<'_>) {
+        let Some(client) = self.clients.get_mut(id) else { return };
+        let UnsentChanges { changes, stale } = client.unsent.take().unwrap_or_default();
+        let overlays = client.network_ids.iter().filter_map(|network| self.by_id.get(network));
+        let contents: Vec<&TableContent> = overlays.clone().map(|overlay| &overlay.content).collect();
+        let was_waiting = !client.stale.is_empty();
+        client.stale.extend(stale);
+        if !client.table.is_installed() {
+            client.stale.extend(overlays.flat_map(|overlay| overlay.balancers.iter().map(|(address, _)| address)));
+        }
+        if !was_waiting && !client.stale.is_empty() {
+            self.waiting.push_back(id.clone());
+        }
+        let layout = balancer::layout(&contents);
+        client.table.update(Some(WantedTable { layout, contents: &contents, changes: &[&changes] }), pass);
     }
 
     /// Returns two values for each changed overlay. The first value contains the changes to the
@@ -227,7 +269,7 @@ impl Overlays {
         let start = Instant::now();
         while start.elapsed() < FLOWS_TIME_MAX {
             let Some(id) = self.waiting.pop_front() else { return };
-            let Some(OverlayMember { network_ids, table, stale }) = self.clients.get_mut(&id) else { continue };
+            let Some(OverlayMember { network_ids, table, stale, .. }) = self.clients.get_mut(&id) else { continue };
             let stale = std::mem::take(stale);
             let backends = |address| {
                 network_ids.iter().find_map(|id| self.by_id.get(id)?.balancers.get(&address)).map(Vec::as_slice)

@@ -153,6 +153,16 @@ impl MeshState {
         self.overlays.delete_stale_flows();
     }
 
+    /// Sends waiting changes of virtual addresses to a few containers. Returns whether more
+    /// containers wait. A failed table is tried again like any other part.
+    pub(super) fn catch_up(&mut self) -> bool {
+        let mut pass =
+            Pass { depth: Depth::Nothing, needs_retry: false, first_error: None, repairs: &mut self.repairs };
+        self.overlays.catch_up(&mut pass);
+        self.needs_retry |= pass.needs_retry;
+        self.overlays.is_behind()
+    }
+
     fn is_suspect(&mut self) -> bool {
         self.guard.0.is_suspect() || self.ingress.is_suspect() || self.overlays.is_suspect()
     }

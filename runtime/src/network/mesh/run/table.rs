@@ -218,7 +218,7 @@ mod tests {
         assert_eq!((is_deleted, table.is_suspect()), (!table.can_own, !table.can_own));
         update(&mut table, Depth::Nothing);
         update(&mut table, Depth::Everything);
-        assert_eq!(table.status.tally, Tally { wanted: 4, found: 4, foreign: 0 });
+        assert_eq!(table.status.tally, Tally { wanted: 6, found: 6, foreign: 0 });
         Some((is_deleted, repairs.len()))
     }
 

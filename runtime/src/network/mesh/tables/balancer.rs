@@ -13,7 +13,8 @@
 //! ```
 //! The table has one rule for each backend count that is in use, and no jumps. One chain per
 //! address would not scale, because the kernel checks all jumps of a table whenever a jump is
-//! added.
+//! added. Small counts keep their rules even without addresses, because the kernel reads the whole
+//! map of backends for each new rule.
 //!
 //! The backend is chosen at random, and not with a counter. Addresses with the same backend count
 //! share a rule, so they would also share the counter. A client that alternates between two
@@ -27,12 +28,20 @@ use super::content::TableContent;
 use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
 use super::rule::{PacketField, destination, rule};
 
+/// The table has rules for all backend counts up to the largest count in use, but at most up to this
+/// count. A new service passes through these counts while its tasks start.
+const KEPT_COUNT_MAX: u32 = 3;
+
 /// Returns the table layout for a container. `contents` has one element for each overlay of the
 /// container.
 pub(crate) fn layout(contents: &[&TableContent]) -> TableLayout {
     let mut layout = TableLayout::default();
     layout.sets.extend([Set::Backends(IpVersion::V4), Set::Backends(IpVersion::V6)]);
     layout.sets.extend(contents.iter().flat_map(|content| content.elements.keys()));
+    for set in layout.sets.clone() {
+        let Set::Virtual(version, count) = set else { continue };
+        layout.sets.extend((0..=count.clamp(1, KEPT_COUNT_MAX)).map(|smaller| Set::Virtual(version, smaller)));
+    }
     // This rule keeps connection tracking active: the kernel tracks connections only while a rule
     // needs the tracking. Without this rule, the kernel would stop translating open connections
     // after the last backend is removed.
@@ -93,6 +102,17 @@ mod tests {
             assert_eq!(content.take_changes().elements.len(), 3);
         }
         assert_eq!(layout(&[&content]), first);
+    }
+
+    #[test]
+    fn starting_service_changes_no_rule() {
+        let (mut content, backends) = (TableContent::default(), [address(1), address(2), address(3)]);
+        set(&mut content, address(10), Some(&backends));
+        let first = layout(&[&content]);
+        for ready in 0..=backends.len() {
+            set(&mut content, address(11), Some(&backends[..ready]));
+            assert_eq!(layout(&[&content]), first);
+        }
     }
 
     #[test]

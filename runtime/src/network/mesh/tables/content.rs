@@ -24,6 +24,12 @@ impl ContentChanges {
     pub(crate) fn is_empty(&self) -> bool {
         self.elements.is_empty() && self.chains.is_empty()
     }
+
+    /// Adds the changes that were made after these changes.
+    pub(crate) fn append(&mut self, later: &Self) {
+        later.elements.iter().for_each(|(key, step)| record(&mut self.elements, key.clone(), step.clone()));
+        later.chains.iter().for_each(|(name, step)| record(&mut self.chains, name.clone(), step.clone()));
+    }
 }
 
 /// Merges a change with the earlier changes of the same key. Forgets the key if the key has its
@@ -149,6 +155,18 @@ mod tests {
         content.include(Set::ClearVnis, vec![1], true);
         content.include(Set::ClearVnis, vec![1], false);
         assert!(content.take_changes().is_empty() && content.elements.is_empty());
+    }
+
+    #[test]
+    fn appended_changes_lead_from_the_first_state_to_the_last() {
+        let (mut content, mut all) = (TableContent::default(), ContentChanges::default());
+        content.put_list(Set::PortBackends, b"web", values([1]));
+        content.take_changes();
+        for list in [values([2, 3]), values([4])] {
+            content.put_list(Set::PortBackends, b"web", list);
+            all.append(&content.take_changes());
+        }
+        assert_eq!(all.elements.into_values().collect::<Vec<_>>(), [(Some(vec![1]), Some(vec![4]))]);
     }
 
     proptest! {
