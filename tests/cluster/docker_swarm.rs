@@ -73,6 +73,11 @@ fn docker_client_can_manage_a_swarm() {
     assert!(join(&format!("{token} --advertise-addr nowhere0")).refused(1).contains("nowhere0"));
     assert!(docker(&worker, "node ls").refused(1).contains("Worker nodes can't be used"));
 
+    let idle = "service create -d --no-resolve-image --replicas 0 --restart-window 1h box";
+    let created = docker(&manager, idle);
+    assert!(created.code == 0 && created.err.contains("a restart window has no effect"), "{}", created.err);
+    docker_update(&manager, "swarm update --snapshot-interval 5000").ok();
+    assert_eq!(docker(&manager, "info -f {{.Swarm.Cluster.Spec.Raft.SnapshotInterval}}").ok(), "5000");
     docker_update(&manager, "node update --label-add zone=a m2").ok();
     assert_eq!(docker(&manager, "node ls --filter node.label=zone=a --format {{.Hostname}}").ok(), "m2");
     assert!(docker(&manager, "swarm leave").refused(1).contains("participating as a manager"));

@@ -16,6 +16,7 @@ fn service(machine: &Machine, line: &str) -> CommandResult {
     machine.skep(&["service"].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
 }
 
+/// Weakness O22.
 #[test]
 fn failed_update_is_rolled_back_with_exit_code_3() {
     if !can_run() {

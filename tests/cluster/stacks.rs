@@ -52,6 +52,7 @@ fn example_stack_for_a_shop_works() {
     assert_eq!(machine.skep(&["stack", "rm", "shop"]).err, "Nothing found in stack: shop\n");
 }
 
+/// Weakness O20.
 #[test]
 fn services_and_secrets_of_a_stack_are_updated_together() {
     if !can_run() {

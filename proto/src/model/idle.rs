@@ -3,6 +3,8 @@
 //! `skep service` refuses such a setting. The managers only warn, because Docker accepts most of
 //! these settings, and programs that use Docker's API must keep working.
 
+use std::collections::BTreeMap;
+
 use super::network::NetworkAttachment;
 use super::placement::Placement;
 use super::spec::{RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig};
@@ -58,6 +60,12 @@ impl ServiceSpec {
                 (never || restart.max_attempts.is_none()) && self.sets(before, &None, |spec| &spec.task.restart.window),
                 "a restart window",
                 "it needs restarts with a maximum number of attempts",
+            ),
+            (
+                self.task.container.log_driver.name == "none"
+                    && self.sets(before, &BTreeMap::new(), |spec| &spec.task.container.log_driver.options),
+                "a log option",
+                "the log driver is none",
             ),
             (
                 self.task.networks.iter().any(|network| adds_driver_options(network, before)),

@@ -140,6 +140,7 @@ impl Drop for Client {
 
 /// A service is updated while clients use it. In other orchestrators, some requests reach a task
 /// that has already ended.
+/// Weakness O14.
 #[test]
 fn service_update_loses_no_client_requests() {
     if !can_run() {

@@ -362,6 +362,7 @@ fn secret_that_rolls_its_service_is_no_change_of_the_stack() {
     assert_eq!(world.stack_plan(&request).changes, []);
 }
 
+/// Weakness O21.
 #[test]
 fn all_services_are_rolled_back_if_one_service_fails() {
     let mut world = world();

@@ -331,6 +331,7 @@ fn slow_leader_clock_does_not_disturb_the_job_schedule() {
     assert!(world.settle(service).wake_at.unwrap() <= world.now + 5 * MINUTE);
 }
 
+/// Weakness O17.
 #[test]
 fn scheduled_job_is_started_only_by_its_schedule() {
     let mut spec = scheduled(ConcurrencyPolicy::Forbid, MissedRuns::RunOnce);

@@ -184,6 +184,7 @@ fn options_without_effect_are_refused() {
         ("--restart-condition none --restart-max-attempts 3", "condition is none"),
         ("--restart-window 1h", "maximum number of attempts"),
         ("--restart-window 1h --restart-max-attempts 3", ""),
+        ("--log-driver none --log-opt max-size=1m", "driver is none"),
         ("--network name=back,driver-opt=a=b", "no such options"),
     ] {
         let result = spec(&line.split(' ').chain(["box"]).collect::<Vec<_>>());
