@@ -77,15 +77,16 @@ impl ImageReference {
         format!("{}:{}", self.repository(), self.tag)
     }
 
-    /// Returns the name in short form, without the tag.
+    /// Returns the name in short form, without the tag. The short form names the same image.
     #[must_use]
     pub fn repository(&self) -> String {
-        if self.registry != DEFAULT_REGISTRY {
+        // Without its registry, `docker.io/a.io/web` would be an image of the registry `a.io`.
+        if self.registry != DEFAULT_REGISTRY || self.path.split('/').next().is_some_and(is_host) {
             return format!("{}/{}", self.registry, self.path);
         }
         let bare = self.path.strip_prefix(DEFAULT_PATH);
         // Omit `library/` only if no other slash follows: `library/a/b` is not the same as `a/b`.
-        bare.filter(|name| !name.contains('/')).unwrap_or(&self.path).to_owned()
+        bare.filter(|name| !name.contains('/') && !is_id(name)).unwrap_or(&self.path).to_owned()
     }
 }
 
@@ -185,8 +186,12 @@ fn is_host_label(label: &str) -> bool {
     inner && !label.is_empty() && !label.starts_with('-') && !label.ends_with('-')
 }
 
+fn is_id(text: &str) -> bool {
+    text.len() == 64 && is_hex(text)
+}
+
 fn check_path(path: &str) -> Result<(), &'static str> {
-    if path.len() == 64 && is_hex(path) {
+    if is_id(path) {
         return Err("64 hex digits are an id, not a name");
     }
     if path.split('/').all(is_path_part) {
@@ -234,6 +239,8 @@ mod tests {
             ("library/web", "web:latest"),
             ("library/a/b", "library/a/b:latest"),
             ("skep/hello", "skep/hello:latest"),
+            ("docker.io/a.io/web", "docker.io/a.io/web:latest"),
+            ("docker.io/localhost/web", "docker.io/localhost/web:latest"),
             ("web:1.2-alpine_3", "web:1.2-alpine_3"),
             ("localhost/web", "localhost/web:latest"),
             ("localhost:5000/team/web:v1", "localhost:5000/team/web:v1"),

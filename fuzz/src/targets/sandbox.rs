@@ -50,7 +50,7 @@ impl Sandbox {
     /// the input.
     ///
     /// A refused input leaves nothing in the store, and the error is safe for a terminal. An
-    /// accepted image contains no device, and another store can load the saved image.
+    /// accepted image contains no dangerous device, and another store can load the saved image.
     pub(super) fn check_store(&self, store: &ImageStore, outcome: Result<Vec<Image>, ImageError>) -> bool {
         self.assert_outside_is_unchanged();
         assert_eq!(names(&self.path("data")), ["images"]);
@@ -81,12 +81,13 @@ fn names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Checks the first levels of a layer, whose paths are short enough for the kernel. A whiteout is
-/// the only allowed device. It has the number 0.
+/// Checks the first levels of a layer, whose paths are short enough for the kernel. Only whiteouts
+/// (number 0) and the devices that every container has are allowed.
 fn assert_no_device(dir: &Path, depth: usize) {
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let file = entry.metadata().unwrap();
-        let is_device = file.file_type().is_block_device() || file.file_type().is_char_device() && file.rdev() != 0;
+        let is_allowed = [0, 0x103, 0x105, 0x107, 0x108, 0x109, 0x500].contains(&file.rdev());
+        let is_device = file.file_type().is_block_device() || (file.file_type().is_char_device() && !is_allowed);
         assert!(!is_device, "{} is a device", entry.path().display());
         if file.is_dir() && depth < 10 {
             assert_no_device(&entry.path(), depth + 1);
