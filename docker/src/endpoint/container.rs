@@ -125,6 +125,7 @@ async fn update(mut call: Call) -> Answer {
     let update = UpdateRequest {
         resources: Some(resources(host, cpus)?),
         restart: if has_policy { Some(restart_policy(host)?) } else { None },
+        removed_link: None,
         // Only containers that were created through this API have a stored request.
         api_data: Some(request.text()).filter(|_| !container.config.api_data.is_empty()),
     };
@@ -132,11 +133,29 @@ async fn update(mut call: Call) -> Answer {
     Ok(Reply::json(&Updated { warnings: None }))
 }
 
+/// Removes the link `CONTAINER/ALIAS`. As in Docker, a running container keeps the name until its
+/// next start.
+async fn remove_link(call: &Call) -> Answer {
+    let no_link = || HttpError::invalid(format!("{} is not a link; write CONTAINER/ALIAS", call.name));
+    let (name, alias) = call.name.trim_start_matches('/').split_once('/').ok_or_else(no_link)?;
+    let containers = &call.api.config.containers;
+    let container = containers.get(name)?;
+    if !container.config.networks.iter().flatten().flat_map(|it| &it.links).any(|link| link.alias == alias) {
+        return Err(no_link());
+    }
+    let mut request = StoredRequest::of(&container);
+    if let Some(links) = &mut request.host_config.links {
+        links.retain(|link| link.rsplit([':', '/']).next() != Some(alias));
+    }
+    let update =
+        UpdateRequest { removed_link: Some(alias.to_owned()), api_data: Some(request.text()), ..Default::default() };
+    containers.update(&container.id, update).await?;
+    changed(true)
+}
+
 async fn remove(call: Call) -> Answer {
     if call.query.flag("link") {
-        return Err(HttpError::invalid(
-            "a link cannot be removed from a container; create the container again without it",
-        ));
+        return remove_link(&call).await;
     }
     let request = RemoveRequest { force: call.query.flag("force"), volumes: call.query.flag("v") };
     let removed = call.api.config.containers.remove(&call.name, request).await;

@@ -35,6 +35,11 @@ fn containers_find_each_other_by_name(env: &TestEnv) {
     assert_eq!(env.run(&["ps", "--filter", "network=front", "--format", "{{.Names}}"]), "web");
     assert!(env.fail(&["network", "rm", "back"]).contains("network back has active endpoints"));
     env.run(&["network", "disconnect", "back", "web"]);
+    start(&["--name", "old"]);
+    env.run(&["create", "--name", "linked", "--link", "old:former", IMAGE, "cat", "/etc/hosts"]);
+    assert!(env.run(&["start", "--attach", "linked"]).contains("former"));
+    env.run(&["rm", "--link", "linked/former"]);
+    assert!(!env.run(&["start", "--attach", "linked"]).contains("former"));
     env.run(&["rm", "--force", "main"]);
     assert_eq!(env.run(&["network", "prune", "--force"]), "Deleted Networks:\nback");
 }

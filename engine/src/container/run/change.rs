@@ -58,6 +58,9 @@ impl Engine {
             }
             config.spec.resources = resources;
         }
+        if let Some(alias) = request.removed_link {
+            config.networks.iter_mut().flatten().for_each(|network| network.links.retain(|link| link.alias != alias));
+        }
         if let Some(api_data) = request.api_data {
             config.api_data = api_data;
         }

@@ -72,6 +72,8 @@ pub struct UpdateRequest {
     pub resources: Option<Resources>,
     /// The new restart policy.
     pub restart: Option<RestartPolicy>,
+    /// The alias of a link that the next run must not have.
+    pub removed_link: Option<String>,
     /// The new value of `ContainerConfig::api_data`.
     pub api_data: Option<String>,
 }
