@@ -165,6 +165,16 @@ fn network_interfaces_are_repaired_after_a_daemon_restart() {
         wait_for(damage, || call_tcp(a.address(), 80).is_some());
     }
     assert!(!state().contains("sk-n2"));
+    run("ip link del sk-n1");
+    new.reconcile().unwrap();
+    let mut report = skep_runtime::network::mesh::MeshReport::default();
+    new.add_to_report(&mut report);
+    let damages: Vec<&str> = report.repairs.iter().map(|repair| repair.damage.as_str()).collect();
+    for expected in ["rules were missing", "the route was wrong", "an interface was missing", "the bridge was missing"]
+    {
+        assert!(damages.iter().any(|damage| damage.contains(expected)), "{damages:?} lacks {expected:?}");
+    }
+    assert!(report.parts.iter().any(|part| part.name == "bridge sk-n1" && part.found == 1), "{report:?}");
     network().remove_all().unwrap();
     assert_eq!(state(), before);
 }

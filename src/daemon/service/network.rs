@@ -18,7 +18,13 @@ use super::status::mesh_status;
 /// # Errors
 /// If test packets cannot be sent.
 pub(crate) async fn examine(mesh: Mesh) -> Result<pb::NetworkReport, Status> {
-    let done = tokio::task::spawn_blocking(move || mesh.examine()).await;
+    let examine_all = move || {
+        mesh.examine().map(|mut report| {
+            mesh.network().add_to_report(&mut report);
+            report
+        })
+    };
+    let done = tokio::task::spawn_blocking(examine_all).await;
     let report = done.map_err(|_| Status::internal("examine the network: the call panicked"))?;
     let report = report.map_err(|error| mesh_status(&error))?;
     Ok(pb::NetworkReport {

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use super::super::bridge::{self, Bridge, MTU_DEFAULT};
 use super::super::forwarding::{self, ForeignTraffic};
 use super::super::link::{self, Link};
+use super::super::mesh::MeshPart;
 use super::super::net::ChangeListener;
 use super::super::netlink::wire::{
     RTMGRP_IPV4_IFADDR, RTMGRP_IPV4_NETCONF, RTMGRP_IPV4_ROUTE, RTMGRP_IPV6_IFADDR, RTMGRP_LINK,
@@ -14,6 +15,7 @@ use super::super::netlink::wire::{
 use super::super::{NetworkError, disk, veth};
 use super::link_remover;
 use super::machine_links::MachineLinks;
+use super::repair_log::RepairLog;
 
 /// Maximum number of steps in one repair of a bridge. Creating a bridge takes six steps: five
 /// changes and a final check. If a repair exceeds this maximum, another program probably reverts
@@ -79,6 +81,15 @@ impl Bridges {
         self.found.get(name).copied()
     }
 
+    /// Returns the state of each wanted bridge after the last repair.
+    pub(super) fn report(&self) -> impl Iterator<Item = MeshPart> {
+        self.wanted.iter().map(|Bridge { name, .. }| {
+            let is_found = self.found.contains_key(name);
+            let problem = (!is_found).then(|| format!("failed to create the bridge {name}: see the log of the daemon"));
+            MeshPart { name: format!("bridge {name}"), network_id: None, wanted: 1, found: is_found.into(), problem }
+        })
+    }
+
     /// Returns the error of the last repair for a bridge, or for any bridge if `name` is `None`.
     pub(super) fn take_failure(&mut self, name: Option<&str>) -> Result<(), NetworkError> {
         let failure = match name {
@@ -108,17 +119,23 @@ impl Bridges {
     /// Creates or repairs the wanted bridges, and removes Skep's other bridges. Returns all
     /// interfaces of the machine. If one bridge cannot be repaired, the other bridges are not
     /// affected. See [`Self::take_failure`].
-    pub(super) fn repair(&mut self) -> Result<Vec<Link>, NetworkError> {
+    pub(super) fn repair(&mut self, log: &mut RepairLog) -> Result<Vec<Link>, NetworkError> {
         self.needs_repair = true;
         let mut links = self.kernel.list(&link::list(), link::parse)?;
         self.remove_unwanted(&mut links)?;
         let mtu = self.kernel.mtu().unwrap_or(MTU_DEFAULT);
         let mut addresses = self.kernel.list(&bridge::list_all_addresses(), bridge::parse_any_address)?;
-        (self.found, self.failures) = Default::default();
+        let before = std::mem::take(&mut self.found);
+        self.failures.clear();
         for want in self.wanted.clone() {
             let have = links.iter().position(|link| link.name == want.name).map(|at| links.remove(at));
             match self.repair_one(&want, have.clone(), &mut addresses, want.mtu(mtu)) {
-                Ok(link) => {
+                Ok((link, was_wrong)) => {
+                    if was_wrong && before.contains_key(&want.name) {
+                        let wrong = "a setting, an address or the route was wrong";
+                        let damage = if have.is_none() { "the bridge was missing" } else { wrong };
+                        log.add(format!("bridge {}", want.name), damage);
+                    }
                     self.found.insert(want.name.clone(), FoundBridge { index: link.index, mtu: want.mtu(mtu) });
                     links.push(link);
                 }
@@ -133,16 +150,17 @@ impl Bridges {
         Ok(links)
     }
 
+    /// Returns the repaired bridge, and whether it needed a change.
     fn repair_one(
         &mut self,
         want: &Bridge,
         mut have: Option<Link>,
         addresses: &mut Vec<(u32, IpAddr)>,
         mtu: u32,
-    ) -> Result<Link, NetworkError> {
+    ) -> Result<(Link, bool), NetworkError> {
         let has_mark = want.routes_ipv6() && self.was_ipv6_off == Some(true);
         let alias = (want.name != self.main).then(|| bridge::alias(&self.main, has_mark));
-        for _ in 0..REPAIR_STEPS {
+        for steps in 0..REPAIR_STEPS {
             if let Some(have) = &have {
                 let is_ours = alias.is_none() || have.group == bridge::GROUP || bridge::belongs_to(have, &self.main);
                 if have.kind != "bridge" || !is_ours {
@@ -152,7 +170,9 @@ impl Bridges {
             }
             match (bridge::next_change((want, alias.as_deref()), have.as_ref(), addresses, mtu), have) {
                 (Some(step), _) => self.kernel.change(step.action, &want.name, &step.message)?,
-                (None, Some(have)) => return self.repair_route(want, have.index).map(|()| have),
+                (None, Some(have)) => {
+                    return self.repair_route(want, have.index).map(|added| (have, added || steps > 0));
+                }
                 (None, None) => break,
             }
             have = self.kernel.get(&want.name)?;
@@ -162,12 +182,12 @@ impl Bridges {
         Err(NetworkError::Bridge { action: "set up", bridge: want.name.clone(), source })
     }
 
-    /// If the route to a bridge's subnet was deleted, adds this route again.
-    fn repair_route(&mut self, want: &Bridge, index: u32) -> Result<(), NetworkError> {
-        let Some(message) = bridge::subnet_route(want, index) else { return Ok(()) };
+    /// If the route to a bridge's subnet was deleted, adds this route again and returns `true`.
+    fn repair_route(&mut self, want: &Bridge, index: u32) -> Result<bool, NetworkError> {
+        let Some(message) = bridge::subnet_route(want, index) else { return Ok(false) };
         match self.kernel.change("add the route of", &want.name, &message) {
-            Err(NetworkError::Bridge { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            result => result,
+            Err(NetworkError::Bridge { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+            result => result.map(|()| true),
         }
     }
 

@@ -8,6 +8,7 @@
 //!   `firewalld` for the zones of that firewall.
 //! - `reserved_ports` holds the sockets that reserve published ports. `relay` serves the ports on
 //!   IPv6 addresses.
+//! - `repair_log` remembers the repairs.
 //!
 //! One lock protects the whole state of the network. The kernel has one lock for all changes of
 //! links and another one for all changes of tables, so several locks here would not be faster.
@@ -20,6 +21,7 @@ mod links;
 mod machine_links;
 mod network;
 pub(super) mod relay;
+mod repair_log;
 mod reserved_ports;
 mod state;
 mod table;

@@ -6,6 +6,7 @@ use std::os::fd::BorrowedFd;
 use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
 
+use super::super::mesh::MeshReport;
 use super::super::ports::Publication;
 use super::super::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Lease, NetworkError, NetworkSpec, Subnet, bridge,
@@ -162,6 +163,12 @@ impl Network {
         self.state.lock().reconcile()
     }
 
+    /// Adds the bridges and the tables to a report, as the last [`Self::reconcile`] has left them.
+    /// Also adds their repairs.
+    pub fn add_to_report(&self, report: &mut MeshReport) {
+        self.state.lock().add_to_report(report);
+    }
+
     /// Removes the bridges, the tables and all interface pairs, even if an earlier daemon with the
     /// same configuration has created them. Also removes all endpoints and ports.
     ///
@@ -268,7 +275,12 @@ impl Network {
     /// Returns the error of the kernel.
     pub fn reattach(&self, id: &ContainerId, netns: BorrowedFd<'_>) -> Result<(), NetworkError> {
         let lost = self.state.lock().lost_endpoints(id);
-        if lost.is_empty() { Ok(()) } else { self.attach_endpoints(id, netns, &lost) }
+        if lost.is_empty() {
+            return Ok(());
+        }
+        self.attach_endpoints(id, netns, &lost)?;
+        self.state.lock().repairs.add(format!("interfaces of {id}"), "an interface was missing");
+        Ok(())
     }
 
     /// Publishes `ports` on this machine and forwards them to the container's address. Replaces the

@@ -8,12 +8,14 @@ use super::super::bridge::Bridge;
 use super::super::conntrack::StaleConnections;
 use super::super::endpoints::EndpointTable;
 use super::super::ipv6::IPV6_MTU_MIN;
+use super::super::mesh::MeshReport;
 use super::super::nftables::anti_spoofing::PortAddress;
 use super::super::ports::{PortKey, Ports, Publication, port_keys};
 use super::super::{Endpoint, GATEWAY_NETWORK, NetworkDriver, NetworkError, NetworkSpec, disk};
 use super::bridges::{Bridges, FoundBridge};
 use super::links::Links;
 use super::network::NetworkConfig;
+use super::repair_log::RepairLog;
 use super::reserved_ports::ReservedPorts;
 use super::table::Table;
 use crate::container::{ContainerId, Protocol};
@@ -23,6 +25,7 @@ pub(super) struct NetworkState {
     pub(super) endpoints: EndpointTable,
     pub(super) ports: Ports,
     pub(super) reserved: ReservedPorts,
+    pub(super) repairs: RepairLog,
     /// Whether an attempt to turn on IPv6 for the default network has failed.
     pub(super) has_ipv6_failed: bool,
     /// The bridge of the default network. This bridge exists whenever any other network exists.
@@ -30,6 +33,8 @@ pub(super) struct NetworkState {
     bridges: Bridges,
     links: Links,
     table: Table,
+    /// The error of the last repair of the tables.
+    table_problem: Option<String>,
     /// Whether the bridges and the tables should exist.
     is_active: bool,
     /// Whether the bridges and the tables were created or checked since the start of this daemon.
@@ -53,6 +58,8 @@ impl NetworkState {
             bridges: Bridges::new(config.bridge_name.clone()),
             links: Links::default(),
             table: Table::new(config.nft_table.clone(), config.bridge_name.clone()),
+            table_problem: None,
+            repairs: RepairLog::default(),
             is_active: false,
             is_prepared: false,
             is_settled: false,
@@ -165,6 +172,15 @@ impl NetworkState {
         if self.is_active { self.repair().and_then(|()| self.bridges.take_failure(None)) } else { Ok(()) }
     }
 
+    /// Adds the bridges, the tables and their repairs to a report.
+    pub(super) fn add_to_report(&self, report: &mut MeshReport) {
+        if self.is_prepared && self.restored.is_empty() {
+            report.parts.extend(self.bridges.report().chain([self.table.report(self.table_problem.clone())]));
+        }
+        report.repairs.extend(self.repairs.iter().cloned());
+        report.repairs.sort_by_key(|repair| repair.time);
+    }
+
     fn repair(&mut self) -> Result<(), NetworkError> {
         self.is_active = true;
         self.repair_links()?;
@@ -186,7 +202,7 @@ impl NetworkState {
 
     fn read_links(&mut self) -> Result<(), NetworkError> {
         (self.is_settled, self.has_new_links) = (false, true);
-        let links = self.bridges.repair()?;
+        let links = self.bridges.repair(&mut self.repairs)?;
         self.table.forget(self.bridges.take_removed());
         self.links.repair(&links, &self.bridges)
     }
@@ -199,7 +215,12 @@ impl NetworkState {
             self.table.restrict_forwarding(self.bridges.foreign_traffic()?, ipv6);
         }
         let has_lost_port = self.links.take_lost_port();
-        self.table.repair(&self.ports, has_lost_port, || port_addresses(&self.links, &self.endpoints))?;
+        let repaired = self.table.repair(&self.ports, has_lost_port, || port_addresses(&self.links, &self.endpoints));
+        self.table_problem =
+            repaired.as_ref().err().map(|error| format!("failed to {error}: see the log of the daemon"));
+        if repaired? {
+            self.repairs.add(self.table.part_name(), "rules were missing or changed");
+        }
         if !self.is_settled {
             self.bridges.enable_forwarding()?;
             self.is_settled = true;

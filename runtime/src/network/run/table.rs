@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use super::super::bridge::{Bridge, FAMILY_IPV6};
 use super::super::conntrack::{self, StaleConnections};
 use super::super::forwarding::ForeignTraffic;
+use super::super::mesh::MeshPart;
 use super::super::net::{Socket, is_missing, is_unsupported};
 use super::super::netlink::Message;
 use super::super::netlink::wire::AF_INET;
@@ -45,6 +46,8 @@ pub(super) struct Table {
     snapshot: Option<Snapshot>,
     /// The kernel's change counter for all tables at the time of `snapshot`.
     generation: u32,
+    /// Whether a batch was sent since the start of the last repair.
+    has_sent: bool,
     legacy_checked: Option<Instant>,
     firewalld: Firewalld,
     /// Whether the last repair succeeded, and the desired state has not changed since then.
@@ -97,12 +100,15 @@ impl Table {
 
     /// Repairs the tables. If no table has changed since the last call, this needs only one
     /// request. `has_lost_port` means that the anti-spoofing table may contain a deleted port.
+    /// Returns whether the call has undone a change by another program.
     pub(super) fn repair(
         &mut self,
         ports: &Ports,
         has_lost_port: bool,
         port_addresses: impl FnOnce() -> BTreeSet<PortAddress>,
-    ) -> Result<(), NetworkError> {
+    ) -> Result<bool, NetworkError> {
+        let was_correct = self.is_repaired && self.snapshot.is_some() && !has_lost_port;
+        self.has_sent = false;
         self.is_repaired &= !self.firewalld.is_due();
         if has_lost_port || !self.is_repaired || self.snapshot.is_none() || self.read_generation()? != self.generation {
             self.is_repaired = false;
@@ -111,7 +117,20 @@ impl Table {
             self.repair_ipv6()?;
             self.is_repaired = true;
         }
-        self.repair_legacy()
+        self.repair_legacy().map(|()| was_correct && self.has_sent)
+    }
+
+    /// Returns the name of the tables in reports.
+    pub(super) fn part_name(&self) -> String {
+        format!("tables {}", self.name)
+    }
+
+    /// Describes the tables. `problem` is the error of the last repair. The numbers count the rules
+    /// for networks, but not the rules for published ports.
+    pub(super) fn report(&self, problem: Option<String>) -> MeshPart {
+        let wanted = self.base_chains.values().map(|chain| chain.rules.len()).sum();
+        let found = if problem.is_none() { wanted } else { 0 };
+        MeshPart { name: self.part_name(), network_id: None, wanted, found, problem }
     }
 
     /// Restricts the forwarding between interfaces that do not belong to Skep. `allowed` is the
@@ -255,7 +274,7 @@ impl Table {
             return Ok(());
         }
         self.socket().map_err(|error| (0, error))?.batch(messages)?;
-        self.generation = self.generation.wrapping_add(1);
+        (self.generation, self.has_sent) = (self.generation.wrapping_add(1), true);
         Ok(())
     }
 

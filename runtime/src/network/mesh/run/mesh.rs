@@ -41,6 +41,7 @@ pub struct Mesh(Arc<MeshInner>);
 #[derive(Debug)]
 struct MeshInner {
     state: Mutex<MeshState>,
+    network: Arc<Network>,
     thread: Mutex<Option<Thread>>,
 }
 
@@ -50,8 +51,14 @@ impl Mesh {
     /// private key of this machine, and should be on a tmpfs.
     #[must_use]
     pub fn new(network: Arc<Network>, key_file: PathBuf) -> Self {
-        let state = Mutex::new(MeshState::new(network, key_file));
-        Self(Arc::new(MeshInner { state, thread: Mutex::new(None) }))
+        let state = Mutex::new(MeshState::new(Arc::clone(&network), key_file));
+        Self(Arc::new(MeshInner { state, network, thread: Mutex::new(None) }))
+    }
+
+    /// Returns the bridges on which the mesh is built.
+    #[must_use]
+    pub fn network(&self) -> &Network {
+        &self.0.network
     }
 
     fn change(&self) -> MutexGuard<'_, MeshState> {
