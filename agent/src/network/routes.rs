@@ -70,7 +70,8 @@ impl NetworkView {
     /// starting or stopping, because these tasks may open outgoing connections.
     pub(super) fn endpoints(&self, network: ObjectId, service: ServiceId) -> Vec<OverlayEndpoint> {
         let endpoint = |task: &pb::NetworkEndpoint| {
-            let hardware = hardware_address(task.addresses.iter().find_map(|text| text.parse().ok())?);
+            let derived = hardware_address(task.addresses.iter().find_map(|text| text.parse().ok())?);
+            let hardware = <[u8; 6]>::try_from(task.mac.as_slice()).unwrap_or(derived);
             let peer = u16::try_from(task.peer).ok()?;
             Some(OverlayEndpoint { addresses: addresses(&task.addresses).collect(), hardware, peer })
         };

@@ -13,17 +13,18 @@ use crate::store::State;
 /// # Errors
 /// If the network does not exist, or if the request is malformed or too large.
 pub fn attachment(state: &State, request: pb::AttachmentRequest) -> Result<AttachedContainer, AccessError> {
-    let pb::AttachmentRequest { container_id: id, network: word, names, addresses } = request;
+    let pb::AttachmentRequest { container_id: id, network: word, names, addresses, mac } = request;
     let network = find_network(state, &word).ok_or(AccessError::NoNetwork)?;
     let read = |text: &String| Some(NetworkAddress { network, address: text.parse::<std::net::IpAddr>().ok()?.into() });
     let addresses: Option<Vec<NetworkAddress>> = addresses.iter().map(read).collect();
     let is_short = |text: &String| (1..=ATTACHMENT_TEXT_LEN_MAX).contains(&text.len());
     let bytes: usize = names.iter().map(String::len).sum();
     let fits = names.len() <= ATTACHMENT_NAMES_MAX
+        && [0, 6].contains(&mac.len())
         && bytes <= ATTACHMENT_NAMES_BYTES_MAX
         && names.iter().chain([&id]).all(is_short);
     let addresses = addresses.filter(|addresses| fits && addresses.len() <= 2).ok_or(AccessError::Attachment)?;
-    Ok(AttachedContainer { id, network, names, addresses })
+    Ok(AttachedContainer { id, network, names, addresses, mac: mac.try_into().ok() })
 }
 
 /// Returns the network whose name is `word`, or else the only network whose id begins with `word`.

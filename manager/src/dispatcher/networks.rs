@@ -178,6 +178,7 @@ fn container_endpoint(state: &State, network: ObjectId, node: NodeId, key: u128)
         peer: state.networks().number(node).unwrap_or(0).into(),
         ready: true,
         container_id: container.id.clone(),
+        mac: container.mac.map(Vec::from).unwrap_or_default(),
         ..gone
     }
 }

@@ -135,6 +135,18 @@ impl NetworkIndex {
         self.networks.get(&network).into_iter().flat_map(|entry| &entry.members).copied()
     }
 
+    /// Returns the nodes that have a container of a user on a network.
+    #[must_use]
+    pub fn container_nodes(&self, network: ObjectId) -> BTreeSet<NodeId> {
+        let first = NetworkMember::Container(NodeId::new(0), 0);
+        let members = self.networks.get(&network).into_iter().flat_map(|entry| entry.members.range(first..));
+        let node = |member: &NetworkMember| match member {
+            NetworkMember::Container(node, _) => Some(*node),
+            NetworkMember::Service(_) | NetworkMember::Task(_) => None,
+        };
+        members.filter_map(node).collect()
+    }
+
     /// Returns whether a task or service is on a network.
     #[must_use]
     pub fn has_member(&self, network: ObjectId, member: NetworkMember) -> bool {

@@ -142,14 +142,21 @@ impl TryFrom<pb::AttachedContainer> for AttachedContainer {
 
     fn try_from(part: pb::AttachedContainer) -> Result<Self, ConvertError> {
         let network = ObjectId::from_bytes(&part.network_id)?;
-        Ok(Self { id: part.id, network, names: part.names, addresses: each(part.addresses)? })
+        Ok(Self {
+            id: part.id,
+            network,
+            names: part.names,
+            addresses: each(part.addresses)?,
+            mac: part.mac.try_into().ok(),
+        })
     }
 }
 
 impl From<&AttachedContainer> for pb::AttachedContainer {
     fn from(part: &AttachedContainer) -> Self {
         let addresses = part.addresses.iter().map(Into::into).collect();
-        Self { id: part.id.clone(), network_id: part.network.to_bytes(), names: part.names.clone(), addresses }
+        let mac = part.mac.map(Vec::from).unwrap_or_default();
+        Self { id: part.id.clone(), network_id: part.network.to_bytes(), names: part.names.clone(), addresses, mac }
     }
 }
 

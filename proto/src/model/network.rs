@@ -286,6 +286,8 @@ pub struct AttachedContainer {
     pub names: Vec<String>,
     /// One address in each subnet of the network.
     pub addresses: Vec<NetworkAddress>,
+    /// The MAC address that the user has chosen.
+    pub mac: Option<[u8; 6]>,
 }
 
 impl AttachedContainer {

@@ -199,5 +199,5 @@ async fn toggle(target: &Target, mut client: TaskAccessClient<Channel>, containe
 fn attachment(container: usize, network: &str, is_connected: bool) -> pb::AttachmentRequest {
     let container_id = format!("container-{container}");
     let names = is_connected.then(|| container_id.clone()).into_iter().collect();
-    pb::AttachmentRequest { container_id, network: network.to_owned(), names, addresses: Vec::new() }
+    pb::AttachmentRequest { container_id, network: network.to_owned(), names, ..Default::default() }
 }

@@ -155,6 +155,7 @@ impl ClusterNetworks for NodeNetworks {
             network: request.network.clone(),
             names: own.into_iter().chain(request.aliases.iter().cloned()).collect(),
             addresses: addresses.into_iter().flatten().collect(),
+            mac: request.mac.map(Vec::from).unwrap_or_default(),
         };
         let late = |_| Err("the managers of the swarm do not answer; see `skep info`".to_owned());
         timeout(ATTACH_TIME_MAX, self.attach_container(&request)).await.unwrap_or_else(late)

@@ -57,9 +57,6 @@ impl Attachments {
         let cluster = self.cluster.lock().clone().ok_or_else(not_found)?;
         let given = cluster.attach(id, name, request).await.map_err(refused)?.ok_or_else(not_found)?;
         self.remember(id, given.network.clone());
-        if request.mac.is_some() {
-            return Err(refused("a container on an overlay network cannot choose its MAC address".to_owned()));
-        }
         let request = NetworkRequest { ipv4: given.ipv4, ipv6: given.ipv6, ..request.clone() };
         Ok(request.endpoint(given.network, given.names)?)
     }

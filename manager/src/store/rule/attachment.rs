@@ -8,6 +8,9 @@ use super::super::apply::ApplyContext;
 use super::super::error::{NetworkRefusal, Refusal};
 use crate::limits::ATTACHMENTS_MAX;
 
+/// The first bytes of the MAC addresses that nodes derive from IPv4 addresses.
+const DERIVED_MAC: [u8; 2] = [0x02, 0x53];
+
 impl ApplyContext<'_> {
     /// Stores the attachment that connects a container to a network, and removes the old
     /// attachment. If `wanted` has no DNS names, only removes the old attachment.
@@ -24,11 +27,32 @@ impl ApplyContext<'_> {
         if wanted.names.is_empty() {
             self.freed = true;
         } else {
+            self.check_mac(id, &wanted)?;
             wanted.addresses = self.container_addresses(&wanted, &before, containers.len())?;
             containers.push(wanted);
         }
         self.write_node(id, Some(node));
         Ok(())
+    }
+
+    /// Refuses a chosen MAC address that another interface on the network has or may get.
+    fn check_mac(&self, node: NodeId, wanted: &AttachedContainer) -> Result<(), NetworkRefusal> {
+        let Some((mac, (name, _))) = wanted.mac.zip(self.state.network(wanted.network)) else { return Ok(()) };
+        let has_it = |other: NodeId| {
+            let mut containers = self.state.node(other).into_iter().flat_map(|it| &it.status.containers);
+            containers
+                .any(|it| (it.network, it.mac) == (wanted.network, wanted.mac) && (other, &it.id) != (node, &wanted.id))
+        };
+        let why = if mac[0] & 1 == 1 || mac == [0; 6] {
+            "the MAC address is zero or a multicast address; use one that begins with 02"
+        } else if mac.starts_with(&DERIVED_MAC) {
+            "MAC addresses that begin with 02:53 are reserved; use another one"
+        } else if self.state.networks().container_nodes(wanted.network).into_iter().any(has_it) {
+            "another container on it has the same MAC address; use another one"
+        } else {
+            return Ok(());
+        };
+        Err(NetworkRefusal::Attach { name: name.to_owned(), why: why.to_owned() })
     }
 
     /// Chooses one address in each subnet for a container. The first choice is the requested

@@ -218,13 +218,29 @@ fn address_of_a_detached_container_is_freed() {
     let attach = |node, network, names: &[&str], address: Option<&str>| {
         let addresses = address.iter().map(|it| NetworkAddress { network, address: it.parse().unwrap() }).collect();
         let names = names.iter().map(ToString::to_string).collect();
-        Change::SetAttachment(node_id(node), Box::new(AttachedContainer { id: "c".into(), network, names, addresses }))
+        Change::SetAttachment(
+            node_id(node),
+            Box::new(AttachedContainer { id: "c".into(), network, names, addresses, mac: None }),
+        )
     };
     assert!(refusal(&mut world, vec![attach(1, closed, &["a"], None)]).contains("--attachable"));
     world.apply(vec![attach(1, open, &["a"], None), attach(1, open, &["b"], None)]);
     assert!(refusal(&mut world, vec![attach(2, open, &["c"], Some("10.1.0.2/32"))]).contains("10.1.0.2 is in use"));
     assert!(refusal(&mut world, vec![attach(2, open, &["c"], Some("10.1.0.1/32"))]).contains("is reserved"));
     world.apply(vec![attach(2, open, &["c"], Some("10.1.0.99/32"))]);
+    let with_mac = |node, mac| {
+        let mut change = attach(node, open, &["c"], None);
+        if let Change::SetAttachment(_, container) = &mut change {
+            container.mac = Some(mac);
+        }
+        vec![change]
+    };
+    // A container can repeat its own request.
+    for _ in 0..2 {
+        world.apply(with_mac(2, [2, 0, 0, 0, 0, 7]));
+    }
+    assert!(refusal(&mut world, with_mac(1, [2, 0, 0, 0, 0, 7])).contains("same MAC address"));
+    assert!(refusal(&mut world, with_mac(1, [2, 0x53, 10, 1, 0, 3])).contains("02:53 are reserved"));
     world.edit_node(1, |node| node.status.containers.clear());
     world.state = from_snapshot(&world.state);
     assert_eq!(world.state.free_addresses(open, 0), Ok(5));
