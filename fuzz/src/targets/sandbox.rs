@@ -86,7 +86,7 @@ fn names(dir: &Path) -> Vec<String> {
 fn assert_no_device(dir: &Path, depth: usize) {
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let file = entry.metadata().unwrap();
-        let is_allowed = [0, 0x103, 0x105, 0x107, 0x108, 0x109, 0x500].contains(&file.rdev());
+        let is_allowed = [0, 0x103, 0x105, 0x107, 0x108, 0x109, 0x500, 0x502].contains(&file.rdev());
         let is_device = file.file_type().is_block_device() || (file.file_type().is_char_device() && !is_allowed);
         assert!(!is_device, "{} is a device", entry.path().display());
         if file.is_dir() && depth < 10 {

@@ -2,12 +2,26 @@
 
 use std::sync::Arc;
 
+use skep_runtime::Resources;
+
 use super::container::{Container, RunStage};
-use super::containers::UpdateRequest;
 use super::create::valid_name;
 use super::engine::Engine;
 use crate::container::record::Record;
 use crate::container::{ContainerError, RestartPolicy};
+
+/// New values for an existing container. A field that is `None` keeps its old value.
+#[derive(Clone, Debug, Default)]
+pub struct UpdateRequest {
+    /// The new resource limits, which replace all old limits.
+    pub resources: Option<Resources>,
+    /// The new restart policy.
+    pub restart: Option<RestartPolicy>,
+    /// The alias of a link that the next run must not have.
+    pub removed_link: Option<String>,
+    /// The new value of `ContainerConfig::api_data`.
+    pub api_data: Option<String>,
+}
 
 impl Engine {
     /// Gives a container another name.

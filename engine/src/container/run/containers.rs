@@ -6,21 +6,20 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
+use skep_runtime::Runtime;
 use skep_runtime::container::{
     ExecSpec, LogTarget, ProcessInfo, ProgramStreams, ResourceUsage, StreamSelection, TerminalSize, read_logs,
 };
 use skep_runtime::logs::{LogItem, LogQuery};
-use skep_runtime::{Resources, Runtime};
 use tokio::sync::mpsc;
 
+use super::change::UpdateRequest;
 use super::container::{Awaited, Container, RunStage};
 use super::disk::RecordStore;
 use super::engine::{Engine, blocking};
 use super::execs::check_running;
 use super::machine::{LocalMachine, Machine};
-use crate::container::{
-    ContainerDetails, ContainerError, ContainerState, ExecDetails, NewContainer, RestartPolicy, WaitedExit,
-};
+use crate::container::{ContainerDetails, ContainerError, ContainerState, ExecDetails, NewContainer, WaitedExit};
 use crate::event::Events;
 use crate::network::Networks;
 use crate::volume::Volumes;
@@ -63,19 +62,6 @@ pub struct RemoveRequest {
     pub force: bool,
     /// Whether the anonymous volumes of the container are removed, too.
     pub volumes: bool,
-}
-
-/// New values for an existing container. A field that is `None` keeps its old value.
-#[derive(Clone, Debug, Default)]
-pub struct UpdateRequest {
-    /// The new resource limits, which replace all old limits.
-    pub resources: Option<Resources>,
-    /// The new restart policy.
-    pub restart: Option<RestartPolicy>,
-    /// The alias of a link that the next run must not have.
-    pub removed_link: Option<String>,
-    /// The new value of `ContainerConfig::api_data`.
-    pub api_data: Option<String>,
 }
 
 /// The condition that a client waits for.

@@ -34,8 +34,9 @@ mod supervision;
 mod tests;
 
 pub use access::FoundFiles;
+pub use change::UpdateRequest;
 pub use cluster_networks::ClusterNetworks;
-pub use containers::{Containers, ContainersConfig, RemoveRequest, StopRequest, UpdateRequest, WaitCondition};
+pub use containers::{Containers, ContainersConfig, RemoveRequest, StopRequest, WaitCondition};
 pub use files::{CommitRequest, WriteFilesOptions};
 
 use engine::blocking;
