@@ -32,14 +32,17 @@ impl VmFiles {
     /// Finds the files. If a file is missing, prints SKIP with the file name, or panics if
     /// `SKEP_REQUIRE_ALL` is set.
     pub(crate) fn find() -> Option<Self> {
-        match Self::try_find() {
-            Ok(files) => Some(files),
-            Err(missing) => {
-                assert!(env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs {missing}");
-                eprintln!("SKIP: this test needs {missing}");
-                None
-            }
+        Self::try_find().inspect_err(|missing| skip(missing)).ok()
+    }
+
+    /// Finds the disk image with firewalld. A missing image is reported as in [`Self::find`].
+    pub(crate) fn firewalld(&self) -> Option<PathBuf> {
+        let image = self.dir.join("firewalld.img");
+        if image.exists() {
+            return Some(image);
         }
+        skip("firewalld: run tests/vm/prepare-firewalld");
+        None
     }
 
     fn try_find() -> Result<Self, String> {
@@ -72,6 +75,11 @@ impl VmFiles {
             }
         }
     }
+}
+
+fn skip(missing: &str) {
+    assert!(env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs {missing}");
+    eprintln!("SKIP: this test needs {missing}");
 }
 
 fn emulator(dir: &Path) -> Option<Emulator> {

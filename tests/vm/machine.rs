@@ -34,6 +34,8 @@ pub(crate) struct Guest<'a> {
     pub(crate) program: (&'a str, &'a Path),
     /// The shell script with the tests.
     pub(crate) script: &'a str,
+    /// Image of a disk. The machine's changes are not written to the image.
+    pub(crate) disk: Option<&'a Path>,
 }
 
 /// The output of the machine, line by line.
@@ -60,6 +62,9 @@ pub(crate) fn run(files: &VmFiles, guest: &Guest<'_>) -> Transcript {
     command.args(["-M", "q35", "-accel", "tcg", "-cpu", "max", "-smp", "2", "-m", MEMORY_MIB]);
     command.args(["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio", "-append", KERNEL_ARGUMENTS]);
     command.arg("-kernel").arg(&files.kernel).arg("-initrd").arg(root.path());
+    if let Some(disk) = guest.disk {
+        command.arg("-drive").arg(format!("file={},format=raw,if=virtio,snapshot=on", disk.display()));
+    }
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("start the emulator");
     let mut emulator = Emulator(child);
     let record = File::create(files.dir.join(guest.name).with_extension("console")).expect("make the record");

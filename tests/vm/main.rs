@@ -33,6 +33,9 @@ const CGROUP_TESTS: [&str; 6] = [
 /// The tests of the whole product, in order. Later tests use the results of earlier tests.
 const PRODUCT: &str = concat!(include_str!("guest/lib"), include_str!("guest/product"), include_str!("guest/nested"));
 
+/// The tests of two nodes with their networks.
+const NETWORKS: &str = concat!(include_str!("guest/lib"), include_str!("guest/networks"));
+
 /// Panics if a test failed, if the virtual machine lacked a cgroup controller, or if the script did
 /// not reach its end.
 fn assert_all_passed(transcript: &Transcript) {
@@ -52,8 +55,12 @@ fn assert_all_passed(transcript: &Transcript) {
 fn container_tests_pass_on_cgroup_v2() {
     let Some(files) = VmFiles::find() else { return };
     let program = files::container_tests();
-    let guest =
-        Guest { name: "containers", program: ("containers", &program), script: include_str!("guest/containers") };
+    let guest = Guest {
+        name: "containers",
+        program: ("containers", &program),
+        script: include_str!("guest/containers"),
+        disk: None,
+    };
     let transcript = machine::run(&files, &guest);
     assert_all_passed(&transcript);
     let results = transcript.results();
@@ -64,6 +71,24 @@ fn container_tests_pass_on_cgroup_v2() {
 fn product_tests_pass_on_cgroup_v2() {
     let Some(files) = VmFiles::find() else { return };
     let skep = Path::new(env!("CARGO_BIN_EXE_skep"));
-    let guest = Guest { name: "product", program: ("skep", skep), script: PRODUCT };
+    let guest = Guest { name: "product", program: ("skep", skep), script: PRODUCT, disk: None };
+    assert_all_passed(&machine::run(&files, &guest));
+}
+
+#[test]
+fn networks_work_with_wireguard_and_without_ipvs() {
+    let Some(files) = VmFiles::find() else { return };
+    let skep = Path::new(env!("CARGO_BIN_EXE_skep"));
+    let guest = Guest { name: "networks", program: ("skep", skep), script: NETWORKS, disk: None };
+    assert_all_passed(&machine::run(&files, &guest));
+}
+
+/// `tests/run` leaves this test out, because Python is very slow in the emulator.
+#[test]
+fn networks_work_with_firewalld() {
+    let Some(files) = VmFiles::find() else { return };
+    let Some(disk) = files.firewalld() else { return };
+    let (skep, script) = (Path::new(env!("CARGO_BIN_EXE_skep")), [NETWORKS, include_str!("guest/firewalld")].concat());
+    let guest = Guest { name: "firewalld", program: ("skep", skep), script: &script, disk: Some(&disk) };
     assert_all_passed(&machine::run(&files, &guest));
 }

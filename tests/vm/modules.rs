@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// Modules for containers and their network. The kernel could load most of them on demand, but this
 /// needs `modprobe`, which the virtual machine does not have.
-const WANTED: [&str; 20] = [
+const WANTED: &[&str] = &[
     "overlay",
     "bridge",
     "br_netfilter",
@@ -29,6 +29,14 @@ const WANTED: [&str; 20] = [
     "nft_fib_inet",
     "nft_reject_inet",
     "nft_reject_ipv4",
+    "wireguard",
+    "tun",
+    // Modules for firewalld and its disk.
+    "nft_log",
+    "nf_log_syslog",
+    "nft_limit",
+    "virtio_pci",
+    "virtio_blk",
 ];
 
 /// Returns the files of the wanted modules below `root`. Each module comes after its dependencies.
