@@ -31,6 +31,9 @@ pub(super) struct OpenRequests {
     answered: BTreeMap<u64, u64>,
     /// For each connection: how many bytes had been sent when the agent first saw the connection.
     first_sent: BTreeMap<u64, u64>,
+    /// For each connection with a request that directly followed a response: how many bytes had
+    /// been sent. A later keep-alive probe of TCP would hide this request.
+    followed: BTreeMap<u64, u64>,
 }
 
 impl OpenRequests {
@@ -53,9 +56,27 @@ impl OpenRequests {
                 return false;
             }
         }
-        let is_unanswered = socket.since_received < socket.since_sent || socket.bytes_sent == 0;
+        if request_followed_response(socket) {
+            self.followed.insert(socket.cookie, socket.bytes_sent);
+        }
+        let is_unanswered = socket.since_received < socket.since_sent
+            || socket.bytes_sent == 0
+            || self.followed.get(&socket.cookie) == Some(&socket.bytes_sent);
         (is_unanswered && socket.bytes_received > 0) || socket.unsent > 0 || socket.since_sent < IDLE_AFTER
     }
+}
+
+/// Returns whether a request has arrived in the same clock tick of the kernel as the last response
+/// was sent, but after it. The times alone cannot distinguish this from a fast response.
+///
+/// A busy client acknowledges each response with its next request. If it has no further request,
+/// its acknowledgement comes some ticks later. Other clients acknowledge immediately, so the order
+/// stays unknown, and their connections count as idle.
+fn request_followed_response(socket: &TcpSocket) -> bool {
+    let acknowledgements = socket.packets_received.saturating_sub(socket.data_packets_received);
+    let is_busy_client = acknowledgements < socket.data_packets_received / 2;
+    let is_same_tick = [socket.since_received, socket.since_acknowledged] == [socket.since_sent; 2];
+    is_busy_client && is_same_tick && socket.since_sent >= IDLE_AFTER
 }
 
 #[cfg(test)]
@@ -81,6 +102,20 @@ mod tests {
         let samples = [((90, 0), (50_000, 50_000)), ((90, 700), (60_000, 10)), ((90, 700), (61_000, 1_000))];
         assert_eq!(remain(&samples.map(|(bytes, since)| connection(bytes, since))), [true, true, false]);
         assert_eq!(remain(&[connection((180, 700), (5_000, 9_000))]), [true], "second request of a connection");
+    }
+
+    #[test]
+    fn agent_waits_for_a_request_that_directly_follows_a_response() {
+        let sample = |sent, since, since_acknowledged, packets_received| TcpSocket {
+            since_acknowledged: Duration::from_millis(since_acknowledged),
+            packets_received,
+            data_packets_received: 20,
+            ..connection((900, sent), (since, since))
+        };
+        let (waiting, probed) = (sample(700, 900, 900, 23), sample(700, 20_000, 5_000, 24));
+        assert_eq!(remain(&[waiting, probed, sample(800, 900, 860, 25)]), [true, true, false]);
+        assert_eq!(remain(&[sample(700, 8, 8, 23), sample(700, 900, 860, 24)]), [true, false], "delayed ACK");
+        assert_eq!(remain(&[sample(700, 900, 900, 42)]), [false], "the client acknowledges each response");
     }
 
     #[test]

@@ -40,6 +40,10 @@ pub(super) struct TcpSocket {
     pub(super) bytes_received: u64,
     pub(super) since_sent: Duration,
     pub(super) since_received: Duration,
+    pub(super) since_acknowledged: Duration,
+    /// Number of all received packets, and of the packets with data among them.
+    pub(super) packets_received: u32,
+    pub(super) data_packets_received: u32,
 }
 
 /// Returns the request for all TCP sockets of one address family.
@@ -81,7 +85,8 @@ fn socket(body: &[u8]) -> Option<TcpSocket> {
         if family == FAMILIES[0] { field::<4>(body, 8)?.into() } else { Ipv6Addr::from(field::<16>(body, 8)?).into() };
     let info = tcp_info(body.get(DESCRIPTION_LEN..)?).unwrap_or_default();
     let count = |at| field(info, at).map_or(0, u64::from_ne_bytes);
-    let age = |at| Duration::from_millis(field(info, at).map_or(0, u32::from_ne_bytes).into());
+    let number = |at| field(info, at).map_or(0, u32::from_ne_bytes);
+    let age = |at| Duration::from_millis(number(at).into());
     Some(TcpSocket {
         cookie: u64::from_ne_bytes(field(body, 44)?),
         is_listening: state == LISTEN,
@@ -93,6 +98,9 @@ fn socket(body: &[u8]) -> Option<TcpSocket> {
         bytes_received: count(128),
         since_sent: age(44),
         since_received: age(52),
+        since_acknowledged: age(56),
+        packets_received: number(140),
+        data_packets_received: number(152),
     })
 }
 

@@ -32,7 +32,7 @@ pub(super) const UDP_PORT: (u16, u16) = (8082, 82);
 /// The script of `web`. The slow port opens last, because the first open port makes the task ready.
 /// It does not handle the stop signal, so its requests depend on the node's draining.
 const WEB: &str = "(until busybox netstat -tln | busybox grep -q ':80 '; do sleep 0.1; done; \
-    exec nc -ll -p 81 -e sh -c 'read line; echo $SKEP_TASK') & exec /skep hello";
+    exec nc -ll -p 81 -e sh -c 'while read line; do echo $SKEP_TASK; done') & exec /skep hello";
 
 /// Maximum number of connections until a virtual address must have reached each task.
 const CONNECTIONS_MAX: usize = 100;

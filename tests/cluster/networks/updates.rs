@@ -27,8 +27,13 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 struct LongRequest(TcpStream);
 
 impl LongRequest {
-    fn begin(target: (Ipv4Addr, u16)) -> Result<Self> {
+    /// Begins the request directly after `earlier` short requests on the same connection.
+    fn begin(target: (Ipv4Addr, u16), earlier: usize) -> Result<Self> {
         let mut stream = connect(target, SOON).with_context(|| format!("connect to {target:?}"))?;
+        for _ in 0..earlier {
+            stream.write_all(b"\n")?;
+            BufReader::new(&stream).read_line(&mut String::new())?;
+        }
         stream.write_all(b"request")?;
         Ok(Self(stream))
     }
@@ -41,11 +46,11 @@ impl LongRequest {
     }
 }
 
-/// Begins a long request from `client` to each task, over the encrypted network.
+/// Begins a long request from `client` to each task, on a busy connection of the encrypted network.
 fn occupy(client: &RunningTask, tasks: &[RunningTask]) -> Vec<LongRequest> {
     let begin = |task: &RunningTask| {
         let target = (task.address(ENCRYPTED)?, SLOW_PORT.1);
-        client.inside(|| LongRequest::begin(target))
+        client.inside(|| LongRequest::begin(target, 100))
     };
     tasks.iter().map(|task| eventually("a long request", || begin(task))).collect()
 }
@@ -79,8 +84,8 @@ pub(super) fn rolling_update_loses_no_request_and_moves_udp_flows(lab: &mut Lab)
     expect_udp_answers(&flows, &old.web, b"old");
 
     let mut requests = occupy(client, &old.web);
-    requests.push(client.inside(|| LongRequest::begin((address, SLOW_PORT.1))).unwrap());
-    requests.extend(nodes.iter().map(|node| lab.outside(|| LongRequest::begin((*node, SLOW_PORT.0))).unwrap()));
+    requests.push(client.inside(|| LongRequest::begin((address, SLOW_PORT.1), 0)).unwrap());
+    requests.extend(nodes.iter().map(|node| lab.outside(|| LongRequest::begin((*node, SLOW_PORT.0), 0)).unwrap()));
     let published: Vec<_> = nodes.iter().map(|node| (*node, HTTP_PORT.0)).collect();
     let (flows, published) = (&flows, &published);
     let answered = thread::scope(|scope| {
