@@ -239,6 +239,8 @@ fn registry_error(error: &RegistryError) -> HttpError {
             RegistryError::NotFound { .. } => {
                 HttpError::not_found(format!("manifest for {image} not found: manifest unknown: manifest unknown"))
             }
+            // The text of these errors is only a reason, so the message also needs the operation.
+            RegistryError::Search(_) => other(registry_error(source).status, error),
             source => registry_error(source),
         },
         RegistryError::Push { source, .. } => registry_error(source),
@@ -368,6 +370,14 @@ mod tests {
         let unreachable = RegistryError::Unreachable { server: "x".into(), reason: "refused".into() };
         let pull = RegistryError::Pull { image: "x/y:1".into(), source: Arc::new(unreachable) };
         check(pull, 500, "failed to reach x: refused");
+        let other = SearchError::NoPlatform {
+            wanted: skep_runtime::image::oci::Platform::parse("linux/arm").unwrap(),
+            present: "b".into(),
+        };
+        let pull = RegistryError::Pull { image: "y:1".into(), source: Arc::new(other.into()) };
+        let text =
+            "failed to pull y:1: it does not exist for linux/arm, only for b; choose another one with --platform";
+        check(pull, 404, text);
         let missing = RegistryError::NotFound { server: "x".into(), what: "y:1".into(), detail: String::new() };
         let pull = RegistryError::Pull { image: "x/y:1".into(), source: Arc::new(missing) };
         check(pull, 404, "manifest for x/y:1 not found: manifest unknown: manifest unknown");
