@@ -135,16 +135,10 @@ impl NetworkIndex {
         self.networks.get(&network).into_iter().flat_map(|entry| &entry.members).copied()
     }
 
-    /// Returns the nodes that have a container of a user on a network.
-    #[must_use]
-    pub fn container_nodes(&self, network: ObjectId) -> BTreeSet<NodeId> {
+    /// Returns the containers of users on a network.
+    pub fn containers(&self, network: ObjectId) -> impl Iterator<Item = NetworkMember> {
         let first = NetworkMember::Container(NodeId::new(0), 0);
-        let members = self.networks.get(&network).into_iter().flat_map(|entry| entry.members.range(first..));
-        let node = |member: &NetworkMember| match member {
-            NetworkMember::Container(node, _) => Some(*node),
-            NetworkMember::Service(_) | NetworkMember::Task(_) => None,
-        };
-        members.filter_map(node).collect()
+        self.networks.get(&network).into_iter().flat_map(move |entry| entry.members.range(first..)).copied()
     }
 
     /// Returns whether a task or service is on a network.

@@ -7,6 +7,7 @@ use skep_proto::model::{AttachedContainer, NetworkAddress, Node, NodeId};
 use super::super::apply::ApplyContext;
 use super::super::error::{NetworkRefusal, Refusal};
 use crate::limits::ATTACHMENTS_MAX;
+use crate::store::NetworkMember;
 
 /// The first bytes of the MAC addresses that nodes derive from IPv4 addresses.
 const DERIVED_MAC: [u8; 2] = [0x02, 0x53];
@@ -38,7 +39,8 @@ impl ApplyContext<'_> {
     /// Refuses a chosen MAC address that another interface on the network has or may get.
     fn check_mac(&self, node: NodeId, wanted: &AttachedContainer) -> Result<(), NetworkRefusal> {
         let Some((mac, (name, _))) = wanted.mac.zip(self.state.network(wanted.network)) else { return Ok(()) };
-        let has_it = |other: NodeId| {
+        let has_it = |member: NetworkMember| {
+            let NetworkMember::Container(other, _) = member else { return false };
             let mut containers = self.state.node(other).into_iter().flat_map(|it| &it.status.containers);
             containers
                 .any(|it| (it.network, it.mac) == (wanted.network, wanted.mac) && (other, &it.id) != (node, &wanted.id))
@@ -47,7 +49,7 @@ impl ApplyContext<'_> {
             "the MAC address is zero or a multicast address; use one that begins with 02"
         } else if mac.starts_with(&DERIVED_MAC) {
             "MAC addresses that begin with 02:53 are reserved; use another one"
-        } else if self.state.networks().container_nodes(wanted.network).into_iter().any(has_it) {
+        } else if self.state.networks().containers(wanted.network).any(has_it) {
             "another container on it has the same MAC address; use another one"
         } else {
             return Ok(());

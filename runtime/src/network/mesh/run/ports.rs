@@ -106,7 +106,7 @@ impl IngressPorts {
     /// Returns the UDP ports whose rules have changed.
     pub(super) fn update(
         &mut self,
-        mut contents: [&mut TableContent; 2],
+        contents: [&mut TableContent; 2],
         peers: &IngressPeers<'_>,
         pass: &mut Pass<'_>,
     ) -> BTreeSet<u16> {
