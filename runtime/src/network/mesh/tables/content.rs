@@ -160,10 +160,10 @@ mod tests {
     #[test]
     fn appended_changes_lead_from_the_first_state_to_the_last() {
         let (mut content, mut all) = (TableContent::default(), ContentChanges::default());
-        content.put_list(Set::PortBackends, b"web", values([1]));
+        content.put_list(BACKENDS, b"web", values([1]));
         content.take_changes();
         for list in [values([2, 3]), values([4])] {
-            content.put_list(Set::PortBackends, b"web", list);
+            content.put_list(BACKENDS, b"web", list);
             all.append(&content.take_changes());
         }
         assert_eq!(all.elements.into_values().collect::<Vec<_>>(), [(Some(vec![1]), Some(vec![4]))]);
