@@ -15,6 +15,8 @@
 //! }
 //! ```
 //!
+//! The first rules accept the usual frames, so their cost does not grow with the number of networks.
+//!
 //! On a network that isolates its containers, the chain also drops frames that are not addressed to
 //! the machine. The kernel's flag for isolated ports would be simpler. But with
 //! `bridge-nf-call-iptables`, that flag also blocks connections to a published port on the same
@@ -49,6 +51,10 @@ const FIRST: i32 = -300;
 /// Maximum number of elements in one message. Each element has at most 32 bytes, so all elements
 /// together are far below the limit of 64 KiB for an attribute.
 const ELEMENTS_MAX: usize = 1000;
+
+/// The bits that are fixed in the interface groups of all bridge ports, and their values.
+const GROUP_MASK: u32 = 0xc000_0000;
+const GROUP_BITS: u32 = 0x4000_0000;
 
 const META_PROTOCOL: u32 = 1;
 const META_IIF: u32 = 4;
@@ -89,8 +95,17 @@ impl OwnSet {
     /// `offset` in the header `base`.
     fn lacks(self, program: Expressions, base: u32, offset: u32) -> Expressions {
         const NOT_IN_SET: u32 = 1;
+        self.look_up(program, (base, offset), NOT_IN_SET)
+    }
+
+    /// Matches if an address in the packet belongs to the bridge port.
+    fn has(self, program: Expressions, base: u32, offset: u32) -> Expressions {
+        self.look_up(program, (base, offset), 0)
+    }
+
+    fn look_up(self, program: Expressions, (base, offset): (u32, u32), flags: u32) -> Expressions {
         let (name, _, length) = self.layout();
-        let lookup = Attributes::new().text(1, name).be32(2, REGISTER).be32(5, NOT_IN_SET);
+        let lookup = Attributes::new().text(1, name).be32(2, REGISTER).be32(5, flags);
         program.meta(META_IIF).payload(SECOND_WORD, base, offset, length).then("lookup", &lookup)
     }
 }
@@ -108,6 +123,35 @@ impl PortAddress {
         // Each part of a key is padded to a multiple of four bytes.
         let hardware = element(OwnSet::Hardware, &[&endpoint.mac[..], &[0; 2]].concat());
         addresses.map(|(set, address)| element(set, &octets(address))).chain([hardware]).collect()
+    }
+}
+
+/// A kind of frame that needs no further checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AllowedFrame {
+    /// The frame does not come from a container, but for example from a VXLAN device.
+    ForeignPort,
+    /// An IPv4 packet whose source address and hardware address belong to the port.
+    Own,
+    /// Like `Own`, but only frames for the machine. Isolated containers may send these, too.
+    OwnForMachine,
+}
+
+impl AllowedFrame {
+    /// Returns the expressions that match the frames.
+    pub(super) fn condition(self) -> Expressions {
+        let own = |program: Expressions| {
+            let ipv4 = program.meta(META_PROTOCOL).compare(EQUAL, &IPV4);
+            OwnSet::Hardware.has(OwnSet::Ipv4.has(ipv4, 1, SOURCE), 0, 6)
+        };
+        match self {
+            Self::ForeignPort => {
+                let fixed = Expressions::new().meta(META_IIFGROUP).mask(&GROUP_MASK.to_ne_bytes());
+                fixed.compare(DIFFERENT, &GROUP_BITS.to_ne_bytes())
+            }
+            Self::Own => own(Expressions::new()),
+            Self::OwnForMachine => own(Expressions::new().meta(META_PKTTYPE).compare(EQUAL, &FOR_MACHINE)),
+        }
     }
 }
 
@@ -170,23 +214,26 @@ impl PortRule {
 /// group numbers that administrators choose.
 pub(crate) fn group(bridge: &str) -> u32 {
     let hash = bridge.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
-    (hash & 0x3fff_ffff) | 0x4000_0000
+    (hash & !GROUP_MASK) | GROUP_BITS
 }
 
 /// Returns the chains of the table.
 pub(crate) fn chains(bridges: &[Bridge]) -> BTreeMap<String, Chain> {
-    let rules = bridges.iter().flat_map(|bridge| {
-        let mut frames = vec![ForbiddenFrame::Hardware];
+    let rule = |bridge: &Bridge, frame| Rule::Port(PortRule { group: group(&bridge.name), frame });
+    let mut rules = vec![Rule::AcceptFrame(AllowedFrame::ForeignPort), Rule::AcceptFrame(AllowedFrame::OwnForMachine)];
+    for bridge in bridges.iter().filter(|bridge| bridge.isolates_containers) {
+        let frames = [ForbiddenFrame::ForContainer, ForbiddenFrame::Broadcast, ForbiddenFrame::Multicast];
+        rules.extend(frames.map(|frame| rule(bridge, frame)));
+    }
+    rules.push(Rule::AcceptFrame(AllowedFrame::Own));
+    for bridge in bridges {
+        rules.push(rule(bridge, ForbiddenFrame::Hardware));
         for subnet in bridge.subnets.iter().map(IpNet::trunc) {
-            frames.extend([ForbiddenFrame::Source(subnet), ForbiddenFrame::Claim(subnet)]);
+            rules.extend([rule(bridge, ForbiddenFrame::Source(subnet)), rule(bridge, ForbiddenFrame::Claim(subnet))]);
         }
-        if bridge.isolates_containers {
-            frames.extend([ForbiddenFrame::ForContainer, ForbiddenFrame::Broadcast, ForbiddenFrame::Multicast]);
-        }
-        frames.into_iter().map(|frame| Rule::Port(PortRule { group: group(&bridge.name), frame }))
-    });
+    }
     let hook = NetfilterHook { kind: "filter".to_owned(), number: 0, priority: FIRST, accepts: true };
-    BTreeMap::from([("guard".to_owned(), Chain { hook: Some(hook), rules: rules.collect() })])
+    BTreeMap::from([("guard".to_owned(), Chain { hook: Some(hook), rules })])
 }
 
 /// Creates a request that lists the elements of a set.

@@ -13,6 +13,7 @@
 //!   map address_ports { type ipv4_addr . inet_proto . inet_service : verdict;
 //!                       elements = { 127.0.0.1 . tcp . 8081 : goto tcp-127.0.0.1-8081 } }
 //!   chain guard       { hook prerouting, raw:    iifname skep0 ip daddr 127.0.0.0/8 drop
+//!                                                iifname skep0, from the address of a container: accept
 //!                                                iifname skep0, and a reply to the source would not return to skep0: drop }
 //!   chain prerouting  { hook prerouting, dstnat: ip daddr 127.0.0.0/8 accept
 //!                                                fib daddr type local  ip daddr . meta l4proto . th dport vmap @address_ports

@@ -8,7 +8,7 @@ use ipnet::{IpNet, Ipv4Net};
 use super::super::bridge::{GROUP, octets};
 use super::super::netlink::Attributes;
 use super::super::ports::{ANY, PortBackend, PortKey};
-use super::anti_spoofing::PortRule;
+use super::anti_spoofing::{AllowedFrame, PortRule};
 use super::wire::{self, NFTA_LIST_ELEM, value, verdict};
 use crate::container::Protocol;
 use crate::image::digest::Digest;
@@ -69,6 +69,9 @@ pub(crate) enum Rule {
     /// to the bridge. Such a source address is forged, because it belongs to this machine, the
     /// loopback interface or another network.
     GuardSource { bridge: String },
+    /// Accepts an IPv4 packet whose source is a container address of this bridge. Most packets then
+    /// need no route lookup by `GuardSource`. `address` is the machine's address on the bridge.
+    AcceptSubnet { bridge: String, address: IpNet },
     /// Skips destination NAT for packets to 127.0.0.0/8, so that these packets reach no published
     /// port. This rule applies only to packets from other machines. The rule protects ports that
     /// are published on 127.0.0.1, even if another program has enabled `route_localnet` for all
@@ -124,9 +127,11 @@ pub(crate) enum Rule {
     /// Excludes the packets on a bridge from connection tracking, and so from all address
     /// translation. This is needed because an overlay network can use the same addresses as a
     /// network of the machine.
-    DoNotTrack { bridge: String },
+    AcceptUntracked { bridge: String },
     /// Drops forbidden frames from the ports of a bridge.
     Port(PortRule),
+    /// Accepts frames that no later `Port` rule would drop.
+    AcceptFrame(AllowedFrame),
 }
 
 impl Rule {
@@ -142,6 +147,10 @@ impl Rule {
         let program = match self {
             Self::GuardLoopback { bridge } => drop_packet(from(bridge).address(DESTINATION, LOOPBACK)),
             Self::GuardSource { bridge } => drop_packet(has_forged_source(bridge)),
+            Self::AcceptSubnet { bridge, address } => {
+                let inside = from(bridge).address(SOURCE, *address).payload(REGISTER, 1, SOURCE, 4);
+                accept(inside.compare(DIFFERENT, &octets(address.addr())))
+            }
             Self::IgnoreLoopback => accept(Expressions::new().address(DESTINATION, LOOPBACK)),
             Self::DispatchAddress => dispatch(PortMap::OneAddress),
             Self::Dispatch => dispatch(PortMap::AnyAddress),
@@ -169,8 +178,9 @@ impl Rule {
             Self::JumpTo { bridge, chain } => jump(to(bridge), chain),
             Self::DropLeaving { bridge } => drop_packet(interface(Expressions::new(), META_OIFNAME, DIFFERENT, bridge)),
             Self::DropFrom { bridge } => drop_packet(from(bridge)),
-            Self::DoNotTrack { bridge } => from(bridge).then("notrack", &Attributes::new()),
+            Self::AcceptUntracked { bridge } => accept(from(bridge).then("notrack", &Attributes::new())),
             Self::Port(rule) => drop_packet(rule.condition()),
+            Self::AcceptFrame(frame) => accept(frame.condition()),
         };
         program.0
     }
@@ -222,7 +232,7 @@ impl Expressions {
 
     /// Clears all bits of the register that are not set in `mask`. The mask has the same byte order
     /// as the register's value.
-    fn mask(self, mask: &[u8]) -> Self {
+    pub(super) fn mask(self, mask: &[u8]) -> Self {
         let attributes = Attributes::new().be32(1, REGISTER).be32(2, REGISTER).be32(3, length(mask));
         self.then("bitwise", &attributes.nest(4, &value(mask)).nest(5, &value(&vec![0; mask.len()])))
     }

@@ -80,10 +80,11 @@ fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffi
         let name = || bridge.name.clone();
         let subnet = bridge.addresses().find(|address| address.addr().is_ipv6() == is_ipv6);
         if bridge.is_overlay {
-            guard.push(Rule::DoNotTrack { bridge: name() });
+            guard.push(Rule::AcceptUntracked { bridge: name() });
             input.push(Rule::DropFrom { bridge: name() });
         } else if let Some(subnet) = subnet {
             guard.extend((!is_ipv6).then(|| Rule::GuardLoopback { bridge: name() }));
+            guard.extend((!is_ipv6).then(|| Rule::AcceptSubnet { bridge: name(), address: subnet }));
             guard.push(Rule::GuardSource { bridge: name() });
             masquerade.extend(masquerade_rules(bridge, subnet.trunc()));
         }
