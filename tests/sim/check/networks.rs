@@ -100,7 +100,7 @@ pub(super) fn invariant_node_keeps_only_its_own_networks(agent: &SimAgent, state
     let mut known = BTreeSet::new();
     for change in daemon.networks.to_update().changes.into_iter().filter_map(|change| change.change) {
         match change {
-            Change::Network(object) => known.extend(ObjectId::from_bytes(&object.id)),
+            Change::Network(object) => known.extend(object.meta.iter().flat_map(|meta| ObjectId::from_bytes(&meta.id))),
             Change::Endpoint(endpoint) => {
                 let task = TaskId::from_bytes(&endpoint.task_id).ok().and_then(|id| state.task(id));
                 let task = task.filter(|task| task.holds_resources());
