@@ -208,7 +208,8 @@ impl Overlays {
                 urgent.push(id.clone());
             }
         }
-        urgent.iter().for_each(|id| self.update_client(id, pass));
+        let mut layouts = LayoutCache::new();
+        urgent.iter().for_each(|id| self.update_client(id, &mut layouts, pass));
         if self.behind.len() <= MEMBERS_AT_ONCE {
             self.catch_up(pass);
         }
@@ -221,16 +222,18 @@ impl Overlays {
 
     /// Updates the tables of the containers that have waited longest.
     pub(super) fn catch_up(&mut self, pass: &mut Pass<'_>) {
+        let mut layouts = LayoutCache::new();
         for _ in 0..MEMBERS_AT_ONCE {
             let Some(id) = self.behind.pop_front() else { return };
             if self.clients.get(&id).is_some_and(|client| client.unsent.is_some()) {
-                self.update_client(&id, pass);
+                self.update_client(&id, &mut layouts, pass);
             }
         }
     }
 
     /// Updates the table of one container, and then queues the deletion of its stale flows.
-    fn update_client(&mut self, id: &ContainerId, pass: &mut Pass<'_>) {
+    /// Containers on the same overlays share their layout through `layouts`.
+    fn update_client(&mut self, id: &ContainerId, layouts: &mut LayoutCache<BTreeSet<String>>, pass: &mut Pass<'_>) {
         let Some(client) = self.clients.get_mut(id) else { return };
         let UnsentChanges { changes, stale } = client.unsent.take().unwrap_or_default();
         let overlays = client.network_ids.iter().filter_map(|network| self.by_id.get(network));
@@ -243,7 +246,7 @@ impl Overlays {
         if !was_waiting && !client.stale.is_empty() {
             self.waiting.push_back(id.clone());
         }
-        let layout = balancer::layout(&contents);
+        let layout = layouts.get(client.network_ids.clone(), || balancer::layout(&contents));
         client.table.update(Some(WantedTable { layout, contents: &contents, changes: &[&changes] }), pass);
     }
 
