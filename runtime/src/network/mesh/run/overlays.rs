@@ -11,6 +11,7 @@ use super::super::claims::Claims;
 use super::super::device::{DeviceRole, DeviceSpec, Transport, VXLAN};
 use super::super::model::{MeshNames, Overlay};
 use super::super::tables::content::{ContentChanges, TableContent};
+use super::super::tables::layout::LayoutCache;
 use super::super::tables::{balancer, guard};
 use super::super::{MeshError, MeshPart};
 use super::device::{self, LinkAccess, Locate, VxlanDevice};
