@@ -17,7 +17,7 @@ pub(crate) const IPV6_MTU_MIN: u32 = 1280;
 pub(crate) const PREFIX_LEN: u8 = 64;
 
 /// The range that contains all subnets.
-const OWN_RANGE: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd73, 0x6b65, 0, 0, 0, 0, 0, 0), 32);
+pub(crate) const OWN_RANGE: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd73, 0x6b65, 0, 0, 0, 0, 0, 0), 32);
 
 /// Returns the address `host` in the IPv6 subnet that belongs to the IPv4 network `network`.
 pub(crate) fn own_address(network: Ipv4Addr, host: u32) -> Ipv6Addr {

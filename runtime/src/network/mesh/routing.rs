@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::model::{ANSWER_HOP, ANSWER_MARK, LocalPeer, address_from, answer_hop_ipv6, ingress_ipv6, octets};
 use super::tables::layout::IpVersion;
-use crate::network::ipv6::PREFIX_LEN;
+use crate::network::ipv6::{OWN_RANGE, PREFIX_LEN};
 use crate::network::netlink::wire::{
     AF_INET, IFA_ADDRESS, IFA_LOCAL, NLM_F_CREATE, NLM_F_EXCL, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF,
     RTM_GETADDR, RTM_GETROUTE, RTM_NEWADDR, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT,
@@ -24,6 +24,7 @@ const RTM_DELROUTE: u16 = 25;
 const RTA_PRIORITY: u16 = 6;
 const RTA_PREFSRC: u16 = 7;
 const RTA_TABLE: u16 = 15;
+const FRA_DST: u16 = 1;
 const FRA_SRC: u16 = 2;
 const FRA_IIFNAME: u16 = 3;
 const FRA_PRIORITY: u16 = 6;
@@ -156,23 +157,28 @@ pub(super) fn delete_rules(version: IpVersion, name: &str) -> Vec<Message> {
 /// 1. Packets from the ingress device use the main table. This rule is needed because these packets
 ///    also get a mark, to pass the reverse path filter.
 /// 2. All other marked packets use [`ANSWER_TABLE`].
-/// 3. IPv6 packets from the ingress address use this table, too. The relay needs a route before its
-///    answers get their mark, and the main table may have no route to the client.
+/// 3. IPv6 packets from the ingress network to Skep's own addresses use the main table. The check of
+///    a container's source address looks up such a route.
+/// 4. All other IPv6 packets from the ingress network use [`ANSWER_TABLE`]. The relay needs a route
+///    before its answers get their mark, and the main table may have no route to the client.
 fn rules(version: IpVersion, (kind, flags): (u16, u16), name: &str) -> Vec<(&'static str, Message)> {
     let family = if version == IpVersion::V4 { AF_INET } else { AF_INET6 };
-    let rule = |place: u32, source_len: u8, table: u32, list: Attributes| {
-        let head = [family, 0, source_len, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
+    let rule = |place: u32, [source_len, target_len]: [u8; 2], table: u32, list: Attributes| {
+        let head = [family, target_len, source_len, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
         Message::new(kind, flags, &head, &list.u32(FRA_TABLE, table).u32(FRA_PRIORITY, RULE_PRIORITY + place))
     };
     let arriving = Attributes::new().text(FRA_IIFNAME, name);
     let marked = Attributes::new().u32(FRA_FWMARK, ANSWER_MARK.0).u32(FRA_FWMASK, ANSWER_MARK.1);
     let mut rules = vec![
-        ("the routing rule for arriving packets", rule(0, 0, RT_TABLE_MAIN.into(), arriving)),
-        ("the routing rule for answers", rule(1, 0, ANSWER_TABLE, marked)),
+        ("the routing rule for arriving packets", rule(0, [0, 0], RT_TABLE_MAIN.into(), arriving)),
+        ("the routing rule for answers", rule(1, [0, 0], ANSWER_TABLE, marked)),
     ];
     if version == IpVersion::V6 {
         let relayed = Attributes::new().bytes(FRA_SRC, &ingress_ipv6(0).octets());
-        rules.push(("the routing rule for the relay", rule(2, PREFIX_LEN, ANSWER_TABLE, relayed)));
+        let inner = relayed.clone().bytes(FRA_DST, &OWN_RANGE.addr().octets());
+        let lengths = [PREFIX_LEN, OWN_RANGE.prefix_len()];
+        rules.push(("the routing rule for containers", rule(2, lengths, RT_TABLE_MAIN.into(), inner)));
+        rules.push(("the routing rule for the relay", rule(3, [PREFIX_LEN, 0], ANSWER_TABLE, relayed)));
     }
     rules
 }
