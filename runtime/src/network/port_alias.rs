@@ -8,20 +8,20 @@
 //! table ip skep-alias {
 //!   chain output { hook output: ip daddr 127.0.0.11 th dport 53    th dport set 61053
 //!                               ip saddr 127.0.0.11 th sport 61053 th sport set 53
-//!                               ip saddr 127.0.0.11 icmp type destination-unreachable drop }
+//!                               ip saddr 127.0.0.11 icmp type 3 @th,240,16 61053 @th,240,16 set 53 }
 //! }
 //! ```
-//! The checksum stays unchanged, because the loopback interface never checks it. The last rule is
-//! optional.
+//! The checksums of TCP and UDP stay unchanged, because the loopback interface never checks them.
+//! The last rule is optional.
 
 use std::net::Ipv4Addr;
 
 use super::netlink::wire::{NLM_F_CREATE, NLM_F_EXCL};
 use super::netlink::{Attributes, Message};
 use super::nftables::wire::{
-    NF_DROP, NF_INET_LOCAL_OUT, NFT_MSG_NEWCHAIN, NFT_MSG_NEWRULE, NFT_MSG_NEWTABLE, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME,
+    NF_INET_LOCAL_OUT, NFT_MSG_NEWCHAIN, NFT_MSG_NEWRULE, NFT_MSG_NEWTABLE, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME,
     NFTA_CHAIN_TABLE, NFTA_CHAIN_TYPE, NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY, NFTA_LIST_ELEM, NFTA_RULE_CHAIN,
-    NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_TABLE_NAME, message, value, verdict,
+    NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_TABLE_NAME, message, value,
 };
 
 const TABLE: &str = "skep-alias";
@@ -35,6 +35,8 @@ const LAST: u32 = 500;
 type HeaderField = (u32, u32);
 const PROTOCOL: HeaderField = (1, 9);
 const ICMP_TYPE: HeaderField = (2, 0);
+/// The destination port of the packet that an ICMP error quotes.
+const QUOTED_PORT: HeaderField = (2, 30);
 const SOURCE: (HeaderField, HeaderField) = ((1, 12), (2, 0));
 const DESTINATION: (HeaderField, HeaderField) = ((1, 16), (2, 2));
 
@@ -56,7 +58,7 @@ pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16, is_silent: bool
             change_port(protocol, SOURCE, address, (port, alias)),
         ]
     });
-    let rules = rules.chain(is_silent.then(|| drop_refusals(address)));
+    let rules = rules.chain((!is_silent).then(|| report_refusals(address, (port, alias))));
     [table, message(NFT_MSG_NEWCHAIN, NLM_F_CREATE, &chain)].into_iter().chain(rules).collect()
 }
 
@@ -75,13 +77,18 @@ fn change_port(
     rule(&add(list, "payload", &place(port_field, 2).be32(5, REGISTER)))
 }
 
-/// Returns the rule that drops the ICMP messages "destination unreachable" from `address`.
-fn drop_refusals(address: Ipv4Addr) -> Message {
-    let (icmp, unreachable, verdict_register) = (1, 3, 0);
+/// Returns the rule that changes the port in the ICMP messages "destination unreachable" from `old`
+/// to `new`. Such a message quotes the refused packet with its changed port. Without this rule, the
+/// kernel finds no socket for the message, so the client gets no error.
+fn report_refusals(address: Ipv4Addr, (old, new): (u16, u16)) -> Message {
+    let (icmp, unreachable, internet_checksum, checksum_offset) = (1, 3, 1, 2);
     let list = require(Attributes::new(), SOURCE.0, 4, &address.octets());
     let list = require(list, PROTOCOL, 1, &[icmp]);
     let list = require(list, ICMP_TYPE, 1, &[unreachable]);
-    rule(&add(list, "immediate", &Attributes::new().be32(1, verdict_register).nest(2, &verdict(NF_DROP, None))))
+    let list = require(list, QUOTED_PORT, 2, &old.to_be_bytes());
+    let list = add(list, "immediate", &Attributes::new().be32(1, REGISTER).nest(2, &value(&new.to_be_bytes())));
+    let write = place(QUOTED_PORT, 2).be32(5, REGISTER).be32(6, internet_checksum).be32(7, checksum_offset);
+    rule(&add(list, "payload", &write))
 }
 
 fn add(list: Attributes, name: &str, data: &Attributes) -> Attributes {
