@@ -215,19 +215,21 @@ pub(crate) fn parse_any_address(body: &[u8]) -> Option<(u32, IpAddr)> {
     Some((number(&head[4..])?, from_octets(bytes)?))
 }
 
-/// Returns the request that adds the route to the IPv4 subnet of a bridge. The kernel adds an
-/// identical route automatically when the bridge gets its address.
-pub(crate) fn subnet_route(bridge: &Bridge, index: u32) -> Option<Message> {
+/// Returns the request that adds the route to a subnet of a bridge. The kernel adds an identical
+/// route automatically when the bridge gets `address`.
+pub(crate) fn subnet_route(address: IpNet, index: u32) -> Message {
     const BY_KERNEL: u8 = 2;
     const ON_LINK: u8 = 253;
+    const METRIC: u16 = 6;
     const PREFERRED_SOURCE: u16 = 7;
-    let address = bridge.addresses().next()?;
-    let head = [AF_INET, address.prefix_len(), 0, 0, RT_TABLE_MAIN, BY_KERNEL, ON_LINK, RTN_UNICAST, 0, 0, 0, 0];
-    let attributes = Attributes::new()
-        .bytes(RTA_DST, &octets(address.network()))
-        .bytes(PREFERRED_SOURCE, &octets(address.addr()))
-        .u32(RTA_OIF, index);
-    Some(Message::new(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, &head, &attributes))
+    const IPV6_METRIC: u32 = 256;
+    let attributes = Attributes::new().bytes(RTA_DST, &octets(address.network())).u32(RTA_OIF, index);
+    let (family, attributes) = match address {
+        IpNet::V4(_) => (AF_INET, attributes.bytes(PREFERRED_SOURCE, &octets(address.addr()))),
+        IpNet::V6(_) => (FAMILY_IPV6, attributes.u32(METRIC, IPV6_METRIC)),
+    };
+    let head = [family, address.prefix_len(), 0, 0, RT_TABLE_MAIN, BY_KERNEL, ON_LINK, RTN_UNICAST, 0, 0, 0, 0];
+    Message::new(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, &head, &attributes)
 }
 
 /// Creates a request that lists all routes of the namespace.

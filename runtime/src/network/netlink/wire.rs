@@ -26,6 +26,7 @@ pub(crate) const RTMGRP_LINK: u32 = 0x1;
 pub(crate) const RTMGRP_IPV4_IFADDR: u32 = 0x10;
 pub(crate) const RTMGRP_IPV4_ROUTE: u32 = 0x40;
 pub(crate) const RTMGRP_IPV6_IFADDR: u32 = 0x100;
+pub(crate) const RTMGRP_IPV6_ROUTE: u32 = 0x400;
 pub(crate) const RTMGRP_IPV4_NETCONF: u32 = 0x80_0000;
 
 pub(crate) const AF_INET: u8 = 2;

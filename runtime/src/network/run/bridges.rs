@@ -10,7 +10,7 @@ use super::super::link::{self, Link};
 use super::super::mesh::MeshPart;
 use super::super::net::ChangeListener;
 use super::super::netlink::wire::{
-    RTMGRP_IPV4_IFADDR, RTMGRP_IPV4_NETCONF, RTMGRP_IPV4_ROUTE, RTMGRP_IPV6_IFADDR, RTMGRP_LINK,
+    RTMGRP_IPV4_IFADDR, RTMGRP_IPV4_NETCONF, RTMGRP_IPV4_ROUTE, RTMGRP_IPV6_IFADDR, RTMGRP_IPV6_ROUTE, RTMGRP_LINK,
 };
 use super::super::{NetworkError, disk, veth};
 use super::link_remover;
@@ -108,8 +108,12 @@ impl Bridges {
     /// call starts to listen for changes.
     pub(super) fn changed(&mut self) -> Result<bool, NetworkError> {
         if self.listener.is_none() {
-            let groups =
-                RTMGRP_LINK | RTMGRP_IPV4_IFADDR | RTMGRP_IPV4_NETCONF | RTMGRP_IPV4_ROUTE | RTMGRP_IPV6_IFADDR;
+            let groups = RTMGRP_LINK
+                | RTMGRP_IPV4_IFADDR
+                | RTMGRP_IPV4_NETCONF
+                | RTMGRP_IPV4_ROUTE
+                | RTMGRP_IPV6_IFADDR
+                | RTMGRP_IPV6_ROUTE;
             self.listener = Some(ChangeListener::open(groups).map_err(|source| NetworkError::Socket { source })?);
         }
         self.needs_repair |= self.listener.as_ref().is_some_and(ChangeListener::changed);
@@ -184,11 +188,14 @@ impl Bridges {
 
     /// If the route to a bridge's subnet was deleted, adds this route again and returns `true`.
     fn repair_route(&mut self, want: &Bridge, index: u32) -> Result<bool, NetworkError> {
-        let Some(message) = bridge::subnet_route(want, index) else { return Ok(false) };
-        match self.kernel.change("add the route of", &want.name, &message) {
-            Err(NetworkError::Bridge { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-            result => result.map(|()| true),
+        let mut was_missing = false;
+        for address in want.addresses() {
+            match self.kernel.change("add the route of", &want.name, &bridge::subnet_route(address, index)) {
+                Err(NetworkError::Bridge { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => {}
+                result => was_missing = result.map(|()| true)?,
+            }
         }
+        Ok(was_missing)
     }
 
     /// Removes the bridges of deleted networks from the kernel and from `links`. Also disables IPv6
