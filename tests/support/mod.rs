@@ -412,7 +412,9 @@ impl Machine {
         for (applies_to, option, value) in TEST_DEFAULTS {
             // A forced new cluster keeps the settings of the old one.
             let is_set = rest.iter().any(|word| word.starts_with(option) || *word == "--force-new-cluster");
-            if verb == applies_to && !is_set {
+            // A job refuses the options of updates.
+            let is_job = rest.iter().any(|word| ["replicated-job", "global-job"].contains(word));
+            if verb == applies_to && !is_set && !is_job {
                 command.args([option, value]);
             }
         }

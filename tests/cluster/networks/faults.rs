@@ -71,7 +71,7 @@ pub(super) fn deleted_kernel_objects_are_restored(lab: &mut Lab) {
             let outage = damaged.elapsed();
             lab.check_traffic(&tasks).map(|()| outage)
         });
-        eprintln!("  all traffic worked {outage:.0?} after `{damage}`");
+        eprintln!("  `{damage}`: all paths worked in a check from {outage:.2?} to {:.2?}", damaged.elapsed());
     }
     assert_eq!(lab.wait_until_current(ALL), tasks, "no task may restart");
 }
