@@ -11,7 +11,7 @@ use super::service::{PROGRESS_MAX, with_producer};
 use crate::api::stack::progress::{pause_after_check, stack_progress};
 use crate::api::stack::{StackTransaction, deploy, rollback};
 use crate::api::{ApiError, lookup};
-use crate::store::{ProposeError, Refusal, State, Store, Topics, Transaction};
+use crate::store::{FileError, NetworkRefusal, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
 /// Maximum number of attempts to write a change. An attempt can fail with a version conflict,
@@ -65,10 +65,22 @@ async fn propose_stack(
             return Ok(plan);
         }
         match store.propose(Transaction { changes, at: sys::now() }).await {
-            Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => {}
+            Err(ProposeError::Refused(refusal)) if is_outdated(&refusal) && tries < TRIES_MAX => {}
             proposed => return Ok(proposed.map(|_| plan)?),
         }
     }
+}
+
+/// Returns whether the state has changed since the plan. The plan has found all its objects. But the
+/// leader can remove them at any moment, to finish an earlier removal of the stack.
+fn is_outdated(refusal: &Refusal) -> bool {
+    matches!(
+        refusal,
+        Refusal::Stale { .. }
+            | Refusal::NoObject(_)
+            | Refusal::Network(NetworkRefusal::Missing(_))
+            | Refusal::File(FileError::Missing { .. })
+    )
 }
 
 pub(super) fn watch(store: &Store, name: String) -> ReplyStream<pb::StackProgress> {
