@@ -6,6 +6,7 @@ use std::time::Duration;
 use skep_manager::store::State;
 use skep_proto::model::{Affinity, HealthTest, Mode, Mount, ServiceSpec};
 
+use super::executor::STEADY;
 use super::requests::{self, ApiRequest};
 use super::rng::SimRng;
 use super::{jobs, secrets, stacks};
@@ -77,19 +78,27 @@ fn add_placement_rules(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) 
     if let Some(other) = rng.pick(&others).filter(|_| rng.chance(250)) {
         spec.task.placement.affinities = vec![Affinity { service: other.to_owned(), is_anti: true, is_soft: false }];
     }
+    if spec.mode != Mode::Global && !spec.task.is_single_writer() && rng.chance(400) {
+        return add_rebalancing(rng, state, spec);
+    }
     // Only one such task fits on a node, so the services compete for the nodes.
     if rng.chance(500) {
         spec.task.reservations.memory_bytes = 5 << 30;
         spec.task.placement.priority = rng.pick(&[0, 1, 2]).unwrap_or(0);
     }
-    if spec.mode == Mode::Global {
-        return;
-    }
-    if rng.chance(500) {
+    if spec.mode != Mode::Global && rng.chance(600) {
         let (source, target) = ("data-{{.Task.Slot}}".to_owned(), "/data".to_owned());
         spec.task.container.mounts = vec![Mount { source, target, ..Mount::default() }];
         spec.task.placement.volume_move_after = rng.chance(500).then(|| Duration::from_secs(rng.below(3)));
-    } else if !spec.task.is_single_writer() {
-        spec.task.placement.rebalance_every = Some(Duration::from_secs(rng.between(1, 3)));
     }
+}
+
+/// Gives a service one healthy task for each node. A node that returns is then empty, and another
+/// node has two tasks, so a task must move.
+fn add_rebalancing(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) {
+    let replicas = u32::try_from(state.nodes().count()).unwrap_or(u32::MAX).min(8);
+    spec.mode = Mode::Replicated { replicas };
+    STEADY.clone_into(&mut spec.task.container.image);
+    spec.update.monitor = Duration::from_millis(rng.between(1, 2_000));
+    spec.task.placement.rebalance_every = Some(Duration::from_secs(rng.between(1, 3)));
 }

@@ -125,6 +125,7 @@ fn slot_keeps_its_data_if_its_node_returns_before_the_moved_task_runs() {
     let old = world.first_node(service);
     world.set_node_state(old, NodeState::Down);
     world.plan_all(service);
+    world.wait(Duration::from_secs(1));
     world.schedule_once();
     assert_ne!(world.first_node(service), old);
     world.set_node_state(old, NodeState::Ready);
