@@ -47,7 +47,7 @@ impl ServiceSpec {
                 self.sets(before, &None, |spec| &spec.task.placement.volume_move_after)
                     && (is_global || !self.task.has_slot_volumes()),
                 "--volume-move",
-                "it needs replicas and a local volume with {{.Task.Slot}} in its name",
+                "no replica has a local volume with {{.Task.Slot}} in its name",
             ),
             (
                 never
