@@ -1,5 +1,8 @@
 //! The Raft thread: it recovers the state, waits for work, and becomes read-only while the log
 //! cannot be written.
+//!
+//! One thread owns all data, so [`RaftDriver`] is one type. Its methods are too many for one file:
+//! `round.rs` handles input, `snapshots.rs` writes snapshots, and `report.rs` publishes the status.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;

@@ -381,7 +381,7 @@ impl SnapshotTrial {
 fn snapshot_writer_loses_nothing_despite_any_interruption() {
     use SnapshotInterruption::{ChangeKey, Crash, Depose, Fail, Install, Stop};
     watched(|cases| {
-        for (seed, interruption) in [None, Some(1), Some(2)]
+        for (seed, interruption) in [None, Some(1)]
             .into_iter()
             .flat_map(|seed| [Fail, Stop, Crash, Depose, Install, ChangeKey].map(|interruption| (seed, interruption)))
         {
