@@ -94,8 +94,8 @@ pub(crate) struct FakeExecutor {
     awaited: BTreeSet<TaskId>,
     /// The tasks whose start the agent has cancelled.
     cancelled: BTreeSet<TaskId>,
-    /// The started tasks that have passed their health check, or have none.
-    pub(crate) healthy: BTreeSet<TaskId>,
+    /// When each task has passed its health check. A task without a check passes at its start.
+    pub(crate) healthy: BTreeMap<TaskId, Micros>,
     pub(crate) clock: BootClock,
     /// Uptime at which the agent last refreshed the watchdogs.
     pub(crate) watchdog_refreshed_at: Option<Duration>,
@@ -112,7 +112,7 @@ impl FakeExecutor {
             steps_started: 0,
             awaited,
             cancelled: BTreeSet::new(),
-            healthy: BTreeSet::new(),
+            healthy: BTreeMap::new(),
             clock: BootClock::default(),
             watchdog_refreshed_at: None,
         }
@@ -232,7 +232,7 @@ impl FakeExecutor {
                 return (Some(TaskInput::Started(result)), StepOutcome::Other);
             }
             if !has_check {
-                self.healthy.insert(task);
+                self.healthy.insert(task, ctx.now);
                 return (Some(TaskInput::Started(result)), StepOutcome::Started);
             }
         }
@@ -250,7 +250,7 @@ impl FakeExecutor {
             let is_unhealthy = has_failed || (container.image == CRASHING && !ctx.faults.is_off && ctx.rng.chance(500));
             ctx.scenarios.count(if is_unhealthy { "health checks failed" } else { "health checks passed" });
             if !is_unhealthy {
-                self.healthy.insert(task);
+                self.healthy.insert(task, ctx.now);
                 return TaskInput::Started(Ok(start_info(task)));
             }
             container.phase = Phase::Ended(Exited { code: 137, oom: false, error: Some("unhealthy".into()) });
@@ -394,7 +394,7 @@ impl FakeExecutor {
         let found = |(id, container): (&TaskId, &FakeContainer)| {
             let found = match &container.phase {
                 Phase::Created => Recovered::Created,
-                Phase::Running if self.healthy.contains(id) => Recovered::Running(start_info(*id)),
+                Phase::Running if self.healthy.contains_key(id) => Recovered::Running(start_info(*id)),
                 Phase::Running => Recovered::Starting(start_info(*id)),
                 Phase::Ended(exit) => Recovered::Exited(exit.clone()),
             };

@@ -202,7 +202,7 @@ impl Simulation {
         let observations = self.agents[agent].crash(&mut self.ctx, is_power_cut);
         self.check_observations(agent, observations);
         if is_power_cut {
-            self.checker.record_power_cut(self.agents[agent].node);
+            self.checker.record_power_cut(&self.agents[agent]);
         }
         self.start_agent_later(agent);
     }

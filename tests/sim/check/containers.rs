@@ -1,6 +1,6 @@
 //! Compares the running programs with the state that the managers store.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use skep_manager::store::State;
 use skep_proto::model::{NodeId, TaskId, TaskState};
@@ -34,11 +34,12 @@ impl InvariantChecker {
     }
 
     /// Records a power cut. The agent may not remember the tasks that it has just started, and may
-    /// start them again.
-    pub(crate) fn record_power_cut(&mut self, node: NodeId) {
-        let now = self.now;
-        let recent = self.starts.values_mut().filter(|start| start.node == node && now - start.at <= WRITE_DELAY_MAX);
-        recent.for_each(|start| start.is_forgotten = true);
+    /// start them again. A start lasts until the first health check has passed.
+    pub(crate) fn record_power_cut(&mut self, agent: &SimAgent) {
+        for (task, start) in self.starts.iter_mut().filter(|(_, start)| start.node == agent.node) {
+            let healthy_at = agent.executor.healthy.get(task);
+            start.is_forgotten |= healthy_at.is_none_or(|at| self.now - start.at.max(*at) <= WRITE_DELAY_MAX);
+        }
     }
 
     /// A task may run only once. A second run would repeat the work, although the restart policy
@@ -110,10 +111,10 @@ pub(crate) fn invariant_acknowledged_reports_are_stored(
 /// Updates, names and `depends_on` wait until a task is RUNNING. So an agent must not report this
 /// state before the health check has passed, not even after its own restart.
 pub(crate) fn invariant_task_runs_only_after_its_health_check(
-    healthy: &BTreeSet<TaskId>,
+    healthy: &BTreeMap<TaskId, Micros>,
     reported: &[(TaskId, TaskState)],
 ) -> Verdict {
-    match reported.iter().find(|(task, state)| *state == TaskState::Running && !healthy.contains(task)) {
+    match reported.iter().find(|(task, state)| *state == TaskState::Running && !healthy.contains_key(task)) {
         Some((task, _)) => violated("task_runs_only_after_its_health_check", format!("task {task} is reported")),
         None => Ok(()),
     }

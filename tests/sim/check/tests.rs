@@ -1,7 +1,7 @@
 //! Shows that invariants can fail. Each test builds a small state, and gives an invariant a wrong
 //! plan or a wrong result. The runs of the simulator show that right ones are accepted.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_manager::api::stack::deploy;
@@ -301,7 +301,7 @@ fn early_scaling_down_is_detected() {
 #[test]
 fn report_before_the_health_check_is_detected() {
     let reported = [(TaskId::new(1), TaskState::Running)];
-    let verdict = containers::invariant_task_runs_only_after_its_health_check(&BTreeSet::new(), &reported);
+    let verdict = containers::invariant_task_runs_only_after_its_health_check(&BTreeMap::new(), &reported);
     assert_violates(verdict, "task_runs_only_after_its_health_check");
 }
 

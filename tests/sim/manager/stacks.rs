@@ -7,8 +7,11 @@ use super::super::check;
 use super::super::context::SimContext;
 use super::super::queue::{LeaderLoop, ProposalOwner, ProposalResult};
 use super::super::stacks::STACK;
-use super::super::time::{MS, Micros};
+use super::super::time::{MS, Micros, SECOND};
 use super::SimManager;
+
+/// Time between two checks if nothing changes.
+const CHECK_PERIOD: Micros = 30 * SECOND;
 
 /// Delay after a proposal that has failed.
 const RETRY_DELAY: Micros = 250 * MS;
@@ -44,6 +47,8 @@ impl SimManager {
         step.cleanup.extend(abandoned(&state, now));
         term.stacks = StackLoopState { step, version: object.meta.version, ..StackLoopState::default() };
         drop(state);
+        let at = ctx.now + CHECK_PERIOD;
+        term.schedule(ctx, LeaderLoop::Stacks, at);
         self.propose_stack_step(ctx);
     }
 
