@@ -8,7 +8,7 @@
 //! - A real attacker has its own processors. So during the measurement, the attacker gets only the
 //!   processor time that nothing else needs. Only the work of the managers can slow down a command.
 //! - A round measures the normal time, and then the time during the attack. Other programs can
-//!   disturb one round, so the test fails only if all rounds fail for [`ROUNDS_TIME_MAX`].
+//!   disturb one round, so the test fails only if no round passes in [`ROUNDS_TIME_MAX`].
 
 mod nodes;
 mod unauthenticated;

@@ -253,6 +253,7 @@ impl Info {
     ) -> Self {
         let has_cgroups = settings.cgroup_version != "none";
         let is_v2 = settings.cgroup_version == "2";
+        let security_options = ["name=seccomp,profile=builtin"].into_iter().chain(is_v2.then_some("name=cgroupns"));
         let warning = "WARNING: no cgroup hierarchy is mounted, so this machine cannot run containers";
         Self {
             id: settings.id.clone(),
@@ -314,11 +315,7 @@ impl Info {
             containerd_commit: Commit::default(),
             runc_commit: Commit::default(),
             init_commit: Commit::default(),
-            security_options: ["name=seccomp,profile=builtin"]
-                .into_iter()
-                .chain(is_v2.then_some("name=cgroupns"))
-                .map(str::to_owned)
-                .collect(),
+            security_options: security_options.map(str::to_owned).collect(),
             firewall_backend: (version >= ApiVersion(1, 49)).then_some(FirewallBackend { driver: "nftables" }),
             cdi_spec_dirs: Vec::new(),
             warnings: (!has_cgroups).then(|| vec![warning.to_owned()]),

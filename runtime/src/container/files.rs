@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn local_resolver_counts_only_if_a_server_stands_behind_it() {
+    fn local_resolver_counts_only_if_it_can_answer() {
         let stub = "nameserver 127.0.0.53\n";
         let cases = [
             (["nameserver 2001:db8::1\n", ""], false, true),

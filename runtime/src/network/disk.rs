@@ -78,7 +78,7 @@ pub(super) fn is_forwarding_ipv6() -> bool {
 
 /// Enables IPv6 forwarding for the whole machine. First changes `accept_ra` from 1 to 2 on each
 /// interface. Otherwise, the machine would ignore router advertisements while it forwards packets,
-/// and would lose its default route. A later call changes the interfaces that have the value 1 again.
+/// and would lose its default route. A later call repeats this change for new interfaces.
 pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str>) -> Result<(), NetworkError> {
     for path in interfaces.map(|interface| setting_path("ipv6", interface, "accept_ra")) {
         if fs::read(&path).is_ok_and(|value| value.trim_ascii() == b"1") {

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_built_in_networks_get_an_own_ipv6_subnet() {
+    fn only_built_in_networks_get_a_computed_ipv6_subnet() {
         let subnet = network("bridge", "172.30.0.1/16").with_own_ipv6().ipv6.unwrap();
         assert_eq!(subnet.net.to_string(), "fd73:6b65:ac1e::/64");
         assert_eq!(subnet.gateway.unwrap().to_string(), "fd73:6b65:ac1e::ac1e:1");

@@ -84,7 +84,7 @@ fn container(
     for variable in &step.hook.env {
         spec.env.push(expand(variable, order, hostname)?);
     }
-    // A proxy that reads the labels of containers must not take the step for the service.
+    // A proxy that reads the labels of containers must not send requests to the step.
     spec.labels.retain(|key, _| key.starts_with("com.docker."));
     // The step gets all these settings with the network of the task's container.
     (spec.endpoints, spec.ports, spec.hosts) = Default::default();

@@ -37,7 +37,7 @@ impl Ipv6Listeners {
         Some(Self { probe, ports })
     }
 
-    /// Keeps the IPv6 ports of a local task up to date, until the task is no longer a local task.
+    /// Keeps the IPv6 ports of a local task up to date, until its ports are closed.
     pub(super) fn follow(self, networks: NodeNetworks, service: ServiceId, task: TaskId) {
         tokio::spawn(async move {
             let mut pause = PAUSE_MIN;

@@ -154,8 +154,8 @@ impl Runtime {
 const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
 /// Warning for a machine without a name server.
-const NO_NAME_SERVER: &str = "containers on this node cannot resolve names outside their networks: no name server stands behind \
-                              /etc/resolv.conf; add a server there, or use --dns";
+const NO_NAME_SERVER: &str = "containers on this node cannot resolve names outside their networks: /etc/resolv.conf has no working \
+                              name server; add a server there, or use --dns";
 
 fn resolver_texts() -> [String; 2] {
     RESOLVER_FILES.map(|path| fs::read_to_string(path).unwrap_or_default())

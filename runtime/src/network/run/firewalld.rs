@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use super::super::firewalld::{calls, zone_names};
 
-/// The first attempt is awaited for this time, so that the first container starts with a working
-/// network. After this time, the attempt continues in the background. Retries are not awaited.
+/// Maximum time that the caller waits for the first attempt, so that the first container starts with
+/// a working network. The attempt then continues in the background. Retries run in the background.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The pause between two attempts doubles from the minimum to the maximum.

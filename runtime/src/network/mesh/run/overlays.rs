@@ -26,7 +26,7 @@ use crate::network::net::Socket;
 /// connections of all namespaces.
 const FLOWS_TIME_MAX: Duration = Duration::from_millis(50);
 
-/// Maximum number of containers that get a change of virtual addresses while the mesh is locked once.
+/// Maximum number of containers that get a change of virtual addresses in one batch.
 /// Further containers get the change in the background, so they do not delay the start of a task.
 const MEMBERS_AT_ONCE: usize = 16;
 
