@@ -39,6 +39,8 @@ pub(super) struct Bridges {
     found: BTreeMap<String, FoundBridge>,
     /// The errors of the bridges that could not be created or repaired, by bridge name.
     failures: BTreeMap<String, NetworkError>,
+    /// Names of wanted bridges that belong to other interfaces of the machine.
+    refused: BTreeSet<String>,
     /// Names of removed bridges that may still have rules in the machine's firewall.
     removed: Vec<String>,
     kernel: MachineLinks,
@@ -61,6 +63,7 @@ impl Bridges {
             wanted: Vec::new(),
             found: BTreeMap::new(),
             failures: BTreeMap::new(),
+            refused: BTreeSet::new(),
             removed: Vec::new(),
             kernel: MachineLinks::default(),
             listener: None,
@@ -97,6 +100,11 @@ impl Bridges {
             None => self.failures.pop_first().map(|(_, error)| error),
         };
         failure.map_or(Ok(()), Err)
+    }
+
+    /// Returns the wanted names that belonged to other interfaces at the last repair.
+    pub(super) fn refused(&self) -> BTreeSet<String> {
+        self.refused.clone()
     }
 
     /// Returns the names of the bridges that were removed since the last call.
@@ -150,6 +158,8 @@ impl Bridges {
             }
         }
         self.others = links.iter().filter(|link| is_other(link)).cloned().collect();
+        let taken = self.failures.iter().filter(|(_, error)| matches!(error, NetworkError::NameTaken { .. }));
+        self.refused = taken.map(|(name, _)| name.clone()).collect();
         self.needs_repair = !self.failures.is_empty();
         Ok(links)
     }

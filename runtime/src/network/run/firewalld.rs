@@ -13,6 +13,12 @@ use super::super::firewalld::{calls, zone_names};
 /// a working network. The attempt then continues in the background. Retries run in the background.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// A call that takes longer is killed, so that the next attempt can start.
+const CALL_TIME_MAX: Duration = Duration::from_secs(90);
+
+/// Time between two checks whether a call has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The pause between two attempts doubles from the minimum to the maximum.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -62,7 +68,8 @@ impl Firewalld {
         let (end, running) = channel();
         self.running = Some(running);
         let work = move || {
-            calls.iter().filter_map(|arguments| run(arguments).err()).for_each(|error| warn(&error));
+            let results = calls.iter().map(|arguments| run("firewall-cmd", arguments, CALL_TIME_MAX));
+            results.filter_map(Result::err).for_each(|error| warn(&error));
             drop(end);
         };
         match std::thread::Builder::new().name("firewalld".to_owned()).spawn(work) {
@@ -79,8 +86,23 @@ impl Firewalld {
     }
 }
 
-fn run(arguments: &[String]) -> io::Result<()> {
-    let output = Command::new("firewall-cmd").args(arguments).stdin(Stdio::null()).output()?;
+fn run(program: &str, arguments: &[String], limit: Duration) -> io::Result<()> {
+    let begun = Instant::now();
+    let mut child = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    while child.try_wait()?.is_none() {
+        if begun.elapsed() >= limit {
+            child.kill()?;
+            child.wait()?;
+            return Err(io::Error::new(io::ErrorKind::TimedOut, format!("{}: no answer in time", arguments.join(" "))));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    let output = child.wait_with_output()?;
     if output.status.success() {
         return Ok(());
     }
@@ -90,4 +112,16 @@ fn run(arguments: &[String]) -> io::Result<()> {
 
 fn warn(error: &io::Error) {
     tracing::warn!(%error, "failed to run firewall-cmd, so firewalld may reject the packets of containers");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn call_that_hangs_is_killed() {
+        let error = run("sleep", &["600".to_owned()], Duration::ZERO).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        run("sleep", &["0".to_owned()], CALL_TIME_MAX).unwrap();
+    }
 }

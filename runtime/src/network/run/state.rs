@@ -203,6 +203,7 @@ impl NetworkState {
     fn read_links(&mut self) -> Result<(), NetworkError> {
         (self.is_settled, self.has_new_links) = (false, true);
         let links = self.bridges.repair(&mut self.repairs)?;
+        self.table.set_refused(self.bridges.refused());
         self.table.forget(self.bridges.take_removed());
         self.links.repair(&links, &self.bridges)
     }

@@ -34,6 +34,8 @@ const LEGACY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct Table {
     name: String,
     bridges: Vec<Bridge>,
+    /// Names in `bridges` that belong to other interfaces of the machine.
+    refused: BTreeSet<String>,
     /// Further interfaces that have rules in the machine's firewall.
     allowed: BTreeSet<String>,
     /// Interfaces whose rules must be removed from the machine's firewall.
@@ -70,6 +72,14 @@ impl Table {
         self.update_chains();
     }
 
+    /// Replaces the names of the bridges that Skep does not own. The machine's firewall is never
+    /// changed for these names, because that could open an interface of the machine.
+    pub(super) fn set_refused(&mut self, names: BTreeSet<String>) {
+        if names != self.refused {
+            (self.refused, self.is_repaired, self.legacy_checked) = (names, false, None);
+        }
+    }
+
     /// Lets the packets of an interface pass the machine's firewall. The change takes effect at the
     /// next repair. Returns `false` if the interface was already allowed.
     pub(super) fn allow(&mut self, interface: &str) -> bool {
@@ -82,7 +92,8 @@ impl Table {
 
     /// Marks the firewall rules of these interfaces for removal. The next repair removes the rules,
     /// unless they are needed again by then.
-    pub(super) fn forget(&mut self, interfaces: Vec<String>) {
+    pub(super) fn forget(&mut self, mut interfaces: Vec<String>) {
+        interfaces.retain(|name| !self.refused.contains(name));
         if !interfaces.is_empty() {
             self.forgotten.extend(interfaces);
             self.is_repaired = false;
@@ -95,7 +106,8 @@ impl Table {
 
     /// Returns the interfaces that need rules in the machine's firewall.
     fn interfaces(&self) -> BTreeSet<String> {
-        self.bridges.iter().map(|bridge| &bridge.name).chain(&self.allowed).cloned().collect()
+        let names = self.bridges.iter().map(|bridge| &bridge.name).chain(&self.allowed);
+        names.filter(|name| !self.refused.contains(*name)).cloned().collect()
     }
 
     /// Repairs the tables. If no table has changed since the last call, this needs only one
@@ -314,7 +326,7 @@ impl Table {
         if firewall::has_forward_chain(chains) {
             self.change_firewall(AF_INET, wanted.iter().cloned().collect(), &unwanted)?;
         }
-        let with_ipv6 = self.bridges.iter().filter(|bridge| bridge.subnets.len() > 1);
+        let with_ipv6 = self.bridges.iter().filter(|bridge| bridge.subnets.len() > 1 && wanted.contains(&bridge.name));
         let routes_ipv6 = self.bridges.iter().any(Bridge::routes_ipv6);
         let allowed = self.allowed.iter().filter(|_| routes_ipv6);
         let with_ipv6: Vec<String> = with_ipv6.map(|bridge| &bridge.name).chain(allowed).cloned().collect();
@@ -370,4 +382,19 @@ impl Table {
 
 fn firewall_error(bridge: &str) -> impl FnOnce(io::Error) -> NetworkError {
     move |source| NetworkError::Firewall { bridge: bridge.to_owned(), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn firewall_is_not_changed_for_an_interface_of_the_machine() {
+        let mut table = Table::default();
+        assert!(table.allow("eth0") && table.allow("lan"));
+        table.set_refused(BTreeSet::from(["eth0".to_owned()]));
+        table.forget(vec!["eth0".to_owned(), "old".to_owned()]);
+        assert_eq!(Vec::from_iter(table.interfaces()), ["lan"]);
+        assert_eq!(Vec::from_iter(table.forgotten), ["old"]);
+    }
 }
