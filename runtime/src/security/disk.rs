@@ -66,6 +66,10 @@ impl SecurityModules {
         if !self.has_apparmor {
             return false;
         }
+        // The first check needs no lock, so containers that start together do not wait for each other.
+        if self.has_default_profiles() {
+            return true;
+        }
         let mut failure = self.load_failure.lock();
         if self.has_default_profiles() {
             return true;
