@@ -76,9 +76,14 @@ fn ingress_preserves_the_address_of_an_ipv6_client() {
         }
     }
     for client in [&one.namespace, &two.namespace, &dual.namespace] {
-        assert!([1, 2].iter().all(|entry| client.ask(ipv6(*entry), 8080).unwrap().starts_with("11 sees fd")));
+        for entry in [ipv6(1), ipv6(2)] {
+            wait_for("an answer over IPv6", || {
+                client.ask(entry, 8080).is_ok_and(|text| text.starts_with("11 sees fd"))
+            });
+        }
     }
-    assert!(two.namespace.ask(Ipv6Addr::LOCALHOST, 8080).unwrap().starts_with("11 sees"));
+    let ask_loopback = || two.namespace.ask(Ipv6Addr::LOCALHOST, 8080);
+    wait_for("an answer on the loopback address", || ask_loopback().is_ok_and(|text| text.starts_with("11 sees")));
     assert_eq!(examine(&one).repairs, []);
     for damage in ["ip link del sk0-in", "ip -6 rule del pref 100", "ip -6 route flush table 23387"] {
         one.namespace.run(damage);

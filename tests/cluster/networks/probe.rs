@@ -18,6 +18,10 @@ use crate::support::{SOON, repeat_until};
 /// does not delay the next attempt.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_millis(300);
 
+/// Time limit for a connection that must work. In this time, TCP sends a lost first packet twice
+/// more. A new connection instead could reach another task, and so hide a route to a dead task.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(4);
+
 /// Repeats a check until it succeeds. A failure message shows the last error.
 #[track_caller]
 pub(super) fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T>) -> T {
@@ -70,7 +74,7 @@ pub(super) fn request(mut stream: &TcpStream) -> io::Result<Page> {
 
 /// Returns the name of the task that answers a new connection.
 pub(super) fn ask(target: (Ipv4Addr, u16)) -> Result<String> {
-    let page = connect(target, ATTEMPT_TIME_MAX).and_then(|stream| request(&stream));
+    let page = connect(target, ANSWER_TIME_MAX).and_then(|stream| request(&stream));
     Ok(page.with_context(|| format!("ask {target:?}"))?.task)
 }
 
