@@ -7,6 +7,8 @@ use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as FromAgent;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::manager_message::Message as FromManager;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use super::client::{Agent, NodeCredentials, World, hello};
 use super::services::{create, replicated};
@@ -130,10 +132,17 @@ async fn node_with_too_many_messages_does_not_delay_other_nodes() {
 
 #[tokio::test]
 async fn handshakes_without_a_certificate_are_slowed_down() {
+    const FAILED: u32 = 200;
     const COUNT: u32 = 260;
     let world = World::new(LONG_HEARTBEAT).await;
     let begun = tokio::time::Instant::now();
-    for _ in 0..COUNT {
+    // Failed handshakes use up the allowance. They are fast even on a busy machine.
+    for _ in 0..FAILED {
+        let mut stream = TcpStream::connect(world.server.address()).await.unwrap();
+        stream.write_all(b"this is not a handshake").await.unwrap();
+        drop(stream.read_to_end(&mut Vec::new()).await);
+    }
+    for _ in FAILED..COUNT {
         let mut ca = pb::ca_client::CaClient::new(world.connect(None).await);
         ca.get_root(pb::GetRootRequest {}).await.unwrap();
     }
