@@ -187,7 +187,11 @@ fn container_errors_have_the_same_text_as_in_docker(env: &TestEnv) {
         let message = env.fail(args);
         assert!(message.contains(expected), "docker {args:?}: {message}");
     }
-    // After a status 404, the client would pull the image instead of showing the message.
+    // After a status 404, the client would pull the image instead of showing the message. Docker
+    // has this fault.
+    if !env.is_skep() {
+        return;
+    }
     for settings in [
         r#"{"PidMode":"container:none"}"#,
         r#"{"VolumesFrom":["none"]}"#,

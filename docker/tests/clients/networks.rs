@@ -50,11 +50,14 @@ fn published_port_survives_a_change_of_the_container_network(env: &TestEnv) {
     env.run(&["run", "--detach", "--name", "web", "--publish", "127.0.0.1:18080:80", IMAGE, "sleep", "1000"]);
     env.run(&["network", "connect", "next", "web"]);
     let settings = env.run(&["exec", "web", "cat", "/etc/resolv.conf"]);
-    assert!(settings.starts_with("nameserver 127.0.0.11") && settings.contains("ndots:0"), "{settings}");
+    assert!(settings.contains("nameserver 127.0.0.11") && settings.contains("ndots:0"), "{settings}");
     env.run(&["network", "disconnect", "bridge", "web"]);
     let address = env.run(&["inspect", "--format", "{{.NetworkSettings.Networks.next.IPAddress}}", "web"]);
-    let rules = std::process::Command::new("nft").args(["list", "ruleset", "ip"]).output().unwrap().stdout;
-    assert!(String::from_utf8_lossy(&rules).contains(&format!("{address} . 80")), "{address}");
+    // Docker keeps its rules in another form.
+    if env.is_skep() {
+        let rules = std::process::Command::new("nft").args(["list", "ruleset", "ip"]).output().unwrap().stdout;
+        assert!(String::from_utf8_lossy(&rules).contains(&format!("{address} . 80")), "{address}");
+    }
     env.run(&["network", "disconnect", "next", "web"]);
     assert_eq!(env.run(&["exec", "web", "ls", "/sys/class/net"]), "lo");
     assert_eq!(env.run(&["port", "web"]), "");

@@ -17,7 +17,8 @@ pub(crate) const TESTS: &[Test] = &[
 
 fn version_and_info_describe_the_daemon(env: &TestEnv) {
     let version = env.run(&["version", "--format", "{{.Server.Version}} {{.Server.Os}} {{.Server.MinAPIVersion}}"]);
-    assert_eq!(version, format!("{} linux 1.24", env!("CARGO_PKG_VERSION")));
+    assert!(version.ends_with(" linux 1.24"), "{version}");
+    assert!(!env.is_skep() || version.starts_with(env!("CARGO_PKG_VERSION")), "{version}");
     env.run(&["version"]);
     let info = env.run(&["info", "--format", "{{.Name}} {{.Driver}} {{.Labels}} {{.Swarm.LocalNodeState}}"]);
     assert_eq!(info, "test-machine overlay2 [zone=a] inactive");
@@ -60,8 +61,10 @@ fn unsupported_commands_fail_with_the_reason(env: &TestEnv) {
         assert!(env.fail(&command).contains("This node is not a swarm manager"), "{command:?}");
     }
     assert!(env.fail(&["swarm", "leave"]).contains("This node is not part of a swarm"));
-    assert!(env.fail(&["swarm", "init", "--max-snapshots", "3"]).contains("KeepOldSnapshots is not supported"));
-    assert!(env.fail(&["search", "busybox"]).contains("does not search registries"));
+    if env.is_skep() {
+        assert!(env.fail(&["swarm", "init", "--max-snapshots", "3"]).contains("KeepOldSnapshots is not supported"));
+        assert!(env.fail(&["search", "busybox"]).contains("does not search registries"));
+    }
     assert_eq!(env.run(&["plugin", "ls", "--quiet"]), "");
     let login = env.fail(&["login", "--username", "a", "--password", "b", "127.0.0.1:1"]);
     assert!(login.contains("127.0.0.1:1"), "{login}");
