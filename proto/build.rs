@@ -34,6 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".skep.v1.SnapshotChunk.cluster")
         .boxed(".skep.v1.TunnelPart.copy")
         .boxed(".skep.v1.AgentMessage.message.hello")
+        .boxed(".skep.v1.AgentMessage.message.description")
         .boxed(".skep.v1.BackupPart.part.chunk")
         // Box these large variants. Otherwise, each of the thousands of small changes in a Raft
         // entry would need as much memory as the largest variant.

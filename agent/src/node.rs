@@ -139,7 +139,7 @@ impl NodeMachine {
             return Vec::new();
         }
         self.sent_description.clone_from(&self.description);
-        vec![NodeEffect::Send(ToManager::Description((&self.description).into()))]
+        vec![NodeEffect::Send(ToManager::Description(Box::new((&self.description).into())))]
     }
 
     /// Restores the time of the last contact with a leader. An earlier daemon has stored this time.

@@ -13,7 +13,8 @@ impl NodeMachine {
     pub(super) fn receive_networks(&self, page: pb::NetworkUpdate) -> Vec<NodeEffect> {
         let is_data_path = |change: &pb::NetworkChange| matches!(change.change, Some(Change::DataPath(_)));
         let is_late = !page.complete && page.changes.iter().any(is_data_path);
-        let description = is_late.then(|| NodeEffect::Send(ToManager::Description((&self.description).into())));
+        let description =
+            is_late.then(|| NodeEffect::Send(ToManager::Description(Box::new((&self.description).into()))));
         [NodeEffect::UpdateNetworks(page)].into_iter().chain(description).collect()
     }
 }

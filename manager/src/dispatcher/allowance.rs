@@ -80,7 +80,7 @@ mod tests {
 
     fn description(bytes: usize) -> pb::AgentMessage {
         let description = pb::NodeDescription { trouble: "x".repeat(bytes), ..pb::NodeDescription::default() };
-        pb::AgentMessage { message: Some(FromAgent::Description(description)) }
+        pb::AgentMessage { message: Some(FromAgent::Description(Box::new(description))) }
     }
 
     /// Returns how long a node waits if it sends all these messages at the same moment.

@@ -180,7 +180,7 @@ impl NodeSession {
             FromAgent::Goodbye(goodbye) => Ok(vec![SessionEffect::End { leaving: goodbye.leaving }]),
             FromAgent::Credentials(credentials) => Ok(vec![self.handle_credentials(credentials)]),
             FromAgent::Description(description) => {
-                let (description, cut) = intake::read_description(description);
+                let (description, cut) = intake::read_description(*description);
                 let refused = (!cut.is_empty()).then(|| SessionEffect::PartRefused(format!("too long: {cut}")));
                 Ok(refused.into_iter().chain([SessionEffect::DescriptionChanged(description)]).collect())
             }

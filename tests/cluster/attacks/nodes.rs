@@ -155,7 +155,7 @@ pub(super) async fn changing_descriptions(target: Target, identity: &Identity) {
         let describe = async {
             for number in 0.. {
                 let trouble = format!("{round} {number} {}", "x".repeat(2_000));
-                let message = Some(ToManager::Description(description("liar", &trouble)));
+                let message = Some(ToManager::Description(Box::new(description("liar", &trouble))));
                 if out.send(pb::AgentMessage { message }).await.is_err() {
                     return;
                 }

@@ -82,7 +82,7 @@ async fn huge_strings_from_a_worker_do_not_affect_other_nodes() {
     assert_eq!((state(&attacker_task), state(&task)), (TaskState::Assigned, TaskState::Running));
 
     let description = pb::NodeDescription { trouble: huge(), ..hello("broken").description.unwrap() };
-    attacking_agent.send(FromAgent::Description(description)).await;
+    attacking_agent.send(FromAgent::Description(Box::new(description))).await;
     world.wait_for("the new description", |_| hostname(&world, attacker.id) == "broken").await;
     drop(attacking_agent);
     let mut second_session = world.open_stream(&attacker).await;
@@ -108,7 +108,9 @@ async fn node_with_too_many_messages_does_not_delay_other_nodes() {
     let [(attacker, attacking_agent, _), (_, mut normal_agent, task)] = two_nodes(&world).await;
     let flood = async {
         for number in 0..=LAST {
-            attacking_agent.send(FromAgent::Description(hello(&number.to_string()).description.unwrap())).await;
+            attacking_agent
+                .send(FromAgent::Description(Box::new(hello(&number.to_string()).description.unwrap())))
+                .await;
         }
         std::future::pending::<()>().await;
     };
