@@ -30,6 +30,14 @@ impl RolloutChecker {
         self.last_seen.get(&id).map(Arc::as_ref)
     }
 
+    /// Returns the highest parallelism of the specs after this version. Zero means no limit.
+    pub(super) fn highest_parallelism_after(&self, service: &Service, version: u64) -> u32 {
+        let later = self.specs.range((service.id, version + 1)..=(service.id, u64::MAX));
+        let configs = later.map(|(_, (spec, is_rollback))| if *is_rollback { &spec.rollback } else { &spec.update });
+        let limits = configs.chain([service.rollout()]).map(|config| config.parallelism);
+        limits.max_by_key(|limit| (*limit == 0, *limit)).unwrap_or(0)
+    }
+
     /// Checks a service that has changed. `replaced` are the running tasks that the update has just
     /// stopped.
     pub(super) fn check(&mut self, state: &State, service: &Arc<Service>, replaced: &[&Task]) -> Verdict {

@@ -95,7 +95,18 @@ impl InvariantChecker {
 
     /// Returns the parallelism of the update that has stopped these tasks. One Raft entry can both
     /// stop tasks and store a new spec. In that case, the parallelism of the previous spec applies.
+    ///
+    /// With `start-first`, an old task stops later than its successor was created. The update has
+    /// then begun with this slot before, perhaps under an earlier spec with a higher parallelism.
     fn parallelism(&self, state: &State, service: &Service, stopped: &[&&Task]) -> u32 {
+        let began_before = |old: &Task| {
+            let new = state.slot(service.id, old.slot).filter(|new| new.desired.is_live()).last();
+            new.is_some_and(|new| new.meta.created_at != old.meta.updated_at)
+        };
+        if stopped.iter().all(|old| began_before(old)) {
+            let oldest = stopped.iter().map(|old| old.spec_version).min().unwrap_or(0);
+            return self.rollouts.highest_parallelism_after(service, oldest);
+        }
         let has_successor = |old: &Task, version: u64| {
             state.slot(service.id, old.slot).any(|new| new.desired.is_live() && new.spec_version == version)
         };

@@ -10,8 +10,12 @@ use crate::scheduler::Scheduler;
 
 /// Starts a service with a volume for each slot, in a cluster that keeps no task history.
 fn start(replicas: u32, move_after: Option<Duration>) -> (World, ServiceId) {
+    start_with_history(0, replicas, move_after)
+}
+
+fn start_with_history(limit: i32, replicas: u32, move_after: Option<Duration>) -> (World, ServiceId) {
     let mut world = World::new(3);
-    world.create_cluster(0);
+    world.create_cluster(limit);
     let mut spec = replicated(replicas);
     spec.task.container.mounts = vec![Mount { source: "data-{{.Task.Slot}}".into(), ..Mount::default() }];
     spec.task.placement.volume_move_after = move_after;
@@ -121,7 +125,7 @@ fn late_rejection_of_the_first_task_does_not_separate_a_slot_from_its_data() {
 
 #[test]
 fn slot_keeps_its_data_if_its_node_returns_before_the_moved_task_runs() {
-    let (mut world, service) = start(1, Some(Duration::ZERO));
+    let (mut world, service) = start_with_history(5, 1, Some(Duration::ZERO));
     let old = world.first_node(service);
     world.set_node_state(old, NodeState::Down);
     world.plan_all(service);
