@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_proto::model::{Availability, DesiredState, Node, NodeId, NodeState, Slot};
+use skep_proto::model::{Availability, DesiredState, Node, NodeId, NodeState, Slot, TaskState};
 
 use super::plan::{PlanDraft, stop_task};
 use super::slot::{self, SlotPhase};
@@ -72,6 +72,9 @@ fn reconcile_slot<'a>(
     let phase = slot::phase(view, tasks);
     if eligibility == Eligibility::Eligible || node.is_some_and(|node| keeps_its_place(view, node, tasks)) {
         rollout.add(view, tasks, phase);
+    } else if node.is_some_and(|node| is_awaited(view, node)) && is_starting(tasks) {
+        // An earlier update may have stopped the old task. A newer spec must not free that place.
+        rollout.add_changing(view, tasks);
     }
     phase
 }
@@ -80,9 +83,17 @@ fn reconcile_slot<'a>(
 /// slot counts if it already has its new task. The update then waits, because the node will soon
 /// return or be marked down.
 fn keeps_its_place(view: &PlannerView<'_>, node: &Node, tasks: &SlotTasks<'_>) -> bool {
-    matches!(node.status.state, NodeState::Disconnected | NodeState::Unknown)
-        && update::under_way(view).is_some()
-        && tasks.head().is_some_and(|head| !view.is_outdated(head))
+    is_awaited(view, node) && tasks.head().is_some_and(|head| !view.is_outdated(head))
+}
+
+/// Returns whether an update is under way, and the node is disconnected but not yet marked down.
+fn is_awaited(view: &PlannerView<'_>, node: &Node) -> bool {
+    matches!(node.status.state, NodeState::Disconnected | NodeState::Unknown) && update::under_way(view).is_some()
+}
+
+/// Returns whether the newest task of the slot has not run yet.
+fn is_starting(tasks: &SlotTasks<'_>) -> bool {
+    tasks.head().is_some_and(|head| head.status.state < TaskState::Running)
 }
 
 /// Stops the tasks on a node that must have no task of this service. If the node was removed from

@@ -80,3 +80,23 @@ fn update_of_a_global_service_replaces_one_task_at_a_time() {
     assert!(world.running(service).iter().all(|task| task.spec_version == 2));
     assert_eq!(world.service(service).update_status.as_ref().unwrap().state, skep_proto::model::UpdateState::Completed);
 }
+
+#[test]
+fn second_update_waits_for_a_stopped_slot_on_a_disconnected_node() {
+    let (mut world, service) = World::up(3, spec(Mode::Global));
+    let stopping = |world: &World| -> Vec<NodeId> {
+        world.running(service).iter().filter(|task| !task.desired.is_live()).filter_map(|task| task.node).collect()
+    };
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.plan_all(service);
+    assert_eq!(stopping(&world), [node_id(1)]);
+
+    world.set_node_state(1, NodeState::Disconnected);
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.plan_all(service);
+    assert_eq!(stopping(&world), [node_id(1)]);
+
+    world.set_node_state(1, NodeState::Down);
+    world.plan_all(service);
+    assert_eq!(stopping(&world).len(), 2);
+}
