@@ -95,9 +95,10 @@ SECTIONS {
  .text._ZN12skep_runtime8security4user6n*
  .text._ZN12skep_runtime8security4user7*
  .text._ZN12skep_runtime8security6c*
- .text._ZN12skep_runtime8security7s*
- .text._ZN12skep_runtime8security8*
- .text._ZN12skep_runtime9container4spec1_92*
+ .text._ZN12skep_runtime8security7sec*
+ .text._ZN12skep_runtime8security7selinux13m*
+ .text._ZN12skep_runtime8security8s*
+ .text._ZN12skep_runtime9container4spec1_101_$LT$impl$u20$serde_core..ser..Serialize$u20$for$u20$skep_runtime..container..spec..ContainerE*
  .text._ZN12skep_runtime9container7options1_101_$LT$impl$u20$serde_core..de..Deserialize$u20$for$u20$skep_runtime..container..options..S*
  .text._ZN13*
  .text._ZN14*
@@ -122,7 +123,7 @@ SECTIONS {
  .text._ZN4core3ops8function5*
  .text._ZN4core3ptr104*
  .text._ZN4core3ptr110*
- .text._ZN4core3ptr112drop_in_place$LT$c*
+ .text._ZN4core3ptr112drop_in_place$LT$core..o*
  .text._ZN4core3ptr114*
  .text._ZN4core3ptr135*
  .text._ZN4core3ptr159*
@@ -146,7 +147,8 @@ SECTIONS {
  .text._ZN4core3ptr86drop_in_place$LT$c*
  .text._ZN4core3ptr97drop_in_place$LT$c*
  .text._ZN4core3str21_$LT$impl$u20$str$GT$12t*
- .text._ZN4core3str7*
+ .text._ZN4core3str4iter22SplitInternal$LT$P$GT$4*
+ .text._ZN4core3str7pattern14TwoWaySearcher9*
  .text._ZN4core4iter6traits8iterator8Iterator5u*
  .text._ZN4core4iter8*
  .text._ZN4core5*
@@ -175,6 +177,7 @@ SECTIONS {
  .text._ZN5alloc6*
  .text._ZN5alloc7*
  .text._ZN61_$LT$$*
+ .text._ZN66*
  .text._ZN67*
  .text._ZN6rustix2fs7*
  .text._ZN6rustix4*
@@ -184,7 +187,6 @@ SECTIONS {
  .text._ZN80_$LT$s*
  .text._ZN84_$LT$c*
  .text._ZN86*
- .text._ZN90_$LT$c*
  .text._ZN92_$LT$E*
  .text._ZN92_$LT$skep_runtime..s*
  .text._ZN94_$LT$$*
@@ -297,6 +299,7 @@ SECTIONS {
  .text._ZN2h26c*
  .text._ZN4core3ptr11*
  .text._ZN4core3ptr3*
+ .text._ZN4core3ptr42*
  .text._ZN4core3ptr46drop_in_place$LT$h2..hpack..h*
  .text._ZN4core3ptr47*
  .text._ZN4core3ptr49*
@@ -356,15 +359,18 @@ SECTIONS {
  .text._ZN2*
  .text._ZN3*
  .text._ZN4core3ptr3*
+ .text._ZN4core3ptr8*
  .text.unl*
 )
 *.skep.*(
- .text._ZN102_$LT$c*
+ .text._ZN101_$LT$a*
+ .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
  .text._ZN106_$LT$core..iter..adapters..f*
  .text._ZN115_$LT$core..iter..adapters..filter_map..FilterMap$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$9*
  .text._ZN12c*
  .text._ZN2h25codec12framed_write1*
- .text._ZN2h25f*
+ .text._ZN2h25frame1*
+ .text._ZN2h25frame4*
  .text._ZN2h25proto10connection22DynConnection$LT$B$GT$10*
  .text._ZN2h25proto7streams10prioritize10Prioritize11q*
  .text._ZN2h25proto7streams10prioritize10Prioritize19*
@@ -380,7 +386,6 @@ SECTIONS {
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$9*
  .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$8*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$2*
- .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$33*
  .text._ZN2h25proto7streams7streams7Actions3*
  .text._ZN3std4sync4o*
  .text._ZN44*
@@ -389,10 +394,14 @@ SECTIONS {
  .text._ZN4core3ptr168drop_in_place$LT$c*
  .text._ZN4core3ptr35d*
  .text._ZN4core3ptr42drop_in_place$LT$skep_proto..pb..I*
+ .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr46drop_in_place$LT$h2*
- .text._ZN4core3ptr49drop_in_place$LT$h*
+ .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
+ .text._ZN4core3ptr49drop_in_place$LT$http..h*
  .text._ZN4core3ptr51drop_in_place$LT$c*
+ .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr52drop_in_place$LT$c*
+ .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr57drop_in_place$LT$t*
  .text._ZN4core3ptr59drop_in_place$LT$c*
  .text._ZN4core3ptr60drop_in_place$LT$c*
@@ -409,18 +418,17 @@ SECTIONS {
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$15*
  .text._ZN4skep3cli4args3*
  .text._ZN4skep3cli4m*
- .text._ZN4skep3cli8*
  .text._ZN4sl*
- .text._ZN5alloc11collections5btree3map25BTreeMap$LT$K$C$V$C$A$GT$6i*
- .text._ZN5alloc11collections5btree3map25I*
+ .text._ZN5alloc11collections5btree3map2*
  .text._ZN5alloc3vec16i*
  .text._ZN5bytes5*
  .text._ZN5prost7message7Message6d*
  .text._ZN5prost8encoding6*
+ .text._ZN5prost8encoding93*
  .text._ZN5prost8encoding9btree_map1*
  .text._ZN5prost8encoding9btree_map6*
  .text._ZN5tokio4sync4mpsc4list11Tx$LT$T$GT$5*
- .text._ZN5tokio7runtime2io6*
+ .text._ZN5tonic7request16Request$LT$T$GT$1*
  .text._ZN67_$LT$a*
  .text._ZN69_$LT$skep_proto..pb..R*
  .text._ZN70_$LT$alloc..v*
@@ -436,33 +444,34 @@ SECTIONS {
  .text._ZN79_$LT$skep..cli..v*
  .text._ZN7tracing4*
  .text._ZN80_$LT$skep.*
+ .text._ZN81_$LT$skep..cli..a*
  .text._ZN82_$LT$skep..cli..i*
  .text._ZN83_$LT$skep..cli..a*
+ .text._ZN83_$LT$skep..cli..b*
  .text._ZN83_$LT$skep..cli..c*
  .text._ZN83_$LT$skep..cli..i*
  .text._ZN83_$LT$tonic_prost..codec..ProstDecoder$LT$U$GT$$u20$as$u20$tonic..codec..Decoder$GT$1*
  .text._ZN84_$LT$skep..cli..c*
- .text._ZN84_$LT$skep..cli..o*
  .text._ZN84_$LT$skep..cli..sy*
  .text._ZN85_$LT$skep..cli..c*
  .text._ZN86_$LT$a*
- .text._ZN86_$LT$skep..cli..container..life..R*
  .text._ZN86_$LT$skep..cli..container..r*
+ .text._ZN86_$LT$skep..cli..container..s*
  .text._ZN86_$LT$skep..cli..i*
- .text._ZN87_$LT$skep..cli..b*
- .text._ZN87_$LT$skep..cli..c*
  .text._ZN87_$LT$tokio..i*
  .text._ZN89_$LT$t*
+ .text._ZN8clap_lex7RawArgs3*
  .text._ZN90_$LT$skep..cli..c*
  .text._ZN90_$LT$skep..cli..image..c*
  .text._ZN91_$LT$h2*
  .text._ZN92_$LT$hyper.*
  .text._ZN92_$LT$skep..cli..c*
- .text._ZN93_$LT$ht*
+ .text._ZN93_$LT$http_body_util..combinators..map_err..MapErr$LT$B$C$F$GT$$u20$as$u20$http_body..Body$GT$9*
  .text._ZN93_$LT$skep..cli..con*
  .text._ZN94_$LT$alloc..collections..v*
  .text._ZN94_$LT$skep..cli..o*
- .text._ZN98_$LT$a*
+ .text._ZN97_$LT$a*
+ .text._ZN97_$LT$h*
  .text._ZN99*
  .text._ZN9hashbrown3map28HashMap$LT$K$C$V$C$S$C$A$GT$6i*
  .text.unlikely._ZN3s*
@@ -477,7 +486,7 @@ SECTIONS {
  .text._ZN70*
 )
 *.skep_image_reference.*(
- .text._ZN2*
+ .text._ZN20skep_image_reference1*
  .text._ZN4*
 )
 *.skep_manager.*(
@@ -495,6 +504,7 @@ SECTIONS {
  .text._ZN3*
  .text._ZN4core3o*
  .text._ZN4core3ptr129*
+ .text._ZN4core3ptr4*
  .text._ZN4core3ptr65drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core4*
@@ -543,8 +553,10 @@ SECTIONS {
  .text._ZN1*
  .text._ZN4core3ptr11*
  .text._ZN4core3ptr172*
+ .text._ZN4core3ptr202*
  .text._ZN4core3ptr21*
  .text._ZN4core3ptr31*
+ .text._ZN4core3ptr35*
  .text._ZN4core3ptr43*
  .text._ZN4core3ptr45*
  .text._ZN4core3ptr466*
@@ -584,6 +596,7 @@ SECTIONS {
 )
 *.asn1_rs.*(
  .text._ZN117*
+ .text._ZN12*
  .text._ZN4*
  .text._ZN6*
  .text._ZN7asn1_rs10asn1_types11*
@@ -672,6 +685,7 @@ SECTIONS {
 *.mio.*(
  .text._ZN3mio3net3tcp6*
  .text._ZN3mio3net3uds8*
+ .text._ZN4*
 )
 *.nix.*(
  .text._ZN3nix3sys7*
@@ -708,7 +722,8 @@ SECTIONS {
 *.raft.*(
  .text._ZN1*
  .text._ZN4core3ptr4*
- .text._ZN4core3ptr6*
+ .text._ZN4core3ptr53*
+ .text._ZN4core3ptr65*
  .text._ZN4raft10confchange7changer1*
  .text._ZN4raft10confchange7changer7Changer14*
  .text._ZN4raft10confchange7changer7Changer5*
@@ -720,7 +735,7 @@ SECTIONS {
  .text._ZN4raft6*
  .text._ZN4raft7tracker13*
  .text._ZN4raft7tracker15ProgressTracker1*
- .text._ZN5a*
+ .text._ZN5*
  .text._ZN9hashbrown3m*
  .text.unlikely._ZN5*
 )
@@ -760,13 +775,14 @@ SECTIONS {
  .text._ZN5rcgen8*
  .text._ZN5rcgen9*
  .text._ZN72*
+ .text._ZN8*
  .text._ZN9*
  .text.unl*
 )
 *.ring.*(
  .text._ZN12*
  .text._ZN14*
- .text._ZN4c*
+ .text._ZN4core3o*
  .text._ZN4ring2ec10curve255196*
  .text._ZN4ring2ec10curve255197ed255197signing14Ed25519KeyPair2*
  .text._ZN4ring2ec7suite_b1*
@@ -824,15 +840,20 @@ SECTIONS {
  .text._ZN153_$LT$rustls..client..tls13*
  .text._ZN154*
  .text._ZN161_$LT$rustls..client..h*
- .text._ZN3*
+ .text._ZN3s*
  .text._ZN46*
  .text._ZN4core3o*
  .text._ZN4core3ptr12*
  .text._ZN4core3ptr41*
+ .text._ZN4core3ptr51*
  .text._ZN4core3ptr58drop_in_place$LT$rustls..m*
  .text._ZN4core3ptr60drop_in_place$LT$rustls..cr*
  .text._ZN4core3ptr61drop_in_place$LT$rustls..t*
  .text._ZN4core3ptr62drop_in_place$LT$rustls..m*
+ .text._ZN4core3ptr63drop_in_place$LT$rustls..c*
+ .text._ZN4core3ptr69drop_in_place$LT$rustls..m*
+ .text._ZN4core3ptr74drop_in_place$LT$rustls..m*
+ .text._ZN4core3ptr88*
  .text._ZN4core3ptr90*
  .text._ZN4core3ptr94*
  .text._ZN4core4*
@@ -873,7 +894,7 @@ SECTIONS {
  .text._ZN6rustls6server5tls1312client_hello22*
  .text._ZN6rustls6server5tls1312client_hello25*
  .text._ZN6rustls6server5tls1312client_hello26*
- .text._ZN6rustls6server5tls1312client_hello27*
+ .text._ZN6rustls6server5tls1312client_hello27CompleteClientHelloHandling1*
  .text._ZN6rustls6server5tls1312client_hello29*
  .text._ZN6rustls6server7*
  .text._ZN6rustls6vecbuf14ChunkVecBuffer8*
@@ -938,80 +959,75 @@ SECTIONS {
 )
 *.skep.*(
  .text._ZN101_$LT$h*
- .text._ZN102_$LT$hyper..proto..h2..s*
- .text._ZN102_$LT$t*
+ .text._ZN102_$LT$c*
  .text._ZN103_$LT$alloc..vec..into_iter..IntoIter$LT$T$C$A$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
  .text._ZN103_$LT$t*
- .text._ZN104_$LT$hyper.*
+ .text._ZN104_$LT$a*
+ .text._ZN104_$LT$hyper..s*
  .text._ZN104_$LT$t*
  .text._ZN105_$LT$skep_*
- .text._ZN106_$LT$core..iter..adapters..G*
  .text._ZN108*
- .text._ZN10serde_core3*
+ .text._ZN109*
+ .text._ZN10serde_core3ser1*
  .text._ZN10serde_json3*
- .text._ZN10skep_proto2pb12i*
  .text._ZN10skep_proto3*
- .text._ZN10tokio_util4u*
- .text._ZN10tokio_util5*
+ .text._ZN10t*
  .text._ZN110_$LT$f*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$12c*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$13*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$14*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$17*
- .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5ev*
- .text._ZN115*
+ .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5*
+ .text._ZN113_$LT$tracing_subscriber..layer..layered..Layered$LT$L$C$S$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$2*
+ .text._ZN115_$LT$c*
  .text._ZN116_$LT$s*
  .text._ZN117*
  .text._ZN119_$LT$tok*
  .text._ZN11skep_engine5*
  .text._ZN11skep_engine9container3run4*
- .text._ZN120*
- .text._ZN122_$LT$f*
- .text._ZN124_$LT$t*
- .text._ZN12futures_util6stream1*
- .text._ZN12skep_manager3net1*
+ .text._ZN120_$LT$a*
+ .text._ZN12futures_util6s*
+ .text._ZN12skep_manager3net17*
  .text._ZN12skep_manager3run7manager7Manager1*
  .text._ZN12skep_manager3run7manager7Manager5*
+ .text._ZN12skep_manager4raft3run4Raft5*
  .text._ZN12skep_manager5store3run5Store7*
  .text._ZN12skep_manager5store3run7*
- .text._ZN12skep_manager7*
+ .text._ZN12skep_manager7forward7service16*
+ .text._ZN12skep_manager7forward7service5*
+ .text._ZN12skep_manager7forward7service9*
  .text._ZN12skep_r*
- .text._ZN12to*
- .text._ZN12tracing_core10s*
- .text._ZN12tracing_core5field5Visit10*
- .text._ZN12tracing_core5field5Visit11*
+ .text._ZN12t*
  .text._ZN132_$LT$s*
- .text._ZN135*
+ .text._ZN135_$LT$clap_builder..builder..value_parser..EnumValueParser$LT$E$GT$$u20$as$u20$clap_builder..builder..value_parser..TypedValueParser$GT$9parse_ref1*
  .text._ZN136*
  .text._ZN137_$LT$futures_util..stream..futures_u*
  .text._ZN142*
  .text._ZN146*
  .text._ZN16*
- .text._ZN18tracing_subscriber3fmt3*
- .text._ZN18tracing_subscriber5*
- .text._ZN18tracing_subscriber6*
- .text._ZN247_$LT$$LT$skep_*
+ .text._ZN18tracing_subscriber3fmt9*
+ .text._ZN18tracing_subscriber6filter3env7*
+ .text._ZN18tracing_subscriber6filter3env9EnvFilter12*
+ .text._ZN24*
  .text._ZN257_$LT$$LT$skep_proto..pb..local_server..LocalServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..SwarmI*
  .text._ZN264*
  .text._ZN2h25c*
- .text._ZN2h25proto1*
- .text._ZN2h25proto7g*
+ .text._ZN2h25proto10connection22DynConnection$LT$B$GT$19*
  .text._ZN2h25proto7streams10prioritize10Prioritize1*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$12*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$13*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$13*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$3*
- .text._ZN2h25proto9*
- .text._ZN2h26s*
+ .text._ZN2h26*
  .text._ZN36*
- .text._ZN3std2io17*
+ .text._ZN3std2os4unix3net4*
  .text._ZN3std6*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$6*
  .text._ZN4core3o*
  .text._ZN4core3ptr101drop_in_place$LT$skep_manager..ru*
- .text._ZN4core3ptr102drop_in_place$LT$c*
  .text._ZN4core3ptr107drop_in_place$LT$skep_e*
  .text._ZN4core3ptr109drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr110drop_in_place$LT$core..option..Option$LT$a*
  .text._ZN4core3ptr110drop_in_place$LT$skep_e*
  .text._ZN4core3ptr112drop_in_place$LT$skep_manager..net..r*
  .text._ZN4core3ptr115drop_in_place$LT$core..option..Option$LT$s*
@@ -1033,10 +1049,9 @@ SECTIONS {
  .text._ZN4core3ptr150drop_in_place$LT$skep.*
  .text._ZN4core3ptr152drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr153drop_in_place$LT$$*
- .text._ZN4core3ptr154drop_in_place$LT$h*
+ .text._ZN4core3ptr154drop_in_place$LT$hy*
  .text._ZN4core3ptr154drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr154drop_in_place$LT$skep_e*
- .text._ZN4core3ptr156drop_in_place$LT$a*
  .text._ZN4core3ptr159drop_in_place$LT$$*
  .text._ZN4core3ptr161drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$h*
@@ -1044,29 +1059,28 @@ SECTIONS {
  .text._ZN4core3ptr167drop_in_place$LT$t*
  .text._ZN4core3ptr168drop_in_place$LT$skep.*
  .text._ZN4core3ptr170drop_in_place$LT$s*
- .text._ZN4core3ptr173drop_in_place$LT$to*
  .text._ZN4core3ptr177drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr180drop_in_place$LT$c*
- .text._ZN4core3ptr180drop_in_place$LT$s*
+ .text._ZN4core3ptr180drop_in_place$LT$skep_manager..net..run..L*
  .text._ZN4core3ptr181drop_in_place$LT$skep.*
  .text._ZN4core3ptr183drop_in_place$LT$skep.*
  .text._ZN4core3ptr188drop_in_place$LT$t*
  .text._ZN4core3ptr190drop_in_place$LT$tow*
- .text._ZN4core3ptr192drop_in_place$LT$t*
  .text._ZN4core3ptr211drop_in_place$LT$f*
  .text._ZN4core3ptr211drop_in_place$LT$tokio_*
- .text._ZN4core3ptr212drop_in_place$LT$t*
+ .text._ZN4core3ptr212drop_in_place$LT$tokio..t*
  .text._ZN4core3ptr214drop_in_place$LT$t*
  .text._ZN4core3ptr218drop_in_place$LT$ton*
- .text._ZN4core3ptr219drop_in_place$LT$t*
+ .text._ZN4core3ptr219drop_in_place$LT$tokio..t*
  .text._ZN4core3ptr220drop_in_place$LT$tokio..runtime..task..core..Stage$LT$t*
+ .text._ZN4core3ptr221drop_in_place$LT$h*
  .text._ZN4core3ptr222drop_in_place$LT$h*
- .text._ZN4core3ptr224drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr228drop_in_place$LT$$LT$f*
  .text._ZN4core3ptr230drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr231drop_in_place$LT$skep.*
  .text._ZN4core3ptr232drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$skep..d*
  .text._ZN4core3ptr232drop_in_place$LT$h*
+ .text._ZN4core3ptr235drop_in_place$LT$s*
  .text._ZN4core3ptr236drop_in_place$LT$f*
  .text._ZN4core3ptr237*
  .text._ZN4core3ptr238drop_in_place$LT$ton*
@@ -1074,58 +1088,54 @@ SECTIONS {
  .text._ZN4core3ptr248drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr252drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..I*
  .text._ZN4core3ptr261drop_in_place$LT$c*
- .text._ZN4core3ptr266drop_in_place$LT$h2*
  .text._ZN4core3ptr272drop_in_place$LT$tokio..runtime..task..core..Stage$LT$tokio..runtime..blocking..task..BlockingTask$LT$skep.*
+ .text._ZN4core3ptr276drop_in_place$LT$tokio..runtime..task..core..S*
+ .text._ZN4core3ptr286drop_in_place$LT$h2*
  .text._ZN4core3ptr286drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr293drop_in_place$LT$a*
  .text._ZN4core3ptr298drop_in_place$LT$$*
- .text._ZN4core3ptr299drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$tokio..runtime..blocking..task..BlockingTask$LT$skep_e*
+ .text._ZN4core3ptr299drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$t*
  .text._ZN4core3ptr300drop_in_place$LT$h2*
  .text._ZN4core3ptr303drop_in_place$LT$a*
  .text._ZN4core3ptr311drop_in_place$LT$a*
- .text._ZN4core3ptr312drop_in_place$LT$tok*
  .text._ZN4core3ptr325*
  .text._ZN4core3ptr329drop_in_place$LT$$*
- .text._ZN4core3ptr332drop_in_place$LT$s*
  .text._ZN4core3ptr343drop_in_place$LT$$*
- .text._ZN4core3ptr346drop_in_place$LT$s*
  .text._ZN4core3ptr349drop_in_place$LT$h*
  .text._ZN4core3ptr351drop_in_place$LT$a*
  .text._ZN4core3ptr353drop_in_place$LT$$*
  .text._ZN4core3ptr354drop_in_place$LT$h*
  .text._ZN4core3ptr355drop_in_place$LT$a*
- .text._ZN4core3ptr357drop_in_place$LT$tokio..runtime..task..core..S*
+ .text._ZN4core3ptr357drop_in_place$LT$t*
  .text._ZN4core3ptr358*
  .text._ZN4core3ptr364drop_in_place$LT$ht*
  .text._ZN4core3ptr365drop_in_place$LT$a*
  .text._ZN4core3ptr368*
  .text._ZN4core3ptr388drop_in_place$LT$tow*
- .text._ZN4core3ptr391drop_in_place$LT$s*
  .text._ZN4core3ptr400*
  .text._ZN4core3ptr404drop_in_place$LT$t*
- .text._ZN4core3ptr407drop_in_place$LT$ton*
+ .text._ZN4core3ptr407*
  .text._ZN4core3ptr41drop_in_place$LT$r*
- .text._ZN4core3ptr422drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
- .text._ZN4core3ptr42drop_in_place$LT$h*
+ .text._ZN4core3ptr422*
+ .text._ZN4core3ptr42drop_in_place$LT$h2*
  .text._ZN4core3ptr42drop_in_place$LT$t*
  .text._ZN4core3ptr430*
  .text._ZN4core3ptr432*
  .text._ZN4core3ptr436drop_in_place$LT$a*
- .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
- .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..F*
+ .text._ZN4core3ptr48drop_in_place$LT$h*
  .text._ZN4core3ptr497*
  .text._ZN4core3ptr50drop_in_place$LT$skep..d*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr512*
- .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr52drop_in_place$LT$hyper..b*
  .text._ZN4core3ptr52drop_in_place$LT$skep_e*
- .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr53drop_in_place$LT$t*
+ .text._ZN4core3ptr54drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr55drop_in_place$LT$skep_manager..net..run..A*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
  .text._ZN4core3ptr56drop_in_place$LT$skep_manager..ra*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..c*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr57drop_in_place$LT$h*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr59drop_in_place$LT$skep_m*
@@ -1138,8 +1148,9 @@ SECTIONS {
  .text._ZN4core3ptr63drop_in_place$LT$skep_agent..e*
  .text._ZN4core3ptr67drop_in_place$LT$skep_a*
  .text._ZN4core3ptr70drop_in_place$LT$c*
+ .text._ZN4core3ptr70drop_in_place$LT$skep..daemon..membership..p*
  .text._ZN4core3ptr710*
- .text._ZN4core3ptr71drop_in_place$LT$skep_engine..registry..r*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_engine..r*
  .text._ZN4core3ptr71drop_in_place$LT$skep_m*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr74drop_in_place$LT$tr*
@@ -1148,7 +1159,6 @@ SECTIONS {
  .text._ZN4core3ptr80drop_in_place$LT$h*
  .text._ZN4core3ptr80drop_in_place$LT$skep_*
  .text._ZN4core3ptr83drop_in_place$LT$skep_*
- .text._ZN4core3ptr84drop_in_place$LT$$*
  .text._ZN4core3ptr84drop_in_place$LT$skep..daemon..service..swarm..i*
  .text._ZN4core3ptr85drop_in_place$LT$skep..daemon..r*
  .text._ZN4core3ptr85drop_in_place$LT$skep..daemon..se*
@@ -1160,7 +1170,8 @@ SECTIONS {
  .text._ZN4core3ptr90drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr91drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr92drop_in_place$LT$skep_m*
- .text._ZN4core3ptr94drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr93drop_in_place$LT$skep..daemon..d*
+ .text._ZN4core3ptr94drop_in_place$LT$skep.*
  .text._ZN4core3ptr96drop_in_place$LT$skep..d*
  .text._ZN4core3ptr96drop_in_place$LT$skep_*
  .text._ZN4core3ptr98drop_in_place$LT$skep.*
@@ -1171,11 +1182,14 @@ SECTIONS {
  .text._ZN4core4iter8*
  .text._ZN4http1*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$10*
+ .text._ZN4http6header3map18HeaderMap$LT$T$GT$3*
  .text._ZN4http6header3map2*
  .text._ZN4skep6daemon10membership10Membership1*
  .text._ZN4skep6daemon10membership10Membership8*
  .text._ZN4skep6daemon10membership11*
+ .text._ZN4skep6daemon10membership12pending_join4*
  .text._ZN4skep6daemon10membership12pending_join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$1*
+ .text._ZN4skep6daemon10membership12pending_join6*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore4*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore6*
  .text._ZN4skep6daemon10membership4join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$16*
@@ -1186,6 +1200,7 @@ SECTIONS {
  .text._ZN4skep6daemon10membership7manager17*
  .text._ZN4skep6daemon10membership8autolock54_$LT$impl$u20$skep..daemon..membership..Membership$GT$19*
  .text._ZN4skep6daemon12*
+ .text._ZN4skep6daemon3run10c*
  .text._ZN4skep6daemon3run14LocalResources3*
  .text._ZN4skep6daemon3run14LocalResources4open28_$u7b$$u7b$closure$u7d$$u7d$2*
  .text._ZN4skep6daemon3run14r*
@@ -1195,90 +1210,83 @@ SECTIONS {
  .text._ZN4skep6daemon3run3*
  .text._ZN4skep6daemon3run4*
  .text._ZN4skep6daemon3run6*
- .text._ZN4skep6daemon4disk10*
- .text._ZN4skep6daemon4disk11w*
- .text._ZN4skep6daemon4disk12*
- .text._ZN4skep6daemon4disk8*
- .text._ZN4skep6daemon4disk9*
- .text._ZN4skep6daemon4g*
+ .text._ZN4skep6daemon4d*
+ .text._ZN4skep6daemon4gate4Gate3*
  .text._ZN4skep6daemon6docker10serve_unix28_$u7b$$u7b$closure$u7d$$u7d$1*
- .text._ZN4skep6daemon6docker15D*
+ .text._ZN4skep6daemon6docker15*
  .text._ZN4skep6daemon6docker16*
  .text._ZN4skep6daemon6docker9guest_api1*
- .text._ZN4skep6daemon7address5*
+ .text._ZN4skep6daemon7address6l*
  .text._ZN4skep6daemon7address9*
  .text._ZN4skep6daemon7o*
  .text._ZN4skep6daemon7service5i*
  .text._ZN4skep6daemon7service5swarm1*
  .text._ZN4skep6daemon7service5swarm5*
  .text._ZN4skep6daemon7service5swarm9*
+ .text._ZN4skep6daemon8deadline13with_deadline1*
+ .text._ZN4skep9*
  .text._ZN50_$LT$$R*
  .text._ZN50_$LT$T*
- .text._ZN5alloc11collections5btree3*
+ .text._ZN5alloc11collections5btree3m*
  .text._ZN5alloc11collections5btree6*
- .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$1*
  .text._ZN5alloc4*
  .text._ZN5hyper5proto2h26s*
+ .text._ZN5hyper6server4conn5http2*
  .text._ZN5prost7*
  .text._ZN5prost8encoding1*
  .text._ZN5prost8encoding5bytes5*
  .text._ZN5tokio3net3tcp8listener11TcpListener6*
  .text._ZN5tokio3net4unix8*
  .text._ZN5tokio4*
- .text._ZN5tokio6*
  .text._ZN5tokio7runtime2*
  .text._ZN5tokio7runtime4*
  .text._ZN5tokio7runtime7r*
- .text._ZN5tokio7runtime8*
- .text._ZN5tokio7runtime9scheduler6*
+ .text._ZN5tokio7runtime9scheduler12*
  .text._ZN5tonic4*
  .text._ZN5tonic5codec6decode18Streaming$LT$T$GT$3*
  .text._ZN5tonic6s*
  .text._ZN5tonic8response17Response$LT$T$GT$9*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$11e*
- .text._ZN66_$LT$alloc..borrow..Cow$LT$B$GT$$u20$as$u20$core..f*
+ .text._ZN66_$LT$alloc..b*
  .text._ZN67_$LT$M*
  .text._ZN68_$LT$skep.*
  .text._ZN68_$LT$skep_proto..pb..P*
- .text._ZN6r*
+ .text._ZN6rustls4conn1*
+ .text._ZN6rustls4conn26ConnectionCore$LT$Data$GT$1*
  .text._ZN72_$LT$c*
  .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$1*
  .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$7*
  .text._ZN76_$LT$skep..d*
  .text._ZN76_$LT$tr*
- .text._ZN78_$LT$tokio..s*
  .text._ZN79_$LT$se*
  .text._ZN79_$LT$skep_runtime..i*
  .text._ZN79_$LT$tr*
  .text._ZN7t*
  .text._ZN80_$LT$tokio_*
- .text._ZN81_$LT$std..i*
- .text._ZN81_$LT$t*
+ .text._ZN81_$LT$st*
+ .text._ZN81_$LT$tokio..sync..b*
+ .text._ZN81_$LT$tokio..sync..m*
  .text._ZN82_$LT$skep..d*
  .text._ZN82_$LT$t*
  .text._ZN83_$LT$h*
  .text._ZN83_$LT$skep..d*
- .text._ZN83_$LT$t*
+ .text._ZN83_$LT$tonic_prost..codec..ProstD*
  .text._ZN84_$LT$skep_manager..r*
- .text._ZN85_$LT$h2*
- .text._ZN87_$LT$c*
- .text._ZN87_$LT$t*
+ .text._ZN87*
  .text._ZN88_$LT$t*
  .text._ZN89_$LT$skep_e*
  .text._ZN89_$LT$skep_m*
- .text._ZN91_$LT$serde_json..ser..Compound$LT$W$C$F$GT$$u20$as$u20$serde_core..ser..SerializeStruct$GT$3*
- .text._ZN91_$LT$tr*
- .text._ZN92_$LT$h2*
+ .text._ZN91_$LT$se*
  .text._ZN92_$LT$skep..d*
+ .text._ZN93_$LT$h*
  .text._ZN93_$LT$skep..d*
  .text._ZN93_$LT$t*
  .text._ZN94_$LT$tokio_rustls..s*
  .text._ZN95_$LT$hyper..co*
- .text._ZN95_$LT$skep..cli..d*
  .text._ZN96_$LT$t*
- .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10poll_f*
  .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$19*
+ .text._ZN98_$LT$a*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$10swarm_i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$12i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$4*
@@ -1311,6 +1319,7 @@ SECTIONS {
  .text._ZN10skep_agent4node1*
  .text._ZN10skep_agent5vault4disk1*
  .text._ZN10skep_agent5vault4disk5Vault1*
+ .text._ZN10skep_agent5vault4disk5Vault2*
  .text._ZN10skep_agent5vault4disk5Vault6r*
  .text._ZN10skep_agent5vault4disk5Vault8*
  .text._ZN10skep_agent5vault4disk8*
@@ -1336,9 +1345,9 @@ SECTIONS {
  .text._ZN10skep_agent7network4view11NetworkView9*
  .text._ZN10skep_agent7network7journal1*
  .text._ZN10skep_agent7network8*
- .text._ZN10skep_agent7session7Session1*
- .text._ZN10skep_agent7session7Session4s*
- .text._ZN10skep_agent7session7Session7w*
+ .text._ZN10skep_agent7session14ManagerSession1*
+ .text._ZN10skep_agent7session14ManagerSession4s*
+ .text._ZN10skep_agent7session14ManagerSession7w*
  .text._ZN10skep_agent8executor10supervisor17*
  .text._ZN10skep_agent8executor3run15RuntimeExecutor3*
  .text._ZN10skep_agent8executor3run7*
@@ -1368,16 +1377,18 @@ SECTIONS {
  .text._ZN2*
  .text._ZN44*
  .text._ZN4core3ptr101drop_in_place$LT$a*
+ .text._ZN4core3ptr104drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr104drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr109drop_in_place$LT$a*
  .text._ZN4core3ptr109drop_in_place$LT$st*
- .text._ZN4core3ptr111*
+ .text._ZN4core3ptr111drop_in_place$LT$a*
  .text._ZN4core3ptr112drop_in_place$LT$c*
+ .text._ZN4core3ptr113drop_in_place$LT$a*
  .text._ZN4core3ptr113drop_in_place$LT$t*
- .text._ZN4core3ptr117drop_in_place$LT$core..option..Option$LT$t*
+ .text._ZN4core3ptr117drop_in_place$LT$c*
  .text._ZN4core3ptr119drop_in_place$LT$h*
  .text._ZN4core3ptr120drop_in_place$LT$c*
- .text._ZN4core3ptr126drop_in_place$LT$t*
+ .text._ZN4core3ptr126drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr136drop_in_place$LT$$*
  .text._ZN4core3ptr138drop_in_place$LT$hy*
  .text._ZN4core3ptr146*
@@ -1385,21 +1396,28 @@ SECTIONS {
  .text._ZN4core3ptr159drop_in_place$LT$c*
  .text._ZN4core3ptr161drop_in_place$LT$c*
  .text._ZN4core3ptr163drop_in_place$LT$t*
+ .text._ZN4core3ptr167*
+ .text._ZN4core3ptr171*
  .text._ZN4core3ptr174*
  .text._ZN4core3ptr175drop_in_place$LT$h*
+ .text._ZN4core3ptr177drop_in_place$LT$a*
  .text._ZN4core3ptr1809*
+ .text._ZN4core3ptr194*
  .text._ZN4core3ptr195drop_in_place$LT$h*
+ .text._ZN4core3ptr200drop_in_place$LT$t*
  .text._ZN4core3ptr202*
  .text._ZN4core3ptr215drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr217*
  .text._ZN4core3ptr219*
  .text._ZN4core3ptr226*
  .text._ZN4core3ptr235*
  .text._ZN4core3ptr248*
  .text._ZN4core3ptr254*
- .text._ZN4core3ptr286drop_in_place$LT$t*
+ .text._ZN4core3ptr283drop_in_place$LT$s*
+ .text._ZN4core3ptr286*
  .text._ZN4core3ptr291*
  .text._ZN4core3ptr297*
- .text._ZN4core3ptr300drop_in_place$LT$ton*
+ .text._ZN4core3ptr300*
  .text._ZN4core3ptr310drop_in_place$LT$c*
  .text._ZN4core3ptr316*
  .text._ZN4core3ptr321drop_in_place$LT$tonic..t*
@@ -1408,20 +1426,24 @@ SECTIONS {
  .text._ZN4core3ptr383drop_in_place$LT$c*
  .text._ZN4core3ptr385*
  .text._ZN4core3ptr394*
+ .text._ZN4core3ptr405*
+ .text._ZN4core3ptr408*
  .text._ZN4core3ptr416*
  .text._ZN4core3ptr418*
  .text._ZN4core3ptr41drop_in_place$LT$r*
- .text._ZN4core3ptr42drop_in_place$LT$sk*
+ .text._ZN4core3ptr42drop_in_place$LT$s*
  .text._ZN4core3ptr456*
  .text._ZN4core3ptr459*
  .text._ZN4core3ptr462*
  .text._ZN4core3ptr494*
  .text._ZN4core3ptr503*
- .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..No*
+ .text._ZN4core3ptr53drop_in_place$LT$s*
  .text._ZN4core3ptr57drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr59drop_in_place$LT$skep_proto..pb..a*
  .text._ZN4core3ptr60drop_in_place$LT$skep_a*
+ .text._ZN4core3ptr61drop_in_place$LT$$*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..p*
  .text._ZN4core3ptr62drop_in_place$LT$t*
@@ -1432,17 +1454,20 @@ SECTIONS {
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr71drop_in_place$LT$f*
  .text._ZN4core3ptr72drop_in_place$LT$alloc..collections..btree..set..BTreeSet$LT$u3*
- .text._ZN4core3ptr73drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr73drop_in_place$LT$alloc..vec..Vec$LT$s*
  .text._ZN4core3ptr76drop_in_place$LT$s*
  .text._ZN4core3ptr77drop_in_place$LT$s*
+ .text._ZN4core3ptr79drop_in_place$LT$$*
  .text._ZN4core3ptr79drop_in_place$LT$h*
  .text._ZN4core3ptr80drop_in_place$LT$h*
+ .text._ZN4core3ptr829*
  .text._ZN4core3ptr82drop_in_place$LT$s*
  .text._ZN4core3ptr83*
  .text._ZN4core3ptr87drop_in_place$LT$t*
+ .text._ZN4core3ptr88drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3ptr89drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
  .text._ZN4core3ptr89drop_in_place$LT$alloc..vec..i*
- .text._ZN4core3ptr92drop_in_place$LT$alloc..vec..i*
+ .text._ZN4core3ptr92drop_in_place$LT$a*
  .text._ZN4core3ptr96drop_in_place$LT$alloc..v*
  .text._ZN4core3str21_$LT$impl$u20$str$GT$12*
  .text._ZN4core4iter8adapters7*
@@ -1549,7 +1574,7 @@ SECTIONS {
  .text._ZN4core3ptr117drop_in_place$LT$a*
  .text._ZN4core3ptr189*
  .text._ZN4core3ptr355*
- .text._ZN4core3ptr38*
+ .text._ZN4core3ptr38d*
  .text._ZN4core3ptr409*
  .text._ZN4core3ptr43*
  .text._ZN4core3ptr54drop_in_place$LT$t*
@@ -1559,7 +1584,6 @@ SECTIONS {
  .text._ZN4core3ptr83drop_in_place$LT$c*
  .text._ZN4core3ptr86drop_in_place$LT$a*
  .text._ZN4core4iter8adapters7*
- .text._ZN4core5a*
  .text._ZN5alloc11collections5btree3map25I*
  .text._ZN5alloc11collections9vec_deque21VecDeque$LT$T$C$A$GT$4*
  .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$14*
@@ -1573,6 +1597,9 @@ SECTIONS {
  .text._ZN92_$LT$skep_e*
  .text._ZN99_$LT$alloc..collections..btree..map..I*
  .text.unlikely._ZN3*
+)
+*.skep_image_reference.*(
+ .text._ZN2*
 )
 *.skep_manager.*(
  .text._ZN100_$LT$r*
@@ -1612,19 +1639,21 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher6intake14*
  .text._ZN12skep_manager10dispatcher6intake16*
  .text._ZN12skep_manager10dispatcher7ser*
- .text._ZN12skep_manager10dispatcher7session7Session17*
- .text._ZN12skep_manager10dispatcher7session7Session18ce*
- .text._ZN12skep_manager10dispatcher7session7Session6*
+ .text._ZN12skep_manager10dispatcher7session11NodeSession17*
+ .text._ZN12skep_manager10dispatcher7session11NodeSession18ce*
+ .text._ZN12skep_manager10dispatcher7session11NodeSession6*
  .text._ZN12skep_manager10dispatcher8networks12*
  .text._ZN12skep_manager10dispatcher8registry13SessionHandle3*
  .text._ZN12skep_manager10dispatcher8registry8Registry8*
  .text._ZN12skep_manager10dispatcher8s*
  .text._ZN12skep_manager10dispatcher9*
  .text._ZN12skep_manager10membership11*
+ .text._ZN12skep_manager10membership13*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule3*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule7*
  .text._ZN12skep_manager10membership3*
- .text._ZN12skep_manager10membership4*
+ .text._ZN12skep_manager10membership4plan4*
+ .text._ZN12skep_manager10rate_limit18RateLimit$LT$K$GT$4*
  .text._ZN12skep_manager12orchestrator10w*
  .text._ZN12skep_manager12orchestrator3r*
  .text._ZN12skep_manager12orchestrator6reaper1*
@@ -1640,7 +1669,9 @@ SECTIONS {
  .text._ZN12skep_manager2ca5token6*
  .text._ZN12skep_manager3api5stack3*
  .text._ZN12skep_manager3api5stack7advance9*
+ .text._ZN12skep_manager3api5stack8progress17*
  .text._ZN12skep_manager3api7service7control14ControlService3*
+ .text._ZN12skep_manager3net15handshake_limit14HandshakeLimit5*
  .text._ZN12skep_manager3net3*
  .text._ZN12skep_manager3run14manager_client5*
  .text._ZN12skep_manager3run6server10log_reader1*
@@ -1666,7 +1697,7 @@ SECTIONS {
  .text._ZN12skep_manager4raft4disk8snapshot17*
  .text._ZN12skep_manager4raft4disk8sy*
  .text._ZN12skep_manager4raft4disk9new_epoch7*
- .text._ZN12skep_manager4raft4s*
+ .text._ZN12skep_manager4raft4seal7*
  .text._ZN12skep_manager4raft6*
  .text._ZN12skep_manager4raft7machine11RaftMachine2*
  .text._ZN12skep_manager4raft7machine11RaftMachine7*
@@ -1728,18 +1759,19 @@ SECTIONS {
  .text._ZN44*
  .text._ZN4core3ptr100drop_in_place$LT$a*
  .text._ZN4core3ptr104drop_in_place$LT$alloc..collections..btree..map..BTreeMap$LT$skep_proto..model..id..NodeId$C$i*
+ .text._ZN4core3ptr104drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr105drop_in_place$LT$skep_manager..d*
- .text._ZN4core3ptr107drop_in_place$LT$alloc..c*
+ .text._ZN4core3ptr107*
  .text._ZN4core3ptr108drop_in_place$LT$s*
  .text._ZN4core3ptr109drop_in_place$LT$a*
  .text._ZN4core3ptr110drop_in_place$LT$s*
  .text._ZN4core3ptr112drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr112drop_in_place$LT$c*
  .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..V*
- .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..into_iter..IntoIter$LT$a*
+ .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3ptr1148*
  .text._ZN4core3ptr120drop_in_place$LT$s*
- .text._ZN4core3ptr129drop_in_place$LT$alloc..c*
+ .text._ZN4core3ptr129drop_in_place$LT$a*
  .text._ZN4core3ptr129drop_in_place$LT$s*
  .text._ZN4core3ptr132drop_in_place$LT$tokio..sync..m*
  .text._ZN4core3ptr142drop_in_place$LT$$*
@@ -1749,29 +1781,33 @@ SECTIONS {
  .text._ZN4core3ptr171*
  .text._ZN4core3ptr184*
  .text._ZN4core3ptr203*
- .text._ZN4core3ptr212drop_in_place$LT$$*
+ .text._ZN4core3ptr212*
  .text._ZN4core3ptr215drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..B*
+ .text._ZN4core3ptr217drop_in_place$LT$$LP$s*
  .text._ZN4core3ptr217drop_in_place$LT$$u*
  .text._ZN4core3ptr222drop_in_place$LT$tok*
  .text._ZN4core3ptr227drop_in_place$LT$$*
+ .text._ZN4core3ptr241drop_in_place$LT$c*
  .text._ZN4core3ptr248drop_in_place$LT$$*
  .text._ZN4core3ptr257drop_in_place$LT$$LT$skep_proto..pb..d*
  .text._ZN4core3ptr257drop_in_place$LT$$LT$skep_proto..pb..t*
+ .text._ZN4core3ptr267drop_in_place$LT$$*
  .text._ZN4core3ptr276drop_in_place$LT$$LP$tokio..sync..mpsc..bounded..R*
  .text._ZN4core3ptr277*
  .text._ZN4core3ptr295*
  .text._ZN4core3ptr310drop_in_place$LT$c*
+ .text._ZN4core3ptr35d*
  .text._ZN4core3ptr361*
  .text._ZN4core3ptr364drop_in_place$LT$$*
  .text._ZN4core3ptr366*
  .text._ZN4core3ptr377*
- .text._ZN4core3ptr40d*
- .text._ZN4core3ptr42drop_in_place$LT$s*
+ .text._ZN4core3ptr40drop_in_place$LT$r*
+ .text._ZN4core3ptr42drop_in_place$LT$st*
  .text._ZN4core3ptr432drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..L*
- .text._ZN4core3ptr433drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..F*
- .text._ZN4core3ptr433drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..M*
+ .text._ZN4core3ptr433*
  .text._ZN4core3ptr436*
  .text._ZN4core3ptr437*
+ .text._ZN4core3ptr458*
  .text._ZN4core3ptr45drop_in_place$LT$r*
  .text._ZN4core3ptr46drop_in_place$LT$r*
  .text._ZN4core3ptr47drop_in_place$LT$r*
@@ -1779,10 +1815,10 @@ SECTIONS {
  .text._ZN4core3ptr48drop_in_place$LT$x*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..NetworkU*
+ .text._ZN4core3ptr53drop_in_place$LT$p*
  .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..n*
- .text._ZN4core3ptr56drop_in_place$LT$skep_manager..r*
- .text._ZN4core3ptr56drop_in_place$LT$skep_manager..s*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_m*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..c*
  .text._ZN4core3ptr57drop_in_place$LT$r*
  .text._ZN4core3ptr57drop_in_place$LT$skep_manager..raft..e*
@@ -1796,7 +1832,7 @@ SECTIONS {
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr62drop_in_place$LT$x*
  .text._ZN4core3ptr634*
- .text._ZN4core3ptr63drop_in_place$LT$skep_manager..s*
+ .text._ZN4core3ptr63drop_in_place$LT$skep_manager..sc*
  .text._ZN4core3ptr65drop_in_place$LT$$*
  .text._ZN4core3ptr65drop_in_place$LT$skep_manager..sc*
  .text._ZN4core3ptr66drop_in_place$LT$skep_manager..dispatcher..b*
@@ -1808,19 +1844,26 @@ SECTIONS {
  .text._ZN4core3ptr71drop_in_place$LT$z*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr73drop_in_place$LT$t*
- .text._ZN4core3ptr75drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr74drop_in_place$LT$$*
+ .text._ZN4core3ptr75drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..p*
+ .text._ZN4core3ptr79drop_in_place$LT$alloc..vec..Vec$LT$s*
+ .text._ZN4core3ptr80drop_in_place$LT$alloc..vec..Vec$LT$r*
+ .text._ZN4core3ptr80drop_in_place$LT$s*
  .text._ZN4core3ptr84drop_in_place$LT$$*
  .text._ZN4core3ptr87drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3ptr87drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr88drop_in_place$LT$skep_manager..al*
  .text._ZN4core3ptr88drop_in_place$LT$skep_manager..au*
+ .text._ZN4core3ptr89drop_in_place$LT$alloc..vec..into_iter..IntoIter$LT$s*
  .text._ZN4core3ptr89drop_in_place$LT$c*
  .text._ZN4core3ptr90drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr90drop_in_place$LT$skep_manager..a*
- .text._ZN4core3ptr91drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr91drop_in_place$LT$alloc..vec..Vec$LT$skep_manager..r*
  .text._ZN4core3ptr92drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr93drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr95drop_in_place$LT$a*
+ .text._ZN4core3ptr96drop_in_place$LT$alloc..vec..i*
+ .text._ZN4core3ptr98drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr99drop_in_place$LT$skep_manager..d*
  .text._ZN4core4h*
  .text._ZN4http6header3map15*
@@ -1841,7 +1884,8 @@ SECTIONS {
  .text._ZN5bytes5*
  .text._ZN5prost7*
  .text._ZN5prost8encoding6*
- .text._ZN5prost8encoding7*
+ .text._ZN5prost8encoding7message5*
+ .text._ZN5prost8encoding7message6*
  .text._ZN5prost8encoding93*
  .text._ZN5prost8encoding9btree_map1*
  .text._ZN5prost8encoding9btree_map6*
@@ -1859,9 +1903,8 @@ SECTIONS {
  .text._ZN5tokio7runtime4task3raw8sc*
  .text._ZN5tokio7runtime4task4l*
  .text._ZN5tonic5codec6d*
- .text._ZN5tonic6server4grpc13Grpc$LT$T$GT$12*
+ .text._ZN5tonic6server4grpc13Grpc$LT$T$GT$1*
  .text._ZN5y*
- .text._ZN63*
  .text._ZN64_$LT$skep_proto..pb..Node$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN64_$LT$skep_proto..pb..Node$u20$as$u20$prost..message..Message$GT$11e*
  .text._ZN66_$LT$skep_proto..pb..C*
@@ -1890,7 +1933,7 @@ SECTIONS {
  .text._ZN89*
  .text._ZN90_$LT$sk*
  .text._ZN93*
- .text._ZN94_$LT$skep_manager..raft..r*
+ .text._ZN94_$LT$skep_manager..raft..run..io..DriverIo$u20$as$u20$skep_manager..raft..member..MemberIo$GT$4*
  .text._ZN98_$LT$a*
  .text._ZN9c*
  .text._ZN9h*
@@ -1901,7 +1944,7 @@ SECTIONS {
  .text._ZN106*
  .text._ZN108*
  .text._ZN10skep_proto11*
- .text._ZN10skep_proto3*
+ .text._ZN10skep_proto3t*
  .text._ZN10skep_proto4d*
  .text._ZN10skep_proto5model2id6*
  .text._ZN10skep_proto5model2id9*
@@ -1921,9 +1964,10 @@ SECTIONS {
  .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..C*
  .text._ZN4core3ptr48drop_in_place$LT$x*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..c*
- .text._ZN4core3ptr62*
+ .text._ZN4core3ptr62drop_in_place$LT$x*
  .text._ZN4core3ptr69*
  .text._ZN4core3ptr70drop_in_place$LT$x*
+ .text._ZN4core3ptr82drop_in_place$LT$alloc..vec..Vec$LT$w*
  .text._ZN4core5e*
  .text._ZN4http6header3map15*
  .text._ZN5alloc3v*
@@ -2023,7 +2067,8 @@ SECTIONS {
  .text._ZN12skep_runtime6cgroup9*
  .text._ZN12skep_runtime7network3n*
  .text._ZN12skep_runtime7network3run12*
- .text._ZN12skep_runtime7network3run13*
+ .text._ZN12skep_runtime7network3run13machine_links12MachineLinks4*
+ .text._ZN12skep_runtime7network3run13machine_links12MachineLinks6*
  .text._ZN12skep_runtime7network3run5state12NetworkState14*
  .text._ZN12skep_runtime7network3run5state12NetworkState3*
  .text._ZN12skep_runtime7network3run5table5Table10*
@@ -2036,31 +2081,34 @@ SECTIONS {
  .text._ZN12skep_runtime7network3run7b*
  .text._ZN12skep_runtime7network3run7network7Network10r*
  .text._ZN12skep_runtime7network3run7network7Network12*
+ .text._ZN12skep_runtime7network3run7network7Network14i*
  .text._ZN12skep_runtime7network3run7network7Network3*
  .text._ZN12skep_runtime7network3run7network7Network9*
  .text._ZN12skep_runtime7network3run7network8*
  .text._ZN12skep_runtime7network3sys6*
  .text._ZN12skep_runtime7network3sys7n*
- .text._ZN12skep_runtime7network4disk11u*
  .text._ZN12skep_runtime7network4l*
  .text._ZN12skep_runtime7network4mesh3run3*
  .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh10*
+ .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh14*
  .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh3*
  .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh5*
  .text._ZN12skep_runtime7network4mesh3run4pass4Pass6*
  .text._ZN12skep_runtime7network4mesh3run4pass4Pass7*
  .text._ZN12skep_runtime7network4mesh3run5*
- .text._ZN12skep_runtime7network4mesh3run6d*
- .text._ZN12skep_runtime7network4mesh3run6tunnel6Tunnel4*
+ .text._ZN12skep_runtime7network4mesh3run6*
  .text._ZN12skep_runtime7network4mesh3run7*
- .text._ZN12skep_runtime7network4mesh3run8*
+ .text._ZN12skep_runtime7network4mesh3run8overlays8Overlays8*
+ .text._ZN12skep_runtime7network4mesh3run8u*
  .text._ZN12skep_runtime7network4mesh5m*
  .text._ZN12skep_runtime7network4mesh6c*
  .text._ZN12skep_runtime7network4mesh6tables5batch7TableId6r*
  .text._ZN12skep_runtime7network4mesh6tables5guard7*
  .text._ZN12skep_runtime7network4mesh6tables7content12TableContent3*
+ .text._ZN12skep_runtime7network4mesh6tables7content6*
  .text._ZN12skep_runtime7network4mesh7routing13*
  .text._ZN12skep_runtime7network4mesh7routing14l*
+ .text._ZN12skep_runtime7network4mesh7routing15i*
  .text._ZN12skep_runtime7network4mesh7routing5*
  .text._ZN12skep_runtime7network4spec11NetworkSpec6*
  .text._ZN12skep_runtime7network4veth5*
@@ -2079,8 +2127,10 @@ SECTIONS {
  .text._ZN12skep_runtime7network8nftables8snapshot16*
  .text._ZN12skep_runtime7network9endpoints13EndpointTable1*
  .text._ZN12skep_runtime7network9endpoints13EndpointTable7*
+ .text._ZN12skep_runtime8security4disk15SecurityModules7*
+ .text._ZN12skep_runtime8security4disk4*
  .text._ZN12skep_runtime8watchdog4disk4*
- .text._ZN12skep_runtime9container3run10host_setup16*
+ .text._ZN12skep_runtime9container3run10host_setup1*
  .text._ZN12skep_runtime9container3run10host_setup64_$LT$impl$u20$skep_runtime..container..run..runtime..Runtime$GT$8*
  .text._ZN12skep_runtime9container3run3end10*
  .text._ZN12skep_runtime9container3run5adopt5*
@@ -2088,11 +2138,11 @@ SECTIONS {
  .text._ZN12skep_runtime9container3run7backend1*
  .text._ZN12skep_runtime9container3run7backend7Backend4*
  .text._ZN12skep_runtime9container3run7devices11*
- .text._ZN12skep_runtime9container3run7runtime7Runtime4*
- .text._ZN12skep_runtime9container3run7runtime7Runtime9*
+ .text._ZN12skep_runtime9container3run7runtime7*
  .text._ZN12skep_runtime9container3run8registry17ContainerRegistry3a*
  .text._ZN12skep_runtime9container3run9endpoints9r*
  .text._ZN12skep_runtime9container5files12*
+ .text._ZN12skep_runtime9container5files15h*
  .text._ZN3std2fs1*
  .text._ZN3std2fs6*
  .text._ZN3std2io16d*
@@ -2102,7 +2152,9 @@ SECTIONS {
  .text._ZN3std2o*
  .text._ZN3std3*
  .text._ZN3std4sync4mpmc1*
- .text._ZN3std4sync4mpmc4l*
+ .text._ZN3std4sync4mpmc4list13*
+ .text._ZN3std4sync4mpmc4list16Channel$LT$T$GT$1*
+ .text._ZN3std4sync4mpmc4list16Channel$LT$T$GT$4*
  .text._ZN3std4sync4mpmc7ch*
  .text._ZN3std4sync6*
  .text._ZN3std6thread7*
@@ -2118,8 +2170,9 @@ SECTIONS {
  .text._ZN4core3ptr130*
  .text._ZN4core3ptr132*
  .text._ZN4core3ptr133drop_in_place$LT$a*
- .text._ZN4core3ptr136drop_in_place$LT$a*
+ .text._ZN4core3ptr136*
  .text._ZN4core3ptr138*
+ .text._ZN4core3ptr146*
  .text._ZN4core3ptr148*
  .text._ZN4core3ptr154*
  .text._ZN4core3ptr160*
@@ -2129,18 +2182,20 @@ SECTIONS {
  .text._ZN4core3ptr173*
  .text._ZN4core3ptr175*
  .text._ZN4core3ptr180*
+ .text._ZN4core3ptr185*
  .text._ZN4core3ptr186*
  .text._ZN4core3ptr225*
  .text._ZN4core3ptr234*
- .text._ZN4core3ptr25*
+ .text._ZN4core3ptr258*
  .text._ZN4core3ptr279*
  .text._ZN4core3ptr302*
  .text._ZN4core3ptr304*
  .text._ZN4core3ptr311*
  .text._ZN4core3ptr322*
+ .text._ZN4core3ptr36*
  .text._ZN4core3ptr44*
  .text._ZN4core3ptr49*
- .text._ZN4core3ptr52*
+ .text._ZN4core3ptr526*
  .text._ZN4core3ptr54*
  .text._ZN4core3ptr55drop_in_place$LT$s*
  .text._ZN4core3ptr56drop_in_place$LT$skep_runtime..n*
@@ -2163,6 +2218,7 @@ SECTIONS {
  .text._ZN4core3ptr67drop_in_place$LT$skep_runtime..i*
  .text._ZN4core3ptr68drop_in_place$LT$$*
  .text._ZN4core3ptr68drop_in_place$LT$skep_runtime..n*
+ .text._ZN4core3ptr69drop_in_place$LT$skep_runtime..network..r*
  .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..network..e*
  .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..network..mesh..run..n*
  .text._ZN4core3ptr72drop_in_place$LT$a*
@@ -2170,7 +2226,9 @@ SECTIONS {
  .text._ZN4core3ptr73drop_in_place$LT$$*
  .text._ZN4core3ptr73drop_in_place$LT$s*
  .text._ZN4core3ptr74*
+ .text._ZN4core3ptr75drop_in_place$LT$$*
  .text._ZN4core3ptr76drop_in_place$LT$$*
+ .text._ZN4core3ptr76drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr77drop_in_place$LT$a*
  .text._ZN4core3ptr78*
  .text._ZN4core3ptr79drop_in_place$LT$a*
@@ -2180,23 +2238,25 @@ SECTIONS {
  .text._ZN4core3ptr86drop_in_place$LT$a*
  .text._ZN4core3ptr87drop_in_place$LT$$*
  .text._ZN4core3ptr87drop_in_place$LT$a*
+ .text._ZN4core3ptr88drop_in_place$LT$alloc..vec..Vec$LT$a*
  .text._ZN4core3ptr89drop_in_place$LT$a*
  .text._ZN4core3ptr89drop_in_place$LT$c*
- .text._ZN4core3ptr92*
+ .text._ZN4core3ptr92d*
  .text._ZN4core3ptr94*
  .text._ZN4core3ptr96drop_in_place$LT$a*
  .text._ZN4core3ptr98drop_in_place$LT$a*
  .text._ZN4core3ptr98drop_in_place$LT$c*
- .text._ZN4core3str21_$LT$impl$u20$str$GT$10*
  .text._ZN4core3str21_$LT$impl$u20$str$GT$18*
+ .text._ZN4core3str7*
  .text._ZN4core4iter6traits8iterator8Iterator5*
  .text._ZN4core4iter6traits8iterator8Iterator9*
  .text._ZN4core4u*
- .text._ZN5alloc11collections5btree3map2*
- .text._ZN5alloc11collections5btree3map3*
- .text._ZN5alloc11collections5btree3map5entry2*
+ .text._ZN5alloc11collections5btree3m*
  .text._ZN5alloc11collections5btree3set21BTreeSet$LT$T$C$A$GT$10*
  .text._ZN5alloc11collections5btree4node11*
+ .text._ZN5alloc11collections5btree4node125*
+ .text._ZN5alloc11collections5btree6remove25*
+ .text._ZN5alloc11collections5btree6remove269*
  .text._ZN5alloc11collections5btree6search91_$LT$impl$u20$alloc..collections..btree..node..NodeRef$LT$BorrowType$C$K$C$V$C$Type$GT$$GT$22find_l*
  .text._ZN5alloc11collections5btree8navigate142_$LT$impl$u20$alloc..collections..btree..node..NodeRef$LT$BorrowType$C$K$C$V$C$alloc..collections..btree..node..marker..LeafOrInternal$GT$$GT$1*
  .text._ZN5alloc11collections9vec_deque21VecDeque$LT$T$C$A$GT$8*
@@ -2232,7 +2292,7 @@ SECTIONS {
  .text._ZN91_$LT$serde_*
  .text._ZN91_$LT$skep_runtime..i*
  .text._ZN92*
- .text._ZN94_$LT$alloc..c*
+ .text._ZN94_$LT$a*
  .text._ZN95*
  .text._ZN96*
  .text.unlikely._ZN3std3*
@@ -2314,7 +2374,7 @@ SECTIONS {
  .text._ZN12th*
  .text._ZN12tracing_core5field5*
  .text._ZN18tracing_subscriber6filter3env9EnvFilter17*
- .text._ZN18tracing_subscriber6filter3env9d*
+ .text._ZN18tracing_subscriber6filter3env9directive9Directive5*
  .text._ZN18tracing_subscriber6filter9directive7*
  .text._ZN42*
  .text._ZN4core3ptr72*
@@ -2435,7 +2495,7 @@ SECTIONS {
 *.hyper.*(
  .text._ZN4core3ptr17*
  .text._ZN4core3ptr46*
- .text._ZN4core3ptr63*
+ .text._ZN4core3ptr6*
  .text._ZN4core3ptr96*
  .text._ZN4core3s*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
@@ -2475,32 +2535,35 @@ SECTIONS {
  .text._ZN7*
 )
 *.serde_json.*(
+ .text._ZN55_$LT$str$u20$as$u20$serde_json..value..index..Index$GT$10*
  .text._ZN70_$LT$serde_json..read..SliceRead$u20$as$u20$serde_json..read..Read$GT$10*
  .text.unlikely._ZN10serde_json4read9*
 )
 *.skep.*(
+ .text._ZN100_$LT$$*
  .text._ZN100_$LT$h*
  .text._ZN100_$LT$skep..cli..container..l*
  .text._ZN100_$LT$skep..cli..s*
  .text._ZN101*
- .text._ZN102*
+ .text._ZN102_$LT$skep..cli..c*
+ .text._ZN102_$LT$skep..cli..service..option_lists..OptionL*
+ .text._ZN102_$LT$skep..cli..service..p*
+ .text._ZN102_$LT$skep..cli..service..s*
  .text._ZN103_$LT$a*
  .text._ZN103_$LT$h*
- .text._ZN103_$LT$skep..cli..container..c*
- .text._ZN103_$LT$skep..cli..s*
- .text._ZN104_$LT$c*
+ .text._ZN103_$LT$skep..cli..c*
+ .text._ZN104_$LT$core..iter..adapters..cloned..Cloned$LT$I$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4f*
+ .text._ZN104_$LT$hyper.*
  .text._ZN104_$LT$skep..cli..container..cr*
  .text._ZN105_$LT$s*
- .text._ZN106_$LT$h*
- .text._ZN106_$LT$s*
- .text._ZN109_$LT$a*
- .text._ZN10serde_c*
- .text._ZN10serde_json2de10from_s*
+ .text._ZN106*
+ .text._ZN10serde_core2*
+ .text._ZN10serde_core3ser5impls81*
+ .text._ZN10serde_json2de1*
  .text._ZN10serde_json2de21Deserializer$LT$R$GT$12*
  .text._ZN10serde_json2de21Deserializer$LT$R$GT$13*
  .text._ZN10serde_json2de21Deserializer$LT$R$GT$7*
- .text._ZN10serde_json5value2de82*
- .text._ZN10serde_json5value8*
+ .text._ZN10serde_json5value2de8*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$10swarm_i*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$11*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$4*
@@ -2509,7 +2572,6 @@ SECTIONS {
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$11get_s*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$13*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$14c*
- .text._ZN10tokio_util4sync4mpsc19P*
  .text._ZN112*
  .text._ZN121_$LT$h*
  .text._ZN125*
@@ -2519,41 +2581,37 @@ SECTIONS {
  .text._ZN137_$LT$a*
  .text._ZN14*
  .text._ZN15*
+ .text._ZN175*
+ .text._ZN182*
  .text._ZN20*
- .text._ZN24*
- .text._ZN275_$LT$$LT$skep.*
- .text._ZN277*
- .text._ZN2h25proto7streams5store1*
- .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$15*
- .text._ZN2h25proto7streams7streams2*
- .text._ZN2h25proto7streams7streams3*
- .text._ZN2h25proto7streams7streams7*
- .text._ZN2h26client20*
+ .text._ZN29*
+ .text._ZN2h*
  .text._ZN3std2io1*
  .text._ZN3std2io5impls70*
- .text._ZN3std2os4unix3net4*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$8*
  .text._ZN4core3ptr104drop_in_place$LT$h*
+ .text._ZN4core3ptr104drop_in_place$LT$skep.*
  .text._ZN4core3ptr106drop_in_place$LT$core..o*
  .text._ZN4core3ptr107drop_in_place$LT$skep..c*
- .text._ZN4core3ptr110drop_in_place$LT$skep..cli..l*
+ .text._ZN4core3ptr109drop_in_place$LT$st*
+ .text._ZN4core3ptr110drop_in_place$LT$skep..c*
  .text._ZN4core3ptr121drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..sync..m*
- .text._ZN4core3ptr127drop_in_place$LT$sk*
+ .text._ZN4core3ptr127drop_in_place$LT$a*
+ .text._ZN4core3ptr127drop_in_place$LT$s*
+ .text._ZN4core3ptr128drop_in_place$LT$core..a*
  .text._ZN4core3ptr134drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_p*
  .text._ZN4core3ptr136drop_in_place$LT$h*
  .text._ZN4core3ptr137drop_in_place$LT$h*
  .text._ZN4core3ptr138drop_in_place$LT$h*
- .text._ZN4core3ptr157drop_in_place$LT$st*
- .text._ZN4core3ptr161drop_in_place$LT$core..p*
  .text._ZN4core3ptr166drop_in_place$LT$tow*
  .text._ZN4core3ptr170drop_in_place$LT$$*
- .text._ZN4core3ptr1746*
- .text._ZN4core3ptr174drop_in_place$LT$s*
+ .text._ZN4core3ptr174drop_in_place$LT$skep.*
  .text._ZN4core3ptr175drop_in_place$LT$h*
  .text._ZN4core3ptr1779*
  .text._ZN4core3ptr1809*
+ .text._ZN4core3ptr180drop_in_place$LT$skep_p*
  .text._ZN4core3ptr184drop_in_place$LT$skep_*
  .text._ZN4core3ptr185drop_in_place$LT$skep_proto..pb..local_client..LocalClient$LT$tonic..transport..channel..Channel$GT$..swarm_i*
  .text._ZN4core3ptr186drop_in_place$LT$h*
@@ -2563,25 +2621,24 @@ SECTIONS {
  .text._ZN4core3ptr194drop_in_place$LT$h*
  .text._ZN4core3ptr195drop_in_place$LT$h*
  .text._ZN4core3ptr195drop_in_place$LT$skep..cli..d*
- .text._ZN4core3ptr195drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..w*
  .text._ZN4core3ptr197drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..c*
+ .text._ZN4core3ptr199drop_in_place$LT$core..p*
  .text._ZN4core3ptr2029*
  .text._ZN4core3ptr214*
- .text._ZN4core3ptr219drop_in_place$LT$h*
+ .text._ZN4core3ptr219drop_in_place$LT$hyper..proto..h2..client..h*
+ .text._ZN4core3ptr224drop_in_place$LT$h*
  .text._ZN4core3ptr225drop_in_place$LT$$*
  .text._ZN4core3ptr230drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr235drop_in_place$LT$h*
  .text._ZN4core3ptr240drop_in_place$LT$s*
  .text._ZN4core3ptr247drop_in_place$LT$h*
- .text._ZN4core3ptr255*
  .text._ZN4core3ptr259drop_in_place$LT$h*
  .text._ZN4core3ptr261drop_in_place$LT$h*
  .text._ZN4core3ptr275*
  .text._ZN4core3ptr283drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..I*
- .text._ZN4core3ptr298drop_in_place$LT$tonic..t*
+ .text._ZN4core3ptr296drop_in_place$LT$t*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..co*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..t*
- .text._ZN4core3ptr301drop_in_place$LT$h*
  .text._ZN4core3ptr304drop_in_place$LT$ton*
  .text._ZN4core3ptr307drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..S*
  .text._ZN4core3ptr309drop_in_place$LT$tok*
@@ -2589,12 +2646,11 @@ SECTIONS {
  .text._ZN4core3ptr315drop_in_place$LT$t*
  .text._ZN4core3ptr319drop_in_place$LT$$*
  .text._ZN4core3ptr322drop_in_place$LT$ton*
+ .text._ZN4core3ptr324drop_in_place$LT$t*
  .text._ZN4core3ptr327drop_in_place$LT$c*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
- .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..Re*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
- .text._ZN4core3ptr339drop_in_place$LT$h*
  .text._ZN4core3ptr342drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..R*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..C*
@@ -2603,6 +2659,7 @@ SECTIONS {
  .text._ZN4core3ptr34d*
  .text._ZN4core3ptr356drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..I*
  .text._ZN4core3ptr359drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..RefRequest$GT$$C$skep_proto..pb..RefRequest$C$skep_proto..pb..S*
+ .text._ZN4core3ptr369drop_in_place$LT$tok*
  .text._ZN4core3ptr375*
  .text._ZN4core3ptr379drop_in_place$LT$tonic..t*
  .text._ZN4core3ptr381drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..SwarmI*
@@ -2616,87 +2673,98 @@ SECTIONS {
  .text._ZN4core3ptr418drop_in_place$LT$tow*
  .text._ZN4core3ptr41drop_in_place$LT$s*
  .text._ZN4core3ptr423*
- .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr431drop_in_place$LT$h*
+ .text._ZN4core3ptr440drop_in_place$LT$h*
  .text._ZN4core3ptr449drop_in_place$LT$h*
  .text._ZN4core3ptr44drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr456*
  .text._ZN4core3ptr458*
- .text._ZN4core3ptr45drop_in_place$LT$serde_json..v*
+ .text._ZN4core3ptr45drop_in_place$LT$se*
  .text._ZN4core3ptr45drop_in_place$LT$skep_proto..pb..N*
- .text._ZN4core3ptr461drop_in_place$LT$h*
- .text._ZN4core3ptr462drop_in_place$LT$h*
+ .text._ZN4core3ptr461*
+ .text._ZN4core3ptr462*
+ .text._ZN4core3ptr463*
  .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..T*
  .text._ZN4core3ptr47drop_in_place$LT$skep..cli..l*
+ .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..Ta*
  .text._ZN4core3ptr48drop_in_place$LT$skep.*
- .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..S*
+ .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..Se*
  .text._ZN4core3ptr48drop_in_place$LT$t*
  .text._ZN4core3ptr499*
+ .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
  .text._ZN4core3ptr503*
  .text._ZN4core3ptr50drop_in_place$LT$h*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..C*
- .text._ZN4core3ptr51drop_in_place$LT$skep..cli..a*
+ .text._ZN4core3ptr51drop_in_place$LT$skep..cli..args..C*
+ .text._ZN4core3ptr51drop_in_place$LT$st*
  .text._ZN4core3ptr524*
- .text._ZN4core3ptr52drop_in_place$LT$h*
+ .text._ZN4core3ptr52drop_in_place$LT$hyper..proto..h1..conn..W*
  .text._ZN4core3ptr52drop_in_place$LT$skep_proto..p*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..L*
- .text._ZN4core3ptr55drop_in_place$LT$tokio..r*
+ .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..SwarmI*
+ .text._ZN4core3ptr55drop_in_place$LT$skep..cli..f*
+ .text._ZN4core3ptr55drop_in_place$LT$t*
  .text._ZN4core3ptr56drop_in_place$LT$skep..cli..image..lo*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..pb..C*
- .text._ZN4core3ptr61drop_in_place$LT$skep..cli..se*
+ .text._ZN4core3ptr61drop_in_place$LT$skep..cli..service..t*
  .text._ZN4core3ptr62drop_in_place$LT$t*
  .text._ZN4core3ptr63drop_in_place$LT$skep..cli..s*
  .text._ZN4core3ptr64drop_in_place$LT$h*
  .text._ZN4core3ptr65drop_in_place$LT$alloc..vec..Vec$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$skep..cli..c*
+ .text._ZN4core3ptr66drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..D*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..c*
+ .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..placement..PlacementL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..s*
  .text._ZN4core3ptr66drop_in_place$LT$t*
  .text._ZN4core3ptr67drop_in_place$LT$skep..cli..container..cr*
- .text._ZN4core3ptr67drop_in_place$LT$skep..cli..s*
+ .text._ZN4core3ptr68drop_in_place$LT$c*
  .text._ZN4core3ptr68drop_in_place$LT$skep..cli..container..cr*
+ .text._ZN4core3ptr69drop_in_place$LT$c*
  .text._ZN4core3ptr69drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr70drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr70drop_in_place$LT$skep..cli..i*
  .text._ZN4core3ptr71drop_in_place$LT$s*
  .text._ZN4core3ptr72drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr72drop_in_place$LT$t*
- .text._ZN4core3ptr73drop_in_place$LT$c*
+ .text._ZN4core3ptr73drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
  .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..p*
- .text._ZN4core3ptr75drop_in_place$LT$alloc..vec..Vec$LT$s*
- .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
- .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr75drop_in_place$LT$c*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..node..l*
  .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..U*
- .text._ZN4core3ptr77drop_in_place$LT$sk*
+ .text._ZN4core3ptr77drop_in_place$LT$s*
  .text._ZN4core3ptr78drop_in_place$LT$c*
  .text._ZN4core3ptr78drop_in_place$LT$skep..cli..a*
  .text._ZN4core3ptr79drop_in_place$LT$c*
- .text._ZN4core3ptr79drop_in_place$LT$h*
+ .text._ZN4core3ptr79drop_in_place$LT$hyper..proto..h*
  .text._ZN4core3ptr79drop_in_place$LT$skep..cli..node..c*
- .text._ZN4core3ptr80drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
+ .text._ZN4core3ptr80drop_in_place$LT$c*
  .text._ZN4core3ptr80drop_in_place$LT$skep..cli..image..command..r*
  .text._ZN4core3ptr80drop_in_place$LT$skep..cli..service..t*
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..container..l*
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..service..c*
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..w*
+ .text._ZN4core3ptr81drop_in_place$LT$tonic..c*
+ .text._ZN4core3ptr829*
  .text._ZN4core3ptr82drop_in_place$LT$skep..cli..se*
  .text._ZN4core3ptr83drop_in_place$LT$f*
  .text._ZN4core3ptr83drop_in_place$LT$h*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..service..l*
+ .text._ZN4core3ptr83drop_in_place$LT$skep..cli..w*
  .text._ZN4core3ptr84drop_in_place$LT$h*
  .text._ZN4core3ptr84drop_in_place$LT$skep..cli..container..command..a*
- .text._ZN4core3ptr85drop_in_place$LT$h*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..conn*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..s*
+ .text._ZN4core3ptr85drop_in_place$LT$tok*
  .text._ZN4core3ptr86drop_in_place$LT$$*
  .text._ZN4core3ptr86drop_in_place$LT$skep..cli..container..ta*
  .text._ZN4core3ptr87drop_in_place$LT$skep..c*
- .text._ZN4core3ptr88drop_in_place$LT$skep..cli..do*
+ .text._ZN4core3ptr88drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr89drop_in_place$LT$skep..cli..service..c*
  .text._ZN4core3ptr90drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr91drop_in_place$LT$skep..cli..c*
@@ -2705,15 +2773,13 @@ SECTIONS {
  .text._ZN4core3ptr95drop_in_place$LT$h*
  .text._ZN4core3ptr95drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr99drop_in_place$LT$skep..c*
- .text._ZN4core3ptr99drop_in_place$LT$st*
  .text._ZN4core3str7*
  .text._ZN4core4iter6traits8iterator8Iterator8*
  .text._ZN4core5array40_$LT$impl$u20$$u5b$T$u3b$$u20$N$u5d$$GT$3*
  .text._ZN4core5e*
  .text._ZN4core5slice4sort6shared9smallsort2*
- .text._ZN4core6*
+ .text._ZN4core6option15*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
- .text._ZN4http6header3map18HeaderMap$LT$T$GT$3*
  .text._ZN4http7request7Builder8*
  .text._ZN4skep3cli11convergence15f*
  .text._ZN4skep3cli11convergence17*
@@ -2733,8 +2799,7 @@ SECTIONS {
  .text._ZN4skep3cli5image4list10*
  .text._ZN4skep3cli5image4load6i*
  .text._ZN4skep3cli5image6*
- .text._ZN4skep3cli5l*
- .text._ZN4skep3cli5n*
+ .text._ZN4skep3cli5login1*
  .text._ZN4skep3cli5swarm11*
  .text._ZN4skep3cli5swarm3*
  .text._ZN4skep3cli5swarm9I*
@@ -2746,11 +2811,9 @@ SECTIONS {
  .text._ZN4skep3cli6docker7request10ApiRequest4*
  .text._ZN4skep3cli6docker7request10ApiRequest7*
  .text._ZN4skep3cli6docker7request10ApiRequest9*
+ .text._ZN4skep3cli6docker8terminal4*
  .text._ZN4skep3cli6format5table4*
- .text._ZN4skep3cli6format5table7listing4*
- .text._ZN4skep3cli6format5table7listing6*
- .text._ZN4skep3cli6format5table7listing7Listing5*
- .text._ZN4skep3cli6format5table7listing7Listing6*
+ .text._ZN4skep3cli6format5table7*
  .text._ZN4skep3cli6format5units4n*
  .text._ZN4skep3cli6format5units4size5*
  .text._ZN4skep3cli6format5units8duration14*
@@ -2761,9 +2824,10 @@ SECTIONS {
  .text._ZN4skep3cli6format6filter7Filters7t*
  .text._ZN4skep3cli6format8template5value7*
  .text._ZN4skep3cli6format8template8compiled3*
- .text._ZN4skep3cli6ou*
+ .text._ZN4skep3cli6output15*
+ .text._ZN4skep3cli6output5*
  .text._ZN4skep3cli7c*
- .text._ZN4skep3cli7service12option_lists4*
+ .text._ZN4skep3cli7service12option_lists11OptionL*
  .text._ZN4skep3cli7service15*
  .text._ZN4skep3cli7service4li*
  .text._ZN4skep3cli7service5*
@@ -2775,37 +2839,37 @@ SECTIONS {
  .text._ZN4skep3cli7service8re*
  .text._ZN4skep3cli7service8s*
  .text._ZN4skep3cli7service9placement14PlacementL*
+ .text._ZN4skep3cli8*
  .text._ZN4skep3cli9container3run1*
  .text._ZN4skep3cli9container3run7e*
  .text._ZN4skep3cli9container4lis*
  .text._ZN4skep3cli9container5p*
  .text._ZN4skep3cli9container6create3run4b*
  .text._ZN4skep3cli9container6create3run6*
- .text._ZN4skep3cli9container6create4*
- .text._ZN4skep3cli9container6create5f*
+ .text._ZN4skep3cli9container6create4body1_101*
+ .text._ZN4skep3cli9container6create4body1_102*
+ .text._ZN4skep3cli9container6create4body1_103*
+ .text._ZN4skep3cli9container6create4body1_106*
+ .text._ZN4skep3cli9container6create4body1_109*
+ .text._ZN4skep3cli9container6create5*
  .text._ZN4skep3cli9container6create6h*
- .text._ZN4skep3cli9container6create9isolation1*
  .text._ZN4skep3cli9container6create9resources13*
  .text._ZN4skep3cli9container7*
  .text._ZN53_$LT$h*
  .text._ZN59_$LT$s*
- .text._ZN5alloc3*
- .text._ZN5alloc5boxed1*
- .text._ZN5alloc5slice29_$LT$impl$u20$$u5b$T$u5d$$GT$7*
- .text._ZN5hyper5proto2h12*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$12*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$14poll_read_b*
- .text._ZN5hyper5proto2h14conn5*
- .text._ZN5hyper5proto2h16d*
- .text._ZN5hyper5proto2h16encode7Encoder14*
- .text._ZN5hyper5proto2h18*
- .text._ZN5hyper5proto2h2*
- .text._ZN5hyper5proto4*
- .text._ZN5hyper6c*
- .text._ZN5hyper7*
+ .text._ZN5alloc3s*
+ .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$14*
+ .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$17*
+ .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$6*
+ .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$8*
+ .text._ZN5alloc5*
+ .text._ZN5hyper5p*
+ .text._ZN5hyper6*
  .text._ZN5p*
  .text._ZN5tokio2*
  .text._ZN5tokio3net4*
+ .text._ZN5tokio6*
+ .text._ZN5tokio7runtime9scheduler14current_thread6*
  .text._ZN5ton*
  .text._ZN5tower6*
  .text._ZN61*
@@ -2834,57 +2898,53 @@ SECTIONS {
  .text._ZN75_$LT$an*
  .text._ZN75_$LT$skep..cli..p*
  .text._ZN75_$LT$skep_proto..pb..S*
- .text._ZN77_$LT$h*
  .text._ZN77_$LT$skep_proto..pb..I*
  .text._ZN78_$LT$skep..cli..p*
- .text._ZN79_$LT$h*
+ .text._ZN79_$LT$hy*
  .text._ZN79_$LT$skep..cli..n*
  .text._ZN80_$LT$h*
  .text._ZN80_$LT$se*
+ .text._ZN81_$LT$skep..cli..f*
  .text._ZN82_$LT$core..char..ToL*
  .text._ZN82_$LT$f*
  .text._ZN82_$LT$h*
  .text._ZN82_$LT$skep..cli..c*
- .text._ZN83_$LT$b*
  .text._ZN83_$LT$skep.*
+ .text._ZN83_$LT$t*
  .text._ZN84_$LT$h*
  .text._ZN84_$LT$skep..cli..service..t*
  .text._ZN84_$LT$t*
  .text._ZN85_$LT$h*
  .text._ZN85_$LT$st*
- .text._ZN86_$LT$skep..cli..s*
- .text._ZN87*
+ .text._ZN86_$LT$skep..cli..se*
  .text._ZN88_$LT$h2*
  .text._ZN88_$LT$hyper..client..dispatch..C*
+ .text._ZN88_$LT$se*
  .text._ZN89_$LT$f*
- .text._ZN89_$LT$skep..cli..se*
- .text._ZN90_$LT$skep.*
+ .text._ZN89_$LT$skep..cli..sw*
+ .text._ZN90_$LT$s*
  .text._ZN91_$LT$h*
- .text._ZN91_$LT$se*
+ .text._ZN91_$LT$skep..cli..f*
  .text._ZN92_$LT$skep..cli..i*
  .text._ZN92_$LT$skep..cli..service..n*
  .text._ZN92_$LT$skep..cli..service..option_lists..OptionL*
- .text._ZN92_$LT$skep..cli..service..placement..PlacementL*
+ .text._ZN92_$LT$skep..cli..service..p*
  .text._ZN92_$LT$skep..cli..service..s*
- .text._ZN93_$LT$h*
  .text._ZN93_$LT$skep..cli..no*
  .text._ZN93_$LT$skep..cli..service..c*
  .text._ZN94_$LT$skep..cli..n*
  .text._ZN94_$LT$skep..cli..service..t*
- .text._ZN94_$LT$tokio..i*
- .text._ZN94_$LT$tokio_s*
  .text._ZN95*
- .text._ZN96_$LT$skep..cli..c*
+ .text._ZN96_$LT$skep..cli..container..c*
+ .text._ZN96_$LT$skep..cli..container..r*
  .text._ZN96_$LT$skep..cli..image..c*
  .text._ZN96_$LT$skep..cli..s*
- .text._ZN97_$LT$skep..cli..s*
+ .text._ZN97_$LT$s*
  .text._ZN97_$LT$tow*
  .text._ZN98_$LT$$*
  .text._ZN98_$LT$c*
- .text._ZN98_$LT$h*
  .text._ZN98_$LT$skep..cli..c*
  .text._ZN9hashbrown3r*
- .text.unlikely._ZN6anyhow4*
  .text.unlikely._ZN6anyhow5error3*
  .text.unlikely._ZN6anyhow9*
 )
@@ -2916,6 +2976,7 @@ SECTIONS {
  .text._ZN84_$LT$t*
 )
 *.skep_proto.*(
+ .text._ZN10skep_proto5model4i*
  .text._ZN10skep_proto7convert4spec119*
  .text._ZN10skep_proto7convert4spec125*
  .text._ZN10skep_proto7convert4task120*
@@ -2925,29 +2986,33 @@ SECTIONS {
  .text._ZN3*
  .text._ZN4core3ptr46*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..s*
- .text._ZN4core3ptr60*
+ .text._ZN4core3ptr60drop_in_place$LT$skep_proto..model..c*
+ .text._ZN4core3ptr60drop_in_place$LT$skep_proto..model..p*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..c*
  .text._ZN4core3ptr64drop_in_place$LT$s*
  .text._ZN4core3ptr65*
+ .text._ZN4core3ptr75drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..m*
+ .text._ZN4core3ptr80*
+ .text._ZN4core3ptr82drop_in_place$LT$a*
  .text._ZN4core3ptr89*
  .text._ZN5alloc1*
  .text._ZN63_$LT$A*
  .text._ZN81_$LT$skep_proto..model..container..P*
- .text._ZN82_$LT$skep_proto..model..c*
+ .text._ZN82_$LT$skep_proto..model..container..H*
  .text._ZN85*
- .text._ZN86*
+ .text._ZN86_$LT$skep_proto..model..c*
+ .text._ZN86_$LT$skep_proto..model..s*
  .text._ZN98*
 )
 *.tokio.*(
  .text._ZN4core3ptr104*
  .text._ZN4core3ptr113*
- .text._ZN4core3ptr173*
- .text._ZN4core3ptr179*
+ .text._ZN4core3ptr17*
  .text._ZN4core3ptr24*
  .text._ZN4core3ptr51*
  .text._ZN4core3ptr52*
  .text._ZN4core3ptr53*
- .text._ZN4core3ptr55drop_in_place$LT$t*
+ .text._ZN4core3ptr55drop_in_place$LT$tokio..runtime..s*
  .text._ZN4core3ptr58*
  .text._ZN4core3ptr65*
  .text._ZN4core3ptr67*
@@ -2966,7 +3031,7 @@ SECTIONS {
 *.tonic.*(
  .text._ZN4core3ptr16*
  .text._ZN4core3ptr27*
- .text._ZN4core3ptr42*
+ .text._ZN4core3ptr42drop_in_place$LT$h*
  .text._ZN4core3ptr52*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$6*
@@ -2990,6 +3055,7 @@ SECTIONS {
 )
 *.h2.*(
  .text._ZN2h25proto7g*
+ .text._ZN2h25proto7streams4recv4Recv10*
  .text._ZN2h25proto7streams4recv4Recv2*
  .text._ZN2h25proto7streams4recv4Recv8*
  .text._ZN2h25proto9*
@@ -3007,8 +3073,7 @@ SECTIONS {
  .text._ZN3std3*
  .text._ZN4core3ptr42*
  .text._ZN4core3ptr49*
- .text._ZN4core3ptr6*
- .text._ZN4core3ptr85*
+ .text._ZN4core3ptr8*
  .text._ZN5hyper5error5Error4*
  .text._ZN5hyper5error5Error6*
  .text._ZN72*
@@ -3037,7 +3102,6 @@ SECTIONS {
  .text._ZN3*
  .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
  .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock19*
- .text.unlikely._ZN11parking_lot7*
  .text.unlikely._ZN11parking_lot9*
  .text.unlikely._ZN3*
 )
@@ -3073,6 +3137,7 @@ SECTIONS {
  .text._ZN4core3ptr74*
  .text._ZN4core3ptr75drop_in_place$LT$rustls..c*
  .text._ZN4core3ptr75drop_in_place$LT$rustls..s*
+ .text._ZN4core3ptr82drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr93drop_in_place$LT$a*
  .text._ZN6rustls12common_state11CommonState1*
  .text._ZN78_$LT$rustls..e*
@@ -3093,18 +3158,17 @@ SECTIONS {
 )
 *.skep.*(
  .text._ZN107_$LT$s*
- .text._ZN109_$LT$s*
  .text._ZN10skep_agent3*
  .text._ZN11skep_d*
  .text._ZN12skep_manager3run7manager7Manager3*
  .text._ZN12skep_manager3run7manager7Manager8*
- .text._ZN12skep_manager4*
+ .text._ZN12skep_manager4raft3*
+ .text._ZN12skep_manager7forward7service10LeaderCall13*
  .text._ZN134*
  .text._ZN259*
  .text._ZN263*
- .text._ZN2h25proto7streams5store5Store8*
- .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$17*
  .text._ZN3std3sys1*
+ .text._ZN3std4sync6*
  .text._ZN4core3ptr110drop_in_place$LT$skep_d*
  .text._ZN4core3ptr111drop_in_place$LT$skep.*
  .text._ZN4core3ptr111drop_in_place$LT$tok*
@@ -3113,9 +3177,8 @@ SECTIONS {
  .text._ZN4core3ptr117drop_in_place$LT$core..o*
  .text._ZN4core3ptr118drop_in_place$LT$skep..daemon..r*
  .text._ZN4core3ptr120drop_in_place$LT$$*
- .text._ZN4core3ptr123drop_in_place$LT$t*
+ .text._ZN4core3ptr123drop_in_place$LT$tok*
  .text._ZN4core3ptr126drop_in_place$LT$tokio..runtime..task..core..Stage$LT$skep..d*
- .text._ZN4core3ptr130drop_in_place$LT$tokio..sync..mpsc..c*
  .text._ZN4core3ptr134drop_in_place$LT$s*
  .text._ZN4core3ptr135drop_in_place$LT$tokio..ta*
  .text._ZN4core3ptr135drop_in_place$LT$tokio_*
@@ -3123,6 +3186,7 @@ SECTIONS {
  .text._ZN4core3ptr142drop_in_place$LT$s*
  .text._ZN4core3ptr143drop_in_place$LT$s*
  .text._ZN4core3ptr143drop_in_place$LT$t*
+ .text._ZN4core3ptr148drop_in_place$LT$h*
  .text._ZN4core3ptr149drop_in_place$LT$skep..daemon..membership..l*
  .text._ZN4core3ptr152drop_in_place$LT$skep_*
  .text._ZN4core3ptr152drop_in_place$LT$t*
@@ -3131,28 +3195,32 @@ SECTIONS {
  .text._ZN4core3ptr155drop_in_place$LT$skep_engine..r*
  .text._ZN4core3ptr157drop_in_place$LT$skep..d*
  .text._ZN4core3ptr158drop_in_place$LT$skep_m*
- .text._ZN4core3ptr159drop_in_place$LT$a*
  .text._ZN4core3ptr159drop_in_place$LT$t*
- .text._ZN4core3ptr160drop_in_place$LT$$*
+ .text._ZN4core3ptr160drop_in_place$LT$$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$..s*
  .text._ZN4core3ptr160drop_in_place$LT$skep.*
  .text._ZN4core3ptr162drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$c*
  .text._ZN4core3ptr171drop_in_place$LT$f*
+ .text._ZN4core3ptr171drop_in_place$LT$s*
+ .text._ZN4core3ptr178drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr179drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr180drop_in_place$LT$s*
  .text._ZN4core3ptr185drop_in_place$LT$t*
- .text._ZN4core3ptr187drop_in_place$LT$skep_m*
  .text._ZN4core3ptr190drop_in_place$LT$t*
  .text._ZN4core3ptr197drop_in_place$LT$tokio_*
+ .text._ZN4core3ptr199drop_in_place$LT$c*
  .text._ZN4core3ptr199drop_in_place$LT$t*
  .text._ZN4core3ptr224drop_in_place$LT$tokio_*
  .text._ZN4core3ptr229drop_in_place$LT$a*
  .text._ZN4core3ptr232drop_in_place$LT$ton*
- .text._ZN4core3ptr233drop_in_place$LT$t*
+ .text._ZN4core3ptr233drop_in_place$LT$tokio_*
+ .text._ZN4core3ptr234drop_in_place$LT$c*
  .text._ZN4core3ptr234drop_in_place$LT$h*
  .text._ZN4core3ptr236drop_in_place$LT$s*
  .text._ZN4core3ptr236drop_in_place$LT$ton*
  .text._ZN4core3ptr238drop_in_place$LT$t*
+ .text._ZN4core3ptr239drop_in_place$LT$h*
  .text._ZN4core3ptr250drop_in_place$LT$ton*
  .text._ZN4core3ptr254drop_in_place$LT$t*
  .text._ZN4core3ptr258drop_in_place$LT$a*
@@ -3166,12 +3234,13 @@ SECTIONS {
  .text._ZN4core3ptr290drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$tokio..runtime..blocking..task..BlockingTask$LT$skep_*
  .text._ZN4core3ptr295drop_in_place$LT$tokio_*
  .text._ZN4core3ptr296drop_in_place$LT$alloc..b*
- .text._ZN4core3ptr298drop_in_place$LT$tok*
+ .text._ZN4core3ptr299drop_in_place$LT$tok*
+ .text._ZN4core3ptr300drop_in_place$LT$tok*
  .text._ZN4core3ptr305drop_in_place$LT$alloc..b*
  .text._ZN4core3ptr306*
  .text._ZN4core3ptr317drop_in_place$LT$s*
  .text._ZN4core3ptr336drop_in_place$LT$tok*
- .text._ZN4core3ptr339drop_in_place$LT$tokio..runtime..task..core..S*
+ .text._ZN4core3ptr340drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr344drop_in_place$LT$a*
  .text._ZN4core3ptr344drop_in_place$LT$h*
  .text._ZN4core3ptr352drop_in_place$LT$h*
@@ -3183,18 +3252,19 @@ SECTIONS {
  .text._ZN4core3ptr370drop_in_place$LT$h*
  .text._ZN4core3ptr371drop_in_place$LT$a*
  .text._ZN4core3ptr379drop_in_place$LT$a*
+ .text._ZN4core3ptr37d*
  .text._ZN4core3ptr380*
  .text._ZN4core3ptr391drop_in_place$LT$$*
  .text._ZN4core3ptr39d*
+ .text._ZN4core3ptr40drop_in_place$LT$h*
  .text._ZN4core3ptr410*
  .text._ZN4core3ptr425*
  .text._ZN4core3ptr431*
  .text._ZN4core3ptr442*
- .text._ZN4core3ptr445*
+ .text._ZN4core3ptr446*
  .text._ZN4core3ptr45drop_in_place$LT$skep..d*
  .text._ZN4core3ptr46drop_in_place$LT$hy*
  .text._ZN4core3ptr49drop_in_place$LT$skep_a*
- .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..run..s*
  .text._ZN4core3ptr51drop_in_place$LT$hy*
@@ -3206,9 +3276,11 @@ SECTIONS {
  .text._ZN4core3ptr54drop_in_place$LT$r*
  .text._ZN4core3ptr54drop_in_place$LT$skep..d*
  .text._ZN4core3ptr55drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr56drop_in_place$LT$skep..d*
  .text._ZN4core3ptr56drop_in_place$LT$skep_a*
  .text._ZN4core3ptr579*
- .text._ZN4core3ptr59drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr57drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_i*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..l*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..r*
@@ -3217,15 +3289,17 @@ SECTIONS {
  .text._ZN4core3ptr64drop_in_place$LT$skep_d*
  .text._ZN4core3ptr654*
  .text._ZN4core3ptr658*
+ .text._ZN4core3ptr65drop_in_place$LT$tokio..runtime..blocking..p*
  .text._ZN4core3ptr66drop_in_place$LT$skep_m*
- .text._ZN4core3ptr67drop_in_place$LT$t*
+ .text._ZN4core3ptr67drop_in_place$LT$tokio..t*
  .text._ZN4core3ptr70drop_in_place$LT$r*
  .text._ZN4core3ptr72drop_in_place$LT$skep..d*
  .text._ZN4core3ptr74drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr760*
  .text._ZN4core3ptr78drop_in_place$LT$rustls..s*
  .text._ZN4core3ptr81drop_in_place$LT$skep_*
  .text._ZN4core3ptr82drop_in_place$LT$skep..d*
- .text._ZN4core3ptr85drop_in_place$LT$skep..daemon..s*
+ .text._ZN4core3ptr85drop_in_place$LT$skep..d*
  .text._ZN4core3ptr85drop_in_place$LT$skep_m*
  .text._ZN4core3ptr86drop_in_place$LT$skep_agent..run..d*
  .text._ZN4core3ptr86drop_in_place$LT$skep_d*
@@ -3237,17 +3311,21 @@ SECTIONS {
  .text._ZN4core3ptr924*
  .text._ZN4core3ptr92drop_in_place$LT$skep..d*
  .text._ZN4core3ptr92drop_in_place$LT$skep_*
- .text._ZN4core3ptr94drop_in_place$LT$skep.*
  .text._ZN4core3ptr95drop_in_place$LT$skep_*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..run..s*
  .text._ZN4skep6daemon3run13*
+ .text._ZN4skep6daemon4*
  .text._ZN4skep6daemon6docker10*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$10*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$8*
- .text._ZN5hyper6*
+ .text._ZN5hyper5error5Error14*
+ .text._ZN65_$LT$T*
  .text._ZN75_$LT$a*
+ .text._ZN79_$LT$h*
  .text._ZN79_$LT$tokio..i*
+ .text._ZN81_$LT$tokio..t*
+ .text._ZN83_$LT$b*
+ .text._ZN86_$LT$skep_*
  .text._ZN8a*
+ .text._ZN94_$LT$tokio..i*
  .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$11*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$13r*
@@ -3277,12 +3355,16 @@ SECTIONS {
  .text._ZN10skep_agent8executor3run1*
  .text._ZN10skep_agent8executor3run6images1*
  .text._ZN10skep_agent8executor3run6images60_$LT$impl$u20$skep_agent..executor..run..RuntimeExecutor$GT$1*
+ .text._ZN10skep_agent8executor3run9pre_start1*
+ .text._ZN10skep_agent8executor3run9pre_start6*
+ .text._ZN10skep_agent8executor3run9pre_start7*
  .text._ZN10skep_agent8executor7o*
  .text._ZN10skep_agent8executor8task_dir7TaskDir12*
  .text._ZN10skep_agent8executor8task_dir7TaskDir3*
  .text._ZN10skep_agent8executor8task_dir7TaskDir5*
  .text._ZN10skep_agent8executor9*
  .text._ZN11*
+ .text._ZN12skep_runtime9*
  .text._ZN15futures_channel4mpsc5*
  .text._ZN3std3sys1*
  .text._ZN45*
@@ -3291,18 +3373,18 @@ SECTIONS {
  .text._ZN4core3ptr101drop_in_place$LT$s*
  .text._ZN4core3ptr102drop_in_place$LT$t*
  .text._ZN4core3ptr104drop_in_place$LT$h*
- .text._ZN4core3ptr105*
+ .text._ZN4core3ptr105drop_in_place$LT$s*
  .text._ZN4core3ptr106drop_in_place$LT$c*
  .text._ZN4core3ptr106drop_in_place$LT$s*
  .text._ZN4core3ptr107drop_in_place$LT$s*
  .text._ZN4core3ptr108drop_in_place$LT$r*
  .text._ZN4core3ptr108drop_in_place$LT$skep_agent..executor..supervisor..Supervisor..f*
- .text._ZN4core3ptr110*
- .text._ZN4core3ptr113drop_in_place$LT$a*
+ .text._ZN4core3ptr111*
  .text._ZN4core3ptr116drop_in_place$LT$s*
  .text._ZN4core3ptr119*
  .text._ZN4core3ptr123drop_in_place$LT$c*
- .text._ZN4core3ptr124*
+ .text._ZN4core3ptr124drop_in_place$LT$c*
+ .text._ZN4core3ptr126drop_in_place$LT$t*
  .text._ZN4core3ptr132drop_in_place$LT$h*
  .text._ZN4core3ptr134drop_in_place$LT$a*
  .text._ZN4core3ptr136drop_in_place$LT$h*
@@ -3317,20 +3399,25 @@ SECTIONS {
  .text._ZN4core3ptr153drop_in_place$LT$s*
  .text._ZN4core3ptr154*
  .text._ZN4core3ptr155*
- .text._ZN4core3ptr157*
+ .text._ZN4core3ptr156drop_in_place$LT$s*
+ .text._ZN4core3ptr157drop_in_place$LT$skep_agent..n*
+ .text._ZN4core3ptr157drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr158drop_in_place$LT$$*
+ .text._ZN4core3ptr158drop_in_place$LT$skep_agent..executor..run..p*
  .text._ZN4core3ptr158drop_in_place$LT$skep_engine..container..run..c*
  .text._ZN4core3ptr159drop_in_place$LT$s*
  .text._ZN4core3ptr161drop_in_place$LT$s*
  .text._ZN4core3ptr162drop_in_place$LT$s*
  .text._ZN4core3ptr163drop_in_place$LT$alloc..collections..btree..map..BTreeMap$LT$alloc..vec..Vec$LT$u8$GT$$C$t*
- .text._ZN4core3ptr164*
+ .text._ZN4core3ptr164drop_in_place$LT$a*
+ .text._ZN4core3ptr164drop_in_place$LT$h*
  .text._ZN4core3ptr165*
- .text._ZN4core3ptr166drop_in_place$LT$t*
+ .text._ZN4core3ptr166*
  .text._ZN4core3ptr169*
  .text._ZN4core3ptr176*
  .text._ZN4core3ptr177drop_in_place$LT$sk*
  .text._ZN4core3ptr182*
- .text._ZN4core3ptr183d*
+ .text._ZN4core3ptr183drop_in_place$LT$s*
  .text._ZN4core3ptr188*
  .text._ZN4core3ptr193*
  .text._ZN4core3ptr195drop_in_place$LT$t*
@@ -3340,9 +3427,9 @@ SECTIONS {
  .text._ZN4core3ptr212drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr213drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr218drop_in_place$LT$t*
- .text._ZN4core3ptr224*
+ .text._ZN4core3ptr224drop_in_place$LT$h*
  .text._ZN4core3ptr228drop_in_place$LT$t*
- .text._ZN4core3ptr230*
+ .text._ZN4core3ptr230drop_in_place$LT$t*
  .text._ZN4core3ptr245*
  .text._ZN4core3ptr247*
  .text._ZN4core3ptr249*
@@ -3365,58 +3452,60 @@ SECTIONS {
  .text._ZN4core3ptr349*
  .text._ZN4core3ptr366*
  .text._ZN4core3ptr369*
- .text._ZN4core3ptr373*
  .text._ZN4core3ptr376drop_in_place$LT$ton*
  .text._ZN4core3ptr39d*
- .text._ZN4core3ptr410*
+ .text._ZN4core3ptr4103*
  .text._ZN4core3ptr423*
  .text._ZN4core3ptr463*
  .text._ZN4core3ptr465*
  .text._ZN4core3ptr46drop_in_place$LT$h*
  .text._ZN4core3ptr477*
- .text._ZN4core3ptr47drop_in_place$LT$h*
  .text._ZN4core3ptr48drop_in_place$LT$h*
  .text._ZN4core3ptr48drop_in_place$LT$skep_a*
  .text._ZN4core3ptr499*
  .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..T*
  .text._ZN4core3ptr51drop_in_place$LT$h*
  .text._ZN4core3ptr51drop_in_place$LT$rustls..v*
- .text._ZN4core3ptr52drop_in_place$LT$h*
  .text._ZN4core3ptr52drop_in_place$LT$skep_agent..re*
- .text._ZN4core3ptr53d*
+ .text._ZN4core3ptr53*
  .text._ZN4core3ptr54drop_in_place$LT$r*
  .text._ZN4core3ptr54drop_in_place$LT$skep_a*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..s*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
  .text._ZN4core3ptr57drop_in_place$LT$h*
  .text._ZN4core3ptr57drop_in_place$LT$t*
+ .text._ZN4core3ptr59drop_in_place$LT$skep_agent..t*
  .text._ZN4core3ptr59drop_in_place$LT$skep_e*
  .text._ZN4core3ptr60drop_in_place$LT$skep_p*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..c*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..c*
- .text._ZN4core3ptr61drop_in_place$LT$skep_runtime..i*
- .text._ZN4core3ptr61drop_in_place$LT$skep_runtime..n*
+ .text._ZN4core3ptr61drop_in_place$LT$skep_r*
  .text._ZN4core3ptr62drop_in_place$LT$s*
  .text._ZN4core3ptr646*
  .text._ZN4core3ptr64drop_in_place$LT$skep_p*
  .text._ZN4core3ptr64drop_in_place$LT$skep_r*
- .text._ZN4core3ptr65drop_in_place$LT$skep_p*
- .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..s*
+ .text._ZN4core3ptr65drop_in_place$LT$a*
+ .text._ZN4core3ptr65drop_in_place$LT$s*
  .text._ZN4core3ptr66drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr67drop_in_place$LT$t*
  .text._ZN4core3ptr70drop_in_place$LT$s*
- .text._ZN4core3ptr71drop_in_place$LT$s*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr72drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr73drop_in_place$LT$c*
  .text._ZN4core3ptr74drop_in_place$LT$c*
+ .text._ZN4core3ptr75drop_in_place$LT$a*
  .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
  .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
- .text._ZN4core3ptr78drop_in_place$LT$alloc..vec..Vec$LT$s*
+ .text._ZN4core3ptr77drop_in_place$LT$alloc..vec..Vec$LT$s*
  .text._ZN4core3ptr78drop_in_place$LT$c*
  .text._ZN4core3ptr78drop_in_place$LT$s*
  .text._ZN4core3ptr79drop_in_place$LT$c*
  .text._ZN4core3ptr79drop_in_place$LT$skep_agent..l*
+ .text._ZN4core3ptr80drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
+ .text._ZN4core3ptr82drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
  .text._ZN4core3ptr84drop_in_place$LT$$*
- .text._ZN4core3ptr85drop_in_place$LT$a*
+ .text._ZN4core3ptr84drop_in_place$LT$a*
+ .text._ZN4core3ptr85drop_in_place$LT$alloc..vec..Vec$LT$s*
  .text._ZN4core3ptr85drop_in_place$LT$f*
  .text._ZN4core3ptr85drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr86drop_in_place$LT$f*
@@ -3436,8 +3525,7 @@ SECTIONS {
  .text._ZN4core3str4*
  .text._ZN4core4iter6*
  .text._ZN4core6*
- .text._ZN5alloc11collections5btree3map5entry22Entry$LT$K$C$V$C$A$GT$1*
- .text._ZN5alloc11collections5btree3map5entry28*
+ .text._ZN5alloc11collections5btree3m*
  .text._ZN5alloc11collections5btree6*
  .text._ZN5prost8encoding5bytes1*
  .text._ZN5prost8encoding7*
@@ -3462,7 +3550,9 @@ SECTIONS {
  .text._ZN85_$LT$skep_a*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$11*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$16*
- .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$4*
+ .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$19*
+ .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$4s*
+ .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$4w*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$5*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$6*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$7p*
@@ -3492,7 +3582,10 @@ SECTIONS {
  .text._ZN11skep_docker5model9container11host_config1_110*
  .text._ZN11skep_docker5model9container11host_config1_111*
  .text._ZN11skep_docker5model9container11host_config1_114_$LT$impl$u20$serde_core..ser..Serialize$u20$for$u20$skep_docker..model..container..host_config..R*
- .text._ZN11skep_docker5model9container15*
+ .text._ZN11skep_docker5model9container15endpoint_config1*
+ .text._ZN11skep_docker5model9container15endpoint_config3*
+ .text._ZN11skep_docker5model9container15endpoint_config6*
+ .text._ZN11skep_docker5model9container15endpoint_config8m*
  .text._ZN11skep_docker5model9container3l*
  .text._ZN11skep_docker5model9container4b*
  .text._ZN11skep_docker5model9container4port7*
@@ -3515,8 +3608,7 @@ SECTIONS {
  .text._ZN11skep_docker6server4call4Call15*
  .text._ZN11skep_docker6server4call4Call6*
  .text._ZN11skep_docker6server4call4Call7*
- .text._ZN11skep_docker6server5*
- .text._ZN11skep_docker6server6a*
+ .text._ZN11skep_docker6server5r*
  .text._ZN11skep_docker6server6c*
  .text._ZN11skep_docker6server6stream12StreamSender4*
  .text._ZN11skep_docker6server6stream4*
@@ -3579,20 +3671,21 @@ SECTIONS {
  .text._ZN4core3ptr139*
  .text._ZN4core3ptr144drop_in_place$LT$f*
  .text._ZN4core3ptr150*
- .text._ZN4core3ptr153*
+ .text._ZN4core3ptr153drop_in_place$LT$s*
+ .text._ZN4core3ptr153drop_in_place$LT$t*
  .text._ZN4core3ptr154drop_in_place$LT$skep_engine..container..run..c*
  .text._ZN4core3ptr155drop_in_place$LT$skep_engine..container..run..cr*
  .text._ZN4core3ptr157*
  .text._ZN4core3ptr158drop_in_place$LT$skep_engine..container..run..c*
+ .text._ZN4core3ptr161drop_in_place$LT$c*
  .text._ZN4core3ptr162*
  .text._ZN4core3ptr164drop_in_place$LT$s*
  .text._ZN4core3ptr178*
- .text._ZN4core3ptr179drop_in_place$LT$skep_d*
  .text._ZN4core3ptr182*
  .text._ZN4core3ptr183drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr188drop_in_place$LT$t*
  .text._ZN4core3ptr190*
- .text._ZN4core3ptr196drop_in_place$LT$c*
+ .text._ZN4core3ptr196*
  .text._ZN4core3ptr206*
  .text._ZN4core3ptr208drop_in_place$LT$f*
  .text._ZN4core3ptr208drop_in_place$LT$t*
@@ -3602,7 +3695,7 @@ SECTIONS {
  .text._ZN4core3ptr228*
  .text._ZN4core3ptr247*
  .text._ZN4core3ptr249*
- .text._ZN4core3ptr258*
+ .text._ZN4core3ptr259*
  .text._ZN4core3ptr267*
  .text._ZN4core3ptr269*
  .text._ZN4core3ptr273*
@@ -3610,14 +3703,14 @@ SECTIONS {
  .text._ZN4core3ptr292drop_in_place$LT$a*
  .text._ZN4core3ptr294*
  .text._ZN4core3ptr298*
- .text._ZN4core3ptr303drop_in_place$LT$skep_docker..endpoint..b*
- .text._ZN4core3ptr324drop_in_place$LT$s*
+ .text._ZN4core3ptr304drop_in_place$LT$s*
+ .text._ZN4core3ptr325*
  .text._ZN4core3ptr326drop_in_place$LT$s*
  .text._ZN4core3ptr328*
  .text._ZN4core3ptr330drop_in_place$LT$tokio..runtime..task..core..Cell$LT$tokio_util..task..task_tracker..TrackedFuture$LT$skep_engine..container..run..c*
  .text._ZN4core3ptr332drop_in_place$LT$skep_d*
  .text._ZN4core3ptr353drop_in_place$LT$a*
- .text._ZN4core3ptr355drop_in_place$LT$a*
+ .text._ZN4core3ptr355drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$tokio_*
  .text._ZN4core3ptr373*
  .text._ZN4core3ptr399*
  .text._ZN4core3ptr433*
@@ -3637,7 +3730,8 @@ SECTIONS {
  .text._ZN4core3ptr554*
  .text._ZN4core3ptr556drop_in_place$LT$tokio..runtime..task..core..Cell$LT$tokio_util..task..task_tracker..TrackedFuture$LT$skep_docker..server..stream..$LT$impl$u20$skep_docker..server..call..Call$GT$..s*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
- .text._ZN4core3ptr56d*
+ .text._ZN4core3ptr56drop_in_place$LT$s*
+ .text._ZN4core3ptr56drop_in_place$LT$t*
  .text._ZN4core3ptr581*
  .text._ZN4core3ptr58drop_in_place$LT$se*
  .text._ZN4core3ptr58drop_in_place$LT$t*
@@ -3660,7 +3754,8 @@ SECTIONS {
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr70drop_in_place$LT$s*
  .text._ZN4core3ptr71drop_in_place$LT$skep_docker..model..c*
- .text._ZN4core3ptr71drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_engine..c*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_engine..r*
  .text._ZN4core3ptr72drop_in_place$LT$skep_docker..model..c*
  .text._ZN4core3ptr73drop_in_place$LT$s*
  .text._ZN4core3ptr75*
@@ -3668,7 +3763,6 @@ SECTIONS {
  .text._ZN4core3ptr77drop_in_place$LT$skep_docker..model..container..s*
  .text._ZN4core3ptr80drop_in_place$LT$$*
  .text._ZN4core3ptr81drop_in_place$LT$a*
- .text._ZN4core3ptr82drop_in_place$LT$c*
  .text._ZN4core3ptr83drop_in_place$LT$a*
  .text._ZN4core3ptr84drop_in_place$LT$a*
  .text._ZN4core3ptr85drop_in_place$LT$a*
@@ -3721,6 +3815,7 @@ SECTIONS {
  .text._ZN96_$LT$tok*
  .text._ZN98*
  .text._ZN99*
+ .text.unlikely._ZN4*
  .text.unlikely._ZN5*
 )
 *.skep_engine.*(
@@ -3797,6 +3892,7 @@ SECTIONS {
  .text._ZN4core3ptr104*
  .text._ZN4core3ptr109*
  .text._ZN4core3ptr116*
+ .text._ZN4core3ptr129*
  .text._ZN4core3ptr132*
  .text._ZN4core3ptr133drop_in_place$LT$c*
  .text._ZN4core3ptr135drop_in_place$LT$t*
@@ -3811,7 +3907,8 @@ SECTIONS {
  .text._ZN4core3ptr173*
  .text._ZN4core3ptr177*
  .text._ZN4core3ptr178*
- .text._ZN4core3ptr180*
+ .text._ZN4core3ptr180drop_in_place$LT$s*
+ .text._ZN4core3ptr180drop_in_place$LT$t*
  .text._ZN4core3ptr181drop_in_place$LT$a*
  .text._ZN4core3ptr188*
  .text._ZN4core3ptr192*
@@ -3836,10 +3933,10 @@ SECTIONS {
  .text._ZN4core3ptr304*
  .text._ZN4core3ptr305*
  .text._ZN4core3ptr312*
- .text._ZN4core3ptr332drop_in_place$LT$t*
  .text._ZN4core3ptr333*
  .text._ZN4core3ptr334*
  .text._ZN4core3ptr339*
+ .text._ZN4core3ptr341*
  .text._ZN4core3ptr347*
  .text._ZN4core3ptr348drop_in_place$LT$s*
  .text._ZN4core3ptr348drop_in_place$LT$t*
@@ -3850,8 +3947,8 @@ SECTIONS {
  .text._ZN4core3ptr368*
  .text._ZN4core3ptr371*
  .text._ZN4core3ptr373*
- .text._ZN4core3ptr376*
  .text._ZN4core3ptr378*
+ .text._ZN4core3ptr38*
  .text._ZN4core3ptr402*
  .text._ZN4core3ptr46drop_in_place$LT$t*
  .text._ZN4core3ptr50drop_in_place$LT$$*
@@ -3887,6 +3984,7 @@ SECTIONS {
  .text._ZN4core3ptr97drop_in_place$LT$a*
  .text._ZN4core3ptr98drop_in_place$LT$s*
  .text._ZN4core3ptr99drop_in_place$LT$t*
+ .text._ZN4core5a*
  .text._ZN4core5slice4sort6shared9smallsort11*
  .text._ZN4core5slice4sort6shared9smallsort2*
  .text._ZN4core6option15*
@@ -3947,7 +4045,7 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher1*
  .text._ZN12skep_manager10dispatcher5*
  .text._ZN12skep_manager10dispatcher6*
- .text._ZN12skep_manager10dispatcher7session7Session14*
+ .text._ZN12skep_manager10dispatcher7*
  .text._ZN12skep_manager10dispatcher8registry1*
  .text._ZN12skep_manager10dispatcher8registry8Registry1*
  .text._ZN12skep_manager12orchestrator1*
@@ -3971,18 +4069,19 @@ SECTIONS {
  .text._ZN12skep_manager3api7service7co*
  .text._ZN12skep_manager3api7service7service10*
  .text._ZN12skep_manager3api7service7service11*
+ .text._ZN12skep_manager3api7service7service13*
  .text._ZN12skep_manager3api7service7service2*
  .text._ZN12skep_manager3api7service7service5*
  .text._ZN12skep_manager3api8validate1*
- .text._ZN12skep_manager3api8validate4*
+ .text._ZN12skep_manager3api8validate4s*
  .text._ZN12skep_manager3api8validate6length4*
  .text._ZN12skep_manager3api8validate6length7*
  .text._ZN12skep_manager3api8validate7*
  .text._ZN12skep_manager3api8validate9container4*
+ .text._ZN12skep_manager3api8validate9container9c*
  .text._ZN12skep_manager3api8validate9resources9*
  .text._ZN12skep_manager3s*
  .text._ZN12skep_manager4raft7p*
- .text._ZN12skep_manager5store13network_index11*
  .text._ZN12skep_manager5store13network_index12NetworkIndex10set_t*
  .text._ZN12skep_manager5store13network_index12NetworkIndex11u*
  .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$9*
@@ -4018,17 +4117,19 @@ SECTIONS {
  .text._ZN277*
  .text._ZN3std3sys1*
  .text._ZN4core3ops8function5*
- .text._ZN4core3ptr100drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr100drop_in_place$LT$s*
  .text._ZN4core3ptr101drop_in_place$LT$s*
  .text._ZN4core3ptr101drop_in_place$LT$tokio..sync..mpsc..bounded..Receiver$LT$skep_manager..r*
  .text._ZN4core3ptr102drop_in_place$LT$a*
- .text._ZN4core3ptr103drop_in_place$LT$s*
+ .text._ZN4core3ptr103drop_in_place$LT$skep_manager..d*
  .text._ZN4core3ptr104drop_in_place$LT$a*
- .text._ZN4core3ptr105drop_in_place$LT$s*
+ .text._ZN4core3ptr105*
+ .text._ZN4core3ptr106drop_in_place$LT$$*
  .text._ZN4core3ptr106drop_in_place$LT$a*
- .text._ZN4core3ptr106drop_in_place$LT$core..c*
+ .text._ZN4core3ptr106drop_in_place$LT$c*
  .text._ZN4core3ptr108drop_in_place$LT$a*
  .text._ZN4core3ptr110drop_in_place$LT$t*
+ .text._ZN4core3ptr111*
  .text._ZN4core3ptr113drop_in_place$LT$a*
  .text._ZN4core3ptr114drop_in_place$LT$a*
  .text._ZN4core3ptr115drop_in_place$LT$a*
@@ -4037,17 +4138,18 @@ SECTIONS {
  .text._ZN4core3ptr117drop_in_place$LT$s*
  .text._ZN4core3ptr117drop_in_place$LT$t*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..s*
- .text._ZN4core3ptr128drop_in_place$LT$core..o*
+ .text._ZN4core3ptr128drop_in_place$LT$core..option..Option$LT$s*
  .text._ZN4core3ptr129drop_in_place$LT$core..option..Option$LT$core..result..Result$LT$skep_proto..pb..S*
  .text._ZN4core3ptr131*
  .text._ZN4core3ptr135drop_in_place$LT$a*
+ .text._ZN4core3ptr135drop_in_place$LT$c*
  .text._ZN4core3ptr136drop_in_place$LT$a*
  .text._ZN4core3ptr140drop_in_place$LT$a*
  .text._ZN4core3ptr142*
  .text._ZN4core3ptr147drop_in_place$LT$tokio.*
  .text._ZN4core3ptr148drop_in_place$LT$s*
  .text._ZN4core3ptr148drop_in_place$LT$t*
- .text._ZN4core3ptr150drop_in_place$LT$alloc..vec..Vec$LT$$*
+ .text._ZN4core3ptr150drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr152*
  .text._ZN4core3ptr154*
  .text._ZN4core3ptr155drop_in_place$LT$t*
@@ -4055,6 +4157,7 @@ SECTIONS {
  .text._ZN4core3ptr159*
  .text._ZN4core3ptr163drop_in_place$LT$s*
  .text._ZN4core3ptr170drop_in_place$LT$$*
+ .text._ZN4core3ptr170drop_in_place$LT$core..o*
  .text._ZN4core3ptr170drop_in_place$LT$s*
  .text._ZN4core3ptr172drop_in_place$LT$$*
  .text._ZN4core3ptr172drop_in_place$LT$s*
@@ -4077,10 +4180,10 @@ SECTIONS {
  .text._ZN4core3ptr208drop_in_place$LT$t*
  .text._ZN4core3ptr211drop_in_place$LT$t*
  .text._ZN4core3ptr214*
- .text._ZN4core3ptr215drop_in_place$LT$t*
+ .text._ZN4core3ptr215drop_in_place$LT$ton*
  .text._ZN4core3ptr218drop_in_place$LT$t*
- .text._ZN4core3ptr221drop_in_place$LT$tok*
- .text._ZN4core3ptr225*
+ .text._ZN4core3ptr221drop_in_place$LT$tokio..runtime..task..core..Cell$LT$skep_manager..membership..run..f*
+ .text._ZN4core3ptr225drop_in_place$LT$t*
  .text._ZN4core3ptr227drop_in_place$LT$tok*
  .text._ZN4core3ptr230drop_in_place$LT$$*
  .text._ZN4core3ptr230drop_in_place$LT$tonic..c*
@@ -4089,10 +4192,11 @@ SECTIONS {
  .text._ZN4core3ptr244drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..S*
  .text._ZN4core3ptr256*
  .text._ZN4core3ptr257*
+ .text._ZN4core3ptr260*
  .text._ZN4core3ptr264drop_in_place$LT$t*
  .text._ZN4core3ptr272drop_in_place$LT$t*
- .text._ZN4core3ptr276drop_in_place$LT$tokio..runtime..task..core..Cell$LT$t*
- .text._ZN4core3ptr276drop_in_place$LT$ton*
+ .text._ZN4core3ptr274drop_in_place$LT$t*
+ .text._ZN4core3ptr276drop_in_place$LT$t*
  .text._ZN4core3ptr278*
  .text._ZN4core3ptr290*
  .text._ZN4core3ptr294drop_in_place$LT$f*
@@ -4125,7 +4229,7 @@ SECTIONS {
  .text._ZN4core3ptr51drop_in_place$LT$ra*
  .text._ZN4core3ptr523*
  .text._ZN4core3ptr52drop_in_place$LT$skep_manager..s*
- .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..No*
  .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr54drop_in_place$LT$skep_m*
@@ -4133,28 +4237,29 @@ SECTIONS {
  .text._ZN4core3ptr55drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr55drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr561*
- .text._ZN4core3ptr56drop_in_place$LT$skep_m*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..s*
  .text._ZN4core3ptr574*
- .text._ZN4core3ptr57drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_m*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..l*
- .text._ZN4core3ptr58drop_in_place$LT$skep_manager..raft..ru*
+ .text._ZN4core3ptr58drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr58drop_in_place$LT$skep_p*
  .text._ZN4core3ptr58drop_in_place$LT$sl*
  .text._ZN4core3ptr59drop_in_place$LT$r*
  .text._ZN4core3ptr59drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr60drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..store..i*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..store..j*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..store..r*
- .text._ZN4core3ptr61drop_in_place$LT$skep_p*
+ .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..o*
  .text._ZN4core3ptr62drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr63drop_in_place$LT$skep_manager..a*
  .text._ZN4core3ptr63drop_in_place$LT$skep_manager..d*
  .text._ZN4core3ptr63drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr64drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr64drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr65drop_in_place$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$skep_manager..store..n*
  .text._ZN4core3ptr65drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr66drop_in_place$LT$s*
@@ -4169,6 +4274,7 @@ SECTIONS {
  .text._ZN4core3ptr707*
  .text._ZN4core3ptr70drop_in_place$LT$s*
  .text._ZN4core3ptr71drop_in_place$LT$skep_manager..n*
+ .text._ZN4core3ptr72drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..S*
  .text._ZN4core3ptr72drop_in_place$LT$s*
  .text._ZN4core3ptr72drop_in_place$LT$t*
  .text._ZN4core3ptr73drop_in_place$LT$core..option..Option$LT$skep_proto..pb..N*
@@ -4180,11 +4286,11 @@ SECTIONS {
  .text._ZN4core3ptr77drop_in_place$LT$a*
  .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..U*
  .text._ZN4core3ptr77drop_in_place$LT$r*
- .text._ZN4core3ptr78drop_in_place$LT$alloc..c*
+ .text._ZN4core3ptr78drop_in_place$LT$a*
  .text._ZN4core3ptr79drop_in_place$LT$core..option..Option$LT$skep_proto..pb..C*
  .text._ZN4core3ptr79drop_in_place$LT$core..option..Option$LT$t*
+ .text._ZN4core3ptr80drop_in_place$LT$c*
  .text._ZN4core3ptr80drop_in_place$LT$r*
- .text._ZN4core3ptr80drop_in_place$LT$s*
  .text._ZN4core3ptr81drop_in_place$LT$alloc..vec..V*
  .text._ZN4core3ptr81drop_in_place$LT$s*
  .text._ZN4core3ptr824*
@@ -4192,12 +4298,16 @@ SECTIONS {
  .text._ZN4core3ptr83drop_in_place$LT$s*
  .text._ZN4core3ptr84drop_in_place$LT$a*
  .text._ZN4core3ptr84drop_in_place$LT$s*
+ .text._ZN4core3ptr86drop_in_place$LT$$*
  .text._ZN4core3ptr86drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr86drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr87drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr88drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr88drop_in_place$LT$skep_manager..s*
+ .text._ZN4core3ptr89drop_in_place$LT$a*
  .text._ZN4core3ptr89drop_in_place$LT$s*
- .text._ZN4core3ptr90drop_in_place$LT$skep_manager..m*
+ .text._ZN4core3ptr90drop_in_place$LT$s*
+ .text._ZN4core3ptr91drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr92drop_in_place$LT$t*
  .text._ZN4core3ptr93drop_in_place$LT$a*
  .text._ZN4core3ptr93drop_in_place$LT$skep_manager..api..service..service..c*
@@ -4214,19 +4324,21 @@ SECTIONS {
  .text._ZN4core4iter6traits8iterator8Iterator7*
  .text._ZN4core4iter6traits8iterator8Iterator8*
  .text._ZN4core5slice4sort6shared9smallsort2*
+ .text._ZN4core6option15Option$LT$T$GT$1*
+ .text._ZN5alloc5*
+ .text._ZN5prost8encoding7message2*
  .text._ZN5tokio7runtime4task3raw1*
  .text._ZN5tokio7runtime4task3raw2*
  .text._ZN5tokio7runtime4task4*
  .text._ZN5tokio7runtime4task7*
  .text._ZN5tonic4*
  .text._ZN5tonic5*
- .text._ZN5tonic6se*
  .text._ZN5tonic8*
+ .text._ZN63*
  .text._ZN64_$LT$skep_proto..pb..T*
  .text._ZN66_$LT$skep_proto..m*
- .text._ZN67_$LT$skep_proto..pb..Se*
- .text._ZN67_$LT$skep_proto..pb..Sl*
- .text._ZN68_$LT$skep_proto..pb..T*
+ .text._ZN67_$LT$skep_proto..pb..S*
+ .text._ZN68_$LT$skep_proto..p*
  .text._ZN69_$LT$skep_proto..pb..P*
  .text._ZN70_$LT$a*
  .text._ZN70_$LT$skep_proto..pb..S*
@@ -4265,6 +4377,9 @@ SECTIONS {
  .text._ZN10skep_proto7convert9c*
  .text._ZN10skep_proto7convert9placement125*
  .text._ZN10skep_proto7convert9placement138*
+ .text._ZN4core3ptr26*
+ .text._ZN4core3ptr31*
+ .text._ZN4core3ptr375*
  .text._ZN4core3ptr53*
  .text._ZN4core3ptr55drop_in_place$LT$s*
  .text._ZN4core3str7*
@@ -4277,8 +4392,11 @@ SECTIONS {
  .text._ZN107*
  .text._ZN108*
  .text._ZN109_$LT$serde..private..de..content..ContentRefDeserializer$LT$E$GT$$u20$as$u20$serde_core..de..Deserializer$GT$15deserialize_s*
+ .text._ZN12skep_runtime3dns3run10*
+ .text._ZN12skep_runtime3dns3run9*
  .text._ZN12skep_runtime4d*
  .text._ZN12skep_runtime4logs6config1_94*
+ .text._ZN12skep_runtime4shim7options11*
  .text._ZN12skep_runtime4shim8protocol11*
  .text._ZN12skep_runtime4shim8protocol1_*
  .text._ZN12skep_runtime4shim8protocol4*
@@ -4305,14 +4423,14 @@ SECTIONS {
  .text._ZN12skep_runtime6cgroup5group1_98_$LT$impl$u20$serde_core..s*
  .text._ZN12skep_runtime6cgroup6*
  .text._ZN12skep_runtime6rootfs7targets4*
- .text._ZN12skep_runtime7network10f*
- .text._ZN12skep_runtime7network11subnet_text8o*
+ .text._ZN12skep_runtime7network1*
+ .text._ZN12skep_runtime7network3run13*
  .text._ZN12skep_runtime7network3run14reserved_ports13ReservedPorts6*
  .text._ZN12skep_runtime7network3run5links5Links4*
  .text._ZN12skep_runtime7network3run5links5Links7*
  .text._ZN12skep_runtime7network3run5links5Links8*
  .text._ZN12skep_runtime7network3run5s*
- .text._ZN12skep_runtime7network3run5table5Table2*
+ .text._ZN12skep_runtime7network3run5table1*
  .text._ZN12skep_runtime7network3run5table5Table5*
  .text._ZN12skep_runtime7network3run5table5Table7*
  .text._ZN12skep_runtime7network3run5table5Table9*
@@ -4320,6 +4438,7 @@ SECTIONS {
  .text._ZN12skep_runtime7network3run7network7Network15*
  .text._ZN12skep_runtime7network3run7network7Network16*
  .text._ZN12skep_runtime7network3run7network7Network7*
+ .text._ZN12skep_runtime7network3run9*
  .text._ZN12skep_runtime7network3sys1*
  .text._ZN12skep_runtime7network4disk12*
  .text._ZN12skep_runtime7network4disk13*
@@ -4339,16 +4458,13 @@ SECTIONS {
  .text._ZN12skep_runtime7network5ports5Ports3*
  .text._ZN12skep_runtime7network6*
  .text._ZN12skep_runtime7network7*
- .text._ZN12skep_runtime7network8nftables1*
- .text._ZN12skep_runtime7network8nftables4*
- .text._ZN12skep_runtime7network8nftables6change10*
- .text._ZN12skep_runtime7network8nftables6change6*
- .text._ZN12skep_runtime7network8nftables6change7*
+ .text._ZN12skep_runtime7network8*
  .text._ZN12skep_runtime7network9e*
  .text._ZN12skep_runtime8security1*
+ .text._ZN12skep_runtime8security4disk1*
  .text._ZN12skep_runtime9container3run10h*
  .text._ZN12skep_runtime9container3run11environment6*
- .text._ZN12skep_runtime9container3run11environment8*
+ .text._ZN12skep_runtime9container3run11environment7*
  .text._ZN12skep_runtime9container3run11f*
  .text._ZN12skep_runtime9container3run15shim_connection14ShimConnection1*
  .text._ZN12skep_runtime9container3run15shim_connection14ShimConnection2*
@@ -4376,7 +4492,9 @@ SECTIONS {
  .text._ZN12skep_runtime9container4spec11*
  .text._ZN12skep_runtime9container4spec1_101*
  .text._ZN12skep_runtime9container4spec1_97_$LT$impl$u20$serde_core..s*
+ .text._ZN12skep_runtime9container4spec1_99*
  .text._ZN12skep_runtime9container5files1*
+ .text._ZN12skep_runtime9container5files25*
  .text._ZN12skep_runtime9container5files5*
  .text._ZN12skep_runtime9container5files9*
  .text._ZN12skep_runtime9container6*
@@ -4389,12 +4507,13 @@ SECTIONS {
  .text._ZN171*
  .text._ZN175*
  .text._ZN197_$LT$skep_runtime..i*
- .text._ZN199_$LT$skep_runtime..c*
  .text._ZN200_$LT$skep_runtime..image..config.._..$LT$impl$u20$serde_core..de..Deserialize$u20$for$u20$skep_runtime..image..config..OciConfig$GT$..deserialize..__FieldVisitor$u20$as$u20$serde_core..de..Visitor$GT$9*
  .text._ZN202_$LT$skep_runtime..shim..p*
  .text._ZN207_$LT$skep_runtime..image..d*
+ .text._ZN208_$LT$skep_runtime..container..spec.._..$LT$impl$u20$serde_core..de..Deserialize$u20$for$u20$skep_runtime..container..spec..ContainerE*
  .text._ZN208_$LT$skep_runtime..image..d*
  .text._ZN3std2fs4*
+ .text._ZN3std6*
  .text._ZN3std7*
  .text._ZN42*
  .text._ZN44*
@@ -4402,73 +4521,88 @@ SECTIONS {
  .text._ZN4core3ptr102*
  .text._ZN4core3ptr103*
  .text._ZN4core3ptr106*
+ .text._ZN4core3ptr107*
  .text._ZN4core3ptr109*
  .text._ZN4core3ptr111*
  .text._ZN4core3ptr112drop_in_place$LT$$*
  .text._ZN4core3ptr116*
- .text._ZN4core3ptr118*
- .text._ZN4core3ptr120drop_in_place$LT$t*
+ .text._ZN4core3ptr119drop_in_place$LT$t*
+ .text._ZN4core3ptr124*
  .text._ZN4core3ptr125drop_in_place$LT$c*
- .text._ZN4core3ptr146*
+ .text._ZN4core3ptr127*
+ .text._ZN4core3ptr129drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr147*
  .text._ZN4core3ptr157*
+ .text._ZN4core3ptr172*
  .text._ZN4core3ptr177*
+ .text._ZN4core3ptr182*
+ .text._ZN4core3ptr198*
+ .text._ZN4core3ptr205*
  .text._ZN4core3ptr219*
+ .text._ZN4core3ptr230*
  .text._ZN4core3ptr236*
  .text._ZN4core3ptr241*
  .text._ZN4core3ptr244*
  .text._ZN4core3ptr26*
  .text._ZN4core3ptr288*
+ .text._ZN4core3ptr296*
  .text._ZN4core3ptr40*
  .text._ZN4core3ptr42*
- .text._ZN4core3ptr45*
+ .text._ZN4core3ptr45d*
  .text._ZN4core3ptr46*
  .text._ZN4core3ptr47*
  .text._ZN4core3ptr50drop_in_place$LT$t*
+ .text._ZN4core3ptr52*
+ .text._ZN4core3ptr53drop_in_place$LT$s*
  .text._ZN4core3ptr55*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_runtime..d*
  .text._ZN4core3ptr58d*
  .text._ZN4core3ptr593*
+ .text._ZN4core3ptr599*
+ .text._ZN4core3ptr59drop_in_place$LT$t*
  .text._ZN4core3ptr61*
- .text._ZN4core3ptr62drop_in_place$LT$s*
+ .text._ZN4core3ptr62*
  .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr64*
- .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..e*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..o*
- .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..spec..C*
+ .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..s*
  .text._ZN4core3ptr67drop_in_place$LT$t*
  .text._ZN4core3ptr68*
- .text._ZN4core3ptr70*
+ .text._ZN4core3ptr70drop_in_place$LT$c*
+ .text._ZN4core3ptr70drop_in_place$LT$skep_runtime..c*
  .text._ZN4core3ptr75drop_in_place$LT$skep_runtime..n*
- .text._ZN4core3ptr76d*
+ .text._ZN4core3ptr76*
  .text._ZN4core3ptr81*
- .text._ZN4core3ptr83drop_in_place$LT$a*
+ .text._ZN4core3ptr83*
  .text._ZN4core3ptr84*
  .text._ZN4core3ptr86*
+ .text._ZN4core3ptr89*
  .text._ZN4core3ptr95drop_in_place$LT$s*
  .text._ZN4core3ptr97drop_in_place$LT$s*
- .text._ZN4core3str21_$LT$impl$u20$str$GT$12*
- .text._ZN5alloc11collections5btree3m*
- .text._ZN5alloc11collections5btree4node125*
- .text._ZN5alloc11collections5btree6remove25*
- .text._ZN5alloc11collections5btree6remove269*
+ .text._ZN4core3str2*
+ .text._ZN4core6option15Option$LT$T$GT$3z*
  .text._ZN5i*
  .text._ZN5s*
  .text._ZN5tokio2io8*
  .text._ZN5tokio4sync5*
+ .text._ZN5tokio4util17idle_notified_set1*
+ .text._ZN5tokio4util17idle_notified_set24*
+ .text._ZN5tokio4util17idle_notified_set29*
+ .text._ZN5tokio4util4*
  .text._ZN5tokio7runtime2*
- .text._ZN66*
  .text._ZN72_$LT$s*
  .text._ZN79_$LT$t*
+ .text._ZN81_$LT$std..t*
  .text._ZN81_$LT$t*
  .text._ZN83_$LT$skep_runtime..container..s*
  .text._ZN83_$LT$skep_runtime..n*
  .text._ZN87_$LT$T*
  .text._ZN87_$LT$se*
+ .text._ZN87_$LT$tokio..i*
  .text._ZN88_$LT$se*
  .text._ZN89_$LT$t*
  .text._ZN91_$LT$se*
  .text._ZN91_$LT$skep_runtime..c*
- .text._ZN94_$LT$a*
  .text._ZN94_$LT$s*
  .text._ZN97*
  .text._ZN99_$LT$serde..private..de..content..MapDeserializer$LT$E$GT$$u20$as$u20$serde_core..de..MapAccess$GT$13*
@@ -4481,9 +4615,11 @@ SECTIONS {
 *.tokio.*(
  .text._ZN2*
  .text._ZN4core3ptr16*
+ .text._ZN4core3ptr20*
  .text._ZN4core3ptr26*
  .text._ZN4core3ptr72*
  .text._ZN5tokio2io1*
+ .text._ZN5tokio3net3u*
  .text._ZN5tokio3net4unix4pipe8*
  .text._ZN5tokio7runtime4task3raw7*
  .text._ZN5tokio7runtime4task4*
