@@ -263,6 +263,7 @@ async fn handshake(stream: TcpStream, from: IpAddr, tls: &TlsSlot, limit: &Hands
         stream.readable().await?;
         let delay = limit.delay(from);
         if !delay.is_zero() {
+            // This address has made many handshakes without a certificate. The wait slows it down.
             sleep(delay).await;
         }
         tls.acceptor().accept(Metered::new(stream, HANDSHAKE_BYTES_MAX)).await

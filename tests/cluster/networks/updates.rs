@@ -118,6 +118,8 @@ fn hold(requests: Vec<LongRequest>, old: &LabTasks) {
         Ok(())
     });
     let seconds = std::env::var("SKEP_TEST_REQUEST_SECONDS").map_or(REQUEST_SECONDS, |text| text.parse().unwrap());
+    // This time is the input of the test: the length of the requests. No condition is awaited, and
+    // a slow machine only makes the requests longer.
     thread::sleep(Duration::from_secs(seconds));
     eprintln!("  {} requests were open for more than {seconds} seconds", requests.len());
     requests.into_iter().for_each(|request| request.finish(&old.web));

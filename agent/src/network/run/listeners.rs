@@ -42,6 +42,7 @@ impl Ipv6Listeners {
         tokio::spawn(async move {
             let mut pause = PAUSE_MIN;
             loop {
+                // The kernel sends no event when a program begins to listen, so this must poll.
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);
                 let found = self.probe.ipv6_ports(self.ports.clone()).await;

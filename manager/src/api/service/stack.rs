@@ -107,6 +107,7 @@ async fn send_progress(store: Store, name: String, out: mpsc::Sender<Result<pb::
         }
         let pause = pause_after_check(&store.read(), begun.elapsed());
         if !pause.is_zero() {
+            // A check holds the lock of the state. The pause leaves time for the writers.
             tokio::time::sleep(pause).await;
         }
         drop(tokio::time::timeout(PROGRESS_PERIOD, subscription.changed()).await);

@@ -100,6 +100,7 @@ fn run(program: &str, arguments: &[String], limit: Duration) -> io::Result<()> {
             child.wait()?;
             return Err(io::Error::new(io::ErrorKind::TimedOut, format!("{}: no answer in time", arguments.join(" "))));
         }
+        // The standard library cannot wait for a child process with a time limit.
         std::thread::sleep(POLL_INTERVAL);
     }
     let output = child.wait_with_output()?;
