@@ -13,10 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::{Moment, NodeId, Slot, Task, TaskState};
+use skep_proto::model::{DesiredState, Moment, NodeId, Slot, Task, TaskState, UpdateState};
 
-use super::room;
 use super::view::{NodeFit, PlannerView, SlotTasks};
+use super::{room, trial};
 
 /// Returns which of the `unplaced` slots are displaced. A slot is unplaced if the scheduler found
 /// no node for the slot's newest task.
@@ -38,6 +38,19 @@ fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arriva
     let Some(last) = last else { return head.replaces.is_none() };
     let is_lost = || last.desired.is_live() || was_moved(view, last) || room::fits_in_place_of(view, head, last);
     (lost_its_node(view, last) && is_lost()) || arrivals.has_taken_room_of(view, last)
+}
+
+/// Returns whether this stopped task must stay in the history until the update is complete. If the
+/// update has moved a slot to another node, only this task shows which capacity the slot has left.
+/// Without it, the slot would look like a new one that has displaced another slot.
+pub(super) fn needs(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
+    let status = view.service.update_status.as_ref();
+    let is_open = status.is_some_and(|status| status.replaces && status.state != UpdateState::Completed);
+    let has_left = |newest: &Task| newest.node.is_some_and(|node| task.node != Some(node));
+    is_open
+        && task.desired != DesiredState::Remove
+        && tasks.newest().is_some_and(has_left)
+        && trial::fallback(view, tasks).is_some_and(|fallback| fallback.id == task.id)
 }
 
 /// For each node, the slot that arrived there most recently. A slot arrives on a node if the slot's

@@ -7,8 +7,8 @@ use skep_proto::model::{ClusterSpec, DesiredState, Moment, Node, NodeState, Seed
 
 use super::plan::{PROPOSED_MAX, PlanDraft, TaskPlan};
 use super::slot::{self, SlotPhase};
-use super::trial;
 use super::view::{PlannerView, SlotTasks};
+use super::{displaced, trial};
 use crate::store::{Change, ObservedStatus, State};
 
 /// How long a node may be down before its tasks are marked as orphaned. Until then, the tasks keep
@@ -35,7 +35,8 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
     if tasks.all.len() == 1 && tasks.all[0].is_live() {
         return;
     }
-    let is_past = |task: &&Task| is_over(task) && !trial::is_fallback(view, tasks, task);
+    let is_needed = |task: &Task| trial::is_fallback(view, tasks, task) || displaced::needs(view, tasks, task);
+    let is_past = |task: &&Task| is_over(task) && !is_needed(task);
     let (removed, history): (Vec<&Task>, Vec<&Task>) =
         tasks.all.iter().copied().filter(is_past).partition(|task| task.desired == DesiredState::Remove);
     let surplus = surplus(view, tasks, history.len());

@@ -36,8 +36,15 @@ impl InvariantChecker {
         let has_moved = state.slot(task.service, task.slot).all(|other| other.id == task.id || other.node != task.node);
         let took_over = has_moved && slots.down.values().any(|(node, _)| task.node == Some(*node));
         let is_gain = took_over || is_current(state, service, task);
-        if slots.down.remove(&task.slot).is_none() && !slots.down.is_empty() && is_gain {
+        let left = slots.down.remove(&task.slot);
+        if left.is_none() && !slots.down.is_empty() && is_gain {
             slots.gained.insert(task.slot);
+        }
+        // If a stopped slot continues on the node of another stopped slot, the two have exchanged
+        // their nodes. The other slot now depends on the node that this slot has left.
+        if let Some(left) = left.filter(|(node, _)| task.node != Some(*node)) {
+            let other = slots.down.values_mut().find(|(node, _)| task.node == Some(*node));
+            other.into_iter().for_each(|other| *other = left.clone());
         }
         if slots.down.is_empty() {
             slots.gained.clear();
@@ -89,7 +96,8 @@ impl InvariantChecker {
         if most == 0 || down.len() <= most || !has_grown {
             return Ok(());
         }
-        let details = format!("{down:?} of {} are down for an update that replaces {most} at once", service.id);
+        let (id, tasks) = (service.id, describe_tasks(state, service));
+        let details = format!("{down:?} of {id} are down for an update that replaces {most} at once{tasks}");
         violated("update_respects_its_parallelism", details)
     }
 
@@ -167,4 +175,14 @@ fn is_replaced(state: &State, old: &Task) -> bool {
     let live = || state.slot(old.service, old.slot).filter(|task| task.desired.is_live());
     live().last().is_some_and(|new| new.spec_version != old.spec_version)
         && !live().any(|task| task.status.state == TaskState::Running)
+}
+
+/// Returns one line for each task of the service.
+fn describe_tasks(state: &State, service: &Service) -> String {
+    let line = |task: &Task| {
+        let Task { slot, id, spec_version, node, desired, .. } = task;
+        let (node, state) = (node.map(|node| node.to_string()).unwrap_or_default(), task.status.state);
+        format!("\n{slot:?}: task {id}, version {spec_version}, node {node}, desired {desired:?}, {state:?}")
+    };
+    state.slots(service.id).flat_map(|(_, tasks)| tasks).map(line).collect()
 }

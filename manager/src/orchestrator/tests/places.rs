@@ -73,6 +73,17 @@ fn update_waits_if_another_service_takes_the_freed_capacity() {
 }
 
 #[test]
+fn update_remembers_exchanged_nodes_without_a_task_history() {
+    let (mut world, service, free) = update_with_exchanged_nodes();
+    world.create_cluster(0);
+    let other = world.create(ServiceSpec { name: ServiceName::new("other").unwrap(), ..one_on_each_node(1) });
+    let task = world.task(other, Slot::Replica(1));
+    assign(&mut world, task, free);
+    run_without_scheduler(&mut world, service);
+    assert_eq!(serving(&world, service), 2);
+}
+
+#[test]
 fn unstarted_task_on_a_lost_node_counts_towards_parallelism() {
     let (mut world, service) =
         World::up(3, ServiceSpec { mode: Mode::Replicated { replicas: 2 }, ..one_on_each_node(1) });
