@@ -1,11 +1,9 @@
 //! The Raft thread: it recovers the state, waits for work, and becomes read-only while the log
 //! cannot be written.
 //!
-//! One thread owns all data, so [`RaftDriver`] is one type. Its methods are too many for one file:
-//! `round.rs` handles input, `snapshots.rs` writes snapshots, and `report.rs` publishes the status.
+//! The methods of [`RaftDriver`] that handle commands and proposals are in `round.rs`.
 
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -21,6 +19,8 @@ use super::super::pending::answer;
 use super::super::timing::SlowWriteCounter;
 use super::io::DriverIo;
 use super::recovery::{TICKS_A_HEARTBEAT, cluster_options, install, logger, machine, recovered_log};
+use super::report::StatusReporter;
+use super::snapshots::SnapshotWriter;
 use super::{RaftCommand, RaftOptions, RaftStatus};
 use crate::feature::check_level;
 use crate::group::{Group, Leadership};
@@ -62,16 +62,10 @@ pub(super) enum MemberState {
 #[derive(Debug)]
 pub(super) struct RaftDriver {
     pub(super) io: DriverIo,
-    pub(super) channels: DriverChannels,
+    pub(super) store: Store,
+    pub(super) reporter: StatusReporter,
     pub(super) state: MemberState,
-    pub(super) snapshot_bytes: u64,
-    pub(super) snapshot_thread: Option<JoinHandle<()>>,
-    /// Earliest time for the next snapshot. After a failed snapshot, this time is a few seconds in
-    /// the future.
-    pub(super) snapshot_after: Instant,
-    /// Whether the newest snapshot uses the current data key. That snapshot may still be
-    /// unfinished.
-    pub(super) snapshot_has_new_key: bool,
+    pub(super) snapshots: SnapshotWriter,
     pub(super) started: Instant,
     pub(super) slow_writes: SlowWriteCounter,
     pub(super) options: RaftOptions,
@@ -83,8 +77,6 @@ pub(super) struct RaftDriver {
     /// This error is set if this version of Skep is too old for the state. The member has then
     /// stopped permanently.
     pub(super) too_old: Option<RaftError>,
-    /// The last leader that this member has followed, and the time of that leader's last message.
-    pub(super) last_leader: Option<(u64, Instant)>,
     logger: slog::Logger,
 }
 
@@ -110,23 +102,28 @@ impl RaftDriver {
         let wal = wal::Wal::begin(&dir, recovered)?;
         let snapshot_bytes = loaded.map_or(0, |loaded| install(&channels.store, loaded));
         let member = LocalMember::new(raft_id, machine, channels.store.clone(), applied);
-        let now = Instant::now();
+        let DriverChannels { store, addresses, commands, leadership, status, group } = channels;
         Ok(Self {
             io: DriverIo::new(dir, wal, peers),
-            channels,
+            reporter: StatusReporter {
+                raft_id,
+                store: store.clone(),
+                addresses,
+                leadership,
+                status,
+                group,
+                last_leader: None,
+            },
+            snapshots: SnapshotWriter::new(store.clone(), commands, snapshot_bytes),
+            store,
             state: MemberState::Running(Box::new(member)),
-            snapshot_bytes,
-            snapshot_thread: None,
-            snapshot_after: now,
-            snapshot_has_new_key: false,
-            started: now,
+            started: Instant::now(),
             slow_writes: SlowWriteCounter::default(),
             options,
             raft_id,
             ticks: 0,
             retry_reserve_at: None,
             too_old: None,
-            last_leader: None,
             logger,
         })
     }
@@ -136,13 +133,13 @@ impl RaftDriver {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let runtime = runtime.expect("a runtime without an I/O driver needs no system resources");
         runtime.block_on(self.serve(&mut proposals, &mut commands));
-        self.channels.leadership.send_replace(Leadership::default());
-        self.channels.group.send_replace(Group::default());
+        self.reporter.leadership.send_replace(Leadership::default());
+        self.reporter.group.send_replace(Group::default());
         drop((proposals, commands));
         if let MemberState::Running(member) = self.state {
             drop(member.into_log(&ProposeError::NotLeader));
         }
-        if let Some(thread) = self.snapshot_thread.take()
+        if let Some(thread) = self.snapshots.thread.take()
             && thread.join().is_err()
         {
             tracing::error!("the snapshot thread panicked");
@@ -151,7 +148,7 @@ impl RaftDriver {
 
     async fn serve(&mut self, proposals: &mut mpsc::Receiver<Proposal>, commands: &mut mpsc::Receiver<RaftCommand>) {
         let mut last_tick = Instant::now();
-        let mut retired = self.channels.store.watch_retired();
+        let mut retired = self.store.watch_retired();
         let mut retired_reason = retired.borrow_and_update().clone();
         loop {
             if let Some(reason) = retired_reason.take() {
@@ -206,11 +203,16 @@ impl RaftDriver {
                 self.ticks = self.ticks.wrapping_add(due);
                 self.drive();
                 if self.ticks / TICKS_A_HEARTBEAT != before {
-                    self.report_group(true);
+                    self.reporter.report_group(&self.state, true);
                 }
             }
             MemberState::ReadOnly { .. } => self.retry(),
         }
+    }
+
+    /// Publishes the status, the group and the leadership.
+    pub(super) fn report(&self) {
+        self.reporter.report(&self.state, self.options, self.io.wal.lacks_reserve());
     }
 
     /// Makes the member read-only after a failed write, and schedules the next attempt. The state
@@ -290,7 +292,7 @@ impl RaftDriver {
         let (log, applied) = (Log::clone(log), *applied);
         match machine(self.raft_id, self.options, log, applied.0, &self.logger) {
             Ok(machine) => {
-                let member = LocalMember::new(self.raft_id, machine, self.channels.store.clone(), applied);
+                let member = LocalMember::new(self.raft_id, machine, self.store.clone(), applied);
                 self.state = MemberState::Running(Box::new(member));
             }
             Err(error) => return self.go_read_only(&error),
@@ -302,7 +304,7 @@ impl RaftDriver {
     /// log. A new member needs this step, because it learns the timing only from its first
     /// snapshot.
     pub(super) fn apply_cluster_options(&mut self) {
-        let options = self.channels.store.read().cluster().map(|cluster| RaftOptions::from(cluster.spec.raft));
+        let options = self.store.read().cluster().map(|cluster| RaftOptions::from(cluster.spec.raft));
         let Some(options) = options.filter(|options| *options != self.options) else { return };
         let (heartbeat, election) = (options.heartbeat, options.election);
         tracing::info!(?heartbeat, ?election, "applied the cluster's Raft timing");
@@ -317,7 +319,7 @@ impl RaftDriver {
     /// unless the group has no other manager.
     pub(super) fn refuse(&self, proposal: Proposal) {
         let MemberState::ReadOnly { reason, .. } = &self.state else { return };
-        let is_leader = self.channels.leadership.borrow().is_leader;
+        let is_leader = self.reporter.leadership.borrow().is_leader;
         let answered = if proposal.transactions.is_empty() && is_leader {
             Ok(Vec::new())
         } else {

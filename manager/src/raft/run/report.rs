@@ -1,18 +1,34 @@
 //! Publishes the status of the member, its group and its leadership.
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::RaftStatus;
-use super::driver::{MemberState, RaftDriver};
+use super::super::net::AddressBook;
+use super::driver::MemberState;
 use super::round::DISK_FULL;
+use super::{RaftOptions, RaftStatus};
 use crate::group::{Group, Leadership, Predecessor};
+use crate::store::Store;
 
-impl RaftDriver {
+/// Tells the rest of the manager about the state of the Raft thread.
+#[derive(Debug)]
+pub(super) struct StatusReporter {
+    pub(super) raft_id: u64,
+    pub(super) store: Store,
+    pub(super) addresses: AddressBook,
+    pub(super) leadership: watch::Sender<Leadership>,
+    pub(super) status: watch::Sender<RaftStatus>,
+    pub(super) group: watch::Sender<Group>,
+    /// The last leader that this member has followed, and the time of that leader's last message.
+    pub(super) last_leader: Option<(u64, Instant)>,
+}
+
+impl StatusReporter {
     /// Publishes the status, the group and the leadership.
-    pub(super) fn report(&self) {
-        let (log, applied, read_only) = match &self.state {
+    pub(super) fn report(&self, state: &MemberState, options: RaftOptions, is_disk_full: bool) {
+        let (log, applied, read_only) = match state {
             MemberState::Running(member) => {
-                let disk_full = self.io.wal.lacks_reserve().then(|| DISK_FULL.to_owned());
+                let disk_full = is_disk_full.then(|| DISK_FULL.to_owned());
                 (member.machine().log(), member.applied(), disk_full)
             }
             MemberState::ReadOnly { log, applied, reason, .. } => (&**log, *applied, Some(reason.clone())),
@@ -24,24 +40,24 @@ impl RaftDriver {
             applied: applied.0,
             snapshot: log.last_snapshot().index,
             log_bytes: log.bytes_since_snapshot(),
-            options: self.options,
+            options,
             read_only,
         };
-        self.channels.status.send_replace(status);
-        self.report_group(false);
-        self.report_leadership();
+        self.status.send_replace(status);
+        self.report_group(state, false);
+        self.report_leadership(state);
     }
 
     /// Publishes the group if it has changed. The log positions of the members change all the time,
     /// so these changes are published only after a tick (`ticked`).
-    pub(super) fn report_group(&self, ticked: bool) {
-        let MemberState::Running(member) = &self.state else { return };
+    pub(super) fn report_group(&self, state: &MemberState, ticked: bool) {
+        let MemberState::Running(member) = state else { return };
         let mut now = member.group();
         for member in &mut now.members {
-            let own = (member.id == self.raft_id).then(|| self.channels.store.levels().newest);
-            member.newest_level = own.or_else(|| self.channels.addresses.newest_level(member.id));
+            let own = (member.id == self.raft_id).then(|| self.store.levels().newest);
+            member.newest_level = own.or_else(|| self.addresses.newest_level(member.id));
         }
-        self.channels.group.send_if_modified(|previous| {
+        self.group.send_if_modified(|previous| {
             let is_changed = if ticked { *previous != now } else { is_membership_change(previous, &now) };
             if is_changed {
                 *previous = now;
@@ -63,8 +79,8 @@ impl RaftDriver {
 
     /// Stores the time of a message from the member `from`, if `from` is the leader that this
     /// member follows.
-    pub(super) fn record_leader_contact(&mut self, from: u64) {
-        let MemberState::Running(member) = &self.state else { return };
+    pub(super) fn record_leader_contact(&mut self, state: &MemberState, from: u64) {
+        let MemberState::Running(member) = state else { return };
         if member.machine().leader() == Some(from) && from != self.raft_id {
             self.last_leader = Some((from, Instant::now()));
         }
@@ -73,22 +89,20 @@ impl RaftDriver {
     /// Publishes the leadership if it has changed. A single manager stays leader while it is
     /// read-only, because it can still answer reads. In a larger group, the other members elect a
     /// new leader.
-    fn report_leadership(&self) {
-        let previous = *self.channels.leadership.borrow();
-        let now = match &self.state {
+    fn report_leadership(&self, state: &MemberState) {
+        let previous = *self.leadership.borrow();
+        let now = match state {
             MemberState::Running(member) => self.with_predecessor(previous, member.leadership()),
-            MemberState::ReadOnly { retry_at: Some(_), .. } if self.channels.group.borrow().members.len() < 2 => {
-                previous
-            }
+            MemberState::ReadOnly { retry_at: Some(_), .. } if self.group.borrow().members.len() < 2 => previous,
             MemberState::ReadOnly { .. } => Leadership { is_leader: false, leader: None, ..previous },
         };
         if previous == now {
             return;
         }
-        self.channels.leadership.send_replace(now);
+        self.leadership.send_replace(now);
         tracing::info!(raft.term = now.term, is_leader = now.is_leader, leader = ?now.leader, "leadership");
         if previous.is_leader && !now.is_leader {
-            self.channels.store.clear_leader_state();
+            self.store.clear_leader_state();
         }
     }
 }

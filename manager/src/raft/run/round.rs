@@ -4,14 +4,16 @@
 use std::sync::Arc;
 
 use raft::eraftpb::MessageType;
+use skep_proto::seal::NodeKey;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::super::disk::snapshot;
+use super::super::error::RaftError;
 use super::super::machine::LogLoss;
 use super::super::pending::answer;
 use super::driver::{MemberState, RETRY_MAX, RaftDriver};
-use super::{RaftCommand, ReceivedSnapshot};
+use super::{RaftCommand, ReceivedSnapshot, WrittenSnapshot};
 use crate::group::ChangeError;
 use crate::store::{Proposal, ProposeError};
 
@@ -118,7 +120,7 @@ impl RaftDriver {
         // through `receive`.
         let plain = messages.into_iter().filter(|message| message.get_msg_type() != MessageType::MsgSnapshot);
         self.with_member(|member| plain.for_each(|message| member.machine_mut().step(message)));
-        from.into_iter().for_each(|from| self.record_leader_contact(from));
+        from.into_iter().for_each(|from| self.reporter.record_leader_contact(&self.state, from));
         bytes
     }
 
@@ -135,15 +137,40 @@ impl RaftDriver {
         let from = message.from;
         self.io.set_received(received);
         self.with_member(|member| member.machine_mut().step(message));
-        self.record_leader_contact(from);
+        self.reporter.record_leader_contact(&self.state, from);
         self.drive();
         self.io.discard_received();
         if let Some((index, bytes)) = self.io.installed.take() {
             tracing::info!(raft.index = index, bytes, "installed a snapshot from another manager");
-            self.snapshot_bytes = bytes;
-            self.delete_old_files(index);
+            self.snapshots.installed(index, bytes, &mut self.io);
             self.apply_cluster_options();
         }
+    }
+
+    fn snapshot_written(&mut self, result: Result<WrittenSnapshot, RaftError>) {
+        if let Err(error) = self.snapshots.finish(result, &mut self.state, &mut self.io) {
+            self.go_read_only(&error);
+        }
+        self.report();
+    }
+
+    /// If `sealed` is `true`, encrypts the data key with the node key. Otherwise stores the data
+    /// key unencrypted. If a new data key replaces the old one, the log continues in a new file.
+    ///
+    /// # Errors
+    /// If a file operation fails. Existing files stay readable, because the old keys are kept.
+    pub(super) fn set_key_sealed(&mut self, node_key: &NodeKey, sealed: bool) -> Result<(), RaftError> {
+        if !self.io.dir.set_key_sealed(node_key, sealed)? {
+            return Ok(());
+        }
+        tracing::info!("the log's key was stored unencrypted; a new key replaces it");
+        self.snapshots.key_changed();
+        let result = self.io.wal.start_file_with_new_key(&self.io.dir);
+        if let Err(error) = &result {
+            self.go_read_only(error);
+        }
+        self.snapshots.begin_if_due(&self.state, &self.io);
+        result
     }
 
     pub(super) fn transfer(&mut self, to: Option<u64>) {
@@ -177,7 +204,7 @@ impl RaftDriver {
         self.check_write_times();
         self.check_reserve();
         self.report();
-        self.begin_snapshot();
+        self.snapshots.begin_if_due(&self.state, &self.io);
     }
 
     fn check_write_times(&mut self) {
@@ -223,7 +250,7 @@ impl RaftDriver {
         if !self.io.wal.lacks_reserve() {
             return None;
         }
-        let state = self.channels.store.read();
+        let state = self.store.read();
         let is_allowed = proposal.transactions.iter().all(|transaction| transaction.may_use_reserve(&state));
         (!is_allowed).then(|| ProposeError::ReadOnly(DISK_FULL.to_owned()))
     }

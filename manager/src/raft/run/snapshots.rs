@@ -2,46 +2,69 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use raft::eraftpb::SnapshotMetadata;
 use skep_proto::model::SnapshotSettings;
-use skep_proto::seal::NodeKey;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::super::disk::{RaftDir, snapshot};
 use super::super::error::RaftError;
 use super::super::record::LogRecord;
 use super::super::snapshot::LogSinceSnapshot;
-use super::driver::{MemberState, RaftDriver};
+use super::driver::MemberState;
+use super::io::DriverIo;
 use super::{RaftCommand, WrittenSnapshot};
 use crate::raft::member::MemberIo;
-use crate::store::SnapshotReader;
+use crate::store::{SnapshotReader, Store};
 
 /// Delay after a failed snapshot. An immediate new attempt would probably fail too.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(10);
 
-impl RaftDriver {
+/// Writes the snapshots of this member, one at a time.
+#[derive(Debug)]
+pub(super) struct SnapshotWriter {
+    store: Store,
+    /// The thread sends its result to the Raft thread through this channel.
+    commands: mpsc::Sender<RaftCommand>,
+    pub(super) thread: Option<JoinHandle<()>>,
+    /// Size of the newest snapshot.
+    bytes: u64,
+    /// Earliest time for the next snapshot. After a failed snapshot, this time is a few seconds in
+    /// the future.
+    not_before: Instant,
+    /// Whether the newest snapshot uses the current data key. That snapshot may still be
+    /// unfinished.
+    has_new_key: bool,
+}
+
+impl SnapshotWriter {
+    /// Creates a writer. `bytes` is the size of the snapshot that the member has started from.
+    pub(super) fn new(store: Store, commands: mpsc::Sender<RaftCommand>, bytes: u64) -> Self {
+        Self { store, commands, thread: None, bytes, not_before: Instant::now(), has_new_key: false }
+    }
+
     /// Starts to write a snapshot in a separate thread, if a snapshot is due or another member
     /// needs one.
-    pub(super) fn begin_snapshot(&mut self) {
-        let MemberState::Running(member) = &self.state else { return };
+    pub(super) fn begin_if_due(&mut self, state: &MemberState, io: &DriverIo) {
+        let MemberState::Running(member) = state else { return };
         let (log, applied) = (member.machine().log(), member.applied());
         let since = LogSinceSnapshot {
             entries: applied.0 - log.last_snapshot().index,
             bytes: log.bytes_since_snapshot(),
-            files: self.io.wal.files(),
-            snapshot_bytes: self.snapshot_bytes,
+            files: io.wal.files(),
+            snapshot_bytes: self.bytes,
         };
         let wanted = since.is_due(self.snapshot_settings().interval)
             || (log.wants_snapshot() && since.entries > 0)
-            || (applied.0 > 0 && self.needs_snapshot_for_new_key(since.entries));
-        if self.snapshot_thread.is_some() || !wanted || Instant::now() < self.snapshot_after {
+            || (applied.0 > 0 && self.needs_snapshot_for_new_key(since.entries, io));
+        if self.thread.is_some() || !wanted || Instant::now() < self.not_before {
             return;
         }
-        let (metadata, state, dir) =
-            (log.snapshot_at(applied), self.channels.store.snapshot(), Arc::clone(&self.io.dir));
-        let commands = self.channels.commands.clone();
+        let (metadata, state, dir) = (log.snapshot_at(applied), self.store.snapshot(), Arc::clone(&io.dir));
+        let commands = self.commands.clone();
         let thread = std::thread::Builder::new().name("skep:snapshot".into());
         let thread = thread.spawn(move || {
             // If the Raft thread has already stopped, this result is not needed. The manager finds
@@ -49,67 +72,68 @@ impl RaftDriver {
             drop(commands.blocking_send(RaftCommand::SnapshotWritten(write(&dir, &metadata, state))));
         });
         match thread {
-            Ok(thread) => (self.snapshot_thread, self.snapshot_has_new_key) = (Some(thread), true),
+            Ok(thread) => (self.thread, self.has_new_key) = (Some(thread), true),
             Err(error) => self.snapshot_failed(&RaftError::Thread(error)),
         }
     }
 
     fn snapshot_settings(&self) -> SnapshotSettings {
-        self.channels.store.read().cluster().map(|cluster| cluster.spec.snapshots).unwrap_or_default()
+        self.store.read().cluster().map(|cluster| cluster.spec.snapshots).unwrap_or_default()
     }
 
     /// Handles the result of the snapshot thread.
-    pub(super) fn snapshot_written(&mut self, result: Result<WrittenSnapshot, RaftError>) {
-        self.snapshot_thread = None;
+    ///
+    /// # Errors
+    /// If the log cannot be written. The member must then become read-only.
+    pub(super) fn finish(
+        &mut self,
+        result: Result<WrittenSnapshot, RaftError>,
+        state: &mut MemberState,
+        io: &mut DriverIo,
+    ) -> Result<(), RaftError> {
+        self.thread = None;
         match result {
             Ok(written) => {
-                self.compact(&written);
-                self.remove_old_keys();
+                let compacted = self.compact(&written, state, io);
+                self.remove_old_keys(io);
+                return compacted;
             }
             // A snapshot from another manager has replaced the state. That snapshot is newer than
             // the failed one, so no retry is needed.
-            Err(RaftError::SnapshotReplaced(_)) => self.snapshot_has_new_key = false,
+            Err(RaftError::SnapshotReplaced(_)) => self.has_new_key = false,
             Err(error) => {
-                self.snapshot_has_new_key = false;
+                self.has_new_key = false;
                 self.snapshot_failed(&error);
             }
         }
-        self.report();
+        Ok(())
     }
 
     /// Returns whether a snapshot is needed to replace the files that use an old data key. One
     /// snapshot is not always enough, because such a file can contain entries that are newer than
     /// the snapshot.
-    fn needs_snapshot_for_new_key(&self, entries: u64) -> bool {
-        self.io.dir.keys().has_old_keys() && (!self.snapshot_has_new_key || (entries > 0 && self.io.wal.has_old_key()))
+    fn needs_snapshot_for_new_key(&self, entries: u64, io: &DriverIo) -> bool {
+        io.dir.keys().has_old_keys() && (!self.has_new_key || (entries > 0 && io.wal.has_old_key()))
     }
 
-    /// If `sealed` is `true`, encrypts the data key with the node key. Otherwise stores the data
-    /// key unencrypted. If a new data key replaces the old one, the log continues in a new file.
-    ///
-    /// # Errors
-    /// If a file operation fails. Existing files stay readable, because the old keys are kept.
-    pub(super) fn set_key_sealed(&mut self, node_key: &NodeKey, sealed: bool) -> Result<(), RaftError> {
-        if !self.io.dir.set_key_sealed(node_key, sealed)? {
-            return Ok(());
-        }
-        tracing::info!("the log's key was stored unencrypted; a new key replaces it");
-        self.snapshot_has_new_key = false;
-        let result = self.io.wal.start_file_with_new_key(&self.io.dir);
-        if let Err(error) = &result {
-            self.go_read_only(error);
-        }
-        self.begin_snapshot();
-        result
+    /// Records that a new data key has replaced the old one, so that a new snapshot is needed.
+    pub(super) fn key_changed(&mut self) {
+        self.has_new_key = false;
+    }
+
+    /// Records a snapshot that another member has sent, and deletes the files that it replaces.
+    pub(super) fn installed(&mut self, index: u64, bytes: u64, io: &mut DriverIo) {
+        self.bytes = bytes;
+        self.delete_old_files(index, io);
     }
 
     /// Removes the old data keys if no file uses them any more.
-    fn remove_old_keys(&mut self) {
-        let is_needed = !self.snapshot_has_new_key || self.io.wal.has_old_key();
-        if is_needed || !self.io.dir.keys().has_old_keys() {
+    fn remove_old_keys(&mut self, io: &DriverIo) {
+        let is_needed = !self.has_new_key || io.wal.has_old_key();
+        if is_needed || !io.dir.keys().has_old_keys() {
             return;
         }
-        match self.io.dir.remove_old_keys() {
+        match io.dir.remove_old_keys() {
             Ok(()) => tracing::info!("all log files use the new key"),
             Err(error) => self.snapshot_failed(&error),
         }
@@ -118,40 +142,42 @@ impl RaftDriver {
     /// Cleans up after a new snapshot. First drops the old log entries from memory. Then appends a
     /// record to the log on disk, so that the newest file contains this member's Raft term and
     /// vote. Finally deletes the old log files, and then the older snapshots.
-    fn compact(&mut self, written: &WrittenSnapshot) {
+    fn compact(
+        &mut self,
+        written: &WrittenSnapshot,
+        state: &mut MemberState,
+        io: &mut DriverIo,
+    ) -> Result<(), RaftError> {
         let kept = self.snapshot_settings().kept_entries;
-        let log = match &mut self.state {
+        let log = match state {
             MemberState::Running(member) => member.machine_mut().log_mut(),
             MemberState::ReadOnly { log, .. } => &mut **log,
         };
         // While this snapshot was being written, the member may have received a newer snapshot.
         if written.index < log.last_snapshot().index {
-            return;
+            return Ok(());
         }
         log.compact(written.metadata.clone(), kept);
-        self.snapshot_bytes = written.bytes;
+        self.bytes = written.bytes;
         tracing::info!(raft.index = written.index, bytes = written.bytes, "snapshot written");
         let hard_state = log.hard_state().clone();
-        let is_running = matches!(self.state, MemberState::Running(_));
-        if is_running && let Err(error) = self.io.save(&LogRecord { hard_state, entries: Vec::new() }) {
-            return self.go_read_only(&error);
+        if let MemberState::Running(_) = state {
+            io.save(&LogRecord { hard_state, entries: Vec::new() })?;
+            self.delete_old_files(written.index, io);
         }
-        if is_running {
-            self.delete_old_files(written.index);
-        }
+        Ok(())
     }
 
     /// Deletes the log files and snapshots that were replaced by a durable snapshot.
-    pub(super) fn delete_old_files(&mut self, index: u64) {
-        let deleted =
-            self.io.wal.compact(&self.io.dir, index).and_then(|()| snapshot::delete_older(&self.io.dir, index));
+    fn delete_old_files(&mut self, index: u64, io: &mut DriverIo) {
+        let deleted = io.wal.compact(&io.dir, index).and_then(|()| snapshot::delete_older(&io.dir, index));
         if let Err(error) = deleted {
             self.snapshot_failed(&error);
         }
     }
 
     fn snapshot_failed(&mut self, error: &RaftError) {
-        self.snapshot_after = Instant::now() + SNAPSHOT_RETRY;
+        self.not_before = Instant::now() + SNAPSHOT_RETRY;
         let error = skep_proto::chain::chain(error).to_string();
         tracing::warn!(%error, "failed to write a snapshot or to delete old files; trying again later");
     }

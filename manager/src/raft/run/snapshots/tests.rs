@@ -157,11 +157,11 @@ impl SteppedManager {
     }
 
     fn store(&self) -> &Store {
-        &self.driver.channels.store
+        &self.driver.store
     }
 
     fn status(&self) -> RaftStatus {
-        self.driver.channels.status.borrow().clone()
+        self.driver.reporter.status.borrow().clone()
     }
 
     fn chunks(&self) -> Vec<SnapshotChunk> {
@@ -188,7 +188,7 @@ impl SteppedManager {
 
     /// Waits until the writer reaches its next step.
     async fn next_step(&mut self) -> WriterStep {
-        let writer = self.driver.snapshot_thread.as_ref().unwrap().thread().id();
+        let writer = self.driver.snapshots.thread.as_ref().unwrap().thread().id();
         tokio::select! {
             Some(paused) = self.pauses.recv() => {
                 assert_eq!(paused.thread, writer, "two writers run at the same time");
@@ -275,13 +275,13 @@ impl SnapshotTrial {
         let goal = self.manager.status().applied;
         self.manager.request_snapshot();
         loop {
-            if self.manager.driver.snapshot_thread.is_none() {
+            if self.manager.driver.snapshots.thread.is_none() {
                 if self.manager.status().snapshot >= goal && !self.manager.driver.io.dir.keys().has_old_keys() {
                     return;
                 }
                 tokio::time::advance(SNAPSHOT_RETRY).await;
                 self.change_state();
-                assert!(self.manager.driver.snapshot_thread.is_some(), "the snapshot is not written again");
+                assert!(self.manager.driver.snapshots.thread.is_some(), "the snapshot is not written again");
             }
             self.step().await;
         }
