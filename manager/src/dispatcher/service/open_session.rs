@@ -1,6 +1,7 @@
 //! Runs an open session. The session handles one event at a time. Events come from the node, the
 //! stream or the leader's loops.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -110,20 +111,27 @@ impl OpenSession {
 
     pub(super) async fn run(mut self) -> SessionEnd {
         self.check_clock(self.clock_ms, 0, self.opened_at);
+        // This future lives as long as the session. A new one for each event would have to register
+        // in a list that all sessions share.
+        let (handle, stop, dispatcher) =
+            (Arc::clone(&self.handle), self.channels.stop.clone(), self.dispatcher.clone());
+        let mut closed =
+            pin!(
+                async move { stop.run_until_cancelled(handle.ended()).await.unwrap_or_else(|| dispatcher.redirect()) }
+            );
         loop {
-            if let Err(end) = self.handle_next_event().await {
+            if let Err(end) = self.handle_next_event(closed.as_mut()).await {
                 self.send_end(&end).await;
                 return end;
             }
         }
     }
 
-    /// Waits for the next event and handles it.
-    async fn handle_next_event(&mut self) -> Result<(), SessionEnd> {
+    /// Waits for the next event and handles it. `closed` returns when the session must end.
+    async fn handle_next_event(&mut self, closed: impl Future<Output = pb::EndSession>) -> Result<(), SessionEnd> {
         let (idle, can_read) = (self.queue.is_idle(), self.queue.can_read());
         let message = tokio::select! {
-            end_session = self.handle.ended() => return Err(SessionEnd::Closed(end_session)),
-            () = self.channels.stop.cancelled() => return Err(SessionEnd::Closed(self.dispatcher.redirect())),
+            end_session = closed => return Err(SessionEnd::Closed(end_session)),
             place = self.out.reserve(), if !idle => {
                 let place = place.map_err(|_| SessionEnd::Lost)?;
                 if let Some(message) = self.queue.next_message() {
