@@ -19,6 +19,13 @@ pub struct IdleSetting {
 }
 
 impl ServiceSpec {
+    /// Returns a sentence for the user about each setting that has no effect.
+    #[must_use]
+    pub fn idle_warnings(&self) -> Vec<String> {
+        let idle = self.idle_settings(None).into_iter();
+        idle.map(|idle| format!("{} has no effect on service {}: {}", idle.setting, self.name, idle.reason)).collect()
+    }
+
     /// Returns the settings that have no effect, and that have neither their default value nor
     /// their value in `before`.
     #[must_use]

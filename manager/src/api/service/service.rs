@@ -34,7 +34,7 @@ pub(super) async fn create(
     request: pb::CreateServiceRequest,
 ) -> Result<pb::CreateServiceReply, ApiError> {
     let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
-    let (is_global, idle) = (spec.mode.is_global(), idle_warnings(&spec));
+    let (is_global, idle) = (spec.mode.is_global(), spec.idle_warnings());
     let service = ServiceId::new(sys::random_id());
     let at = sys::now();
     let login = login_change(service, &spec, request.registry_login)?;
@@ -61,7 +61,7 @@ pub(super) async fn update(store: &Store, request: pb::UpdateServiceRequest) -> 
         return Err(ApiError::NoVersion { what: format!("service {name}") });
     }
     let login = login_change(service, &spec, request.registry_login)?;
-    let idle = idle_warnings(&spec);
+    let idle = spec.idle_warnings();
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);
     store.propose(Transaction { changes: [change].into_iter().chain(login).collect(), at: sys::now() }).await?;
@@ -69,11 +69,6 @@ pub(super) async fn update(store: &Store, request: pb::UpdateServiceRequest) -> 
     let state = store.read();
     let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
     Ok(pb::ServiceReply { warnings: [idle, warnings].concat(), ..reply })
-}
-
-fn idle_warnings(spec: &ServiceSpec) -> Vec<String> {
-    let idle = spec.idle_settings(None).into_iter();
-    idle.map(|idle| format!("{} has no effect on service {}: {}", idle.setting, spec.name, idle.reason)).collect()
 }
 
 pub(super) async fn remove(store: &Store, word: &str) -> Result<(), ApiError> {

@@ -125,8 +125,9 @@ impl<'a> StackDraft<'a> {
             None => (self.create_service(before, &spec), before.map_or(StackAction::Create, |_| StackAction::Replace)),
         };
         self.step("service", &name, action);
-        if let (Some(step), Some(live)) = (self.plan.steps.last_mut(), before.filter(|live| live.id == id)) {
-            step.notice = pause_notice(live, &spec).unwrap_or_default();
+        if let Some(step) = self.plan.steps.last_mut() {
+            let paused = before.filter(|live| live.id == id).and_then(|live| pause_notice(live, &spec));
+            step.notice = paused.into_iter().chain(spec.idle_warnings()).collect::<Vec<_>>().join("; ");
         }
         if let Some(step) = self.plan.steps.last_mut().filter(|_| action != StackAction::Keep) {
             (step.before, step.after) = (before.map(|live| (&live.spec).into()), Some((&spec).into()));

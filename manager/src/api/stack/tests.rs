@@ -341,6 +341,19 @@ fn service_keeps_its_old_tasks_until_its_pre_start_job_has_succeeded() {
 }
 
 #[test]
+fn plan_names_the_settings_that_have_no_effect() {
+    let mut spec = replicated(1);
+    spec.task.placement.max_replicas_per_node = Some(1);
+    let notice = |spec: &skep_proto::model::ServiceSpec| {
+        let web = pb::StackService { spec: Some(spec.into()), dependencies: Vec::new() };
+        world().stack_plan(&request(vec![web])).plan.steps.remove(0).notice
+    };
+    assert_eq!(notice(&spec), "");
+    spec.mode = skep_proto::model::Mode::Global;
+    assert!(notice(&spec).starts_with("a limit of replicas per node has no effect on service"), "{}", notice(&spec));
+}
+
+#[test]
 fn plan_says_what_happens_to_a_failed_update() {
     let mut world = world();
     let deploy = |web| pb::DeployStackRequest { no_rollback: true, ..request(vec![web]) };
