@@ -101,3 +101,25 @@ fn services_are_reachable_from_other_nodes() {
     expect_answers(&swarm.machines[2], "web", &["m1"]);
     expect_port(&swarm, 2);
 }
+
+#[test]
+fn mtu_of_an_overlay_must_fit_into_the_network_of_the_node() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 0);
+    let manager = &swarm.machines[0];
+    manager.import_busybox("box");
+    for chosen in [1400, 1500, 9000] {
+        let (option, name) = (format!("com.docker.network.driver.mtu={chosen}"), format!("net{chosen}"));
+        manager.skep(&["network", "create", "--driver", "overlay", "--opt", &option, &name]).ok();
+    }
+    for (chosen, used) in [(1400, "1400"), (1500, "1450")] {
+        create(manager, &format!("--name s{chosen} --network net{chosen}"), "exec sleep 1000");
+        assert_eq!(in_task(manager, &format!("s{chosen}"), "cat /sys/class/net/eth0/mtu").trim(), used);
+    }
+    let words = ["service", "create", "--no-resolve-image", "--network", "net9000", "box", "sleep", "1000"];
+    let refused = manager.skep(&words);
+    let reason = "its MTU is 9000, but the interface to the other nodes has an MTU of 1500";
+    assert!(refused.err.contains(reason), "{}", refused.err);
+}

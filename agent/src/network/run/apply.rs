@@ -250,10 +250,11 @@ impl SharedNetworks {
         Ok(())
     }
 
-    /// Sets the MTU of a network to the largest value that the path between the nodes allows. Keeps
-    /// an MTU that the user has set.
+    /// Sets the MTU of a network to the largest value that the path between the nodes allows. An MTU
+    /// that the user has set is an upper limit.
     pub(super) fn with_mtu(&self, spec: NetworkSpec, is_encrypted: bool) -> NetworkSpec {
-        NetworkSpec { mtu: spec.mtu.or_else(|| Some(self.runtime.mesh().overlay_mtu(is_encrypted))), ..spec }
+        let largest = self.runtime.mesh().overlay_mtu(is_encrypted);
+        NetworkSpec { mtu: Some(spec.mtu.map_or(largest, |chosen| chosen.min(largest))), ..spec }
     }
 
     fn store(&self) {

@@ -39,6 +39,19 @@ pub enum ConnectTaskError {
     /// The managers have not described the network yet.
     #[error("find the task's address on network {0}: the managers have not sent it to this node")]
     NoAddress(ObjectId),
+    /// The packets of a network are too large for the interface between the nodes.
+    #[error(
+        "use network {network}: its MTU is {chosen}, but the interface to the other nodes has an MTU of {available}; \
+         create the network with a smaller MTU"
+    )]
+    Mtu {
+        /// Name of the network.
+        network: String,
+        /// The MTU that the user has chosen, in bytes.
+        chosen: u32,
+        /// The MTU of the interface, in bytes.
+        available: u32,
+    },
     /// A network or an ingress port does not work on this node. The string is the error message of
     /// the runtime.
     #[error("{0}")]
@@ -194,6 +207,11 @@ impl SharedNetworks {
         let is_encrypted = wanted.view.content(network).is_some_and(NetworkContent::is_encrypted);
         let spec = wanted.view.endpoint_spec(network, key).ok_or(ConnectTaskError::NoAddress(network))?;
         drop(wanted);
+        if let Some((chosen, available)) = spec.network.mtu.map(|chosen| (chosen, self.runtime.mesh().underlay_mtu()))
+            && chosen > available
+        {
+            return Err(ConnectTaskError::Mtu { network: spec.network.name, chosen, available });
+        }
         Ok(EndpointSpec { network: self.with_mtu(spec.network, is_encrypted), ..spec })
     }
 

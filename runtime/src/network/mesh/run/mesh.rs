@@ -184,6 +184,12 @@ impl Mesh {
         if is_encrypted { underlay.encrypted_mtu() } else { underlay.clear_mtu() }
     }
 
+    /// Returns the MTU of the interface that leads to the peers.
+    #[must_use]
+    pub fn underlay_mtu(&self) -> u32 {
+        self.0.state.lock().underlay().mtu
+    }
+
     /// Returns the public key that the peers need for encrypted overlays, or `None` if the private
     /// key cannot be stored. The key changes after [`Self::remove_all`], and when the key file is
     /// lost.
