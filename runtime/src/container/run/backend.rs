@@ -90,7 +90,8 @@ impl Backend {
 }
 
 /// Time between two checks of the node's network. A check that finds no problem takes about 30 µs.
-const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+/// A repair must be complete within a second, because TCP then repeats a lost first packet.
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Checks and repairs the node's network regularly until the runtime is dropped. For example,
 /// somebody may have removed the nftables table or the bridge of this network.
