@@ -78,6 +78,18 @@ pub(super) fn netlink_in<T: Send>(netns: BorrowedFd<'_>, work: impl FnOnce() -> 
     }
 }
 
+/// Creates a network namespace, and runs `work` in it. Returns the namespace and the result of `work`.
+pub(super) fn new_namespace<T>(work: impl FnOnce() -> T) -> io::Result<(OwnedFd, T)> {
+    let _home = HomeNamespace::open()?;
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
+    Ok((own_namespace()?, work()))
+}
+
+/// Opens the network namespace of this thread.
+fn own_namespace() -> rustix::io::Result<OwnedFd> {
+    rustix::fs::open("/proc/thread-self/ns/net", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
+}
+
 fn enter_namespace(netns: BorrowedFd<'_>) -> rustix::io::Result<()> {
     move_into_link_name_space(netns, Some(LinkNameSpaceType::Network))
 }
@@ -89,7 +101,7 @@ struct HomeNamespace(OwnedFd);
 impl HomeNamespace {
     /// Opens the namespace, and checks that the thread may enter it.
     fn open() -> rustix::io::Result<Self> {
-        let home = rustix::fs::open("/proc/thread-self/ns/net", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+        let home = own_namespace()?;
         enter_namespace(home.as_fd())?;
         Ok(Self(home))
     }

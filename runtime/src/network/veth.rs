@@ -9,9 +9,9 @@ use super::link::{self, Link};
 use super::netlink::wire::{
     AF_INET, AF_INET6, IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_BRPORT_MODE, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME,
     IFLA_INET6_ADDR_GEN_MODE, IFLA_INFO_DATA, IFLA_INFO_KIND, IFLA_INFO_SLAVE_DATA, IFLA_INFO_SLAVE_KIND,
-    IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_NET_NS_FD, IN6_ADDR_GEN_MODE_NONE, NLM_F_CREATE, NLM_F_EXCL,
-    NLM_F_REPLACE, RT_TABLE_MAIN, RTA_GATEWAY, RTA_OIF, RTM_DELLINK, RTM_NEWLINK, RTM_NEWROUTE, RTN_UNICAST,
-    RTPROT_BOOT, VETH_INFO_PEER,
+    IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_NET_NS_FD, IFLA_NUM_RX_QUEUES, IFLA_NUM_TX_QUEUES,
+    IN6_ADDR_GEN_MODE_NONE, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, RT_TABLE_MAIN, RTA_GATEWAY, RTA_OIF, RTM_DELLINK,
+    RTM_NEWLINK, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT, VETH_INFO_PEER,
 };
 use super::netlink::{Attributes, Message};
 use super::{Endpoint, MacvlanMode, NetworkDriver};
@@ -52,15 +52,21 @@ pub(crate) fn owner(link: &Link) -> Option<(&str, ContainerId)> {
 /// the container's namespace, because moving it there later would take 16 ms. Both ends are down at
 /// first, because the driver cannot bring one end up before the other end exists.
 pub(crate) fn create(name: &str, netns: BorrowedFd<'_>, endpoint: &Endpoint, mtu: u32) -> Message {
-    let inside = Attributes::new()
-        .text(IFLA_IFNAME, &endpoint.interface)
-        .u32(IFLA_MTU, mtu)
+    // By default, the kernel creates one queue for each processor, and then removes all but one.
+    let end = |name| {
+        Attributes::new()
+            .text(IFLA_IFNAME, name)
+            .u32(IFLA_MTU, mtu)
+            .u32(IFLA_NUM_TX_QUEUES, 1)
+            .u32(IFLA_NUM_RX_QUEUES, 1)
+    };
+    let inside = end(&endpoint.interface)
         .bytes(IFLA_ADDRESS, &endpoint.mac)
         .u32(IFLA_NET_NS_FD, netns.as_raw_fd().cast_unsigned());
     let peer = [link::header(0, false).as_slice(), inside.as_bytes()].concat();
     let data = Attributes::new().bytes(VETH_INFO_PEER, &peer);
     let info = Attributes::new().text(IFLA_INFO_KIND, "veth").nest(IFLA_INFO_DATA, &data);
-    let outside = Attributes::new().text(IFLA_IFNAME, name).u32(IFLA_MTU, mtu).nest(IFLA_LINKINFO, &info);
+    let outside = end(name).nest(IFLA_LINKINFO, &info);
     Message::new(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &link::header(0, false), &outside)
 }
 

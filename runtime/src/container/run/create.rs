@@ -22,7 +22,7 @@ use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
 use crate::container::{ContainerId, ContainerSpec, PublishedPort, RuntimeError, command, signal};
 use crate::image::Image;
 use crate::logs::net::check_receiver;
-use crate::network::{DEFAULT_NETWORK, Lease};
+use crate::network::{DEFAULT_NETWORK, Lease, Network};
 use crate::rootfs::{OverlayDirs, targets};
 use crate::shim::options::ShimOptions;
 use crate::shim::protocol::{ProcessId, ShimConfig, ShimReply, ShimState, WatchdogConfig, file};
@@ -73,9 +73,12 @@ impl ContainerBuilder<'_> {
         }
         let record = self.record(spec, &image, &shim_config, connections)?;
         let (connection, shim_end) = ShimConnection::pair().map_err(|source| self.spawn_failed(source))?;
-        self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end).map_err(|source| self.spawn_failed(source))?;
+        let network = self.runtime.backend.network().filter(|_| !record.connections.endpoints.is_empty());
+        let netns = network.and_then(Network::take_spare_namespace);
+        let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, netns.as_ref());
+        spawned.map_err(|source| self.spawn_failed(source))?;
         drop(shim_end);
-        match self.make_container(&connection, &shim_config, &record, &device_access) {
+        match self.make_container((&connection, netns), &shim_config, &record, &device_access) {
             Ok((live_state, pidfd)) => Ok(self.container(record, live_state, connection, pidfd)),
             Err(e) => {
                 // Kill the init process first, because the shim does not exit while that process
@@ -174,10 +177,11 @@ impl ContainerBuilder<'_> {
 
     /// Creates the container in cooperation with the shim. The daemon and the shim work at the same
     /// time. While the shim starts, the daemon creates the directories. While the shim sets up the
-    /// container, the daemon writes the record.
+    /// container, the daemon writes the record. `netns` is the network namespace of the container,
+    /// if it exists already.
     fn make_container(
         &self,
-        connection: &ShimConnection,
+        (connection, netns): (&ShimConnection, Option<OwnedFd>),
         shim_config: &ShimConfig,
         record: &ContainerRecord,
         device_access: &DeviceAccess,
@@ -192,7 +196,7 @@ impl ContainerBuilder<'_> {
         let text = serde_json::to_vec(record).expect("a container record can be written as JSON");
         let path = self.dirs.run.join("record.new");
         fs::write(&path, &text).map_err(file_error("write", &path))?;
-        self.wait_until_created(connection, record)?;
+        self.wait_until_created(connection, record, netns)?;
         self.finish()
     }
 
@@ -220,21 +224,28 @@ impl ContainerBuilder<'_> {
         RuntimeError::Spawn { id: self.id.clone(), source }
     }
 
-    /// Waits until the shim has created the container. Attaches the network as soon as the init
-    /// process exists. If both the shim and the network setup fail, returns the error of the shim,
+    /// Waits until the shim has created the container. Attaches the network as soon as its
+    /// namespace exists. If both the shim and the network setup fail, returns the error of the shim,
     /// because that error describes the real cause.
-    fn wait_until_created(&self, connection: &ShimConnection, record: &ContainerRecord) -> Result<(), RuntimeError> {
-        let mut attached = Ok(());
+    fn wait_until_created(
+        &self,
+        connection: &ShimConnection,
+        record: &ContainerRecord,
+        netns: Option<OwnedFd>,
+    ) -> Result<(), RuntimeError> {
+        let attach =
+            |netns: OwnedFd| endpoints::attach(self.runtime, (self.id, &record.spec), &netns, &record.connections);
+        let mut attached = netns.map(attach);
         loop {
             match connection.receive().map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })? {
-                ShimReply::Cloned(pid) => {
-                    attached = endpoints::attach(self.runtime, (self.id, &record.spec), pid, &record.connections)
+                ShimReply::Cloned(pid) if attached.is_none() && !record.connections.endpoints.is_empty() => {
+                    attached = Some(endpoints::open_namespace(pid).and_then(attach));
                 }
-                ShimReply::Created => return attached,
+                ShimReply::Created => return attached.unwrap_or(Ok(())),
                 ShimReply::Failed(failure) => {
                     return Err(RuntimeError::Make { id: self.id.clone(), reason: failure.text });
                 }
-                ShimReply::Done | ShimReply::Running(_) | ShimReply::Ended(_) => {}
+                ShimReply::Cloned(_) | ShimReply::Done | ShimReply::Running(_) | ShimReply::Ended(_) => {}
             }
         }
     }

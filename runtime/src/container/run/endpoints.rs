@@ -279,15 +279,14 @@ pub(crate) fn lease(runtime: &Runtime, id: &ContainerId, spec: &ContainerSpec) -
     Ok(connections)
 }
 
-/// Creates the interfaces of a new container whose first process has the id `pid`.
+/// Creates the interfaces of a new container in its network namespace.
 pub(crate) fn attach(
     runtime: &Runtime,
     (id, spec): (&ContainerId, &ContainerSpec),
-    pid: u32,
+    netns: &OwnedFd,
     connections: &Connections,
 ) -> Result<(), RuntimeError> {
-    let Some(network) = runtime.backend.network().filter(|_| !connections.endpoints.is_empty()) else { return Ok(()) };
-    let netns = open_namespace(pid)?;
+    let Some(network) = runtime.backend.network() else { return Ok(()) };
     network.attach_endpoints(id, netns.as_fd(), &connections.endpoints)?;
     wire(runtime, (id, spec), netns.as_fd(), connections)
 }
@@ -358,7 +357,8 @@ fn namespace(container: &Container, action: &'static str) -> Result<OwnedFd, Run
     open_namespace(init.pid).ok().filter(|_| is_alive(init)).ok_or_else(ended)
 }
 
-fn open_namespace(pid: u32) -> Result<OwnedFd, RuntimeError> {
+/// Opens the network namespace of a process.
+pub(crate) fn open_namespace(pid: u32) -> Result<OwnedFd, RuntimeError> {
     let path = format!("/proc/{pid}/ns/net");
     File::open(&path).map(OwnedFd::from).map_err(file_error("open", Path::new(&path)))
 }

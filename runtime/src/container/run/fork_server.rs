@@ -1,8 +1,7 @@
 //! Controls the fork server, the process from which shims are forked.
 
 use std::ffi::OsString;
-use std::io::{self, IoSlice};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
@@ -10,10 +9,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use parking_lot::Mutex;
-use rustix::net::{
-    AddressFamily, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketFlags, SocketType, sendmsg, socketpair,
-};
+use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, socketpair};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::shim::net;
 
 /// Raises this process's limit for open files to the maximum. Containers do not inherit this limit,
 /// because they have fixed limits.
@@ -48,18 +47,23 @@ impl ForkServer {
     }
 
     /// Starts a shim for the container with this run directory. `control` is the shim's end of its
-    /// connection to the daemon.
+    /// connection to the daemon. If `network` is set, the container uses this network namespace
+    /// instead of a new one.
     ///
     /// # Errors
     /// If the fork server cannot be started. Errors of the shim itself arrive on the `control`
     /// connection.
-    pub(crate) fn spawn_shim(&self, run_dir: &Path, control: &OwnedFd) -> io::Result<()> {
+    pub(crate) fn spawn_shim(&self, run_dir: &Path, control: &OwnedFd, network: Option<&OwnedFd>) -> io::Result<()> {
+        let descriptors: Vec<_> = [control].into_iter().chain(network).map(AsFd::as_fd).collect();
+        let request = |process: &ForkServerProcess| {
+            net::send(&process.requests, run_dir.as_os_str().as_bytes(), &descriptors, SendFlags::empty())
+        };
         let mut process = self.process.lock();
-        if process.as_ref().is_some_and(|process| process.request_shim(run_dir, control).is_ok()) {
+        if process.as_ref().is_some_and(|process| request(process).is_ok()) {
             return Ok(());
         }
         let fresh = self.start_process()?;
-        fresh.request_shim(run_dir, control)?;
+        request(&fresh)?;
         *process = Some(fresh);
         Ok(())
     }
@@ -79,18 +83,6 @@ impl ForkServer {
         // Set the process name. Otherwise, `ps` could show the number of a descriptor as the name.
         command.arg0("skep").args(leading).env_clear().stdin(server_end).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(ForkServerProcess { requests, child: command.spawn()? })
-    }
-}
-
-impl ForkServerProcess {
-    fn request_shim(&self, run_dir: &Path, control: &OwnedFd) -> io::Result<()> {
-        let rights = [control.as_fd()];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut attached = SendAncillaryBuffer::new(&mut space);
-        assert!(attached.push(SendAncillaryMessage::ScmRights(&rights)), "there is space for one descriptor");
-        let path = [IoSlice::new(run_dir.as_os_str().as_bytes())];
-        sendmsg(&self.requests, &path, &mut attached, SendFlags::NOSIGNAL)?;
-        Ok(())
     }
 }
 

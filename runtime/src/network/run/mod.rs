@@ -3,7 +3,8 @@
 //! - `network` contains the public calls. `state` decides the order of the changes.
 //! - `bridges` manages the bridges and forwarding. `links` manages the host ends of interface pairs,
 //!   and `link_remover` removes them in the background. Both use `machine_links`.
-//! - `inside` configures the network namespace of a container.
+//! - `inside` configures the network namespace of a container. `spare_namespaces` creates such
+//!   namespaces in advance.
 //! - `table` manages the nftables tables, and the rules in tables of other programs. It uses
 //!   `firewalld` for the zones of that firewall.
 //! - `reserved_ports` holds the sockets that reserve published ports. `relay` serves the ports on
@@ -23,6 +24,7 @@ mod network;
 pub(super) mod relay;
 mod repair_log;
 mod reserved_ports;
+mod spare_namespaces;
 mod state;
 mod table;
 

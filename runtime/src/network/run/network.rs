@@ -1,7 +1,7 @@
 //! The public methods of this component, which manage networks, endpoints and published ports.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 
 use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
@@ -13,6 +13,7 @@ use super::super::{
 };
 use super::inside::Inside;
 use super::machine_links::MachineLinks;
+use super::spare_namespaces::SpareNamespaces;
 use super::state::NetworkState;
 use crate::container::{ContainerId, PublishedPort};
 
@@ -58,6 +59,7 @@ fn built_in(id: &str, bridge_name: String, address: Ipv4Net) -> NetworkSpec {
 pub struct Network {
     config: NetworkConfig,
     state: Mutex<NetworkState>,
+    spares: SpareNamespaces,
 }
 
 /// Methods for networks.
@@ -67,7 +69,7 @@ impl Network {
     #[must_use]
     pub fn new(config: NetworkConfig) -> Self {
         let state = Mutex::new(NetworkState::new(&config));
-        Self { config, state }
+        Self { config, state, spares: SpareNamespaces::default() }
     }
 
     pub(crate) const fn config(&self) -> &NetworkConfig {
@@ -175,6 +177,7 @@ impl Network {
     /// # Errors
     /// If the kernel refuses a change. The other objects are removed nevertheless.
     pub fn remove_all(&self) -> Result<(), NetworkError> {
+        self.spares.clear();
         let mut state = self.state.lock();
         let removed = state.remove_all();
         *state = NetworkState::new(&self.config);
@@ -184,6 +187,11 @@ impl Network {
 
 /// Methods for endpoints and ports.
 impl Network {
+    /// Returns an unused network namespace for a new container, if one was created in advance.
+    pub(crate) fn take_spare_namespace(&self) -> Option<OwnedFd> {
+        self.spares.take()
+    }
+
     /// Adds endpoints to a container and chooses the addresses of the endpoints. Also creates the
     /// networks that do not exist on this node yet.
     ///

@@ -18,7 +18,7 @@ use rustix::process::{
 use super::fork_server::ShimDefaults;
 use super::init::Init;
 use super::options::OpenedMounts;
-use super::output::{OutputEvent, OutputStream, output_pipe};
+use super::output::{OutputEvent, ProgramOutput, output_pipe};
 use super::process::{failed, open_cgroups, send_with, status_pair};
 use crate::cgroup;
 use crate::container::{ExecSpec, StreamSelection, TerminalSize};
@@ -115,7 +115,7 @@ pub(super) struct ShimExec {
     program: Option<u32>,
     exit_code: Option<i32>,
     failure: Option<Failure>,
-    outputs: [OutputStream; 2],
+    outputs: [ProgramOutput; 2],
     /// The pipe that carries the terminal's output to the client. The pipe is kept here only until
     /// the shim has received the terminal.
     client: Option<OwnedFd>,
@@ -275,7 +275,7 @@ fn prepare(request: ExecRequest, join_files: Vec<File>, open_files: Rlimit) -> i
         program: None,
         exit_code: None,
         failure: None,
-        outputs: [OutputStream::new(None), OutputStream::new(None)],
+        outputs: [ProgramOutput::new(None), ProgramOutput::new(None)],
         client: None,
         terminal: Vec::new(),
     };
@@ -287,7 +287,7 @@ fn prepare(request: ExecRequest, join_files: Vec<File>, open_files: Rlimit) -> i
     for (stream, client) in clients.into_iter().enumerate() {
         let Some(client) = client else { continue };
         let (source, program_end) = output_pipe()?;
-        exec.outputs[stream] = OutputStream::new(Some(source));
+        exec.outputs[stream] = ProgramOutput::new(Some(source));
         exec.outputs[stream].attach(client)?;
         child.pipes[stream + 1] = Some(program_end);
     }
@@ -318,7 +318,7 @@ impl ShimExec {
     }
 
     fn use_terminal(&mut self, terminal: Vec<OwnedFd>) {
-        let mut output = OutputStream::new(terminal.first().and_then(|near| near.try_clone().ok()));
+        let mut output = ProgramOutput::new(terminal.first().and_then(|near| near.try_clone().ok()));
         let _ = self.client.take().map(|client| output.attach(client));
         (self.outputs[0], self.terminal) = (output, terminal);
     }
@@ -382,6 +382,7 @@ impl ExecChild {
             files: Vec::new(),
             mounts: OpenedMounts::default(),
             container: Some(container),
+            network: None,
         });
         // The new process has inherited a blocked signal from the shim.
         sys::reset_signals();

@@ -3,18 +3,18 @@
 use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use rustix::net::RecvFlags;
 
 use super::output::READ_MAX;
 use super::process::{failed, send};
 use crate::security::seccomp::{FilterInstruction, filter};
 use crate::security::{self, CapabilitySet};
+use crate::shim::net;
 use crate::shim::protocol::{DATAGRAM_MAX, ShimReply};
 use crate::shim::sys::{self, Cloned};
 
@@ -24,6 +24,8 @@ pub(super) struct SpawnRequest {
     pub(super) dir: PathBuf,
     /// The shim's end of the connection to the daemon.
     pub(super) control: OwnedFd,
+    /// The network namespace of the container, if the daemon has created it in advance.
+    pub(super) network: Option<OwnedFd>,
 }
 
 /// Values that are the same for all shims. They are computed only once, when the fork server
@@ -91,14 +93,8 @@ pub(super) fn serve(requests: OwnedFd) -> Option<(SpawnRequest, ShimDefaults)> {
 
 /// Waits for the next request. Returns `None` if the daemon has disconnected.
 fn receive(requests: &OwnedFd) -> io::Result<Option<SpawnRequest>> {
-    let (mut path, mut space) = ([0; DATAGRAM_MAX], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-    let mut attached = RecvAncillaryBuffer::new(&mut space);
-    let mut parts = [IoSliceMut::new(&mut path)];
-    let length =
-        rustix::io::retry_on_intr(|| recvmsg(requests, &mut parts, &mut attached, RecvFlags::CMSG_CLOEXEC))?.bytes;
-    let control = attached.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
-        _ => None,
-    });
-    Ok(control.map(|control| SpawnRequest { dir: PathBuf::from(OsStr::from_bytes(&path[..length])), control }))
+    let mut path = [0; DATAGRAM_MAX];
+    let (length, descriptors) = net::receive(requests, &mut path, RecvFlags::empty())?;
+    let (dir, mut descriptors) = (PathBuf::from(OsStr::from_bytes(&path[..length])), descriptors.into_iter());
+    Ok(descriptors.next().map(|control| SpawnRequest { dir, control, network: descriptors.next() }))
 }

@@ -62,6 +62,8 @@ pub(super) struct Init {
     /// Pidfd of the container's init process, if this process starts an exec program. Otherwise
     /// `None`.
     pub(super) container: Option<OwnedFd>,
+    /// The network namespace of the container, if the daemon has created it in advance.
+    pub(super) network: Option<OwnedFd>,
 }
 
 impl Init {
@@ -155,7 +157,7 @@ impl Init {
                 Ok(rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?)
             }
             InitStage::ChooseProfile => options::choose_profile(options),
-            InitStage::JoinNamespaces => options::join_namespaces(options),
+            InitStage::JoinNamespaces => options::join_namespaces(options, self.network.take()),
             InitStage::Hostname if options.namespaces.has_host_uts => Ok(()),
             InitStage::Hostname => Ok(nix::unistd::sethostname(&config.hostname)?),
             InitStage::OpenMounts => {

@@ -27,13 +27,18 @@ use crate::{cgroup, network};
 const SHARED_MEMORY: &str = "/dev/shm";
 
 /// Creates the init process with `clone`. The process starts in the new namespaces of its
-/// container, and in the v2 cgroup if the container has one.
+/// container, and in the v2 cgroup if the container has one. `has_network` means that its network
+/// namespace exists already.
 ///
 /// If the container shares its pid namespace, processes of other containers can see the init
 /// process while the init process still has all privileges. These processes must not access the
 /// memory or the descriptors of the init process. So this function clears the dumpable flag, which
 /// the init process inherits. `execve` sets the flag again. *Source:* CVE-2016-9962.
-pub(super) fn clone_init(options: &ShimOptions, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
+pub(super) fn clone_init(
+    options: &ShimOptions,
+    has_network: bool,
+    group: Option<BorrowedFd<'_>>,
+) -> io::Result<Cloned> {
     if options.namespaces.pid != SharedNamespace::Own {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     }
@@ -42,7 +47,8 @@ pub(super) fn clone_init(options: &ShimOptions, group: Option<BorrowedFd<'_>>) -
     if let SharedNamespace::Process(process) = options.namespaces.pid {
         join(process, "pid", LinkNameSpaceType::ProcessID)?;
     }
-    sys::clone_init(options.namespaces.clone_flags(), group)
+    let existing = if has_network { libc::CLONE_NEWNET } else { 0 };
+    sys::clone_init(options.namespaces.clone_flags() & !existing, group)
 }
 
 /// Moves this process into a namespace of another process.
@@ -57,9 +63,13 @@ fn join(process: ProcessId, name: &str, kind: LinkNameSpaceType) -> io::Result<(
     Ok(move_into_link_name_space(namespace.as_fd(), Some(kind))?)
 }
 
-/// Joins the namespaces that the container shares with other containers. Also enables the loopback
-/// interface if the daemon does not set up the container's network.
-pub(super) fn join_namespaces(options: &ShimOptions) -> io::Result<()> {
+/// Joins the namespaces that the container shares with other containers, and the namespace
+/// `own_network` from the daemon. Also enables the loopback interface if the daemon does not set up
+/// the container's network.
+pub(super) fn join_namespaces(options: &ShimOptions, own_network: Option<OwnedFd>) -> io::Result<()> {
+    if let Some(namespace) = own_network {
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+    }
     if let SharedNamespace::Process(process) = options.namespaces.network {
         join(process, "net", LinkNameSpaceType::Network)?;
     }

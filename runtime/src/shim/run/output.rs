@@ -26,7 +26,7 @@ const CLIENT_PIPE_MAX: usize = 16 << 20;
 /// in the kernel.
 const TERMINAL_READS_MAX: usize = 32;
 
-/// Creates a pipe for the output of a program. Returns the read end for [`OutputStream::new`], and
+/// Creates a pipe for the output of a program. Returns the read end for [`ProgramOutput::new`], and
 /// the write end for the program.
 pub(super) fn output_pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     let (source, program_end) = pipe_with(PipeFlags::CLOEXEC)?;
@@ -45,7 +45,7 @@ pub(super) enum OutputEvent {
 
 /// An output stream of a program.
 #[derive(Debug)]
-pub(super) struct OutputStream {
+pub(super) struct ProgramOutput {
     /// The shim's end of the pipe, or the terminal. `None` after the stream has ended.
     source: Option<OwnedFd>,
     clients: Vec<OutputClient>,
@@ -62,7 +62,7 @@ struct OutputClient {
     sent: usize,
 }
 
-impl OutputStream {
+impl ProgramOutput {
     /// Creates a stream without clients. `None` means that the stream has already ended. `source`
     /// must be in non-blocking mode: at the end of the program, the shim reads until there is no
     /// more output, and the last read must not block.
@@ -211,18 +211,18 @@ mod tests {
 
     /// Creates a stream with one client. Returns the stream, the program's write end, and the
     /// client's read end.
-    fn stream() -> (OutputStream, File, File) {
+    fn stream() -> (ProgramOutput, File, File) {
         let ((source, program), (client, client_end)) = (output_pipe().unwrap(), pipe().unwrap());
-        let mut stream = OutputStream::new(Some(source));
+        let mut stream = ProgramOutput::new(Some(source));
         stream.attach(client_end).unwrap();
         (stream, program.into(), client.into())
     }
 
-    fn read(stream: &mut OutputStream) -> usize {
+    fn read(stream: &mut ProgramOutput) -> usize {
         stream.read(&mut [0; READ_MAX]).map_or(0, <[u8]>::len)
     }
 
-    fn is_read(stream: &OutputStream) -> bool {
+    fn is_read(stream: &ProgramOutput) -> bool {
         stream.waiting_for(false).any(|(event, _)| event == OutputEvent::Source)
     }
 

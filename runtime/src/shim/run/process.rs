@@ -48,13 +48,13 @@ pub fn main(args: &[OsString]) -> ExitCode {
 }
 
 fn run_shim(request: SpawnRequest, mut defaults: ShimDefaults) -> ExitCode {
-    let SpawnRequest { dir, control } = request;
+    let SpawnRequest { dir, control, network } = request;
     sys::restore_child_exits();
     let _ = rustix::process::setsid();
     let _ = rustix::thread::set_name(c"skep:shim");
     match receive_config(&control, &mut defaults.buffer)
         .map_err(failed("receive the configuration"))
-        .and_then(|config| create_container(&dir, config, defaults))
+        .and_then(|config| create_container(&dir, config, defaults, network))
     {
         Ok(AfterClone::Init(init)) => init.run(),
         Ok(AfterClone::Shim(shim)) => supervise_container(*shim, control),
@@ -92,7 +92,12 @@ fn receive_config(control: &OwnedFd, datagram: &mut [u8]) -> io::Result<ShimConf
     }
 }
 
-fn create_container(dir: &Path, config: ShimConfig, defaults: ShimDefaults) -> Result<AfterClone, Failure> {
+fn create_container(
+    dir: &Path,
+    config: ShimConfig,
+    defaults: ShimDefaults,
+    network: Option<OwnedFd>,
+) -> Result<AfterClone, Failure> {
     rustix::process::chdir(dir).map_err(io::Error::from).map_err(failed("enter the run directory"))?;
     options::lock_home(&config).map_err(failed("use the home directory of the container"))?;
     for group in &config.groups {
@@ -101,7 +106,7 @@ fn create_container(dir: &Path, config: ShimConfig, defaults: ShimDefaults) -> R
     let cgroups = open_cgroups(&config.groups)?;
     let streams = Streams::new(&config).map_err(failed("create the streams of the program"))?;
     let (near, far) = status_pair().map_err(failed("create a socket"))?;
-    let cloned = options::clone_init(config.options(), cgroups.unified.as_ref().map(AsFd::as_fd));
+    let cloned = options::clone_init(config.options(), network.is_some(), cgroups.unified.as_ref().map(AsFd::as_fd));
     match cloned.map_err(failed("clone the container's init"))? {
         Cloned::Child => Ok(AfterClone::Init(Box::new(Init {
             config,
@@ -113,6 +118,7 @@ fn create_container(dir: &Path, config: ShimConfig, defaults: ShimDefaults) -> R
             files: Vec::new(),
             mounts: OpenedMounts::default(),
             container: None,
+            network,
         }))),
         Cloned::Parent(pid, pidfd) => {
             let child = InitProcess { pid, pidfd, outputs: streams.outputs, input: streams.input, status: near };

@@ -15,7 +15,7 @@ use super::exec::{ExecEvent, Execs};
 use super::fork_server::ShimDefaults;
 use super::log::ContainerLog;
 use super::options::end_processes;
-use super::output::{OutputEvent, OutputStream};
+use super::output::{OutputEvent, ProgramOutput};
 use super::process::{now_ms, send};
 use super::watchdog::WatchdogTimer;
 use crate::cgroup;
@@ -61,7 +61,7 @@ pub(super) struct Shim {
     phase: Phase,
     pidfd: OwnedFd,
     status: Option<OwnedFd>,
-    outputs: [OutputStream; 2],
+    outputs: [ProgramOutput; 2],
     /// Pipe to the standard input of the program. Clients that attach get a copy of this
     /// descriptor.
     input: Option<OwnedFd>,
@@ -107,7 +107,7 @@ impl Shim {
             phase: Phase::Creating,
             pidfd: child.pidfd,
             status: Some(child.status),
-            outputs: child.outputs.map(OutputStream::new),
+            outputs: child.outputs.map(ProgramOutput::new),
             input: child.input,
             terminal: Vec::new(),
             connections: ShimConnections::new(sockets.0, sockets.1),
@@ -226,7 +226,7 @@ impl Shim {
 
     fn use_terminal(&mut self, terminal: Vec<OwnedFd>) {
         match terminal.first().map(OwnedFd::try_clone).transpose() {
-            Ok(source) => (self.outputs[0], self.terminal) = (OutputStream::new(source), terminal),
+            Ok(source) => (self.outputs[0], self.terminal) = (ProgramOutput::new(source), terminal),
             Err(e) => self.failure = Some(Failure { text: format!("use the terminal: {e}"), code: None }),
         }
     }
