@@ -80,7 +80,7 @@ pub(crate) struct VolumeRemoveFlags {
 /// The request that creates a volume.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct VolumeBody {
+struct VolumeCreateBody {
     name: String,
     driver: String,
     driver_opts: BTreeMap<String, String>,
@@ -161,8 +161,8 @@ async fn create(client: &DockerClient, flags: &VolumeCreateFlags) -> anyhow::Res
     Ok(Exit::Done)
 }
 
-fn body(flags: &VolumeCreateFlags) -> anyhow::Result<VolumeBody> {
-    Ok(VolumeBody {
+fn body(flags: &VolumeCreateFlags) -> anyhow::Result<VolumeCreateBody> {
+    Ok(VolumeCreateBody {
         name: flags.name.clone().or_else(|| flags.flag_name.clone()).unwrap_or_default(),
         driver: flags.driver.clone(),
         driver_opts: parse_labels(&flags.opt)?,

@@ -50,6 +50,10 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 /// Serves on port 80 until SIGTERM or SIGINT.
 #[must_use]
 pub(crate) fn main() -> ExitCode {
+    if env::args_os().any(|word| word == "--help" || word == "-h") {
+        println!("Serve a page on port {PORT} that names this task, for the image skep/hello\n\nUsage: skep hello");
+        return Exit::Done.into();
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.and_then(|runtime| runtime.block_on(serve())) {
         Ok(()) => Exit::Done.into(),

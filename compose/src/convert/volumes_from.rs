@@ -10,7 +10,7 @@ use super::stack::Converter;
 use crate::remark::Result;
 
 /// An item of `volumes_from`.
-pub(super) struct VolumeSource<'f> {
+pub(super) struct VolumesFromItem<'f> {
     /// The cluster-wide name of the other service.
     pub(super) service: String,
     is_read_only: bool,
@@ -18,7 +18,7 @@ pub(super) struct VolumeSource<'f> {
 }
 
 impl Converter<'_> {
-    pub(super) fn volume_sources<'f>(&self, service: &Fields<'f>) -> Result<Vec<VolumeSource<'f>>> {
+    pub(super) fn volume_sources<'f>(&self, service: &Fields<'f>) -> Result<Vec<VolumesFromItem<'f>>> {
         let mut sources = Vec::new();
         for field in service.get("volumes_from").items()? {
             let text = field.required_text()?;
@@ -32,7 +32,7 @@ impl Converter<'_> {
                 }
                 _ => return Err(field.expected("SERVICE, SERVICE:ro or SERVICE:rw")),
             };
-            sources.push(VolumeSource { service: self.known_service(key, field)?, is_read_only, field });
+            sources.push(VolumesFromItem { service: self.known_service(key, field)?, is_read_only, field });
         }
         Ok(sources)
     }
@@ -42,7 +42,7 @@ impl Converter<'_> {
     pub(super) fn add_volumes_from(&mut self, fields: &[Fields<'_>], services: &mut [pb::StackService]) -> Result<()> {
         let positions: BTreeMap<String, usize> =
             services.iter().map(|service| service.name().to_owned()).zip(0..).collect();
-        let mut open: Vec<Vec<VolumeSource<'_>>> =
+        let mut open: Vec<Vec<VolumesFromItem<'_>>> =
             fields.iter().map(|service| self.volume_sources(service)).collect::<Result<_>>()?;
         while let Some(next) = open.iter().position(|sources| {
             !sources.is_empty() && sources.iter().all(|source| open[positions[&source.service]].is_empty())
@@ -68,7 +68,7 @@ fn mounts(service: &mut pb::StackService) -> &mut Vec<pb::Mount> {
 
 /// Adds the mounts of another service to `own`. As in Docker, a mount of `own` has priority, and
 /// only volumes and bind mounts are copied.
-fn copy(source: &VolumeSource<'_>, mut theirs: Vec<pb::Mount>, own: &mut Vec<pb::Mount>) -> Result<()> {
+fn copy(source: &VolumesFromItem<'_>, mut theirs: Vec<pb::Mount>, own: &mut Vec<pb::Mount>) -> Result<()> {
     let (field, other) = (source.field, &source.service);
     let advice = "name the same volume in \"volumes\" of both services";
     theirs.retain(|mount| matches!(mount.kind(), pb::MountKind::Volume | pb::MountKind::Bind));

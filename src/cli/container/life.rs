@@ -171,16 +171,16 @@ pub(super) async fn wait(client: &DockerClient, names: &ContainerArguments) -> a
 /// The request body of the `update` command.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct UpdateBody {
+struct ContainerUpdateBody {
     #[serde(flatten)]
     resources: Resources,
     restart_policy: RestartPolicy,
 }
 
 impl UpdateFlags {
-    fn body(&self) -> anyhow::Result<UpdateBody> {
+    fn body(&self) -> anyhow::Result<ContainerUpdateBody> {
         let restart_policy = self.restart.as_deref().map(restart_policy).transpose()?.unwrap_or_default();
-        let body = UpdateBody { resources: self.resources.resources(), restart_policy };
+        let body = ContainerUpdateBody { resources: self.resources.resources(), restart_policy };
         if body.resources == Resources::default() && self.restart.is_none() {
             return Err(usage("failed to update the containers: give at least one flag with a new value"));
         }

@@ -101,7 +101,7 @@ enum ModeArg {
 }
 
 /// Data from the client's machine that is needed to create the spec.
-pub(super) struct ClientContext<'a> {
+pub(super) struct ServiceClientContext<'a> {
     /// Returns a variable of the client's environment.
     pub(super) lookup: Lookup<'a>,
     /// Lines of the env files.
@@ -115,7 +115,7 @@ impl ServiceCreateFlags {
     ///
     /// # Errors
     /// If the value of a flag is invalid, or if two flags contradict each other.
-    pub(super) fn spec(&self, context: ClientContext<'_>) -> anyhow::Result<ServiceSpec> {
+    pub(super) fn spec(&self, context: ServiceClientContext<'_>) -> anyhow::Result<ServiceSpec> {
         let name = self.name.clone().unwrap_or(context.fallback_name);
         let mut spec = ServiceSpec {
             name: ServiceName::new(name).map_err(|error| usage(format!("failed to {error}")))?,
@@ -174,7 +174,7 @@ impl ContainerFlags {
 /// # Errors
 /// If the spec is rejected, or if the service does not converge in time.
 pub(super) async fn run(daemon: &Daemon, flags: &ServiceCreateFlags) -> anyhow::Result<Exit> {
-    let mut spec = flags.spec(ClientContext {
+    let mut spec = flags.spec(ServiceClientContext {
         lookup: &client_variable,
         file_variables: read_files(&flags.container.env_file)?,
         fallback_name: names::name(Uuid::new_v4().as_u128()),

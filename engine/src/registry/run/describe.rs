@@ -29,7 +29,7 @@ pub struct RemoteImage {
 /// The fields that distinguish an index from a manifest.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct DocumentKind {
+struct DocumentMediaType {
     media_type: String,
     manifests: Option<serde::de::IgnoredAny>,
 }
@@ -60,7 +60,7 @@ impl Registries {
 
 async fn describe(session: &RegistrySession, name: &ImageReference) -> Result<RemoteImage, RegistryError> {
     let document = session.manifest(name.tag(), Digest::of_reference(name).as_ref()).await?;
-    let kind: DocumentKind = document.json()?;
+    let kind: DocumentMediaType = document.json()?;
     let is_index = kind.manifests.is_some();
     let platforms = if is_index { index_platforms(&document)? } else { vec![platform(session, &document).await?] };
     let default = if is_index { INDEX_TYPES[0] } else { MANIFEST_TYPES[0] };

@@ -181,7 +181,7 @@ pub(super) enum PullPolicy {
 }
 
 /// Information from the client's machine that is needed to build the request.
-pub(crate) struct ClientContext<'a> {
+pub(crate) struct ContainerClientContext<'a> {
     /// Returns a variable of the client's environment.
     pub(crate) lookup: Lookup<'a>,
     /// Returns the text of a file.
@@ -198,7 +198,11 @@ impl CreateFlags {
     ///
     /// # Errors
     /// If the value of a flag is invalid, or if two flags contradict each other.
-    pub(super) fn body(&self, is_detached: bool, context: &ClientContext<'_>) -> anyhow::Result<ContainerBody> {
+    pub(super) fn body(
+        &self,
+        is_detached: bool,
+        context: &ContainerClientContext<'_>,
+    ) -> anyhow::Result<ContainerBody> {
         let (image, command) = self.words.split_first().map_or(("", &[][..]), |(image, rest)| (image.as_str(), rest));
         let (program, attach, ports) = (&self.program, &self.attach, self.network.ports()?);
         let mut host_config = self.host_config(context)?;
@@ -231,7 +235,7 @@ impl CreateFlags {
         })
     }
 
-    fn host_config(&self, context: &ClientContext<'_>) -> anyhow::Result<HostConfig> {
+    fn host_config(&self, context: &ContainerClientContext<'_>) -> anyhow::Result<HostConfig> {
         let restart_policy = match &self.restart {
             Some(text) => restart_policy(text)?,
             None => RestartPolicy { name: "no".to_owned(), ..RestartPolicy::default() },
@@ -264,7 +268,10 @@ impl CreateFlags {
         })
     }
 
-    fn labels(&self, context: &ClientContext<'_>) -> anyhow::Result<std::collections::BTreeMap<String, String>> {
+    fn labels(
+        &self,
+        context: &ContainerClientContext<'_>,
+    ) -> anyhow::Result<std::collections::BTreeMap<String, String>> {
         let mut texts = Vec::new();
         for path in &self.label_file {
             texts.extend(file_lines(&(context.read)(path)?)?);
@@ -284,7 +291,7 @@ impl CreateFlags {
 pub(crate) fn environment(
     files: &[String],
     given: &[String],
-    context: &ClientContext<'_>,
+    context: &ContainerClientContext<'_>,
 ) -> anyhow::Result<Vec<String>> {
     let mut texts = Vec::new();
     for path in files {

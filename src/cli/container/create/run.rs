@@ -10,7 +10,7 @@ use serde::Deserialize;
 use skep_runtime::image::parse_reference;
 
 use super::body::ContainerBody;
-use super::flags::{ClientContext, CreateFlags, PullPolicy};
+use super::flags::{ContainerClientContext, CreateFlags, PullPolicy};
 use crate::cli::docker::attach::terminal_size;
 use crate::cli::docker::error::{DockerError, sentence, status};
 use crate::cli::docker::progress::show_progress;
@@ -49,16 +49,16 @@ pub(in crate::cli::container) fn body(flags: &CreateFlags, is_detached: bool) ->
     with_context(|context| flags.body(is_detached, context))
 }
 
-/// Calls `function` with a [`ClientContext`], which provides this machine's environment variables,
+/// Calls `function` with a [`ContainerClientContext`], which provides this machine's environment variables,
 /// files and terminal size.
 ///
 /// # Errors
 /// Returns the error of the function.
 pub(in crate::cli::container) fn with_context<T>(
-    function: impl FnOnce(&ClientContext<'_>) -> anyhow::Result<T>,
+    function: impl FnOnce(&ContainerClientContext<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let current_dir = env::current_dir().unwrap_or_else(|_| Path::new("/").to_owned());
-    function(&ClientContext {
+    function(&ContainerClientContext {
         lookup: &client_variable,
         read: &|path| fs::read_to_string(path).with_context(|| format!("read the file {path}")),
         current_dir: &current_dir,

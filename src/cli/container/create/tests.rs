@@ -3,7 +3,7 @@ use std::path::Path;
 use clap::Parser;
 use serde_json::{Value, json};
 
-use super::flags::{ClientContext, CreateFlags};
+use super::flags::{ContainerClientContext, CreateFlags};
 
 #[derive(Debug, Parser)]
 #[command(disable_help_flag = true)]
@@ -14,7 +14,7 @@ struct TestCommand {
 
 fn body(is_detached: bool, line: &[&str]) -> anyhow::Result<Value> {
     let flags = TestCommand::try_parse_from([&["create"], line].concat())?.flags;
-    let context = ClientContext {
+    let context = ContainerClientContext {
         lookup: &|name| (name == "HOME").then(|| "/root".to_owned()),
         read: &|path| Ok(format!("FROM={path}\n")),
         current_dir: Path::new("/home/me"),

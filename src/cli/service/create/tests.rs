@@ -19,7 +19,11 @@ fn parsed(line: &[&str]) -> Result<ServiceCreateFlags, clap::Error> {
 fn spec(line: &[&str]) -> anyhow::Result<ServiceSpec> {
     let lookup = |name: &str| (name == "HOME").then(|| "/root".to_owned());
     let file_variables = vec!["A=file".to_owned(), "B=file".to_owned()];
-    parsed(line).unwrap().spec(ClientContext { lookup: &lookup, file_variables, fallback_name: "calm_clover_1".into() })
+    parsed(line).unwrap().spec(ServiceClientContext {
+        lookup: &lookup,
+        file_variables,
+        fallback_name: "calm_clover_1".into(),
+    })
 }
 
 #[test]
