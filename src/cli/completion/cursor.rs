@@ -149,7 +149,7 @@ fn values(arg: &Arg) -> Completions {
     let names = match name {
         "SERVICE" | "SERVICE|TASK" => Some(LookupKind::Services),
         "SERVICE=REPLICAS" => Some(LookupKind::ServicesToScale),
-        "NODE" => Some(LookupKind::Nodes),
+        "NODE" | "self|NODE" => Some(LookupKind::Nodes),
         "IMAGE" | "SOURCE_IMAGE[:TAG]" | "REPOSITORY[:TAG]" => Some(LookupKind::Images),
         "CONTAINER" => Some(LookupKind::Containers),
         "NETWORK" => Some(LookupKind::Networks),
@@ -191,6 +191,7 @@ mod tests {
             ("service create --name web ", Some(LookupKind::Images)),
             ("service create busybox ", None),
             ("node update --availability drain ", Some(LookupKind::Nodes)),
+            ("node inspect ", Some(LookupKind::Nodes)),
             ("image tag ", Some(LookupKind::Images)),
             ("logs ", Some(LookupKind::Containers)),
             ("exec -it ", Some(LookupKind::Containers)),
