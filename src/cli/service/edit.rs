@@ -47,7 +47,8 @@ impl ListEdits {
         let spread = &mut spec.task.placement.spread;
         edit(spread, &read(&self.placement_pref_rm, preference)?, read(&self.placement_pref_add, preference)?);
         let container = &mut spec.task.container;
-        edit(&mut container.hosts, &read(&self.host_rm, host)?, read(&self.host_add, host)?);
+        let gone = read(&self.host_rm, |text| host_entries(text, &container.hosts))?.concat();
+        edit(&mut container.hosts, &gone, read(&self.host_add, host)?);
         edit(&mut container.dns, &read(&self.dns_rm, name_server)?, read(&self.dns_add, name_server)?);
         self.edit_ports(&mut spec.ports)?;
         self.edit_capabilities(spec);
@@ -71,7 +72,11 @@ impl ListEdits {
         absent(&self.constraint_rm, constraint, &placement.constraints)?.for_each(|text| add("constraint", text));
         absent(&self.placement_pref_rm, preference, &placement.spread)?
             .for_each(|text| add("placement preference", text));
-        absent(&self.host_rm, host, &container.hosts)?.for_each(|text| add("host entry", text));
+        for text in &self.host_rm {
+            if host_entries(text, &container.hosts)?.is_empty() {
+                add("host entry", text);
+            }
+        }
         absent(&self.dns_rm, name_server, &container.dns)?.for_each(|text| add("name server", text));
         missing.extend(self.placement.apply(&mut spec.task.clone())?);
         let gone = read(&self.publish_rm, PortRemoval::read)?;
@@ -129,6 +134,17 @@ fn address_conflict(old: &PortConfig) -> anyhow::Error {
          published only once; choose another number, or add --publish-rm {published}:{target}/{protocol} to replace \
          the port"
     ))
+}
+
+/// Returns the entries of `hosts` that a value of `--host-rm` selects. A name without an address
+/// selects all entries of this name, as in Docker.
+fn host_entries(text: &str, hosts: &[String]) -> anyhow::Result<Vec<String>> {
+    let exact = text.contains(':').then(|| host(text)).transpose()?;
+    let is_selected = |entry: &&String| match &exact {
+        Some(exact) => *entry == exact,
+        None => entry.split_once(' ').is_some_and(|(_, name)| name == text),
+    };
+    Ok(hosts.iter().filter(is_selected).cloned().collect())
 }
 
 /// Returns the flag values that have no matching element in the list `there`.
@@ -303,6 +319,20 @@ mod tests {
         }
         assert!(messages[6].ends_with("so use --publish-rm 8080:80"), "{messages:?}");
         assert_eq!(messages.len(), 7);
+    }
+
+    #[test]
+    fn host_entries_can_be_removed_by_their_name() {
+        let left = |value: &str| {
+            let mut spec = edited("--host-add db:10.0.0.1 --host-add db:10.0.0.2 --host-add mq:10.0.0.3");
+            let flags = TestCommand::try_parse_from(["update", "--host-rm", value, "web"]).unwrap().flags;
+            let warnings = flags.lists.missing(&spec).unwrap().len();
+            flags.edit(&mut spec, &|_| None).unwrap();
+            (spec.task.container.hosts.join(", "), warnings)
+        };
+        assert_eq!(left("db"), ("10.0.0.3 mq".to_owned(), 0));
+        assert_eq!(left("db:10.0.0.1"), ("10.0.0.2 db, 10.0.0.3 mq".to_owned(), 0));
+        assert_eq!(left("d"), ("10.0.0.1 db, 10.0.0.2 db, 10.0.0.3 mq".to_owned(), 1));
     }
 
     #[test]

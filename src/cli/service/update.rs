@@ -94,8 +94,8 @@ pub(crate) struct ListEdits {
     /// Add a host-to-IP mapping
     #[arg(long, value_name = "NAME:IP")]
     pub(super) host_add: Vec<String>,
-    /// Remove a host-to-IP mapping
-    #[arg(long, value_name = "NAME:IP")]
+    /// Remove a host-to-IP mapping, or all mappings of a name
+    #[arg(long, value_name = "NAME[:IP]")]
     pub(super) host_rm: Vec<String>,
     /// Add a DNS server
     #[arg(long, value_name = "IP")]
