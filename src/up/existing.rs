@@ -50,10 +50,11 @@ pub(super) fn refusal(data_dir: &Path, run_dir: &Path) -> Option<anyhow::Error> 
         return None;
     }
     let daemon = disk::lock_holder(data_dir).map(|pid| format!(", whose daemon is process {pid}"));
+    let link = if daemon.is_some() { " and" } else { "," };
     let swarm = disk::read_swarm(data_dir)
         .ok()
         .flatten()
-        .map(|swarm| format!(" and which is {} of a swarm", role(swarm.manager)));
+        .map(|swarm| format!("{link} which is {} of a swarm", role(swarm.manager)));
     let node = format!("{}{}", daemon.unwrap_or_default(), swarm.unwrap_or_default());
     Some(anyhow!(
         "bring the swarm down: `skep up` did not create the node in {}{node}, so nothing was changed; use `skep swarm leave` to leave its swarm, or \
@@ -131,6 +132,6 @@ mod tests {
         )
         .unwrap();
         assert!(ExistingNode::find(data, 1).unwrap_err().to_string().contains("a manager of one already"));
-        assert!(refusal(data, run).unwrap().to_string().contains("a manager of a swarm"));
+        assert!(refusal(data, run).unwrap().to_string().contains(", which is a manager of a swarm"));
     }
 }
