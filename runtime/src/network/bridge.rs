@@ -143,7 +143,11 @@ pub(crate) fn next_change(
     mtu: u32,
 ) -> Option<BridgeChange> {
     let Some(have) = have else {
-        return Some(BridgeChange { action: "create", message: create(want, mtu) });
+        // A bridge takes the smallest MTU of its ports, or 1500 without ports, until a request
+        // changes its MTU. The VXLAN device of an overlay copies the MTU of its bridge, so that MTU
+        // must stay fixed. The first value is wrong on purpose, and a later step changes it.
+        let first_mtu = mtu.saturating_add(want.is_overlay.into());
+        return Some(BridgeChange { action: "create", message: create(want, first_mtu) });
     };
     if have.group != GROUP {
         let attributes = Attributes::new().u32(IFLA_GROUP, GROUP);
@@ -152,6 +156,11 @@ pub(crate) fn next_change(
     }
     if let Some(alias) = alias.filter(|alias| *alias != have.alias) {
         return Some(BridgeChange { action: "set the alias of", message: link::set_alias(have.index, alias) });
+    }
+    if want.is_overlay && have.mtu != mtu {
+        let attributes = Attributes::new().u32(IFLA_MTU, mtu);
+        let message = Message::new(RTM_NEWLINK, 0, &link::header(have.index, false), &attributes);
+        return Some(BridgeChange { action: "set the MTU of", message });
     }
     // Add the addresses before the state changes to "up", so that a bridge in this state is always
     // complete.

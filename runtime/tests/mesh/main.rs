@@ -156,6 +156,14 @@ fn damaged_vxlan_device_is_repaired() {
 }
 
 #[test]
+fn overlay_keeps_its_mtu_when_a_port_of_its_bridge_changes() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let _containers = pair(&one, &two);
+    one.namespace.run("ip link set sk0-v1001 mtu 1000");
+    wait_for("the old MTU", || one.namespace.run("ip link show sk0-v1001").contains("mtu 1450 "));
+}
+
+#[test]
 fn overlay_keeps_working_while_a_restarted_daemon_removes_old_devices() {
     let Some([mut one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);

@@ -31,7 +31,7 @@ pub(super) struct LinkAccess<'a> {
 #[derive(Debug, PartialEq, Eq)]
 struct Installed {
     spec: DeviceSpec,
-    /// Index of the device, or `None` while its bridge is missing.
+    /// Index of the device, or `None` while its bridge is missing or down.
     index: Option<u32>,
 }
 
@@ -177,11 +177,12 @@ impl VxlanDevice {
     }
 }
 
-/// Returns the MTU of a device and the index of its bridge, or `None` if the bridge is missing.
+/// Returns the MTU of a device and the index of its bridge, or `None` if the bridge is missing or
+/// down. A new bridge has its final MTU only when it is up.
 fn placement(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Option<(u32, u32)>> {
     let bridge = match &spec.role {
         DeviceRole::Routed { mtu, .. } => return Ok(Some((*mtu, 0))),
-        DeviceRole::Port { bridge } => socket.get(&link::get(bridge), link::parse)?,
+        DeviceRole::Port { bridge } => socket.get(&link::get(bridge), link::parse)?.filter(|link| link.up),
     };
     // The kernel refuses an MTU that is too large for the tunnel.
     let tunnel = spec.transport.tunnel.map(|index| socket.get(&link::get_index(index), link::parse)).transpose()?;
