@@ -26,10 +26,13 @@ use super::super::sys;
 /// Time between two checks of the protocol's timers.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Time after which an unanswered handshake is repeated. The protocol specifies five seconds. This
-/// value is shorter, because our first handshake often arrives just before a new peer knows our
-/// key.
-const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
+/// Time after which the first unanswered handshake is repeated. The protocol specifies five seconds.
+/// This value is shorter, because our first handshake often arrives just before a peer knows our
+/// key, or while the peer replaces its tunnel.
+const HANDSHAKE_RETRY_MIN: Duration = Duration::from_millis(125);
+
+/// The time between two handshakes doubles up to this value, so that a distant peer can answer.
+const HANDSHAKE_RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum size of a packet in bytes.
 const PACKET_MAX: usize = 1 << 16;
@@ -69,8 +72,30 @@ struct PeerTable {
 struct PeerSession {
     protocol: Tunn,
     endpoint: SocketAddr,
-    /// The time of the last handshake that this machine has started.
-    greeted: Option<Instant>,
+    backoff: HandshakeBackoff,
+}
+
+/// The time of the last handshake that this machine has started, and the delay until the next one.
+#[derive(Default)]
+struct HandshakeBackoff(Option<(Instant, Duration)>);
+
+impl HandshakeBackoff {
+    /// Records an attempt and returns true, unless the previous attempt is too recent.
+    fn attempt(&mut self, now: Instant) -> bool {
+        let delay = match self.0 {
+            Some((last, delay)) if now.duration_since(last) < delay => return false,
+            Some((_, delay)) => HANDSHAKE_RETRY_MAX.min(delay * 2),
+            None => HANDSHAKE_RETRY_MIN,
+        };
+        self.0 = Some((now, delay));
+        true
+    }
+
+    /// Returns whether the timer may repeat the handshake. Later attempts need a new packet, so a
+    /// dead peer does not get them forever.
+    fn is_early(&self) -> bool {
+        self.0.is_some_and(|(_, delay)| delay < HANDSHAKE_RETRY_MAX)
+    }
 }
 
 impl std::fmt::Debug for UserTunnel {
@@ -121,7 +146,10 @@ impl Drop for UserTunnel {
     fn drop(&mut self) {
         self.shared.is_stopped.store(true, Ordering::Relaxed);
         // The next tunnel needs the device and the port, so wait until the thread has ended.
-        let _ = self.thread.take().map(JoinHandle::join);
+        if let Some(thread) = self.thread.take() {
+            thread.thread().unpark();
+            let _ = thread.join();
+        }
     }
 }
 
@@ -131,7 +159,7 @@ impl PeerTable {
         Some(self.sessions.entry(number).or_insert_with(|| PeerSession {
             protocol: Tunn::new(self.key.clone(), peer.key.into(), None, None, number.into(), None),
             endpoint: peer.endpoint,
-            greeted: None,
+            backoff: HandshakeBackoff::default(),
         }))
     }
 }
@@ -149,13 +177,16 @@ impl TunnelInner {
             if fds[0].revents().contains(PollFlags::ERR) {
                 // The device was deleted or is down. Sleep to avoid a busy loop, because `poll`
                 // would return immediately again.
-                std::thread::sleep(TICK);
+                std::thread::park_timeout(TICK);
             }
             let mut peers = self.peers.lock();
             if ticked.elapsed() >= TICK {
                 ticked = Instant::now();
                 for session in peers.sessions.values_mut() {
                     self.send(session.protocol.update_timers(&mut output), session.endpoint);
+                    if session.backoff.is_early() {
+                        self.greet(session, &mut output);
+                    }
                 }
             }
             for _ in 0..BURST {
@@ -184,18 +215,15 @@ impl TunnelInner {
             return;
         };
         if self.send(session.protocol.encapsulate(packet, output), session.endpoint) {
-            session.greeted.get_or_insert_with(Instant::now);
+            session.backoff.0.get_or_insert_with(|| (Instant::now(), HANDSHAKE_RETRY_MIN));
         } else {
             self.greet(session, output);
         }
     }
 
-    /// Starts a handshake if no handshake has succeeded yet. Two attempts are at least
-    /// [`HANDSHAKE_RETRY`] apart.
+    /// Starts a handshake if no handshake has succeeded yet, and if the backoff allows it.
     fn greet(&self, session: &mut PeerSession, output: &mut [u8]) {
-        let is_due = session.greeted.is_none_or(|time| time.elapsed() >= HANDSHAKE_RETRY);
-        if is_due && session.protocol.time_since_last_handshake().is_none() {
-            session.greeted = Some(Instant::now());
+        if session.protocol.time_since_last_handshake().is_none() && session.backoff.attempt(Instant::now()) {
             self.send(session.protocol.format_handshake_initiation(output, true), session.endpoint);
         }
     }
@@ -219,5 +247,19 @@ impl TunnelInner {
             TunnResult::Err(_) => self.greet(session, output),
             _ => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_handshake_is_repeated_soon_and_then_once_a_second() {
+        let (start, mut backoff) = (Instant::now(), HandshakeBackoff::default());
+        assert!(!backoff.is_early());
+        let mut attempt = |ms| backoff.attempt(start + Duration::from_millis(ms)).then(|| (ms, backoff.is_early()));
+        let attempts: Vec<(u64, bool)> = (0..3000).filter_map(&mut attempt).collect();
+        assert_eq!(attempts, [(0, true), (125, true), (375, true), (875, false), (1875, false), (2875, false)]);
     }
 }
