@@ -1,12 +1,17 @@
-//! Deletes stale UDP connections from the kernel's connection tracking.
+//! Deletes stale connections from the kernel's connection tracking.
 //!
 //! NAT rules apply only to the first packet of a connection. If a UDP client always uses the same
 //! source port, the kernel treats all its packets as one connection. This causes two problems. The
 //! client would still reach a container that no longer publishes the port. And a client that began
 //! before the port was published would never reach a container. So such connections are deleted.
 //! TCP connections are kept, because they end by themselves.
+//!
+//! A connection is also stale if a container began it while the NAT rules were missing. All its
+//! packets would leave with the container's address, and get no answer. This affects TCP, too.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::IpNet;
 
 use super::netlink::{Attributes, Message, attribute};
 use super::nftables::wire::head;
@@ -18,6 +23,7 @@ const IPCTNL_MSG_CT_GET: u16 = 1;
 const IPCTNL_MSG_CT_DELETE: u16 = 2;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_IP_V4_SRC: u16 = 1;
@@ -25,9 +31,13 @@ const CTA_IP_V4_DST: u16 = 2;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
+const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// Describes which UDP connections are stale.
+/// The status bits `IPS_SEEN_REPLY`, `IPS_SRC_NAT` and `IPS_DST_NAT`.
+const ANSWERED_OR_TRANSLATED: u32 = 0x32;
+
+/// Describes which connections are stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StaleConnections {
     /// The backends that were removed, each with its published port. UDP connections from such a
@@ -36,14 +46,20 @@ pub(crate) struct StaleConnections {
     /// Ports that were just published. UDP connections that began before the publication are stale,
     /// because they do not lead to a container.
     pub(crate) new_ports: Vec<PortKey>,
+    /// Subnets whose NAT rules were just restored. A connection from such a subnet is stale if it
+    /// has neither an answer nor a translation. Its next packet then starts a new connection.
+    pub(crate) repaired_subnets: Vec<IpNet>,
 }
 
 impl StaleConnections {
-    /// Returns true if there can be no stale UDP connections. The caller then need not read the
+    /// Returns true if there can be no stale connections. The caller then need not read the
     /// connection table.
     pub(crate) fn is_empty(&self) -> bool {
         let removed_backends = self.removed_backends.iter().map(|(key, _)| key);
-        !removed_backends.chain(&self.new_ports).any(|key| key.protocol == Protocol::Udp && key.address.is_ipv4())
+        self.repaired_subnets.is_empty()
+            && !removed_backends
+                .chain(&self.new_ports)
+                .any(|key| key.protocol == Protocol::Udp && key.address.is_ipv4())
     }
 
     fn contains_connection(&self, call: &ConnectionTuple, answer: &ConnectionTuple) -> bool {
@@ -73,7 +89,11 @@ pub(crate) fn delete_if_stale(body: &[u8], stale: &StaleConnections) -> Option<M
     let list = body.get(4..)?;
     let original = attribute(list, CTA_TUPLE_ORIG)?;
     let (call, answer) = (tuple(original)?, tuple(attribute(list, CTA_TUPLE_REPLY)?)?);
-    let found = call.protocol == UDP && stale.contains_connection(&call, &answer);
+    let status = attribute(list, CTA_STATUS).and_then(<[u8]>::first_chunk).map(|bytes| u32::from_be_bytes(*bytes));
+    let missed_rules = [TCP, UDP].contains(&call.protocol)
+        && status.is_some_and(|status| status & ANSWERED_OR_TRANSLATED == 0)
+        && stale.repaired_subnets.iter().any(|subnet| subnet.contains(&IpAddr::V4(call.source.0)));
+    let found = missed_rules || (call.protocol == UDP && stale.contains_connection(&call, &answer));
     let kind = (NFNL_SUBSYS_CTNETLINK << 8) | IPCTNL_MSG_CT_DELETE;
     found.then(|| Message::new(kind, 0, &head(0), &Attributes::new().nest(CTA_TUPLE_ORIG, &nested(original))))
 }
@@ -125,7 +145,7 @@ mod tests {
     #[test]
     fn udp_connections_to_a_removed_backend_are_deleted() {
         let removed_backends = PortBackend { address: CONTAINER, port: 5353 };
-        let stale = StaleConnections { removed_backends: vec![(DNS, removed_backends)], new_ports: vec![] };
+        let stale = StaleConnections { removed_backends: vec![(DNS, removed_backends)], ..Default::default() };
         let is_deleted = |by, protocol| delete_if_stale(&connection(by, protocol), &stale).is_some();
         assert!(is_deleted((CONTAINER, 5353), 17));
         assert!(!is_deleted((CONTAINER, 5353), 6));
@@ -138,15 +158,27 @@ mod tests {
         let removed = |address: Ipv4Addr| {
             let key = PortKey { address: address.into(), ..DNS };
             let removed_backends = vec![(key, PortBackend { address: CONTAINER, port: 5353 })];
-            let stale = StaleConnections { removed_backends, new_ports: vec![] };
+            let stale = StaleConnections { removed_backends, ..Default::default() };
             delete_if_stale(&connection((CONTAINER, 5353), 17), &stale).is_some()
         };
         assert!(removed(HOST) && !removed(CLIENT));
     }
 
     #[test]
+    fn repair_deletes_only_connections_without_answer_and_translation() {
+        let is_deleted = |subnet: &str, protocol, status: u32| {
+            let stale = StaleConnections { repaired_subnets: vec![subnet.parse().unwrap()], ..Default::default() };
+            let status = Attributes::new().bytes(CTA_STATUS, &status.to_be_bytes());
+            delete_if_stale(&[&connection((HOST, 53), protocol), status.as_bytes()].concat(), &stale).is_some()
+        };
+        assert!(is_deleted("192.168.0.1/24", TCP, 0x188) && is_deleted("192.168.0.1/24", UDP, 0x188));
+        assert!(!is_deleted("10.9.0.1/24", TCP, 0x188));
+        assert!([0x18a, 0x198, 0x1a8].into_iter().all(|status| !is_deleted("192.168.0.1/24", TCP, status)));
+    }
+
+    #[test]
     fn publishing_a_port_deletes_older_udp_connections() {
-        let stale = StaleConnections { removed_backends: vec![], new_ports: vec![DNS] };
+        let stale = StaleConnections { new_ports: vec![DNS], ..Default::default() };
         assert!(delete_if_stale(&connection((HOST, 53), 17), &stale).is_some());
         assert!(delete_if_stale(&connection((CONTAINER, 5353), 17), &stale).is_none());
     }

@@ -213,6 +213,26 @@ fn damaged_network_configuration_is_repaired() {
 }
 
 #[test]
+fn connection_that_began_without_nat_rules_works_after_the_repair() {
+    if !enter_test_machine() {
+        return;
+    }
+    let (network, outside) = (network(), Netns::outside());
+    outside.inside(|| support::serve("outside"));
+    let container = Container::start(&network, "a");
+    network.reconcile().unwrap();
+    // The other table keeps the connection tracking active, as the tables of the mesh do.
+    run(
+        "nft 'flush ruleset; table ip other { chain c { type filter hook forward priority 0; ct state new accept; }; }'",
+    );
+    let socket = container.netns.inside(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    assert_eq!(probe_udp(&socket, OUTSIDE, 80), None);
+    network.reconcile().unwrap();
+    assert_eq!(call_udp(&socket, OUTSIDE, 80).as_deref(), Some("outside"));
+    network.remove_all().unwrap();
+}
+
+#[test]
 fn deleted_firewall_rules_do_not_prevent_publishing() {
     if !enter_test_machine() {
         return;

@@ -221,12 +221,23 @@ impl NetworkState {
             repaired.as_ref().err().map(|error| format!("failed to {error}: see the log of the daemon"));
         if repaired? {
             self.repairs.add(self.table.part_name(), "rules were missing or changed");
+            self.delete_untranslated_connections();
         }
         if !self.is_settled {
             self.bridges.enable_forwarding()?;
             self.is_settled = true;
         }
         Ok(())
+    }
+
+    /// Deletes the connections that began while the NAT rules were missing.
+    fn delete_untranslated_connections(&mut self) {
+        let repaired_subnets = self.endpoints.bridges().iter().flat_map(Bridge::addresses).collect();
+        let stale =
+            StaleConnections { new_ports: self.ports.keys().collect(), repaired_subnets, removed_backends: Vec::new() };
+        if let Err(error) = self.table.delete_connections(&stale) {
+            tracing::warn!(%error, "connections that began without NAT rules cannot be deleted");
+        }
     }
 
     /// Creates the interface of an endpoint in `netns`, and returns the current name of the
@@ -348,7 +359,7 @@ impl NetworkState {
         let removed_backends = backends.filter(|(key, backend)| !self.ports.has_backend(*key, *backend)).collect();
         let is_new = |key: &PortKey| is_udp(key) && self.ports.backend_count(*key) == 1;
         let new_ports = after.into_iter().flat_map(port_keys).filter(is_new).collect();
-        StaleConnections { removed_backends, new_ports }
+        StaleConnections { removed_backends, new_ports, repaired_subnets: Vec::new() }
     }
 }
 
