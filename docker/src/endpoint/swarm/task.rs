@@ -61,7 +61,7 @@ async fn task_logs(call: Call) -> Answer {
 }
 
 /// Sends the logs of the service or task with this id.
-async fn logs(call: &Call, daemon: &DaemonConnection, id: String, format: ServiceLogFormat) -> Answer {
+async fn logs(call: &Call, daemon: &DaemonConnection, id: String, mut format: ServiceLogFormat) -> Answer {
     let time_left = format.until_ns.map(|until| Duration::from_nanos(until.saturating_sub(now_ns())));
     let options =
         pb::LogOptions { follow: format.options.follow && time_left != Some(Duration::ZERO), ..format.options };
@@ -69,9 +69,14 @@ async fn logs(call: &Call, daemon: &DaemonConnection, id: String, format: Servic
     let request = pb::ServiceLogsRequest { refs: vec![id], options: Some(options) };
     let replies = daemon.control().service_logs(request).await?.into_inner();
     Ok(call.stream(stream_type(call.version, format.has_frames), move |sender| async move {
-        if let Ok(Some(problem)) = tokio::time::timeout(time_limit, send_lines(replies, &format, &sender)).await {
+        let outcome = tokio::time::timeout(time_limit, send_lines(replies, &mut format, &sender)).await;
+        let mut rest = format.finish();
+        if let Ok(Some(problem)) = outcome {
+            rest.extend(format.error(&problem));
+        }
+        if !rest.is_empty() {
             // This fails only if the client has disconnected.
-            let _ = sender.send(format.error(&problem)).await;
+            let _ = sender.send(rest).await;
         }
     }))
 }
@@ -80,7 +85,7 @@ async fn logs(call: &Call, daemon: &DaemonConnection, id: String, format: Servic
 /// must send this message last, because a Docker client stops reading after an error.
 async fn send_lines(
     mut replies: Streaming<pb::ServiceLogsReply>,
-    format: &ServiceLogFormat,
+    format: &mut ServiceLogFormat,
     sender: &StreamSender,
 ) -> Option<String> {
     let mut problem = None;

@@ -1,11 +1,17 @@
 //! Formats the log lines of services and tasks for Docker's clients.
 
+use std::collections::BTreeMap;
+
 use skep_proto::pb;
 
 use super::parts::{id_text, nanos};
 use crate::error::HttpError;
 use crate::model::{OutputStream, frame_header};
 use crate::request::{Query, parse_event_time, rfc3339_fixed};
+
+/// Maximum size of all unfinished lines of one request, in bytes. Above this limit, a line is sent
+/// in several parts.
+const UNFINISHED_BYTES_MAX: usize = 1 << 20;
 
 /// The log lines that a client wants, and their format.
 #[derive(Debug)]
@@ -19,6 +25,9 @@ pub(crate) struct ServiceLogFormat {
     has_timestamps: bool,
     has_details: bool,
     service_id: String,
+    /// The text of the lines whose last part is still missing. The key is the task, and whether the
+    /// line belongs to standard error.
+    unfinished: BTreeMap<(Vec<u8>, bool), Vec<u8>>,
 }
 
 impl ServiceLogFormat {
@@ -45,29 +54,49 @@ impl ServiceLogFormat {
             has_timestamps: query.flag("timestamps"),
             has_details: query.flag("details"),
             service_id,
+            unfinished: BTreeMap::new(),
         })
     }
 
-    /// Formats log lines for the client. The details of each line contain ids, which the `docker`
-    /// command needs to print the task name.
-    pub(crate) fn lines(&self, lines: &[pb::LogLine]) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        for line in lines.iter().filter(|line| self.until_ns.is_none_or(|until| nanos(line.at) <= until)) {
-            let mut prefix = String::new();
-            if self.has_timestamps {
-                prefix = format!("{} ", rfc3339_fixed(nanos(line.at)));
+    /// Formats log lines for the client. Joins the parts of a line, because the `docker` command
+    /// prints the name of the task before each frame.
+    pub(crate) fn lines(&mut self, lines: &[pb::LogLine]) -> Vec<u8> {
+        let (mut bytes, until_ns) = (Vec::new(), self.until_ns);
+        for line in lines.iter().filter(|line| until_ns.is_none_or(|until| nanos(line.at) <= until)) {
+            let source = (line.task.clone(), line.stderr);
+            let mut text = self.unfinished.remove(&source).unwrap_or_else(|| self.prefix(line).into_bytes());
+            text.extend_from_slice(&line.data);
+            if !line.partial {
+                text.push(b'\n');
+            } else if text.len() + self.unfinished.values().map(Vec::len).sum::<usize>() <= UNFINISHED_BYTES_MAX {
+                self.unfinished.insert(source, text);
+                continue;
             }
-            if self.has_details {
-                let (node, service, task) = (id_text(&line.node), &self.service_id, id_text(&line.task));
-                prefix += &format!(
-                    "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task} "
-                );
-            }
-            let end: &[u8] = if line.partial { b"" } else { b"\n" };
-            let stream = if line.stderr { OutputStream::Stderr } else { OutputStream::Stdout };
-            bytes.extend(self.frame(stream, &[prefix.as_bytes(), &line.data[..], end].concat()));
+            bytes.extend(self.frame(stream_of(line.stderr), &text));
         }
         bytes
+    }
+
+    /// Formats the lines whose last part has never arrived.
+    pub(crate) fn finish(&mut self) -> Vec<u8> {
+        let lines = std::mem::take(&mut self.unfinished).into_iter();
+        lines.flat_map(|((_, stderr), text)| self.frame(stream_of(stderr), &[&text[..], b"\n"].concat())).collect()
+    }
+
+    /// Returns the text before a line. The details contain ids, which the `docker` command needs to
+    /// print the task name.
+    fn prefix(&self, line: &pb::LogLine) -> String {
+        let mut prefix = String::new();
+        if self.has_timestamps {
+            prefix = format!("{} ", rfc3339_fixed(nanos(line.at)));
+        }
+        if self.has_details {
+            let (node, service, task) = (id_text(&line.node), &self.service_id, id_text(&line.task));
+            prefix += &format!(
+                "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task} "
+            );
+        }
+        prefix
     }
 
     /// Formats an error message that tells the client why the log is incomplete. The client exits
@@ -81,6 +110,10 @@ impl ServiceLogFormat {
     }
 }
 
+fn stream_of(is_stderr: bool) -> OutputStream {
+    if is_stderr { OutputStream::Stderr } else { OutputStream::Stdout }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -88,11 +121,30 @@ mod tests {
     #[test]
     fn log_line_begins_with_a_timestamp_and_source_ids() {
         let query = Query::parse("stderr=1&details=1&timestamps=1&until=2");
-        let format = ServiceLogFormat::new(&query, "s".into(), None).unwrap();
+        let mut format = ServiceLogFormat::new(&query, "s".into(), None).unwrap();
         let line = |at| pb::LogLine { at, stderr: true, data: "hi".into(), ..Default::default() };
         let bytes = format.lines(&[line(1_000), line(3_000)]);
         let text = "1970-01-01T00:00:01.000000000Z \
                     com.docker.swarm.node.id=,com.docker.swarm.service.id=s,com.docker.swarm.task.id= hi\n";
         assert_eq!(bytes, [&frame_header(OutputStream::Stderr, text.len())[..], text.as_bytes()].concat());
+    }
+
+    #[test]
+    fn parts_of_a_log_line_are_sent_in_one_frame() {
+        let mut format = ServiceLogFormat::new(&Query::parse("stdout=1&timestamps=1"), "s".into(), None).unwrap();
+        let part = |task, data: &str, partial| pb::LogLine {
+            task: vec![task],
+            data: data.to_owned().into(),
+            partial,
+            ..Default::default()
+        };
+        let frame = |text: &str| {
+            let text = format!("{} {text}", rfc3339_fixed(0));
+            [&frame_header(OutputStream::Stdout, text.len())[..], text.as_bytes()].concat()
+        };
+        assert_eq!(format.lines(&[part(1, "a", true), part(2, "b", false), part(3, "c", true)]), frame("b\n"));
+        assert_eq!(format.lines(&[part(1, "d", true), part(1, "", false)]), frame("ad\n"));
+        assert_eq!(format.finish(), frame("c\n"));
+        assert!(format.lines(&[part(1, &"x".repeat(UNFINISHED_BYTES_MAX), true)]).len() > UNFINISHED_BYTES_MAX);
     }
 }
