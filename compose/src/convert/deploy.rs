@@ -20,7 +20,7 @@ impl Converter<'_> {
         spec.mode = Some(mode);
         spec.update = Some(update(deploy.get("update_config"))?);
         let rollback = deploy.get("rollback_config");
-        spec.rollback = rollback.is_set().then(|| update(rollback)).transpose()?;
+        spec.rollback = rollback.is_set().then(|| self.rollback(rollback)).transpose()?;
         let endpoint = [("vip", pb::EndpointMode::Vip), ("dnsrr", pb::EndpointMode::Dnsrr)];
         spec.set_endpoint_mode(deploy.get("endpoint_mode").choice(&endpoint)?.unwrap_or_default());
         let mut restart = restart(self.prefer(deploy.get("restart_policy"), service.get("restart")))?;
@@ -31,6 +31,17 @@ impl Converter<'_> {
         task.restart = Some(restart);
         task.placement = Some(placement(deploy.get("placement"), service.get("platform"))?);
         Ok(())
+    }
+
+    /// Converts `rollback_config`. Files often give it the same keys as `update_config`. So the
+    /// action `rollback` is accepted, and means `pause`, as in Docker.
+    fn rollback(&mut self, field: Field<'_>) -> Result<pb::UpdateConfig> {
+        let mut config = update(field)?;
+        if config.failure_action() == pb::FailureAction::Rollback {
+            config.set_failure_action(pb::FailureAction::Pause);
+            self.remarks.notice(field.place, "a failed rollback pauses, because it cannot be rolled back");
+        }
+        Ok(config)
     }
 
     fn mode(&mut self, mode: Field<'_>, (replicas, scale): (Field<'_>, Field<'_>)) -> Result<Mode> {

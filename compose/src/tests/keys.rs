@@ -189,3 +189,12 @@ fn service_chooses_its_reaction_to_a_new_version_of_a_secret() {
     assert_eq!(reactions, [(true, ""), (false, "USR1")]);
     assert!(stack.notices()[0].contains("applies only to `skep secret update`"), "{:?}", stack.notices());
 }
+
+#[test]
+fn rollback_config_can_repeat_the_update_config() {
+    let stack = stack(&web("deploy:\n  update_config: &both {failure_action: rollback}\n  rollback_config: *both"));
+    let service = stack.service("web");
+    assert_eq!(service.update.as_ref().unwrap().failure_action(), pb::FailureAction::Rollback);
+    assert_eq!(service.rollback.as_ref().unwrap().failure_action(), pb::FailureAction::Pause);
+    assert_eq!(stack.notices(), ["compose.yaml:6: a failed rollback pauses, because it cannot be rolled back"]);
+}

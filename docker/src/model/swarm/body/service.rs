@@ -180,6 +180,10 @@ impl ServiceBody {
         spec.mode = Some(self.mode.apply(spec.mode.as_ref())?);
         apply_update(self.update_config, &mut spec.update)?;
         apply_update(self.rollback_config, &mut spec.rollback)?;
+        // Docker accepts the action `rollback` for a rollback, and pauses instead.
+        if let Some(config) = spec.rollback.as_mut().filter(|it| it.failure_action() == pb::FailureAction::Rollback) {
+            config.set_failure_action(pb::FailureAction::Pause);
+        }
         let modes = [("vip", pb::EndpointMode::Vip), ("dnsrr", pb::EndpointMode::Dnsrr)];
         spec.set_endpoint_mode(choice("resolution mode", &self.endpoint_spec.mode, &modes)?);
         let ports = self.endpoint_spec.ports.into_iter().map(|port| port.apply(&spec.ports));

@@ -112,6 +112,14 @@ fn delays_keep_their_nanoseconds() {
 }
 
 #[test]
+fn rollback_pauses_if_its_failure_action_is_another_rollback() {
+    let config = json!({"FailureAction": "rollback"});
+    let shown = shown(&created(&json!({"UpdateConfig": config, "RollbackConfig": config})));
+    assert_eq!(shown["UpdateConfig"]["FailureAction"], "rollback");
+    assert_eq!(shown["RollbackConfig"]["FailureAction"], "pause");
+}
+
+#[test]
 fn selinux_options_are_stored() {
     let privileges = json!({"SELinuxContext": {"Disable": true, "Type": "spc_t", "Level": "s0:c1,c2"}});
     let body = json!({"TaskTemplate": {"ContainerSpec": {"Image": "web", "Privileges": privileges}}});
