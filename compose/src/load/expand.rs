@@ -24,6 +24,14 @@ impl Expander<'_> {
                 self.path(object.get_mut("file"))?;
             }
         }
+        // A volume with the mount option `bind` shows a folder, so its device is a path.
+        for options in children(document, "volumes").into_iter().filter_map(|volume| volume.get_mut("driver_opts")) {
+            if options.text_of("o").split(',').any(|option| matches!(option, "bind" | "rbind"))
+                && !options.text_of("device").starts_with(['/', '{'])
+            {
+                self.path(options.get_mut("device"))?;
+            }
+        }
         children(document, "services").into_iter().try_for_each(|service| self.service(service))
     }
 

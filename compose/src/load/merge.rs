@@ -54,9 +54,13 @@ fn append(items: &mut Vec<YamlNode>, more: Vec<YamlNode>, key: &str) {
 /// if the item is always appended.
 fn identity(item: &YamlNode, key: &str) -> Option<String> {
     let or = |key, default| Some(item.text_of(key)).filter(|text| !text.is_empty()).unwrap_or(default);
+    let target = or("target", item.text_of("source"));
     match (item.text(), key) {
         (Some(text), _) => Some(text.to_owned()),
-        (None, "volumes" | "devices" | "secrets" | "configs") => Some(or("target", item.text_of("source")).to_owned()),
+        (None, "volumes" | "devices") => Some(target.to_owned()),
+        // A relative target starts at the default folder, so one file has two spellings.
+        (None, "secrets") => Some(target.strip_prefix("/run/secrets/").unwrap_or(target).to_owned()),
+        (None, "configs") => Some(target.trim_start_matches('/').to_owned()),
         (None, "ports") => {
             Some([or("host_ip", "0.0.0.0"), or("published", ""), or("target", ""), or("protocol", "tcp")].join(" "))
         }

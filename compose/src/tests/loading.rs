@@ -88,6 +88,28 @@ fn several_compose_files_are_merged_into_one_project() {
 }
 
 #[test]
+fn later_file_replaces_the_secret_or_config_with_the_same_path() {
+    let objects = "{a: {external: true}, b: {external: true}}";
+    let first = web("secrets: [a]\nconfigs: [a]") + &format!("secrets: {objects}\nconfigs: {objects}\n");
+    let second = web("secrets: [{source: b, target: /run/secrets/a}]\nconfigs: [{source: b, target: /a}]");
+    let stack = try_stack(&[("compose.yaml", &first), ("compose.prod.yaml", &second)]).unwrap();
+    let container = stack.container("web");
+    assert_eq!(
+        container.secrets.iter().chain(&container.configs).map(|file| &file.name).collect::<Vec<_>>(),
+        ["b", "b"]
+    );
+}
+
+#[test]
+fn relative_device_of_a_bind_volume_starts_at_the_folder_of_the_file() {
+    let volumes = "volumes:\n  a: {driver_opts: {type: none, o: bind, device: ./data}}\n  \
+                   b: {driver_opts: {type: tmpfs, o: size=1m, device: tmpfs}}\n";
+    let stack = stack(&(web("volumes: ['a:/a', 'b:/b']") + volumes));
+    let options = stack.container("web").mounts.iter().map(|mount| &mount.volume.as_ref().unwrap().driver_options);
+    assert_eq!(options.map(|options| &options["device"]).collect::<Vec<_>>(), ["/app/data", "tmpfs"]);
+}
+
+#[test]
 fn included_file_resolves_paths_from_its_own_folder() {
     let main =
         "include: [db/db.yaml]\nservices:\n  web:\n    extends: {file: lib/base.yaml, service: b}\n    user: me\n";
