@@ -2,6 +2,7 @@
 
 use super::units::{ellipsis, human_duration};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// Maximum length of a task error in `service ps`, in characters. `--no-trunc` shows the whole
@@ -60,6 +61,8 @@ pub(crate) fn job_replicas(running: u64, desired: u64, completed: u64, total: u6
 pub(crate) struct PortWords {
     /// `tcp`, `udp` or `sctp`.
     pub(crate) protocol: String,
+    /// The address on which the port is open. `None` means all addresses.
+    pub(crate) address: Option<IpAddr>,
     /// Published port on the nodes.
     pub(crate) published: u16,
     /// Port in the container.
@@ -78,6 +81,7 @@ pub(crate) fn ports(ports: &[PortWords]) -> String {
 
 fn follows(left: &PortWords, right: &PortWords) -> bool {
     left.protocol == right.protocol
+        && left.address == right.address
         && left.published.checked_add(1) == Some(right.published)
         && left.target.checked_add(1) == Some(right.target)
 }
@@ -87,7 +91,12 @@ fn run_text(run: &[&PortWords]) -> Option<String> {
     let range = |from: u16, to: u16| if from == to { from.to_string() } else { format!("{from}-{to}") };
     let published = range(first.published, last.published);
     let target = range(first.target, last.target);
-    Some(format!("*:{published}->{target}/{}", first.protocol))
+    let address = match first.address {
+        None => "*".to_owned(),
+        Some(IpAddr::V4(address)) => address.to_string(),
+        Some(IpAddr::V6(address)) => format!("[{address}]"),
+    };
+    Some(format!("{address}:{published}->{target}/{}", first.protocol))
 }
 
 #[cfg(test)]
@@ -129,7 +138,12 @@ mod tests {
 
     #[test]
     fn consecutive_ports_are_shown_as_a_range() {
-        let port = |protocol: &str, published, target| PortWords { protocol: protocol.to_owned(), published, target };
+        let port = |protocol: &str, published, target| PortWords {
+            protocol: protocol.to_owned(),
+            address: None,
+            published,
+            target,
+        };
         let cases = [
             (vec![], ""),
             (vec![port("tcp", 80, 80)], "*:80->80/tcp"),
@@ -141,5 +155,19 @@ mod tests {
         for (list, text) in cases {
             assert_eq!(ports(&list), text);
         }
+    }
+
+    #[test]
+    fn port_shows_the_address_on_which_it_is_open() {
+        let port = |address: &str, published| PortWords {
+            protocol: "tcp".to_owned(),
+            address: address.parse().ok(),
+            published,
+            target: published,
+        };
+        assert_eq!(
+            ports(&[port("", 80), port("127.0.0.1", 81), port("::1", 82)]),
+            "*:80->80/tcp, 127.0.0.1:81->81/tcp, [::1]:82->82/tcp"
+        );
     }
 }

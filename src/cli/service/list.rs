@@ -103,7 +103,12 @@ pub(crate) fn mode(service: &pb::Service) -> &'static str {
 
 /// Converts a port for the column `Ports`.
 pub(crate) fn port_words(port: &PortConfig) -> PortWords {
-    PortWords { protocol: protocol_word(port.protocol).to_owned(), published: port.published, target: port.target }
+    PortWords {
+        protocol: protocol_word(port.protocol).to_owned(),
+        address: port.bind_address,
+        published: port.published,
+        target: port.target,
+    }
 }
 
 /// Removes the digest from an image name, because it is too long for a table. `inspect` shows the
