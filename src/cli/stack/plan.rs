@@ -1,5 +1,6 @@
 //! Describes the planned changes and the applied changes of a stack.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde_json::Value;
@@ -30,6 +31,24 @@ pub(super) fn applied(name: &str, plan: &pb::StackPlan) -> String {
     }
     let line = |step: &pb::StackStep| Some(format!("{} {} {}\n", words(step.action())?.2, step.kind, step.name));
     plan.steps.iter().filter_map(line).collect()
+}
+
+/// Replaces the ids of networks by their names. `names` contains the existing networks by their ids.
+/// A new network gets its real id only in the deploy, so its name comes from the request.
+pub(super) fn name_networks(plan: &mut pb::StackPlan, request: &pb::StackSpec, names: &BTreeMap<String, String>) {
+    for step in &mut plan.steps {
+        let requested = request.services.iter().find(|service| service.name() == step.name);
+        let requested = requested.and_then(|service| service.spec.as_ref()?.task.as_ref());
+        for (spec, requested) in [(&mut step.before, None), (&mut step.after, requested)] {
+            let Some(task) = spec.as_mut().and_then(|spec| spec.task.as_mut()) else { continue };
+            for (position, attachment) in task.networks.iter_mut().enumerate() {
+                let new = requested.and_then(|task| task.networks.get(position)).map(|new| &new.network);
+                if let Some(name) = names.get(&attachment.network).or(new) {
+                    attachment.network.clone_from(name);
+                }
+            }
+        }
+    }
 }
 
 /// Returns the output of `stack plan`.
@@ -125,6 +144,9 @@ fn short_text(value: &Value) -> String {
             let parts: Vec<String> = shown.map(|(key, part)| format!("{key}={}", short_text(part))).collect();
             format!("{{{}}}", parts.join(" "))
         }
+        Value::Array(items) if items.iter().any(Value::is_object) => {
+            items.iter().map(short_text).collect::<Vec<_>>().join(", ")
+        }
         other => other.to_string(),
     }
 }
@@ -166,5 +188,31 @@ mod tests {
         };
         let step = pb::StackStep { before: spec("web:2", "B=1"), after: spec("web:1", "A=1"), ..Default::default() };
         assert_eq!(details(&step), ["- Env: B=1", "+ Env: A=1", "- Image: web:2", "+ Image: web:1"]);
+    }
+
+    #[test]
+    fn plan_shows_the_names_of_networks() {
+        let spec = |networks: &[&str]| {
+            let attachment = |name: &&str| pb::NetworkAttachment { network: (*name).to_owned(), ..Default::default() };
+            let container = Some(pb::ContainerSpec { image: "web".to_owned(), ..Default::default() });
+            let networks = networks.iter().map(attachment).collect();
+            let task = Some(pb::TaskSpec { container, networks, ..Default::default() });
+            Some(pb::ServiceSpec {
+                name: "web".to_owned(),
+                task,
+                mode: Some(Mode::Global.into()),
+                ..Default::default()
+            })
+        };
+        let (before, after) = (spec(&["1"]), spec(&["1", "2"]));
+        let step = pb::StackStep { name: "web".to_owned(), before, after, ..Default::default() };
+        let mut plan = pb::StackPlan { steps: vec![step], ..Default::default() };
+        let service = pb::StackService { spec: spec(&["front", "back"]), dependencies: Vec::new() };
+        let request = pb::StackSpec { services: vec![service], ..Default::default() };
+        name_networks(&mut plan, &request, &[("1".to_owned(), "front".to_owned())].into());
+        assert_eq!(
+            details(&plan.steps[0]),
+            ["- Networks: {Target=front}", "+ Networks: {Target=front}, {Target=back}"]
+        );
     }
 }
