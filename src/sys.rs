@@ -43,6 +43,14 @@ const BLOCK_ALIGN_MIN: usize = align_of::<usize>();
 // variant is slower, and requests extra bytes for most blocks of more than a kilobyte.
 unsafe extern "C" {
     fn mi_malloc(size: usize) -> *mut c_void;
+    fn mi_collect(force: bool);
+}
+
+/// Returns the free memory of this thread and of ended threads to the kernel. mimalloc does this
+/// only during later allocations, so an idle daemon would keep the memory of its busiest moment.
+pub(crate) fn return_free_memory() {
+    // SAFETY: any thread may call this function at any time. It changes no block that is in use.
+    unsafe { mi_collect(true) };
 }
 
 /// Passes each call to the allocator of this process.
@@ -87,5 +95,31 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline(never)]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         forward!(dealloc(block, layout));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn free_memory_returns_to_the_kernel() {
+        let layout = Layout::from_size_align(16 << 20, 64 << 10).unwrap();
+        // SAFETY: the size is not zero.
+        let block = unsafe { MiMalloc.alloc(layout) };
+        let is_resident = || {
+            let mut state = 0_u8;
+            // SAFETY: the kernel writes one byte for one page, and does not access the page.
+            let result = unsafe { nix::libc::mincore(block.wrapping_add(8 << 20).cast(), 1, &raw mut state) };
+            result == 0 && state & 1 == 1
+        };
+        assert!(!block.is_null());
+        // SAFETY: the block has this size.
+        unsafe { block.write_bytes(1, layout.size()) };
+        assert!(is_resident());
+        // SAFETY: the block has this layout, and its content is not used again.
+        unsafe { MiMalloc.dealloc(block, layout) };
+        return_free_memory();
+        assert!(!is_resident());
     }
 }

@@ -31,3 +31,4 @@ pub(crate) mod options;
 pub(crate) mod run;
 pub(crate) mod service;
 pub(crate) mod swarm_events;
+mod threads;

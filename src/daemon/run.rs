@@ -40,17 +40,13 @@ use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
 use super::options::DaemonOptions;
 use super::service::local::LocalService;
 use super::swarm_events::SwarmEvents;
-use super::{disk, metrics};
+use super::{disk, metrics, threads};
 use crate::SHIM_WORD;
 use crate::exit::Exit;
 use crate::telemetry;
 
 /// The subdirectory of the run directory for the secrets and notes of tasks.
 const TASKS_DIR: &str = "tasks";
-
-/// Number of threads for async work. With two threads, a slow call does not block the others. More
-/// threads would only need more memory, because no call needs a CPU for long.
-const THREADS: usize = 2;
 
 /// Pause after the daemon failed to accept a connection.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -93,8 +89,7 @@ pub(crate) fn main(options: &DaemonOptions) -> anyhow::Result<Exit> {
     mount_hidden_cgroups();
     // Each connection of a node needs a file descriptor, and shells often allow only 1,024.
     skep_runtime::raise_open_files();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build();
-    runtime.context("start the async runtime")?.block_on(run(options))
+    threads::start().context("start the async runtime")?.block_on(run(options))
 }
 
 /// Returns the first file descriptor that this process does not need. The lower descriptors are the

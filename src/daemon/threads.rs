@@ -1,0 +1,62 @@
+//! Starts the threads of the daemon, and makes them return their free memory to the kernel.
+//!
+//! Each thread has its own memory pages in the allocator. Only this thread can release them.
+
+use std::cell::Cell;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Runtime};
+
+/// Number of threads for async work. With two threads, a slow call does not block the others. More
+/// threads would only need more memory, because no call needs a CPU for long.
+const THREADS: usize = 2;
+
+/// Time after which an unused thread for blocking work ends and releases its memory. The threads
+/// get work in turn. So with a longer time, a few periodic checks would keep many threads alive.
+const UNUSED_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// How often the threads for async work return their free memory.
+const RETURN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Number of requests to return memory since the start.
+static REQUESTS: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    /// The value of [`REQUESTS`] when this thread last returned its memory.
+    static SERVED: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Starts the async runtime.
+///
+/// # Errors
+/// If the kernel refuses a thread or a file descriptor.
+pub(super) fn start() -> io::Result<Runtime> {
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(THREADS)
+        .thread_keep_alive(UNUSED_TIME_MAX)
+        .on_thread_park(return_memory_if_requested)
+        .enable_all()
+        .build()?;
+    runtime.spawn(request_returns());
+    Ok(runtime)
+}
+
+async fn request_returns() {
+    loop {
+        tokio::time::sleep(RETURN_INTERVAL).await;
+        REQUESTS.fetch_add(1, Ordering::Relaxed);
+        // Empty tasks wake a sleeping thread. It sees the request before it sleeps again.
+        for _ in 0..THREADS {
+            tokio::spawn(async {});
+        }
+    }
+}
+
+fn return_memory_if_requested() {
+    let requests = REQUESTS.load(Ordering::Relaxed);
+    if SERVED.replace(requests) != requests {
+        crate::sys::return_free_memory();
+    }
+}
