@@ -1,5 +1,7 @@
 //! The calls that pull, import and push images.
 
+use std::sync::Arc;
+
 use skep_engine::image::changes;
 use skep_engine::registry::{PullProgress, PullRequest, RegistryError};
 use skep_image_reference::ImageReference;
@@ -27,23 +29,38 @@ async fn create(call: Call) -> Answer {
     if call.query.optional("fromImage").is_some() { pull(call).await } else { import(call).await }
 }
 
+/// Pulls one image. If the client gives no tag and no digest, pulls all tags of the repository.
 async fn pull(call: Call) -> Answer {
-    let name = parse_name(&join_name(call.query.text("fromImage"), call.query.text("tag"))?)?;
+    let text = join_name(call.query.text("fromImage"), call.query.text("tag"))?;
+    let name = parse_name(&text)?;
     let platform = call.query.optional("platform").map(Platform::parse).transpose();
     let platform = platform.map_err(|error| HttpError::invalid(format!("failed to {error}")))?;
-    let request = PullRequest { name: name.clone(), platform, credentials: call.registry_credentials() };
-    let pull = call.api.config.images.registries().pull(request);
+    let (registries, credentials) = (call.api.config.images.registries().clone(), call.registry_credentials());
+    let has_version = text.rsplit('/').next().is_some_and(|last| last.contains(':'));
     call.progress(|sender| async move {
-        let progress = pull.progress();
-        let first = name.digest().unwrap_or(name.tag());
-        let first = ProgressLine::pulling(name.path(), first);
-        let pulled = report(&sender, Direction::Pull, first, progress, pull.finish()).await?;
-        let result = if pulled.is_new { "Downloaded newer image" } else { "Image is up to date" };
-        let lines = [format!("Digest: {}", pulled.digest), format!("Status: {result} for {name}")];
-        for line in lines {
-            // Ignore the error: it only means that the client has disconnected.
-            let _ = sender.send_json(&ProgressLine::status(line)).await;
+        let repository = name.repository();
+        let (shown, names) = if has_version {
+            (name.digest().map_or_else(|| name.familiar(), |digest| format!("{repository}@{digest}")), vec![name])
+        } else {
+            let names = registries.tags(&name, credentials.as_ref()).await;
+            let failed = |source| RegistryError::Pull { image: repository.clone(), source: Arc::new(source) };
+            (repository.clone(), names.map_err(failed)?)
+        };
+        if names.is_empty() {
+            return Err(HttpError::not_found(format!("the repository {repository} has no tags")));
         }
+        let mut is_new = false;
+        for name in names {
+            let first = ProgressLine::pulling(name.path(), name.digest().unwrap_or(name.tag()));
+            let pull =
+                registries.pull(PullRequest { name, platform: platform.clone(), credentials: credentials.clone() });
+            let pulled = report(&sender, Direction::Pull, first, pull.progress(), pull.finish()).await?;
+            is_new |= pulled.is_new;
+            // Ignore send errors: they only mean that the client has disconnected.
+            let _ = sender.send_json(&ProgressLine::status(format!("Digest: {}", pulled.digest))).await;
+        }
+        let result = if is_new { "Downloaded newer image" } else { "Image is up to date" };
+        let _ = sender.send_json(&ProgressLine::status(format!("Status: {result} for {shown}"))).await;
         Ok(())
     })
     .await

@@ -8,6 +8,7 @@ mod authorization;
 mod body;
 mod content;
 mod session;
+mod tags;
 mod upload;
 
 pub(super) use authorization::SharedTokens;

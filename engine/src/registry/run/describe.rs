@@ -56,6 +56,27 @@ impl Registries {
         }
         describe(registry, name).await
     }
+
+    /// Returns a name for each tag that the repository of `name` has in its registry. Mirrors are
+    /// not asked, because a mirror may know only some of the tags.
+    ///
+    /// # Errors
+    /// If the registry has no such repository, denies access or cannot be reached.
+    ///
+    /// # Panics
+    /// Never: the registry itself is always one of the servers.
+    pub async fn tags(
+        &self,
+        name: &ImageReference,
+        credentials: Option<&Credentials>,
+    ) -> Result<Vec<ImageReference>, RegistryError> {
+        let registry = self.sessions(name, credentials).pop().expect("the registry itself comes last");
+        let repository = name.repository();
+        // A hostile registry could send a tag that turns the name into that of another repository.
+        let with_tag =
+            |tag: &String| ImageReference::parse(&format!("{repository}:{tag}")).ok().filter(|name| name.tag() == tag);
+        Ok(registry.tags().await?.iter().filter_map(with_tag).collect())
+    }
 }
 
 async fn describe(session: &RegistrySession, name: &ImageReference) -> Result<RemoteImage, RegistryError> {

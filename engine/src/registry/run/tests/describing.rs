@@ -1,11 +1,11 @@
-//! Tests `Registries::describe`, which describes an image without a pull.
+//! Tests the calls that describe images and repositories without a pull.
 
 use serde_json::json;
 use skep_image_reference::ImageReference;
 use skep_runtime::image::Digest;
 use skep_runtime::image::oci::Platform;
 
-use super::fake::FakeRegistry;
+use super::fake::{FakeRegistry, Fault};
 use super::{Node, tar};
 use crate::registry::RemoteImage;
 
@@ -36,4 +36,14 @@ async fn platforms_of_an_image_can_be_read_without_pulling_the_image() {
     assert_eq!(describe("many:1").await.unwrap(), expected);
     assert!(describe("none").await.unwrap_err().is_not_found());
     assert_eq!(node.count("blobs"), 0, "nothing was stored");
+}
+
+#[tokio::test]
+async fn list_of_tags_follows_the_next_page_and_skips_invalid_tags() {
+    let (registry, node) = (FakeRegistry::start().await, Node::new());
+    registry.add("web/page2", json!({"tags": ["1", "5000/other", "", "2"]}).to_string().into_bytes());
+    registry.fail("web/tags/list", Fault::Status(200, vec![("link", "</v2/web/page2>; rel=\"next\"".to_owned())]));
+    let name = ImageReference::parse(&format!("{}/web", registry.address)).unwrap();
+    let names = node.registries.tags(&name, None).await.unwrap();
+    assert_eq!(names.iter().map(ImageReference::tag).collect::<Vec<_>>(), ["1", "2"]);
 }
