@@ -5,6 +5,7 @@ use crate::support::TestEnv;
 
 pub(crate) const TESTS: &[Test] = &[
     ("cp_copies_files_into_and_out_of_a_container", cp_copies_files_into_and_out_of_a_container),
+    ("cp_finds_the_working_directory_before_the_start", cp_finds_the_working_directory_before_the_start),
     ("commit_creates_an_image_from_a_container", commit_creates_an_image_from_a_container),
     ("container_prune_removes_stopped_containers", container_prune_removes_stopped_containers),
 ];
@@ -26,6 +27,14 @@ fn cp_copies_files_into_and_out_of_a_container(env: &TestEnv) {
     assert!(names.iter().any(|name| name.ends_with("in")), "{names:?}");
     let missing = env.fail(&["cp", "c1:/none", "out"]);
     assert!(missing.contains("Could not find the file /none in container c1"), "{missing}");
+}
+
+fn cp_finds_the_working_directory_before_the_start(env: &TestEnv) {
+    env.import(IMAGE);
+    env.run(&["create", "--name", "c1", "--workdir", "/new/dir", IMAGE, "cat", "in"]);
+    std::fs::write(env.path().join("in"), "hello").unwrap();
+    env.run(&["cp", "in", "c1:/new/dir/"]);
+    assert_eq!(env.run(&["start", "--attach", "c1"]), "hello");
 }
 
 fn commit_creates_an_image_from_a_container(env: &TestEnv) {

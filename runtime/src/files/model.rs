@@ -16,6 +16,9 @@ pub struct ContainerFiles {
     pub home: PathBuf,
     /// Volumes and other mounts. A mount comes before the mounts that are nested in it.
     pub mounts: Vec<Mount>,
+    /// The working directory of a container that was never started. Only the start creates this
+    /// directory, but users can copy files into it before, as in Docker.
+    pub workdir: Option<String>,
     /// Whether the root filesystem is read-only.
     pub is_read_only: bool,
     /// Process id of the container's first process. `None` if the container does not run. In this

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use skep_runtime::container::Mount;
+use skep_runtime::container::{Mount, command};
 use skep_runtime::{ContainerStatus, Runtime};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
@@ -12,7 +12,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::container::RunStage;
 use super::containers::Containers;
 use super::engine::Engine;
-use crate::container::ContainerError;
+use crate::container::{ContainerError, ContainerState};
 
 /// The locations of a container's files. While this value exists, a stopped container cannot start.
 #[derive(Debug)]
@@ -26,6 +26,8 @@ pub struct FoundFiles {
     pub layers: Vec<PathBuf>,
     /// Volumes and other mounts. A mount at `/srv` comes before a mount at `/srv/data`.
     pub mounts: Vec<Mount>,
+    /// The working directory, if the container was never started.
+    pub workdir: Option<String>,
     /// Whether the root filesystem is read-only.
     pub is_read_only: bool,
     /// Prevents a start of the container while its files are in use. `None` if the container
@@ -85,7 +87,8 @@ impl Containers {
             );
             return Err(ContainerError::Invalid { reason });
         }
-        let layers = self.engine.machine.image(&record.image_id).await?.layers;
+        let image = self.engine.machine.image(&record.image_id).await?;
+        let is_new = self.get(&record.id)?.state == ContainerState::Created;
         let has_process = matches!(run.stage, RunStage::Prepared | RunStage::Running);
         let has_volumes = !has_process && !record.config.volumes.is_empty();
         let volume_dirs = match has_volumes {
@@ -102,7 +105,8 @@ impl Containers {
         Ok(FoundFiles {
             pid: Some(run.pid).filter(|pid| has_process && *pid != 0),
             home,
-            layers,
+            workdir: is_new.then(|| command::workdir(&record.config.spec, &image.config)),
+            layers: image.layers,
             mounts: record.run_spec(None, volume_dirs).mounts,
             is_read_only: record.config.spec.read_only,
             _reservation: Some(reservation).filter(|_| run.stage != RunStage::Running),

@@ -213,6 +213,7 @@ fn container_files(found: &FoundFiles, base: std::path::PathBuf) -> ContainerFil
         layers: found.layers.clone(),
         home: found.home.clone(),
         mounts: found.mounts.clone(),
+        workdir: found.workdir.clone(),
         is_read_only: found.is_read_only,
         pid: found.pid,
     }

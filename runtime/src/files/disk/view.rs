@@ -60,7 +60,8 @@ impl RootView {
         }
         // The writable layer becomes the highest read-only layer, so that reading never changes it.
         let upper = Some(files.home.join("upper")).filter(|upper| upper.is_dir());
-        Self::of_layers(lower_layers(files).into_iter().chain(upper).collect(), &files.mounts)
+        let layers = lower_layers(files).into_iter().chain(upper).collect();
+        Self::read_only(layers, &files.mounts, files.workdir.as_deref())
     }
 
     /// Opens the root filesystem for reading. Volumes and other mounts are not included.
@@ -80,16 +81,21 @@ impl RootView {
         let (upper, work) = (files.home.join("upper"), files.home.join("work"));
         let is_durable = prepare_home(&upper, &work).map_err(failed("prepare the writable layer"))?;
         let overlay = OverlayDirs { layers: lower_layers(files), upper, work, is_durable, target: PathBuf::new() };
-        let mounted = mount_root(overlay, &files.mounts, files.is_read_only).map_err(failed("mount it"))?;
+        let mounted = mount_root(overlay, &files.mounts, files.workdir.as_deref(), files.is_read_only)
+            .map_err(failed("mount it"))?;
         Ok(Self::Locked { mounted, _lock: lock })
     }
 
     /// Mounts a read-only root filesystem from `layers` (lowest layer first). Also mounts the
     /// volumes and other mounts in `mounts`.
     pub(crate) fn of_layers(layers: Vec<PathBuf>, mounts: &[Mount]) -> Result<Self, FilesError> {
+        Self::read_only(layers, mounts, None)
+    }
+
+    fn read_only(layers: Vec<PathBuf>, mounts: &[Mount], workdir: Option<&str>) -> Result<Self, FilesError> {
         let (upper, work) = (PathBuf::new(), PathBuf::new());
         let overlay = OverlayDirs { layers, upper, work, is_durable: false, target: PathBuf::new() };
-        mount_root(overlay, mounts, true).map(Self::ReadOnly).map_err(failed("mount it"))
+        mount_root(overlay, mounts, workdir, true).map(Self::ReadOnly).map_err(failed("mount it"))
     }
 
     fn of_process(pid: u32) -> Result<Self, FilesError> {

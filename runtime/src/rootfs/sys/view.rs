@@ -45,9 +45,16 @@ pub struct MountedRoot {
 /// A tmpfs mount is skipped, because it is empty while the container does not run. The files of the
 /// image at its path are visible instead.
 ///
+/// The directory `workdir` is created if it is missing, in the same layer as the mount points.
+///
 /// # Errors
 /// If a source does not exist, or if a system call fails. The error says which step has failed.
-pub fn mount_root(mut overlay: OverlayDirs, mounts: &[Mount], is_read_only: bool) -> io::Result<MountedRoot> {
+pub fn mount_root(
+    mut overlay: OverlayDirs,
+    mounts: &[Mount],
+    workdir: Option<&str>,
+    is_read_only: bool,
+) -> io::Result<MountedRoot> {
     on_own_thread(|| {
         nix::sched::unshare(CloneFlags::CLONE_NEWNS)?;
         let namespace = File::open("/proc/thread-self/ns/mnt")?;
@@ -61,6 +68,12 @@ pub fn mount_root(mut overlay: OverlayDirs, mounts: &[Mount], is_read_only: bool
         }
         overlay.target = scratch.join("root");
         enter_root(&overlay, None).map_err(|error| failed("mount the layers", &error))?;
+        // A thread with its own mount namespace also has its own umask.
+        rustix::process::umask(Mode::empty());
+        if let Some(workdir) = workdir {
+            // Ignore an error: the other files are still usable, and the start reports the error.
+            let _ = paths::open_directory(Path::new(workdir));
+        }
         for (mount, source) in mounts.iter().zip(sources) {
             source.map_or(Ok(()), |source| attach(mount, &source)).map_err(|error| failed(&mount.target, &error))?;
         }
