@@ -32,7 +32,7 @@ async fn list(call: Call) -> Answer {
     let now_ns = now_ns();
     let mut summaries = Vec::new();
     for container in containers.iter().take(limit.unwrap_or(usize::MAX)) {
-        let summary = ContainerSummary::new(call.version, container, &call.api.config.settings, now_ns);
+        let summary = summarize(&call, container, now_ns);
         if !query.flag("size") {
             summaries.push(summary);
         } else if let Some(size) = size(&call.api.config, container).await {
@@ -40,6 +40,12 @@ async fn list(call: Call) -> Answer {
         }
     }
     Ok(Reply::json(&summaries))
+}
+
+fn summarize(call: &Call, container: &ContainerDetails, now_ns: u64) -> ContainerSummary {
+    let config = &call.api.config;
+    ContainerSummary::new(call.version, container, &config.settings, now_ns)
+        .with_current_image(|name| config.images.store().id_of(name).map(|id| id.to_string()))
 }
 
 /// Returns the containers that match the filters, newest first. Leaves out stopped containers
@@ -113,7 +119,7 @@ pub(super) async fn disk_usage(call: &Call) -> Vec<ContainerSummary> {
     let mut usage = Vec::new();
     for container in config.containers.list() {
         if let Some(size) = size(config, &container).await {
-            usage.push(ContainerSummary::new(call.version, &container, &config.settings, now_ns).with_size(size));
+            usage.push(summarize(call, &container, now_ns).with_size(size));
         }
     }
     usage

@@ -9,6 +9,7 @@ use crate::support::TestEnv;
 
 pub(crate) const TESTS: &[Test] = &[
     ("images_can_be_named_listed_and_removed", images_can_be_named_listed_and_removed),
+    ("ps_shows_the_id_of_an_image_whose_tag_has_moved", ps_shows_the_id_of_an_image_whose_tag_has_moved),
     ("saved_images_can_be_loaded", saved_images_can_be_loaded),
     ("image_errors_have_the_same_text_as_in_docker", image_errors_have_the_same_text_as_in_docker),
     ("pushed_image_can_be_pulled_again", pushed_image_can_be_pulled_again),
@@ -38,6 +39,15 @@ fn images_can_be_named_listed_and_removed(env: &TestEnv) {
     assert!(env.run(&["image", "prune", "--force"]).contains("Total reclaimed space: 0B"));
     assert!(env.run(&["image", "prune", "--force", "--all"]).contains("busybox:2"));
     assert_eq!(env.run(&["images", "--quiet"]), "");
+}
+
+fn ps_shows_the_id_of_an_image_whose_tag_has_moved(env: &TestEnv) {
+    let id = env.import("busybox:1");
+    env.run(&["create", "--name", "c1", "busybox:1"]);
+    let shown = || env.run(&["ps", "--all", "--no-trunc", "--format", "{{.Image}}"]);
+    assert_eq!(shown(), "busybox:1");
+    env.run(&["commit", "c1", "busybox:1"]);
+    assert_eq!(shown(), id);
 }
 
 fn saved_images_can_be_loaded(env: &TestEnv) {
@@ -112,6 +122,12 @@ fn pushed_image_can_be_pulled_again(env: &TestEnv) {
     assert!(pulled.contains(&format!("Status: Downloaded newer image for {name}")), "{pulled}");
     assert!(env.run(&["pull", name]).contains(&format!("Status: Image is up to date for {name}")));
     assert_eq!(env.run(&["images", "--quiet", "--no-trunc"]), id);
+    let other = "127.0.0.1:5000/me/bb:other";
+    env.run(&["tag", name, other]);
+    env.run(&["push", other]);
+    env.run(&["rmi", name, other]);
+    env.run(&["pull", "--all-tags", "127.0.0.1:5000/me/bb"]);
+    assert_eq!(env.run(&["image", "inspect", "--format", "{{.Id}}", name, other]), format!("{id}\n{id}"));
     let missing = env.fail(&["pull", "127.0.0.1:5000/me/bb:2"]);
     assert!(missing.contains("manifest for 127.0.0.1:5000/me/bb:2 not found"), "{missing}");
 }

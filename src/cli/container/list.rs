@@ -150,12 +150,13 @@ fn listing(containers: &[ContainerSummary], has_size: bool, whole: bool, now: Mo
 /// Returns the fields of a container. The field names are the same as in Docker's output templates.
 pub(crate) fn row(container: &ContainerSummary, whole: bool, now: Moment) -> Row {
     let ContainerSummary { id, image, command, .. } = container;
+    let short_image = image.strip_prefix("sha256:").map_or_else(|| without_digest(image), short_id);
     let created = Moment(container.created.saturating_mul(1000));
     let volumes = container.mounts.iter().filter(|mount| !mount.name.is_empty()).count();
     let mounts = container.mounts.iter().map(|mount| if mount.name.is_empty() { &mount.source } else { &mount.name });
     let fields = json!({
         "ID": if whole { id } else { short_id(id) },
-        "Image": if whole { image } else { without_digest(image) },
+        "Image": if whole { image } else { short_image },
         "Command": format!("\"{}\"", if whole { command.clone() } else { ellipsis(command, COMMAND_MAX) }),
         "CreatedAt": created_at(created),
         "RunningFor": ago(now.since(created)),

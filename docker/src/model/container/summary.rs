@@ -120,6 +120,15 @@ impl ContainerSummary {
         }
     }
 
+    /// Replaces the name of the image by its id, if the name now means another image or none.
+    /// `id_of` returns the current id for a name. A name with a digest never changes its meaning.
+    pub(crate) fn with_current_image(mut self, id_of: impl FnOnce(&str) -> Option<String>) -> Self {
+        if !self.image.contains('@') && id_of(&self.image).as_ref() != Some(&self.image_id) {
+            self.image.clone_from(&self.image_id);
+        }
+        self
+    }
+
     /// Adds the sizes of the writable layer and of the whole root filesystem in bytes. As in
     /// Docker, the size of an empty writable layer is left out.
     pub(crate) fn with_size(mut self, (writable, root): (u64, u64)) -> Self {

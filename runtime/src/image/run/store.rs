@@ -142,6 +142,12 @@ impl ImageStore {
         catalogue.resolve(reference).is_ok() || refers_to_builtin(&catalogue, reference)
     }
 
+    /// Returns the id of the image that a reference names now. Does not read any files.
+    #[must_use]
+    pub fn id_of(&self, reference: &str) -> Option<Digest> {
+        self.catalogue().resolve(reference).ok()
+    }
+
     /// Returns all images, sorted by name. Images without a name come last.
     #[must_use]
     pub fn list(&self) -> Vec<Image> {
