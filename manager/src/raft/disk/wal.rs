@@ -139,7 +139,21 @@ impl Wal {
 
     /// Makes one record durable. After an error, the content of the file is unknown. Call
     /// [`Wal::start_new_file`] before the next record.
+    ///
+    /// If the disk is full, a small record continues in the reserve, so that no removal is refused.
+    /// A large record fails, because it would leave too little of the reserve.
     pub(in super::super) fn append(&mut self, dir: &RaftDir, content: &LogRecord) -> Result<(), RaftError> {
+        let is_small = || content.entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>() <= RESERVE_BYTES / 4;
+        match self.write_record(dir, content) {
+            Err(RaftError::File { source, .. }) if is_full(&source) && self.reserve.is_kept() && is_small() => {
+                self.start_new_file(dir)?;
+                self.write_record(dir, content)
+            }
+            written => written,
+        }
+    }
+
+    fn write_record(&mut self, dir: &RaftDir, content: &LogRecord) -> Result<(), RaftError> {
         let mut record = std::mem::take(&mut self.buffer);
         record.clear();
         record.extend([0; record::HEADER_LEN]);

@@ -298,6 +298,32 @@ async fn manager_with_a_full_disk_accepts_only_removals() {
     raft.shutdown().await;
 }
 
+#[tokio::test]
+async fn first_removal_after_the_disk_became_full_is_accepted() {
+    let Some(disk) = SmallDisk::mount() else {
+        assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot mount a small file system");
+        println!("SKIP: needs to mount a small file system");
+        return;
+    };
+    let dir = disk.0.path().join("raft");
+    let (store, raft) = start_raft(&dir).await;
+    store.propose(with_node(0)).await.unwrap();
+    disk.fill();
+    // The log file has less than a megabyte left, so the second node needs the reserve.
+    for number in [1, 2] {
+        let mut large = node(number);
+        large.certificate = "x".repeat(600 << 10);
+        store.propose(transaction(1, vec![Change::PutNode(Box::new(large))])).await.unwrap();
+    }
+    let removal = Change::RemoveNode { node: node_id(1), if_version: version(&store, 1) };
+    store.propose(transaction(1, vec![removal])).await.unwrap();
+    assert!(matches!(store.propose(with_node(3)).await, Err(ProposeError::ReadOnly(_))));
+    raft.shutdown().await;
+    let (store, raft) = start_raft(&dir).await;
+    assert_eq!(store.read().nodes().map(|node| node.id.bits()).collect::<Vec<_>>(), [0, 2]);
+    raft.shutdown().await;
+}
+
 fn version(store: &Store, number: u128) -> u64 {
     store.read().node(node_id(number)).unwrap().meta.version
 }
