@@ -11,7 +11,7 @@ use skep_manager::ca::NodeIdentity;
 use skep_manager::group::{Group, quorum};
 use skep_manager::run::{Manager, ManagerConfig};
 use skep_proto::model::ClusterEpoch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::super::address::{self, NodeAddresses};
@@ -194,6 +194,10 @@ pub(super) async fn stop_manager(manager: Option<Manager>) {
 /// and a few writes. The limit is short, because the user waits for the result.
 const VOTE_TIME_MAX: Duration = Duration::from_secs(10);
 
+/// Time between two checks whether the other managers can still decide. This manager needs a moment
+/// to notice that they are gone.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Whether a manager that has left is still a Raft voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Vote {
@@ -216,10 +220,17 @@ pub(super) async fn remove_vote(manager: &Manager) -> Vote {
     if manager.group().voters().count() < 2 {
         return Vote::OnlyVoter;
     }
-    if manager.quorum_status().is_some_and(|status| status.is_lost()) {
-        return Vote::Kept;
-    }
-    let why = match timeout(VOTE_TIME_MAX, manager.leave(true)).await {
+    let quorum_is_lost = async {
+        while !manager.quorum_status().is_some_and(|status| status.is_lost()) {
+            sleep(QUORUM_CHECK_INTERVAL).await;
+        }
+    };
+    let left = tokio::select! {
+        biased;
+        () = quorum_is_lost => return Vote::Kept,
+        left = timeout(VOTE_TIME_MAX, manager.leave(true)) => left,
+    };
+    let why = match left {
         Ok(Ok(())) => return Vote::Removed,
         Ok(Err(error)) => skep_proto::chain::chain(&error).to_string(),
         Err(_) => format!("no manager has answered within {} s", VOTE_TIME_MAX.as_secs()),
