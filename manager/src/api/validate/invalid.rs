@@ -125,7 +125,7 @@ pub enum Invalid {
         rule: &'static str,
     },
     /// A published port occurs twice.
-    #[error("publish port {port} twice: each published port leads to one port of the container")]
+    #[error("publish port {port} twice: a service can publish each port only once, on one address or on all")]
     PortTwice {
         /// The published port.
         port: u16,
