@@ -138,10 +138,10 @@ SECTIONS {
  .text._ZN4core3ptr62drop_in_place$LT$skep_runtime..r*
  .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..s*
  .text._ZN4core3ptr65drop_in_place$LT$a*
- .text._ZN4core3ptr66drop_in_place$LT$skep_runtime..s*
  .text._ZN4core3ptr67drop_in_place$LT$$*
  .text._ZN4core3ptr67drop_in_place$LT$skep_runtime..s*
  .text._ZN4core3ptr71drop_in_place$LT$a*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..s*
  .text._ZN4core3ptr84drop_in_place$LT$c*
  .text._ZN4core3ptr85*
  .text._ZN4core3ptr86drop_in_place$LT$c*
@@ -444,7 +444,6 @@ SECTIONS {
  .text._ZN79_$LT$skep..cli..v*
  .text._ZN7tracing4*
  .text._ZN80_$LT$skep.*
- .text._ZN81_$LT$skep..cli..a*
  .text._ZN82_$LT$skep..cli..i*
  .text._ZN83_$LT$skep..cli..a*
  .text._ZN83_$LT$skep..cli..b*
@@ -460,18 +459,16 @@ SECTIONS {
  .text._ZN86_$LT$skep..cli..i*
  .text._ZN87_$LT$tokio..i*
  .text._ZN89_$LT$t*
- .text._ZN8clap_lex7RawArgs3*
  .text._ZN90_$LT$skep..cli..c*
  .text._ZN90_$LT$skep..cli..image..c*
  .text._ZN91_$LT$h2*
  .text._ZN92_$LT$hyper.*
  .text._ZN92_$LT$skep..cli..c*
- .text._ZN93_$LT$http_body_util..combinators..map_err..MapErr$LT$B$C$F$GT$$u20$as$u20$http_body..Body$GT$9*
+ .text._ZN93_$LT$h*
  .text._ZN93_$LT$skep..cli..con*
  .text._ZN94_$LT$alloc..collections..v*
  .text._ZN94_$LT$skep..cli..o*
- .text._ZN97_$LT$a*
- .text._ZN97_$LT$h*
+ .text._ZN98_$LT$a*
  .text._ZN99*
  .text._ZN9hashbrown3map28HashMap$LT$K$C$V$C$S$C$A$GT$6i*
  .text.unlikely._ZN3s*
@@ -610,11 +607,14 @@ SECTIONS {
  .text._ZN6b*
  .text._ZN90_$LT$base64..engine..general_purpose..GeneralPurpose$u20$as$u20$base64..engine..Engine$GT$15internal_d*
 )
+*.bytes.*(
+ .text._ZN7*
+)
 *.clap_builder.*(
  .text._ZN129*
 )
 *.crc32fast.*(
- .text._ZN9crc32fast11specialized9pclmulqdq9*
+ .text._ZN9crc32fast1*
 )
 *.curve25519_dalek.*(
  .text._ZN10*
@@ -701,6 +701,15 @@ SECTIONS {
 )
 *.once_cell.*(
  .text._ZN*
+)
+*.parking_lot.*(
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock1*
+ .text.unlikely._ZN11parking_lot9*
+ .text.unlikely._ZN3*
+)
+*.parking_lot_core.*(
+ .text._ZN*
+ .text.unlikely._ZN16parking_lot_core1*
 )
 *.pem.*(
  .text._ZN1*
@@ -791,8 +800,8 @@ SECTIONS {
  .text._ZN4ring2ec7suite_b42*
  .text._ZN4ring2ec7suite_b5*
  .text._ZN4ring2io3*
- .text._ZN4ring4aead3gcm1*
- .text._ZN4ring4aead7*
+ .text._ZN4ring4aead7aes_gcm3*
+ .text._ZN4ring4aead7aes_gcm4*
  .text._ZN4ring4aead9algorithm1*
  .text._ZN4ring4h*
  .text._ZN4ring4l*
@@ -967,7 +976,6 @@ SECTIONS {
  .text._ZN104_$LT$t*
  .text._ZN105_$LT$skep_*
  .text._ZN108*
- .text._ZN109*
  .text._ZN10serde_core3ser1*
  .text._ZN10serde_json3*
  .text._ZN10skep_proto3*
@@ -979,13 +987,14 @@ SECTIONS {
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$17*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5*
  .text._ZN113_$LT$tracing_subscriber..layer..layered..Layered$LT$L$C$S$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$2*
- .text._ZN115_$LT$c*
+ .text._ZN115*
  .text._ZN116_$LT$s*
  .text._ZN117*
  .text._ZN119_$LT$tok*
  .text._ZN11skep_engine5*
  .text._ZN11skep_engine9container3run4*
- .text._ZN120_$LT$a*
+ .text._ZN120*
+ .text._ZN122_$LT$f*
  .text._ZN12futures_util6s*
  .text._ZN12skep_manager3net17*
  .text._ZN12skep_manager3run7manager7Manager1*
@@ -1020,7 +1029,6 @@ SECTIONS {
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$3*
  .text._ZN2h26*
  .text._ZN36*
- .text._ZN3std2os4unix3net4*
  .text._ZN3std6*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$6*
  .text._ZN4core3o*
@@ -1123,6 +1131,7 @@ SECTIONS {
  .text._ZN4core3ptr432*
  .text._ZN4core3ptr436drop_in_place$LT$a*
  .text._ZN4core3ptr48drop_in_place$LT$h*
+ .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..F*
  .text._ZN4core3ptr497*
  .text._ZN4core3ptr50drop_in_place$LT$skep..d*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
@@ -1148,7 +1157,6 @@ SECTIONS {
  .text._ZN4core3ptr63drop_in_place$LT$skep_agent..e*
  .text._ZN4core3ptr67drop_in_place$LT$skep_a*
  .text._ZN4core3ptr70drop_in_place$LT$c*
- .text._ZN4core3ptr70drop_in_place$LT$skep..daemon..membership..p*
  .text._ZN4core3ptr710*
  .text._ZN4core3ptr71drop_in_place$LT$skep_engine..r*
  .text._ZN4core3ptr71drop_in_place$LT$skep_m*
@@ -1171,7 +1179,7 @@ SECTIONS {
  .text._ZN4core3ptr91drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr92drop_in_place$LT$skep_m*
  .text._ZN4core3ptr93drop_in_place$LT$skep..daemon..d*
- .text._ZN4core3ptr94drop_in_place$LT$skep.*
+ .text._ZN4core3ptr94drop_in_place$LT$skep..daemon..m*
  .text._ZN4core3ptr96drop_in_place$LT$skep..d*
  .text._ZN4core3ptr96drop_in_place$LT$skep_*
  .text._ZN4core3ptr98drop_in_place$LT$skep.*
@@ -1210,13 +1218,17 @@ SECTIONS {
  .text._ZN4skep6daemon3run3*
  .text._ZN4skep6daemon3run4*
  .text._ZN4skep6daemon3run6*
- .text._ZN4skep6daemon4d*
+ .text._ZN4skep6daemon4disk10*
+ .text._ZN4skep6daemon4disk11w*
+ .text._ZN4skep6daemon4disk12*
+ .text._ZN4skep6daemon4disk8*
+ .text._ZN4skep6daemon4disk9*
  .text._ZN4skep6daemon4gate4Gate3*
  .text._ZN4skep6daemon6docker10serve_unix28_$u7b$$u7b$closure$u7d$$u7d$1*
- .text._ZN4skep6daemon6docker15*
+ .text._ZN4skep6daemon6docker15D*
  .text._ZN4skep6daemon6docker16*
  .text._ZN4skep6daemon6docker9guest_api1*
- .text._ZN4skep6daemon7address6l*
+ .text._ZN4skep6daemon7address5*
  .text._ZN4skep6daemon7address9*
  .text._ZN4skep6daemon7o*
  .text._ZN4skep6daemon7service5i*
@@ -1241,6 +1253,7 @@ SECTIONS {
  .text._ZN5tokio7runtime2*
  .text._ZN5tokio7runtime4*
  .text._ZN5tokio7runtime7r*
+ .text._ZN5tokio7runtime8*
  .text._ZN5tokio7runtime9scheduler12*
  .text._ZN5tonic4*
  .text._ZN5tonic5codec6decode18Streaming$LT$T$GT$3*
@@ -1279,14 +1292,12 @@ SECTIONS {
  .text._ZN89_$LT$skep_m*
  .text._ZN91_$LT$se*
  .text._ZN92_$LT$skep..d*
- .text._ZN93_$LT$h*
  .text._ZN93_$LT$skep..d*
  .text._ZN93_$LT$t*
  .text._ZN94_$LT$tokio_rustls..s*
  .text._ZN95_$LT$hyper..co*
  .text._ZN96_$LT$t*
  .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$19*
- .text._ZN98_$LT$a*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$10swarm_i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$12i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$4*
@@ -1499,7 +1510,7 @@ SECTIONS {
  .text._ZN6rustls4conn26ConnectionCore$LT$Data$GT$22*
  .text._ZN70_$LT$a*
  .text._ZN72_$LT$c*
- .text._ZN75_$LT$skep_proto..pb..No*
+ .text._ZN75_$LT$skep_p*
  .text._ZN78_$LT$skep_agent..client..TlsConnect$u20$as$u20$skep_agent..client..Connect$GT$7*
  .text._ZN79_$LT$h*
  .text._ZN7t*
@@ -1648,7 +1659,6 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher8s*
  .text._ZN12skep_manager10dispatcher9*
  .text._ZN12skep_manager10membership11*
- .text._ZN12skep_manager10membership13*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule3*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule7*
  .text._ZN12skep_manager10membership3*
@@ -1684,10 +1694,11 @@ SECTIONS {
  .text._ZN12skep_manager4raft3run5round61_$LT$impl$u20$skep_manager..raft..run..driver..RaftDriver$GT$5*
  .text._ZN12skep_manager4raft3run6driver10RaftDriver3*
  .text._ZN12skep_manager4raft3run6driver10RaftDriver5*
+ .text._ZN12skep_manager4raft3run6driver10RaftDriver6*
  .text._ZN12skep_manager4raft3run6driver10RaftDriver7*
  .text._ZN12skep_manager4raft3run6r*
  .text._ZN12skep_manager4raft3run8*
- .text._ZN12skep_manager4raft3run9snapshots61_$LT$impl$u20$skep_manager..raft..run..driver..RaftDriver$GT$14*
+ .text._ZN12skep_manager4raft3run9snapshots14SnapshotWriter12*
  .text._ZN12skep_manager4raft4disk1*
  .text._ZN12skep_manager4raft4disk3key4*
  .text._ZN12skep_manager4raft4disk3w*
@@ -1758,6 +1769,7 @@ SECTIONS {
  .text._ZN42*
  .text._ZN44*
  .text._ZN4core3ptr100drop_in_place$LT$a*
+ .text._ZN4core3ptr1047*
  .text._ZN4core3ptr104drop_in_place$LT$alloc..collections..btree..map..BTreeMap$LT$skep_proto..model..id..NodeId$C$i*
  .text._ZN4core3ptr104drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr105drop_in_place$LT$skep_manager..d*
@@ -1769,10 +1781,8 @@ SECTIONS {
  .text._ZN4core3ptr112drop_in_place$LT$c*
  .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..V*
  .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..i*
- .text._ZN4core3ptr1148*
  .text._ZN4core3ptr120drop_in_place$LT$s*
  .text._ZN4core3ptr129drop_in_place$LT$a*
- .text._ZN4core3ptr129drop_in_place$LT$s*
  .text._ZN4core3ptr132drop_in_place$LT$tokio..sync..m*
  .text._ZN4core3ptr142drop_in_place$LT$$*
  .text._ZN4core3ptr145drop_in_place$LT$$*
@@ -1783,7 +1793,6 @@ SECTIONS {
  .text._ZN4core3ptr203*
  .text._ZN4core3ptr212*
  .text._ZN4core3ptr215drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..B*
- .text._ZN4core3ptr217drop_in_place$LT$$LP$s*
  .text._ZN4core3ptr217drop_in_place$LT$$u*
  .text._ZN4core3ptr222drop_in_place$LT$tok*
  .text._ZN4core3ptr227drop_in_place$LT$$*
@@ -1794,6 +1803,7 @@ SECTIONS {
  .text._ZN4core3ptr267drop_in_place$LT$$*
  .text._ZN4core3ptr276drop_in_place$LT$$LP$tokio..sync..mpsc..bounded..R*
  .text._ZN4core3ptr277*
+ .text._ZN4core3ptr294drop_in_place$LT$s*
  .text._ZN4core3ptr295*
  .text._ZN4core3ptr310drop_in_place$LT$c*
  .text._ZN4core3ptr35d*
@@ -1840,7 +1850,7 @@ SECTIONS {
  .text._ZN4core3ptr68drop_in_place$LT$skep_manager..d*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr70drop_in_place$LT$skep_manager..s*
- .text._ZN4core3ptr71drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_manager..raft..n*
  .text._ZN4core3ptr71drop_in_place$LT$z*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr73drop_in_place$LT$t*
@@ -2434,7 +2444,9 @@ SECTIONS {
  .text._ZN4core3ptr68*
  .text._ZN4core3ptr7*
  .text._ZN4core4*
- .text._ZN5*
+ .text._ZN52*
+ .text._ZN55*
+ .text._ZN5alloc3*
  .text._ZN6*
  .text._ZN70*
  .text._ZN7asn1_rs10asn1_types6tagged8o*
@@ -2452,7 +2464,9 @@ SECTIONS {
  .text.unl*
 )
 *.zlib_rs.*(
+ .text._ZN4c*
  .text._ZN7zlib_rs5*
+ .text._ZN7zlib_rs7deflate10c*
  .text._ZN7zlib_rs7deflate11fi*
  .text._ZN7zlib_rs7deflate13f*
  .text._ZN7zlib_rs7deflate15*
@@ -2535,7 +2549,6 @@ SECTIONS {
  .text._ZN7*
 )
 *.serde_json.*(
- .text._ZN55_$LT$str$u20$as$u20$serde_json..value..index..Index$GT$10*
  .text._ZN70_$LT$serde_json..read..SliceRead$u20$as$u20$serde_json..read..Read$GT$10*
  .text.unlikely._ZN10serde_json4read9*
 )
@@ -2550,13 +2563,15 @@ SECTIONS {
  .text._ZN102_$LT$skep..cli..service..p*
  .text._ZN102_$LT$skep..cli..service..s*
  .text._ZN103_$LT$a*
+ .text._ZN103_$LT$futures_util..future..s*
  .text._ZN103_$LT$h*
  .text._ZN103_$LT$skep..cli..c*
- .text._ZN104_$LT$core..iter..adapters..cloned..Cloned$LT$I$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4f*
+ .text._ZN104_$LT$c*
  .text._ZN104_$LT$hyper.*
  .text._ZN104_$LT$skep..cli..container..cr*
  .text._ZN105_$LT$s*
  .text._ZN106*
+ .text._ZN109_$LT$a*
  .text._ZN10serde_core2*
  .text._ZN10serde_core3ser5impls81*
  .text._ZN10serde_json2de1*
@@ -2575,7 +2590,6 @@ SECTIONS {
  .text._ZN112*
  .text._ZN121_$LT$h*
  .text._ZN125*
- .text._ZN12futures_util6future6future9*
  .text._ZN130*
  .text._ZN132*
  .text._ZN137_$LT$a*
@@ -2585,16 +2599,22 @@ SECTIONS {
  .text._ZN182*
  .text._ZN20*
  .text._ZN29*
- .text._ZN2h*
+ .text._ZN2h25proto1*
+ .text._ZN2h25proto7streams5store1*
+ .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$15*
+ .text._ZN2h25proto7streams7streams2*
+ .text._ZN2h25proto7streams7streams3*
+ .text._ZN2h25proto7streams7streams7*
  .text._ZN3std2io1*
  .text._ZN3std2io5impls70*
+ .text._ZN3std2o*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$8*
  .text._ZN4core3ptr104drop_in_place$LT$h*
  .text._ZN4core3ptr104drop_in_place$LT$skep.*
  .text._ZN4core3ptr106drop_in_place$LT$core..o*
  .text._ZN4core3ptr107drop_in_place$LT$skep..c*
  .text._ZN4core3ptr109drop_in_place$LT$st*
- .text._ZN4core3ptr110drop_in_place$LT$skep..c*
+ .text._ZN4core3ptr110drop_in_place$LT$skep..cli..l*
  .text._ZN4core3ptr121drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..sync..m*
@@ -2671,7 +2691,8 @@ SECTIONS {
  .text._ZN4core3ptr412*
  .text._ZN4core3ptr416drop_in_place$LT$h*
  .text._ZN4core3ptr418drop_in_place$LT$tow*
- .text._ZN4core3ptr41drop_in_place$LT$s*
+ .text._ZN4core3ptr41drop_in_place$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr41drop_in_place$LT$skep_proto..pb..T*
  .text._ZN4core3ptr423*
  .text._ZN4core3ptr431drop_in_place$LT$h*
  .text._ZN4core3ptr440drop_in_place$LT$h*
@@ -2688,7 +2709,8 @@ SECTIONS {
  .text._ZN4core3ptr47drop_in_place$LT$skep..cli..l*
  .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..Ta*
- .text._ZN4core3ptr48drop_in_place$LT$skep.*
+ .text._ZN4core3ptr48drop_in_place$LT$j*
+ .text._ZN4core3ptr48drop_in_place$LT$skep..c*
  .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..Se*
  .text._ZN4core3ptr48drop_in_place$LT$t*
  .text._ZN4core3ptr499*
@@ -2696,7 +2718,7 @@ SECTIONS {
  .text._ZN4core3ptr503*
  .text._ZN4core3ptr50drop_in_place$LT$h*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..C*
- .text._ZN4core3ptr51drop_in_place$LT$skep..cli..args..C*
+ .text._ZN4core3ptr51drop_in_place$LT$skep..cli..a*
  .text._ZN4core3ptr51drop_in_place$LT$st*
  .text._ZN4core3ptr524*
  .text._ZN4core3ptr52drop_in_place$LT$hyper..proto..h1..conn..W*
@@ -2706,9 +2728,10 @@ SECTIONS {
  .text._ZN4core3ptr55drop_in_place$LT$skep..cli..f*
  .text._ZN4core3ptr55drop_in_place$LT$t*
  .text._ZN4core3ptr56drop_in_place$LT$skep..cli..image..lo*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_i*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..pb..C*
- .text._ZN4core3ptr61drop_in_place$LT$skep..cli..service..t*
+ .text._ZN4core3ptr61drop_in_place$LT$skep..cli..se*
  .text._ZN4core3ptr62drop_in_place$LT$t*
  .text._ZN4core3ptr63drop_in_place$LT$skep..cli..s*
  .text._ZN4core3ptr64drop_in_place$LT$h*
@@ -2735,6 +2758,7 @@ SECTIONS {
  .text._ZN4core3ptr75drop_in_place$LT$c*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..node..l*
+ .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..Se*
  .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..U*
  .text._ZN4core3ptr77drop_in_place$LT$s*
  .text._ZN4core3ptr78drop_in_place$LT$c*
@@ -2760,7 +2784,6 @@ SECTIONS {
  .text._ZN4core3ptr84drop_in_place$LT$skep..cli..container..command..a*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..conn*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..s*
- .text._ZN4core3ptr85drop_in_place$LT$tok*
  .text._ZN4core3ptr86drop_in_place$LT$$*
  .text._ZN4core3ptr86drop_in_place$LT$skep..cli..container..ta*
  .text._ZN4core3ptr87drop_in_place$LT$skep..c*
@@ -2775,7 +2798,6 @@ SECTIONS {
  .text._ZN4core3ptr99drop_in_place$LT$skep..c*
  .text._ZN4core3str7*
  .text._ZN4core4iter6traits8iterator8Iterator8*
- .text._ZN4core5array40_$LT$impl$u20$$u5b$T$u3b$$u20$N$u5d$$GT$3*
  .text._ZN4core5e*
  .text._ZN4core5slice4sort6shared9smallsort2*
  .text._ZN4core6option15*
@@ -2800,6 +2822,7 @@ SECTIONS {
  .text._ZN4skep3cli5image4load6i*
  .text._ZN4skep3cli5image6*
  .text._ZN4skep3cli5login1*
+ .text._ZN4skep3cli5n*
  .text._ZN4skep3cli5swarm11*
  .text._ZN4skep3cli5swarm3*
  .text._ZN4skep3cli5swarm9I*
@@ -2898,6 +2921,7 @@ SECTIONS {
  .text._ZN75_$LT$an*
  .text._ZN75_$LT$skep..cli..p*
  .text._ZN75_$LT$skep_proto..pb..S*
+ .text._ZN77_$LT$h*
  .text._ZN77_$LT$skep_proto..pb..I*
  .text._ZN78_$LT$skep..cli..p*
  .text._ZN79_$LT$hy*
@@ -2916,6 +2940,7 @@ SECTIONS {
  .text._ZN84_$LT$t*
  .text._ZN85_$LT$h*
  .text._ZN85_$LT$st*
+ .text._ZN85_$LT$t*
  .text._ZN86_$LT$skep..cli..se*
  .text._ZN88_$LT$h2*
  .text._ZN88_$LT$hyper..client..dispatch..C*
@@ -2934,6 +2959,7 @@ SECTIONS {
  .text._ZN93_$LT$skep..cli..service..c*
  .text._ZN94_$LT$skep..cli..n*
  .text._ZN94_$LT$skep..cli..service..t*
+ .text._ZN94_$LT$tow*
  .text._ZN95*
  .text._ZN96_$LT$skep..cli..container..c*
  .text._ZN96_$LT$skep..cli..container..r*
@@ -3050,7 +3076,6 @@ SECTIONS {
 *.bytes.*(
  .text._ZN5bytes5bytes5*
  .text._ZN6*
- .text._ZN7*
  .text._ZN9*
 )
 *.h2.*(
@@ -3100,14 +3125,6 @@ SECTIONS {
 *.parking_lot.*(
  .text._ZN1*
  .text._ZN3*
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock19*
- .text.unlikely._ZN11parking_lot9*
- .text.unlikely._ZN3*
-)
-*.parking_lot_core.*(
- .text._ZN*
- .text.unlikely._ZN16parking_lot_core1*
 )
 *.percent_encoding.*(
  .text._ZN16percent_encoding12*
@@ -3158,6 +3175,8 @@ SECTIONS {
 )
 *.skep.*(
  .text._ZN107_$LT$s*
+ .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10*
+ .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
  .text._ZN10skep_agent3*
  .text._ZN11skep_d*
  .text._ZN12skep_manager3run7manager7Manager3*
@@ -3167,6 +3186,9 @@ SECTIONS {
  .text._ZN134*
  .text._ZN259*
  .text._ZN263*
+ .text._ZN2h25f*
+ .text._ZN2h25proto7streams5store5Store8*
+ .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$17*
  .text._ZN3std3sys1*
  .text._ZN3std4sync6*
  .text._ZN4core3ptr110drop_in_place$LT$skep_d*
@@ -3280,7 +3302,6 @@ SECTIONS {
  .text._ZN4core3ptr56drop_in_place$LT$skep_a*
  .text._ZN4core3ptr579*
  .text._ZN4core3ptr57drop_in_place$LT$skep..d*
- .text._ZN4core3ptr57drop_in_place$LT$skep_i*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..l*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..r*
@@ -3314,7 +3335,7 @@ SECTIONS {
  .text._ZN4core3ptr95drop_in_place$LT$skep_*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..run..s*
  .text._ZN4skep6daemon3run13*
- .text._ZN4skep6daemon4*
+ .text._ZN4skep6daemon4g*
  .text._ZN4skep6daemon6docker10*
  .text._ZN5hyper5error5Error14*
  .text._ZN65_$LT$T*
@@ -3609,6 +3630,7 @@ SECTIONS {
  .text._ZN11skep_docker6server4call4Call6*
  .text._ZN11skep_docker6server4call4Call7*
  .text._ZN11skep_docker6server5r*
+ .text._ZN11skep_docker6server6a*
  .text._ZN11skep_docker6server6c*
  .text._ZN11skep_docker6server6stream12StreamSender4*
  .text._ZN11skep_docker6server6stream4*
@@ -3681,6 +3703,7 @@ SECTIONS {
  .text._ZN4core3ptr162*
  .text._ZN4core3ptr164drop_in_place$LT$s*
  .text._ZN4core3ptr178*
+ .text._ZN4core3ptr179drop_in_place$LT$skep_d*
  .text._ZN4core3ptr182*
  .text._ZN4core3ptr183drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr188drop_in_place$LT$t*
@@ -4069,7 +4092,6 @@ SECTIONS {
  .text._ZN12skep_manager3api7service7co*
  .text._ZN12skep_manager3api7service7service10*
  .text._ZN12skep_manager3api7service7service11*
- .text._ZN12skep_manager3api7service7service13*
  .text._ZN12skep_manager3api7service7service2*
  .text._ZN12skep_manager3api7service7service5*
  .text._ZN12skep_manager3api8validate1*
@@ -4146,6 +4168,7 @@ SECTIONS {
  .text._ZN4core3ptr136drop_in_place$LT$a*
  .text._ZN4core3ptr140drop_in_place$LT$a*
  .text._ZN4core3ptr142*
+ .text._ZN4core3ptr144drop_in_place$LT$s*
  .text._ZN4core3ptr147drop_in_place$LT$tokio.*
  .text._ZN4core3ptr148drop_in_place$LT$s*
  .text._ZN4core3ptr148drop_in_place$LT$t*
@@ -4169,7 +4192,7 @@ SECTIONS {
  .text._ZN4core3ptr185*
  .text._ZN4core3ptr187*
  .text._ZN4core3ptr195d*
- .text._ZN4core3ptr201*
+ .text._ZN4core3ptr201d*
  .text._ZN4core3ptr202drop_in_place$LT$tokio_*
  .text._ZN4core3ptr204drop_in_place$LT$t*
  .text._ZN4core3ptr205drop_in_place$LT$c*
@@ -4198,6 +4221,7 @@ SECTIONS {
  .text._ZN4core3ptr274drop_in_place$LT$t*
  .text._ZN4core3ptr276drop_in_place$LT$t*
  .text._ZN4core3ptr278*
+ .text._ZN4core3ptr282drop_in_place$LT$t*
  .text._ZN4core3ptr290*
  .text._ZN4core3ptr294drop_in_place$LT$f*
  .text._ZN4core3ptr297*
@@ -4274,6 +4298,7 @@ SECTIONS {
  .text._ZN4core3ptr707*
  .text._ZN4core3ptr70drop_in_place$LT$s*
  .text._ZN4core3ptr71drop_in_place$LT$skep_manager..n*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr72drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..S*
  .text._ZN4core3ptr72drop_in_place$LT$s*
  .text._ZN4core3ptr72drop_in_place$LT$t*
@@ -4458,7 +4483,11 @@ SECTIONS {
  .text._ZN12skep_runtime7network5ports5Ports3*
  .text._ZN12skep_runtime7network6*
  .text._ZN12skep_runtime7network7*
- .text._ZN12skep_runtime7network8*
+ .text._ZN12skep_runtime7network8nftables1*
+ .text._ZN12skep_runtime7network8nftables4*
+ .text._ZN12skep_runtime7network8nftables6change10*
+ .text._ZN12skep_runtime7network8nftables6change6*
+ .text._ZN12skep_runtime7network8nftables6change7*
  .text._ZN12skep_runtime7network9e*
  .text._ZN12skep_runtime8security1*
  .text._ZN12skep_runtime8security4disk1*
@@ -4536,7 +4565,6 @@ SECTIONS {
  .text._ZN4core3ptr172*
  .text._ZN4core3ptr177*
  .text._ZN4core3ptr182*
- .text._ZN4core3ptr198*
  .text._ZN4core3ptr205*
  .text._ZN4core3ptr219*
  .text._ZN4core3ptr230*
@@ -4545,7 +4573,6 @@ SECTIONS {
  .text._ZN4core3ptr244*
  .text._ZN4core3ptr26*
  .text._ZN4core3ptr288*
- .text._ZN4core3ptr296*
  .text._ZN4core3ptr40*
  .text._ZN4core3ptr42*
  .text._ZN4core3ptr45d*
@@ -4558,7 +4585,6 @@ SECTIONS {
  .text._ZN4core3ptr56drop_in_place$LT$skep_runtime..d*
  .text._ZN4core3ptr58d*
  .text._ZN4core3ptr593*
- .text._ZN4core3ptr599*
  .text._ZN4core3ptr59drop_in_place$LT$t*
  .text._ZN4core3ptr61*
  .text._ZN4core3ptr62*
@@ -4581,6 +4607,7 @@ SECTIONS {
  .text._ZN4core3ptr97drop_in_place$LT$s*
  .text._ZN4core3str2*
  .text._ZN4core6option15Option$LT$T$GT$3z*
+ .text._ZN4core6option15Option$LT$T$GT$8*
  .text._ZN5i*
  .text._ZN5s*
  .text._ZN5tokio2io8*
