@@ -10,9 +10,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use skep_proto::model::TaskId;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 
 use crate::order::{Exited, Fault, FaultKind, Started, TaskOrder};
 use crate::sys::{ExecError, Executor};
@@ -32,9 +31,9 @@ pub(crate) struct Steps {
     running: JoinSet<StepEnd>,
     waits: FuturesUnordered<BoxFuture<'static, StepEnd>>,
     prepares: Arc<Semaphore>,
-    /// A cancellation token for each task that is being prepared or started. The token interrupts
-    /// the wait for a download, a hook or the health check.
-    cancels: BTreeMap<TaskId, CancellationToken>,
+    /// A signal for each task that is being prepared or started. The signal interrupts the current
+    /// or next wait for a download, a hook or the health check.
+    cancels: BTreeMap<TaskId, Arc<Notify>>,
 }
 
 impl Steps {
@@ -46,13 +45,16 @@ impl Steps {
 
     pub(crate) fn prepare(&mut self, order: TaskOrder) {
         let (executor, prepares) = (Arc::clone(&self.executor), Arc::clone(&self.prepares));
-        let (task, cancelled) = (order.task, CancellationToken::new());
-        self.cancels.insert(task, cancelled.clone());
+        let (task, cancelled) = (order.task, Arc::new(Notify::new()));
+        self.cancels.insert(task, Arc::clone(&cancelled));
         self.spawn(task, TaskInput::Prepared, async move {
             // Fetch the image before the permit is acquired. A download can take minutes, and must
             // not delay the preparation of other tasks.
-            let fetched = cancelled.run_until_cancelled(executor.fetch_image(&order)).await;
-            fetched.unwrap_or_else(|| Err(cancellation("fetch the image")))?;
+            tokio::select! {
+                biased;
+                () = cancelled.notified() => return Err(cancellation("fetch the image")),
+                fetched = executor.fetch_image(&order) => fetched?,
+            }
             let _permit = prepares.acquire().await.expect("the semaphore is never closed");
             executor.prepare(&order).await
         });
@@ -60,18 +62,18 @@ impl Steps {
 
     /// Interrupts the prepare or start step of a task while that step is waiting.
     pub(crate) fn cancel_step(&self, task: TaskId) {
-        self.cancels.get(&task).iter().for_each(|token| token.cancel());
+        self.cancels.get(&task).iter().for_each(|signal| signal.notify_one());
     }
 
     /// Interrupts all prepare and start steps that are waiting, because the agent is stopping.
     pub(crate) fn cancel_all_steps(&self) {
-        self.cancels.values().for_each(CancellationToken::cancel);
+        self.cancels.values().for_each(|signal| signal.notify_one());
     }
 
     pub(crate) fn start(&mut self, task: TaskId) {
         let executor = Arc::clone(&self.executor);
-        let cancelled = CancellationToken::new();
-        self.cancels.insert(task, cancelled.clone());
+        let cancelled = Arc::new(Notify::new());
+        self.cancels.insert(task, Arc::clone(&cancelled));
         let input = |result: Result<Result<Started, Exited>, Fault>| match result {
             Ok(Ok(started)) => TaskInput::Started(Ok(started)),
             Ok(Err(exit)) => TaskInput::EndedAtStart(exit),
@@ -81,13 +83,13 @@ impl Steps {
             tokio::select! {
                 biased;
                 done = executor.run_pre_start_steps(task) => done?,
-                () = cancelled.cancelled() => return Err(cancellation("run the pre-start steps")),
+                () = cancelled.notified() => return Err(cancellation("run the pre-start steps")),
             }
             let started = executor.start(task).await?;
             tokio::select! {
                 biased;
                 ready = executor.wait_until_ready(task) => Ok(ready.map(|()| started)),
-                () = cancelled.cancelled() => Err(cancellation("wait until the task is ready")),
+                () = cancelled.notified() => Err(cancellation("wait until the task is ready")),
             }
         });
     }
@@ -116,15 +118,16 @@ impl Steps {
         input: fn(Result<T, Fault>) -> TaskInput,
         step: impl Future<Output = Result<T, ExecError>> + Send + 'static,
     ) {
-        self.running.spawn(async move {
-            let result = match AssertUnwindSafe(step).catch_unwind().await {
+        // An async block would need the memory of `step` twice.
+        self.running.spawn(AssertUnwindSafe(step).catch_unwind().map(move |result| {
+            let result = match result {
                 Ok(result) => result.map_err(|error| log_fault(task, &error)),
                 Err(_) => {
                     Err(Fault { kind: FaultKind::Node, reason: "a bug in the runtime; its log has the details".into() })
                 }
             };
             (task, input(result))
-        });
+        }));
     }
 
     /// Waits for the end of the next step or program.
