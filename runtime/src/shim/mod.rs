@@ -10,7 +10,7 @@
 //! waits until the container ends, and stores the exit code.
 //!
 //! **Configuration.** The daemon sends the [`protocol::ShimConfig`] as the first message on the
-//! connection.
+//! connection. The shim then creates the cgroups, and waits for [`protocol::DIRECTORIES_READY`].
 //!
 //! **Files.** The shim writes these files to the run directory of the container, so that a
 //! restarted daemon can read the files:

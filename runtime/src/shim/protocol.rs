@@ -238,6 +238,9 @@ pub const PIECE_MAX: usize = 32 * 1024 - 1;
 /// MiB of arguments and environment. *Source:* execve(2).
 pub const SPEC_MAX: usize = 8 << 20;
 
+/// The datagram that follows the configuration of a container, as soon as its directories exist.
+pub const DIRECTORIES_READY: [u8; 1] = *b"R";
+
 /// Splits the serialized configuration into datagrams. The last datagram begins with `L`. All other
 /// datagrams begin with `M`.
 pub fn pieces(config: &[u8]) -> impl Iterator<Item = Vec<u8>> {

@@ -176,9 +176,9 @@ impl ContainerBuilder<'_> {
     }
 
     /// Creates the container in cooperation with the shim. The daemon and the shim work at the same
-    /// time. While the shim starts, the daemon creates the directories. While the shim sets up the
-    /// container, the daemon writes the record. `netns` is the network namespace of the container,
-    /// if it exists already.
+    /// time. While the shim creates the cgroups, the daemon creates the directories. While the shim
+    /// sets up the container, the daemon writes the record. `netns` is the network namespace of the
+    /// container, if it exists already.
     fn make_container(
         &self,
         (connection, netns): (&ShimConnection, Option<OwnedFd>),
@@ -186,13 +186,16 @@ impl ContainerBuilder<'_> {
         record: &ContainerRecord,
         device_access: &DeviceAccess,
     ) -> Result<(LiveState, OwnedFd), RuntimeError> {
-        self.make_dirs(shim_config)?;
-        if let Some(labels) = &record.confinement.selinux {
-            confinement::label_files(&record.spec, &shim_config.overlay, labels)?;
-        }
+        fs::create_dir(&self.dirs.run).map_err(file_error("create", &self.dirs.run))?;
         self.runtime.restrict_devices(&self.groups, device_access)?;
         let text = serde_json::to_vec(shim_config).expect("a shim configuration can be written as JSON");
         connection.send_config(&text).map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })?;
+        self.make_data_dirs(shim_config)?;
+        if let Some(labels) = &record.confinement.selinux {
+            confinement::label_files(&record.spec, &shim_config.overlay, labels)?;
+        }
+        // This fails if the shim has given up. Its reply then has the reason.
+        let _ = connection.send_directories_ready();
         let text = serde_json::to_vec(record).expect("a container record can be written as JSON");
         let path = self.dirs.run.join("record.new");
         fs::write(&path, &text).map_err(file_error("write", &path))?;
@@ -200,10 +203,9 @@ impl ContainerBuilder<'_> {
         self.finish()
     }
 
-    fn make_dirs(&self, shim_config: &ShimConfig) -> Result<(), RuntimeError> {
-        let ContainerDirs { run, data, home } = &self.dirs;
+    fn make_data_dirs(&self, shim_config: &ShimConfig) -> Result<(), RuntimeError> {
+        let ContainerDirs { data, home, .. } = &self.dirs;
         let OverlayDirs { upper, work, .. } = &shim_config.overlay;
-        fs::create_dir(run).map_err(file_error("create", run))?;
         match home {
             None => fs::create_dir(data).map_err(file_error("create", data))?,
             // If the directory `work` exists, an earlier container has used this writable layer.

@@ -54,7 +54,7 @@ fn run_shim(request: SpawnRequest, mut defaults: ShimDefaults) -> ExitCode {
     let _ = rustix::thread::set_name(c"skep:shim");
     match receive_config(&control, &mut defaults.buffer)
         .map_err(failed("receive the configuration"))
-        .and_then(|config| create_container(&dir, config, defaults, network))
+        .and_then(|config| create_container((&dir, &control), config, defaults, network))
     {
         Ok(AfterClone::Init(init)) => init.run(),
         Ok(AfterClone::Shim(shim)) => supervise_container(*shim, control),
@@ -92,18 +92,27 @@ fn receive_config(control: &OwnedFd, datagram: &mut [u8]) -> io::Result<ShimConf
     }
 }
 
+/// Waits until the daemon has created the directories of the container.
+fn wait_for_directories(control: &OwnedFd) -> io::Result<()> {
+    let mut datagram = [0];
+    net::receive(control, &mut datagram, RecvFlags::empty())?;
+    if datagram == protocol::DIRECTORIES_READY { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+}
+
 fn create_container(
-    dir: &Path,
+    (dir, control): (&Path, &OwnedFd),
     config: ShimConfig,
     defaults: ShimDefaults,
     network: Option<OwnedFd>,
 ) -> Result<AfterClone, Failure> {
+    let created = config.groups.iter().try_for_each(cgroup::create).map_err(|e| cgroup_failure(&e));
+    let cgroups = created.and_then(|()| open_cgroups(&config.groups));
+    // Wait even after an error. If the shim ended with an unread datagram, the kernel would reset
+    // the connection, and the daemon would not get the reason.
+    wait_for_directories(control).map_err(failed("wait for the directories of the container"))?;
+    let cgroups = cgroups?;
     rustix::process::chdir(dir).map_err(io::Error::from).map_err(failed("enter the run directory"))?;
     options::lock_home(&config).map_err(failed("use the home directory of the container"))?;
-    for group in &config.groups {
-        cgroup::create(group).map_err(|e| cgroup_failure(&e))?;
-    }
-    let cgroups = open_cgroups(&config.groups)?;
     let streams = Streams::new(&config).map_err(failed("create the streams of the program"))?;
     let (near, far) = status_pair().map_err(failed("create a socket"))?;
     let cloned = options::clone_init(config.options(), network.is_some(), cgroups.unified.as_ref().map(AsFd::as_fd));
