@@ -118,6 +118,10 @@ fn mtu_of_an_overlay_must_fit_into_the_network_of_the_node() {
         create(manager, &format!("--name s{chosen} --network net{chosen}"), "exec sleep 1000");
         assert_eq!(in_task(manager, &format!("s{chosen}"), "cat /sys/class/net/eth0/mtu").trim(), used);
     }
+    manager.skep(&["service", "update", "--detach", "--network-add", "net1500", "s1400"]).ok();
+    let diff = manager.skep(&["service", "diff", "s1400"]).ok();
+    assert!(diff.contains("Target=net1500") && !diff.contains("null"), "{diff}");
+
     let words = ["service", "create", "--no-resolve-image", "--network", "net9000", "box", "sleep", "1000"];
     let refused = manager.skep(&words);
     let reason = "its MTU is 9000, but the interface to the other nodes has an MTU of 1500";

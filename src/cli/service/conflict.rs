@@ -75,6 +75,25 @@ impl FieldChange {
     }
 }
 
+/// Formats a value and omits its empty parts. Also omits the ids of secrets and configs, because a
+/// new object gets its real id only when it is deployed.
+pub(crate) fn short_text(value: &Value) -> String {
+    match value {
+        Value::String(text) if !text.contains(char::is_control) => text.clone(),
+        Value::Object(fields) => {
+            let shown = fields
+                .iter()
+                .filter(|(key, part)| !part.is_null() && !["SecretID", "ConfigID"].contains(&key.as_str()));
+            let parts: Vec<String> = shown.map(|(key, part)| format!("{key}={}", short_text(part))).collect();
+            format!("{{{}}}", parts.join(" "))
+        }
+        Value::Array(items) if items.iter().any(Value::is_object) => {
+            items.iter().map(short_text).collect::<Vec<_>>().join(", ")
+        }
+        other => other.to_string(),
+    }
+}
+
 /// Returns the fields in which two specs differ.
 pub(crate) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<FieldChange> {
     let (old, new) = (fields(old), fields(new));

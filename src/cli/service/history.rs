@@ -1,6 +1,6 @@
 //! The `service history` and `service diff` commands.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
 use clap::Args;
@@ -8,13 +8,14 @@ use serde_json::json;
 use skep_proto::model::{Moment, SpecOutcome, SpecRecord};
 use skep_proto::pb;
 
-use super::conflict::{FieldChange, changes};
+use super::conflict::{FieldChange, changes, short_text};
 use super::list::without_digest;
 use crate::cli::connect::Daemon;
 use crate::cli::format::table::{Column, Listing};
 use crate::cli::format::template::Row;
 use crate::cli::format::units::ago;
-use crate::cli::list::ListFlags;
+use crate::cli::json::id_text;
+use crate::cli::list::{ListFlags, collect};
 use crate::cli::output::{now, print};
 use crate::exit::Exit;
 
@@ -69,13 +70,28 @@ pub(super) async fn run_history(daemon: &Daemon, flags: &ServiceHistoryFlags) ->
 /// # Errors
 /// If the service does not exist, or if one of the versions is not in its history.
 pub(super) async fn run_diff(daemon: &Daemon, flags: &ServiceDiffFlags) -> anyhow::Result<Exit> {
-    print(&diff(&records(daemon, &flags.service).await?, flags)?)?;
+    let (mut records, names) = (records(daemon, &flags.service).await?, network_names(daemon).await?);
+    for attachment in records.iter_mut().flat_map(|record| &mut record.spec.task.networks) {
+        // A network that was removed has only its id.
+        if let Some(name) = names.get(&attachment.network) {
+            attachment.network.clone_from(name);
+        }
+    }
+    print(&diff(&records, flags)?)?;
     Ok(Exit::Done)
 }
 
 async fn records(daemon: &Daemon, word: &str) -> anyhow::Result<Vec<SpecRecord>> {
     let reply = daemon.control().get_service_history(pb::RefRequest { r#ref: word.to_owned() }).await?;
     Ok(reply.into_inner().specs.into_iter().map(SpecRecord::try_from).collect::<Result<_, _>>()?)
+}
+
+/// Returns the names of the swarm's networks by their ids.
+pub(crate) async fn network_names(daemon: &Daemon) -> anyhow::Result<BTreeMap<String, String>> {
+    let request = pb::ListObjectsRequest { kind: pb::ObjectKind::Network.into(), ..Default::default() };
+    let entries = collect(daemon.control().list_objects(request).await?.into_inner()).await?;
+    let networks = entries.into_iter().filter_map(|entry| entry.object);
+    Ok(networks.filter_map(|network| Some((id_text(&network.meta?.id), network.spec?.name))).collect())
 }
 
 fn state_word(records: &[SpecRecord], place: usize) -> &'static str {
@@ -126,7 +142,7 @@ fn diff(records: &[SpecRecord], flags: &ServiceDiffFlags) -> anyhow::Result<Stri
     let mut text = format!("--- version {}\n+++ version {}\n", from.spec_version, to.spec_version);
     for change in changes(&from.spec, &to.spec) {
         for (sign, value) in [('-', &change.old), ('+', &change.new)] {
-            text.extend(value.iter().map(|value| format!("{sign}{}: {value}\n", change.field())));
+            text.extend(value.iter().map(|value| format!("{sign}{}: {}\n", change.field(), short_text(value))));
         }
     }
     Ok(text)

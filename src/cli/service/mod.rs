@@ -15,7 +15,7 @@ mod command;
 pub(crate) mod conflict;
 pub(crate) mod create;
 pub(crate) mod edit;
-mod history;
+pub(crate) mod history;
 pub(crate) mod job;
 pub(crate) mod list;
 pub(crate) mod logs;

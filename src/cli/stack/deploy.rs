@@ -13,9 +13,8 @@ use super::files::{FileFlags, refuse_missing};
 use super::{list, plan, wait};
 use crate::cli::connect::Daemon;
 use crate::cli::error;
-use crate::cli::json::id_text;
-use crate::cli::list::collect;
 use crate::cli::output::{print, print_to_stderr};
+use crate::cli::service::history::network_names;
 use crate::cli::service::registry::{RegistryFlags, image_content};
 use crate::cli::wait::WaitFlags;
 use crate::exit::Exit;
@@ -111,14 +110,6 @@ pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<E
     plan::name_networks(&mut planned, &stack.spec, &network_names(daemon).await?);
     print(&plan::describe(&stack, &planned))?;
     Ok(Exit::Done)
-}
-
-/// Returns the names of the swarm's networks by their ids.
-async fn network_names(daemon: &Daemon) -> anyhow::Result<BTreeMap<String, String>> {
-    let request = pb::ListObjectsRequest { kind: pb::ObjectKind::Network.into(), ..Default::default() };
-    let entries = collect(daemon.control().list_objects(request).await?.into_inner()).await?;
-    let networks = entries.into_iter().filter_map(|entry| entry.object);
-    Ok(networks.filter_map(|network| Some((id_text(&network.meta?.id), network.spec?.name))).collect())
 }
 
 pub(super) async fn rollback(daemon: &Daemon, flags: &StackRollbackFlags) -> anyhow::Result<Exit> {

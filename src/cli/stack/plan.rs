@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use serde_json::Value;
 use skep_compose::Stack;
 use skep_proto::model::{Mode, PortConfig, PublishMode, ServiceSpec};
 use skep_proto::pb::{self, StackAction};
 
-use crate::cli::service::conflict::changes;
+use crate::cli::service::conflict::{changes, short_text};
 use crate::cli::service::list::without_digest;
 
 /// Returns a symbol and two verbs for an action, such as `+`, `create` and `Creating`. A plan shows
@@ -130,25 +129,6 @@ fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
         .into_iter()
         .map(|(field, is_new, text)| format!("{} {field}: {text}", if is_new { '+' } else { '-' }))
         .collect()
-}
-
-/// Formats a value and omits its empty parts. Also omits the ids of secrets and configs, because a
-/// new object gets its real id only when it is deployed.
-fn short_text(value: &Value) -> String {
-    match value {
-        Value::String(text) if !text.contains(char::is_control) => text.clone(),
-        Value::Object(fields) => {
-            let shown = fields
-                .iter()
-                .filter(|(key, part)| !part.is_null() && !["SecretID", "ConfigID"].contains(&key.as_str()));
-            let parts: Vec<String> = shown.map(|(key, part)| format!("{key}={}", short_text(part))).collect();
-            format!("{{{}}}", parts.join(" "))
-        }
-        Value::Array(items) if items.iter().any(Value::is_object) => {
-            items.iter().map(short_text).collect::<Vec<_>>().join(", ")
-        }
-        other => other.to_string(),
-    }
 }
 
 fn place(stack: &Stack, problem: &pb::StackProblem) -> String {
