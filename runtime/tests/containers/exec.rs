@@ -88,7 +88,7 @@ fn failed_exec_gives_the_same_exit_code_as_in_a_shell() {
             (command(&["nope"]), 127, "exec: \"nope\": executable file not found in $PATH"),
             (command(&["/etc/noexec"]), 126, "exec: \"/etc/noexec\": permission denied"),
             (command(&[]), 127, "exec: \"\": executable file not found in $PATH"),
-            (in_none, 127, "enter the working directory: No such file or directory (os error 2)"),
+            (in_none, 127, "enter the working directory /none: No such file or directory (os error 2)"),
         ];
         for (spec, expected, text) in cases {
             let Err(RuntimeError::Execute { code, reason, .. }) = runtime.exec(&id("a"), spec, OUTPUT).await else {

@@ -137,7 +137,8 @@ impl Init {
             }
             _ => (stage.text(), None),
         };
-        self.report(format!("{text}: {error}"), code)
+        let place = if stage == InitStage::EnterWorkdir { format!(" {}", self.config.workdir) } else { String::new() };
+        self.report(format!("{text}{place}: {error}"), code)
     }
 
     /// Reports a failure to the shim. Returns the exit code of this process.
