@@ -17,11 +17,10 @@ use rustix::process::{
 
 use super::fork_server::ShimDefaults;
 use super::init::Init;
-use super::options::OpenedMounts;
 use super::output::{OutputEvent, ProgramOutput, output_pipe};
 use super::process::{failed, open_cgroups, send_with, status_pair};
 use crate::cgroup;
-use crate::container::{ExecSpec, StreamSelection, TerminalSize};
+use crate::container::{ExecSpec, StreamSelection};
 use crate::shim::net;
 use crate::shim::protocol::{DATAGRAM_MAX, Failure, InitReport, ShimConfig, ShimReply};
 use crate::shim::sys::{self, Cloned};
@@ -372,18 +371,8 @@ impl ExecChild {
     /// init process.
     pub(super) fn run(self, config: ShimConfig, defaults: ShimDefaults, container: OwnedFd) -> ExitCode {
         let Self { spec, join_files, pipes, status, open_files } = self;
-        let mut init = Box::new(Init {
-            config,
-            defaults,
-            join_files,
-            pipes,
-            terminal_size: TerminalSize::default(),
-            status,
-            files: Vec::new(),
-            mounts: OpenedMounts::default(),
-            container: Some(container),
-            network: None,
-        });
+        let init = Init::new(config, defaults, join_files, pipes, status);
+        let mut init = Box::new(Init { container: Some(container), ..init });
         // The new process has inherited a blocked signal from the shim.
         sys::reset_signals();
         let restricted =

@@ -67,6 +67,29 @@ pub(super) struct Init {
 }
 
 impl Init {
+    /// Returns the data for a process that has opened nothing yet, and joins no existing namespace.
+    pub(super) fn new(
+        config: ShimConfig,
+        defaults: ShimDefaults,
+        join_files: Vec<File>,
+        pipes: [Option<OwnedFd>; 3],
+        status: OwnedFd,
+    ) -> Self {
+        let (terminal_size, files, mounts) = Default::default();
+        Self {
+            config,
+            defaults,
+            join_files,
+            pipes,
+            terminal_size,
+            status,
+            files,
+            mounts,
+            container: None,
+            network: None,
+        }
+    }
+
     /// Runs all steps and executes the program. If something fails, reports the error and returns
     /// the exit code.
     pub(super) fn run(mut self: Box<Self>) -> ExitCode {

@@ -14,11 +14,11 @@ use rustix::pipe::{PipeFlags, pipe_with};
 
 use super::fork_server::{self, ShimDefaults, SpawnRequest};
 use super::init::Init;
-use super::options::{self, OpenedMounts};
+use super::options;
 use super::output::{READ_MAX, output_pipe};
 use super::supervise::{InitProcess, Shim};
 use crate::cgroup::{self, ControlGroup, Version};
-use crate::container::{StdinMode, TerminalSize};
+use crate::container::StdinMode;
 use crate::shim::net;
 use crate::shim::protocol::{self, Failure, PIECE_MAX, ProcessId, ShimConfig, ShimReply, file, start_ticks};
 use crate::shim::sys::{self, Cloned};
@@ -117,18 +117,10 @@ fn create_container(
     let (near, far) = status_pair().map_err(failed("create a socket"))?;
     let cloned = options::clone_init(config.options(), network.is_some(), cgroups.unified.as_ref().map(AsFd::as_fd));
     match cloned.map_err(failed("clone the container's init"))? {
-        Cloned::Child => Ok(AfterClone::Init(Box::new(Init {
-            config,
-            defaults,
-            join_files: cgroups.join_files,
-            pipes: streams.program,
-            terminal_size: TerminalSize::default(),
-            status: far,
-            files: Vec::new(),
-            mounts: OpenedMounts::default(),
-            container: None,
-            network,
-        }))),
+        Cloned::Child => {
+            let init = Init::new(config, defaults, cgroups.join_files, streams.program, far);
+            Ok(AfterClone::Init(Box::new(Init { network, ..init })))
+        }
         Cloned::Parent(pid, pidfd) => {
             let child = InitProcess { pid, pidfd, outputs: streams.outputs, input: streams.input, status: near };
             Ok(AfterClone::Shim(Box::new((config, defaults, child))))
