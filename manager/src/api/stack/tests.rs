@@ -343,6 +343,7 @@ fn service_keeps_its_old_tasks_until_its_pre_start_job_has_succeeded() {
 #[test]
 fn plan_names_the_settings_that_have_no_effect() {
     let mut spec = replicated(1);
+    spec.task.container.image = "v1".to_owned();
     spec.task.placement.max_replicas_per_node = Some(1);
     let notice = |spec: &skep_proto::model::ServiceSpec| {
         let web = pb::StackService { spec: Some(spec.into()), dependencies: Vec::new() };
