@@ -10,7 +10,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags};
 use rustix::io::Errno;
 use skep_proto::disk::{allocate, create_private_dir, replace, sync_parent, wipe};
@@ -40,6 +42,7 @@ pub struct Files {
     dir: PathBuf,
     /// Encrypts the task list.
     key: ListKey,
+    encoder: Arc<Mutex<record::ListEncoder>>,
 }
 
 impl Files {
@@ -52,7 +55,7 @@ impl Files {
         let dir = vault.data_dir().join("agent");
         create_private_dir(&dir).map_err(|source| AgentError::Write { path: dir.clone(), source })?;
         let key = list_key::load_or_create(vault, role == NodeRole::Manager)?;
-        Ok(Self { dir, key })
+        Ok(Self { dir, key, encoder: Arc::default() })
     }
 
     /// Reads the task list. Returns an empty list if there is no file.
@@ -74,8 +77,8 @@ impl Files {
     /// If the disk is full or broken. After an error, the old list is still there.
     pub fn write_list(&self, list: &TaskList) -> Result<(), AgentError> {
         let path = self.list_path();
-        exchange(&path, &record::encode(list, &self.key, &random()))
-            .map_err(|source| AgentError::Write { path, source })
+        let bytes = self.encoder.lock().encode(list, &self.key, &random());
+        exchange(&path, &bytes).map_err(|source| AgentError::Write { path, source })
     }
 
     /// Returns an error if the disk has too little space to start a new task. This separate check

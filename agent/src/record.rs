@@ -3,7 +3,9 @@
 //! fields and still read files of this version. The file may be longer than the list. Bytes after
 //! the list are ignored.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Weak};
 
 use prost::Message;
 use ring::hmac;
@@ -12,6 +14,7 @@ use skep_proto::pb;
 use skep_proto::seal::{self, KEY_LEN, NONCE_LEN};
 use zeroize::Zeroizing;
 
+use crate::order::{Template, TemplateKey};
 use crate::worker::{TaskList, TaskRecord};
 
 /// Magic number of the file. The digit is the version of the format.
@@ -72,14 +75,58 @@ fn derive(key: &[u8; KEY_LEN], salt: &[u8]) -> Zeroizing<[u8; KEY_LEN]> {
 /// Never: the length of the digest is constant.
 #[must_use]
 pub fn encode(list: &TaskList, key: &[u8; KEY_LEN], salt: &[u8; SALT_LEN]) -> Vec<u8> {
-    let message = ListMessage {
-        templates: list.templates.iter().map(|template| (&**template).into()).collect(),
-        tasks: list.records.iter().map(Into::into).collect(),
-    };
-    let clear = Zeroizing::new(message.encode_to_vec());
-    // The key is used only once, so the nonce can be constant.
-    let body = seal::seal(&derive(key, salt), PURPOSE, [0; NONCE_LEN], &clear);
-    [MAGIC.as_slice(), salt, &(body.len() as u64).to_be_bytes(), &body].concat()
+    ListEncoder::default().encode(list, key, salt)
+}
+
+/// The first byte of each task in a [`ListMessage`]: field 2, with a length. *Source:* the encoding
+/// of Protocol Buffers.
+const TASK_KEY: u8 = 2 << 3 | 2;
+
+/// Estimated size of an encoded task in bytes.
+const TASK_BYTES: usize = 160;
+
+/// Encodes task lists. It keeps the encoded templates of the last list, because templates are large
+/// and rarely change.
+#[derive(Default)]
+pub(crate) struct ListEncoder(BTreeMap<TemplateKey, (Weak<Template>, Zeroizing<Vec<u8>>)>);
+
+/// Omits the templates, because they can contain passwords.
+impl fmt::Debug for ListEncoder {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("ListEncoder").finish_non_exhaustive()
+    }
+}
+
+impl ListEncoder {
+    /// Returns the same bytes as [`encode`].
+    pub(crate) fn encode(&mut self, list: &TaskList, key: &[u8; KEY_LEN], salt: &[u8; SALT_LEN]) -> Vec<u8> {
+        self.update_templates(&list.templates);
+        let templates = || list.templates.iter().map(|template| &self.0[&template.key()].1);
+        let length = templates().map(|bytes| bytes.len()).sum::<usize>() + list.records.len() * TASK_BYTES;
+        // Protobuf decodes a sequence of encoded lists as one list.
+        let mut clear = Zeroizing::new(Vec::with_capacity(length));
+        templates().for_each(|bytes| clear.extend_from_slice(bytes));
+        for record in &list.records {
+            clear.push(TASK_KEY);
+            RecordMessage::from(record).encode_length_delimited(&mut *clear).expect("a vector grows as needed");
+        }
+        // The key is used only once, so the nonce can be constant.
+        let body = seal::seal(&derive(key, salt), PURPOSE, [0; NONCE_LEN], &clear);
+        [MAGIC.as_slice(), salt, &(body.len() as u64).to_be_bytes(), &body].concat()
+    }
+
+    /// Encodes the new templates, and forgets the unused ones.
+    fn update_templates(&mut self, templates: &[Arc<Template>]) {
+        let mut before = std::mem::take(&mut self.0);
+        for template in templates {
+            let known = before.remove(&template.key()).filter(|(old, _)| old.as_ptr() == Arc::as_ptr(template));
+            let entry = known.unwrap_or_else(|| {
+                let message = ListMessage { templates: vec![(&**template).into()], tasks: Vec::new() };
+                (Arc::downgrade(template), Zeroizing::new(message.encode_to_vec()))
+            });
+            self.0.insert(template.key(), entry);
+        }
+    }
 }
 
 /// Decodes a task list.
@@ -144,7 +191,6 @@ mod tests {
 
     use super::*;
     use crate::assignment::TaskAssignment;
-    use crate::order::Template;
 
     const KEY: [u8; KEY_LEN] = [3; KEY_LEN];
 
@@ -177,6 +223,17 @@ mod tests {
     fn decoded_task_list_is_equal_to_the_encoded_list() {
         assert_eq!(decode(&encoded(&list()), &KEY).unwrap(), list());
         assert_eq!(decode(&encoded(&TaskList::default()), &KEY).unwrap(), TaskList::default());
+    }
+
+    #[test]
+    fn encoder_notices_a_replaced_template_and_forgets_an_unused_one() {
+        let (mut encoder, mut list) = (ListEncoder::default(), list());
+        let mut round_trip = |list: &TaskList| decode(&encoder.encode(list, &KEY, &[9; SALT_LEN]), &KEY).unwrap();
+        assert_eq!([round_trip(&list), round_trip(&list)], [list.clone(), list.clone()]);
+        Arc::make_mut(&mut list.templates[0]).service_name = "other".to_owned();
+        assert_eq!(round_trip(&list), list);
+        assert_eq!(round_trip(&TaskList::default()), TaskList::default());
+        assert!(encoder.0.is_empty());
     }
 
     #[test]

@@ -369,7 +369,7 @@ fn record(task: TaskId, held: &WorkerTask) -> TaskRecord {
     let WorkerTask { machine, slot, template } = held;
     let (desired, generation) = (machine.desired(), machine.generation());
     let assignment = TaskAssignment { task, template: *template, slot: *slot, desired, generation };
-    TaskRecord { assignment, status: machine.status() }
+    TaskRecord { assignment, status: machine.stored_status() }
 }
 
 mod fence;

@@ -120,8 +120,16 @@ impl TaskMachine {
     /// Returns the status to report to the managers.
     #[must_use]
     pub fn status(&self) -> TaskStatus {
-        let mut status = TaskStatus::new(self.state, self.since, state_text(self.state));
-        status.error = self.error.clone();
+        TaskStatus { message: state_text(self.state).into(), ..self.stored_status() }
+    }
+
+    /// Returns the status for the task list. It has no message, because that follows from the state.
+    #[must_use]
+    pub fn stored_status(&self) -> TaskStatus {
+        let mut status = TaskStatus::new(self.state, self.since, "");
+        if !self.error.is_empty() {
+            status.error = self.error.clone();
+        }
         status.exit_code = self.exit_code;
         if let Some(run) = &self.run {
             status.pid = if self.state == TaskState::Running { run.pid } else { 0 };

@@ -68,14 +68,17 @@ impl TryFrom<pb::TaskStatus> for TaskStatus {
 
 impl From<&TaskStatus> for pb::TaskStatus {
     fn from(status: &TaskStatus) -> Self {
+        // Most texts are empty. With AVX-512, copying an empty text is slower than copying a short
+        // one, because its address is not mapped.
+        let copy = |text: &str| if text.is_empty() { String::new() } else { text.to_owned() };
         Self {
             state: pb::TaskState::from(status.state).into(),
             at: status.at.0,
-            message: status.message.to_string(),
-            error: status.error.to_string(),
+            message: copy(&status.message),
+            error: copy(&status.error),
             exit_code: status.exit_code,
             pid: status.pid,
-            container_id: status.container_id.to_string(),
+            container_id: copy(&status.container_id),
             applied_at: status.applied_at.0,
             ports: status.ports.iter().map(Into::into).collect(),
             running_since: moment_ms(status.running_since),
