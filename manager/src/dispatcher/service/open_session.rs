@@ -10,7 +10,8 @@ use skep_proto::model::{ClusterEpoch, Moment, NodeId};
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as FromAgent;
 use skep_proto::pb::manager_message::Message as ToAgent;
-use tokio::sync::watch;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::WatchStream;
 use tonic::Streaming;
 
 use super::super::allowance::price;
@@ -20,6 +21,7 @@ use super::super::node_monitor::{SessionEnd, SessionEvent};
 use super::super::registry::SessionHandle;
 use super::super::session::say;
 use super::super::session_queue::{SessionAction, SessionQueue, with_timestamps};
+use super::super::settings::SessionSettings;
 use super::{AgentStream, Dispatcher, Outgoing, TermChannels, with_epoch_proof, with_removal_proof};
 use crate::limits::REFUSAL_PRICE;
 use crate::store::{ChangedTasks, Watch};
@@ -66,8 +68,10 @@ pub(super) struct OpenSession {
     inbound: Streaming<pb::AgentMessage>,
     out: Outgoing,
     watch: Watch,
-    commits: watch::Receiver<u64>,
-    confirmations: watch::Receiver<u64>,
+    // A stream stays registered between two events, so a heartbeat does not touch these channels.
+    commits: WatchStream<u64>,
+    confirmations: WatchStream<u64>,
+    settings: WatchStream<SessionSettings>,
 }
 
 impl OpenSession {
@@ -99,8 +103,9 @@ impl OpenSession {
             was_over_allowance: false,
             node: stream.node,
             watch,
-            commits: handle.commits(),
-            confirmations: handle.confirmations(),
+            commits: WatchStream::from_changes(handle.commits()),
+            confirmations: WatchStream::from_changes(handle.confirmations()),
+            settings: WatchStream::from_changes(channels.settings.clone()),
             dispatcher: stream.dispatcher.clone(),
             handle,
             channels,
@@ -161,16 +166,16 @@ impl OpenSession {
                 refresh(&mut self.queue, &self.dispatcher, self.node, &self.watch.changed_tasks());
                 None
             }
-            Ok(()) = self.commits.changed(), if idle => {
-                self.queue.acknowledge_report(*self.commits.borrow_and_update());
+            Some(report) = self.commits.next(), if idle => {
+                self.queue.acknowledge_report(report);
                 None
             }
-            Ok(()) = self.confirmations.changed(), if idle => {
-                self.queue.confirm_leadership(*self.confirmations.borrow_and_update(), &self.dispatcher.store.read());
+            Some(seq) = self.confirmations.next(), if idle => {
+                self.queue.confirm_leadership(seq, &self.dispatcher.store.read());
                 None
             }
-            Ok(()) = self.channels.settings.changed(), if idle => {
-                self.queue.apply_settings(&self.channels.settings.borrow_and_update());
+            Some(settings) = self.settings.next(), if idle => {
+                self.queue.apply_settings(&settings);
                 refresh(&mut self.queue, &self.dispatcher, self.node, &ChangedTasks::Unknown);
                 None
             }
