@@ -6,22 +6,23 @@
 //! the container's namespace needs no connection tracking:
 //! ```text
 //! table ip skep-alias {
-//!   chain output { hook output: ip daddr 127.0.0.11 th dport 53    th dport set 61053
-//!                               ip saddr 127.0.0.11 th sport 61053 th sport set 53
-//!                               ip saddr 127.0.0.11 icmp type 3 @th,240,16 61053 @th,240,16 set 53 }
+//!   chain output { hook output: ip saddr 127.0.0.11 icmp type 3 @th,240,16 61053 @th,240,16 set 53
+//!                               ip protocol != tcp ip protocol != udp accept
+//!                               ip daddr 127.0.0.11 th dport 53    th dport set 61053
+//!                               ip saddr 127.0.0.11 th sport 61053 th sport set 53 }
 //! }
 //! ```
 //! The checksums of TCP and UDP stay unchanged, because the loopback interface never checks them.
-//! The last rule is optional.
+//! The first rule is optional.
 
 use std::net::Ipv4Addr;
 
-use super::netlink::wire::{NLM_F_CREATE, NLM_F_EXCL};
+use super::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use super::netlink::{Attributes, Message};
 use super::nftables::wire::{
-    NF_INET_LOCAL_OUT, NFT_MSG_NEWCHAIN, NFT_MSG_NEWRULE, NFT_MSG_NEWTABLE, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME,
-    NFTA_CHAIN_TABLE, NFTA_CHAIN_TYPE, NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY, NFTA_LIST_ELEM, NFTA_RULE_CHAIN,
-    NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_TABLE_NAME, message, value,
+    NF_ACCEPT, NF_INET_LOCAL_OUT, NFT_MSG_NEWCHAIN, NFT_MSG_NEWRULE, NFT_MSG_NEWTABLE, NFTA_CHAIN_HOOK,
+    NFTA_CHAIN_NAME, NFTA_CHAIN_TABLE, NFTA_CHAIN_TYPE, NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY, NFTA_LIST_ELEM,
+    NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_TABLE_NAME, message, value, verdict,
 };
 
 const TABLE: &str = "skep-alias";
@@ -51,27 +52,32 @@ pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16, is_silent: bool
     let hook = Attributes::new().be32(NFTA_HOOK_HOOKNUM, NF_INET_LOCAL_OUT).be32(NFTA_HOOK_PRIORITY, LAST);
     let chain = Attributes::new().text(NFTA_CHAIN_TABLE, TABLE).text(NFTA_CHAIN_NAME, CHAIN);
     let chain = chain.nest(NFTA_CHAIN_HOOK, &hook).text(NFTA_CHAIN_TYPE, "filter");
-    let (tcp, udp) = (6, 17);
-    let rules = [tcp, udp].into_iter().flat_map(|protocol| {
-        [
-            change_port(protocol, DESTINATION, address, (alias, port)),
-            change_port(protocol, SOURCE, address, (port, alias)),
-        ]
-    });
-    let rules = rules.chain((!is_silent).then(|| report_refusals(address, (port, alias))));
+    let rules = (!is_silent).then(|| report_refusals(address, (port, alias))).into_iter().chain([
+        accept_other_protocols(),
+        change_port(DESTINATION, address, (alias, port)),
+        change_port(SOURCE, address, (port, alias)),
+    ]);
     [table, message(NFT_MSG_NEWCHAIN, NLM_F_CREATE, &chain)].into_iter().chain(rules).collect()
+}
+
+/// Returns the rule that ends the chain for packets without ports.
+fn accept_other_protocols() -> Message {
+    let (tcp, udp, verdict_register, differs) = (6, 17, 0, 1);
+    let loaded = add(Attributes::new(), "payload", &place(PROTOCOL, 1).be32(1, REGISTER));
+    let list = [tcp, udp].into_iter().fold(loaded, |list, protocol| {
+        add(list, "cmp", &Attributes::new().be32(1, REGISTER).be32(2, differs).nest(3, &value(&[protocol])))
+    });
+    rule(&add(list, "immediate", &Attributes::new().be32(1, verdict_register).nest(2, &verdict(NF_ACCEPT, None))))
 }
 
 /// Returns the rule that changes the source port or the destination port of a packet from `old` to
 /// `new`.
 fn change_port(
-    protocol: u8,
     (address_field, port_field): (HeaderField, HeaderField),
     address: Ipv4Addr,
     (old, new): (u16, u16),
 ) -> Message {
     let list = require(Attributes::new(), address_field, 4, &address.octets());
-    let list = require(list, PROTOCOL, 1, &[protocol]);
     let list = require(list, port_field, 2, &old.to_be_bytes());
     let list = add(list, "immediate", &Attributes::new().be32(1, REGISTER).nest(2, &value(&new.to_be_bytes())));
     rule(&add(list, "payload", &place(port_field, 2).be32(5, REGISTER)))
@@ -107,5 +113,5 @@ fn require(list: Attributes, field: HeaderField, length: u32, bytes: &[u8]) -> A
 
 fn rule(expressions: &Attributes) -> Message {
     let rule = Attributes::new().text(NFTA_RULE_TABLE, TABLE).text(NFTA_RULE_CHAIN, CHAIN);
-    message(NFT_MSG_NEWRULE, NLM_F_CREATE, &rule.nest(NFTA_RULE_EXPRESSIONS, expressions))
+    message(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, &rule.nest(NFTA_RULE_EXPRESSIONS, expressions))
 }
