@@ -386,8 +386,10 @@ SECTIONS {
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$9*
  .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$8*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$2*
+ .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$33*
  .text._ZN2h25proto7streams7streams7Actions3*
  .text._ZN3std4sync4o*
+ .text._ZN3std6thread5*
  .text._ZN44*
  .text._ZN4core3ops8function6FnOnce9*
  .text._ZN4core3ptr117drop_in_place$LT$core..option..Option$LT$t*
@@ -396,12 +398,10 @@ SECTIONS {
  .text._ZN4core3ptr42drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr46drop_in_place$LT$h2*
- .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr49drop_in_place$LT$http..h*
  .text._ZN4core3ptr51drop_in_place$LT$c*
- .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr52drop_in_place$LT$c*
- .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
+ .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr57drop_in_place$LT$t*
  .text._ZN4core3ptr59drop_in_place$LT$c*
  .text._ZN4core3ptr60drop_in_place$LT$c*
@@ -411,34 +411,34 @@ SECTIONS {
  .text._ZN4core3ptr83drop_in_place$LT$alloc..vec..Vec$LT$clap_builder..u*
  .text._ZN4core3ptr99drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3str21_$LT$impl$u20$str$GT$12*
- .text._ZN4core5error5Error6*
+ .text._ZN4core5error5Error5*
  .text._ZN4http10extensions10Extensions6r*
  .text._ZN4http6header3map15*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$11try_i*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$15*
  .text._ZN4skep3cli4args3*
  .text._ZN4skep3cli4m*
+ .text._ZN4skep3cli6misuse1*
+ .text._ZN4skep3cli8*
  .text._ZN4sl*
- .text._ZN5alloc11collections5btree3map2*
+ .text._ZN5alloc11collections5btree3map25BTreeMap$LT$K$C$V$C$A$GT$6i*
+ .text._ZN5alloc11collections5btree3map25I*
  .text._ZN5alloc3vec16i*
  .text._ZN5bytes5*
- .text._ZN5prost7message7Message6d*
  .text._ZN5prost8encoding6*
  .text._ZN5prost8encoding93*
  .text._ZN5prost8encoding9btree_map1*
  .text._ZN5prost8encoding9btree_map6*
- .text._ZN5tokio4sync4mpsc4list11Tx$LT$T$GT$5*
- .text._ZN5tonic7request16Request$LT$T$GT$1*
+ .text._ZN5tokio7runtime2io6*
  .text._ZN67_$LT$a*
  .text._ZN69_$LT$skep_proto..pb..R*
  .text._ZN70_$LT$alloc..v*
  .text._ZN71_$LT$skep.*
  .text._ZN73_$LT$skep.*
- .text._ZN74_$LT$skep..u*
+ .text._ZN74_$LT$skep.*
  .text._ZN75_$LT$$*
  .text._ZN75_$LT$skep..cli..l*
  .text._ZN76_$LT$skep..cli..l*
- .text._ZN77_$LT$b*
  .text._ZN77_$LT$skep.*
  .text._ZN79_$LT$a*
  .text._ZN79_$LT$skep..cli..v*
@@ -455,20 +455,21 @@ SECTIONS {
  .text._ZN85_$LT$skep..cli..c*
  .text._ZN86_$LT$a*
  .text._ZN86_$LT$skep..cli..container..r*
- .text._ZN86_$LT$skep..cli..container..s*
  .text._ZN86_$LT$skep..cli..i*
  .text._ZN87_$LT$tokio..i*
  .text._ZN89_$LT$t*
+ .text._ZN8c*
  .text._ZN90_$LT$skep..cli..c*
  .text._ZN90_$LT$skep..cli..image..c*
  .text._ZN91_$LT$h2*
+ .text._ZN91_$LT$skep..cli..o*
  .text._ZN92_$LT$hyper.*
  .text._ZN92_$LT$skep..cli..c*
  .text._ZN93_$LT$h*
  .text._ZN93_$LT$skep..cli..con*
  .text._ZN94_$LT$alloc..collections..v*
  .text._ZN94_$LT$skep..cli..o*
- .text._ZN98_$LT$a*
+ .text._ZN98_$LT$h*
  .text._ZN99*
  .text._ZN9hashbrown3map28HashMap$LT$K$C$V$C$S$C$A$GT$6i*
  .text.unlikely._ZN3s*
@@ -703,8 +704,8 @@ SECTIONS {
  .text._ZN*
 )
 *.parking_lot.*(
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock1*
- .text.unlikely._ZN11parking_lot9*
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock14*
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
  .text.unlikely._ZN3*
 )
 *.parking_lot_core.*(
@@ -969,37 +970,38 @@ SECTIONS {
 *.skep.*(
  .text._ZN101_$LT$h*
  .text._ZN102_$LT$c*
+ .text._ZN102_$LT$h*
+ .text._ZN102_$LT$t*
  .text._ZN103_$LT$alloc..vec..into_iter..IntoIter$LT$T$C$A$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
  .text._ZN103_$LT$t*
- .text._ZN104_$LT$a*
  .text._ZN104_$LT$hyper..s*
  .text._ZN104_$LT$t*
  .text._ZN105_$LT$skep_*
- .text._ZN108*
- .text._ZN10serde_core3ser1*
+ .text._ZN109_$LT$f*
+ .text._ZN10serde_core3*
  .text._ZN10serde_json3*
+ .text._ZN10skep_proto2pb12i*
  .text._ZN10skep_proto3*
- .text._ZN10t*
+ .text._ZN10tokio_util4u*
+ .text._ZN10tokio_util5*
  .text._ZN110_$LT$f*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$12c*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$13*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$14*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$17*
- .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5*
- .text._ZN113_$LT$tracing_subscriber..layer..layered..Layered$LT$L$C$S$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$2*
+ .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5ev*
  .text._ZN115*
- .text._ZN116_$LT$s*
+ .text._ZN116*
  .text._ZN117*
  .text._ZN119_$LT$tok*
  .text._ZN11skep_engine5*
  .text._ZN11skep_engine9container3run4*
- .text._ZN120*
- .text._ZN122_$LT$f*
+ .text._ZN122*
+ .text._ZN124_$LT$tracing_subscriber..fmt..fmt_layer..Layer$LT$S$C$N$C$E$C$W$GT$$u20$as$u20$tracing_subscriber..layer..Layer$LT$S$GT$$GT$8on_ev*
  .text._ZN12futures_util6s*
- .text._ZN12skep_manager3net17*
+ .text._ZN12skep_manager3net1*
  .text._ZN12skep_manager3run7manager7Manager1*
  .text._ZN12skep_manager3run7manager7Manager5*
- .text._ZN12skep_manager4raft3run4Raft5*
  .text._ZN12skep_manager5store3run5Store7*
  .text._ZN12skep_manager5store3run7*
  .text._ZN12skep_manager7forward7service16*
@@ -1014,9 +1016,9 @@ SECTIONS {
  .text._ZN142*
  .text._ZN146*
  .text._ZN16*
- .text._ZN18tracing_subscriber3fmt9*
- .text._ZN18tracing_subscriber6filter3env7*
- .text._ZN18tracing_subscriber6filter3env9EnvFilter12*
+ .text._ZN18tracing_subscriber3fmt3*
+ .text._ZN18tracing_subscriber5*
+ .text._ZN18tracing_subscriber6*
  .text._ZN24*
  .text._ZN257_$LT$$LT$skep_proto..pb..local_server..LocalServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..SwarmI*
  .text._ZN264*
@@ -1025,11 +1027,11 @@ SECTIONS {
  .text._ZN2h25proto7streams10prioritize10Prioritize1*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$12*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$13*
- .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$13*
+ .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$1*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$3*
  .text._ZN2h26*
  .text._ZN36*
- .text._ZN3std6*
+ .text._ZN3std2o*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$6*
  .text._ZN4core3o*
  .text._ZN4core3ptr101drop_in_place$LT$skep_manager..ru*
@@ -1045,8 +1047,10 @@ SECTIONS {
  .text._ZN4core3ptr132drop_in_place$LT$tokio_*
  .text._ZN4core3ptr136drop_in_place$LT$h2..proto..streams..streams..Streams$LT$hyper..proto..h2..SendBuf$LT$bytes..bytes..Bytes$GT$$C$h2..s*
  .text._ZN4core3ptr138drop_in_place$LT$h2..proto..connection..ConnectionInner$LT$h2..s*
+ .text._ZN4core3ptr139drop_in_place$LT$s*
  .text._ZN4core3ptr139drop_in_place$LT$tok*
  .text._ZN4core3ptr141drop_in_place$LT$skep..daemon..membership..i*
+ .text._ZN4core3ptr142drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr143drop_in_place$LT$skep..daemon..membership..i*
  .text._ZN4core3ptr143drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_a*
  .text._ZN4core3ptr143drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_d*
@@ -1060,6 +1064,7 @@ SECTIONS {
  .text._ZN4core3ptr154drop_in_place$LT$hy*
  .text._ZN4core3ptr154drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr154drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr156drop_in_place$LT$a*
  .text._ZN4core3ptr159drop_in_place$LT$$*
  .text._ZN4core3ptr161drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$h*
@@ -1067,6 +1072,7 @@ SECTIONS {
  .text._ZN4core3ptr167drop_in_place$LT$t*
  .text._ZN4core3ptr168drop_in_place$LT$skep.*
  .text._ZN4core3ptr170drop_in_place$LT$s*
+ .text._ZN4core3ptr173drop_in_place$LT$t*
  .text._ZN4core3ptr177drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr180drop_in_place$LT$c*
  .text._ZN4core3ptr180drop_in_place$LT$skep_manager..net..run..L*
@@ -1085,7 +1091,7 @@ SECTIONS {
  .text._ZN4core3ptr222drop_in_place$LT$h*
  .text._ZN4core3ptr228drop_in_place$LT$$LT$f*
  .text._ZN4core3ptr230drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
- .text._ZN4core3ptr231drop_in_place$LT$skep.*
+ .text._ZN4core3ptr231drop_in_place$LT$s*
  .text._ZN4core3ptr232drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$skep..d*
  .text._ZN4core3ptr232drop_in_place$LT$h*
  .text._ZN4core3ptr235drop_in_place$LT$s*
@@ -1096,6 +1102,7 @@ SECTIONS {
  .text._ZN4core3ptr248drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr252drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..I*
  .text._ZN4core3ptr261drop_in_place$LT$c*
+ .text._ZN4core3ptr264drop_in_place$LT$a*
  .text._ZN4core3ptr272drop_in_place$LT$tokio..runtime..task..core..Stage$LT$tokio..runtime..blocking..task..BlockingTask$LT$skep.*
  .text._ZN4core3ptr276drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr286drop_in_place$LT$h2*
@@ -1106,6 +1113,7 @@ SECTIONS {
  .text._ZN4core3ptr300drop_in_place$LT$h2*
  .text._ZN4core3ptr303drop_in_place$LT$a*
  .text._ZN4core3ptr311drop_in_place$LT$a*
+ .text._ZN4core3ptr312drop_in_place$LT$tok*
  .text._ZN4core3ptr325*
  .text._ZN4core3ptr329drop_in_place$LT$$*
  .text._ZN4core3ptr343drop_in_place$LT$$*
@@ -1124,27 +1132,28 @@ SECTIONS {
  .text._ZN4core3ptr404drop_in_place$LT$t*
  .text._ZN4core3ptr407*
  .text._ZN4core3ptr41drop_in_place$LT$r*
- .text._ZN4core3ptr422*
+ .text._ZN4core3ptr422drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr42drop_in_place$LT$h2*
  .text._ZN4core3ptr42drop_in_place$LT$t*
  .text._ZN4core3ptr430*
  .text._ZN4core3ptr432*
  .text._ZN4core3ptr436drop_in_place$LT$a*
+ .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr48drop_in_place$LT$h*
- .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..F*
  .text._ZN4core3ptr497*
  .text._ZN4core3ptr50drop_in_place$LT$skep..d*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
- .text._ZN4core3ptr512*
+ .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr52drop_in_place$LT$hyper..b*
  .text._ZN4core3ptr52drop_in_place$LT$skep_e*
- .text._ZN4core3ptr53drop_in_place$LT$t*
- .text._ZN4core3ptr54drop_in_place$LT$skep_proto..m*
+ .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
+ .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..l*
  .text._ZN4core3ptr55drop_in_place$LT$skep_manager..net..run..A*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
  .text._ZN4core3ptr56drop_in_place$LT$skep_manager..ra*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..c*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..n*
+ .text._ZN4core3ptr579*
  .text._ZN4core3ptr57drop_in_place$LT$h*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr59drop_in_place$LT$skep_m*
@@ -1158,7 +1167,7 @@ SECTIONS {
  .text._ZN4core3ptr67drop_in_place$LT$skep_a*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr710*
- .text._ZN4core3ptr71drop_in_place$LT$skep_engine..r*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_engine..registry..r*
  .text._ZN4core3ptr71drop_in_place$LT$skep_m*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr74drop_in_place$LT$tr*
@@ -1179,7 +1188,7 @@ SECTIONS {
  .text._ZN4core3ptr91drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr92drop_in_place$LT$skep_m*
  .text._ZN4core3ptr93drop_in_place$LT$skep..daemon..d*
- .text._ZN4core3ptr94drop_in_place$LT$skep..daemon..m*
+ .text._ZN4core3ptr94drop_in_place$LT$skep..d*
  .text._ZN4core3ptr96drop_in_place$LT$skep..d*
  .text._ZN4core3ptr96drop_in_place$LT$skep_*
  .text._ZN4core3ptr98drop_in_place$LT$skep.*
@@ -1195,9 +1204,7 @@ SECTIONS {
  .text._ZN4skep6daemon10membership10Membership1*
  .text._ZN4skep6daemon10membership10Membership8*
  .text._ZN4skep6daemon10membership11*
- .text._ZN4skep6daemon10membership12pending_join4*
  .text._ZN4skep6daemon10membership12pending_join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$1*
- .text._ZN4skep6daemon10membership12pending_join6*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore4*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore6*
  .text._ZN4skep6daemon10membership4join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$16*
@@ -1218,11 +1225,7 @@ SECTIONS {
  .text._ZN4skep6daemon3run3*
  .text._ZN4skep6daemon3run4*
  .text._ZN4skep6daemon3run6*
- .text._ZN4skep6daemon4disk10*
- .text._ZN4skep6daemon4disk11w*
- .text._ZN4skep6daemon4disk12*
- .text._ZN4skep6daemon4disk8*
- .text._ZN4skep6daemon4disk9*
+ .text._ZN4skep6daemon4d*
  .text._ZN4skep6daemon4gate4Gate3*
  .text._ZN4skep6daemon6docker10serve_unix28_$u7b$$u7b$closure$u7d$$u7d$1*
  .text._ZN4skep6daemon6docker15D*
@@ -1235,16 +1238,15 @@ SECTIONS {
  .text._ZN4skep6daemon7service5swarm1*
  .text._ZN4skep6daemon7service5swarm5*
  .text._ZN4skep6daemon7service5swarm9*
+ .text._ZN4skep6daemon7t*
  .text._ZN4skep6daemon8deadline13with_deadline1*
  .text._ZN4skep9*
  .text._ZN50_$LT$$R*
  .text._ZN50_$LT$T*
- .text._ZN5alloc11collections5btree3m*
+ .text._ZN5alloc11collections5btree3*
  .text._ZN5alloc11collections5btree6*
  .text._ZN5alloc4*
  .text._ZN5hyper5proto2h26s*
- .text._ZN5hyper6server4conn5http2*
- .text._ZN5prost7*
  .text._ZN5prost8encoding1*
  .text._ZN5prost8encoding5bytes5*
  .text._ZN5tokio3net3tcp8listener11TcpListener6*
@@ -1254,10 +1256,11 @@ SECTIONS {
  .text._ZN5tokio7runtime4*
  .text._ZN5tokio7runtime7r*
  .text._ZN5tokio7runtime8*
- .text._ZN5tokio7runtime9scheduler12*
+ .text._ZN5tokio7runtime9*
  .text._ZN5tonic4*
  .text._ZN5tonic5codec6decode18Streaming$LT$T$GT$3*
  .text._ZN5tonic6s*
+ .text._ZN5tonic7request16Request$LT$T$GT$1*
  .text._ZN5tonic8response17Response$LT$T$GT$9*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$11e*
@@ -1272,6 +1275,7 @@ SECTIONS {
  .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$7*
  .text._ZN76_$LT$skep..d*
  .text._ZN76_$LT$tr*
+ .text._ZN78_$LT$tokio..s*
  .text._ZN79_$LT$se*
  .text._ZN79_$LT$skep_runtime..i*
  .text._ZN79_$LT$tr*
@@ -1284,20 +1288,23 @@ SECTIONS {
  .text._ZN82_$LT$t*
  .text._ZN83_$LT$h*
  .text._ZN83_$LT$skep..d*
- .text._ZN83_$LT$tonic_prost..codec..ProstD*
+ .text._ZN83_$LT$t*
  .text._ZN84_$LT$skep_manager..r*
  .text._ZN87*
  .text._ZN88_$LT$t*
  .text._ZN89_$LT$skep_e*
  .text._ZN89_$LT$skep_m*
  .text._ZN91_$LT$se*
+ .text._ZN92_$LT$h2*
  .text._ZN92_$LT$skep..d*
  .text._ZN93_$LT$skep..d*
  .text._ZN93_$LT$t*
  .text._ZN94_$LT$tokio_rustls..s*
  .text._ZN95_$LT$hyper..co*
+ .text._ZN95_$LT$skep..cli..d*
  .text._ZN96_$LT$t*
  .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$19*
+ .text._ZN98_$LT$a*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$10swarm_i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$12i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$4*
@@ -1536,7 +1543,7 @@ SECTIONS {
  .text._ZN93_$LT$h*
  .text._ZN95*
  .text._ZN96_$LT$tokio..r*
- .text._ZN97*
+ .text._ZN97_$LT$t*
  .text._ZN98_$LT$a*
  .text._ZN98_$LT$t*
  .text._ZN99*
@@ -1659,6 +1666,7 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher8s*
  .text._ZN12skep_manager10dispatcher9*
  .text._ZN12skep_manager10membership11*
+ .text._ZN12skep_manager10membership13*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule3*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule7*
  .text._ZN12skep_manager10membership3*
@@ -1793,6 +1801,7 @@ SECTIONS {
  .text._ZN4core3ptr203*
  .text._ZN4core3ptr212*
  .text._ZN4core3ptr215drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..B*
+ .text._ZN4core3ptr217drop_in_place$LT$$LP$s*
  .text._ZN4core3ptr217drop_in_place$LT$$u*
  .text._ZN4core3ptr222drop_in_place$LT$tok*
  .text._ZN4core3ptr227drop_in_place$LT$$*
@@ -2242,7 +2251,7 @@ SECTIONS {
  .text._ZN4core3ptr77drop_in_place$LT$a*
  .text._ZN4core3ptr78*
  .text._ZN4core3ptr79drop_in_place$LT$a*
- .text._ZN4core3ptr79drop_in_place$LT$skep_runtime..network..mesh..t*
+ .text._ZN4core3ptr79drop_in_place$LT$s*
  .text._ZN4core3ptr81drop_in_place$LT$s*
  .text._ZN4core3ptr83drop_in_place$LT$c*
  .text._ZN4core3ptr86drop_in_place$LT$a*
@@ -2559,26 +2568,22 @@ SECTIONS {
  .text._ZN100_$LT$skep..cli..s*
  .text._ZN101*
  .text._ZN102_$LT$skep..cli..c*
+ .text._ZN102_$LT$skep..cli..service..n*
  .text._ZN102_$LT$skep..cli..service..option_lists..OptionL*
- .text._ZN102_$LT$skep..cli..service..p*
+ .text._ZN102_$LT$skep..cli..service..placement..PlacementL*
  .text._ZN102_$LT$skep..cli..service..s*
- .text._ZN103_$LT$a*
- .text._ZN103_$LT$futures_util..future..s*
- .text._ZN103_$LT$h*
- .text._ZN103_$LT$skep..cli..c*
+ .text._ZN103*
  .text._ZN104_$LT$c*
  .text._ZN104_$LT$hyper.*
  .text._ZN104_$LT$skep..cli..container..cr*
  .text._ZN105_$LT$s*
  .text._ZN106*
  .text._ZN109_$LT$a*
- .text._ZN10serde_core2*
- .text._ZN10serde_core3ser5impls81*
- .text._ZN10serde_json2de1*
- .text._ZN10serde_json2de21Deserializer$LT$R$GT$12*
- .text._ZN10serde_json2de21Deserializer$LT$R$GT$13*
- .text._ZN10serde_json2de21Deserializer$LT$R$GT$7*
+ .text._ZN10serde_core2de5*
+ .text._ZN10serde_core2de9M*
+ .text._ZN10serde_json2*
  .text._ZN10serde_json5value2de8*
+ .text._ZN10serde_json5value8*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$10swarm_i*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$11*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$4*
@@ -2587,36 +2592,29 @@ SECTIONS {
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$11get_s*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$13*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$14c*
+ .text._ZN10tokio_util4sync4mpsc19P*
  .text._ZN112*
  .text._ZN121_$LT$h*
  .text._ZN125*
+ .text._ZN12futures_util6future6future9*
  .text._ZN130*
  .text._ZN132*
- .text._ZN137_$LT$a*
+ .text._ZN137_$LT$alloc..v*
  .text._ZN14*
  .text._ZN15*
- .text._ZN175*
  .text._ZN182*
- .text._ZN20*
- .text._ZN29*
- .text._ZN2h25proto1*
- .text._ZN2h25proto7streams5store1*
- .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$15*
- .text._ZN2h25proto7streams7streams2*
- .text._ZN2h25proto7streams7streams3*
+ .text._ZN2h25proto7streams5*
  .text._ZN2h25proto7streams7streams7*
+ .text._ZN2h25s*
  .text._ZN3std2io1*
  .text._ZN3std2io5impls70*
- .text._ZN3std2o*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$8*
  .text._ZN4core3ptr104drop_in_place$LT$h*
- .text._ZN4core3ptr104drop_in_place$LT$skep.*
  .text._ZN4core3ptr106drop_in_place$LT$core..o*
  .text._ZN4core3ptr107drop_in_place$LT$skep..c*
  .text._ZN4core3ptr109drop_in_place$LT$st*
- .text._ZN4core3ptr110drop_in_place$LT$skep..cli..l*
+ .text._ZN4core3ptr110drop_in_place$LT$skep..c*
  .text._ZN4core3ptr121drop_in_place$LT$tokio..n*
- .text._ZN4core3ptr125drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..sync..m*
  .text._ZN4core3ptr127drop_in_place$LT$a*
  .text._ZN4core3ptr127drop_in_place$LT$s*
@@ -2625,6 +2623,7 @@ SECTIONS {
  .text._ZN4core3ptr136drop_in_place$LT$h*
  .text._ZN4core3ptr137drop_in_place$LT$h*
  .text._ZN4core3ptr138drop_in_place$LT$h*
+ .text._ZN4core3ptr166drop_in_place$LT$hy*
  .text._ZN4core3ptr166drop_in_place$LT$tow*
  .text._ZN4core3ptr170drop_in_place$LT$$*
  .text._ZN4core3ptr174drop_in_place$LT$skep.*
@@ -2640,7 +2639,7 @@ SECTIONS {
  .text._ZN4core3ptr193drop_in_place$LT$h*
  .text._ZN4core3ptr194drop_in_place$LT$h*
  .text._ZN4core3ptr195drop_in_place$LT$h*
- .text._ZN4core3ptr195drop_in_place$LT$skep..cli..d*
+ .text._ZN4core3ptr195drop_in_place$LT$skep.*
  .text._ZN4core3ptr197drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..c*
  .text._ZN4core3ptr199drop_in_place$LT$core..p*
  .text._ZN4core3ptr2029*
@@ -2652,9 +2651,9 @@ SECTIONS {
  .text._ZN4core3ptr235drop_in_place$LT$h*
  .text._ZN4core3ptr240drop_in_place$LT$s*
  .text._ZN4core3ptr247drop_in_place$LT$h*
+ .text._ZN4core3ptr255*
  .text._ZN4core3ptr259drop_in_place$LT$h*
  .text._ZN4core3ptr261drop_in_place$LT$h*
- .text._ZN4core3ptr275*
  .text._ZN4core3ptr283drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..I*
  .text._ZN4core3ptr296drop_in_place$LT$t*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..co*
@@ -2691,8 +2690,7 @@ SECTIONS {
  .text._ZN4core3ptr412*
  .text._ZN4core3ptr416drop_in_place$LT$h*
  .text._ZN4core3ptr418drop_in_place$LT$tow*
- .text._ZN4core3ptr41drop_in_place$LT$skep_proto..pb..N*
- .text._ZN4core3ptr41drop_in_place$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr41drop_in_place$LT$s*
  .text._ZN4core3ptr423*
  .text._ZN4core3ptr431drop_in_place$LT$h*
  .text._ZN4core3ptr440drop_in_place$LT$h*
@@ -2709,26 +2707,24 @@ SECTIONS {
  .text._ZN4core3ptr47drop_in_place$LT$skep..cli..l*
  .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..Ta*
- .text._ZN4core3ptr48drop_in_place$LT$j*
- .text._ZN4core3ptr48drop_in_place$LT$skep..c*
+ .text._ZN4core3ptr48drop_in_place$LT$skep.*
  .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..Se*
  .text._ZN4core3ptr48drop_in_place$LT$t*
+ .text._ZN4core3ptr494*
  .text._ZN4core3ptr499*
  .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
  .text._ZN4core3ptr503*
  .text._ZN4core3ptr50drop_in_place$LT$h*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..C*
  .text._ZN4core3ptr51drop_in_place$LT$skep..cli..a*
- .text._ZN4core3ptr51drop_in_place$LT$st*
  .text._ZN4core3ptr524*
  .text._ZN4core3ptr52drop_in_place$LT$hyper..proto..h1..conn..W*
  .text._ZN4core3ptr52drop_in_place$LT$skep_proto..p*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr55drop_in_place$LT$skep..cli..f*
- .text._ZN4core3ptr55drop_in_place$LT$t*
+ .text._ZN4core3ptr55drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr56drop_in_place$LT$skep..cli..image..lo*
- .text._ZN4core3ptr57drop_in_place$LT$skep_i*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..pb..C*
  .text._ZN4core3ptr61drop_in_place$LT$skep..cli..se*
@@ -2737,13 +2733,13 @@ SECTIONS {
  .text._ZN4core3ptr64drop_in_place$LT$h*
  .text._ZN4core3ptr65drop_in_place$LT$alloc..vec..Vec$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$skep..cli..c*
- .text._ZN4core3ptr66drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..D*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..placement..PlacementL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..s*
  .text._ZN4core3ptr66drop_in_place$LT$t*
  .text._ZN4core3ptr67drop_in_place$LT$skep..cli..container..cr*
+ .text._ZN4core3ptr67drop_in_place$LT$skep..cli..s*
  .text._ZN4core3ptr68drop_in_place$LT$c*
  .text._ZN4core3ptr68drop_in_place$LT$skep..cli..container..cr*
  .text._ZN4core3ptr69drop_in_place$LT$c*
@@ -2755,10 +2751,10 @@ SECTIONS {
  .text._ZN4core3ptr72drop_in_place$LT$t*
  .text._ZN4core3ptr73drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
  .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..p*
+ .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$st*
  .text._ZN4core3ptr75drop_in_place$LT$c*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..node..l*
- .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..Se*
  .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..U*
  .text._ZN4core3ptr77drop_in_place$LT$s*
  .text._ZN4core3ptr78drop_in_place$LT$c*
@@ -2766,7 +2762,9 @@ SECTIONS {
  .text._ZN4core3ptr79drop_in_place$LT$c*
  .text._ZN4core3ptr79drop_in_place$LT$hyper..proto..h*
  .text._ZN4core3ptr79drop_in_place$LT$skep..cli..node..c*
- .text._ZN4core3ptr80drop_in_place$LT$c*
+ .text._ZN4core3ptr80drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..m*
+ .text._ZN4core3ptr80drop_in_place$LT$core..option..Option$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr80drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
  .text._ZN4core3ptr80drop_in_place$LT$skep..cli..image..command..r*
  .text._ZN4core3ptr80drop_in_place$LT$skep..cli..service..t*
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..container..l*
@@ -2784,6 +2782,7 @@ SECTIONS {
  .text._ZN4core3ptr84drop_in_place$LT$skep..cli..container..command..a*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..conn*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..s*
+ .text._ZN4core3ptr85drop_in_place$LT$tok*
  .text._ZN4core3ptr86drop_in_place$LT$$*
  .text._ZN4core3ptr86drop_in_place$LT$skep..cli..container..ta*
  .text._ZN4core3ptr87drop_in_place$LT$skep..c*
@@ -2810,8 +2809,7 @@ SECTIONS {
  .text._ZN4skep3cli4info3*
  .text._ZN4skep3cli4info4*
  .text._ZN4skep3cli4info8*
- .text._ZN4skep3cli4list7*
- .text._ZN4skep3cli4list9*
+ .text._ZN4skep3cli4l*
  .text._ZN4skep3cli4node4l*
  .text._ZN4skep3cli4node7c*
  .text._ZN4skep3cli4w*
@@ -2819,10 +2817,9 @@ SECTIONS {
  .text._ZN4skep3cli5flags3*
  .text._ZN4skep3cli5flags6labels6*
  .text._ZN4skep3cli5image4list10*
- .text._ZN4skep3cli5image4load6i*
+ .text._ZN4skep3cli5image4load6*
  .text._ZN4skep3cli5image6*
  .text._ZN4skep3cli5login1*
- .text._ZN4skep3cli5n*
  .text._ZN4skep3cli5swarm11*
  .text._ZN4skep3cli5swarm3*
  .text._ZN4skep3cli5swarm9I*
@@ -2834,9 +2831,11 @@ SECTIONS {
  .text._ZN4skep3cli6docker7request10ApiRequest4*
  .text._ZN4skep3cli6docker7request10ApiRequest7*
  .text._ZN4skep3cli6docker7request10ApiRequest9*
- .text._ZN4skep3cli6docker8terminal4*
  .text._ZN4skep3cli6format5table4*
- .text._ZN4skep3cli6format5table7*
+ .text._ZN4skep3cli6format5table7listing4*
+ .text._ZN4skep3cli6format5table7listing6*
+ .text._ZN4skep3cli6format5table7listing7Listing5*
+ .text._ZN4skep3cli6format5table7listing7Listing6*
  .text._ZN4skep3cli6format5units4n*
  .text._ZN4skep3cli6format5units4size5*
  .text._ZN4skep3cli6format5units8duration14*
@@ -2847,8 +2846,7 @@ SECTIONS {
  .text._ZN4skep3cli6format6filter7Filters7t*
  .text._ZN4skep3cli6format8template5value7*
  .text._ZN4skep3cli6format8template8compiled3*
- .text._ZN4skep3cli6output15*
- .text._ZN4skep3cli6output5*
+ .text._ZN4skep3cli6ou*
  .text._ZN4skep3cli7c*
  .text._ZN4skep3cli7service12option_lists11OptionL*
  .text._ZN4skep3cli7service15*
@@ -2862,7 +2860,6 @@ SECTIONS {
  .text._ZN4skep3cli7service8re*
  .text._ZN4skep3cli7service8s*
  .text._ZN4skep3cli7service9placement14PlacementL*
- .text._ZN4skep3cli8*
  .text._ZN4skep3cli9container3run1*
  .text._ZN4skep3cli9container3run7e*
  .text._ZN4skep3cli9container4lis*
@@ -2884,17 +2881,19 @@ SECTIONS {
  .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$14*
  .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$17*
  .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$6*
- .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$8*
  .text._ZN5alloc5*
- .text._ZN5hyper5p*
+ .text._ZN5hyper5proto2h12*
+ .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$1*
+ .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$20*
+ .text._ZN5hyper5proto2h14conn5*
+ .text._ZN5hyper5proto2h16d*
+ .text._ZN5hyper5proto2h16encode7Encoder14*
+ .text._ZN5hyper5proto2h18dispatch32Dispatcher$LT$D$C$Bs$C$I$C$T$GT$10poll_w*
+ .text._ZN5hyper5proto2h2*
+ .text._ZN5hyper5proto4*
  .text._ZN5hyper6*
  .text._ZN5p*
- .text._ZN5tokio2*
- .text._ZN5tokio3net4*
- .text._ZN5tokio6*
- .text._ZN5tokio7runtime9scheduler14current_thread6*
- .text._ZN5ton*
- .text._ZN5tower6*
+ .text._ZN5t*
  .text._ZN61*
  .text._ZN65_$LT$skep_proto..pb..I*
  .text._ZN65_$LT$skep_proto..pb..T*
@@ -2916,7 +2915,6 @@ SECTIONS {
  .text._ZN73_$LT$skep_proto..pb..ContainerSpec$u20$as$u20$prost..message..Message$GT$11e*
  .text._ZN73_$LT$skep_proto..pb..R*
  .text._ZN74_$LT$b*
- .text._ZN74_$LT$skep.*
  .text._ZN75_$LT$F*
  .text._ZN75_$LT$an*
  .text._ZN75_$LT$skep..cli..p*
@@ -2927,45 +2925,42 @@ SECTIONS {
  .text._ZN79_$LT$hy*
  .text._ZN79_$LT$skep..cli..n*
  .text._ZN80_$LT$h*
- .text._ZN80_$LT$se*
+ .text._ZN80_$LT$s*
  .text._ZN81_$LT$skep..cli..f*
  .text._ZN82_$LT$core..char..ToL*
  .text._ZN82_$LT$f*
  .text._ZN82_$LT$h*
  .text._ZN82_$LT$skep..cli..c*
- .text._ZN83_$LT$skep.*
- .text._ZN83_$LT$t*
+ .text._ZN83_$LT$s*
  .text._ZN84_$LT$h*
  .text._ZN84_$LT$skep..cli..service..t*
  .text._ZN84_$LT$t*
  .text._ZN85_$LT$h*
- .text._ZN85_$LT$st*
  .text._ZN85_$LT$t*
+ .text._ZN86_$LT$c*
  .text._ZN86_$LT$skep..cli..se*
  .text._ZN88_$LT$h2*
  .text._ZN88_$LT$hyper..client..dispatch..C*
- .text._ZN88_$LT$se*
  .text._ZN89_$LT$f*
- .text._ZN89_$LT$skep..cli..sw*
  .text._ZN90_$LT$s*
  .text._ZN91_$LT$h*
  .text._ZN91_$LT$skep..cli..f*
  .text._ZN92_$LT$skep..cli..i*
  .text._ZN92_$LT$skep..cli..service..n*
  .text._ZN92_$LT$skep..cli..service..option_lists..OptionL*
- .text._ZN92_$LT$skep..cli..service..p*
+ .text._ZN92_$LT$skep..cli..service..placement..PlacementL*
+ .text._ZN92_$LT$skep..cli..service..r*
  .text._ZN92_$LT$skep..cli..service..s*
  .text._ZN93_$LT$skep..cli..no*
  .text._ZN93_$LT$skep..cli..service..c*
  .text._ZN94_$LT$skep..cli..n*
  .text._ZN94_$LT$skep..cli..service..t*
- .text._ZN94_$LT$tow*
+ .text._ZN94_$LT$tokio..i*
  .text._ZN95*
- .text._ZN96_$LT$skep..cli..container..c*
- .text._ZN96_$LT$skep..cli..container..r*
+ .text._ZN96_$LT$skep..cli..c*
  .text._ZN96_$LT$skep..cli..image..c*
  .text._ZN96_$LT$skep..cli..s*
- .text._ZN97_$LT$s*
+ .text._ZN97_$LT$skep..cli..s*
  .text._ZN97_$LT$tow*
  .text._ZN98_$LT$$*
  .text._ZN98_$LT$c*
@@ -3009,6 +3004,7 @@ SECTIONS {
  .text._ZN10skep_proto7convert7rollout126*
  .text._ZN10skep_proto7convert9container134*
  .text._ZN10skep_proto7convert9placement126*
+ .text._ZN120*
  .text._ZN3*
  .text._ZN4core3ptr46*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..s*
@@ -3051,7 +3047,6 @@ SECTIONS {
  .text._ZN5tokio7runtime8blocking4*
  .text._ZN5tokio7runtime9*
  .text._ZN74_$LT$tokio..r*
- .text._ZN84*
  .text._ZN94*
 )
 *.tonic.*(
@@ -3125,6 +3120,8 @@ SECTIONS {
 *.parking_lot.*(
  .text._ZN1*
  .text._ZN3*
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock1*
+ .text.unlikely._ZN11parking_lot9*
 )
 *.percent_encoding.*(
  .text._ZN16percent_encoding12*
@@ -3182,12 +3179,12 @@ SECTIONS {
  .text._ZN12skep_manager3run7manager7Manager3*
  .text._ZN12skep_manager3run7manager7Manager8*
  .text._ZN12skep_manager4raft3*
+ .text._ZN12skep_manager7forward4*
  .text._ZN12skep_manager7forward7service10LeaderCall13*
  .text._ZN134*
  .text._ZN259*
  .text._ZN263*
- .text._ZN2h25f*
- .text._ZN2h25proto7streams5store5Store8*
+ .text._ZN2h25proto10connection22DynConnection$LT$B$GT$7*
  .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$17*
  .text._ZN3std3sys1*
  .text._ZN3std4sync6*
@@ -3199,13 +3196,14 @@ SECTIONS {
  .text._ZN4core3ptr117drop_in_place$LT$core..o*
  .text._ZN4core3ptr118drop_in_place$LT$skep..daemon..r*
  .text._ZN4core3ptr120drop_in_place$LT$$*
- .text._ZN4core3ptr123drop_in_place$LT$tok*
+ .text._ZN4core3ptr123drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr126drop_in_place$LT$tokio..runtime..task..core..Stage$LT$skep..d*
+ .text._ZN4core3ptr129drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr134drop_in_place$LT$s*
  .text._ZN4core3ptr135drop_in_place$LT$tokio..ta*
  .text._ZN4core3ptr135drop_in_place$LT$tokio_*
  .text._ZN4core3ptr136drop_in_place$LT$skep_d*
- .text._ZN4core3ptr142drop_in_place$LT$s*
+ .text._ZN4core3ptr142drop_in_place$LT$sk*
  .text._ZN4core3ptr143drop_in_place$LT$s*
  .text._ZN4core3ptr143drop_in_place$LT$t*
  .text._ZN4core3ptr148drop_in_place$LT$h*
@@ -3217,18 +3215,19 @@ SECTIONS {
  .text._ZN4core3ptr155drop_in_place$LT$skep_engine..r*
  .text._ZN4core3ptr157drop_in_place$LT$skep..d*
  .text._ZN4core3ptr158drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr159drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr159drop_in_place$LT$t*
  .text._ZN4core3ptr160drop_in_place$LT$$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$..s*
  .text._ZN4core3ptr160drop_in_place$LT$skep.*
  .text._ZN4core3ptr162drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$c*
  .text._ZN4core3ptr171drop_in_place$LT$f*
- .text._ZN4core3ptr171drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr179drop_in_place$LT$skep_m*
  .text._ZN4core3ptr180drop_in_place$LT$s*
  .text._ZN4core3ptr185drop_in_place$LT$t*
+ .text._ZN4core3ptr187drop_in_place$LT$skep_m*
  .text._ZN4core3ptr190drop_in_place$LT$t*
  .text._ZN4core3ptr197drop_in_place$LT$tokio_*
  .text._ZN4core3ptr199drop_in_place$LT$c*
@@ -3237,8 +3236,8 @@ SECTIONS {
  .text._ZN4core3ptr229drop_in_place$LT$a*
  .text._ZN4core3ptr232drop_in_place$LT$ton*
  .text._ZN4core3ptr233drop_in_place$LT$tokio_*
- .text._ZN4core3ptr234drop_in_place$LT$c*
  .text._ZN4core3ptr234drop_in_place$LT$h*
+ .text._ZN4core3ptr235drop_in_place$LT$a*
  .text._ZN4core3ptr236drop_in_place$LT$s*
  .text._ZN4core3ptr236drop_in_place$LT$ton*
  .text._ZN4core3ptr238drop_in_place$LT$t*
@@ -3264,12 +3263,12 @@ SECTIONS {
  .text._ZN4core3ptr336drop_in_place$LT$tok*
  .text._ZN4core3ptr340drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr344drop_in_place$LT$a*
- .text._ZN4core3ptr344drop_in_place$LT$h*
  .text._ZN4core3ptr352drop_in_place$LT$h*
  .text._ZN4core3ptr355drop_in_place$LT$$*
  .text._ZN4core3ptr356drop_in_place$LT$a*
  .text._ZN4core3ptr359drop_in_place$LT$$*
  .text._ZN4core3ptr366drop_in_place$LT$h*
+ .text._ZN4core3ptr367drop_in_place$LT$s*
  .text._ZN4core3ptr370drop_in_place$LT$a*
  .text._ZN4core3ptr370drop_in_place$LT$h*
  .text._ZN4core3ptr371drop_in_place$LT$a*
@@ -3278,13 +3277,13 @@ SECTIONS {
  .text._ZN4core3ptr380*
  .text._ZN4core3ptr391drop_in_place$LT$$*
  .text._ZN4core3ptr39d*
+ .text._ZN4core3ptr406drop_in_place$LT$h*
  .text._ZN4core3ptr40drop_in_place$LT$h*
  .text._ZN4core3ptr410*
  .text._ZN4core3ptr425*
  .text._ZN4core3ptr431*
  .text._ZN4core3ptr442*
  .text._ZN4core3ptr446*
- .text._ZN4core3ptr45drop_in_place$LT$skep..d*
  .text._ZN4core3ptr46drop_in_place$LT$hy*
  .text._ZN4core3ptr49drop_in_place$LT$skep_a*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..n*
@@ -3300,8 +3299,7 @@ SECTIONS {
  .text._ZN4core3ptr55drop_in_place$LT$skep..d*
  .text._ZN4core3ptr56drop_in_place$LT$skep..d*
  .text._ZN4core3ptr56drop_in_place$LT$skep_a*
- .text._ZN4core3ptr579*
- .text._ZN4core3ptr57drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_i*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..l*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..r*
@@ -3321,7 +3319,7 @@ SECTIONS {
  .text._ZN4core3ptr81drop_in_place$LT$skep_*
  .text._ZN4core3ptr82drop_in_place$LT$skep..d*
  .text._ZN4core3ptr85drop_in_place$LT$skep..d*
- .text._ZN4core3ptr85drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr85drop_in_place$LT$skep_*
  .text._ZN4core3ptr86drop_in_place$LT$skep_agent..run..d*
  .text._ZN4core3ptr86drop_in_place$LT$skep_d*
  .text._ZN4core3ptr87drop_in_place$LT$skep_*
@@ -3332,21 +3330,23 @@ SECTIONS {
  .text._ZN4core3ptr924*
  .text._ZN4core3ptr92drop_in_place$LT$skep..d*
  .text._ZN4core3ptr92drop_in_place$LT$skep_*
+ .text._ZN4core3ptr94drop_in_place$LT$skep.*
  .text._ZN4core3ptr95drop_in_place$LT$skep_*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..run..s*
+ .text._ZN4core3ptr99drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$s*
  .text._ZN4skep6daemon3run13*
- .text._ZN4skep6daemon4g*
+ .text._ZN4skep6daemon4*
  .text._ZN4skep6daemon6docker10*
  .text._ZN5hyper5error5Error14*
+ .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$8*
+ .text._ZN5hyper5proto2h18*
  .text._ZN65_$LT$T*
  .text._ZN75_$LT$a*
  .text._ZN79_$LT$h*
  .text._ZN79_$LT$tokio..i*
- .text._ZN81_$LT$tokio..t*
- .text._ZN83_$LT$b*
- .text._ZN86_$LT$skep_*
+ .text._ZN81_$LT$tokio..task..j*
+ .text._ZN83*
  .text._ZN8a*
- .text._ZN94_$LT$tokio..i*
  .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$11*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$13r*
@@ -3355,7 +3355,7 @@ SECTIONS {
 *.skep_agent.*(
  .text._ZN103*
  .text._ZN10skep_agent1*
- .text._ZN10skep_agent3run5s*
+ .text._ZN10skep_agent3run5steps5*
  .text._ZN10skep_agent4disk5Files10*
  .text._ZN10skep_agent4disk5Files6*
  .text._ZN10skep_agent4disk9*
@@ -3420,7 +3420,7 @@ SECTIONS {
  .text._ZN4core3ptr153drop_in_place$LT$s*
  .text._ZN4core3ptr154*
  .text._ZN4core3ptr155*
- .text._ZN4core3ptr156drop_in_place$LT$s*
+ .text._ZN4core3ptr156*
  .text._ZN4core3ptr157drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr157drop_in_place$LT$skep_e*
  .text._ZN4core3ptr158drop_in_place$LT$$*
@@ -3442,11 +3442,13 @@ SECTIONS {
  .text._ZN4core3ptr188*
  .text._ZN4core3ptr193*
  .text._ZN4core3ptr195drop_in_place$LT$t*
+ .text._ZN4core3ptr198drop_in_place$LT$f*
+ .text._ZN4core3ptr199*
+ .text._ZN4core3ptr200drop_in_place$LT$f*
+ .text._ZN4core3ptr201drop_in_place$LT$f*
  .text._ZN4core3ptr204drop_in_place$LT$t*
  .text._ZN4core3ptr206*
  .text._ZN4core3ptr208*
- .text._ZN4core3ptr212drop_in_place$LT$tokio..runtime..task..core..S*
- .text._ZN4core3ptr213drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr218drop_in_place$LT$t*
  .text._ZN4core3ptr224drop_in_place$LT$h*
  .text._ZN4core3ptr228drop_in_place$LT$t*
@@ -3454,37 +3456,38 @@ SECTIONS {
  .text._ZN4core3ptr245*
  .text._ZN4core3ptr247*
  .text._ZN4core3ptr249*
- .text._ZN4core3ptr255*
+ .text._ZN4core3ptr257*
+ .text._ZN4core3ptr258*
  .text._ZN4core3ptr270*
- .text._ZN4core3ptr285drop_in_place$LT$tok*
- .text._ZN4core3ptr287drop_in_place$LT$tokio_*
  .text._ZN4core3ptr288*
  .text._ZN4core3ptr289*
- .text._ZN4core3ptr293*
- .text._ZN4core3ptr294drop_in_place$LT$t*
  .text._ZN4core3ptr295*
  .text._ZN4core3ptr313*
  .text._ZN4core3ptr317*
  .text._ZN4core3ptr322*
  .text._ZN4core3ptr326drop_in_place$LT$tokio..runtime..task..c*
  .text._ZN4core3ptr328*
- .text._ZN4core3ptr330drop_in_place$LT$tokio..runtime..task..core..Cell$LT$t*
- .text._ZN4core3ptr336drop_in_place$LT$tok*
+ .text._ZN4core3ptr330drop_in_place$LT$t*
  .text._ZN4core3ptr349*
- .text._ZN4core3ptr366*
  .text._ZN4core3ptr369*
  .text._ZN4core3ptr376drop_in_place$LT$ton*
  .text._ZN4core3ptr39d*
  .text._ZN4core3ptr4103*
  .text._ZN4core3ptr423*
+ .text._ZN4core3ptr435*
+ .text._ZN4core3ptr437*
  .text._ZN4core3ptr463*
  .text._ZN4core3ptr465*
  .text._ZN4core3ptr46drop_in_place$LT$h*
+ .text._ZN4core3ptr476*
  .text._ZN4core3ptr477*
  .text._ZN4core3ptr48drop_in_place$LT$h*
  .text._ZN4core3ptr48drop_in_place$LT$skep_a*
  .text._ZN4core3ptr499*
  .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr507*
+ .text._ZN4core3ptr516*
+ .text._ZN4core3ptr518*
  .text._ZN4core3ptr51drop_in_place$LT$h*
  .text._ZN4core3ptr51drop_in_place$LT$rustls..v*
  .text._ZN4core3ptr52drop_in_place$LT$skep_agent..re*
@@ -3492,9 +3495,11 @@ SECTIONS {
  .text._ZN4core3ptr54drop_in_place$LT$r*
  .text._ZN4core3ptr54drop_in_place$LT$skep_a*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..s*
+ .text._ZN4core3ptr557*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
  .text._ZN4core3ptr57drop_in_place$LT$h*
  .text._ZN4core3ptr57drop_in_place$LT$t*
+ .text._ZN4core3ptr588*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..t*
  .text._ZN4core3ptr59drop_in_place$LT$skep_e*
  .text._ZN4core3ptr60drop_in_place$LT$skep_p*
@@ -3531,11 +3536,8 @@ SECTIONS {
  .text._ZN4core3ptr85drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr86drop_in_place$LT$f*
  .text._ZN4core3ptr86drop_in_place$LT$skep_agent..executor..tunnel..l*
- .text._ZN4core3ptr86drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr87drop_in_place$LT$alloc..vec..V*
- .text._ZN4core3ptr87drop_in_place$LT$s*
  .text._ZN4core3ptr88drop_in_place$LT$f*
- .text._ZN4core3ptr88drop_in_place$LT$skep_agent..run..s*
  .text._ZN4core3ptr92drop_in_place$LT$c*
  .text._ZN4core3ptr93drop_in_place$LT$t*
  .text._ZN4core3ptr95drop_in_place$LT$a*
@@ -3561,13 +3563,11 @@ SECTIONS {
  .text._ZN70_$LT$skep_proto..pb..T*
  .text._ZN72_$LT$skep_proto..pb..T*
  .text._ZN73*
- .text._ZN74_$LT$b*
  .text._ZN75_$LT$$*
  .text._ZN77_$LT$skep_a*
  .text._ZN77_$LT$skep_e*
  .text._ZN80_$LT$h*
  .text._ZN80_$LT$skep_a*
- .text._ZN83_$LT$b*
  .text._ZN85_$LT$skep_a*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$11*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$16*
@@ -3578,6 +3578,7 @@ SECTIONS {
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$6*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$7p*
  .text._ZN94_$LT$t*
+ .text._ZN97*
  .text.unlikely._ZN5a*
 )
 *.skep_docker.*(
@@ -3643,6 +3644,7 @@ SECTIONS {
  .text._ZN11skep_docker7request7v*
  .text._ZN11skep_docker8endpoint14container_list4*
  .text._ZN11skep_docker8endpoint14container_list6*
+ .text._ZN11skep_docker8endpoint14container_list9*
  .text._ZN11skep_docker8endpoint16container_c*
  .text._ZN11skep_docker8endpoint16container_stream10*
  .text._ZN11skep_docker8endpoint16container_stream19attach_to_c*
@@ -3772,7 +3774,7 @@ SECTIONS {
  .text._ZN4core3ptr66drop_in_place$LT$skep_engine..n*
  .text._ZN4core3ptr67drop_in_place$LT$s*
  .text._ZN4core3ptr67drop_in_place$LT$t*
- .text._ZN4core3ptr68drop_in_place$LT$s*
+ .text._ZN4core3ptr68drop_in_place$LT$skep_e*
  .text._ZN4core3ptr69drop_in_place$LT$t*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr70drop_in_place$LT$s*
@@ -4456,6 +4458,7 @@ SECTIONS {
  .text._ZN12skep_runtime7network3run5links5Links8*
  .text._ZN12skep_runtime7network3run5s*
  .text._ZN12skep_runtime7network3run5table1*
+ .text._ZN12skep_runtime7network3run5table5Table18*
  .text._ZN12skep_runtime7network3run5table5Table5*
  .text._ZN12skep_runtime7network3run5table5Table7*
  .text._ZN12skep_runtime7network3run5table5Table9*
@@ -4596,6 +4599,7 @@ SECTIONS {
  .text._ZN4core3ptr68*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr70drop_in_place$LT$skep_runtime..c*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..network..c*
  .text._ZN4core3ptr75drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr76*
  .text._ZN4core3ptr81*

@@ -206,8 +206,8 @@ impl Bench {
 
     /// Measures the cost of heartbeats and sessions in an idle cluster.
     async fn measure_idle(&self) -> anyhow::Result<()> {
-        // Wait until the last acknowledgements and delayed writes are finished.
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        // Wait until the monitor time, the last acknowledgements and delayed writes are finished.
+        tokio::time::sleep(UpdateConfig::default().monitor + Duration::from_secs(3)).await;
         let before = self.sample()?;
         tokio::time::sleep(Duration::from_secs(self.size.idle_s)).await;
         let took = self.sample()?.since(before);
