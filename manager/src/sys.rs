@@ -6,6 +6,7 @@ use std::cell::RefCell;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
+use rustix::time::{ClockId, clock_gettime};
 use skep_proto::model::moment::millis;
 use skep_proto::model::{Moment, Seed, SteadyTime};
 use tokio::sync::watch;
@@ -65,6 +66,14 @@ pub fn random_key() -> [u8; 32] {
     let drawn = ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut bytes);
     drawn.expect("the operating system gives random bytes");
     bytes
+}
+
+/// Returns the processor time that this thread has used. A loop that limits its own load must
+/// measure with this clock, because the wall clock also counts the time of other programs. The
+/// difference of two values has a meaning only if there is no `await` between them.
+#[must_use]
+pub fn thread_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 /// Returns a random seed for one planning step.

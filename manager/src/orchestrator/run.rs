@@ -1,14 +1,11 @@
 //! The orchestrator's loop. It waits for changes, computes plans, proposes them, and starts again.
-#![expect(clippy::disallowed_methods, reason = "driver: measures how long planning takes")]
-
-use std::time::Instant;
 
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::planner::{Planner, RETRY_AFTER, TransactionBatch};
 use crate::store::{ProposeError, Store, Topics};
-use crate::sys::{SteadyClock, seed};
+use crate::sys::{SteadyClock, seed, thread_time};
 
 /// The kinds of changes that wake the loop.
 pub const TOPICS: Topics = Topics { services: true, nodes: true, cluster: true, ..Topics::NONE };
@@ -63,10 +60,10 @@ async fn run_round(store: &Store, planner: &mut Planner, clock: &mut SteadyClock
 fn plan_round(store: &Store, planner: &mut Planner, clock: &mut SteadyClock) -> Vec<TransactionBatch> {
     let mut round = planner.begin_round(&store.read(), clock.now(), seed());
     loop {
-        let (now, began) = (clock.now(), Instant::now());
+        let (now, began) = (clock.now(), thread_time());
         let planned = planner.plan_next(&store.read(), now, seed(), &mut round);
         let Some(planned) = planned else { return round.into_batches() };
-        planner.start_cooldown(&planned, began.elapsed(), now);
+        planner.start_cooldown(&planned, thread_time().saturating_sub(began), now);
         for reason in &planned.reasons {
             debug!(service.id = %planned.service, reason, "planned");
         }

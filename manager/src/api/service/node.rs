@@ -6,7 +6,6 @@ use skep_proto::convert::required;
 use skep_proto::model::{Node, NodeId, NodeRole, NodeSpec};
 use skep_proto::pb;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 use tonic::Status;
 
 use super::control::{PAGE_MAX, PeerStatus, ReplyStream, propose, propose_newest, stream_entries};
@@ -15,6 +14,7 @@ use crate::api::node_progress::node_progress;
 use crate::api::single_writer::check_removal;
 use crate::api::{ApiError, lookup, validate};
 use crate::store::{Change, LeaderState, State, Store};
+use crate::sys;
 
 /// Maximum time between two checks of a node while a client is watching the node's progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -123,7 +123,7 @@ async fn send_progress(store: Store, id: NodeId, out: mpsc::Sender<Result<pb::No
     let mut sent = None;
     loop {
         let Ok(place) = out.reserve().await else { return };
-        let begun = Instant::now();
+        let begun = sys::thread_time();
         let now = {
             let state = store.read();
             node_progress(&state, &store.leader_state(), id)
@@ -136,7 +136,7 @@ async fn send_progress(store: Store, id: NodeId, out: mpsc::Sender<Result<pb::No
         if done {
             return;
         }
-        pause_after(begun.elapsed()).await;
+        pause_after(sys::thread_time().saturating_sub(begun)).await;
         // Use a timeout, because changes of the leader state do not wake this subscription.
         let _ = tokio::time::timeout(CHECK_INTERVAL, subscription.changed()).await;
     }

@@ -25,7 +25,7 @@ const SERVICES_PAGE_MAX: usize = 1;
 /// Maximum number of progress messages that are queued for a slow client. Progress is computed only
 /// when the queue is not full, so a slow client gets fewer messages instead of stale messages.
 pub(super) const PROGRESS_MAX: usize = 1;
-/// The pause after a progress report is the computation time of the report, multiplied by this
+/// The pause after a progress report is the processor time of the report, multiplied by this
 /// factor. The pause limits the load from clients that watch very large services.
 const PAUSE_FACTOR: u32 = 10;
 
@@ -260,7 +260,7 @@ async fn send_progress(
         // Reserve space in the channel before computing the progress, so that a slow client does
         // not get stale progress.
         let Ok(place) = out.reserve().await else { return };
-        let begun = tokio::time::Instant::now();
+        let begun = sys::thread_time();
         let now = {
             let state = store.read();
             service_progress(&state, &store.leader_state(), id)
@@ -273,7 +273,7 @@ async fn send_progress(
         if done {
             return;
         }
-        pause_after(begun.elapsed()).await;
+        pause_after(sys::thread_time().saturating_sub(begun)).await;
     }
 }
 
