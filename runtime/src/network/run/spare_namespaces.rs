@@ -12,13 +12,13 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::super::{disk, net, sys};
 
-/// Number of spare namespaces. An agent creates this many containers at once, and each namespace
-/// needs about 200 KiB of kernel memory. Further containers create their own namespace.
-const SPARES_MAX: usize = 8;
+/// Number of spare namespaces. Together they need about a megabyte of kernel memory. Further
+/// containers create their own namespace.
+const SPARES_MAX: usize = 16;
 
 /// New spares are created only if none was requested for this time. So they take no processor time
-/// from containers that are being created.
-const QUIET_TIME: Duration = Duration::from_millis(20);
+/// from containers that are being created. A busy node creates a container within this time.
+const QUIET_TIME: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 struct SpareList {
