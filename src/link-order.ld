@@ -704,13 +704,8 @@ SECTIONS {
  .text._ZN*
 )
 *.parking_lot.*(
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock14*
  .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
- .text.unlikely._ZN3*
-)
-*.parking_lot_core.*(
- .text._ZN*
- .text.unlikely._ZN16parking_lot_core1*
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock19*
 )
 *.pem.*(
  .text._ZN1*
@@ -1621,6 +1616,7 @@ SECTIONS {
 )
 *.skep_manager.*(
  .text._ZN100_$LT$r*
+ .text._ZN100_$LT$t*
  .text._ZN102*
  .text._ZN103_$LT$t*
  .text._ZN104_$LT$a*
@@ -1666,7 +1662,6 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher8s*
  .text._ZN12skep_manager10dispatcher9*
  .text._ZN12skep_manager10membership11*
- .text._ZN12skep_manager10membership13*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule3*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule7*
  .text._ZN12skep_manager10membership3*
@@ -1764,6 +1759,7 @@ SECTIONS {
  .text._ZN12skep_manager9allocator4plan1*
  .text._ZN12skep_manager9scheduler3*
  .text._ZN12skep_manager9scheduler4*
+ .text._ZN12tokio_s*
  .text._ZN135*
  .text._ZN141*
  .text._ZN142_$LT$skep_proto..pb..d*
@@ -1777,13 +1773,13 @@ SECTIONS {
  .text._ZN42*
  .text._ZN44*
  .text._ZN4core3ptr100drop_in_place$LT$a*
- .text._ZN4core3ptr1047*
  .text._ZN4core3ptr104drop_in_place$LT$alloc..collections..btree..map..BTreeMap$LT$skep_proto..model..id..NodeId$C$i*
  .text._ZN4core3ptr104drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr105drop_in_place$LT$skep_manager..d*
  .text._ZN4core3ptr107*
  .text._ZN4core3ptr108drop_in_place$LT$s*
  .text._ZN4core3ptr109drop_in_place$LT$a*
+ .text._ZN4core3ptr1107*
  .text._ZN4core3ptr110drop_in_place$LT$s*
  .text._ZN4core3ptr112drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr112drop_in_place$LT$c*
@@ -1801,7 +1797,6 @@ SECTIONS {
  .text._ZN4core3ptr203*
  .text._ZN4core3ptr212*
  .text._ZN4core3ptr215drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..B*
- .text._ZN4core3ptr217drop_in_place$LT$$LP$s*
  .text._ZN4core3ptr217drop_in_place$LT$$u*
  .text._ZN4core3ptr222drop_in_place$LT$tok*
  .text._ZN4core3ptr227drop_in_place$LT$$*
@@ -2453,7 +2448,6 @@ SECTIONS {
  .text._ZN4core3ptr68*
  .text._ZN4core3ptr7*
  .text._ZN4core4*
- .text._ZN52*
  .text._ZN55*
  .text._ZN5alloc3*
  .text._ZN6*
@@ -2558,6 +2552,7 @@ SECTIONS {
  .text._ZN7*
 )
 *.serde_json.*(
+ .text._ZN55_$LT$str$u20$as$u20$serde_json..value..index..Index$GT$10*
  .text._ZN70_$LT$serde_json..read..SliceRead$u20$as$u20$serde_json..read..Read$GT$10*
  .text.unlikely._ZN10serde_json4read9*
 )
@@ -3120,8 +3115,12 @@ SECTIONS {
 *.parking_lot.*(
  .text._ZN1*
  .text._ZN3*
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock1*
  .text.unlikely._ZN11parking_lot9*
+ .text.unlikely._ZN3*
+)
+*.parking_lot_core.*(
+ .text._ZN*
+ .text.unlikely._ZN16parking_lot_core1*
 )
 *.percent_encoding.*(
  .text._ZN16percent_encoding12*
@@ -3268,7 +3267,6 @@ SECTIONS {
  .text._ZN4core3ptr356drop_in_place$LT$a*
  .text._ZN4core3ptr359drop_in_place$LT$$*
  .text._ZN4core3ptr366drop_in_place$LT$h*
- .text._ZN4core3ptr367drop_in_place$LT$s*
  .text._ZN4core3ptr370drop_in_place$LT$a*
  .text._ZN4core3ptr370drop_in_place$LT$h*
  .text._ZN4core3ptr371drop_in_place$LT$a*
@@ -3363,7 +3361,7 @@ SECTIONS {
  .text._ZN10skep_agent4node9task_list47_$LT$impl$u20$skep_agent..node..NodeMachine$GT$7w*
  .text._ZN10skep_agent4t*
  .text._ZN10skep_agent5o*
- .text._ZN10skep_agent6record6*
+ .text._ZN10skep_agent6record11*
  .text._ZN10skep_agent6w*
  .text._ZN10skep_agent7network3run5tasks63*
  .text._ZN10skep_agent7network3run5tasks7*
@@ -3453,6 +3451,7 @@ SECTIONS {
  .text._ZN4core3ptr224drop_in_place$LT$h*
  .text._ZN4core3ptr228drop_in_place$LT$t*
  .text._ZN4core3ptr230drop_in_place$LT$t*
+ .text._ZN4core3ptr232*
  .text._ZN4core3ptr245*
  .text._ZN4core3ptr247*
  .text._ZN4core3ptr249*
@@ -3476,6 +3475,7 @@ SECTIONS {
  .text._ZN4core3ptr423*
  .text._ZN4core3ptr435*
  .text._ZN4core3ptr437*
+ .text._ZN4core3ptr44drop_in_place$LT$s*
  .text._ZN4core3ptr463*
  .text._ZN4core3ptr465*
  .text._ZN4core3ptr46drop_in_place$LT$h*
@@ -3564,7 +3564,6 @@ SECTIONS {
  .text._ZN72_$LT$skep_proto..pb..T*
  .text._ZN73*
  .text._ZN75_$LT$$*
- .text._ZN77_$LT$skep_a*
  .text._ZN77_$LT$skep_e*
  .text._ZN80_$LT$h*
  .text._ZN80_$LT$skep_a*
@@ -3631,7 +3630,6 @@ SECTIONS {
  .text._ZN11skep_docker6server4call4Call6*
  .text._ZN11skep_docker6server4call4Call7*
  .text._ZN11skep_docker6server5r*
- .text._ZN11skep_docker6server6a*
  .text._ZN11skep_docker6server6c*
  .text._ZN11skep_docker6server6stream12StreamSender4*
  .text._ZN11skep_docker6server6stream4*
@@ -3705,7 +3703,6 @@ SECTIONS {
  .text._ZN4core3ptr162*
  .text._ZN4core3ptr164drop_in_place$LT$s*
  .text._ZN4core3ptr178*
- .text._ZN4core3ptr179drop_in_place$LT$skep_d*
  .text._ZN4core3ptr182*
  .text._ZN4core3ptr183drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr188drop_in_place$LT$t*
@@ -4056,6 +4053,7 @@ SECTIONS {
  .text._ZN104_$LT$futures_util..stream..s*
  .text._ZN106_$LT$core..iter..adapters..chain..Chain$LT$A$C$B$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
  .text._ZN108_$LT$a*
+ .text._ZN10tokio_util4sync1*
  .text._ZN110*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$10l*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$11get_s*
@@ -4146,6 +4144,7 @@ SECTIONS {
  .text._ZN4core3ptr101drop_in_place$LT$tokio..sync..mpsc..bounded..Receiver$LT$skep_manager..r*
  .text._ZN4core3ptr102drop_in_place$LT$a*
  .text._ZN4core3ptr103drop_in_place$LT$skep_manager..d*
+ .text._ZN4core3ptr103drop_in_place$LT$t*
  .text._ZN4core3ptr104drop_in_place$LT$a*
  .text._ZN4core3ptr105*
  .text._ZN4core3ptr106drop_in_place$LT$$*
@@ -4175,6 +4174,7 @@ SECTIONS {
  .text._ZN4core3ptr148drop_in_place$LT$s*
  .text._ZN4core3ptr148drop_in_place$LT$t*
  .text._ZN4core3ptr150drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr151drop_in_place$LT$t*
  .text._ZN4core3ptr152*
  .text._ZN4core3ptr154*
  .text._ZN4core3ptr155drop_in_place$LT$t*
@@ -4486,11 +4486,7 @@ SECTIONS {
  .text._ZN12skep_runtime7network5ports5Ports3*
  .text._ZN12skep_runtime7network6*
  .text._ZN12skep_runtime7network7*
- .text._ZN12skep_runtime7network8nftables1*
- .text._ZN12skep_runtime7network8nftables4*
- .text._ZN12skep_runtime7network8nftables6change10*
- .text._ZN12skep_runtime7network8nftables6change6*
- .text._ZN12skep_runtime7network8nftables6change7*
+ .text._ZN12skep_runtime7network8*
  .text._ZN12skep_runtime7network9e*
  .text._ZN12skep_runtime8security1*
  .text._ZN12skep_runtime8security4disk1*
@@ -4521,6 +4517,7 @@ SECTIONS {
  .text._ZN12skep_runtime9container3run9endpoints1_*
  .text._ZN12skep_runtime9container3run9endpoints4*
  .text._ZN12skep_runtime9container3run9endpoints6*
+ .text._ZN12skep_runtime9container3run9endpoints9*
  .text._ZN12skep_runtime9container4spec11*
  .text._ZN12skep_runtime9container4spec1_101*
  .text._ZN12skep_runtime9container4spec1_97_$LT$impl$u20$serde_core..s*
@@ -4568,6 +4565,7 @@ SECTIONS {
  .text._ZN4core3ptr172*
  .text._ZN4core3ptr177*
  .text._ZN4core3ptr182*
+ .text._ZN4core3ptr198*
  .text._ZN4core3ptr205*
  .text._ZN4core3ptr219*
  .text._ZN4core3ptr230*
@@ -4576,6 +4574,7 @@ SECTIONS {
  .text._ZN4core3ptr244*
  .text._ZN4core3ptr26*
  .text._ZN4core3ptr288*
+ .text._ZN4core3ptr296*
  .text._ZN4core3ptr40*
  .text._ZN4core3ptr42*
  .text._ZN4core3ptr45d*
@@ -4588,11 +4587,13 @@ SECTIONS {
  .text._ZN4core3ptr56drop_in_place$LT$skep_runtime..d*
  .text._ZN4core3ptr58d*
  .text._ZN4core3ptr593*
+ .text._ZN4core3ptr599*
  .text._ZN4core3ptr59drop_in_place$LT$t*
  .text._ZN4core3ptr61*
  .text._ZN4core3ptr62*
  .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr64*
+ .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..e*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..o*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..s*
  .text._ZN4core3ptr67drop_in_place$LT$t*
