@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use skep_runtime::ContainerSpec;
-use skep_runtime::container::NetworkMode;
+use skep_runtime::container::{NetworkMode, default_hostname};
 use skep_runtime::network::{DEFAULT_NETWORK, EndpointSpec, GATEWAY_NETWORK};
 
 use super::ContainerConfig;
@@ -52,7 +52,7 @@ pub fn dns_names(name: &str, id: &str, config: &ContainerConfig, request: &Netwo
 /// a line in `/etc/hosts`. The function also adds environment variables that describe the ports and
 /// the environment of `target`. *Source:* Docker.
 pub(super) fn add_link(spec: &mut ContainerSpec, alias: &str, target: &Record, address: Ipv4Addr) {
-    let hostname = target.config.spec.hostname.clone().unwrap_or_else(|| target.id.chars().take(SHORT_ID).collect());
+    let hostname = target.config.spec.hostname.as_deref().unwrap_or_else(|| default_hostname(&target.id));
     spec.hosts.push(format!("{address} {alias} {hostname} {}", target.name));
     let mut variables = vec![format!("NAME=/{}/{alias}", spec.name)];
     let ports = target.config.exposed_ports.iter().filter_map(|text| {

@@ -50,5 +50,5 @@ pub use options::{
 pub use run::{Runtime, raise_open_files, read_logs, set_terminal_size};
 pub use spec::{
     BlockLimit, BlockLimitKind, Confinement, ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus,
-    Protocol, PublishedPort, Resources, RuntimeConfig, STOP_GRACE_MAX,
+    Protocol, PublishedPort, Resources, RuntimeConfig, STOP_GRACE_MAX, default_hostname,
 };

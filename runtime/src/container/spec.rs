@@ -42,6 +42,16 @@ pub struct RuntimeConfig {
     pub nft_table: String,
 }
 
+/// Returns the default hostname of a container: the first 12 characters of its id, as in Docker. If
+/// these are all digits, the name continues to the first letter, because resolvers read a name of
+/// only digits as an IP address.
+#[must_use]
+pub fn default_hostname(id: &str) -> &str {
+    const USUAL_LENGTH: usize = 12;
+    let with_letter = id.bytes().position(|byte| !byte.is_ascii_digit()).map_or(0, |position| position + 1);
+    id.get(..with_letter.max(USUAL_LENGTH)).unwrap_or(id)
+}
+
 /// Id of a container, chosen by the caller: 1 to 64 characters of `[a-z0-9-]`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -366,3 +376,16 @@ pub struct ContainerInfo {
 /// Maximum time between the stop signal and SIGKILL. A longer grace period is probably a typing
 /// error, so the runtime reduces it to this value.
 pub const STOP_GRACE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_hostname_contains_a_letter() {
+        let cases = [("0123456789abcdef", "0123456789ab"), ("98372526364401a7ff", "98372526364401a"), ("web", "web")];
+        for (id, hostname) in cases {
+            assert_eq!(default_hostname(id), hostname);
+        }
+    }
+}

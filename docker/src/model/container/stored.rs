@@ -5,7 +5,7 @@ use std::mem;
 
 use serde::{Deserialize, Serialize};
 use skep_engine::container::{ContainerConfig, ContainerDetails, HealthCheck, HealthTest, RestartPolicy};
-use skep_runtime::container::{LogTarget, NamespaceMode, NetworkMode, StdinMode};
+use skep_runtime::container::{LogTarget, NamespaceMode, NetworkMode, StdinMode, default_hostname};
 use skep_runtime::image::{ImageConfig, ImageHealthCheck};
 
 use super::body::{Empty, TextSet};
@@ -14,9 +14,6 @@ use super::{ContainerBody, HostConfig, port};
 
 /// Size of `/dev/shm` in bytes if the request sets no size.
 const SHM_BYTES: i64 = 64 << 20;
-
-/// Length of the default hostname, which is the beginning of the container's id.
-const HOSTNAME_CHARS: usize = 12;
 
 /// Paths that Docker hides from unprivileged containers.
 const MASKED_PATHS: [&str; 12] = [
@@ -65,7 +62,7 @@ impl StoredRequest {
         };
         let body = &mut request.config;
         if body.hostname.is_empty() && config.spec.namespaces.uts == NamespaceMode::Own {
-            body.hostname = container.id.chars().take(HOSTNAME_CHARS).collect();
+            body.hostname = default_hostname(&container.id).to_owned();
         }
         // The engine has added the image's labels, ports and health check to its configuration.
         body.labels.clone_from(&config.spec.labels);

@@ -16,17 +16,13 @@ use super::runtime::Runtime;
 use crate::cgroup::DeviceAccess;
 use crate::container::{
     ContainerId, ContainerSpec, ContainerStatus, Mount, MountAccess, MountSource, NamespaceMode, NetworkMode,
-    OptionError, Propagation, RuntimeError, SeccompProfile, files, sysctl,
+    OptionError, Propagation, RuntimeError, SeccompProfile, default_hostname, files, sysctl,
 };
 use crate::rootfs::mounts::FILES;
 use crate::rootfs::{RootExtras, targets};
 use crate::security::{CapabilitySet, ProcessLimit, profile};
 use crate::shim::options::{FilterChoice, SharedNamespace, SharedNamespaces, ShimOptions};
 use crate::shim::protocol::ProcessId;
-
-/// Maximum length of the default hostname, which consists of the first characters of the container
-/// id. *Source:* Docker.
-pub(super) const HOSTNAME_LENGTH: usize = 12;
 
 /// Maximum length of a hostname in bytes. *Source:* gethostname(2).
 const HOSTNAME_MAX: usize = 64;
@@ -230,11 +226,9 @@ fn hostname(id: &ContainerId, spec: &ContainerSpec, network: &NetworkFiles) -> R
         (None, NamespaceMode::Host) => return Ok(machine_name()),
         (None, _) => {}
     }
-    let id = id.as_str();
-    let own = || id[..id.len().min(HOSTNAME_LENGTH)].to_owned();
     Ok(match network {
         NetworkFiles::Inherited { hostname, .. } if is_hostname(hostname) => hostname.clone(),
-        _ => own(),
+        _ => default_hostname(id.as_str()).to_owned(),
     })
 }
 

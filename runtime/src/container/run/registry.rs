@@ -11,12 +11,11 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::endpoints::Connections;
-use super::environment::HOSTNAME_LENGTH;
 use super::shim_connection::ShimConnection;
 use crate::cgroup::ControlGroup;
 use crate::container::{
     Confinement, ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, PublishedPort,
-    Resources, RuntimeConfig, RuntimeError,
+    Resources, RuntimeConfig, RuntimeError, default_hostname,
 };
 use crate::network::Lease;
 use crate::shim::protocol::{ProcessId, ShimReply, ShimRequest, file};
@@ -142,7 +141,7 @@ impl Container {
 
     /// Returns the hostname of a container that has its own network namespace.
     pub(crate) fn hostname(&self) -> String {
-        self.record.spec.hostname.clone().unwrap_or_else(|| self.id.as_str().chars().take(HOSTNAME_LENGTH).collect())
+        self.record.spec.hostname.clone().unwrap_or_else(|| default_hostname(self.id.as_str()).to_owned())
     }
 
     /// Sends a request to the shim and waits for the reply. After an error, the connection is
