@@ -704,8 +704,13 @@ SECTIONS {
  .text._ZN*
 )
 *.parking_lot.*(
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock14*
  .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock19*
+ .text.unlikely._ZN3*
+)
+*.parking_lot_core.*(
+ .text._ZN*
+ .text.unlikely._ZN16parking_lot_core1*
 )
 *.pem.*(
  .text._ZN1*
@@ -812,6 +817,11 @@ SECTIONS {
 )
 *.rustix.*(
  .text._ZN6rustix2fs5*
+ .text._ZN6rustix7backend1*
+ .text._ZN6rustix7backend4*
+ .text.unlikely._ZN6rustix7backend5param4auxv14*
+ .text.unlikely._ZN6rustix7backend5param4auxv18*
+ .text.unlikely._ZN6rustix7backend5param4auxv19p*
 )
 *.rustls.*(
  .text._ZN100*
@@ -1662,6 +1672,7 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher8s*
  .text._ZN12skep_manager10dispatcher9*
  .text._ZN12skep_manager10membership11*
+ .text._ZN12skep_manager10membership13*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule3*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule7*
  .text._ZN12skep_manager10membership3*
@@ -1797,6 +1808,7 @@ SECTIONS {
  .text._ZN4core3ptr203*
  .text._ZN4core3ptr212*
  .text._ZN4core3ptr215drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..B*
+ .text._ZN4core3ptr217drop_in_place$LT$$LP$s*
  .text._ZN4core3ptr217drop_in_place$LT$$u*
  .text._ZN4core3ptr222drop_in_place$LT$tok*
  .text._ZN4core3ptr227drop_in_place$LT$$*
@@ -2448,6 +2460,7 @@ SECTIONS {
  .text._ZN4core3ptr68*
  .text._ZN4core3ptr7*
  .text._ZN4core4*
+ .text._ZN52*
  .text._ZN55*
  .text._ZN5alloc3*
  .text._ZN6*
@@ -3115,12 +3128,8 @@ SECTIONS {
 *.parking_lot.*(
  .text._ZN1*
  .text._ZN3*
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock1*
  .text.unlikely._ZN11parking_lot9*
- .text.unlikely._ZN3*
-)
-*.parking_lot_core.*(
- .text._ZN*
- .text.unlikely._ZN16parking_lot_core1*
 )
 *.percent_encoding.*(
  .text._ZN16percent_encoding12*
@@ -3134,7 +3143,7 @@ SECTIONS {
 )
 *.rustix.*(
  .text._ZN6rustix3*
- .text._ZN6rustix7backend2*
+ .text._ZN6rustix7b*
 )
 *.rustls.*(
  .text._ZN4core3ptr114*
@@ -3563,10 +3572,12 @@ SECTIONS {
  .text._ZN70_$LT$skep_proto..pb..T*
  .text._ZN72_$LT$skep_proto..pb..T*
  .text._ZN73*
+ .text._ZN74_$LT$b*
  .text._ZN75_$LT$$*
  .text._ZN77_$LT$skep_e*
  .text._ZN80_$LT$h*
  .text._ZN80_$LT$skep_a*
+ .text._ZN83_$LT$b*
  .text._ZN85_$LT$skep_a*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$11*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$16*
@@ -3630,6 +3641,7 @@ SECTIONS {
  .text._ZN11skep_docker6server4call4Call6*
  .text._ZN11skep_docker6server4call4Call7*
  .text._ZN11skep_docker6server5r*
+ .text._ZN11skep_docker6server6a*
  .text._ZN11skep_docker6server6c*
  .text._ZN11skep_docker6server6stream12StreamSender4*
  .text._ZN11skep_docker6server6stream4*
@@ -3703,6 +3715,7 @@ SECTIONS {
  .text._ZN4core3ptr162*
  .text._ZN4core3ptr164drop_in_place$LT$s*
  .text._ZN4core3ptr178*
+ .text._ZN4core3ptr179drop_in_place$LT$skep_d*
  .text._ZN4core3ptr182*
  .text._ZN4core3ptr183drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr188drop_in_place$LT$t*
@@ -4486,7 +4499,11 @@ SECTIONS {
  .text._ZN12skep_runtime7network5ports5Ports3*
  .text._ZN12skep_runtime7network6*
  .text._ZN12skep_runtime7network7*
- .text._ZN12skep_runtime7network8*
+ .text._ZN12skep_runtime7network8nftables1*
+ .text._ZN12skep_runtime7network8nftables4*
+ .text._ZN12skep_runtime7network8nftables6change10*
+ .text._ZN12skep_runtime7network8nftables6change6*
+ .text._ZN12skep_runtime7network8nftables6change7*
  .text._ZN12skep_runtime7network9e*
  .text._ZN12skep_runtime8security1*
  .text._ZN12skep_runtime8security4disk1*
@@ -4517,7 +4534,6 @@ SECTIONS {
  .text._ZN12skep_runtime9container3run9endpoints1_*
  .text._ZN12skep_runtime9container3run9endpoints4*
  .text._ZN12skep_runtime9container3run9endpoints6*
- .text._ZN12skep_runtime9container3run9endpoints9*
  .text._ZN12skep_runtime9container4spec11*
  .text._ZN12skep_runtime9container4spec1_101*
  .text._ZN12skep_runtime9container4spec1_97_$LT$impl$u20$serde_core..s*
@@ -4565,7 +4581,6 @@ SECTIONS {
  .text._ZN4core3ptr172*
  .text._ZN4core3ptr177*
  .text._ZN4core3ptr182*
- .text._ZN4core3ptr198*
  .text._ZN4core3ptr205*
  .text._ZN4core3ptr219*
  .text._ZN4core3ptr230*
@@ -4574,7 +4589,6 @@ SECTIONS {
  .text._ZN4core3ptr244*
  .text._ZN4core3ptr26*
  .text._ZN4core3ptr288*
- .text._ZN4core3ptr296*
  .text._ZN4core3ptr40*
  .text._ZN4core3ptr42*
  .text._ZN4core3ptr45d*
@@ -4587,13 +4601,11 @@ SECTIONS {
  .text._ZN4core3ptr56drop_in_place$LT$skep_runtime..d*
  .text._ZN4core3ptr58d*
  .text._ZN4core3ptr593*
- .text._ZN4core3ptr599*
  .text._ZN4core3ptr59drop_in_place$LT$t*
  .text._ZN4core3ptr61*
  .text._ZN4core3ptr62*
  .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr64*
- .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..e*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..o*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..s*
  .text._ZN4core3ptr67drop_in_place$LT$t*
