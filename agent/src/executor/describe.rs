@@ -42,9 +42,15 @@ pub fn read_machine_facts() -> io::Result<MachineFacts> {
         meminfo: fs::read_to_string("/proc/meminfo")?,
         memory_limit: limit.unwrap_or_default(),
         cpus,
-        hostname: fs::read_to_string("/proc/sys/kernel/hostname")?,
+        hostname: machine_hostname(),
         architecture: std::env::consts::ARCH.to_owned(),
     })
+}
+
+/// Returns the hostname of the machine.
+#[must_use]
+pub fn machine_hostname() -> String {
+    nix::unistd::gethostname().map(|name| name.to_string_lossy().trim().to_owned()).unwrap_or_default()
 }
 
 /// Returns the description of the machine. If the daemon's cgroup has a memory limit, the reported

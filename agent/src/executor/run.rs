@@ -23,7 +23,7 @@ use skep_runtime::{ContainerId, ContainerStatus, Runtime, RuntimeError};
 use tonic::transport::Channel;
 
 use super::container::{container_id, exited, recovered, spec, started, task_id};
-use super::describe::{describe, read_machine_facts};
+use super::describe::{describe, machine_hostname, read_machine_facts};
 use super::image_copy::ImageReceiver;
 use super::supervisor::{Supervisor, TaskSettings};
 use super::units::is_unstarted_with_units;
@@ -64,16 +64,14 @@ impl RuntimeExecutor {
         Self { containers, runtime, registries, receiver, hostname, supervisor, networks }
     }
 
-    fn hostname(&self) -> Result<String, ExecError> {
-        match &self.hostname {
-            Some(hostname) => Ok(hostname.clone()),
-            None => machine().map(|description| description.hostname),
-        }
+    fn hostname(&self) -> String {
+        self.hostname.clone().unwrap_or_else(machine_hostname)
     }
 
     async fn create(&self, order: &TaskOrder) -> Result<(), ExecError> {
         let invalid = |source| ExecError { action: "expand the task's templates", kind: FaultKind::Task, source };
-        let mut spec = spec(order, &self.hostname()?).map_err(|error| invalid(Box::new(error)))?;
+        let hostname = self.hostname();
+        let mut spec = spec(order, &hostname).map_err(|error| invalid(Box::new(error)))?;
         let content = &order.template.spec.container.image_digest;
         if !content.is_empty() && self.runtime.images().get(content).is_ok() {
             let digest = content.rsplit('@').next().unwrap_or_default();
@@ -85,9 +83,8 @@ impl RuntimeExecutor {
         self.networks.connect(order, &mut spec).await.map_err(connect_failed)?;
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
-        self.supervisor.configure(&mut config, order, &self.hostname()?)?;
-        let steps =
-            pre_start::containers(order, &mut config, &self.hostname()?).map_err(|error| invalid(Box::new(error)))?;
+        self.supervisor.configure(&mut config, order, &hostname)?;
+        let steps = pre_start::containers(order, &mut config, &hostname).map_err(|error| invalid(Box::new(error)))?;
         let choice = self.supervisor.settings.units.give_to(order, &self.runtime, &mut config.spec).await?;
         let request = NewContainer { name, id: Some(order.task.container_id()), config, is_transient: true };
         self.containers.create(request).await.map_err(|error| container_failed("create the container", error))?;

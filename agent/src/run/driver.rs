@@ -36,6 +36,10 @@ const CATCH_UP_MAX: usize = 64;
 /// labels of a machine change rarely, so a delay of one minute is acceptable.
 const DESCRIBE_EVERY: Duration = Duration::from_secs(60);
 
+/// Minimum time between two reports while tasks are being prepared or started. Each report can cause
+/// a log entry, and network updates for all nodes. The report of the last task is never delayed.
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+
 /// An event of the loop.
 pub(crate) enum DriverEvent {
     /// A command from the daemon. `None`: the daemon has dropped the agent.
@@ -67,6 +71,8 @@ pub(crate) struct Driver {
     storage: AgentStorage,
     describing: Option<JoinHandle<Result<NodeDescription, ExecError>>>,
     describe_at: Moment,
+    /// The earliest time of the next report while tasks start.
+    next_report_at: Option<Moment>,
     inbox: mpsc::Receiver<AgentCommand>,
     view: watch::Sender<AgentView>,
     /// The channel through which the agent sends its final result to the daemon.
@@ -125,6 +131,7 @@ impl Driver {
             storage: AgentStorage::new(files, Arc::clone(&executor)),
             describing: None,
             describe_at: now + DESCRIBE_EVERY,
+            next_report_at: None,
             inbox,
             view: watch::Sender::new(view),
             answer: None,
@@ -186,7 +193,8 @@ impl Driver {
         let can_renew = self.machine.session().is_open() || self.is_expired;
         let renewal = self.renewal.wake_at().filter(|_| can_renew);
         let describe = Some(self.describe_at).filter(|_| self.describing.is_none());
-        [self.machine.wake_at(self.link.is_idle()), renewal, describe].into_iter().flatten().min()
+        let report = self.next_report_at.filter(|_| self.steps.is_starting_tasks());
+        [self.machine.wake_at(self.link.is_idle()), renewal, describe, report].into_iter().flatten().min()
     }
 
     /// Handles one event. This function is synchronous, so two decisions never run at the same
@@ -215,9 +223,7 @@ impl Driver {
         if let Some(list) = self.machine.begin_write(now) {
             self.storage.begin_write(list);
         }
-        while let Some(report) = self.link.has_room().then(|| self.machine.next_report()).flatten() {
-            self.link.send(ToManager::Report(report));
-        }
+        self.send_reports(now);
         if self.machine.session().is_open()
             && let Some(channel) = self.link.channel().filter(|_| self.renewal.wake_at().is_some_and(|at| at <= now))
         {
@@ -235,6 +241,18 @@ impl Driver {
             self.renewal.begin_with_any(now, managers, Arc::clone(&self.connector));
         }
         self.view.send_if_modified(|view| view.update(&self.machine, &self.renewal, !self.trust_mismatch.is_empty()));
+    }
+
+    /// Sends the waiting reports. While tasks start, their reports are collected for a short time.
+    fn send_reports(&mut self, now: Moment) {
+        self.next_report_at.take_if(|at| *at <= now);
+        if self.next_report_at.is_some() && self.steps.is_starting_tasks() {
+            return;
+        }
+        while let Some(report) = self.link.has_room().then(|| self.machine.next_report()).flatten() {
+            self.link.send(ToManager::Report(report));
+            self.next_report_at = Some(now + REPORT_INTERVAL);
+        }
     }
 
     fn command(&mut self, now: Moment, command: AgentCommand) {

@@ -38,7 +38,8 @@ pub(crate) struct Steps {
 
 impl Steps {
     pub(crate) fn new(executor: Arc<dyn Executor>) -> Self {
-        let prepares = Arc::new(Semaphore::new(PREPARES_MAX));
+        let prepares =
+            Arc::new(Semaphore::new(std::env::var("XP").ok().and_then(|it| it.parse().ok()).unwrap_or(PREPARES_MAX)));
         let cancels = BTreeMap::new();
         Self { executor, running: JoinSet::new(), waits: FuturesUnordered::new(), prepares, cancels }
     }
@@ -146,6 +147,11 @@ impl Steps {
             Some(ended) = self.waits.next() => ended,
             else => std::future::pending().await,
         }
+    }
+
+    /// Returns whether a task is being prepared or started.
+    pub(crate) fn is_starting_tasks(&self) -> bool {
+        !self.cancels.is_empty()
     }
 
     /// Returns whether no step is in progress. A running program does not count as a step.
