@@ -15,10 +15,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use self::upstream::{in_namespace, read_message, write_message};
+use self::upstream::{read_message, write_message};
 use super::answer::{ErrorCode, QueryTransport, Resolution, UDP_BYTES_MAX, error_answer, resolve};
 use super::records::{DnsNetwork, NameRecord, Records};
-use crate::network::add_port_alias;
+use crate::network::{add_port_alias, in_namespace};
 
 /// The address of the name server in each container, as in Docker.
 pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);

@@ -125,3 +125,4 @@ pub use spec::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, MacvlanMode, NameLink, NetworkDriver, NetworkSpec,
     Subnet, port_address,
 };
+pub(crate) use sys::in_namespace;

@@ -61,14 +61,16 @@ pub(super) fn netlink(family: Family) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Runs `work` in the network namespace `netns`. Returns a netlink socket for the links and routes
-/// of `netns`, and the result of `work`. Normally, the calling thread enters `netns` temporarily,
-/// which is much cheaper than a new thread. A new thread is used only if the calling thread lacks
-/// the permission to re-enter its original namespace.
-pub(super) fn netlink_in<T: Send>(netns: BorrowedFd<'_>, work: impl FnOnce() -> T + Send) -> io::Result<(OwnedFd, T)> {
-    let enter = || -> io::Result<(OwnedFd, T)> {
+/// Runs `work` in the network namespace `netns`. Normally, the calling thread enters `netns`
+/// temporarily, which is much cheaper than a new thread. A new thread is used only if the calling
+/// thread lacks the permission to re-enter its original namespace.
+pub(crate) fn in_namespace<T: Send>(
+    netns: BorrowedFd<'_>,
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
+    let enter = || {
         enter_namespace(netns)?;
-        Ok((netlink(Family::Route)?, work()))
+        work()
     };
     match HomeNamespace::open() {
         Ok(_home) => enter(),

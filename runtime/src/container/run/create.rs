@@ -235,13 +235,14 @@ impl ContainerBuilder<'_> {
         record: &ContainerRecord,
         netns: Option<OwnedFd>,
     ) -> Result<(), RuntimeError> {
-        let attach =
-            |netns: OwnedFd| endpoints::attach(self.runtime, (self.id, &record.spec), &netns, &record.connections);
-        let mut attached = netns.map(attach);
+        let attach = |netns: OwnedFd, is_spare| {
+            endpoints::attach(self.runtime, (self.id, &record.spec), &netns, is_spare, &record.connections)
+        };
+        let mut attached = netns.map(|netns| attach(netns, true));
         loop {
             match connection.receive().map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })? {
                 ShimReply::Cloned(pid) if attached.is_none() && !record.connections.endpoints.is_empty() => {
-                    attached = Some(endpoints::open_namespace(pid).and_then(attach));
+                    attached = Some(endpoints::open_namespace(pid).and_then(|netns| attach(netns, false)));
                 }
                 ShimReply::Created => return attached.unwrap_or(Ok(())),
                 ShimReply::Failed(failure) => {
@@ -314,8 +315,7 @@ pub(crate) fn open_pidfd(process: ProcessId) -> Option<OwnedFd> {
 
 /// Returns whether the process still runs.
 pub(crate) fn is_alive(process: ProcessId) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", process.pid)).unwrap_or_default();
-    crate::shim::protocol::start_ticks(&stat) == Some(process.start_ticks)
+    crate::shim::run::process_id(process.pid).is_ok_and(|found| found == process)
 }
 
 pub(crate) fn read_state(run_dir: &Path) -> Result<ShimState, RuntimeError> {

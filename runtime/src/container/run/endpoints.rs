@@ -279,15 +279,18 @@ pub(crate) fn lease(runtime: &Runtime, id: &ContainerId, spec: &ContainerSpec) -
     Ok(connections)
 }
 
-/// Creates the interfaces of a new container in its network namespace.
+/// Creates the interfaces of a new container in its network namespace. `is_spare` says whether the
+/// namespace was created in advance.
 pub(crate) fn attach(
     runtime: &Runtime,
     (id, spec): (&ContainerId, &ContainerSpec),
     netns: &OwnedFd,
+    is_spare: bool,
     connections: &Connections,
 ) -> Result<(), RuntimeError> {
     let Some(network) = runtime.backend.network() else { return Ok(()) };
-    network.attach_endpoints(id, netns.as_fd(), &connections.endpoints)?;
+    let attach = if is_spare { Network::attach_to_spare } else { Network::attach_endpoints };
+    attach(network, id, netns.as_fd(), &connections.endpoints)?;
     wire(runtime, (id, spec), netns.as_fd(), connections)
 }
 

@@ -2,18 +2,18 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use super::super::answer::{ErrorCode, QueryTransport, UDP_BYTES_MAX, error_answer, is_answer_to, is_server_failure};
 use super::{DNS_ADDRESS, DNS_PORT, Upstreams};
+use crate::network::in_namespace;
 
 /// Maximum number of servers that are asked for one query, as in the C library. Further servers are
 /// not used.
@@ -98,21 +98,6 @@ async fn open_socket(
         Some(namespace) => tokio::task::spawn_blocking(move || in_namespace(namespace.as_fd(), open)).await?,
         None => open(),
     }
-}
-
-/// Runs `work` in a network namespace. Uses a new thread, so that no other code runs in this
-/// namespace by accident.
-pub(super) fn in_namespace<T: Send>(
-    namespace: BorrowedFd<'_>,
-    work: impl FnOnce() -> io::Result<T> + Send,
-) -> io::Result<T> {
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, || {
-            move_into_link_name_space(namespace, Some(LinkNameSpaceType::Network))?;
-            work()
-        })?;
-        thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace panicked")))
-    })
 }
 
 /// Reads one length-prefixed message from a TCP connection.

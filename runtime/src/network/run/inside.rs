@@ -31,15 +31,20 @@ pub(super) struct Inside<'a> {
 }
 
 impl<'a> Inside<'a> {
-    /// Opens a socket in the namespace, and prepares the namespace for new interfaces.
+    /// Opens a socket in the namespace.
     pub(super) fn enter(id: &'a ContainerId, netns: BorrowedFd<'a>) -> Result<Self, NetworkError> {
-        let entered = sys::netlink_in(netns, disk::harden_namespace);
-        let (fd, hardened) = entered.map_err(failed("enter the network namespace", id))?;
-        hardened.map(|()| Self { id, netns, socket: Socket::from_fd(fd), configured: None })
+        let socket = sys::in_namespace(netns, || Socket::open(sys::Family::Route));
+        Ok(Self { id, netns, socket: socket.map_err(failed("enter the network namespace", id))?, configured: None })
     }
 
-    pub(super) fn switch_on_loopback(&mut self) -> Result<(), NetworkError> {
+    /// Prepares the namespace for new interfaces, and enables its loopback interface.
+    pub(super) fn prepare(&mut self) -> Result<(), NetworkError> {
+        self.change_settings(disk::harden_namespace)?;
         self.request("switch on the loopback", &link::switch_on(veth::LOOPBACK))
+    }
+
+    fn change_settings(&self, change: impl FnOnce() -> Result<(), NetworkError> + Send) -> Result<(), NetworkError> {
+        sys::in_namespace(self.netns, || Ok(change())).map_err(failed("enter the network namespace", self.id))?
     }
 
     /// Configures the interface `name` for the endpoint: renames the interface, adds the addresses,
@@ -51,8 +56,7 @@ impl<'a> Inside<'a> {
         }
         self.configured = Some((endpoint.interface.clone(), index));
         if endpoint.ipv6.is_some() {
-            let entered = sys::netlink_in(self.netns, || disk::enable_ipv6(&endpoint.interface));
-            entered.map_err(failed("enter the network namespace", self.id))?.1?;
+            self.change_settings(|| disk::enable_ipv6(&endpoint.interface))?;
         }
         for (address, subnet) in endpoint.addresses().zip(endpoint.network().subnets()) {
             let net = IpNet::new(address, subnet.net.prefix_len()).unwrap_or(address.into());

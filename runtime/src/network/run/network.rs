@@ -228,7 +228,26 @@ impl Network {
         new: &[Endpoint],
     ) -> Result<(), NetworkError> {
         let mut inside = Inside::enter(id, netns)?;
-        inside.switch_on_loopback()?;
+        inside.prepare()?;
+        self.attach_inside((id, netns), inside, new)
+    }
+
+    /// Works like [`Self::attach_endpoints`], for a namespace from [`Self::take_spare_namespace`].
+    pub(crate) fn attach_to_spare(
+        &self,
+        id: &ContainerId,
+        netns: BorrowedFd<'_>,
+        new: &[Endpoint],
+    ) -> Result<(), NetworkError> {
+        self.attach_inside((id, netns), Inside::enter(id, netns)?, new)
+    }
+
+    fn attach_inside(
+        &self,
+        (id, netns): (&ContainerId, BorrowedFd<'_>),
+        mut inside: Inside<'_>,
+        new: &[Endpoint],
+    ) -> Result<(), NetworkError> {
         let all = self.state.lock().endpoints.of(id).to_vec();
         let is_old = |endpoint: &&Endpoint| new.iter().all(|new| new.interface != endpoint.interface);
         let old: Vec<Endpoint> = all.iter().filter(is_old).cloned().collect();

@@ -79,8 +79,7 @@ impl SharedSpares {
     }
 }
 
-/// Creates a namespace. The first setup steps run already now, because they are faster when they are
-/// repeated for the container.
+/// Creates a namespace, and prepares it for the interfaces of a container.
 fn create() -> Option<OwnedFd> {
     let prepare = || disk::harden_namespace().is_ok() && net::switch_on_loopback().is_ok();
     let (namespace, is_prepared) = sys::new_namespace(prepare).ok()?;

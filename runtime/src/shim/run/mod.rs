@@ -19,3 +19,4 @@ mod supervise;
 mod watchdog;
 
 pub use process::main;
+pub(crate) use process::process_id;

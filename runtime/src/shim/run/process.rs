@@ -206,7 +206,8 @@ fn supervise_container(parts: (ShimConfig, ShimDefaults, InitProcess), control: 
     }
 }
 
-pub(super) fn process_id(pid: u32) -> io::Result<ProcessId> {
+/// Returns the id and the start time of a process.
+pub(crate) fn process_id(pid: u32) -> io::Result<ProcessId> {
     let mut stat = [0; STAT_MAX];
     let length = File::open(format!("/proc/{pid}/stat"))?.read(&mut stat)?;
     let start_ticks = start_ticks(&String::from_utf8_lossy(&stat[..length])).ok_or(io::ErrorKind::InvalidData)?;

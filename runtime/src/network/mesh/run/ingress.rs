@@ -44,6 +44,7 @@ pub(super) struct Ingress {
     /// The layouts of the tables for IPv4 and IPv6, by the address of this machine and the MTU.
     layouts: [LayoutCache<(IpAddr, u32)>; 2],
     answers: (KernelTable, TableContent),
+    answers_layout: LayoutCache<()>,
     routes: IngressRoutes,
     ipv6: Ipv6Ingress,
     pub(super) network: Arc<Network>,
@@ -68,6 +69,7 @@ impl Ingress {
             main,
             layouts: [LayoutCache::new(), LayoutCache::new()],
             answers,
+            answers_layout: LayoutCache::new(),
             routes: IngressRoutes::new(IpVersion::V4, names.ingress_device()),
             ipv6: Ipv6Ingress::new(names),
             network,
@@ -210,8 +212,8 @@ impl Ingress {
         }
         let changes = content.take_changes();
         let (contents, changes) = (&[&*content], &[&changes]);
-        let layout =
-            (self.is_used && self.device.index().is_some()).then(|| ingress::answers_layout(self.device.name()));
+        let is_needed = self.is_used && self.device.index().is_some();
+        let layout = is_needed.then(|| self.answers_layout.get((), || ingress::answers_layout(self.device.name())));
         table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
     }
 

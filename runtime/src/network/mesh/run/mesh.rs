@@ -214,7 +214,7 @@ impl Mesh {
         }
         let table = KernelTable::new(TableFamily::Inet, state.names.table("balancer"));
         let open =
-            || Ok(table.in_container(id.as_str(), sys::netlink_in(netns, || Socket::open(Family::Netfilter))?.1?));
+            || Ok(table.in_container(id.as_str(), sys::in_namespace(netns, || Socket::open(Family::Netfilter))?));
         let attached = state.overlays.attach(id, network_ids.iter().cloned().collect(), open);
         attached.map_err(|source| MeshError::Netlink { source })?;
         if state.is_complete {

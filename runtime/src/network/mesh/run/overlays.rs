@@ -11,7 +11,7 @@ use super::super::claims::Claims;
 use super::super::device::{DeviceRole, DeviceSpec, Transport, VXLAN};
 use super::super::model::{MeshNames, Overlay};
 use super::super::tables::content::{ContentChanges, TableContent};
-use super::super::tables::layout::LayoutCache;
+use super::super::tables::layout::{LayoutCache, Set};
 use super::super::tables::{balancer, guard};
 use super::super::{MeshError, MeshPart};
 use super::device::{self, LinkAccess, Locate, VxlanDevice};
@@ -77,6 +77,8 @@ pub(super) struct Overlays {
     behind: VecDeque<ContainerId>,
     /// The queue of containers whose stale flows must still be deleted.
     waiting: VecDeque<ContainerId>,
+    /// The last layout of a container's table. Most containers have the same layout.
+    layout: LayoutCache<BTreeSet<Set>>,
     /// Whether the devices of removed overlays have been deleted from the kernel.
     is_swept: bool,
 }
@@ -93,6 +95,12 @@ impl Overlays {
 
     pub(super) fn specs(&self) -> impl Iterator<Item = &Overlay> {
         self.by_id.values().filter_map(|overlay| overlay.spec.as_ref())
+    }
+
+    /// Returns the bridges that have a VXLAN device as their port.
+    pub(super) fn connected_bridges(&self) -> impl Iterator<Item = &String> {
+        let connected = self.by_id.values().filter(|overlay| overlay.device.index().is_some());
+        connected.filter_map(|overlay| Some(&overlay.spec.as_ref()?.bridge))
     }
 
     /// Sets or removes an overlay, and updates its VXLAN network identifier in the guard table.
@@ -209,8 +217,7 @@ impl Overlays {
                 urgent.push(id.clone());
             }
         }
-        let mut layouts = LayoutCache::new();
-        urgent.iter().for_each(|id| self.update_client(id, &mut layouts, pass));
+        urgent.iter().for_each(|id| self.update_client(id, pass));
         if self.behind.len() <= MEMBERS_AT_ONCE {
             self.catch_up(pass);
         }
@@ -223,18 +230,16 @@ impl Overlays {
 
     /// Updates the tables of the containers that have waited longest.
     pub(super) fn catch_up(&mut self, pass: &mut Pass<'_>) {
-        let mut layouts = LayoutCache::new();
         for _ in 0..MEMBERS_AT_ONCE {
             let Some(id) = self.behind.pop_front() else { return };
             if self.clients.get(&id).is_some_and(|client| client.unsent.is_some()) {
-                self.update_client(&id, &mut layouts, pass);
+                self.update_client(&id, pass);
             }
         }
     }
 
     /// Updates the table of one container, and then queues the deletion of its stale flows.
-    /// Containers on the same overlays share their layout through `layouts`.
-    fn update_client(&mut self, id: &ContainerId, layouts: &mut LayoutCache<BTreeSet<String>>, pass: &mut Pass<'_>) {
+    fn update_client(&mut self, id: &ContainerId, pass: &mut Pass<'_>) {
         let Some(client) = self.clients.get_mut(id) else { return };
         let UnsentChanges { changes, stale } = client.unsent.take().unwrap_or_default();
         let overlays = client.network_ids.iter().filter_map(|network| self.by_id.get(network));
@@ -247,7 +252,8 @@ impl Overlays {
         if !was_waiting && !client.stale.is_empty() {
             self.waiting.push_back(id.clone());
         }
-        let layout = layouts.get(client.network_ids.clone(), || balancer::layout(&contents));
+        let sets = balancer::sets(&contents);
+        let layout = self.layout.get(sets.clone(), || balancer::layout(sets));
         client.table.update(Some(WantedTable { layout, contents: &contents, changes: &[&changes] }), pass);
     }
 

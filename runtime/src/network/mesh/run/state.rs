@@ -63,6 +63,8 @@ pub(super) struct MeshState {
     /// `None` if the underlay must be read again.
     underlay: Option<Underlay>,
     sockets: Option<(Socket, NoticeQueue)>,
+    /// The changed links that the next periodic check must compare.
+    postponed_links: BTreeSet<String>,
     repairs: VecDeque<MeshRepair>,
     needs_retry: bool,
     checks: u64,
@@ -86,6 +88,7 @@ impl MeshState {
             changed_peers: BTreeSet::new(),
             underlay: None,
             sockets: None,
+            postponed_links: BTreeSet::new(),
             repairs: VecDeque::new(),
             needs_retry: false,
             checks: 0,
@@ -143,7 +146,8 @@ impl MeshState {
     /// parts.
     pub(super) fn check(&mut self) {
         self.checks += 1;
-        let notices = self.sockets.as_ref().map(|(_, queue)| queue.take()).unwrap_or_default();
+        let mut notices = self.take_notices();
+        notices.links.append(&mut self.postponed_links);
         let depth = if self.checks.is_multiple_of(DEVICE_CHECKS) { Depth::Devices } else { Depth::Nothing };
         let is_retry = self.needs_retry && self.checks.is_multiple_of(RETRY_CHECKS);
         if self.is_changed || depth > Depth::Nothing || is_retry || !notices.is_empty() || self.is_suspect() {
@@ -169,8 +173,17 @@ impl MeshState {
 
     /// Updates all parts, and returns the first error.
     pub(super) fn update(&mut self, depth: Depth) -> Result<(), MeshError> {
-        let notices = self.sockets.as_ref().map(|(_, queue)| queue.take()).unwrap_or_default();
+        let mut notices = self.take_notices();
+        // Each new container changes its bridge. So a working device is compared with its bridge
+        // only in the periodic check.
+        for bridge in self.overlays.connected_bridges() {
+            self.postponed_links.extend(notices.links.take(bridge));
+        }
         self.run_pass(&notices, depth)
+    }
+
+    fn take_notices(&self) -> Notices {
+        self.sockets.as_ref().map(|(_, queue)| queue.take()).unwrap_or_default()
     }
 
     fn run_pass(&mut self, notices: &Notices, depth: Depth) -> Result<(), MeshError> {

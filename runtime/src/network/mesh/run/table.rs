@@ -1,12 +1,14 @@
 //! Keeps one nftables table in its desired state.
 
 use std::io;
+use std::sync::Arc;
 
 use super::super::flows::{self, Flow};
 use super::super::tables::batch::TableId;
 use super::super::tables::content::{ContentChanges, TableContent};
 use super::super::tables::layout::{TableFamily, TableLayout};
 use super::super::tables::listing::{self, TableListing, Tally};
+use super::super::tables::set_sizes::SetSizes;
 use super::super::{MeshError, MeshPart};
 use super::pass::{Depth, PartStatus, Pass};
 use crate::network::net::{Socket, is_missing};
@@ -17,7 +19,7 @@ use crate::network::sys::Family;
 /// The desired state of a table.
 #[derive(Debug)]
 pub(super) struct WantedTable<'a> {
-    pub(super) layout: TableLayout,
+    pub(super) layout: Arc<TableLayout>,
     pub(super) contents: &'a [&'a TableContent],
     /// The changes of `contents` since the previous update.
     pub(super) changes: &'a [&'a ContentChanges],
@@ -28,7 +30,7 @@ pub(super) struct WantedTable<'a> {
 enum Known {
     Nothing,
     Absent,
-    Installed(TableLayout),
+    Installed(Arc<TableLayout>),
 }
 
 /// A table in the kernel.
@@ -40,6 +42,9 @@ pub(super) struct KernelTable {
     /// The socket that owns the table. The socket is opened when it is first needed.
     socket: Option<Socket>,
     known: Known,
+    /// Whether the sets have fixed sizes.
+    is_sized: bool,
+    sizes: SetSizes,
     /// Whether the kernel can protect the table from other programs.
     can_own: bool,
     /// The value of the kernel's change counter when the table was last known to be correct.
@@ -56,6 +61,8 @@ impl KernelTable {
             part,
             socket: None,
             known: Known::Nothing,
+            is_sized: false,
+            sizes: SetSizes::default(),
             can_own: true,
             generation: 0,
             status: PartStatus::default(),
@@ -65,7 +72,7 @@ impl KernelTable {
     /// Moves the table into the network namespace of a container. `socket` belongs to this
     /// namespace.
     pub(super) fn in_container(self, container: &str, socket: Socket) -> Self {
-        Self { part: format!("virtual addresses in {container}"), socket: Some(socket), ..self }
+        Self { part: format!("virtual addresses in {container}"), socket: Some(socket), is_sized: true, ..self }
     }
 
     pub(super) fn problem(&self) -> Option<&String> {
@@ -112,8 +119,9 @@ impl KernelTable {
     }
 
     fn install(&mut self, wanted: &WantedTable<'_>, known: &Known, pass: &mut Pass<'_>) -> io::Result<()> {
-        if let Known::Installed(old) = known {
-            let damage = match self.send(self.id.update(old, &wanted.layout, wanted.changes)) {
+        let fits = !self.is_sized || self.sizes.fit(&wanted.layout, wanted.contents);
+        if fits && let Known::Installed(old) = known {
+            let damage = match self.send(self.id.update(old, &wanted.layout, wanted.changes, &self.sizes)) {
                 Ok(())
                     if pass.depth < Depth::Everything
                         && (self.can_own || self.read_generation()? == self.generation) =>
@@ -126,9 +134,9 @@ impl KernelTable {
             let Some(damage) = damage else { return Ok(()) };
             pass.repaired(&self.part, damage);
         }
-        match self.send(self.id.replace(&wanted.layout, wanted.contents, self.can_own)) {
+        match self.send(self.id.replace(&wanted.layout, wanted.contents, &self.sizes, self.can_own)) {
             Err(error) if self.can_own && error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-                self.send(self.id.replace(&wanted.layout, wanted.contents, false))?;
+                self.send(self.id.replace(&wanted.layout, wanted.contents, &self.sizes, false))?;
                 self.can_own = false;
                 Ok(())
             }
@@ -207,7 +215,8 @@ mod tests {
         let mut update = |table: &mut KernelTable, depth| {
             let mut pass = Pass { depth, needs_retry: false, first_error: None, repairs: &mut repairs };
             let contents = &[&content];
-            table.update(Some(WantedTable { layout: balancer::layout(contents), contents, changes: &[] }), &mut pass);
+            let layout = Arc::new(balancer::layout(balancer::sets(contents)));
+            table.update(Some(WantedTable { layout, contents, changes: &[] }), &mut pass);
             assert!(pass.first_error.is_none(), "{pass:?}");
         };
         let mut table = KernelTable { can_own, ..KernelTable::new(TableFamily::Inet, "test".into()) };

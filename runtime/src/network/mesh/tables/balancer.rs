@@ -20,6 +20,7 @@
 //! share a rule, so they would also share the counter. A client that alternates between two
 //! addresses would then always get the same backends.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::super::flows::Flow;
@@ -32,16 +33,21 @@ use super::rule::{PacketField, destination, rule};
 /// count. A new service passes through these counts while its tasks start.
 const KEPT_COUNT_MAX: u32 = 3;
 
-/// Returns the table layout for a container. `contents` has one element for each overlay of the
-/// container.
-pub(crate) fn layout(contents: &[&TableContent]) -> TableLayout {
-    let mut layout = TableLayout::default();
-    layout.sets.extend([Set::Backends(IpVersion::V4), Set::Backends(IpVersion::V6)]);
-    layout.sets.extend(contents.iter().flat_map(|content| content.elements.keys()));
-    for set in layout.sets.clone() {
-        let Set::Virtual(version, count) = set else { continue };
-        layout.sets.extend((0..=count.clamp(1, KEPT_COUNT_MAX)).map(|smaller| Set::Virtual(version, smaller)));
+/// Returns the sets that the table of a container needs. `contents` has one element for each overlay
+/// of the container.
+pub(crate) fn sets(contents: &[&TableContent]) -> BTreeSet<Set> {
+    let mut sets = BTreeSet::from([Set::Backends(IpVersion::V4), Set::Backends(IpVersion::V6)]);
+    for set in contents.iter().flat_map(|content| content.elements.keys()) {
+        sets.insert(*set);
+        let Set::Virtual(version, count) = *set else { continue };
+        sets.extend((0..=count.clamp(1, KEPT_COUNT_MAX)).map(|smaller| Set::Virtual(version, smaller)));
     }
+    sets
+}
+
+/// Returns the layout of a table with these [`sets`].
+pub(crate) fn layout(sets: BTreeSet<Set>) -> TableLayout {
+    let mut layout = TableLayout { sets, ..TableLayout::default() };
     // This rule keeps connection tracking active: the kernel tracks connections only while a rule
     // needs the tracking. Without this rule, the kernel would stop translating open connections
     // after the last backend is removed.
@@ -96,22 +102,22 @@ mod tests {
         let mut content = TableContent::default();
         set(&mut content, address(0), Some(&[address(1), address(2)]));
         content.take_changes();
-        let first = layout(&[&content]);
+        let first = layout(sets(&[&content]));
         for number in 1..1000 {
             set(&mut content, address(3 * number), Some(&[address(3 * number + 1), address(3 * number + 2)]));
             assert_eq!(content.take_changes().elements.len(), 3);
         }
-        assert_eq!(layout(&[&content]), first);
+        assert_eq!(layout(sets(&[&content])), first);
     }
 
     #[test]
     fn starting_service_changes_no_rule() {
         let (mut content, backends) = (TableContent::default(), [address(1), address(2), address(3)]);
         set(&mut content, address(10), Some(&backends));
-        let first = layout(&[&content]);
+        let first = layout(sets(&[&content]));
         for ready in 0..=backends.len() {
             set(&mut content, address(11), Some(&backends[..ready]));
-            assert_eq!(layout(&[&content]), first);
+            assert_eq!(layout(sets(&[&content])), first);
         }
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::content::{Bytes, ContentChanges, TableContent};
 use super::layout::{ChainHook, Set, TableFamily, TableLayout, VERDICT};
 use super::rule::MeshRule;
+use super::set_sizes::SetSizes;
 use crate::network::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE};
 use crate::network::netlink::{Attributes, Message};
 use crate::network::nftables::change::comment;
@@ -18,6 +19,8 @@ use crate::network::nftables::wire::{
 };
 
 const NFT_MSG_DELSET: u16 = 11;
+const NFTA_SET_DESC: u16 = 9;
+const NFTA_SET_DESC_SIZE: u16 = 1;
 const NFTA_TABLE_FLAGS: u16 = 2;
 const NFTA_HOOK_DEV: u16 = 3;
 
@@ -52,11 +55,17 @@ impl TableId {
     }
 
     /// Returns the requests that replace the whole table.
-    pub(crate) fn replace(&self, layout: &TableLayout, contents: &[&TableContent], is_owned: bool) -> Vec<Message> {
+    pub(crate) fn replace(
+        &self,
+        layout: &TableLayout,
+        contents: &[&TableContent],
+        sizes: &SetSizes,
+        is_owned: bool,
+    ) -> Vec<Message> {
         let flags = if is_owned { OWNER_AND_PERSIST } else { 0 };
         let mut batch = self.remove();
         batch.push(self.request(NFT_MSG_NEWTABLE, NLM_F_CREATE, |list| list.be32(NFTA_TABLE_FLAGS, flags)));
-        batch.extend(self.update(&TableLayout::default(), layout, &[]));
+        batch.extend(self.update(&TableLayout::default(), layout, &[], sizes));
         let mut added = ElementLists::new();
         for content in contents {
             for (name, rule) in &content.chains {
@@ -72,16 +81,25 @@ impl TableId {
 
     /// Returns the requests that replace the layout `old` with `new` and apply `changes`. The order
     /// of the requests ensures that nothing ever refers to a missing object.
-    pub(crate) fn update(&self, old: &TableLayout, new: &TableLayout, changes: &[&ContentChanges]) -> Vec<Message> {
+    pub(crate) fn update(
+        &self,
+        old: &TableLayout,
+        new: &TableLayout,
+        changes: &[&ContentChanges],
+        sizes: &SetSizes,
+    ) -> Vec<Message> {
         let (mut deleted, mut added) = (ElementLists::new(), ElementLists::new());
         for ((set, key), (before, after)) in changes.iter().flat_map(|changes| &changes.elements) {
             deleted.entry(*set).or_default().extend(before.as_ref().map(|_| (key, None)));
             added.entry(*set).or_default().extend(after.as_ref().map(|value| (key, Some(value))));
         }
-        let mut batch: Vec<Message> = new.sets.difference(&old.sets).map(|set| self.add_set(*set)).collect();
+        let mut batch: Vec<Message> =
+            new.sets.difference(&old.sets).map(|set| self.add_set(*set, sizes.get(*set))).collect();
         let new_chains = new.chains.iter().filter(|(name, _)| !old.chains.contains_key(*name));
         batch.extend(new_chains.map(|(name, chain)| self.add_chain(name, chain.hook.as_ref())));
-        for (name, chain) in new.chains.iter().filter(|(name, chain)| old.chains.get(*name) != Some(chain)) {
+        // The two layouts are usually the same object, and then need no comparison.
+        let compared = new.chains.iter().take_while(|_| !std::ptr::eq(old, new));
+        for (name, chain) in compared.filter(|(name, chain)| old.chains.get(*name) != Some(chain)) {
             batch.push(self.empty_chain(name));
             batch.extend(chain.rules.iter().map(|rule| self.add_rule(name, rule)));
         }
@@ -103,7 +121,7 @@ impl TableId {
         batch
     }
 
-    fn add_set(&self, set: Set) -> Message {
+    fn add_set(&self, set: Set, size: Option<u32>) -> Message {
         let ((key_type, key_length), values) = set.types();
         // The user data of the set tells the program `nft` which byte order the set has. Each entry
         // of the user data has a type, a length and a value.
@@ -115,6 +133,8 @@ impl TableId {
             let list = list.text(NFTA_SET_NAME, &set.name()).be32(NFTA_SET_ID, 1);
             let list = list.be32(NFTA_SET_KEY_TYPE, key_type).be32(NFTA_SET_KEY_LEN, key_length);
             let list = if notes.is_empty() { list } else { list.bytes(NFTA_SET_USERDATA, &notes) };
+            let description = size.map(|size| Attributes::new().be32(NFTA_SET_DESC_SIZE, size));
+            let list = description.iter().fold(list, |list, description| list.nest(NFTA_SET_DESC, description));
             values.into_iter().fold(list, |list, (kind, length)| {
                 list.be32(NFTA_SET_FLAGS, NFT_SET_MAP).be32(NFTA_SET_DATA_TYPE, kind).be32(NFTA_SET_DATA_LEN, length)
             })

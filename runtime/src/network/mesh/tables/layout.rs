@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::rule::MeshRule;
 use crate::network::nftables::wire::NFT_DATA_VERDICT;
@@ -210,8 +211,8 @@ impl TableLayout {
 
 /// Keeps the last layout of a table. Each pass of the mesh needs the layout, and encoding its rules
 /// takes longer than the rest of a pass without changes.
-#[derive(Debug)]
-pub(crate) struct LayoutCache<K>(Option<(K, TableLayout)>);
+#[derive(Debug, Default)]
+pub(crate) struct LayoutCache<K>(Option<(K, Arc<TableLayout>)>);
 
 impl<K: PartialEq> LayoutCache<K> {
     pub(crate) const fn new() -> Self {
@@ -219,8 +220,8 @@ impl<K: PartialEq> LayoutCache<K> {
     }
 
     /// Returns the layout for `key`, which must contain all arguments of `build` that can change.
-    pub(crate) fn get(&mut self, key: K, build: impl FnOnce() -> TableLayout) -> TableLayout {
+    pub(crate) fn get(&mut self, key: K, build: impl FnOnce() -> TableLayout) -> Arc<TableLayout> {
         self.0.take_if(|(known, _)| *known != key);
-        self.0.get_or_insert_with(|| (key, build())).1.clone()
+        Arc::clone(&self.0.get_or_insert_with(|| (key, Arc::new(build()))).1)
     }
 }

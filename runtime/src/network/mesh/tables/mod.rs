@@ -15,3 +15,4 @@ pub(super) mod ingress;
 pub(super) mod layout;
 pub(super) mod listing;
 mod rule;
+pub(super) mod set_sizes;
