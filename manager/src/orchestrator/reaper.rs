@@ -35,13 +35,24 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
     if tasks.all.len() == 1 && tasks.all[0].is_live() {
         return;
     }
-    let is_needed = |task: &Task| trial::is_fallback(view, tasks, task) || displaced::needs(view, tasks, task);
+    let is_needed = |task: &Task| {
+        trial::is_fallback(view, tasks, task) || displaced::needs(view, tasks, task) || shows_data(view, tasks, task)
+    };
     let is_past = |task: &&Task| is_over(task) && !is_needed(task);
     let (removed, history): (Vec<&Task>, Vec<&Task>) =
         tasks.all.iter().copied().filter(is_past).partition(|task| task.desired == DesiredState::Remove);
     let surplus = surplus(view, tasks, history.len());
     let gone: Vec<Change> = removed.into_iter().chain(history.into_iter().take(surplus)).map(delete).collect();
     draft.add_atomic(gone, || format!("{:?} has old tasks to delete", tasks.slot));
+}
+
+/// Returns whether only this task shows which node has the volumes of the slot. After a cancelled
+/// move, the service records the wrong node until the next task of the slot gets a node.
+fn shows_data(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
+    task.desired != DesiredState::Remove
+        && task.status.running_since.is_some()
+        && view.state.volume_node(view.service, tasks.slot).is_some_and(|node| task.node != Some(node))
+        && tasks.head().is_some_and(|next| next.node.is_none() && next.replaces == Some(task.id))
 }
 
 /// Returns whether the task is not running and should not run any more.

@@ -376,11 +376,14 @@ fn invariant_history_is_limited(state: &State) -> Verdict {
             };
             let kept =
                 tasks.len() - tasks.iter().filter(|task| task.desired == DesiredState::Remove).filter(off).count();
-            // A slot may keep an extra task for two reasons. A finished slot keeps its last task.
+            // A slot may keep an extra task for three reasons. A finished slot keeps its last task.
             // During an update, a slot keeps its old task, which is needed if the update fails.
+            // While a slot with volumes waits for a node, its last task can show where they are.
             let is_open = service.update_status.as_ref().is_some_and(|status| status.state != UpdateState::Completed);
             let is_finished = newest_task(&tasks).is_some_and(|last| !last.desired.is_live());
-            let record = usize::from(is_open) + usize::from(is_finished);
+            let waits_for_volumes = state.volume_node(service, slot).is_some()
+                && tasks.iter().any(|task| task.desired.is_live() && task.node.is_none());
+            let record = usize::from(is_open) + usize::from(is_finished) + usize::from(waits_for_volumes);
             if kept > limit.max(live + record) {
                 let details =
                     format!("{kept} tasks in {slot:?} of {}: {}", service.id, describe_slot(state, service, slot));

@@ -125,7 +125,13 @@ fn late_rejection_of_the_first_task_does_not_separate_a_slot_from_its_data() {
 
 #[test]
 fn slot_keeps_its_data_if_its_node_returns_before_the_moved_task_runs() {
-    let (mut world, service) = start_with_history(5, 1, Some(Duration::ZERO));
+    for history in [1, 5] {
+        cancel_move_and_restart(history);
+    }
+}
+
+fn cancel_move_and_restart(history: i32) {
+    let (mut world, service) = start_with_history(history, 1, Some(Duration::ZERO));
     let old = world.first_node(service);
     world.set_node_state(old, NodeState::Down);
     world.plan_all(service);
