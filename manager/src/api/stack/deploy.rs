@@ -153,6 +153,12 @@ fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     if container.image_digest.is_empty() && container.image == before.image {
         container.image_digest.clone_from(&before.image_digest);
     }
+    // The order of aliases has no effect, and the `docker` command writes them in another order.
+    for (old, new) in live.task.networks.iter().zip(&mut spec.task.networks) {
+        if old.aliases.iter().collect::<BTreeSet<_>>() == new.aliases.iter().collect::<BTreeSet<_>>() {
+            new.aliases.clone_from(&old.aliases);
+        }
+    }
 }
 
 /// Returns the changes that begin to remove a stack, or `None` if the stack is empty. After the

@@ -180,6 +180,20 @@ fn digest_that_docker_has_added_to_an_image_is_no_change() {
 }
 
 #[test]
+fn another_order_of_aliases_is_no_change() {
+    let with_aliases = |aliases: [&str; 2]| {
+        let mut request = with_secret("one", "v1");
+        let web = request.spec.as_mut().unwrap().services[0].spec.as_mut().unwrap();
+        web.task.as_mut().unwrap().networks[0].aliases = aliases.map(str::to_owned).to_vec();
+        request
+    };
+    let mut world = world();
+    world.deploy(&with_aliases(["shop", "www"]));
+    assert!(!world.stack_plan(&with_aliases(["www", "shop"])).plan.changes);
+    assert!(world.stack_plan(&with_aliases(["www", "store"])).plan.changes);
+}
+
+#[test]
 fn deploy_with_another_spelling_of_the_stack_name_is_refused() {
     let (mut world, mut request) = (world(), request(vec![service("web", "v1")]));
     world.deploy(&request);
