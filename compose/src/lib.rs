@@ -28,6 +28,6 @@ mod remark;
 mod tests;
 mod yaml;
 
-pub use convert::Stack;
+pub use convert::{ServiceCheck, Stack};
 pub use load::{LoadOptions, Project, ProjectFiles, STANDARD_INPUT, load};
 pub use remark::{ComposeError, Place, Remark, Remarks};

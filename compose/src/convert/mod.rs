@@ -6,7 +6,7 @@
 //!
 //! Names and labels are the same as with `docker stack deploy`, so Docker and Skep see the same
 //! stacks. This module does not check the rules that apply to every service, such as valid
-//! capability names. The managers check them.
+//! capability names. The managers check them, and [`locate`] finds the line with the problem.
 
 mod container;
 mod dependencies;
@@ -14,6 +14,7 @@ mod deploy;
 mod extension;
 mod field;
 mod foreign;
+mod locate;
 mod mounts;
 mod networks;
 mod objects;
@@ -26,4 +27,5 @@ mod text;
 mod volumes_from;
 
 pub(crate) use field::Field;
+pub use locate::ServiceCheck;
 pub use stack::Stack;

@@ -30,14 +30,7 @@ impl Project {
     /// # Errors
     /// If a key is unknown, has an invalid value, or is not supported.
     pub fn stack(&self, machine: &dyn ProjectFiles) -> std::result::Result<Stack, ComposeError> {
-        let mut converter = Converter {
-            project: self,
-            machine,
-            remarks: self.remarks.clone(),
-            declared: Declarations::default(),
-            service_keys: BTreeSet::new(),
-            places: BTreeMap::new(),
-        };
+        let mut converter = Converter::new(self, machine);
         let spec = converter.stack().map_err(|error| self.remarks.explain(error))?;
         converter.remarks.tidy();
         Ok(Stack { spec, places: converter.places, remarks: converter.remarks })
@@ -55,6 +48,17 @@ pub(super) struct Converter<'a> {
 }
 
 impl<'a> Converter<'a> {
+    pub(super) fn new(project: &'a Project, machine: &'a dyn ProjectFiles) -> Self {
+        Self {
+            project,
+            machine,
+            remarks: project.remarks.clone(),
+            declared: Declarations::default(),
+            service_keys: BTreeSet::new(),
+            places: BTreeMap::new(),
+        }
+    }
+
     fn stack(&mut self) -> Result<pb::StackSpec> {
         let project: &'a Project = self.project;
         let root = Field::new("the file", &project.document).fields()?;
@@ -86,8 +90,11 @@ impl<'a> Converter<'a> {
         self.end_awaited_services(&fields, &mut services)?;
         self.add_volumes_from(&fields, &mut services)?;
         for (service, fields) in services.iter().zip(&fields) {
-            let checked = service.spec.clone().map(ServiceSpec::try_from).transpose();
-            checked.map_err(|error| fields.own.error(format!("is not valid: failed to {error}")))?;
+            if let Some(Err(error)) = service.spec.clone().map(ServiceSpec::try_from) {
+                let found = project.locate(self.machine, fields.own.key, &error.to_string(), |_| None);
+                let refusal = fields.own.error(format!("is not valid: failed to {error}"));
+                return Err(ComposeError { place: found.unwrap_or(refusal.place), message: refusal.message });
+            }
         }
         let mut jobs = Vec::new();
         for (service, fields) in services.iter_mut().zip(&fields) {
@@ -107,7 +114,7 @@ impl<'a> Converter<'a> {
         Ok(())
     }
 
-    fn service(&mut self, service: &Fields<'a>) -> Result<pb::StackService> {
+    pub(super) fn service(&mut self, service: &Fields<'a>) -> Result<pb::StackService> {
         let name = self.service_name(service.own.key);
         ServiceName::new(&name).map_err(|error| service.own.place.error(format!("failed to {error}")))?;
         if let Some(other) = self.places.insert(name.clone(), service.own.place.clone()) {

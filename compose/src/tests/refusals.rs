@@ -14,6 +14,8 @@ fn error_for_a_wrong_service_key_contains_the_line_number() {
         ("deploy:\n  replicas: two", 5, "\"replicas\" must be a whole number"),
         ("deploy: {mode: global, replicas: 2}", 4, "contradicts the global mode"),
         ("deploy:\n  placement:\n    constraints:\n      - node.role==boss", 7, "no node can satisfy"),
+        ("tty: true\ndeploy:\n  mode: replicated\n  replicas: 99999999", 7, "the number of replicas"),
+        ("tty: true\nx-skep:\n  min_available: 500%", 6, "between 0 and 100"),
         ("deploy: {x-skep: {}}", 4, "move it directly below the name of a service"),
         ("x-skep:\n  job: {schedule: '0 0 30 2 *'}", 5, "never"),
         ("x-skep: {min_availble: 1}", 4, "write \"min_available\""),
@@ -41,6 +43,32 @@ fn error_for_a_wrong_service_key_contains_the_line_number() {
     for (keys, line, wanted) in cases {
         let error = refusal(&[("compose.yaml", &web(keys))]);
         assert!(error.starts_with(&format!("read compose.yaml:{line}: ")) && error.contains(wanted), "{keys}: {error}");
+    }
+}
+
+#[test]
+fn broken_rule_of_the_managers_gets_the_line_of_its_key() {
+    fn check(spec: &skep_proto::model::ServiceSpec) -> Option<String> {
+        let container = &spec.task.container;
+        let problem = match () {
+            () if container.image == "bad" => "use the image",
+            () if container.groups.iter().any(|group| group == "bad") => "use the group",
+            () if container.tty && container.init => "use both",
+            () => return None,
+        };
+        Some(problem.to_owned())
+    }
+    let cases = [
+        (web("user: a\ngroup_add:\n  - good\n  - bad\n  - other"), "compose.yaml:7: failed to use the group"),
+        (web("tty: true\ninit: true\nuser: a"), "compose.yaml:5: failed to use both"),
+        (web("group_add: [bad]\ntty: true\ninit: true"), "compose.yaml:4: failed to use the group"),
+        (web("user: a").replace("image: web", "image: bad"), "compose.yaml:3: failed to use the image"),
+    ];
+    for (text, wanted) in cases {
+        let (files, mut stack) = ([("compose.yaml", text.as_str())], stack(&text));
+        let problems = project(&files).unwrap().locate_problems(&Files(&files), &mut stack, check);
+        assert_eq!(problems.iter().map(ToString::to_string).collect::<Vec<_>>(), [wanted]);
+        assert_eq!(stack.places["shop_web"], problems[0].place);
     }
 }
 

@@ -9,7 +9,7 @@ use skep_compose::Stack;
 use skep_proto::model::stack::is_same_image_name;
 use skep_proto::pb;
 
-use super::files::{FileFlags, refuse_missing};
+use super::files::{FileFlags, refuse_remarks};
 use super::{list, plan, wait};
 use crate::cli::connect::Daemon;
 use crate::cli::error;
@@ -85,7 +85,7 @@ pub(crate) struct StackRollbackFlags {
 
 pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Result<Exit> {
     let stack = flags.request.files.stack(Some(&flags.stack))?;
-    refuse_missing(&stack.remarks.missing)?;
+    refuse_remarks(&stack.remarks.missing)?;
     let mut request = pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(&stack) };
     // Request the plan first. So the user sees all problems and their line numbers before any
     // registry is contacted.

@@ -8,6 +8,7 @@ use std::path::Path;
 use anyhow::Context;
 use clap::Args;
 use skep_compose::{LoadOptions, Project, ProjectFiles, Remark, STANDARD_INPUT, Stack};
+use skep_manager::api::stack::deploy::service_problem;
 
 use crate::cli::error::{self, usage};
 use crate::cli::output::{print, print_to_stderr};
@@ -86,19 +87,23 @@ impl FileFlags {
 
     /// Reads the stack, and prints its notices.
     pub(super) fn stack(&self, name: Option<&str>) -> anyhow::Result<Stack> {
-        convert(&self.project(name, false)?)
+        // The managers report the invalid services, together with the problems that only they know.
+        let (stack, _) = convert(&self.project(name, false)?)?;
+        Ok(stack)
     }
 }
 
-fn convert(project: &Project) -> anyhow::Result<Stack> {
-    let stack = project.stack(&ThisMachine)?;
+/// Converts a project, and prints its notices. Also returns the problems of invalid services.
+fn convert(project: &Project) -> anyhow::Result<(Stack, Vec<Remark>)> {
+    let mut stack = project.stack(&ThisMachine)?;
+    let problems = project.locate_problems(&ThisMachine, &mut stack, service_problem);
     stack.remarks.notices.iter().try_for_each(|notice| print_to_stderr(&format!("NOTICE: {notice}")))?;
-    Ok(stack)
+    Ok((stack, problems))
 }
 
-/// Fails with one line for each missing file or variable.
-pub(super) fn refuse_missing(missing: &[Remark]) -> anyhow::Result<()> {
-    error::all(missing.iter().map(|remark| anyhow::anyhow!("read {remark}")).collect())
+/// Fails with one line for each remark, such as a missing file or variable.
+pub(super) fn refuse_remarks(remarks: &[Remark]) -> anyhow::Result<()> {
+    error::all(remarks.iter().map(|remark| anyhow::anyhow!("read {remark}")).collect())
 }
 
 /// Checks the Compose files and prints them as one file. A missing env file or secret causes only a
@@ -106,10 +111,11 @@ pub(super) fn refuse_missing(missing: &[Remark]) -> anyhow::Result<()> {
 pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
     let project = flags.files.project(flags.stack.as_deref(), flags.skip_interpolation)?;
     if !flags.skip_interpolation {
-        let remarks = convert(&project)?.remarks;
+        let (Stack { remarks, .. }, problems) = convert(&project)?;
         if remarks.lacks_variable {
-            refuse_missing(&remarks.missing)?;
+            refuse_remarks(&remarks.missing)?;
         }
+        refuse_remarks(&problems)?;
         remarks.missing.iter().try_for_each(|remark| print_to_stderr(&format!("WARNING: {remark}")))?;
     }
     print(&project.to_yaml())?;

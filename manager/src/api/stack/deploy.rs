@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use skep_proto::chain::chain;
 use skep_proto::convert::required;
 use skep_proto::model::stack::{NAMESPACE_LABEL, PRE_START_LABEL, find_cycle, is_same_image_name, stack_of};
 use skep_proto::model::{Moment, Seed, ServiceId, ServiceName, ServiceSpec};
@@ -52,6 +53,15 @@ pub fn deploy(
     }
     draft.handle_other_services(request.prune);
     Ok(draft.finish(pb::StackRevision { created_at: now.0, ..Default::default() }, None))
+}
+
+/// Returns the first problem that a deploy would find in a service without the state of the
+/// cluster. The text is written to follow "failed to".
+#[must_use]
+pub fn service_problem(spec: &ServiceSpec) -> Option<String> {
+    let mut spec = spec.clone();
+    keep_scaled_replicas(None, &mut spec);
+    validate::service(&spec).err().map(|error| chain(&error).to_string())
 }
 
 fn check(spec: &pb::StackSpec) -> Result<(), String> {
