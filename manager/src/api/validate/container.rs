@@ -87,6 +87,9 @@ fn hostname(text: &str) -> Result<(), Invalid> {
 pub(super) fn user(text: &str) -> Result<(), Invalid> {
     let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     let fits = |part: &str| part.parse::<u32>().is_ok_and(|number| number <= UID_MAX);
+    if text.matches(':').count() > 1 {
+        return refuse("the user", text, "write USER or USER:GROUP");
+    }
     let fine = text.split(':').all(|part| !is_number(part) || fits(part));
     if fine { Ok(()) } else { refuse("the user", text, "numbers of users and groups go from 0 to 2147483647") }
 }
@@ -191,12 +194,12 @@ mod tests {
     }
 
     #[test]
-    fn user_ids_out_of_range_are_refused() {
+    fn invalid_users_are_refused() {
         let check = |text: &str| with(|spec| spec.user = text.into());
         for good in ["", "app", "1000:100", "2147483647", "app:audio"] {
             assert_eq!(check(good), Ok(()), "{good}");
         }
-        for bad in ["2147483648", "0:4294967296", "99999999999999999999"] {
+        for bad in ["2147483648", "0:4294967296", "99999999999999999999", "a:b:c"] {
             assert!(check(bad).is_err(), "{bad}");
         }
     }

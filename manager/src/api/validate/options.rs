@@ -187,8 +187,31 @@ fn log_driver(driver: &LogDriver) -> Result<(), Invalid> {
     };
     match driver.options.keys().find(|key| !known.split(' ').any(|known| known == *key)) {
         Some(key) => refuse("a log option", key, rule),
-        None => Ok(()),
+        None => driver.options.iter().try_for_each(|(key, value)| log_option(key, value)),
     }
+}
+
+fn log_option(key: &str, value: &str) -> Result<(), Invalid> {
+    let is_one_of = |known: &str| value.is_empty() || known.split(' ').any(|known| known == value);
+    let (is_valid, rule) = match key {
+        "max-size" => (is_size(value), "give a size, as in 10m"),
+        "max-file" => (value.parse::<u32>().is_ok_and(|files| files > 0), "give a number above 0"),
+        "syslog-format" => (is_one_of("rfc3164 rfc5424 rfc5424micro"), "write rfc3164, rfc5424 or rfc5424micro"),
+        "syslog-address" => (
+            value.is_empty() || ["udp://", "tcp://", "unix:///", "unixgram:///"].iter().any(|it| value.starts_with(it)),
+            "write udp://HOST:PORT, tcp://HOST:PORT or unix:///PATH",
+        ),
+        _ => return Ok(()),
+    };
+    if is_valid { Ok(()) } else { refuse("a log option", &format!("{key}={value}"), rule) }
+}
+
+/// Returns whether the text is a positive number with an optional unit, as in `1.5m` or `10 MiB`.
+fn is_size(text: &str) -> bool {
+    let text = text.trim().to_ascii_lowercase();
+    let suffixes: [&[char]; 3] = [&['b'], &['i'], &['k', 'm', 'g', 't']];
+    let number = suffixes.into_iter().fold(text.as_str(), |text, suffix| text.strip_suffix(suffix).unwrap_or(text));
+    number.trim().parse::<f64>().is_ok_and(|number| number.is_finite() && number > 0.0)
 }
 
 fn hook(hook: &Hook) -> Result<(), Invalid> {
@@ -223,7 +246,7 @@ mod tests {
             spec.privileges.device_rules = vec!["c 10:* rw".into()];
             spec.privileges.apparmor = "strict".into();
             spec.cgroup = CgroupSettings { cpuset_cpus: "0-2,5".into(), memory_swap_bytes: -1, ..Default::default() };
-            spec.log_driver.options = [("max-size".into(), "1m".into())].into();
+            spec.log_driver.options = [("max-size".into(), "1.5 MiB".into())].into();
         };
         assert_eq!(with(usual), Ok(()));
     }
@@ -251,7 +274,7 @@ mod tests {
 
     #[test]
     fn options_that_are_invalid_on_every_node_are_refused() {
-        let cases: [(Edit, &str); 12] = [
+        let cases: [(Edit, &str); 15] = [
             (|spec| spec.sysctls = [("vm.max_map_count".into(), "1".into())].into(), "set it on the nodes"),
             (|spec| spec.ulimits = vec![Ulimit { name: "nofile".into(), soft: -1, hard: 5 }], "soft limit"),
             (|spec| spec.ulimits = vec![Ulimit { name: "files".into(), soft: 1, hard: 1 }], "no such limit"),
@@ -263,6 +286,9 @@ mod tests {
             (|spec| spec.cgroup.memory_swap_bytes = 1 << 30, "memory limit"),
             (|spec| spec.log_driver.name = "fluentd".into(), "log driver"),
             (|spec| spec.log_driver.options = [("colour".into(), String::new())].into(), "log option"),
+            (|spec| spec.log_driver.options = [("max-size".into(), "x".into())].into(), "as in 10m"),
+            (|spec| spec.log_driver.options = [("max-size".into(), "0k".into())].into(), "as in 10m"),
+            (|spec| spec.log_driver.options = [("max-file".into(), "0".into())].into(), "above 0"),
             (|spec| spec.pre_stop = vec![Hook::default()], "empty command"),
         ];
         for (edit, reason) in cases {
