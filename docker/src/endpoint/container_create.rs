@@ -1,6 +1,5 @@
 //! Creates containers.
 
-use std::collections::BTreeSet;
 use std::thread::available_parallelism;
 
 use http::StatusCode;
@@ -74,13 +73,10 @@ fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result
         // A container that uses the machine's network also uses the machine's hostname.
         body.hostname.clone_from(&api.settings.hostname);
     }
-    let containers = api.containers.list();
-    let used_ports = containers.iter().flat_map(|container| container.ports.iter().chain(&container.config.spec.ports));
     let context = CreateContext {
         gateway: api.settings.bridge_address.addr(),
         cpus: available_parallelism().map_or(1, std::num::NonZero::get),
         image: &image.config,
-        used_ports: &used_ports.map(|port| (port.published, port.protocol)).collect::<BTreeSet<_>>(),
         container_id: &|name| {
             let id = api.containers.get(name)?.id;
             ContainerId::new(id).map_err(|id| HttpError::internal(format!("container {id} has an invalid id")))

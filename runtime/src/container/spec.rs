@@ -309,6 +309,10 @@ pub struct PublishedPort {
     /// of a service, because these tasks share their ports.
     #[serde(default)]
     pub is_exclusive: bool,
+    /// If this number is above `published`, the runtime chooses the first free port from `published`
+    /// to this number, each time that it starts the container.
+    #[serde(default)]
+    pub last_choice: u16,
 }
 
 /// State of a container.

@@ -123,7 +123,7 @@ impl Ports {
     /// container that wants the port. Two containers can share a port on the same address only if
     /// neither needs the port exclusively.
     pub(crate) fn is_taken(&self, port: &PublishedPort, own: Ipv4Addr) -> bool {
-        if port.published == 0 {
+        if port.published == 0 || port.last_choice > port.published {
             return false;
         }
         let key = |address| PortKey { protocol: port.protocol, port: port.published, address };

@@ -222,3 +222,19 @@ fn published_sctp_port_is_reachable() {
     wait_for("the packet", || a.netns.inside(|| run("nft list table ip t")).contains("counter packets 1"));
     network.remove_all().unwrap();
 }
+
+#[test]
+fn first_free_port_of_a_range_is_published() {
+    if !enter_test_machine() {
+        return;
+    }
+    let network = network();
+    let (a, b) = (Container::start(&network, "a"), Container::start(&network, "b"));
+    let _other_program = TcpListener::bind("0.0.0.0:8080").unwrap();
+    let range = PublishedPort { last_choice: 8083, ..tcp(8080) };
+    assert_eq!(network.publish(&a.id, a.lease, &[range, tcp(8081)]).unwrap(), [tcp(8082), tcp(8081)]);
+    assert!(matches!(network.publish(&b.id, b.lease, &[range, range]), Err(NetworkError::PortInUse { .. })));
+    assert_eq!(network.publish(&b.id, b.lease, &[range]).unwrap(), [tcp(8083)]);
+    assert_eq!(call_tcp(LOCALHOST, 8083).as_deref(), Some("b"));
+    network.remove_all().unwrap();
+}

@@ -1,6 +1,5 @@
 //! Translates a request to create a container into the configuration for the engine.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,7 +8,7 @@ use skep_engine::container::{ContainerConfig, HealthCheck, HealthTest, RestartPo
 use skep_runtime::container::{STOP_GRACE_MAX, StdinMode};
 use skep_runtime::image::ImageConfig;
 use skep_runtime::security::CapabilitySet;
-use skep_runtime::{ContainerId, ContainerSpec, Protocol};
+use skep_runtime::{ContainerId, ContainerSpec};
 
 use super::{ContainerBody, HostConfig, endpoint_config, isolation, limits, log, mount, port};
 use crate::error::HttpError;
@@ -27,8 +26,6 @@ pub(crate) struct CreateContext<'a> {
     pub(crate) cpus: usize,
     /// The defaults of the container's image.
     pub(crate) image: &'a ImageConfig,
-    /// Ports that other containers publish.
-    pub(crate) used_ports: &'a BTreeSet<(u16, Protocol)>,
     /// Finds a container by its name or id.
     pub(crate) container_id: &'a dyn Fn(&str) -> Result<ContainerId, HttpError>,
     /// Finds the layers of an image.
@@ -72,7 +69,7 @@ pub(crate) fn container_config(
     spec.mounts = mounts.others;
     spec.relabel = mounts.relabel;
     spec.resources = limits::resources(host, context.cpus)?;
-    spec.ports = port::published(body, &context.image.exposed_ports, context.used_ports)?;
+    spec.ports = port::published(body, &context.image.exposed_ports)?;
     spec.hosts =
         host.extra_hosts.iter().flatten().map(|it| host_line(it, context.gateway)).collect::<Result<_, _>>()?;
     spec.log = log::target(body)?;
@@ -282,7 +279,6 @@ pub(super) mod tests {
             gateway: Ipv4Addr::new(10, 0, 0, 1),
             cpus: 2,
             image: &image,
-            used_ports: &BTreeSet::new(),
             container_id: &|name| match name {
                 "web" => Ok(ContainerId::new("web").unwrap()),
                 _ => Err(HttpError::not_found(format!("No such container: {name}"))),

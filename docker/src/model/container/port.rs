@@ -1,6 +1,5 @@
 //! Translates exposed and published ports.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -70,14 +69,8 @@ pub(super) fn exposed(body: &ContainerBody) -> Result<Vec<String>, HttpError> {
     Ok(exposed)
 }
 
-/// Returns the published ports of a request. As in Docker, only exposed ports are published. `used`
-/// contains the host ports of other containers. These ports are skipped when a port is chosen from
-/// a range.
-pub(super) fn published(
-    body: &ContainerBody,
-    image_ports: &[String],
-    used: &BTreeSet<(u16, Protocol)>,
-) -> Result<Vec<PublishedPort>, HttpError> {
+/// Returns the published ports of a request. As in Docker, only exposed ports are published.
+pub(super) fn published(body: &ContainerBody, image_ports: &[String]) -> Result<Vec<PublishedPort>, HttpError> {
     let exposed = body.exposed_ports.keys().chain(image_ports).filter_map(|text| parse_range(text));
     let exposed: Vec<PortRange> = exposed.collect();
     let mut published: Vec<PublishedPort> = Vec::new();
@@ -90,13 +83,10 @@ pub(super) fn published(
             let any = [PortBinding::default()];
             let bindings = bindings.as_deref().filter(|bindings| !bindings.is_empty()).unwrap_or(&any);
             for binding in bindings {
-                let is_used = |port: u16| {
-                    used.contains(&(port, range.protocol))
-                        || published.iter().any(|other| (other.published, other.protocol) == (port, range.protocol))
-                };
-                let (address, port) = (host_address(binding)?, host_port(binding, &is_used)?);
+                let (address, (first, last)) = (host_address(binding)?, host_ports(binding)?.into_inner());
                 published.push(PublishedPort {
-                    published: port,
+                    published: first,
+                    last_choice: if last > first { last } else { 0 },
                     target,
                     protocol: range.protocol,
                     address,
@@ -117,18 +107,12 @@ fn host_address(binding: &PortBinding) -> Result<Option<IpAddr>, HttpError> {
     Ok(Some(address))
 }
 
-fn host_port(binding: &PortBinding, is_used: &dyn Fn(u16) -> bool) -> Result<u16, HttpError> {
-    let text = binding.host_port.as_str();
-    if matches!(text, "" | "0") {
-        return Ok(0);
+/// Returns the ports of the machine from which the runtime may choose. The port 0 means any port.
+fn host_ports(binding: &PortBinding) -> Result<RangeInclusive<u16>, HttpError> {
+    match binding.host_port.as_str() {
+        "" | "0" => Ok(0..=0),
+        text => parse_numbers(text).ok_or_else(|| invalid(text)),
     }
-    let mut ports = parse_numbers(text).ok_or_else(|| invalid(text))?;
-    let first = *ports.start();
-    if ports.clone().count() == 1 {
-        return Ok(first);
-    }
-    let taken = || HttpError::internal(format!("all ports of {text} are already allocated"));
-    ports.find(|port| !is_used(*port)).ok_or_else(taken)
 }
 
 #[cfg(test)]
@@ -138,8 +122,7 @@ mod tests {
 
     fn ports(text: &str) -> Result<Vec<(u16, u16)>, String> {
         let body: ContainerBody = parse_json(text.as_bytes()).unwrap();
-        let used = BTreeSet::from([(8000, Protocol::Tcp)]);
-        let ports = published(&body, &["443/tcp".to_owned()], &used).map_err(|error| error.message)?;
+        let ports = published(&body, &["443/tcp".to_owned()]).map_err(|error| error.message)?;
         Ok(ports.into_iter().map(|port| (port.published, port.target)).collect())
     }
 
@@ -151,12 +134,12 @@ mod tests {
     }
 
     #[test]
-    fn first_free_port_of_a_host_port_range_is_used() {
+    fn host_port_range_is_passed_to_the_runtime() {
         let text = r#"{"ExposedPorts":{"80-81/tcp":{}},"HostConfig":{"PortBindings":{
             "80-81/tcp":[{"HostPort":"8000-8002"}]}}}"#;
-        assert_eq!(ports(text).unwrap(), [(8001, 80), (8002, 81)]);
-        let too_small = text.replace("8000-8002", "8000-8001");
-        assert_eq!(ports(&too_small).unwrap_err(), "all ports of 8000-8001 are already allocated");
+        let body: ContainerBody = parse_json(text.as_bytes()).unwrap();
+        let range = |target| PublishedPort { published: 8000, last_choice: 8002, target, ..PublishedPort::default() };
+        assert_eq!(published(&body, &[]).unwrap(), [range(80), range(81)]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
 use super::super::NetworkError;
-use super::super::ports::{PortBackend, PortKey, Ports};
+use super::super::ports::{ANY, PortBackend, PortKey, Ports};
 use super::super::sys;
 use super::relay::{Relay, RelayedPort};
 use crate::container::{Protocol, PublishedPort};
@@ -35,16 +35,51 @@ pub(super) struct ReservedPorts {
 }
 
 impl ReservedPorts {
-    /// Reserves all ports, and returns them. Port 0 is replaced by a free port. If one port cannot
-    /// be reserved, no port is reserved.
+    /// Reserves all ports, and returns them. Port 0 and a range of choices are replaced by a free
+    /// port. If one port cannot be reserved, no port is reserved.
     pub(super) fn reserve(&mut self, ports: &[PublishedPort]) -> Result<Vec<PublishedPort>, NetworkError> {
         let mut new = BTreeMap::new();
-        let reserved = ports.iter().map(|port| self.reserve_one(*port, &mut new)).collect::<Result<_, _>>()?;
+        let mut reserved = Vec::new();
+        for port in ports {
+            reserved.push(if port.last_choice > port.published {
+                self.reserve_in_range(*port, ports, &mut new)?
+            } else {
+                self.reserve_one(*port, &mut new)?
+            });
+        }
         if new.keys().any(|key| key.address.is_ipv6()) {
             self.relay.start().map_err(|source| NetworkError::Relay { source })?;
         }
         self.by_key.extend(new);
         Ok(reserved)
+    }
+
+    /// Reserves the first free port in the range of `port`. Skips the fixed ports in `all`, which are
+    /// the ports of the same container.
+    fn reserve_in_range(
+        &self,
+        port: PublishedPort,
+        all: &[PublishedPort],
+        new: &mut BTreeMap<PortKey, Reservation>,
+    ) -> Result<PublishedPort, NetworkError> {
+        for published in port.published..=port.last_choice {
+            let choice = PublishedPort { published, last_choice: 0, ..port };
+            let is_fixed = all
+                .iter()
+                .any(|other| (other.published, other.protocol, other.last_choice) == (published, port.protocol, 0));
+            if is_fixed || has_number(&self.by_key, &choice) || has_number(new, &choice) {
+                continue;
+            }
+            match self.try_reserve(choice, new) {
+                Err(NetworkError::PortInUse { .. }) => {}
+                reserved => return reserved,
+            }
+        }
+        Err(NetworkError::PortInUse {
+            address: port.address.unwrap_or(ANY),
+            port: port.last_choice,
+            protocol: port.protocol,
+        })
     }
 
     fn reserve_one(
@@ -128,6 +163,12 @@ impl Reservation {
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
     }
+}
+
+/// Returns whether the number and the protocol of `port` are reserved on any address.
+fn has_number(reservations: &BTreeMap<PortKey, Reservation>, port: &PublishedPort) -> bool {
+    let first = PortKey { protocol: port.protocol, port: port.published, address: ANY };
+    reservations.range(first..).next().is_some_and(|(key, _)| (key.protocol, key.port) == (first.protocol, first.port))
 }
 
 /// Reserves a port. `is_explicit` is true if the user has asked for this address. Missing support
