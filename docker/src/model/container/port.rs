@@ -1,5 +1,6 @@
 //! Translates exposed and published ports.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -95,7 +96,26 @@ pub(super) fn published(body: &ContainerBody, image_ports: &[String]) -> Result<
             }
         }
     }
+    check_unique(&published)?;
     Ok(published)
+}
+
+/// Refuses a port of the machine that leads to two ports of the container. The runtime would
+/// distribute the connections between these ports.
+fn check_unique(ports: &[PublishedPort]) -> Result<(), HttpError> {
+    let mut targets = BTreeMap::new();
+    for port in ports.iter().filter(|port| port.published != 0 && port.last_choice == 0) {
+        let other = *targets.entry((port.published, port.protocol, port.address)).or_insert(port.target);
+        if other != port.target {
+            return Err(HttpError::invalid(format!(
+                "port {}/{} of the machine cannot lead to both port {other} and port {} of the container",
+                port.published,
+                protocol_name(port.protocol),
+                port.target
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn host_address(binding: &PortBinding) -> Result<Option<IpAddr>, HttpError> {
@@ -149,5 +169,14 @@ mod tests {
         }
         let text = r#"{"ExposedPorts":{"80":{}},"HostConfig":{"PortBindings":{"80":[{"HostPort":"x"}]}}}"#;
         assert_eq!(ports(text).unwrap_err(), "invalid port specification: \"x\"");
+    }
+
+    #[test]
+    fn host_port_cannot_lead_to_two_container_ports() {
+        let text = r#"{"ExposedPorts":{"80-81/tcp":{}},"HostConfig":{"PortBindings":{
+            "80/tcp":[{"HostPort":"7001"}],"81/tcp":[{"HostIp":"","HostPort":"7001"}]}}}"#;
+        assert!(ports(text).unwrap_err().contains("both port 80 and port 81"));
+        let other_address = text.replace(r#""HostIp":"""#, r#""HostIp":"::1""#);
+        assert_eq!(ports(&other_address).unwrap(), [(7001, 80), (7001, 81)]);
     }
 }
