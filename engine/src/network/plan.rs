@@ -33,7 +33,7 @@ const NAME_MAX: usize = 253;
 pub(super) struct UsedAddresses<'a> {
     /// All other networks of the machine.
     pub(super) networks: &'a [NetworkSpec],
-    /// The destinations of the machine's routes.
+    /// The destinations of the machine's routes, including its own addresses.
     pub(super) routes: &'a [IpNet],
 }
 
@@ -182,7 +182,14 @@ impl UsedAddresses<'_> {
     fn check(&self, subnet: IpNet, driver: &NetworkDriver) -> Result<(), NetworksError> {
         let network = self.network_at(&subnet).map(|network| format!("network {}", network.name));
         let route = self.routes.iter().find(|to| *driver == NetworkDriver::Bridge && subnet.contains(*to));
-        let other = network.or_else(|| route.map(|to| format!("this machine's route to {to}")));
+        let describe = |to: &IpNet| {
+            if to.prefix_len() == to.max_prefix_len() {
+                format!("the address {}, which this machine has or routes", to.addr())
+            } else {
+                format!("this machine's route to {to}")
+            }
+        };
+        let other = network.or_else(|| route.map(describe));
         other.map_or(Ok(()), |other| Err(NetworksError::Overlap { subnet, other }))
     }
 
@@ -207,14 +214,14 @@ mod tests {
         }
     }
 
-    /// Plans a network on a machine with the network `old` (172.18.0.0/22) and two routes.
+    /// Plans a network on a machine with the network `old` (172.18.0.0/22) and three routes.
     fn planned(request: NewNetwork) -> Result<NetworkSpec, String> {
         let old = NetworkSpec {
             name: "old".into(),
             ipv4: Subnet::new("172.18.0.0/22".parse().unwrap()),
             ..Default::default()
         };
-        let routes = ["172.18.5.0/24".parse().unwrap(), "10.0.0.0/8".parse().unwrap()];
+        let routes = ["172.18.5.0/24".parse().unwrap(), "10.0.0.0/8".parse().unwrap(), "10.7.0.1/32".parse().unwrap()];
         let used = UsedAddresses { networks: &[old], routes: &routes };
         plan(request, "0123456789ab".into(), &used).map(|network| network.spec).map_err(|error| error.to_string())
     }
@@ -248,6 +255,7 @@ mod tests {
         for (bad, reason) in [
             (request(&["172.18.1.0/24"], &[]), "overlaps with network old"),
             (request(&["172.18.4.0/22"], &[]), "route to 172.18.5.0/24"),
+            (request(&["10.7.0.0/25"], &[]), "the address 10.7.0.1"),
             (request(&["10.1.0.5/24"], &[]), "it should be 10.1.0.0/24"),
             (request(&["10.1.0.0/24", "10.2.0.0/24"], &[]), "only one IPv4"),
             (request(&["10.1.0.0/32"], &[]), "too small"),

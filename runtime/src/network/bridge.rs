@@ -11,7 +11,7 @@ use super::link::{self, Link};
 use super::netlink::wire::{
     AF_INET, IFA_ADDRESS, IFA_BROADCAST, IFA_LOCAL, IFLA_ADDRESS, IFLA_GROUP, IFLA_IFNAME, IFLA_INFO_KIND,
     IFLA_LINKINFO, IFLA_MTU, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, RT_TABLE_MAIN, RTA_DST, RTA_OIF, RTM_GETADDR,
-    RTM_GETROUTE, RTM_NEWADDR, RTM_NEWLINK, RTM_NEWROUTE, RTN_UNICAST,
+    RTM_GETROUTE, RTM_NEWADDR, RTM_NEWLINK, RTM_NEWROUTE, RTN_LOCAL, RTN_UNICAST,
 };
 use super::netlink::{Attributes, Message, attribute, number};
 use super::{NetworkDriver, NetworkSpec};
@@ -247,11 +247,12 @@ pub(crate) fn list_routes() -> Message {
 }
 
 /// Parses the body of a route message, and returns its destination. Ignores routes whose prefix has
-/// fewer than 8 bits, because VPN programs use such routes in place of a default route.
+/// fewer than 8 bits, because VPN programs use such routes in place of a default route. The kernel
+/// has a local route for each address of the machine, so these addresses are destinations, too.
 pub(crate) fn parse_destination(body: &[u8]) -> Option<IpNet> {
     let (head, list) = body.split_at_checked(12)?;
     let net = IpNet::new(from_octets(attribute(list, RTA_DST)?)?, head[1]).ok()?;
-    (head[7] == RTN_UNICAST && net.prefix_len() >= 8).then_some(net)
+    ([RTN_UNICAST, RTN_LOCAL].contains(&head[7]) && net.prefix_len() >= 8).then_some(net)
 }
 
 /// Returns the bytes of an address in network byte order.
@@ -317,5 +318,17 @@ mod tests {
     fn bridge_can_have_the_same_address_as_another_interface() {
         let up = Link { index: 4, group: GROUP, up: true, ..Link::default() };
         assert_eq!(action(Some(&up), &[(5, want().subnets[0].addr())]), Some("add the address of"));
+    }
+
+    #[test]
+    fn addresses_of_the_machine_count_as_destinations() {
+        const RTN_BROADCAST: u8 = 3;
+        let destination = |kind: u8| {
+            let head = [AF_INET, 32, 0, 0, 0, 0, 0, kind, 0, 0, 0, 0];
+            let list = Attributes::new().bytes(RTA_DST, &[10, 9, 0, 7]);
+            parse_destination(&[head.as_slice(), list.as_bytes()].concat())
+        };
+        assert_eq!(destination(RTN_LOCAL), Some("10.9.0.7/32".parse().unwrap()));
+        assert_eq!(destination(RTN_BROADCAST), None);
     }
 }

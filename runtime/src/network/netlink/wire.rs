@@ -67,3 +67,4 @@ pub(crate) const RTA_GATEWAY: u16 = 5;
 pub(crate) const RT_TABLE_MAIN: u8 = 254;
 pub(crate) const RTPROT_BOOT: u8 = 3;
 pub(crate) const RTN_UNICAST: u8 = 1;
+pub(crate) const RTN_LOCAL: u8 = 2;
