@@ -263,7 +263,8 @@ pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-fn from_octets(bytes: &[u8]) -> Option<IpAddr> {
+/// Returns the address with these 4 or 16 bytes in network byte order.
+pub(crate) fn from_octets(bytes: &[u8]) -> Option<IpAddr> {
     let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }

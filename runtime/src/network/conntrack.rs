@@ -9,10 +9,12 @@
 //! A connection is also stale if a container began it while the NAT rules were missing. All its
 //! packets would leave with the container's address, and get no answer. This affects TCP, too.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+use super::bridge::{FAMILY_IPV6, from_octets};
+use super::netlink::wire::AF_INET;
 use super::netlink::{Attributes, Message, attribute};
 use super::nftables::wire::head;
 use super::ports::{PortBackend, PortKey};
@@ -28,6 +30,8 @@ const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_IP_V4_SRC: u16 = 1;
 const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
@@ -62,9 +66,17 @@ impl StaleConnections {
                 .any(|key| key.protocol == Protocol::Udp && key.address.is_ipv4())
     }
 
+    /// Returns the address families that can have stale connections. Published ports have NAT rules
+    /// only for IPv4.
+    pub(crate) fn families(&self) -> &'static [u8] {
+        let has_ipv6 = self.repaired_subnets.iter().any(|subnet| subnet.addr().is_ipv6());
+        if has_ipv6 { &[AF_INET, FAMILY_IPV6] } else { &[AF_INET] }
+    }
+
     fn contains_connection(&self, call: &ConnectionTuple, answer: &ConnectionTuple) -> bool {
-        let is_called = |key: &PortKey| key.includes(Protocol::Udp, call.destination);
-        let by = PortBackend { address: answer.source.0, port: answer.source.1 };
+        let (IpAddr::V4(called), IpAddr::V4(address)) = (call.destination.0, answer.source.0) else { return false };
+        let is_called = |key: &PortKey| key.includes(Protocol::Udp, (called, call.destination.1));
+        let by = PortBackend { address, port: answer.source.1 };
         let is_unanswered = answer.source == call.destination;
         self.removed_backends.iter().any(|(key, backend)| *backend == by && is_called(key))
             || (is_unanswered && self.new_ports.iter().any(is_called))
@@ -74,13 +86,13 @@ impl StaleConnections {
 /// Protocol, addresses and ports of the packets in one direction of a connection.
 struct ConnectionTuple {
     protocol: u8,
-    source: (Ipv4Addr, u16),
-    destination: (Ipv4Addr, u16),
+    source: (IpAddr, u16),
+    destination: (IpAddr, u16),
 }
 
-/// Creates a request that lists all IPv4 connections.
-pub(crate) fn list() -> Message {
-    Message::new((NFNL_SUBSYS_CTNETLINK << 8) | IPCTNL_MSG_CT_GET, 0, &head(0), &Attributes::new())
+/// Creates a request that lists all connections of an address family.
+pub(crate) fn list(family: u8) -> Message {
+    Message::new((NFNL_SUBSYS_CTNETLINK << 8) | IPCTNL_MSG_CT_GET, 0, &head(0), &Attributes::new()).with_family(family)
 }
 
 /// Returns a request that deletes the connection in the message `body`, or `None` if the connection
@@ -92,10 +104,13 @@ pub(crate) fn delete_if_stale(body: &[u8], stale: &StaleConnections) -> Option<M
     let status = attribute(list, CTA_STATUS).and_then(<[u8]>::first_chunk).map(|bytes| u32::from_be_bytes(*bytes));
     let missed_rules = [TCP, UDP].contains(&call.protocol)
         && status.is_some_and(|status| status & ANSWERED_OR_TRANSLATED == 0)
-        && stale.repaired_subnets.iter().any(|subnet| subnet.contains(&IpAddr::V4(call.source.0)));
+        && stale.repaired_subnets.iter().any(|subnet| subnet.contains(&call.source.0));
     let found = missed_rules || (call.protocol == UDP && stale.contains_connection(&call, &answer));
     let kind = (NFNL_SUBSYS_CTNETLINK << 8) | IPCTNL_MSG_CT_DELETE;
-    found.then(|| Message::new(kind, 0, &head(0), &Attributes::new().nest(CTA_TUPLE_ORIG, &nested(original))))
+    let family = if call.source.0.is_ipv4() { AF_INET } else { FAMILY_IPV6 };
+    found.then(|| {
+        Message::new(kind, 0, &head(0), &Attributes::new().nest(CTA_TUPLE_ORIG, &nested(original))).with_family(family)
+    })
 }
 
 /// Copies the content of an attribute. To delete a connection, the kernel needs an exact copy of
@@ -107,18 +122,20 @@ fn nested(content: &[u8]) -> Attributes {
 
 fn tuple(list: &[u8]) -> Option<ConnectionTuple> {
     let (ip, proto) = (attribute(list, CTA_TUPLE_IP)?, attribute(list, CTA_TUPLE_PROTO)?);
-    let address = |kind| Some(Ipv4Addr::from(*attribute(ip, kind)?.first_chunk::<4>()?));
+    let address = |ipv4, ipv6| from_octets(attribute(ip, ipv4).or_else(|| attribute(ip, ipv6))?);
     // For protocols without ports, the port is 0 and is not used.
     let port = |kind| attribute(proto, kind).and_then(<[u8]>::first_chunk).map_or(0, |b| u16::from_be_bytes(*b));
     Some(ConnectionTuple {
         protocol: *attribute(proto, CTA_PROTO_NUM)?.first()?,
-        source: (address(CTA_IP_V4_SRC)?, port(CTA_PROTO_SRC_PORT)),
-        destination: (address(CTA_IP_V4_DST)?, port(CTA_PROTO_DST_PORT)),
+        source: (address(CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, port(CTA_PROTO_SRC_PORT)),
+        destination: (address(CTA_IP_V4_DST, CTA_IP_V6_DST)?, port(CTA_PROTO_DST_PORT)),
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
     use super::super::ports::ANY;
     use super::*;
 
@@ -181,5 +198,24 @@ mod tests {
         let stale = StaleConnections { new_ports: vec![DNS], ..Default::default() };
         assert!(delete_if_stale(&connection((HOST, 53), 17), &stale).is_some());
         assert!(delete_if_stale(&connection((CONTAINER, 5353), 17), &stale).is_none());
+    }
+
+    #[test]
+    fn repair_deletes_untranslated_ipv6_connections() {
+        let one_way = |from: &str, to: &str| {
+            let [from, to] = [from, to].map(|text| text.parse::<Ipv6Addr>().unwrap().octets());
+            let ip = Attributes::new().bytes(CTA_IP_V6_SRC, &from).bytes(CTA_IP_V6_DST, &to);
+            Attributes::new().nest(CTA_TUPLE_IP, &ip).nest(CTA_TUPLE_PROTO, &Attributes::new().u8(CTA_PROTO_NUM, UDP))
+        };
+        let list = Attributes::new().nest(CTA_TUPLE_ORIG, &one_way("fd01::2", "fd09::1"));
+        let list = list.nest(CTA_TUPLE_REPLY, &one_way("fd09::1", "fd01::2"));
+        let list = list.bytes(CTA_STATUS, &0x188_u32.to_be_bytes());
+        let body = [head(0).as_slice(), list.as_bytes()].concat();
+        let repaired =
+            |subnet: &str| StaleConnections { repaired_subnets: vec![subnet.parse().unwrap()], ..Default::default() };
+        assert!(delete_if_stale(&body, &repaired("fd01::1/64")).is_some());
+        assert!(delete_if_stale(&body, &repaired("fd02::1/64")).is_none());
+        assert_eq!(repaired("fd01::1/64").families(), [AF_INET, FAMILY_IPV6]);
+        assert_eq!(repaired("10.9.0.1/24").families(), [AF_INET]);
     }
 }

@@ -189,9 +189,13 @@ impl Table {
         if stale.is_empty() {
             return Ok(());
         }
-        let found =
-            self.socket().and_then(|s| s.list(&conntrack::list(), |body| conntrack::delete_if_stale(body, stale)));
-        for message in found.map_err(|source| NetworkError::Conntrack { source })? {
+        let mut messages = Vec::new();
+        for family in stale.families() {
+            let list = conntrack::list(*family);
+            let found = self.socket().and_then(|s| s.list(&list, |body| conntrack::delete_if_stale(body, stale)));
+            messages.extend(found.map_err(|source| NetworkError::Conntrack { source })?);
+        }
+        for message in messages {
             match self.socket().and_then(|socket| socket.request(&message)) {
                 Err(source) if !is_missing(&source) => return Err(NetworkError::Conntrack { source }),
                 _ => {}
