@@ -17,7 +17,7 @@ use crate::network::{NetworkRequest, NetworksError};
 pub trait ClusterNetworks: Debug + Send + Sync {
     /// Reserves the addresses of a container on the requested network. Returns the network, the
     /// addresses and the DNS names that the runtime should set. Returns `None` if the cluster has
-    /// no such network.
+    /// no such network. A second call keeps the addresses, and replaces the DNS names.
     ///
     /// # Errors
     /// A message that says why the container cannot use the network, and what the user can do.
@@ -61,6 +61,25 @@ impl Attachments {
         Ok(request.endpoint(given.network, given.names)?)
     }
 
+    /// Replaces the DNS names of a container on the network in `request`. Does nothing if the
+    /// container has no addresses on this network of the cluster.
+    pub(super) async fn rename(&self, id: &str, name: &str, request: &NetworkRequest) -> Result<(), String> {
+        let cluster = self.cluster.lock().clone();
+        let (Some(cluster), Some(network_id)) = (cluster, self.network_id(id, request)) else { return Ok(()) };
+        let renamed = cluster.attach(id, name, request).await;
+        // If the container has ended meanwhile, the call has reserved its addresses again.
+        if self.network_id(id, request).is_none() {
+            cluster.detach(id, &network_id).await;
+        }
+        renamed.map(drop)
+    }
+
+    /// Returns the id of the network in `request`, if the container has addresses on it.
+    fn network_id(&self, id: &str, request: &NetworkRequest) -> Option<String> {
+        let by_container = self.by_container.lock();
+        by_container.get(id)?.iter().find(|network| request.is_for(network)).map(|network| network.id.clone())
+    }
+
     /// Records that a container has addresses on a network.
     pub(super) fn remember(&self, id: &str, network: NetworkSpec) {
         self.by_container.lock().entry(id.to_owned()).or_default().push(network);
@@ -78,5 +97,38 @@ impl Attachments {
                 cluster.detach(id, &network.id).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Records the calls.
+    #[derive(Debug, Default)]
+    struct FakeCluster(Mutex<Vec<String>>);
+
+    #[async_trait]
+    impl ClusterNetworks for FakeCluster {
+        async fn attach(&self, id: &str, name: &str, request: &NetworkRequest) -> Result<Option<EndpointSpec>, String> {
+            self.0.lock().push(format!("attach {id} {name} {}", request.network));
+            Ok(None)
+        }
+
+        async fn detach(&self, id: &str, network_id: &str) {
+            self.0.lock().push(format!("detach {id} {network_id}"));
+        }
+    }
+
+    #[tokio::test]
+    async fn new_name_is_sent_only_for_attached_networks() {
+        let (attachments, cluster) = (Attachments::default(), Arc::new(FakeCluster::default()));
+        let shared: Arc<dyn ClusterNetworks> = Arc::<FakeCluster>::clone(&cluster);
+        *attachments.cluster.lock() = Some(shared);
+        attachments.remember("c1", NetworkSpec { name: "back".into(), ..NetworkSpec::default() });
+        for network in ["back", "bridge"] {
+            attachments.rename("c1", "new", &NetworkRequest::named(network)).await.unwrap();
+        }
+        assert_eq!(*cluster.0.lock(), ["attach c1 new back"]);
     }
 }

@@ -94,7 +94,7 @@ impl Engine {
     async fn endpoint(&self, record: &Record, request: &NetworkRequest) -> Result<EndpointSpec, NetworksError> {
         let network = match self.networks.resolve(&request.network, Some(&record.id)) {
             Err(NetworksError::NotFound { .. }) => {
-                return self.attachments.attach(&record.id, &record.name, request).await;
+                return self.attachments.attach(&record.id, &record.name, &with_hostname(record, request)).await;
             }
             found => found?,
         };
@@ -201,6 +201,13 @@ impl Engine {
         {
             tracing::warn!(container.id = %container.id, %error, "a renamed container has its old DNS name until it starts again");
         }
+        let record = container.current().record.clone();
+        for request in record.config.networks.clone().unwrap_or_default() {
+            let request = with_hostname(&record, &request);
+            if let Err(error) = self.attachments.rename(&record.id, new, &request).await {
+                tracing::warn!(container.id = %container.id, %error, "a renamed container has its old name on an overlay network until it starts again");
+            }
+        }
     }
 
     /// Publishes an event for each network when a container joins or leaves its networks.
@@ -226,6 +233,16 @@ impl Engine {
     }
 }
 
+/// Returns the request for a network of the cluster. The managers do not know the hostname of the
+/// container, so the request contains it as an alias.
+fn with_hostname(record: &Record, request: &NetworkRequest) -> NetworkRequest {
+    let mut request = request.clone();
+    let is_new = |name: &String| !name.is_empty() && *name != record.name && !request.aliases.contains(name);
+    let hostname = record.config.spec.hostname.clone().filter(is_new);
+    request.aliases.extend(hostname);
+    request
+}
+
 /// Stores the new endpoints and ports of a running container. If the container has just ended, this
 /// is not an error: the next run reads its networks from the record.
 fn update_run(container: &Container, changed: Result<ContainerInfo, RuntimeError>) -> Result<(), ContainerError> {
@@ -247,4 +264,21 @@ fn with_networks(record: &Record, requests: Vec<NetworkRequest>) -> Record {
 
 fn invalid(reason: String) -> ContainerError {
     ContainerError::Invalid { reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hostname_is_an_alias_on_networks_of_the_cluster() {
+        let aliases = |hostname: &str| {
+            let spec = ContainerSpec { hostname: Some(hostname.to_owned()), ..ContainerSpec::default() };
+            let config = ContainerConfig { spec, ..ContainerConfig::default() };
+            let record = Record { name: "web".into(), config: config.into(), ..Record::default() };
+            with_hostname(&record, &NetworkRequest::named("back")).aliases
+        };
+        assert_eq!(aliases("www"), ["www"]);
+        assert!(aliases("web").is_empty());
+    }
 }
