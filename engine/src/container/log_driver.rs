@@ -12,6 +12,10 @@ use super::ContainerError;
 /// --details`.
 const DETAILS: [&str; 2] = ["labels", "env"];
 
+/// The options of every driver that choose whether a slow log makes the program wait. They are
+/// accepted but have no effect, because the log never makes a program wait.
+const DELIVERY: [&str; 2] = ["mode", "max-buffer-size"];
+
 /// Number of log files if the client sets the size of a file but not the number of files. *Source:*
 /// Docker's driver `json-file`.
 const FILES: u64 = 1;
@@ -28,15 +32,17 @@ pub fn log_target(
     spec: &ContainerSpec,
 ) -> Result<LogTarget, ContainerError> {
     let text = |key: &str| options.get(key).cloned().unwrap_or_default();
-    let check = |known: &[&str]| match options.keys().find(|key| !known.contains(&key.as_str())) {
+    let driver = if driver.is_empty() { "json-file" } else { driver };
+    let keys = || options.keys().map(String::as_str).filter(|key| !DELIVERY.contains(key));
+    let check = |known: &[&str]| match keys().find(|key| !known.contains(key)) {
         None => Ok(()),
         Some(key) => Err(invalid(format!("unknown log opt '{key}' for {driver} log driver"))),
     };
     match driver {
-        "" | "json-file" | "local" => {
-            // `mode`, `max-buffer-size`, `compress` and `tag` are accepted but have no effect. The
-            // log never makes a program wait, and log files have no compression and no tags.
-            check(&["max-size", "max-file", "compress", "mode", "max-buffer-size", "labels", "env", "tag"])?;
+        "json-file" | "local" => {
+            // `compress` and `tag` are accepted but have no effect. Log files have no compression and
+            // no tags.
+            check(&["max-size", "max-file", "compress", "labels", "env", "tag"])?;
             files(options)
         }
         "none" => Ok(LogTarget::None),
@@ -72,18 +78,21 @@ fn files(options: &BTreeMap<String, String>) -> Result<LogTarget, ContainerError
     Ok(LogTarget::Files { file_bytes, files })
 }
 
-/// Parses a size such as `10m`, and returns the number of bytes. *Source:* Docker's log options,
-/// whose units are decimal.
+/// Parses a size such as `10m` or `1.5GiB`, and returns the number of bytes. *Source:* Docker's log
+/// options, whose units are always decimal.
 fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
-    let text = text.strip_suffix('b').unwrap_or(&text);
-    let (number, factor) = match text.char_indices().next_back()? {
+    let text = text.strip_suffix("ib").or_else(|| text.strip_suffix('b')).unwrap_or(&text);
+    let (number, factor): (&str, u64) = match text.char_indices().next_back()? {
         (end, 'k') => (&text[..end], 1_000),
         (end, 'm') => (&text[..end], 1_000_000),
         (end, 'g') => (&text[..end], 1_000_000_000),
         _ => (text, 1),
     };
-    number.trim().parse::<u64>().ok()?.checked_mul(factor)
+    let number = number.trim();
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let thousandths: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
+    whole.parse::<u64>().ok()?.checked_mul(factor)?.checked_add(thousandths * factor / 1_000)
 }
 
 /// Returns the labels and environment variables that are selected by the log options.

@@ -91,4 +91,14 @@ mod tests {
         line.partial = true;
         assert_eq!(log_text(&line, false, "a=b "), b"a=b hi");
     }
+
+    #[test]
+    fn log_options_accept_the_same_forms_as_in_docker() {
+        for (size, file_bytes) in [("1.5m", 1_500_000), ("10MiB", 10_000_000), ("2 kb", 2_000), ("512", 512)] {
+            let text = format!(r#"{{"Config":{{"max-size":"{size}"}}}}"#);
+            assert_eq!(translate(&text).unwrap(), LogTarget::Files { file_bytes, files: 1 });
+        }
+        translate(r#"{"Type":"syslog","Config":{"mode":"non-blocking","max-buffer-size":"4m"}}"#).unwrap();
+        assert_eq!(translate(r#"{"Config":{"x":"1"}}"#).unwrap_err(), "unknown log opt 'x' for json-file log driver");
+    }
 }

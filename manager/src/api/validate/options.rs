@@ -178,10 +178,10 @@ fn log_driver(driver: &LogDriver) -> Result<(), Invalid> {
             "this driver has the options max-size, max-file, labels and env",
         ),
         "syslog" => (
-            "syslog-address syslog-facility syslog-format tag labels env",
+            "syslog-address syslog-facility syslog-format mode max-buffer-size tag labels env",
             "this driver has the options syslog-address, syslog-facility, syslog-format, tag, labels and env",
         ),
-        "journald" => ("tag labels env", "this driver has the options tag, labels and env"),
+        "journald" => ("mode max-buffer-size tag labels env", "this driver has the options tag, labels and env"),
         "none" => return Ok(()),
         name => return refuse("the log driver", name, "write json-file, local, syslog, journald or none"),
     };
