@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use crate::cli::docker::output::print_body;
 use crate::cli::docker::{ApiRequest, DockerClient, null_as_default};
+use crate::cli::flags::since::since as parse_time;
 use crate::cli::format::table::align_wide;
 use crate::cli::log::LogFlags;
 use crate::cli::output::{now, print, zone};
@@ -41,6 +42,9 @@ pub(crate) struct TopFlags {
 pub(crate) struct ContainerLogsFlags {
     #[command(flatten)]
     log: LogFlags,
+    /// Show logs before a time, which has the same forms as for --since
+    #[arg(long, value_name = "TIME")]
+    until: Option<String>,
     /// Show extra details provided to logs
     #[arg(long)]
     details: bool,
@@ -130,10 +134,12 @@ pub(super) async fn logs(client: &DockerClient, flags: &ContainerLogsFlags) -> a
     let options = flags.log.options(now(), &zone())?;
     let tail = if options.tail < 0 { "all".to_owned() } else { options.tail.to_string() };
     let since = if options.since == 0 { String::new() } else { seconds(options.since) };
+    let until = flags.until.as_deref().map(|text| parse_time(text, now(), &zone())).transpose()?;
+    let until = until.map(|moment| seconds(moment.0)).unwrap_or_default();
     let request = ApiRequest::get("/containers/{}/logs", &flags.container).with("stdout", "1").with("stderr", "1");
     let request = request.with("tail", &tail).with_some("since", &since).with_flag("follow", options.follow);
     let request = request.with_flag("timestamps", flags.log.timestamps).with_flag("details", flags.details);
-    print_body(client.send(request).await?).await?;
+    print_body(client.send(request.with_some("until", &until)).await?).await?;
     Ok(Exit::Done)
 }
 
@@ -159,5 +165,12 @@ mod tests {
     #[test]
     fn times_for_the_docker_api_have_nine_decimal_places() {
         assert_eq!(seconds(1_797_519_519_025), "1797519519.025000000");
+    }
+
+    #[test]
+    fn logs_command_has_the_flag_until() {
+        let command = ContainerLogsFlags::augment_args(clap::Command::new("logs"));
+        let matches = command.try_get_matches_from(["logs", "--until", "5m", "web"]).unwrap();
+        assert_eq!(matches.get_one::<String>("until").unwrap(), "5m");
     }
 }
