@@ -25,6 +25,9 @@ const NONE: &str = "<none>";
 pub(crate) struct ImagesFlags {
     #[command(flatten)]
     list: ListFlags,
+    /// Show digests
+    #[arg(long)]
+    digests: bool,
     /// Don't truncate output
     #[arg(long)]
     no_trunc: bool,
@@ -43,6 +46,9 @@ const COLUMNS: [Column; 5] = [
     Column { header: "SIZE", field: "Size" },
 ];
 
+const COLUMNS_WITH_DIGEST: [Column; 6] =
+    [COLUMNS[0], COLUMNS[1], Column { header: "DIGEST", field: "Digest" }, COLUMNS[2], COLUMNS[3], COLUMNS[4]];
+
 /// Lists images.
 ///
 /// # Errors
@@ -51,6 +57,9 @@ pub(crate) async fn run(daemon: &Daemon, flags: &ImagesFlags) -> anyhow::Result<
     let filters = flags.list.filters(&FILTERS)?;
     let images = collect(daemon.local().list_images(pb::ListImagesRequest {}).await?.into_inner()).await?;
     let mut listing = listing(&images, &filters, flags.reference.as_deref(), now());
+    if flags.digests {
+        listing.columns = &COLUMNS_WITH_DIGEST;
+    }
     if flags.no_trunc {
         flags.list.show_whole(&listing)?;
     } else {
@@ -217,5 +226,14 @@ mod tests {
         assert_eq!(names(&["reference=*/*/?"], None), "reg:5000/a/b\n");
         assert_eq!(names(&[], Some("docker.io/library/hello:latest")), "hello\n");
         assert_eq!(names(&["reference=hello:2"], None), "");
+    }
+
+    #[test]
+    fn digest_is_shown_after_the_tag() {
+        let filters = Filters::parse(&["reference=hello"], &FILTERS).unwrap();
+        let listing = Listing { columns: &COLUMNS_WITH_DIGEST, ..listing(&images(), &filters, None, Moment(0)) };
+        let table = listing.render(&Format::parse(Some("table")).unwrap(), false).unwrap();
+        let third: Vec<&str> = table.lines().filter_map(|line| line.split_whitespace().nth(2)).collect();
+        assert_eq!(third, ["DIGEST", NONE]);
     }
 }
