@@ -113,6 +113,7 @@ async fn import(mut call: Call) -> Answer {
             return Err(HttpError::unsupported(message));
         }
     }
+    check_import_platform(call.query.text("platform"))?;
     let name = match call.query.optional("repo") {
         Some(repository) => join_name(repository, call.query.text("tag"))?,
         None => String::new(),
@@ -123,6 +124,16 @@ async fn import(mut call: Call) -> Answer {
     let (images, mut archive) = (call.api.config.images.clone(), call.archive_body());
     let image = blocking(move || images.import(&mut archive, &name, config)).await?;
     Ok(Reply::json(&ProgressLine::status(image.id)))
+}
+
+/// Refuses an import for another platform. An imported image always gets the platform of this
+/// machine.
+fn check_import_platform(text: &str) -> Result<(), HttpError> {
+    if Platform::parse(text).is_ok_and(|wanted| wanted.distance(&Platform::of_this_machine()).is_none()) {
+        let message = format!("Skep cannot import an image for {text}; import it on a machine with this platform");
+        return Err(HttpError::unsupported(message));
+    }
+    Ok(())
 }
 
 /// Pushes one tag of a repository to its registry. If the client gives no tag, pushes all tags.
@@ -168,4 +179,16 @@ async fn push(call: Call) -> Answer {
         Ok(())
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn import_for_another_platform_is_refused() {
+        check_import_platform("").unwrap();
+        check_import_platform(&format!("linux/{}", Platform::of_this_machine().architecture)).unwrap();
+        assert!(check_import_platform("linux/s390x").unwrap_err().message.contains("linux/s390x"));
+    }
 }
