@@ -209,7 +209,7 @@ fn log_option(key: &str, value: &str) -> Result<(), Invalid> {
 /// Returns whether the text is a positive number with an optional unit, as in `1.5m` or `10 MiB`.
 fn is_size(text: &str) -> bool {
     let text = text.trim().to_ascii_lowercase();
-    let suffixes: [&[char]; 3] = [&['b'], &['i'], &['k', 'm', 'g', 't']];
+    let suffixes: [&[char]; 3] = [&['b'], &['i'], &['k', 'm', 'g']];
     let number = suffixes.into_iter().fold(text.as_str(), |text, suffix| text.strip_suffix(suffix).unwrap_or(text));
     number.trim().parse::<f64>().is_ok_and(|number| number.is_finite() && number > 0.0)
 }
