@@ -1,8 +1,9 @@
 //! Reads and writes kernel settings in `/proc/sys`, and changes the rules of legacy iptables.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the settings files")]
 
-use std::fs;
+use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -59,6 +60,34 @@ pub(super) fn configure_bridge(bridge: &Bridge) -> Result<(), NetworkError> {
         // Programs on this machine can then reach published ports at 127.0.0.1.
         set("ipv4", "route_localnet", "1")
     }
+}
+
+/// The open files of a bridge's settings, each with its first byte. The files stay open, because the
+/// kernel compares their paths with those of every network namespace. With a thousand containers,
+/// opening one file takes a millisecond.
+#[derive(Debug, Default)]
+pub(super) struct WatchedSettings(Vec<(Option<u8>, File)>);
+
+impl WatchedSettings {
+    /// Reads the settings of a bridge, and then applies them. Because of this order, a change in
+    /// between is never mistaken for the correct value.
+    pub(super) fn apply(bridge: &Bridge) -> Result<Self, NetworkError> {
+        let common = INTERFACE_SETTINGS.iter().map(|(family, name, _)| (*family, *name));
+        let names = common.chain([("ipv6", "disable_ipv6"), ("ipv4", "route_localnet")]);
+        let files = names.filter_map(|(family, name)| File::open(setting_path(family, &bridge.name, name)).ok());
+        let watched = files.map(|file| (first_byte(&file), file)).collect();
+        configure_bridge(bridge).map(|()| Self(watched))
+    }
+
+    /// Returns whether a setting has changed, or no setting is known.
+    pub(super) fn have_changed(&self) -> bool {
+        self.0.is_empty() || self.0.iter().any(|(value, file)| first_byte(file) != *value)
+    }
+}
+
+fn first_byte(file: &File) -> Option<u8> {
+    let mut bytes = [0; 8];
+    file.read_at(&mut bytes, 0).ok().map(|_| bytes[0])
 }
 
 /// Enables IPv6 for an interface in the thread's network namespace.

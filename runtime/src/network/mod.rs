@@ -57,7 +57,7 @@
 //!
 //! **Regular checks are fast.** A socket receives changes of links and addresses, and the kernel
 //! counts the changes of tables. While nothing changes, a reconcile needs only four short system
-//! calls and reads a few settings.
+//! calls and reads a few settings. After a change of containers, it reads only their interfaces.
 //!
 //! **Published ports are reserved** by a socket that is bound but does not listen. Users of Docker
 //! expect this: a server that is started later on the same port gets "address already in use".
@@ -94,6 +94,7 @@
 
 mod address;
 mod bridge;
+mod changed_links;
 mod conntrack;
 mod disk;
 mod endpoints;

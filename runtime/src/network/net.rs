@@ -4,6 +4,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
+use super::changed_links::ChangedLinks;
 use super::netlink::wire::{NLM_F_ACK, NLM_F_DUMP};
 use super::netlink::{Message, replies};
 use super::nftables::wire::{NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END, batch_boundary};
@@ -12,6 +13,9 @@ use super::{link, veth};
 
 /// Maximum size of a datagram from the kernel, in bytes.
 const DATAGRAM_MAX: usize = 32 << 10;
+
+/// Size of the buffer for a notification, in bytes. Most notifications need less than 2 KiB.
+const NOTIFICATION_MAX: usize = 8 << 10;
 
 /// Maximum number of attempts to read a list. An attempt fails if the list changes while it is
 /// read. After the last attempt, the caller gets the error "interrupted", and the next reconcile
@@ -166,16 +170,18 @@ impl ChangeListener {
         sys::listen(groups).map(Self)
     }
 
-    /// Returns whether a notification has arrived since the last call. If the queue was full, the
-    /// kernel reports an error once. This function then returns `true`, because notifications may
-    /// have been lost.
-    pub(super) fn changed(&self) -> bool {
-        let mut changed = false;
-        let mut buffer = [0; 4096];
+    /// Returns the interfaces that have changed since the last call.
+    pub(super) fn take(&self) -> ChangedLinks {
+        let mut changed = ChangedLinks::default();
+        let mut buffer = [0; NOTIFICATION_MAX];
         loop {
             match sys::receive(&self.0, &mut buffer, false) {
+                Ok(count) if count < buffer.len() => {
+                    replies(&buffer[..count]).for_each(|reply| changed.add(reply.kind, reply.body));
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return changed,
-                _ => changed = true,
+                // The notification was too long, or the queue was full.
+                _ => changed.is_incomplete = true,
             }
         }
     }

@@ -13,8 +13,8 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::net::netlink::{GENERIC, NETFILTER, SocketAddrNetlink};
 use rustix::net::sockopt::{
-    Timeout, set_ipv6_v6only, set_socket_recv_buffer_size, set_socket_reuseaddr, set_socket_send_buffer_size_force,
-    set_socket_timeout,
+    Timeout, set_ipv6_v6only, set_socket_recv_buffer_size, set_socket_recv_buffer_size_force, set_socket_reuseaddr,
+    set_socket_send_buffer_size_force, set_socket_timeout,
 };
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -29,6 +29,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a batch in bytes. A batch for 5,000 ports with 10 backends per port needs a
 /// quarter of this size. The kernel refuses a larger batch with the error "message too long".
 const SEND_BUFFER: usize = 16 << 20;
+
+/// Maximum size of the waiting notifications in bytes, which is enough for about a hundred new
+/// containers. After an overflow, the reader must compare everything.
+const NOTIFICATION_BUFFER: usize = 4 << 20;
 
 /// Maximum number of pending connections to an IPv6 port, which the relay has not accepted yet. The
 /// kernel limits this number to `net.core.somaxconn`.
@@ -125,6 +129,8 @@ impl Drop for HomeNamespace {
 pub(super) fn listen(groups: u32) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let fd = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
+    // Without the permission, the queue is only smaller.
+    let _ = set_socket_recv_buffer_size_force(&fd, NOTIFICATION_BUFFER);
     rustix::net::bind(&fd, &SocketAddrNetlink::new(0, groups))?;
     Ok(fd)
 }

@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 
 use super::super::bridge::{self, Bridge, MTU_DEFAULT};
+use super::super::changed_links::ChangedLinks;
 use super::super::forwarding::{self, ForeignTraffic};
 use super::super::link::{self, Link};
 use super::super::mesh::MeshPart;
@@ -112,9 +113,9 @@ impl Bridges {
         std::mem::take(&mut self.removed)
     }
 
-    /// Returns whether links, addresses or routes may have changed since the last repair. The first
-    /// call starts to listen for changes.
-    pub(super) fn changed(&mut self) -> Result<bool, NetworkError> {
+    /// Returns the changed interfaces that may belong to containers. Returns `None` if anything else
+    /// may have changed since the last repair. The first call starts to listen for changes.
+    pub(super) fn take_changed_ports(&mut self) -> Result<Option<BTreeSet<u32>>, NetworkError> {
         if self.listener.is_none() {
             let groups = RTMGRP_LINK
                 | RTMGRP_IPV4_IFADDR
@@ -124,8 +125,18 @@ impl Bridges {
                 | RTMGRP_IPV6_ROUTE;
             self.listener = Some(ChangeListener::open(groups).map_err(|source| NetworkError::Socket { source })?);
         }
-        self.needs_repair |= self.listener.as_ref().is_some_and(ChangeListener::changed);
-        Ok(self.needs_repair)
+        let changed = self.listener.as_ref().map(ChangeListener::take).unwrap_or_default();
+        let ChangedLinks { mut up, mut others, is_incomplete } = changed;
+        self.needs_repair |= is_incomplete || others.contains(&veth::LOOPBACK);
+        for known in &self.others {
+            self.needs_repair |= others.contains(&known.index);
+            // A bridge also has notifications when it gets or loses a port.
+            if !self.needs_repair && up.remove(&known.index) {
+                self.needs_repair = !self.kernel.get(&known.name).is_ok_and(|found| found.as_ref() == Some(known));
+            }
+        }
+        others.append(&mut up);
+        Ok((!self.needs_repair).then_some(others))
     }
 
     /// Creates or repairs the wanted bridges, and removes Skep's other bridges. Returns all

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::BorrowedFd;
 
-use super::super::link::Link;
+use super::super::link::{self, Link};
 use super::super::netlink::Message;
 use super::super::nftables::anti_spoofing;
 use super::super::{Endpoint, NetworkDriver, NetworkError, veth};
@@ -36,7 +36,7 @@ impl Links {
             // has a higher index.
             let index = self.attached.entry((id.clone(), name.to_owned())).or_default();
             *index = link.index.max(*index);
-            if link.master != bridge.index || !link.up || link.group != anti_spoofing::group(name) {
+            if !is_connected(link, (name, bridge)) {
                 match self.connect(&id, link.index, (name, bridge)) {
                     Err(NetworkError::Veth { source, .. }) if super::super::net::is_missing(&source) => {}
                     connected => result = result.and(connected),
@@ -45,6 +45,19 @@ impl Links {
         }
         self.has_lost_port |= before.iter().any(|(key, index)| self.attached.get(key) != Some(index));
         result
+    }
+
+    /// Returns whether an interface needs no repair: it is a connected host end, or it is not in
+    /// use and belongs or belonged to a container.
+    pub(super) fn is_intact(&mut self, index: u32, bridges: &Bridges) -> bool {
+        let is_used = self.attached.values().any(|used| *used == index);
+        match self.kernel.socket().and_then(|socket| socket.get(&link::get_index(index), link::parse)) {
+            Ok(Some(link)) => veth::owner(&link).is_some_and(|(name, _)| {
+                !is_used || bridges.found(name).is_some_and(|bridge| is_connected(&link, (name, bridge)))
+            }),
+            Ok(None) => !is_used,
+            Err(_) => false,
+        }
     }
 
     /// Returns whether a host end has disappeared without a release since the last call. The kernel
@@ -160,6 +173,10 @@ impl Links {
         }
         Err(refused)
     }
+}
+
+fn is_connected(link: &Link, (name, bridge): (&str, FoundBridge)) -> bool {
+    link.master == bridge.index && link.up && link.group == anti_spoofing::group(name)
 }
 
 /// Returns a function that converts a kernel error to a [`NetworkError`] about the interfaces of a

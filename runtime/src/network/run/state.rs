@@ -30,6 +30,8 @@ pub(super) struct NetworkState {
     pub(super) has_ipv6_failed: bool,
     /// The bridge of the default network. This bridge exists whenever any other network exists.
     main: Bridge,
+    /// The kernel settings of `main`.
+    settings: disk::WatchedSettings,
     bridges: Bridges,
     links: Links,
     table: Table,
@@ -55,6 +57,7 @@ impl NetworkState {
             reserved: ReservedPorts::default(),
             has_ipv6_failed: false,
             main: Bridge::with_gateway(config.bridge_name.clone(), config.bridge_address),
+            settings: disk::WatchedSettings::default(),
             bridges: Bridges::new(config.bridge_name.clone()),
             links: Links::default(),
             table: Table::new(config.nft_table.clone(), config.bridge_name.clone()),
@@ -193,11 +196,15 @@ impl NetworkState {
     /// Repairs the bridges and their ports. The kernel does not report changes of some settings, so
     /// the settings of the default network's bridge are read each time.
     fn repair_links(&mut self) -> Result<(), NetworkError> {
-        if !self.bridges.changed()? {
-            return disk::configure_bridge(&self.main);
+        let ports = self.bridges.take_changed_ports()?;
+        let is_intact = |port: &u32| self.links.is_intact(*port, &self.bridges);
+        if ports.is_some_and(|ports| ports.iter().all(is_intact)) && !self.settings.have_changed() {
+            return Ok(());
         }
         self.read_links()?;
-        self.bridges.take_failure(Some(&self.main.name))
+        self.bridges.take_failure(Some(&self.main.name))?;
+        self.settings = disk::WatchedSettings::apply(&self.main)?;
+        Ok(())
     }
 
     fn read_links(&mut self) -> Result<(), NetworkError> {

@@ -75,6 +75,9 @@ pub(super) struct Overlays {
     clients: BTreeMap<ContainerId, OverlayMember>,
     /// The queue of containers with unsent changes.
     behind: VecDeque<ContainerId>,
+    /// Whether the unsent changes can wait for the next periodic check. A new service usually gets
+    /// its first backend before that check, so each container needs one batch instead of two.
+    can_wait: bool,
     /// The queue of containers whose stale flows must still be deleted.
     waiting: VecDeque<ContainerId>,
     /// The last layout of a container's table. Most containers have the same layout.
@@ -203,6 +206,8 @@ impl Overlays {
     /// and damaged tables never wait.
     pub(super) fn update_clients(&mut self, pass: &mut Pass<'_>) {
         let changed = self.take_changes();
+        let can_wait = changed.values().all(|(changes, _)| balancer::only_adds_unused_addresses(changes));
+        self.can_wait = can_wait && !self.is_behind();
         let mut urgent = Vec::new();
         for (id, client) in &mut self.clients {
             for (changes, stale) in client.network_ids.iter().filter_map(|network| changed.get(network)) {
@@ -223,9 +228,14 @@ impl Overlays {
         }
     }
 
-    /// Returns whether some containers wait for changes of their tables.
+    /// Returns whether some containers need changes of their tables now.
     pub(super) fn is_behind(&self) -> bool {
-        !self.behind.is_empty()
+        !self.behind.is_empty() && !self.can_wait
+    }
+
+    /// Ends the wait of all unsent changes.
+    pub(super) fn end_wait(&mut self) {
+        self.can_wait = false;
     }
 
     /// Updates the tables of the containers that have waited longest.

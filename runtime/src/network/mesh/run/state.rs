@@ -154,12 +154,16 @@ impl MeshState {
             // Ignore the error, because the failed part has already logged it.
             let _ = self.run_pass(&notices, depth);
         }
+        self.overlays.end_wait();
         self.overlays.delete_stale_flows();
     }
 
     /// Sends waiting changes of virtual addresses to a few containers. Returns whether more
     /// containers wait. A failed table is tried again like any other part.
     pub(super) fn catch_up(&mut self) -> bool {
+        if !self.overlays.is_behind() {
+            return false;
+        }
         let mut pass =
             Pass { depth: Depth::Nothing, needs_retry: false, first_error: None, repairs: &mut self.repairs };
         self.overlays.catch_up(&mut pass);

@@ -25,7 +25,7 @@ use std::net::IpAddr;
 
 use super::super::flows::Flow;
 use super::super::model::octets;
-use super::content::TableContent;
+use super::content::{ContentChanges, TableContent};
 use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
 use super::rule::{PacketField, destination, rule};
 
@@ -80,6 +80,11 @@ pub(crate) fn set(content: &mut TableContent, address: IpAddr, backends: Option<
     content.include(Set::Virtual(version, old_count), key.clone(), false);
     content.include(Set::Virtual(version, count), key, backends.is_some());
     has_stale_flows
+}
+
+/// Returns whether the changes only add virtual addresses without backends.
+pub(crate) fn only_adds_unused_addresses(changes: &ContentChanges) -> bool {
+    changes.elements.iter().all(|((set, _), (before, _))| matches!(set, Set::Virtual(_, 0)) && before.is_none())
 }
 
 /// Returns whether a flow to a virtual address is stale. A flow is stale if it does not lead to a
