@@ -127,3 +127,25 @@ fn mtu_of_an_overlay_must_fit_into_the_network_of_the_node() {
     let reason = "its MTU is 9000, but the interface to the other nodes has an MTU of 1500";
     assert!(refused.err.contains(reason), "{}", refused.err);
 }
+
+#[test]
+fn running_task_follows_the_mtu_of_its_node() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 0);
+    let manager = &swarm.machines[0];
+    manager.import_busybox("box");
+    let limit = "com.docker.network.driver.mtu=1400";
+    manager.skep(&["network", "create", "--driver", "overlay", "free"]).ok();
+    manager.skep(&["network", "create", "--driver", "overlay", "--opt", limit, "limited"]).ok();
+    create(manager, "--name web --network free --network limited", "exec sleep 1000");
+    for (mtu, expected) in [(1400, "1350\n1350"), (9000, "8950\n1400")] {
+        let changed = manager.run(&["ip", "link", "set", "eth0", "mtu", &mtu.to_string()]);
+        assert!(changed.status.success(), "{changed:?}");
+        wait_for(&format!("the task to follow the MTU {mtu}"), SOON, || {
+            (in_task(manager, "web", "cat /sys/class/net/eth0/mtu /sys/class/net/eth1/mtu").trim() == expected)
+                .then_some(())
+        });
+    }
+}

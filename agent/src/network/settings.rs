@@ -80,7 +80,8 @@ impl GivenSettings {
         let Some((content, spec)) = view.content(id).zip(view.network_spec(id)) else {
             return self.networks.remove(&id).then(|| TrafficSetting::NetworkLeft(id.to_string()));
         };
-        let overlay = Overlay { vni: content.vni, bridge: spec.bridge(), is_encrypted: content.is_encrypted() };
+        let overlay =
+            Overlay { vni: content.vni, bridge: spec.bridge(), is_encrypted: content.is_encrypted(), mtu: spec.mtu };
         (self.networks.insert(id) || has_failed).then(|| TrafficSetting::Network(Box::new(spec), overlay))
     }
 

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 
+use super::ipv6::IPV6_MTU_MIN;
 use super::link::{self, Link};
 use super::netlink::wire::{
     AF_INET, IFA_ADDRESS, IFA_BROADCAST, IFA_LOCAL, IFLA_ADDRESS, IFLA_GROUP, IFLA_IFNAME, IFLA_INFO_KIND,
@@ -93,9 +94,13 @@ impl Bridge {
         self.addresses().any(|address| address.addr().is_ipv6())
     }
 
-    /// Returns the MTU of the bridge. `outside` is the MTU of the machine's default route.
-    pub(crate) fn mtu(&self, outside: u32) -> u32 {
-        self.chosen_mtu.unwrap_or(if self.is_overlay { outside.saturating_sub(VXLAN_BYTES) } else { outside })
+    /// Returns the MTU of the bridge and of its interface pairs. `outside` is the MTU of the machine's
+    /// default route. `current` replaces the MTU with which an overlay was created.
+    pub(crate) fn mtu(&self, outside: u32, current: Option<u32>) -> u32 {
+        let default = if self.is_overlay { outside.saturating_sub(VXLAN_BYTES) } else { outside };
+        let mtu = current.or(self.chosen_mtu).unwrap_or(default);
+        // The kernel deletes the IPv6 addresses of an interface whose MTU is too small.
+        if self.subnets.iter().any(|subnet| subnet.addr().is_ipv6()) { mtu.max(IPV6_MTU_MIN) } else { mtu }
     }
 
     /// Returns the hardware address of the bridge.
@@ -158,9 +163,7 @@ pub(crate) fn next_change(
         return Some(BridgeChange { action: "set the alias of", message: link::set_alias(have.index, alias) });
     }
     if want.is_overlay && have.mtu != mtu {
-        let attributes = Attributes::new().u32(IFLA_MTU, mtu);
-        let message = Message::new(RTM_NEWLINK, 0, &link::header(have.index, false), &attributes);
-        return Some(BridgeChange { action: "set the MTU of", message });
+        return Some(BridgeChange { action: "set the MTU of", message: link::set_mtu(have.index, mtu) });
     }
     // Add the addresses before the state changes to "up", so that a bridge in this state is always
     // complete.
@@ -331,5 +334,12 @@ mod tests {
         };
         assert_eq!(destination(RTN_LOCAL), Some("10.9.0.7/32".parse().unwrap()));
         assert_eq!(destination(RTN_BROADCAST), None);
+    }
+
+    #[test]
+    fn bridge_with_ipv6_keeps_the_smallest_mtu_of_ipv6() {
+        let mut dual = want();
+        dual.subnets.push("fd09::1/64".parse().unwrap());
+        assert_eq!([want().mtu(1200, None), dual.mtu(1200, None), dual.mtu(1400, None)], [1200, 1280, 1400]);
     }
 }

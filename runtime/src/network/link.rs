@@ -89,6 +89,11 @@ pub(crate) fn set_alias(index: u32, text: &str) -> Message {
     Message::new(RTM_NEWLINK, 0, &header(index, false), &Attributes::new().bytes(IFLA_IFALIAS, text.as_bytes()))
 }
 
+/// Creates a request that changes the MTU of an interface.
+pub(crate) fn set_mtu(index: u32, mtu: u32) -> Message {
+    Message::new(RTM_NEWLINK, 0, &header(index, false), &Attributes::new().u32(IFLA_MTU, mtu))
+}
+
 /// Creates a request that changes the state of an interface to "up".
 pub(crate) fn switch_on(index: u32) -> Message {
     Message::new(RTM_NEWLINK, 0, &header(index, true), &Attributes::new())

@@ -42,7 +42,8 @@ pub struct NetworkSpec {
     /// Whether the containers of the network have no external access.
     pub is_internal: bool,
     /// The MTU in bytes. `None` means the MTU of the machine's default route. For an overlay
-    /// network, the size of the VXLAN headers is subtracted from this default.
+    /// network, the size of the VXLAN headers is subtracted from this default, and the mesh
+    /// replaces the value later.
     pub mtu: Option<u32>,
     /// Whether containers reach each other only through published ports.
     pub isolates_containers: bool,

@@ -189,7 +189,7 @@ impl Machine {
             mtu: Some(self.mesh.overlay_mtu(is_encrypted)),
             ..NetworkSpec::default()
         };
-        self.mesh.set_overlay(OVERLAY, Some(Overlay { vni: VNI, bridge: network.bridge(), is_encrypted }));
+        self.mesh.set_overlay(OVERLAY, Some(Overlay { vni: VNI, bridge: network.bridge(), is_encrypted, mtu: None }));
         network
     }
 

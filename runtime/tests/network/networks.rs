@@ -222,3 +222,28 @@ fn ports_without_an_address_get_the_host_address_of_their_network() {
     wait_for("an answer on the host address", || call_tcp(local, 8080).as_deref() == Some("web"));
     assert_eq!(call_tcp(HOST, 8080), None);
 }
+
+#[test]
+fn running_container_follows_the_mtu_of_the_default_route() {
+    if !enter_test_machine() {
+        return;
+    }
+    let (network, _outside) = (network(), Netns::outside());
+    run("ip route add default via 192.168.77.2");
+    let a = Member::start(&network, "a", &[on(&bridge(1)), on(&NetworkSpec { mtu: Some(1300), ..bridge(2) })]);
+    let steps =
+        [("ip link set out77 mtu 1400", 1400), ("ip link set out77 mtu 9000", 9000), ("ip route del default", 9000)];
+    for (change, mtu) in steps {
+        run(change);
+        network.reconcile().unwrap();
+        for id in network.take_damaged() {
+            network.reattach(&id, a.netns.0.as_fd()).unwrap();
+        }
+        let inside = |name: &str| a.netns.inside(|| run(&format!("ip link show {name}")));
+        for link in [inside("eth0"), run("ip link show master sk-n1"), run("ip link show sk-n1")] {
+            assert!(link.contains(&format!("mtu {mtu} ")), "{change}: {link}");
+        }
+        assert!(inside("eth1").contains("mtu 1300 "), "{change}");
+    }
+    network.remove_all().unwrap();
+}

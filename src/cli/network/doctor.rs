@@ -111,7 +111,7 @@ fn path_fault(path: &pb::NetworkPath) -> Option<String> {
         )),
         passed if passed < *wanted_size => Some(format!(
             "failed to send large packets to the node {address}: only {passed} of {wanted_size} bytes pass; lower the \
-             MTU of this node's interface by {} bytes, and create the overlay networks again",
+             MTU of this node's interface by {} bytes",
             wanted_size - passed
         )),
         _ => None,

@@ -337,7 +337,7 @@ pub(crate) fn end(runtime: &Runtime, container: &Container) -> Result<(), Runtim
     runtime.backend.release(&container.id)
 }
 
-/// Repairs the networks of the node, and creates missing interfaces of containers again.
+/// Repairs the networks of the node, and the interfaces of its containers.
 pub(crate) fn reconcile(runtime: &Runtime) -> Result<(), RuntimeError> {
     let Some(network) = runtime.backend.network() else { return Ok(()) };
     let mut result = network.reconcile();

@@ -121,6 +121,9 @@ pub struct Overlay {
     pub bridge: String,
     /// Whether packets between peers are encrypted.
     pub is_encrypted: bool,
+    /// Upper limit for the MTU in bytes. The MTU is lower if the network between the peers needs
+    /// that.
+    pub mtu: Option<u32>,
 }
 
 /// A container on an overlay.

@@ -27,7 +27,7 @@ const REPAIR_STEPS: u32 = 8;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FoundBridge {
     pub(super) index: u32,
-    /// The MTU for new interface pairs.
+    /// The MTU of the interface pairs.
     pub(super) mtu: u32,
 }
 
@@ -55,6 +55,10 @@ pub(super) struct Bridges {
     /// Whether IPv6 forwarding was off before Skep enabled it for a network. `None` while no
     /// network needs IPv6 forwarding.
     was_ipv6_off: Option<bool>,
+    /// The last known MTU of the default route. A short loss of this route must change no interface.
+    outside_mtu: u32,
+    /// The MTUs that the mesh has computed for the overlays, by bridge name.
+    overlay_mtus: BTreeMap<String, u32>,
 }
 
 impl Bridges {
@@ -72,12 +76,28 @@ impl Bridges {
             others: Vec::new(),
             before: None,
             was_ipv6_off: None,
+            outside_mtu: MTU_DEFAULT,
+            overlay_mtus: BTreeMap::new(),
         }
     }
 
     /// Replaces the desired bridges. The change takes effect at the next repair.
     pub(super) fn want(&mut self, bridges: Vec<Bridge>) {
         (self.wanted, self.needs_repair) = (bridges, true);
+    }
+
+    /// Replaces the MTUs of the overlays. The change takes effect at the next repair.
+    pub(super) fn set_overlay_mtus(&mut self, mtus: BTreeMap<String, u32>) {
+        let differs = mtus.iter().any(|(name, mtu)| self.found.get(name).is_some_and(|found| found.mtu != *mtu));
+        self.needs_repair |= differs;
+        self.overlay_mtus = mtus;
+    }
+
+    /// Returns the desired MTU of a bridge. After a restart of the daemon, the spec of an overlay can
+    /// have an outdated MTU. So an overlay keeps the MTU of its bridge until the mesh sets one.
+    fn wanted_mtu(&self, want: &Bridge, have: Option<&Link>) -> u32 {
+        let kept = have.filter(|link| want.is_overlay && link.up).map(|link| link.mtu);
+        want.mtu(self.outside_mtu, self.overlay_mtus.get(&want.name).copied().or(kept))
     }
 
     /// Returns a bridge, or `None` if the last repair could not create the bridge.
@@ -146,20 +166,21 @@ impl Bridges {
         self.needs_repair = true;
         let mut links = self.kernel.list(&link::list(), link::parse)?;
         self.remove_unwanted(&mut links)?;
-        let mtu = self.kernel.mtu().unwrap_or(MTU_DEFAULT);
+        self.outside_mtu = self.kernel.mtu().unwrap_or(self.outside_mtu);
         let mut addresses = self.kernel.list(&bridge::list_all_addresses(), bridge::parse_any_address)?;
         let before = std::mem::take(&mut self.found);
         self.failures.clear();
         for want in self.wanted.clone() {
             let have = links.iter().position(|link| link.name == want.name).map(|at| links.remove(at));
-            match self.repair_one(&want, have.clone(), &mut addresses, want.mtu(mtu)) {
+            let mtu = self.wanted_mtu(&want, have.as_ref());
+            match self.repair_one(&want, have.clone(), &mut addresses, mtu) {
                 Ok((link, was_wrong)) => {
                     if was_wrong && before.contains_key(&want.name) {
                         let wrong = "a setting, an address or the route was wrong";
                         let damage = if have.is_none() { "the bridge was missing" } else { wrong };
                         log.add(format!("bridge {}", want.name), damage);
                     }
-                    self.found.insert(want.name.clone(), FoundBridge { index: link.index, mtu: want.mtu(mtu) });
+                    self.found.insert(want.name.clone(), FoundBridge { index: link.index, mtu });
                     links.push(link);
                 }
                 Err(error) => {

@@ -85,6 +85,14 @@ impl<'a> Inside<'a> {
         Ok(())
     }
 
+    /// Sets the MTU of an interface. Returns `false` if the interface does not exist, for example
+    /// because the container has renamed it.
+    pub(super) fn set_mtu(&mut self, name: &str, mtu: u32) -> Result<bool, NetworkError> {
+        let found = self.socket.get(&link::get(name), link::parse).map_err(failed("find the interface", self.id))?;
+        let Some(found) = found else { return Ok(false) };
+        self.request("set the MTU of the interface", &link::set_mtu(found.index, mtu)).map(|()| true)
+    }
+
     /// Removes an interface. Does nothing if it does not exist.
     pub(super) fn remove(&mut self, name: &str) -> Result<(), NetworkError> {
         self.configured = None;

@@ -19,6 +19,8 @@ pub(super) struct Links {
     kernel: MachineLinks,
     /// The interface index of the host end of each veth pair, by container id and bridge name.
     attached: BTreeMap<(ContainerId, String), u32>,
+    /// The desired MTU of each host end that has another MTU, by interface index.
+    missing_mtus: BTreeMap<u32, u32>,
     has_lost_port: bool,
     remover: LinkRemover,
 }
@@ -28,6 +30,7 @@ impl Links {
     /// was disconnected from its bridge.
     pub(super) fn repair(&mut self, links: &[Link], bridges: &Bridges) -> Result<(), NetworkError> {
         let before = std::mem::take(&mut self.attached);
+        self.missing_mtus.clear();
         let mut result = Ok(());
         for link in links.iter().filter(|link| link.group != veth::REMOVAL_GROUP) {
             let Some((name, id)) = veth::owner(link) else { continue };
@@ -36,6 +39,9 @@ impl Links {
             // has a higher index.
             let index = self.attached.entry((id.clone(), name.to_owned())).or_default();
             *index = link.index.max(*index);
+            if link.mtu != bridge.mtu {
+                self.missing_mtus.insert(link.index, bridge.mtu);
+            }
             if !is_connected(link, (name, bridge)) {
                 match self.connect(&id, link.index, (name, bridge)) {
                     Err(NetworkError::Veth { source, .. }) if super::super::net::is_missing(&source) => {}
@@ -145,6 +151,19 @@ impl Links {
     /// Returns the index of an endpoint's host end.
     pub(super) fn port(&self, id: &ContainerId, endpoint: &Endpoint) -> Option<u32> {
         self.attached.get(&(id.clone(), endpoint.network().bridge())).copied()
+    }
+
+    /// Returns the desired MTU of an endpoint, if its host end had another one at the last repair.
+    pub(super) fn missing_mtu(&self, id: &ContainerId, endpoint: &Endpoint) -> Option<u32> {
+        self.missing_mtus.get(&self.port(id, endpoint)?).copied()
+    }
+
+    /// Sets the MTU of an endpoint's host end.
+    pub(super) fn set_mtu(&mut self, id: &ContainerId, endpoint: &Endpoint, mtu: u32) -> Result<(), NetworkError> {
+        let Some(index) = self.port(id, endpoint) else { return Ok(()) };
+        self.missing_mtus.remove(&index);
+        let changed = self.kernel.socket().and_then(|socket| socket.request(&link::set_mtu(index, mtu)));
+        changed.map_err(failed("set the MTU of the interface", id))
     }
 
     /// Starts the removal of an endpoint's interface pair in the background. Returns the index of

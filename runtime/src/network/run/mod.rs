@@ -9,7 +9,8 @@
 //!   `firewalld` for the zones of that firewall.
 //! - `reserved_ports` holds the sockets that reserve published ports. `relay` serves the ports on
 //!   IPv6 addresses.
-//! - `repair_log` remembers the repairs.
+//! - `pair_repair` repairs the interface pairs of running containers. `repair_log` remembers all
+//!   repairs.
 //!
 //! One lock protects the whole state of the network. The kernel has one lock for all changes of
 //! links and another one for all changes of tables, so several locks here would not be faster.
@@ -21,6 +22,7 @@ mod link_remover;
 mod links;
 mod machine_links;
 mod network;
+mod pair_repair;
 pub(super) mod relay;
 mod repair_log;
 mod reserved_ports;

@@ -58,7 +58,7 @@ fn built_in(id: &str, bridge_name: String, address: Ipv4Net) -> NetworkSpec {
 #[derive(Debug)]
 pub struct Network {
     config: NetworkConfig,
-    state: Mutex<NetworkState>,
+    pub(super) state: Mutex<NetworkState>,
     spares: SpareNamespaces,
 }
 
@@ -286,28 +286,6 @@ impl Network {
     /// Ends the lease of an endpoint that has no interface.
     pub(crate) fn cancel_lease(&self, id: &ContainerId, network_id: &str) {
         self.state.lock().endpoints.free(id, network_id);
-    }
-
-    /// Returns the containers that have lost an interface pair since the last call, for example
-    /// because somebody has deleted the host end of the pair. [`Self::reattach`] repairs these
-    /// containers.
-    #[must_use]
-    pub fn take_damaged(&self) -> Vec<ContainerId> {
-        self.state.lock().take_damaged()
-    }
-
-    /// Creates the lost interface pairs of a container again.
-    ///
-    /// # Errors
-    /// Returns the error of the kernel.
-    pub fn reattach(&self, id: &ContainerId, netns: BorrowedFd<'_>) -> Result<(), NetworkError> {
-        let lost = self.state.lock().lost_endpoints(id);
-        if lost.is_empty() {
-            return Ok(());
-        }
-        self.attach_endpoints(id, netns, &lost)?;
-        self.state.lock().repairs.add(format!("interfaces of {id}"), "an interface was missing");
-        Ok(())
     }
 
     /// Publishes `ports` on this machine and forwards them to the container's address. Replaces the

@@ -7,7 +7,6 @@ use std::os::fd::BorrowedFd;
 use super::super::bridge::Bridge;
 use super::super::conntrack::StaleConnections;
 use super::super::endpoints::EndpointTable;
-use super::super::ipv6::IPV6_MTU_MIN;
 use super::super::mesh::MeshReport;
 use super::super::nftables::anti_spoofing::PortAddress;
 use super::super::ports::{PortKey, Ports, Publication, port_keys};
@@ -32,8 +31,8 @@ pub(super) struct NetworkState {
     main: Bridge,
     /// The kernel settings of `main`.
     settings: disk::WatchedSettings,
-    bridges: Bridges,
-    links: Links,
+    pub(super) bridges: Bridges,
+    pub(super) links: Links,
     table: Table,
     /// The error of the last repair of the tables.
     table_problem: Option<String>,
@@ -126,7 +125,7 @@ impl NetworkState {
 
     /// Returns whether new endpoints on the default network can have IPv6.
     pub(super) fn has_ipv6(&self) -> bool {
-        self.main.routes_ipv6() && self.bridges.found(&self.main.name).is_some_and(|found| found.mtu >= IPV6_MTU_MIN)
+        self.main.routes_ipv6() && self.bridges.found(&self.main.name).is_some()
     }
 
     /// Removes the networks that have no endpoints and are not kept.
@@ -295,8 +294,9 @@ impl NetworkState {
         if !std::mem::take(&mut self.has_new_links) {
             return Vec::new();
         }
-        let lost = self.endpoints.all().filter(|(id, endpoint)| self.is_lost(id, endpoint));
-        let mut damaged: Vec<ContainerId> = lost.map(|(id, _)| id.clone()).collect();
+        let all = self.endpoints.all();
+        let found = all.filter(|(id, it)| self.is_lost(id, it) || self.links.missing_mtu(id, it).is_some());
+        let mut damaged: Vec<ContainerId> = found.map(|(id, _)| id.clone()).collect();
         damaged.dedup();
         damaged
     }

@@ -180,8 +180,7 @@ impl Mesh {
     /// network between the peers.
     #[must_use]
     pub fn overlay_mtu(&self, is_encrypted: bool) -> u32 {
-        let underlay = self.0.state.lock().underlay();
-        if is_encrypted { underlay.encrypted_mtu() } else { underlay.clear_mtu() }
+        self.0.state.lock().underlay().device_mtu(is_encrypted, None)
     }
 
     /// Returns the MTU of the interface that leads to the peers.

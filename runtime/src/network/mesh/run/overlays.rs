@@ -187,7 +187,7 @@ impl Overlays {
         pass: &mut Pass<'_>,
     ) {
         for OverlayState { spec, device, .. } in self.by_id.values_mut() {
-            let Some(Overlay { vni, bridge, is_encrypted }) = spec else { continue };
+            let Some(Overlay { vni, bridge, is_encrypted, .. }) = spec else { continue };
             let route = &routes[usize::from(*is_encrypted)];
             let (name, role) = (device.name().to_owned(), DeviceRole::Port { bridge: bridge.clone() });
             let spec =

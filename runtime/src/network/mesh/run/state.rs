@@ -62,6 +62,8 @@ pub(super) struct MeshState {
     changed_peers: BTreeSet<u16>,
     /// `None` if the underlay must be read again.
     underlay: Option<Underlay>,
+    /// The MTUs that were last given to the bridges of the overlays, by bridge name.
+    mtus: BTreeMap<String, u32>,
     sockets: Option<(Socket, NoticeQueue)>,
     /// The changed links that the next periodic check must compare.
     postponed_links: BTreeSet<String>,
@@ -87,6 +89,7 @@ impl MeshState {
             addresses: BTreeSet::new(),
             changed_peers: BTreeSet::new(),
             underlay: None,
+            mtus: BTreeMap::new(),
             sockets: None,
             postponed_links: BTreeSet::new(),
             repairs: VecDeque::new(),
@@ -207,6 +210,7 @@ impl MeshState {
     /// and is removed after the devices are deleted.
     fn update_parts(&mut self, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) {
         let underlay = self.update_underlay(access, pass);
+        self.update_mtus(&underlay);
         self.touch_changed_peers();
         pass.fail_if(self.overlays.sweep(&self.names, access.socket));
         let has_users =
@@ -263,6 +267,17 @@ impl MeshState {
             pass.fail_if(read.map_err(|source| MeshError::Netlink { source }));
         }
         self.underlay.clone().unwrap_or(Underlay::assumed(self.local))
+    }
+
+    /// Makes the bridges of the overlays follow the MTU of the underlay. The interface pairs and the
+    /// VXLAN device of an overlay then follow its bridge.
+    fn update_mtus(&mut self, underlay: &Underlay) {
+        let entry = |spec: &Overlay| (spec.bridge.clone(), underlay.device_mtu(spec.is_encrypted, spec.mtu));
+        let mtus: BTreeMap<String, u32> = self.overlays.specs().map(entry).collect();
+        if mtus != self.mtus {
+            self.ingress.network.set_overlay_mtus(mtus.clone());
+            self.mtus = mtus;
+        }
     }
 
     /// Marks the entries and ports that depend on changed peers.

@@ -74,8 +74,13 @@ impl Underlay {
 
     /// Returns the MTU of the ingress device.
     pub(super) fn ingress_mtu(&self) -> u32 {
-        let largest = if self.local.ingress.is_encrypted { self.encrypted_mtu() } else { self.clear_mtu() };
-        largest.min(self.local.ingress.mtu.unwrap_or(u32::MAX))
+        self.device_mtu(self.local.ingress.is_encrypted, self.local.ingress.mtu)
+    }
+
+    /// Returns the largest MTU of a device that fits into the underlay and is not above `limit`.
+    pub(super) fn device_mtu(&self, is_encrypted: bool, limit: Option<u32>) -> u32 {
+        let largest = if is_encrypted { self.encrypted_mtu() } else { self.clear_mtu() };
+        largest.min(limit.unwrap_or(u32::MAX))
     }
 
     /// Returns the MTU for unencrypted devices.

@@ -1,0 +1,56 @@
+//! The methods of [`Network`] that repair the interface pairs of running containers.
+//!
+//! A reconcile has no access to the namespaces of containers. So it only finds the damaged
+//! containers, and the caller passes the namespace of each one.
+
+use std::collections::BTreeMap;
+use std::os::fd::BorrowedFd;
+
+use super::super::NetworkError;
+use super::inside::Inside;
+use super::network::Network;
+use crate::container::ContainerId;
+
+impl Network {
+    /// Sets the MTUs of the overlays, by bridge name. The next reconcile applies them.
+    pub(crate) fn set_overlay_mtus(&self, mtus: BTreeMap<String, u32>) {
+        self.state.lock().bridges.set_overlay_mtus(mtus);
+    }
+
+    /// Returns the containers that have lost an interface pair since the last call, for example
+    /// because somebody has deleted the host end of the pair. Also returns the containers whose
+    /// interfaces need another MTU. [`Self::reattach`] repairs these containers.
+    #[must_use]
+    pub fn take_damaged(&self) -> Vec<ContainerId> {
+        self.state.lock().take_damaged()
+    }
+
+    /// Creates the lost interface pairs of a container again, and corrects the MTU of its other pairs.
+    ///
+    /// # Errors
+    /// Returns the error of the kernel.
+    pub fn reattach(&self, id: &ContainerId, netns: BorrowedFd<'_>) -> Result<(), NetworkError> {
+        let lost = self.state.lock().lost_endpoints(id);
+        if !lost.is_empty() {
+            self.attach_endpoints(id, netns, &lost)?;
+            self.state.lock().repairs.add(format!("interfaces of {id}"), "an interface was missing");
+        }
+        self.repair_mtus(id, netns)
+    }
+
+    /// Gives both ends of each interface pair the MTU of their network. The host end comes last,
+    /// because a reconcile reads only this end. So a later reconcile finds an interrupted repair.
+    fn repair_mtus(&self, id: &ContainerId, netns: BorrowedFd<'_>) -> Result<(), NetworkError> {
+        let endpoints = self.state.lock().endpoints.of(id).to_vec();
+        for endpoint in &endpoints {
+            let missing = self.state.lock().links.missing_mtu(id, endpoint);
+            let Some(mtu) = missing else { continue };
+            if Inside::enter(id, netns)?.set_mtu(&endpoint.interface, mtu)? {
+                let mut state = self.state.lock();
+                state.links.set_mtu(id, endpoint, mtu)?;
+                state.repairs.add(format!("interfaces of {id}"), "an interface had another MTU than its network");
+            }
+        }
+        Ok(())
+    }
+}
