@@ -15,8 +15,8 @@ const WITHOUT_EFFECT: [(&str, &str); 7] = [
     ("ipv6_address", "each new task gets a new address; use the name of the service"),
     ("link_local_ips", "each new task gets a new address; use the name of the service"),
     ("mac_address", "each task gets its own address"),
-    ("interface_name", "the interfaces of a task are named eth0, eth1 and so on"),
-    ("gw_priority", "the default route of a task leads through its node"),
+    ("interface_name", "the interfaces of a task are named eth0, eth1 and so on; \"priority\" sets their order"),
+    ("gw_priority", "an overlay network has no gateway, so the default route of a task leads through its node"),
     ("driver_opts", "overlay networks have no options for one connection"),
 ];
 

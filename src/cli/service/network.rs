@@ -141,6 +141,12 @@ fn attachment(text: &str) -> anyhow::Result<NetworkAttachment> {
                 let (name, value) = option.split_once('=').unwrap_or((option, ""));
                 attachment.driver_options.insert(name.to_owned(), value.to_owned());
             }
+            Some(("gw-priority", _)) => {
+                return Err(invalid(
+                    "gw-priority has no effect, because an overlay network has no gateway, and the default route of a \
+                     task always leads through its node; omit it",
+                ));
+            }
             _ => return Err(invalid(&format!("{field:?} is not one of name=, alias= and driver-opt="))),
         }
     }
@@ -157,5 +163,11 @@ mod tests {
         assert_eq!((read.network.as_str(), read.aliases), ("back", vec!["db".to_owned(), "sql".to_owned()]));
         assert_eq!(attachment("back").unwrap().network, "back");
         assert!(attachment("alias=db").is_err() && attachment("name=back,ip=10.0.0.5").is_err());
+    }
+
+    #[test]
+    fn refusal_of_a_gateway_priority_gives_the_reason() {
+        let error = attachment("name=back,gw-priority=1").unwrap_err().to_string();
+        assert!(error.contains("an overlay network has no gateway"), "{error}");
     }
 }
