@@ -48,7 +48,7 @@ fn error_says_why_a_config_or_secret_is_refused() {
     let fake = FakeDaemon::start(DaemonState::default());
     let cases = [
         ("config create x /dev/zero", 1, "at most 1024000"),
-        ("secret create x /dev/zero", 1, "at most 511999"),
+        ("secret create x /dev/zero", 1, "failed to store the secret: its content is too large; at most 511999"),
         ("secret create x", 1, "its content is empty"),
         ("config create .x /dev/zero", 1, "as the name of a config"),
         ("config create x /nowhere", 1, "failed to read /nowhere: No such file or directory"),
@@ -72,7 +72,7 @@ fn error_explains_how_to_provide_secret_content() {
     let result = fake.command("secret create x").stdin(Stdio::from(terminal.slave)).output().unwrap();
     let result = CommandResult::from(result);
     assert_exit_code(&result, 2);
-    assert!(result.err.starts_with("skep: failed to create the secret: it has no content; give"), "{result:?}");
+    assert!(result.err.starts_with("skep: failed to store the secret: it has no content; give"), "{result:?}");
 }
 
 #[test]

@@ -294,13 +294,13 @@ pub enum ObjectError {
         bytes: usize,
     },
     /// There is no content.
-    #[error("create the {kind}: its content is empty")]
+    #[error("store the {kind}: its content is empty")]
     Empty {
         /// The kind of object.
         kind: ObjectKind,
     },
     /// The content is too large.
-    #[error("create the {kind}: its content is too large; at most {max} bytes are possible")]
+    #[error("store the {kind}: its content is too large; at most {max} bytes are possible")]
     TooLarge {
         /// The kind of object.
         kind: ObjectKind,
@@ -319,7 +319,7 @@ pub enum ObjectError {
         problem: NetworkProblem,
     },
     /// The template driver does not exist.
-    #[error("create the {kind}: there is no template driver {driver:?}; the only one is {TEMPLATE_DRIVER:?}")]
+    #[error("store the {kind}: there is no template driver {driver:?}; the only one is {TEMPLATE_DRIVER:?}")]
     Template {
         /// The kind of object.
         kind: ObjectKind,

@@ -70,7 +70,7 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: ObjectCreateFl
 pub(super) async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> anyhow::Result<Vec<u8>> {
     if file.is_none() && io::stdin().is_terminal() {
         return Err(usage(format!(
-            "failed to create the {kind}: it has no content; give the name of a file, send the content through a pipe, or use - to \
+            "failed to store the {kind}: it has no content; give the name of a file, send the content through a pipe, or use - to \
              type it and end with Ctrl-D"
         )));
     }
