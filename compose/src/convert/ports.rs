@@ -1,21 +1,31 @@
 //! Converts published ports.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use skep_proto::pb;
 
 use super::field::Field;
-use crate::remark::{Remarks, Result};
+use crate::remark::{Place, Remarks, Result};
 
 /// Maximum number of ports of a service. The managers have the same limit. This crate checks it
 /// too, because a few large port ranges could otherwise fill the memory.
 const PORTS_MAX: usize = 1_024;
 
-pub(super) fn ports(field: Field<'_>, remarks: &mut Remarks) -> Result<Vec<pb::PortConfig>> {
-    let mut all = Vec::new();
+/// The lines of the ports of one service, by protocol and number. The number is the published one,
+/// or the target if the port has no published number.
+pub(super) type PortPlaces = BTreeMap<(i32, u32), Place>;
+
+pub(super) fn ports(field: Field<'_>, remarks: &mut Remarks) -> Result<(Vec<pb::PortConfig>, PortPlaces)> {
+    let (mut all, mut places) = (Vec::new(), PortPlaces::new());
     for item in field.items()? {
         for port in entry(item, remarks)? {
+            if port.published == 0 {
+                places.entry((port.protocol, port.target)).or_insert_with(|| item.place.clone());
+            } else {
+                places.insert((port.protocol, port.published), item.place.clone());
+            }
             // Skip duplicates. Files often list a port twice: for IPv4 and for IPv6.
             if !all.contains(&port) {
                 all.push(port);
@@ -25,7 +35,7 @@ pub(super) fn ports(field: Field<'_>, remarks: &mut Remarks) -> Result<Vec<pb::P
             }
         }
     }
-    Ok(all)
+    Ok((all, places))
 }
 
 fn entry(item: Field<'_>, remarks: &mut Remarks) -> Result<Vec<pb::PortConfig>> {

@@ -8,6 +8,7 @@ use skep_proto::pb;
 
 use super::field::{Field, Fields};
 use super::objects::Declarations;
+use super::ports::PortPlaces;
 use super::{dependencies, extension, ports, text};
 use crate::load::{Project, ProjectFiles};
 use crate::remark::{ComposeError, Place, Remarks, Result};
@@ -22,6 +23,18 @@ pub struct Stack {
     pub places: BTreeMap<String, Place>,
     /// All remarks about the project.
     pub remarks: Remarks,
+    /// The lines of the ports, by the name of the service.
+    port_places: BTreeMap<String, PortPlaces>,
+}
+
+impl Stack {
+    /// Returns the line that has caused a problem that the managers report.
+    #[must_use]
+    pub fn place_of(&self, problem: &pb::StackProblem) -> Option<&Place> {
+        let ports = self.port_places.get(&problem.subject);
+        let port = ports.and_then(|ports| ports.get(&(problem.protocol, problem.port)));
+        port.or_else(|| self.places.get(&problem.subject))
+    }
 }
 
 impl Project {
@@ -33,7 +46,7 @@ impl Project {
         let mut converter = Converter::new(self, machine);
         let spec = converter.stack().map_err(|error| self.remarks.explain(error))?;
         converter.remarks.tidy();
-        Ok(Stack { spec, places: converter.places, remarks: converter.remarks })
+        Ok(Stack { spec, places: converter.places, remarks: converter.remarks, port_places: converter.port_places })
     }
 }
 
@@ -45,6 +58,7 @@ pub(super) struct Converter<'a> {
     pub(super) declared: Declarations,
     pub(super) service_keys: BTreeSet<&'a str>,
     pub(super) places: BTreeMap<String, Place>,
+    port_places: BTreeMap<String, PortPlaces>,
 }
 
 impl<'a> Converter<'a> {
@@ -56,6 +70,7 @@ impl<'a> Converter<'a> {
             declared: Declarations::default(),
             service_keys: BTreeSet::new(),
             places: BTreeMap::new(),
+            port_places: BTreeMap::new(),
         }
     }
 
@@ -130,7 +145,8 @@ impl<'a> Converter<'a> {
         self.resources(service, &deploy, &mut task)?;
         let mut labels = self.labels(deploy.get("labels"))?;
         labels.extend(task.container.iter().map(|container| (IMAGE_LABEL.to_owned(), container.image.clone())));
-        let mut ports = ports::ports(service.get("ports"), &mut self.remarks)?;
+        let (mut ports, port_places) = ports::ports(service.get("ports"), &mut self.remarks)?;
+        self.port_places.insert(name.clone(), port_places);
         if task.networks.iter().any(|attachment| attachment.network == "host") && !ports.is_empty() {
             self.no_effect(service.get("ports"), "the tasks use the network of their node");
             ports.clear();

@@ -73,6 +73,32 @@ fn broken_rule_of_the_managers_gets_the_line_of_its_key() {
 }
 
 #[test]
+fn port_that_the_managers_refuse_gets_its_own_line() {
+    let stack = stack(&web("ports:\n  - 81:80\n  - 2376-2378:90-92\n  - 2377:53/udp\n  - 99"));
+    let (tcp, udp) = (pb::Protocol::Tcp, pb::Protocol::Udp);
+    for (protocol, port, line) in [(tcp, 2377, 6), (udp, 2377, 7), (tcp, 99, 8), (pb::Protocol::Unspecified, 0, 2)] {
+        let subject = "shop_web".to_owned();
+        let problem = pb::StackProblem { subject, port, protocol: protocol.into(), ..Default::default() };
+        assert_eq!(stack.place_of(&problem).unwrap().to_string(), format!("compose.yaml:{line}"));
+    }
+}
+
+#[test]
+fn invalid_alias_gets_the_line_of_its_key() {
+    fn check(spec: &skep_proto::model::ServiceSpec) -> Option<String> {
+        let mut aliases = spec.task.networks.iter().flat_map(|attachment| &attachment.aliases);
+        aliases.any(|alias| alias == "a b").then(|| "use the alias".to_owned())
+    }
+    let aliases = "networks:\n  default:\n    aliases:\n      - good\n      - a b";
+    for (keys, line) in [("user: a\ncontainer_name: a b", 5), (aliases, 8)] {
+        let text = web(keys);
+        let (files, mut stack) = ([("compose.yaml", text.as_str())], stack(&text));
+        let problems = project(&files).unwrap().locate_problems(&Files(&files), &mut stack, check);
+        assert_eq!(problems[0].to_string(), format!("compose.yaml:{line}: failed to use the alias"));
+    }
+}
+
+#[test]
 fn error_for_a_cycle_contains_all_members_of_the_cycle() {
     let waiting = "services:\n  a: {image: a, depends_on: [b]}\n  b: {image: b, links: [a]}\n";
     assert!(refusal(&[("compose.yaml", waiting)]).contains(":2: \"depends_on\" has a cycle: a -> b -> a"));

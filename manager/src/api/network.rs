@@ -2,6 +2,7 @@
 //! with the state. Also replaces network names with network ids.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::net::SocketAddr;
 
 use skep_proto::model::{NetworkAttachment, ObjectId, ObjectKind, PortConfig, Protocol, PublishMode, ServiceSpec};
@@ -9,7 +10,7 @@ use skep_proto::model::{NetworkAttachment, ObjectId, ObjectKind, PortConfig, Pro
 use super::{ApiError, lookup};
 use crate::feature;
 use crate::limits::{ALIASES_MAX, DNS_NAME_LEN_MAX, SERVICE_NETWORKS_MAX};
-use crate::store::State;
+use crate::store::{Refusal, State};
 
 /// The reason why the networks or ports of a service are refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,12 +59,7 @@ pub(super) fn resolve_with(
     for attachment in &mut spec.task.networks {
         let word = attachment.network.clone();
         let refuse = |rule| Err(ConnectionProblem::Network { network: word.clone(), rule }.into());
-        if let Some(rule) = broken_attachment_rule(attachment, count) {
-            return refuse(rule);
-        }
-        if let Some(alias) = attachment.aliases.iter().find(|alias| !is_dns_name(alias)) {
-            return Err(ConnectionProblem::Alias(alias.clone()).into());
-        }
+        check_attachment(attachment, count)?;
         if attachment.is_local() {
             continue;
         }
@@ -83,6 +79,24 @@ pub(super) fn resolve_with(
             Err(ConnectionProblem::Port { port: number, protocol: port.protocol, rule }.into())
         }
     })
+}
+
+/// Checks the rules for one of the `count` networks of a service that do not depend on the state.
+pub(super) fn check_attachment(attachment: &NetworkAttachment, count: usize) -> Result<(), ConnectionProblem> {
+    if let Some(rule) = broken_attachment_rule(attachment, count) {
+        return Err(ConnectionProblem::Network { network: attachment.network.clone(), rule });
+    }
+    let invalid = attachment.aliases.iter().find(|alias| !is_dns_name(alias));
+    invalid.map_or(Ok(()), |alias| Err(ConnectionProblem::Alias(alias.clone())))
+}
+
+/// Returns the port that an error refuses, or `None` if the error is not about one port.
+pub(super) fn refused_port(error: &(dyn Error + 'static)) -> Option<(Protocol, u16)> {
+    match (error.downcast_ref::<ApiError>(), error.downcast_ref::<Refusal>()) {
+        (Some(ApiError::Connection(ConnectionProblem::Port { port, protocol, .. })), _)
+        | (_, Some(Refusal::PortTaken { port, protocol, .. })) => Some((*protocol, *port)),
+        _ => None,
+    }
 }
 
 fn broken_attachment_rule(attachment: &NetworkAttachment, count: usize) -> Option<&'static str> {

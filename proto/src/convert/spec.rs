@@ -248,13 +248,19 @@ impl TryFrom<pb::PortConfig> for PortConfig {
     }
 }
 
+impl From<Protocol> for pb::Protocol {
+    fn from(protocol: Protocol) -> Self {
+        match protocol {
+            Protocol::Tcp => Self::Tcp,
+            Protocol::Udp => Self::Udp,
+            Protocol::Sctp => Self::Sctp,
+        }
+    }
+}
+
 impl From<&PortConfig> for pb::PortConfig {
     fn from(part: &PortConfig) -> Self {
-        let protocol = match part.protocol {
-            Protocol::Tcp => pb::Protocol::Tcp,
-            Protocol::Udp => pb::Protocol::Udp,
-            Protocol::Sctp => pb::Protocol::Sctp,
-        };
+        let protocol = pb::Protocol::from(part.protocol);
         let mode = match part.mode {
             PublishMode::Ingress => pb::PublishMode::Ingress,
             PublishMode::Host => pb::PublishMode::Host,

@@ -133,7 +133,7 @@ fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
 
 fn place(stack: &Stack, problem: &pb::StackProblem) -> String {
     let subject = &problem.subject;
-    stack.places.get(subject).map_or_else(|| subject.clone(), |place| format!("{subject} ({place})"))
+    stack.place_of(problem).map_or_else(|| subject.clone(), |place| format!("{subject} ({place})"))
 }
 
 /// Describes a problem. The text is written to follow "failed to".

@@ -11,6 +11,7 @@ use skep_proto::pb;
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
 use super::objects::{KINDS, ObjectNames};
 use crate::api::changes::login_change;
+use crate::api::network::check_attachment;
 use crate::api::{ApiError, validate};
 use crate::limits::STACK_PARTS_MAX;
 use crate::store::{Change, State};
@@ -61,7 +62,9 @@ pub fn deploy(
 pub fn service_problem(spec: &ServiceSpec) -> Option<String> {
     let mut spec = spec.clone();
     keep_scaled_replicas(None, &mut spec);
-    validate::service(&spec).err().map(|error| chain(&error).to_string())
+    let invalid = validate::service(&spec).err().map(|error| chain(&error).to_string());
+    let networks = &spec.task.networks;
+    invalid.or_else(|| networks.iter().find_map(|it| Some(check_attachment(it, networks.len()).err()?.to_string())))
 }
 
 fn check(spec: &pb::StackSpec) -> Result<(), String> {

@@ -11,6 +11,7 @@ use skep_proto::model::{Mode, Moment, Object, ObjectId, Protocol, PublishMode, S
 use skep_proto::pb::{self, StackAction, StackOrigin, StackState};
 
 use super::progress::pause_notice;
+use crate::api::network::refused_port;
 use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
 
 /// Maximum number of changes that are listed in the summary of a revision.
@@ -103,11 +104,20 @@ impl<'a> StackDraft<'a> {
 
     /// Records a problem. `message` must fit after the words "failed to".
     pub(super) fn problem(&mut self, subject: &str, message: String, missing: bool) {
-        self.plan.problems.push(pb::StackProblem { subject: subject.to_owned(), message, missing });
+        self.plan.problems.push(pb::StackProblem {
+            subject: subject.to_owned(),
+            message,
+            missing,
+            ..Default::default()
+        });
     }
 
     pub(super) fn refuse(&mut self, subject: &str, error: &(dyn Error + 'static)) {
         self.problem(subject, chain(error).to_string(), false);
+        if let Some((problem, (protocol, port))) = self.plan.problems.last_mut().zip(refused_port(error)) {
+            problem.port = port.into();
+            problem.set_protocol(protocol.into());
+        }
     }
 
     /// Plans to create or update the service that `spec` describes. Returns the id of the service.

@@ -11,7 +11,7 @@ use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackState};
 
 use super::advance::{abandoned, advance};
-use super::deploy::{deploy, remove};
+use super::deploy::{deploy, remove, service_problem};
 use super::objects::NAME_LABEL;
 use super::rollback::rollback;
 use crate::fixture::network::create_network;
@@ -252,6 +252,27 @@ fn one_deploy_can_move_a_port_between_services() {
     world.deploy(&request(vec![service("a", "v1"), with_port(service("b", "v1"), 8080)]));
     world.deploy(&request(vec![with_port(service("a", "v1"), 8080), service("b", "v1")]));
     assert_eq!([world.named("a").ports.len(), world.named("b").ports.len()], [1, 0]);
+}
+
+#[test]
+fn problem_of_a_port_names_the_port() {
+    let taken = request(vec![with_port(service("a", "v1"), 81), with_port(service("b", "v1"), 81)]);
+    let unreachable = edited(with_port(service("a", "v1"), 82), |spec| {
+        let none = pb::NetworkAttachment { network: "none".to_owned(), ..Default::default() };
+        spec.task.as_mut().unwrap().networks = vec![none];
+    });
+    for (refused, port) in [(taken, 81), (request(vec![unreachable]), 82)] {
+        let problems = world().stack_plan(&refused).plan.problems;
+        assert_eq!((problems[0].port, problems[0].protocol()), (port, pb::Protocol::Tcp), "{problems:?}");
+    }
+}
+
+#[test]
+fn invalid_alias_is_found_without_the_state() {
+    let mut spec = replicated(1);
+    let (network, aliases) = ("back".to_owned(), vec!["a b".to_owned()]);
+    spec.task.networks = vec![skep_proto::model::NetworkAttachment { network, aliases, ..Default::default() }];
+    assert!(service_problem(&spec).unwrap().starts_with("use \"a b\" as an alias"));
 }
 
 #[test]
