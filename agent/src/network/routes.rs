@@ -95,8 +95,15 @@ impl NetworkView {
         let own = self.data_path.as_ref().map(|own| own.number);
         let targets = self.targets.get(&service).into_iter().flatten();
         let others = targets.filter(|(peer, _)| Some(**peer) != own && self.is_up(**peer));
+        let mut own_ports = self.ports.get(&service).into_iter().flatten();
+        let second = own_ports.find(|other| other.pairs_with(port)).and_then(|other| other.bind_address);
+        let (address, ipv6_address) = match (port.bind_address, second) {
+            (Some(IpAddr::V6(ipv6)), Some(ipv4)) | (Some(ipv4), Some(IpAddr::V6(ipv6))) => (Some(ipv4), Some(ipv6)),
+            (address, _) => (address, None),
+        };
         IngressPort {
-            address: port.bind_address,
+            address,
+            ipv6_address,
             is_local_only: port.local_only,
             backends: chosen().map(backend).collect(),
             ipv6_backends: chosen().filter_map(ipv6_backend).collect(),
@@ -284,5 +291,17 @@ mod tests {
         let backends = |local: &[&LocalTask]| format!("{:?}", view().ingress_port(WEB, &PORT, local).backends);
         assert_eq!(backends(&[&old]), "[172.16.0.2:8000]");
         assert_eq!(backends(&[&old, &new]), "[172.16.0.3:80]");
+    }
+
+    #[test]
+    fn port_with_two_addresses_becomes_one_ingress_port() {
+        let ports = ["127.0.0.1", "::1"].map(|address| PortConfig { bind_address: address.parse().ok(), ..PORT });
+        let service = pb::IngressService { service_id: WEB.to_bytes(), ports: ports.iter().map(Into::into).collect() };
+        let mut view = view();
+        view.receive(page(vec![Change::Ingress(service)]));
+        for port in &ports {
+            let merged = view.ingress_port(WEB, port, &[]);
+            assert_eq!((merged.address, merged.ipv6_address), (ports[0].bind_address, "::1".parse().ok()));
+        }
     }
 }

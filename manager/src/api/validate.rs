@@ -10,7 +10,7 @@ mod placement;
 mod resources;
 mod rollout;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prost::Message;
@@ -104,13 +104,15 @@ fn ms(span: Duration) -> u64 {
 
 fn ports(ports: &[PortConfig]) -> Result<(), Invalid> {
     at_most("ports", ports.len(), SERVICE_PORTS_MAX)?;
-    let mut taken = BTreeSet::new();
+    let mut taken: BTreeMap<_, Vec<&PortConfig>> = BTreeMap::new();
     for port in ports.iter().filter(|port| port.published != 0) {
         // An ingress port is open on every node, so it conflicts with a host-mode port of the same
         // number.
-        if !taken.insert((port.protocol, port.published)) {
+        let others = taken.entry((port.protocol, port.published)).or_default();
+        if !others.iter().all(|other| other.pairs_with(port)) {
             return Err(Invalid::PortTwice { port: port.published });
         }
+        others.push(port);
     }
     Ok(())
 }

@@ -102,10 +102,13 @@ pub(super) fn waits(task: &Task) -> bool {
 }
 
 /// Returns the host-mode ports that have a fixed number. Two tasks with the same host-mode port
-/// cannot run on the same node.
+/// cannot run on the same node. A number with an IPv4 address and an IPv6 address counts once.
 pub(super) fn host_ports(ports: &[PortConfig]) -> impl Iterator<Item = (Protocol, u16)> {
+    let is_second = move |port: &PortConfig| {
+        port.bind_address.is_some_and(|address| address.is_ipv6()) && ports.iter().any(|other| other.pairs_with(port))
+    };
     let fixed = ports.iter().filter(|port| port.mode == PublishMode::Host && port.published != 0);
-    fixed.map(|port| (port.protocol, port.published))
+    fixed.filter(move |port| !is_second(port)).map(|port| (port.protocol, port.published))
 }
 
 impl NodeUsage {

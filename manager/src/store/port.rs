@@ -83,4 +83,12 @@ mod tests {
             assert_eq!(resolve_ports(&wanted, &chosen), expected, "{wanted:?}");
         }
     }
+
+    #[test]
+    fn host_port_with_two_addresses_counts_once() {
+        let on = |address: &str| PortConfig { bind_address: address.parse().ok(), ..port(80, 81, PublishMode::Host) };
+        for ports in [vec![on("::1")], vec![on("::1"), on("127.0.0.1")]] {
+            assert_eq!(Vec::from_iter(host_ports(&ports)), [(Protocol::Tcp, 81)]);
+        }
+    }
 }

@@ -256,6 +256,16 @@ impl PortConfig {
     pub const fn new(protocol: Protocol, target: u16, published: u16, mode: PublishMode) -> Self {
         Self { protocol, target, published, mode, bind_address: None, local_only: false }
     }
+
+    /// Returns whether both values publish the same number in the same way, one on an IPv4 address
+    /// and the other on an IPv6 address. Only such a pair can share a number.
+    #[must_use]
+    pub fn pairs_with(&self, other: &Self) -> bool {
+        let addresses = self.bind_address.zip(other.bind_address);
+        addresses.is_some_and(|(first, second)| first.is_ipv4() != second.is_ipv4())
+            && self.published != 0
+            && Self { bind_address: other.bind_address, ..*self } == *other
+    }
 }
 
 /// Transport of a port.

@@ -111,6 +111,18 @@ fn ingress_port_is_reachable_for_every_kind_of_client() {
 }
 
 #[test]
+fn ingress_port_can_have_one_address_of_each_ip_version() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let (a, both) = (one.start(11), [&one, &two]);
+    let IpAddr::V6(second) = ipv6(1) else { unreachable!() };
+    // Each address belongs to another machine.
+    let port = IngressPort { address: Some(ipv4(2)), ipv6_address: Some(second), ..IngressPort::default() };
+    publish(&both, &[&a], &port);
+    assert!(ask(ipv4(2), 8080).is_ok() && ask(ipv6(1), 8080).is_ok());
+    assert!(is_refused(ask(ipv4(1), 8080)) && is_refused(ask(ipv6(2), 8080)));
+}
+
+#[test]
 fn ingress_port_can_be_limited_to_one_machine_or_address() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, both) = (one.start(11), [&one, &two]);

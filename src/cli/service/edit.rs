@@ -89,14 +89,15 @@ impl ListEdits {
     /// Removes and adds published ports. A new port replaces an existing port that has the same
     /// published number and protocol. If the two ports have different addresses, the function fails
     /// instead, because the user probably wants both. A new port without a published number
-    /// replaces only an identical port.
+    /// replaces only an identical port. A port that only adds an address of the other IP version
+    /// replaces nothing.
     fn edit_ports(&self, current: &mut Vec<PortConfig>) -> anyhow::Result<()> {
         let gone = read(&self.publish_rm, PortRemoval::read)?;
         current.retain(|port| !gone.iter().any(|gone| gone.covers(port)));
         let added = read(&self.publish_add, ports)?.concat();
         let replaces = |new: &PortConfig, old: &PortConfig| match new.published {
             0 => new == old,
-            number => (number, new.protocol) == (old.published, old.protocol),
+            number => (number, new.protocol) == (old.published, old.protocol) && !new.pairs_with(old),
         };
         let changes_address =
             |old: &&PortConfig| added.iter().any(|new| replaces(new, old) && new.bind_address != old.bind_address);
@@ -130,9 +131,9 @@ fn address_conflict(old: &PortConfig) -> anyhow::Error {
     let PortConfig { published, target, protocol, .. } = old;
     let address = old.bind_address.map_or_else(|| "all addresses".to_owned(), |address| address.to_string());
     usage(format!(
-        "failed to publish port {published}: the service already publishes it on {address}, and a number can be \
-         published only once; choose another number, or add --publish-rm {published}:{target}/{protocol} to replace \
-         the port"
+        "failed to publish port {published}: the service already publishes it on {address}, and a number can have \
+         only one target and one address of each IP version; choose another number, or add --publish-rm \
+         {published}:{target}/{protocol} to replace the port"
     ))
 }
 
@@ -274,6 +275,7 @@ mod tests {
             let error = update(line).unwrap_err().to_string();
             assert!(error.contains("on 10.0.0.1") && error.contains("--publish-rm 8080:80/tcp"), "{error}");
         }
+        assert_eq!(update("--publish-add [::1]:8080:80").unwrap().len(), 2, "the IP versions differ");
         let moved = update("--publish-add 10.0.0.2:8080:80 --publish-rm 8080:80/tcp");
         assert_eq!(moved.unwrap(), ports("10.0.0.2:8080:80").unwrap());
         assert_eq!(update("--publish-add 10.0.0.1:8080:81").unwrap(), ports("10.0.0.1:8080:81").unwrap());

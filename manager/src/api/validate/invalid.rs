@@ -125,7 +125,10 @@ pub enum Invalid {
         rule: &'static str,
     },
     /// A published port occurs twice.
-    #[error("publish port {port} twice: a service can publish each port only once, on one address or on all")]
+    #[error(
+        "publish port {port} twice: a service can publish each port only once, or with the same settings on one IPv4 \
+         address and one IPv6 address"
+    )]
     PortTwice {
         /// The published port.
         port: u16,

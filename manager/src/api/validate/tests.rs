@@ -77,6 +77,16 @@ fn duplicate_published_port_is_refused() {
 }
 
 #[test]
+fn port_can_have_one_address_of_each_ip_version() {
+    let on = |address: &str| PortConfig { bind_address: address.parse().ok(), ..port(80, PublishMode::Ingress) };
+    let is_valid = |ports: &[PortConfig]| with(|spec| spec.ports = ports.to_vec()).is_ok();
+    assert!(is_valid(&[on("127.0.0.1"), on("::1")]) && is_valid(&[on("::"), on("0.0.0.0")]));
+    assert!(!is_valid(&[on("127.0.0.1"), on("127.0.0.2")]) && !is_valid(&[on(""), on("::1")]));
+    assert!(!is_valid(&[on("127.0.0.1"), on("::1"), on("::2")]));
+    assert!(!is_valid(&[on("127.0.0.1"), PortConfig { target: 7, ..on("::1") }]));
+}
+
+#[test]
 fn host_port_is_refused_if_autoscaled_replicas_could_share_a_node() {
     let check = |max_replicas: Option<u32>, per_node: u32| {
         with(|spec| {

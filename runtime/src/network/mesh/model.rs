@@ -152,6 +152,8 @@ pub struct Balancer {
 pub struct IngressPort {
     /// The port answers only on this address. `None` means all addresses of both families.
     pub address: Option<IpAddr>,
+    /// If `address` is an IPv4 address, the port can also answer on this address.
+    pub ipv6_address: Option<Ipv6Addr>,
     /// Whether connections must stay on the peer at which they arrive.
     pub is_local_only: bool,
     /// The backends on this machine.

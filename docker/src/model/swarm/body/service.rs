@@ -186,7 +186,8 @@ impl ServiceBody {
         }
         let modes = [("vip", pb::EndpointMode::Vip), ("dnsrr", pb::EndpointMode::Dnsrr)];
         spec.set_endpoint_mode(choice("resolution mode", &self.endpoint_spec.mode, &modes)?);
-        let ports = self.endpoint_spec.ports.into_iter().map(|port| port.apply(&spec.ports));
+        let mut stored = spec.ports.clone();
+        let ports = self.endpoint_spec.ports.into_iter().map(|port| port.apply(&mut stored));
         let ports = ports.collect::<Result<_, _>>()?;
         replace_set(&mut spec.ports, ports);
         Ok(())
@@ -308,8 +309,9 @@ fn apply_update(body: Option<UpdateBody>, stored: &mut Option<pb::UpdateConfig>)
 impl PortBody {
     /// Converts the port. Fields that Docker does not know are copied from the stored port with the
     /// same target. For example, a port keeps its bind address when the client changes the
-    /// published port number.
-    fn apply(self, stored: &[pb::PortConfig]) -> Result<pb::PortConfig, HttpError> {
+    /// published port number. A port with two addresses has two entries. The first one is removed from
+    /// `stored` after its use, so that the next call gets the other address.
+    fn apply(self, stored: &mut Vec<pb::PortConfig>) -> Result<pb::PortConfig, HttpError> {
         refuse_if(!self.name.is_empty(), "the name of a port", "Skep does not store it")?;
         let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];
         let protocol = choice("protocol", &self.protocol, &protocols)?;
@@ -317,6 +319,11 @@ impl PortBody {
         let mode = choice("publish mode", &self.publish_mode, &modes)?;
         let similar = stored.iter().filter(|port| (port.protocol(), port.target) == (protocol, self.target_port));
         let mut port = similar.min_by_key(|port| port.published != self.published_port).cloned().unwrap_or_default();
+        let has_same_number =
+            |other: &pb::PortConfig| (other.protocol, other.published) == (port.protocol, port.published);
+        if port.published != 0 && stored.iter().any(|other| has_same_number(other) && *other != port) {
+            stored.retain(|other| *other != port);
+        }
         port.set_protocol(protocol);
         port.set_mode(mode);
         port.local_only &= mode == pb::PublishMode::Ingress;

@@ -96,6 +96,19 @@ fn spec_of_skep() -> pb::ServiceSpec {
 }
 
 #[test]
+fn port_keeps_both_of_its_addresses_in_an_update() {
+    let mut stored = spec_of_skep();
+    let first = pb::PortConfig { published: 8080, ..stored.ports[0].clone() };
+    stored.ports = vec![first.clone(), pb::PortConfig { bind_address: "::1".into(), ..first }];
+    let mut body = full_spec();
+    let entry = json!({"Protocol": shown(&stored)["EndpointSpec"]["Ports"][0]["Protocol"], "PublishedPort": 8080,
+        "TargetPort": stored.ports[0].target});
+    body["EndpointSpec"]["Ports"] = json!([entry, entry]);
+    let ports = applied(&body, &stored).unwrap().ports;
+    assert_eq!([&ports[0].bind_address, &ports[1].bind_address], ["127.0.0.1", "::1"]);
+}
+
+#[test]
 fn every_field_of_a_spec_survives_a_round_trip() {
     assert_eq!(shown(&created(&full_spec())), full_spec());
 }

@@ -39,8 +39,8 @@ enum Held {
 #[derive(Debug, Default)]
 struct PortState {
     wanted: Option<IngressPort>,
-    /// The address to which the reservations `ipv4` and `ipv6` apply.
-    address: Option<IpAddr>,
+    /// The addresses to which the reservations `ipv4` and `ipv6` apply.
+    addresses: [Option<IpAddr>; 2],
     ipv4: Held,
     ipv6: Held,
     /// The relay for connections from other peers, if the port has one IPv6 address. That address
@@ -142,14 +142,15 @@ impl IngressPorts {
         let [ipv4, ipv6] = [IpVersion::V4, IpVersion::V6]
             .map(|version| ingress::targets(version, id.1, port, |peer| (peers.locate)(version, peer)));
         let is_served = !port.is_local_only && !port.backends.is_empty();
-        let has_ipv6 = id.0 != Protocol::Sctp && port.address.is_none_or(|address| address.is_ipv6());
-        let has_one_address = port.address.is_some_and(|address| !address.is_unspecified());
+        let for_ipv6 = port.ipv6_address.map(IpAddr::V6).or(port.address);
+        let has_ipv6 = id.0 != Protocol::Sctp && for_ipv6.is_none_or(|address| address.is_ipv6());
+        let has_one_address = for_ipv6.is_some_and(|address| !address.is_unspecified());
         let inner = peers.own_ipv6.filter(|_| has_ipv6 && has_one_address && is_served);
         // The order matters: a socket for all addresses conflicts with a socket for one address.
         if inner.is_none() {
             state.for_peers = Held::No;
         }
-        let reserved = state.reserve(id, port.address, &ipv4, &mut self.relay);
+        let reserved = state.reserve(id, [port.address, for_ipv6], &ipv4, &mut self.relay);
         let relayed = inner.map_or(Ok(()), |own| state.for_peers.relay(id, own.into(), &ipv4, &mut self.relay));
         if reserved.is_err() || relayed.is_err() {
             self.changed.insert(id);
@@ -164,7 +165,7 @@ impl IngressPorts {
 
         let address = ipv4_address(port.address).filter(|_| !matches!(state.ipv4, Held::No)).map(IpAddr::V4);
         let ipv4 = PortRules { address, is_served, is_relayed: false, targets: ipv4 };
-        let address = Some(port.address.unwrap_or(Ipv6Addr::UNSPECIFIED.into()));
+        let address = Some(for_ipv6.unwrap_or(Ipv6Addr::UNSPECIFIED.into()));
         let address = address.filter(|_| !matches!(state.ipv6, Held::No));
         let relay = if has_one_address { &state.for_peers } else { &state.ipv6 };
         let is_relayed = is_served && matches!(relay, Held::Relayed(_));
@@ -173,24 +174,32 @@ impl IngressPorts {
 }
 
 impl PortState {
+    /// Reserves the port for IPv4 and for IPv6. Each of the two `addresses` can belong to another
+    /// peer, so a missing IPv4 address does not prevent the second reservation.
     fn reserve(
         &mut self,
         id: PortId,
-        address: Option<IpAddr>,
+        addresses: [Option<IpAddr>; 2],
         targets: &[SocketAddr],
         relay: &mut Relay,
     ) -> Result<(), NetworkError> {
-        if std::mem::replace(&mut self.address, address) != address {
+        if std::mem::replace(&mut self.addresses, addresses) != addresses {
             (self.ipv4, self.ipv6) = (Held::No, Held::No);
         }
-        if let (Some(address), Held::No) = (ipv4_address(address), &self.ipv4) {
-            self.ipv4 = Held::Closed { _socket: open(id, address.into())? };
+        let [for_ipv4, for_ipv6] = addresses;
+        let mut missing = Ok(());
+        if let (Some(address), Held::No) = (ipv4_address(for_ipv4), &self.ipv4) {
+            match open(id, address.into()) {
+                Err(error @ NetworkError::NoAddress { .. }) => missing = Err(error),
+                opened => self.ipv4 = Held::Closed { _socket: opened? },
+            }
         }
-        match (address.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), id.0) {
+        let reserved = match (for_ipv6.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), id.0) {
             (IpAddr::V4(_), _) => Ok(()),
-            (_, Protocol::Sctp) => address.map_or(Ok(()), |address| Err(NetworkError::NoSctp { address, port: id.1 })),
+            (_, Protocol::Sctp) => for_ipv6.map_or(Ok(()), |address| Err(NetworkError::NoSctp { address, port: id.1 })),
             (address, _) => self.ipv6.relay(id, address, targets, relay),
-        }
+        };
+        reserved.and(missing)
     }
 }
 
