@@ -38,8 +38,7 @@ pub(crate) struct Steps {
 
 impl Steps {
     pub(crate) fn new(executor: Arc<dyn Executor>) -> Self {
-        let prepares =
-            Arc::new(Semaphore::new(std::env::var("XP").ok().and_then(|it| it.parse().ok()).unwrap_or(PREPARES_MAX)));
+        let prepares = Arc::new(Semaphore::new(PREPARES_MAX));
         let cancels = BTreeMap::new();
         Self { executor, running: JoinSet::new(), waits: FuturesUnordered::new(), prepares, cancels }
     }
