@@ -1,6 +1,5 @@
 //! Runs the loop of the agent. The loop waits for an event, passes the event to the state machine,
 //! and executes the resulting actions. The functions that handle an event never block or await.
-#![expect(clippy::disallowed_methods, reason = "driver: describes the machine outside the loop")]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,14 +11,14 @@ use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as ToManager;
 use skep_proto::trust_mismatch::TrustMismatch;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinHandle;
 
 use super::agent::{AgentCommand, AgentConfig, AgentView};
 use super::clock::{AgentClock, seed, uptime};
+use super::describe::{DESCRIBE_EVERY, Describer};
 use super::link::{LinkEvent, SessionLink, without_unproven_claims};
 use super::renew::Renewal;
 use super::steps::Steps;
-use super::storage::{AgentStorage, Written, ended};
+use super::storage::{AgentStorage, Written};
 use crate::client::Connect;
 use crate::disk::Files;
 use crate::error::AgentError;
@@ -31,10 +30,6 @@ use crate::task::TaskInput;
 /// Maximum number of messages to read before the agent checks whether the manager is silent. Even a
 /// busy agent has only a few queued messages.
 const CATCH_UP_MAX: usize = 64;
-
-/// Interval at which the agent reads the description of the machine again. The memory and the
-/// labels of a machine change rarely, so a delay of one minute is acceptable.
-const DESCRIBE_EVERY: Duration = Duration::from_secs(60);
 
 /// Minimum time between two reports while tasks are being prepared or started. Each report can cause
 /// a log entry, and network updates for all nodes. The report of the last task is never delayed.
@@ -69,8 +64,7 @@ pub(crate) struct Driver {
     steps: Steps,
     renewal: Renewal,
     storage: AgentStorage,
-    describing: Option<JoinHandle<Result<NodeDescription, ExecError>>>,
-    describe_at: Moment,
+    describer: Describer,
     /// The earliest time of the next report while tasks start.
     next_report_at: Option<Moment>,
     inbox: mpsc::Receiver<AgentCommand>,
@@ -129,8 +123,7 @@ impl Driver {
             steps: Steps::new(Arc::clone(&executor)),
             renewal: Renewal::new(config.vault.clone(), Arc::clone(&config.identity)),
             storage: AgentStorage::new(files, Arc::clone(&executor)),
-            describing: None,
-            describe_at: now + DESCRIBE_EVERY,
+            describer: Describer::new(Arc::clone(&executor), now),
             next_report_at: None,
             inbox,
             view: watch::Sender::new(view),
@@ -183,7 +176,7 @@ impl Driver {
             (task, input) = self.steps.next() => DriverEvent::Task(task, input),
             event = self.link.next() => DriverEvent::Link(event),
             written = self.storage.next() => DriverEvent::Written(written),
-            description = ended(&mut self.describing) => DriverEvent::Described(description),
+            description = self.describer.next() => DriverEvent::Described(description),
             renewed = self.renewal.next() => DriverEvent::Renewed(renewed),
             () = tokio::time::sleep(sleep) => DriverEvent::Tick,
         }
@@ -192,9 +185,11 @@ impl Driver {
     fn wake_at(&self) -> Option<Moment> {
         let can_renew = self.machine.session().is_open() || self.is_expired;
         let renewal = self.renewal.wake_at().filter(|_| can_renew);
-        let describe = Some(self.describe_at).filter(|_| self.describing.is_none());
         let report = self.next_report_at.filter(|_| self.steps.is_starting_tasks());
-        [self.machine.wake_at(self.link.is_idle()), renewal, describe, report].into_iter().flatten().min()
+        [self.machine.wake_at(self.link.is_idle()), renewal, self.describer.wake_at(), report]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Handles one event. This function is synchronous, so two decisions never run at the same
@@ -209,7 +204,12 @@ impl Driver {
             }
             DriverEvent::Link(event) => self.handle_link(now, event),
             DriverEvent::Written(result) => self.written(now, result),
-            DriverEvent::Described(result) => self.described(result),
+            DriverEvent::Described(result) => {
+                if let Some(description) = self.describer.end(now, result) {
+                    let effects = self.machine.set_description(self.config.override_description(description));
+                    self.apply(now, effects);
+                }
+            }
             DriverEvent::Renewed(result) => {
                 self.renewal.end(now, result, &*self.connector);
             }
@@ -292,10 +292,7 @@ impl Driver {
             self.log_loss("it does not answer heartbeats");
         }
         self.apply(now, effects);
-        if self.describe_at <= now && self.describing.is_none() {
-            let executor = Arc::clone(&self.executor);
-            self.describing = Some(tokio::spawn(async move { executor.describe().await }));
-        }
+        self.describer.begin_if_due(now);
     }
 
     fn handle_link(&mut self, now: Moment, event: LinkEvent) {
@@ -400,17 +397,5 @@ impl Driver {
         }
         let effects = self.machine.set_trouble(what);
         self.apply(now, effects);
-    }
-
-    fn described(&mut self, result: Result<NodeDescription, ExecError>) {
-        let now = self.clock.now();
-        self.describe_at = now + DESCRIBE_EVERY;
-        match result.map(|description| self.config.override_description(description)) {
-            Ok(description) => {
-                let effects = self.machine.set_description(description);
-                self.apply(now, effects);
-            }
-            Err(error) => tracing::warn!(error = %skep_proto::chain::chain(&error), "failed to describe this machine"),
-        }
     }
 }

@@ -23,11 +23,12 @@
 //! machine's description has changed.
 //!
 //! [`agent`] is the handle for the daemon. [`driver`] contains the loop. [`steps`] executes steps,
-//! [`link`] holds the stream, [`renew`] renews the certificate, [`storage`] writes the files, and
-//! [`clock`] reads the time.
+//! [`link`] holds the stream, [`renew`] renews the certificate, [`storage`] writes the files,
+//! [`describe`] reads the description of the machine, and [`clock`] reads the time.
 
 pub mod agent;
 pub(crate) mod clock;
+pub(crate) mod describe;
 pub mod driver;
 pub(crate) mod link;
 pub(crate) mod renew;
