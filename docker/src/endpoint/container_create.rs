@@ -109,7 +109,7 @@ async fn network_name(call: &Call, text: String) -> String {
 
 /// Checks that an image is built for the requested platform, for example `linux/arm64`. If this
 /// check fails, `docker run` pulls the image for that platform.
-fn check_platform(name: &str, image: &Image, wanted: &str) -> Result<(), HttpError> {
+pub(super) fn check_platform(name: &str, image: &Image, wanted: &str) -> Result<(), HttpError> {
     let mut parts = wanted.split('/');
     let (os, architecture) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let fits = |wanted: &str, found: &str| wanted.is_empty() || found.is_empty() || wanted == found;

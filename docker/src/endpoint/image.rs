@@ -6,7 +6,9 @@ use http::StatusCode;
 use skep_engine::image::Images;
 use skep_image_reference::ImageReference;
 use skep_runtime::image::Image;
+use skep_runtime::image::oci::Platform;
 
+use super::container_create::check_platform;
 use super::{Answer, blocking};
 use crate::error::HttpError;
 use crate::model::{
@@ -50,6 +52,19 @@ pub(super) fn join_name(repository: &str, tag: &str) -> Result<String, HttpError
     }
 }
 
+/// Returns the platform in the query parameter `platform`, which contains a JSON object.
+fn requested_platform(call: &Call) -> Result<Option<Platform>, HttpError> {
+    let platform = call.query.optional("platform").map(serde_json::from_str).transpose();
+    platform.map_err(|error| HttpError::invalid(format!("failed to parse platform: {error}")))
+}
+
+/// Checks that all these images are for the platform that the client asks for, if it asks for one.
+pub(super) async fn check_platforms(call: &Call, names: Vec<String>) -> Result<(), HttpError> {
+    let Some(wanted) = requested_platform(call)? else { return Ok(()) };
+    let (images, wanted) = (call.api.config.images.clone(), format!("{}/{}", wanted.os, wanted.architecture));
+    blocking(move || names.iter().try_for_each(|name| check_platform(name, &images.get(name)?.image, &wanted))).await
+}
+
 /// Returns the number of containers of each image.
 fn container_counts(call: &Call) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
@@ -78,12 +93,14 @@ async fn list(call: Call) -> Answer {
 }
 
 async fn inspect(call: Call) -> Answer {
+    check_platforms(&call, vec![call.name.clone()]).await?;
     let images = call.api.config.images.clone();
     let details = blocking(move || images.get(&call.name)).await?;
     Ok(Reply::json(&ImageInspect::new(call.version, details)))
 }
 
 async fn history(call: Call) -> Answer {
+    check_platforms(&call, vec![call.name.clone()]).await?;
     let images = call.api.config.images.clone();
     let steps = blocking(move || images.history(&call.name)).await?;
     Ok(Reply::json(&steps.into_iter().map(HistoryItem::from).collect::<Vec<_>>()))
@@ -128,6 +145,7 @@ async fn save(call: Call) -> Answer {
     } else {
         vec![call.name.clone()]
     };
+    check_platforms(&call, names.clone()).await?;
     let images = call.api.config.images.clone();
     let work = |sender: crate::server::StreamSender| async move {
         let mut output = sender.writer();
@@ -139,9 +157,10 @@ async fn save(call: Call) -> Answer {
 /// Adds the images in an archive to this machine. As in Docker, the response has the status 200
 /// even after an error, and the error is a line of the stream.
 async fn load(mut call: Call) -> Answer {
+    let platform = requested_platform(&call)?.unwrap_or_else(Platform::of_this_machine);
     let (images, mut archive) = (call.api.config.images.clone(), call.archive_body());
     call.progress(|sender| async move {
-        let loaded = match blocking(move || images.load(&mut archive)).await {
+        let loaded = match blocking(move || images.load(&mut archive, &platform)).await {
             Ok(loaded) => loaded,
             Err(error) => {
                 let message = HttpError::from(error).message;

@@ -10,7 +10,7 @@ use skep_runtime::image::oci::Platform;
 use tokio::sync::watch;
 use tokio::time::Duration;
 
-use super::image::{join_name, parse_name};
+use super::image::{check_platforms, join_name, parse_name};
 use super::{Answer, blocking};
 use crate::error::HttpError;
 use crate::model::{Direction, LayerLines, ProgressLine, PushedLine};
@@ -122,7 +122,8 @@ async fn import(mut call: Call) -> Answer {
     let config = changes::apply(ImageConfig::default(), &lines)
         .map_err(|error| HttpError::invalid(format!("failed to {error}")))?;
     let (images, mut archive) = (call.api.config.images.clone(), call.archive_body());
-    let image = blocking(move || images.import(&mut archive, &name, config)).await?;
+    let comment = call.query.text("message").to_owned();
+    let image = blocking(move || images.import(&mut archive, &name, config, &comment)).await?;
     Ok(Reply::json(&ProgressLine::status(image.id)))
 }
 
@@ -152,6 +153,7 @@ async fn push(call: Call) -> Answer {
         names.filter(is_wanted).collect::<Vec<_>>()
     });
     let tags = tags.await;
+    check_platforms(&call, tags.iter().map(ToString::to_string).collect()).await?;
     let credentials = call.registry_credentials();
     call.progress(|sender| async move {
         if tags.is_empty() {

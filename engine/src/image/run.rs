@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::time::Duration;
 
+use skep_runtime::image::oci::Platform;
 use skep_runtime::image::{
     DiskWatermarks, Image, ImageConfig, ImageDiskUsage, ImageError, ImageStore, LoadedImages, RemovedImage,
     parse_reference,
@@ -218,24 +219,30 @@ impl Images {
     }
 
     /// Adds the images in `archive` to the store. The archive must come from `docker save` or
-    /// contain an OCI layout.
+    /// contain an OCI layout. Only the images for `platform` are added.
     ///
     /// # Errors
     /// If the archive is refused.
-    pub fn load(&self, archive: &mut dyn Read) -> Result<LoadedImages, ImageError> {
-        let loaded = self.store.load(archive)?;
+    pub fn load(&self, archive: &mut dyn Read, platform: &Platform) -> Result<LoadedImages, ImageError> {
+        let loaded = self.store.load_for(archive, platform)?;
         loaded.images.iter().for_each(|image| self.publish_whole("load", &image.id));
         Ok(loaded)
     }
 
     /// Creates an image from a tar archive with the files of a root filesystem.
     /// [`changes::apply`](super::changes::apply) returns the configuration for the instructions of
-    /// `docker import --change`.
+    /// `docker import --change`. `comment` appears in the history of the image.
     ///
     /// # Errors
     /// If the archive is refused, or if the name is invalid.
-    pub fn import(&self, archive: &mut dyn Read, name: &str, config: ImageConfig) -> Result<Image, ImageError> {
-        let image = self.store.import(archive, name, config)?;
+    pub fn import(
+        &self,
+        archive: &mut dyn Read,
+        name: &str,
+        config: ImageConfig,
+        comment: &str,
+    ) -> Result<Image, ImageError> {
+        let image = self.store.import_with_comment(archive, name, config, comment)?;
         if !name.is_empty() {
             let name = parse_reference(name)?.familiar();
             self.events.publish_image("tag", &image.id, &name, &image.config.labels);
@@ -293,7 +300,7 @@ mod tests {
         tar.append_data(&mut header, "a", content).unwrap();
         let config =
             ImageConfig { labels: BTreeMap::from([("k".to_owned(), "v".to_owned())]), ..ImageConfig::default() };
-        images.import(&mut &tar.into_inner().unwrap()[..], name, config).unwrap()
+        images.import(&mut &tar.into_inner().unwrap()[..], name, config, "").unwrap()
     }
 
     /// Returns the events that were published so far. Each string contains the action, the
@@ -329,7 +336,7 @@ mod tests {
         images.save(&["web".to_owned()], &mut archive).unwrap();
         images.remove("web", false).unwrap();
         images.remove("other:1", false).unwrap();
-        images.load(&mut &archive[..]).unwrap();
+        images.load(&mut &archive[..], &Platform::of_this_machine()).unwrap();
         images.prune(true, &|_| false).unwrap();
         let expected = [
             "tag web v",

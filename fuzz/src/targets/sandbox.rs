@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use skep_runtime::image::oci::Platform;
 use skep_runtime::image::{Image, ImageError, ImageStore};
 
 /// The directory `outside` contains one file, `secret`. No input may change them.
@@ -67,7 +68,11 @@ impl Sandbox {
             store.describe(&image.id).unwrap();
             let mut saved = Vec::new();
             store.save(std::slice::from_ref(&image.id), &mut saved).unwrap();
-            let loaded = self.store("copy").load(&mut &saved[..]).unwrap();
+            let or_own = |text: &String, own| if text.is_empty() { own } else { text.clone() };
+            let own = Platform::of_this_machine();
+            let (os, architecture) = (or_own(&image.os, own.os), or_own(&image.architecture, own.architecture));
+            let platform = Platform { os, architecture, variant: String::new() };
+            let loaded = self.store("copy").load_for(&mut &saved[..], &platform).unwrap();
             assert_eq!((&loaded.images[0].id, &loaded.images[0].config), (&image.id, &image.config));
         }
         true

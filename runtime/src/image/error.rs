@@ -146,10 +146,10 @@ pub enum ImageError {
         /// Path of the file in the archive.
         name: String,
     },
-    /// The archive has no image for the platform of this machine.
+    /// The archive has no image for the wanted platform.
     #[error("choose an image for {wanted}: the archive has {present}")]
     NoPlatform {
-        /// The platform of this machine.
+        /// The wanted platform.
         wanted: String,
         /// The platforms of the images in the archive, for example `only linux/s390x`.
         present: String,

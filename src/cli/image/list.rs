@@ -25,6 +25,9 @@ const NONE: &str = "<none>";
 pub(crate) struct ImagesFlags {
     #[command(flatten)]
     list: ListFlags,
+    /// Show all images. This has no effect, because no image is hidden
+    #[arg(short, long)]
+    all: bool,
     /// Show digests
     #[arg(long)]
     digests: bool,

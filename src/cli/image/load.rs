@@ -16,6 +16,9 @@ pub(crate) struct LoadFlags {
     /// Read from a tar archive file, instead of standard input
     #[arg(short, long, value_name = "FILE")]
     input: Option<PathBuf>,
+    /// Load the images for this platform, such as linux/arm64, instead of those for this machine
+    #[arg(long, value_name = "PLATFORM")]
+    platform: Option<String>,
     /// Suppress the load output
     #[arg(short, long)]
     quiet: bool,
@@ -32,8 +35,8 @@ pub(crate) async fn load(daemon: &Daemon, flags: &LoadFlags) -> anyhow::Result<E
         _ => ArchiveSource::Stdin,
     })?;
     let mut local = daemon.local();
-    let reply =
-        send(pb::ImageUploadHeader::default(), source, async move |upload| local.load_image(upload).await).await?;
+    let header = pb::ImageUploadHeader { platform: flags.platform.clone().unwrap_or_default(), ..Default::default() };
+    let reply = send(header, source, async move |upload| local.load_image(upload).await).await?;
     if !flags.quiet {
         print(&loaded(&reply))?;
         for other in &reply.skipped {
@@ -57,6 +60,9 @@ pub(crate) struct ImportFlags {
     /// Apply a Dockerfile instruction to the created image, such as 'CMD ["sh"]'
     #[arg(short, long, value_name = "INSTRUCTION")]
     change: Vec<String>,
+    /// Comment in the history of the image
+    #[arg(short, long, value_name = "TEXT")]
+    message: Option<String>,
     /// Tar archive of a root filesystem, or - for standard input
     #[arg(value_name = "FILE|-")]
     file: String,
@@ -72,7 +78,12 @@ pub(crate) struct ImportFlags {
 pub(crate) async fn import(daemon: &Daemon, flags: &ImportFlags) -> anyhow::Result<Exit> {
     let source =
         open(if flags.file == "-" { ArchiveSource::Stdin } else { ArchiveSource::File(flags.file.clone().into()) })?;
-    let header = pb::ImageUploadHeader { reference: flags.reference.clone(), changes: flags.change.clone() };
+    let header = pb::ImageUploadHeader {
+        reference: flags.reference.clone(),
+        changes: flags.change.clone(),
+        comment: flags.message.clone().unwrap_or_default(),
+        ..Default::default()
+    };
     let mut local = daemon.local();
     let reply = send(header, source, async move |upload| local.import_image(upload).await).await?;
     print(&reply.images.iter().map(|image| format!("{}\n", image.id)).collect::<String>())?;

@@ -8,10 +8,13 @@ use skep_proto::pb::LayerState;
 use skep_runtime::image::parse_reference;
 
 use crate::cli::connect::Daemon;
+use crate::cli::docker::progress::show_progress;
+use crate::cli::docker::{ApiRequest, DockerClient};
+use crate::cli::error::usage;
 use crate::cli::format::progress::{ProgressOutput, Screen};
 use crate::cli::format::units::{decimal_size, short_id};
 use crate::cli::login::credentials_for;
-use crate::cli::output::{print, progress_output};
+use crate::cli::output::{Sink, print, progress_output};
 use crate::exit::Exit;
 
 /// Maximum number of layers that get their own lines on a terminal. More lines would scroll the
@@ -25,6 +28,9 @@ const BAR_WIDTH: u64 = 30;
 /// Flags of `image pull`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PullFlags {
+    /// Pull all tags of the repository
+    #[arg(short, long)]
+    all_tags: bool,
     /// Suppress verbose output
     #[arg(short, long)]
     quiet: bool,
@@ -43,6 +49,9 @@ pub(crate) struct PullFlags {
 /// If the name is invalid, or if the image cannot be pulled.
 pub(crate) async fn pull(daemon: &Daemon, flags: &PullFlags) -> anyhow::Result<Exit> {
     let name = parse_reference(&flags.name)?;
+    if flags.all_tags {
+        return pull_all_tags(daemon.docker(), &name, flags).await;
+    }
     let request = pb::PullImageRequest {
         reference: flags.name.clone(),
         platform: flags.platform.clone().unwrap_or_default(),
@@ -66,11 +75,27 @@ pub(crate) async fn pull(daemon: &Daemon, flags: &PullFlags) -> anyhow::Result<E
     Err(anyhow::anyhow!("the daemon ended the pull without a result")).context("pull the image")
 }
 
+async fn pull_all_tags(client: &DockerClient, name: &ImageReference, flags: &PullFlags) -> anyhow::Result<Exit> {
+    if has_version(&flags.name) {
+        return Err(usage("failed to pull the image: a name with a tag cannot be used together with --all-tags"));
+    }
+    let request = ApiRequest::post("/images/create", "").with("fromImage", &name.repository());
+    let request = request.with_some("platform", flags.platform.as_deref().unwrap_or_default());
+    let messages = client.lines(request.with_credentials(credentials_for(name.registry())?.as_ref())).await?;
+    show_progress(messages, Some(Sink::Out).filter(|_| !flags.quiet)).await?;
+    print(&format!("{}/{}\n", name.registry(), name.path()))?;
+    Ok(Exit::Done)
+}
+
+/// Returns whether the user wrote a tag or a digest in this name.
+pub(super) fn has_version(written: &str) -> bool {
+    written.rsplit('/').next().is_some_and(|last| last.contains([':', '@']))
+}
+
 /// Returns the first lines of the output, which are the same as in Docker.
 fn header(name: &ImageReference, written: &str) -> String {
     let version = version(name);
-    let has_tag = written.rsplit('/').next().is_some_and(|last| last.contains([':', '@']));
-    let default = if has_tag { "" } else { "Using default tag: latest\n" };
+    let default = if has_version(written) { "" } else { "Using default tag: latest\n" };
     format!("{default}{version}: Pulling from {}\n", name.path())
 }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use skep_runtime::image::parse_reference;
 
+use super::pull::has_version;
 use crate::cli::container::transfer::{check_output, save as save_archive};
 use crate::cli::docker::progress::show_progress;
 use crate::cli::docker::{ApiRequest, DockerClient};
@@ -45,7 +46,7 @@ pub(crate) struct SaveFlags {
 /// If the image does not exist, or if the registry refuses it.
 pub(crate) async fn push(client: &DockerClient, flags: &PushFlags) -> anyhow::Result<Exit> {
     let name = parse_reference(&flags.name)?;
-    let has_tag = flags.name.rsplit('/').next().is_some_and(|last| last.contains([':', '@']));
+    let has_tag = has_version(&flags.name);
     if has_tag && flags.all_tags {
         return Err(usage("failed to push the image: a name with a tag cannot be used together with --all-tags"));
     }

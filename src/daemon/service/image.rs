@@ -6,6 +6,7 @@ use std::pin::Pin;
 
 use skep_engine::image::changes;
 use skep_proto::pb;
+use skep_runtime::image::oci::Platform;
 use skep_runtime::image::{Image, ImageConfig, ImageError, ImageStore};
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt, iter};
@@ -58,7 +59,10 @@ pub(crate) async fn import(
     let header = header(&mut upload).await?;
     let config = changes::apply(ImageConfig::default(), &header.changes).map_err(|e| invalid(&e))?;
     let images = images.clone();
-    let image = with_archive(upload, move |mut archive| images.import(&mut archive, &header.reference, config)).await?;
+    let pb::ImageUploadHeader { reference, comment, .. } = header;
+    let image =
+        with_archive(upload, move |mut archive| images.import_with_comment(&mut archive, &reference, config, &comment))
+            .await?;
     Ok(pb::ImageUploadReply { images: vec![image_message(&image)], skipped: Vec::new() })
 }
 
@@ -67,9 +71,12 @@ pub(crate) async fn load(
     images: &ImageStore,
     mut upload: Streaming<pb::ImageUpload>,
 ) -> Result<pb::ImageUploadReply, Status> {
-    header(&mut upload).await?;
+    let platform = match header(&mut upload).await?.platform.as_str() {
+        "" => Platform::of_this_machine(),
+        text => Platform::parse(text).map_err(|error| invalid(&error))?,
+    };
     let images = images.clone();
-    let loaded = with_archive(upload, move |mut archive| images.load(&mut archive)).await?;
+    let loaded = with_archive(upload, move |mut archive| images.load_for(&mut archive, &platform)).await?;
     Ok(pb::ImageUploadReply { images: loaded.images.iter().map(image_message).collect(), skipped: loaded.left_out })
 }
 

@@ -45,15 +45,23 @@ impl ImageStore {
     /// Returns the same errors as [`Self::import`]. Also fails if a digest does not match its
     /// content, or if no image is for the platform of this machine.
     pub fn load(&self, archive: &mut dyn Read) -> Result<LoadedImages, ImageError> {
+        self.load_for(archive, &Platform::of_this_machine())
+    }
+
+    /// Like [`Self::load`], but loads the images for the platform `wanted`.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::load`].
+    pub fn load_for(&self, archive: &mut dyn Read, wanted: &Platform) -> Result<LoadedImages, ImageError> {
         let mut budget = Budget::new(&self.inner.limits);
         let mut contents = ArchiveContents::read(self, archive, &mut budget)?;
         let mut layer_set = LayerSet::default();
         let mut new_images = Vec::new();
-        let ManifestEntries { entries, mut left_out } = read_manifests(&contents)?;
+        let ManifestEntries { entries, mut left_out } = read_manifests(&contents, wanted)?;
         let mut refused = None;
         for entry in entries {
             let label = entry.names.first().cloned().unwrap_or_else(|| printable_path(&entry.config.path));
-            match layer_set.add_image(&mut contents, entry, self.inner.limits.layers) {
+            match layer_set.add_image(&mut contents, entry, wanted, self.inner.limits.layers) {
                 Ok(new_image) => new_images.push(new_image),
                 Err(ImageError::NoPlatform { wanted, present }) => {
                     left_out.push(format!("{label} ({present})"));
@@ -101,7 +109,7 @@ struct ManifestEntries {
 
 /// Reads the manifests. If the archive has both `manifest.json` and `index.json`, only
 /// `manifest.json` is used, because it contains the names of all images.
-fn read_manifests(contents: &ArchiveContents<'_>) -> Result<ManifestEntries, ImageError> {
+fn read_manifests(contents: &ArchiveContents<'_>, wanted: &Platform) -> Result<ManifestEntries, ImageError> {
     if let Some(saved) = json::<Vec<SavedImage>>(contents, &top_level("manifest.json"))? {
         if saved.is_empty() {
             return Err(inconsistent("manifest.json", "it names no image"));
@@ -111,7 +119,8 @@ fn read_manifests(contents: &ArchiveContents<'_>) -> Result<ManifestEntries, Ima
     }
     match json::<OciIndex>(contents, &top_level("index.json"))? {
         Some(index) => {
-            PlatformSearch { contents, left: DESCRIPTORS_MAX, present: BTreeSet::new(), artifacts: 0 }.images(index)
+            PlatformSearch { contents, wanted, left: DESCRIPTORS_MAX, present: BTreeSet::new(), artifacts: 0 }
+                .images(index)
         }
         None => Err(ImageError::NotAnImage),
     }
@@ -161,22 +170,23 @@ fn verified_json<T: DeserializeOwned>(contents: &ArchiveContents<'_>, blob: &Blo
     serde_json::from_slice(bytes).map_err(|source| ImageError::InvalidJson { name: printable_path(&blob.path), source })
 }
 
-/// Searches an OCI layout for images that can run on this machine.
+/// Searches an OCI layout for the images of one platform.
 struct PlatformSearch<'a, 'b> {
     contents: &'a ArchiveContents<'b>,
+    wanted: &'a Platform,
     left: usize,
-    /// Platforms of the images that are not for this machine.
+    /// Platforms of the images that do not fit.
     present: BTreeSet<String>,
     /// Number of manifests that belong to signatures and other artifacts.
     artifacts: usize,
 }
 
-/// An image for this machine: the digest of its manifest, the manifest, and the configuration.
+/// An image for the wanted platform: the digest of its manifest, the manifest, and the configuration.
 type MatchingManifest = (Digest, OciManifest, Blob);
 
 impl PlatformSearch<'_, '_> {
     /// Returns the images of an OCI layout. Entries that have the same name are variants of one
-    /// image for different platforms. The first variant that fits this machine is used.
+    /// image for different platforms. The first variant that fits is used.
     fn images(mut self, index: OciIndex) -> Result<ManifestEntries, ImageError> {
         let mut matching = BTreeMap::new();
         let mut others = BTreeMap::new();
@@ -212,7 +222,7 @@ impl PlatformSearch<'_, '_> {
 
     /// Returns the manifest to which the descriptor refers, or `None` if the manifest is for
     /// another platform. If the descriptor refers to an index, returns the first manifest in the
-    /// index that fits this machine.
+    /// index that fits.
     fn matching(&mut self, descriptor: &Descriptor, depth: usize) -> Result<Option<MatchingManifest>, ImageError> {
         let left = self.left.checked_sub(1);
         self.left = left.ok_or_else(|| inconsistent("index.json", "it refers to more than 1,000 manifests"))?;
@@ -222,8 +232,8 @@ impl PlatformSearch<'_, '_> {
             let depth = depth.ok_or_else(|| inconsistent("index.json", "it has more than 8 levels of indexes"))?;
             return self.find_in_index(verified_json::<OciIndex>(self.contents, &blob)?, depth);
         }
-        let runs_here = |platform: &Platform| Platform::of_this_machine().distance(platform).is_some();
-        if !descriptor.platform.as_ref().is_none_or(runs_here) {
+        let fits = |platform: &Platform| self.wanted.distance(platform).is_some();
+        if !descriptor.platform.as_ref().is_none_or(fits) {
             self.count_mismatch(descriptor.platform.clone());
             return Ok(None);
         }
@@ -233,7 +243,7 @@ impl PlatformSearch<'_, '_> {
             return Ok(None);
         };
         let oci_config: OciConfig = verified_json(self.contents, &config)?;
-        if let Some(platform) = oci_config.other_platform(&Platform::of_this_machine()) {
+        if let Some(platform) = oci_config.other_platform(self.wanted) {
             self.count_mismatch(Some(platform));
             return Ok(None);
         }
@@ -263,7 +273,7 @@ impl PlatformSearch<'_, '_> {
         let present: Vec<&str> = self.present.iter().map(String::as_str).collect();
         let present =
             if present.is_empty() { "no image at all".to_owned() } else { format!("only {}", present.join(", ")) };
-        ImageError::NoPlatform { wanted: Platform::of_this_machine().to_string(), present }
+        ImageError::NoPlatform { wanted: self.wanted.to_string(), present }
     }
 }
 
@@ -281,13 +291,13 @@ impl LayerSet {
         &mut self,
         contents: &mut ArchiveContents<'_>,
         entry: ManifestEntry,
+        wanted: &Platform,
         layers_max: usize,
     ) -> Result<NewImage, ImageError> {
         let bytes = verified_bytes(contents, &entry.config)?.to_vec();
         let oci_config = verified_json::<ImageDocument>(contents, &entry.config)?.base;
         check_layer_count(&oci_config, &printable_path(&entry.config.path), entry.layers.len(), layers_max)?;
-        let wanted = Platform::of_this_machine();
-        if let Some(platform) = oci_config.other_platform(&wanted) {
+        if let Some(platform) = oci_config.other_platform(wanted) {
             return Err(ImageError::NoPlatform { wanted: wanted.to_string(), present: format!("only {platform}") });
         }
         for (blob, diff_id) in entry.layers.iter().zip(&oci_config.rootfs.diff_ids) {

@@ -163,11 +163,26 @@ impl ImageStore {
     /// If the archive is refused, damaged or too large, or if the name is invalid. After an error,
     /// the store is unchanged.
     pub fn import(&self, archive: &mut dyn Read, reference: &str, config: ImageConfig) -> Result<Image, ImageError> {
+        self.import_with_comment(archive, reference, config, "")
+    }
+
+    /// Like [`Self::import`], but writes `comment` into the history of the image. An empty comment
+    /// means Docker's default.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::import`].
+    pub fn import_with_comment(
+        &self,
+        archive: &mut dyn Read,
+        reference: &str,
+        config: ImageConfig,
+        comment: &str,
+    ) -> Result<Image, ImageError> {
+        let comment = if comment.is_empty() { IMPORT_COMMENT } else { comment };
         let name = if reference.is_empty() { None } else { Some(new_name(reference)?) };
         let staged = self.stage_whole(archive, &mut Budget::new(&self.inner.limits))?;
         self.inner.dir.sync_files()?;
-        let step =
-            HistoryEntry { created: now_rfc3339(), comment: IMPORT_COMMENT.to_owned(), ..HistoryEntry::default() };
+        let step = HistoryEntry { created: now_rfc3339(), comment: comment.to_owned(), ..HistoryEntry::default() };
         let tagged_s = if name.is_some() { now_s() } else { 0 };
         let mut new_image = NewImage::new(&ImageDocument::new(config, staged.diff_id.clone(), step), name);
         new_image.record.tagged_s = tagged_s;

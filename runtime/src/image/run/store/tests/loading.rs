@@ -219,6 +219,19 @@ fn image_for_this_platform_is_found_in_a_nested_index() {
 }
 
 #[test]
+fn image_for_another_platform_is_loaded_on_request() {
+    let fixture = Fixture::new();
+    let (a, b) = (layer("a"), layer("b"));
+    let mut layout = Layout::default();
+    let ours = for_platform(layout.manifest(&config(&[&a]), &[a]), machine_architecture());
+    let other = for_platform(layout.manifest(&config_for(&[&b], "s390x"), &[b]), "s390x");
+    let index = named(layout.index(&[ours, other]), "web");
+    let platform = crate::image::oci::Platform::parse("linux/s390x").unwrap();
+    let images = fixture.store.load_for(&mut &layout.finish(&[index])[..], &platform).unwrap().images;
+    assert_eq!((images.len(), images[0].architecture.as_str()), (1, "s390x"));
+}
+
+#[test]
 fn error_for_a_wrong_platform_contains_the_available_platforms() {
     let fixture = Fixture::new();
     let a = layer("a");
