@@ -9,12 +9,13 @@
 //! **Stored request.** Clients expect that `inspect` returns what they sent. So `stored.rs`
 //! serialises the request, and the engine stores it with the container. Containers that were not
 //! created through this API, such as those of swarm tasks, have no stored request. For them,
-//! `stored.rs` computes one from the engine's configuration.
+//! `derived.rs` computes one from the engine's configuration.
 //!
 //! **Answers**: `summary.rs` for `ps`, `inspect.rs`, `top.rs` and `stats.rs`.
 
 mod body;
 mod create;
+mod derived;
 mod endpoint_config;
 mod filter;
 mod host_config;

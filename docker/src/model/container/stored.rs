@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use serde::{Deserialize, Serialize};
-use skep_engine::container::{ContainerConfig, ContainerDetails, HealthCheck, HealthTest, RestartPolicy};
-use skep_runtime::container::{LogTarget, NamespaceMode, NetworkMode, StdinMode, default_hostname};
+use skep_engine::container::{ContainerConfig, ContainerDetails, HealthCheck, HealthTest};
+use skep_runtime::container::{NamespaceMode, NetworkMode, default_hostname};
 use skep_runtime::image::{ImageConfig, ImageHealthCheck};
 
 use super::body::{Empty, TextSet};
-use super::host_config::{self, PortBinding};
-use super::{ContainerBody, HostConfig, port};
+use super::derived::{body_of, host_config_of};
+use super::{ContainerBody, HostConfig};
 
 /// Size of `/dev/shm` in bytes if the request sets no size.
 const SHM_BYTES: i64 = 64 << 20;
@@ -163,7 +163,7 @@ fn add_image(body: &mut ContainerBody, image: &ImageConfig) {
 }
 
 /// Adds Docker's default values.
-fn add_defaults(host: &mut HostConfig, config: &ContainerConfig) {
+pub(super) fn add_defaults(host: &mut HostConfig, config: &ContainerConfig) {
     let default = |text: &mut String, default: &str| {
         if text.is_empty() {
             text.push_str(default);
@@ -214,95 +214,11 @@ fn health_of(check: &HealthCheck) -> Option<ImageHealthCheck> {
     })
 }
 
-fn signed(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
-}
-
-fn body_of(config: &ContainerConfig) -> ContainerBody {
-    let spec = &config.spec;
-    let list = |list: &[String]| Some(list.to_vec()).filter(|list| !list.is_empty());
-    ContainerBody {
-        hostname: spec.hostname.clone().unwrap_or_default(),
-        domainname: spec.domainname.clone(),
-        user: spec.user.clone().unwrap_or_default(),
-        tty: spec.terminal,
-        open_stdin: spec.stdin != StdinMode::Null,
-        stdin_once: spec.stdin == StdinMode::Once,
-        env: Some(spec.env.clone()),
-        cmd: list(&spec.args),
-        image: spec.image.clone(),
-        working_dir: spec.workdir.clone().unwrap_or_default(),
-        entrypoint: list(&spec.entrypoint),
-        stop_signal: spec.stop_signal.clone().unwrap_or_default(),
-        stop_timeout: config.stop_timeout.map(|time| signed(time.as_secs())),
-        ..ContainerBody::default()
-    }
-}
-
-fn host_config_of(config: &ContainerConfig) -> HostConfig {
-    let spec = &config.spec;
-    let list = |list: &[String]| Some(list.to_vec()).filter(|list| !list.is_empty());
-    let mut host = HostConfig {
-        restart_policy: restart_policy_of(config.restart),
-        auto_remove: config.auto_remove,
-        volumes_from: list(&config.volumes_from),
-        cap_add: list(&spec.cap_add),
-        cap_drop: list(&spec.cap_drop),
-        dns: spec.dns.clone(),
-        dns_search: spec.dns_search.clone(),
-        dns_options: spec.dns_options.clone(),
-        group_add: list(&spec.groups),
-        privileged: spec.privileged,
-        readonly_rootfs: spec.read_only,
-        oom_score_adj: spec.oom_score_adj,
-        shm_size: signed(spec.shm_bytes),
-        sysctls: spec.sysctls.clone(),
-        memory: signed(spec.resources.memory_bytes),
-        memory_swap: spec.resources.memory_swap_bytes,
-        memory_reservation: signed(spec.resources.memory_reservation_bytes),
-        nano_cpus: signed(spec.resources.nano_cpus),
-        cpu_shares: signed(spec.resources.cpu_shares),
-        cpuset_cpus: spec.resources.cpuset_cpus.clone(),
-        pids_limit: Some(signed(spec.resources.pids)),
-        init: spec.init.then_some(true),
-        ..HostConfig::default()
-    };
-    if spec.namespaces.network == NetworkMode::Host {
-        host.network_mode = "host".to_owned();
-    }
-    host.log_config.r#type = match &spec.log {
-        LogTarget::Files { .. } => "json-file",
-        LogTarget::None => "none",
-        LogTarget::Syslog { .. } => "syslog",
-        LogTarget::Journald { .. } => "journald",
-    }
-    .to_owned();
-    for published in &spec.ports {
-        let key = format!("{}/{}", published.target, port::protocol_name(published.protocol));
-        let binding = PortBinding {
-            host_ip: published.address.map(|address| address.to_string()).unwrap_or_default(),
-            host_port: if published.published == 0 { String::new() } else { published.published.to_string() },
-        };
-        host.port_bindings.entry(key).or_default().get_or_insert_default().push(binding);
-    }
-    add_defaults(&mut host, config);
-    host
-}
-
-fn restart_policy_of(policy: RestartPolicy) -> host_config::RestartPolicy {
-    let (name, tries) = match policy {
-        RestartPolicy::No => ("no", 0),
-        RestartPolicy::OnFailure { tries } => ("on-failure", tries),
-        RestartPolicy::Always => ("always", 0),
-        RestartPolicy::UnlessStopped => ("unless-stopped", 0),
-    };
-    host_config::RestartPolicy { name: name.to_owned(), maximum_retry_count: tries.into() }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
+    use skep_engine::container::RestartPolicy;
     use skep_runtime::{ContainerSpec, PublishedPort};
 
     use super::*;
