@@ -30,7 +30,7 @@ SECTIONS {
 *.skep.*(
  .text._ZN111*
  .text._ZN3std2r*
- .text._ZN3std3sys9*
+ .text._ZN3std3*
  .text._ZN4skep3s*
  .text._ZN4skep4*
  .text._ZN73_$LT$skep..s*
@@ -365,6 +365,7 @@ SECTIONS {
 *.skep.*(
  .text._ZN101_$LT$a*
  .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
+ .text._ZN103_$LT$alloc..vec..into_iter..IntoIter$LT$T$C$A$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
  .text._ZN106_$LT$core..iter..adapters..f*
  .text._ZN115_$LT$core..iter..adapters..filter_map..FilterMap$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$9*
  .text._ZN12c*
@@ -386,31 +387,37 @@ SECTIONS {
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$9*
  .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$8*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$2*
- .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$33*
  .text._ZN2h25proto7streams7streams7Actions3*
  .text._ZN3std4sync4o*
- .text._ZN3std6thread5*
  .text._ZN44*
- .text._ZN4core3ops8function6FnOnce9*
+ .text._ZN4core3ptr106drop_in_place$LT$alloc..vec..Vec$LT$a*
+ .text._ZN4core3ptr117drop_in_place$LT$alloc..collections..btree..m*
  .text._ZN4core3ptr117drop_in_place$LT$core..option..Option$LT$t*
+ .text._ZN4core3ptr127drop_in_place$LT$core..option..Option$LT$a*
  .text._ZN4core3ptr168drop_in_place$LT$c*
  .text._ZN4core3ptr35d*
  .text._ZN4core3ptr42drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr46drop_in_place$LT$h2*
- .text._ZN4core3ptr49drop_in_place$LT$http..h*
+ .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
+ .text._ZN4core3ptr49drop_in_place$LT$h*
  .text._ZN4core3ptr51drop_in_place$LT$c*
+ .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr52drop_in_place$LT$c*
- .text._ZN4core3ptr53drop_in_place$LT$t*
- .text._ZN4core3ptr57drop_in_place$LT$t*
+ .text._ZN4core3ptr52drop_in_place$LT$hyper..b*
+ .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr59drop_in_place$LT$c*
  .text._ZN4core3ptr60drop_in_place$LT$c*
  .text._ZN4core3ptr634*
  .text._ZN4core3ptr67drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr75drop_in_place$LT$cl*
  .text._ZN4core3ptr83drop_in_place$LT$alloc..vec..Vec$LT$clap_builder..u*
+ .text._ZN4core3ptr86drop_in_place$LT$alloc..vec..Vec$LT$c*
+ .text._ZN4core3ptr93drop_in_place$LT$alloc..vec..Vec$LT$a*
+ .text._ZN4core3ptr96drop_in_place$LT$$*
  .text._ZN4core3ptr99drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3str21_$LT$impl$u20$str$GT$12*
+ .text._ZN4core3str7*
  .text._ZN4core5error5Error5*
  .text._ZN4http10extensions10Extensions6r*
  .text._ZN4http6header3map15*
@@ -421,24 +428,26 @@ SECTIONS {
  .text._ZN4skep3cli6misuse1*
  .text._ZN4skep3cli8*
  .text._ZN4sl*
- .text._ZN5alloc11collections5btree3map25BTreeMap$LT$K$C$V$C$A$GT$6i*
+ .text._ZN5alloc11collections5btree3map25BTreeMap$LT$K$C$V$C$A$GT$6*
  .text._ZN5alloc11collections5btree3map25I*
- .text._ZN5alloc3vec16i*
+ .text._ZN5alloc3str2*
+ .text._ZN5alloc3vec16in_place_collect10*
  .text._ZN5bytes5*
  .text._ZN5prost8encoding6*
  .text._ZN5prost8encoding93*
  .text._ZN5prost8encoding9btree_map1*
  .text._ZN5prost8encoding9btree_map6*
- .text._ZN5tokio7runtime2io6*
+ .text._ZN5tokio4sync4mpsc4list11T*
  .text._ZN67_$LT$a*
  .text._ZN69_$LT$skep_proto..pb..R*
  .text._ZN70_$LT$alloc..v*
  .text._ZN71_$LT$skep.*
  .text._ZN73_$LT$skep.*
- .text._ZN74_$LT$skep.*
+ .text._ZN74_$LT$skep..u*
  .text._ZN75_$LT$$*
  .text._ZN75_$LT$skep..cli..l*
  .text._ZN76_$LT$skep..cli..l*
+ .text._ZN77_$LT$b*
  .text._ZN77_$LT$skep.*
  .text._ZN79_$LT$a*
  .text._ZN79_$LT$skep..cli..v*
@@ -446,30 +455,25 @@ SECTIONS {
  .text._ZN80_$LT$skep.*
  .text._ZN82_$LT$skep..cli..i*
  .text._ZN83_$LT$skep..cli..a*
- .text._ZN83_$LT$skep..cli..b*
- .text._ZN83_$LT$skep..cli..c*
- .text._ZN83_$LT$skep..cli..i*
- .text._ZN83_$LT$tonic_prost..codec..ProstDecoder$LT$U$GT$$u20$as$u20$tonic..codec..Decoder$GT$1*
+ .text._ZN83_$LT$tonic_prost..codec..ProstD*
  .text._ZN84_$LT$skep..cli..c*
  .text._ZN84_$LT$skep..cli..sy*
  .text._ZN85_$LT$skep..cli..c*
- .text._ZN86_$LT$a*
- .text._ZN86_$LT$skep..cli..container..r*
+ .text._ZN86_$LT$skep..cli..c*
  .text._ZN86_$LT$skep..cli..i*
+ .text._ZN87_$LT$skep..cli..c*
  .text._ZN87_$LT$tokio..i*
  .text._ZN89_$LT$t*
- .text._ZN8c*
  .text._ZN90_$LT$skep..cli..c*
  .text._ZN90_$LT$skep..cli..image..c*
  .text._ZN91_$LT$h2*
- .text._ZN91_$LT$skep..cli..o*
- .text._ZN92_$LT$hyper.*
- .text._ZN92_$LT$skep..cli..c*
- .text._ZN93_$LT$h*
- .text._ZN93_$LT$skep..cli..con*
+ .text._ZN92_$LT$hyper..proto..h2..P*
+ .text._ZN93_$LT$ht*
+ .text._ZN93_$LT$skep..cli..c*
+ .text._ZN93_$LT$skep..cli..o*
  .text._ZN94_$LT$alloc..collections..v*
  .text._ZN94_$LT$skep..cli..o*
- .text._ZN98_$LT$h*
+ .text._ZN98_$LT$a*
  .text._ZN99*
  .text._ZN9hashbrown3map28HashMap$LT$K$C$V$C$S$C$A$GT$6i*
  .text.unlikely._ZN3s*
@@ -704,8 +708,8 @@ SECTIONS {
  .text._ZN*
 )
 *.parking_lot.*(
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock14*
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
+ .text.unlikely._ZN11parking_lot1*
+ .text.unlikely._ZN11parking_lot9*
  .text.unlikely._ZN3*
 )
 *.parking_lot_core.*(
@@ -974,46 +978,51 @@ SECTIONS {
 )
 *.skep.*(
  .text._ZN101_$LT$h*
+ .text._ZN101_$LT$tokio_rustls..s*
+ .text._ZN101_$LT$tow*
  .text._ZN102_$LT$c*
- .text._ZN102_$LT$h*
+ .text._ZN102_$LT$hyper..proto..h2..s*
  .text._ZN102_$LT$t*
- .text._ZN103_$LT$alloc..vec..into_iter..IntoIter$LT$T$C$A$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
+ .text._ZN103_$LT$a*
  .text._ZN103_$LT$t*
  .text._ZN104_$LT$hyper..s*
  .text._ZN104_$LT$t*
  .text._ZN105_$LT$skep_*
- .text._ZN109_$LT$f*
+ .text._ZN108*
  .text._ZN10serde_core3*
  .text._ZN10serde_json3*
  .text._ZN10skep_proto2pb12i*
  .text._ZN10skep_proto3*
- .text._ZN10tokio_util4u*
- .text._ZN10tokio_util5*
- .text._ZN110_$LT$f*
+ .text._ZN10t*
+ .text._ZN110*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$12c*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$13*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$14*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$17*
- .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5ev*
+ .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5*
+ .text._ZN113_$LT$tracing_subscriber..layer..layered..Layered$LT$L$C$S$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$2*
  .text._ZN115*
  .text._ZN116*
  .text._ZN117*
  .text._ZN119_$LT$tok*
  .text._ZN11skep_engine5*
  .text._ZN11skep_engine9container3run4*
- .text._ZN122*
- .text._ZN124_$LT$tracing_subscriber..fmt..fmt_layer..Layer$LT$S$C$N$C$E$C$W$GT$$u20$as$u20$tracing_subscriber..layer..Layer$LT$S$GT$$GT$8on_ev*
- .text._ZN12futures_util6s*
- .text._ZN12skep_manager3net1*
+ .text._ZN120*
+ .text._ZN122_$LT$f*
+ .text._ZN124_$LT$t*
+ .text._ZN12futures_util6stream1*
+ .text._ZN12skep_manager3net17*
  .text._ZN12skep_manager3run7manager7Manager1*
  .text._ZN12skep_manager3run7manager7Manager5*
- .text._ZN12skep_manager5store3run5Store7*
- .text._ZN12skep_manager5store3run7*
+ .text._ZN12skep_manager4raft3run4Raft5*
+ .text._ZN12skep_manager5*
  .text._ZN12skep_manager7forward7service16*
- .text._ZN12skep_manager7forward7service5*
  .text._ZN12skep_manager7forward7service9*
  .text._ZN12skep_r*
- .text._ZN12t*
+ .text._ZN12tokio_rustls6co*
+ .text._ZN12tokio_rustls6s*
+ .text._ZN12tracing_core5field5Visit10*
+ .text._ZN12tracing_core5field5Visit11*
  .text._ZN132_$LT$s*
  .text._ZN135_$LT$clap_builder..builder..value_parser..EnumValueParser$LT$E$GT$$u20$as$u20$clap_builder..builder..value_parser..TypedValueParser$GT$9parse_ref1*
  .text._ZN136*
@@ -1021,30 +1030,36 @@ SECTIONS {
  .text._ZN142*
  .text._ZN146*
  .text._ZN16*
- .text._ZN18tracing_subscriber3fmt3*
  .text._ZN18tracing_subscriber5*
- .text._ZN18tracing_subscriber6*
- .text._ZN24*
+ .text._ZN18tracing_subscriber6filter3env7*
+ .text._ZN18tracing_subscriber6filter3env9EnvFilter12*
+ .text._ZN18tracing_subscriber6filter3env9EnvFilter3*
+ .text._ZN247_$LT$$LT$skep_*
  .text._ZN257_$LT$$LT$skep_proto..pb..local_server..LocalServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..SwarmI*
  .text._ZN264*
- .text._ZN2h25c*
+ .text._ZN2h25codec12*
  .text._ZN2h25proto10connection22DynConnection$LT$B$GT$19*
- .text._ZN2h25proto7streams10prioritize10Prioritize1*
+ .text._ZN2h25proto7g*
+ .text._ZN2h25proto7streams10prioritize10Prioritize13*
+ .text._ZN2h25proto7streams4send4Send13*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$12*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$13*
- .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$1*
+ .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$13*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$3*
+ .text._ZN2h25proto8*
+ .text._ZN2h25proto9*
  .text._ZN2h26*
  .text._ZN36*
- .text._ZN3std2o*
+ .text._ZN3std6*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$6*
  .text._ZN4core3o*
  .text._ZN4core3ptr101drop_in_place$LT$skep_manager..ru*
+ .text._ZN4core3ptr102drop_in_place$LT$c*
  .text._ZN4core3ptr107drop_in_place$LT$skep_e*
  .text._ZN4core3ptr109drop_in_place$LT$skep_m*
- .text._ZN4core3ptr110drop_in_place$LT$core..option..Option$LT$a*
  .text._ZN4core3ptr110drop_in_place$LT$skep_e*
  .text._ZN4core3ptr112drop_in_place$LT$skep_manager..net..r*
+ .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..Vec$LT$h*
  .text._ZN4core3ptr115drop_in_place$LT$core..option..Option$LT$s*
  .text._ZN4core3ptr115drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr119drop_in_place$LT$h*
@@ -1052,26 +1067,24 @@ SECTIONS {
  .text._ZN4core3ptr132drop_in_place$LT$tokio_*
  .text._ZN4core3ptr136drop_in_place$LT$h2..proto..streams..streams..Streams$LT$hyper..proto..h2..SendBuf$LT$bytes..bytes..Bytes$GT$$C$h2..s*
  .text._ZN4core3ptr138drop_in_place$LT$h2..proto..connection..ConnectionInner$LT$h2..s*
- .text._ZN4core3ptr139drop_in_place$LT$s*
  .text._ZN4core3ptr139drop_in_place$LT$tok*
  .text._ZN4core3ptr141drop_in_place$LT$skep..daemon..membership..i*
- .text._ZN4core3ptr142drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr143drop_in_place$LT$skep..daemon..membership..i*
  .text._ZN4core3ptr143drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_a*
- .text._ZN4core3ptr143drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_d*
  .text._ZN4core3ptr143drop_in_place$LT$tow*
  .text._ZN4core3ptr144drop_in_place$LT$s*
- .text._ZN4core3ptr146drop_in_place$LT$f*
+ .text._ZN4core3ptr145drop_in_place$LT$c*
+ .text._ZN4core3ptr145drop_in_place$LT$tow*
  .text._ZN4core3ptr149drop_in_place$LT$t*
  .text._ZN4core3ptr150drop_in_place$LT$skep.*
  .text._ZN4core3ptr152drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr153drop_in_place$LT$$*
- .text._ZN4core3ptr154drop_in_place$LT$hy*
+ .text._ZN4core3ptr154drop_in_place$LT$h*
  .text._ZN4core3ptr154drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr154drop_in_place$LT$skep_e*
- .text._ZN4core3ptr156drop_in_place$LT$a*
  .text._ZN4core3ptr159drop_in_place$LT$$*
  .text._ZN4core3ptr161drop_in_place$LT$$*
+ .text._ZN4core3ptr164drop_in_place$LT$$u*
  .text._ZN4core3ptr164drop_in_place$LT$h*
  .text._ZN4core3ptr166drop_in_place$LT$http_*
  .text._ZN4core3ptr167drop_in_place$LT$t*
@@ -1079,44 +1092,43 @@ SECTIONS {
  .text._ZN4core3ptr170drop_in_place$LT$s*
  .text._ZN4core3ptr173drop_in_place$LT$t*
  .text._ZN4core3ptr177drop_in_place$LT$tokio..s*
- .text._ZN4core3ptr180drop_in_place$LT$c*
  .text._ZN4core3ptr180drop_in_place$LT$skep_manager..net..run..L*
  .text._ZN4core3ptr181drop_in_place$LT$skep.*
  .text._ZN4core3ptr183drop_in_place$LT$skep.*
+ .text._ZN4core3ptr186drop_in_place$LT$t*
  .text._ZN4core3ptr188drop_in_place$LT$t*
  .text._ZN4core3ptr190drop_in_place$LT$tow*
- .text._ZN4core3ptr211drop_in_place$LT$f*
+ .text._ZN4core3ptr192drop_in_place$LT$t*
+ .text._ZN4core3ptr210drop_in_place$LT$c*
  .text._ZN4core3ptr211drop_in_place$LT$tokio_*
  .text._ZN4core3ptr212drop_in_place$LT$tokio..t*
- .text._ZN4core3ptr214drop_in_place$LT$t*
  .text._ZN4core3ptr218drop_in_place$LT$ton*
  .text._ZN4core3ptr219drop_in_place$LT$tokio..t*
  .text._ZN4core3ptr220drop_in_place$LT$tokio..runtime..task..core..Stage$LT$t*
- .text._ZN4core3ptr221drop_in_place$LT$h*
  .text._ZN4core3ptr222drop_in_place$LT$h*
  .text._ZN4core3ptr228drop_in_place$LT$$LT$f*
+ .text._ZN4core3ptr228drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr230drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
- .text._ZN4core3ptr231drop_in_place$LT$s*
+ .text._ZN4core3ptr231drop_in_place$LT$skep.*
  .text._ZN4core3ptr232drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$skep..d*
  .text._ZN4core3ptr232drop_in_place$LT$h*
  .text._ZN4core3ptr235drop_in_place$LT$s*
- .text._ZN4core3ptr236drop_in_place$LT$f*
  .text._ZN4core3ptr237*
  .text._ZN4core3ptr238drop_in_place$LT$ton*
  .text._ZN4core3ptr244drop_in_place$LT$$*
  .text._ZN4core3ptr248drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr252drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..I*
+ .text._ZN4core3ptr260drop_in_place$LT$s*
  .text._ZN4core3ptr261drop_in_place$LT$c*
  .text._ZN4core3ptr264drop_in_place$LT$a*
+ .text._ZN4core3ptr266drop_in_place$LT$h*
  .text._ZN4core3ptr272drop_in_place$LT$tokio..runtime..task..core..Stage$LT$tokio..runtime..blocking..task..BlockingTask$LT$skep.*
  .text._ZN4core3ptr276drop_in_place$LT$tokio..runtime..task..core..S*
- .text._ZN4core3ptr286drop_in_place$LT$h2*
  .text._ZN4core3ptr286drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr293drop_in_place$LT$a*
  .text._ZN4core3ptr298drop_in_place$LT$$*
  .text._ZN4core3ptr299drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$t*
- .text._ZN4core3ptr300drop_in_place$LT$h2*
- .text._ZN4core3ptr303drop_in_place$LT$a*
+ .text._ZN4core3ptr300drop_in_place$LT$h*
  .text._ZN4core3ptr311drop_in_place$LT$a*
  .text._ZN4core3ptr312drop_in_place$LT$tok*
  .text._ZN4core3ptr325*
@@ -1143,16 +1155,12 @@ SECTIONS {
  .text._ZN4core3ptr430*
  .text._ZN4core3ptr432*
  .text._ZN4core3ptr436drop_in_place$LT$a*
- .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
- .text._ZN4core3ptr48drop_in_place$LT$h*
  .text._ZN4core3ptr497*
  .text._ZN4core3ptr50drop_in_place$LT$skep..d*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
- .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
- .text._ZN4core3ptr52drop_in_place$LT$hyper..b*
  .text._ZN4core3ptr52drop_in_place$LT$skep_e*
- .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
- .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..l*
+ .text._ZN4core3ptr530*
+ .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr55drop_in_place$LT$skep_manager..net..run..A*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
  .text._ZN4core3ptr56drop_in_place$LT$skep_manager..ra*
@@ -1160,27 +1168,31 @@ SECTIONS {
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr579*
  .text._ZN4core3ptr57drop_in_place$LT$h*
+ .text._ZN4core3ptr57drop_in_place$LT$t*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr59drop_in_place$LT$skep_m*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..run..c*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr61drop_in_place$LT$skep_runtime..i*
- .text._ZN4core3ptr624*
  .text._ZN4core3ptr62drop_in_place$LT$skep..d*
  .text._ZN4core3ptr63drop_in_place$LT$skep..daemon..service..i*
  .text._ZN4core3ptr63drop_in_place$LT$skep_agent..e*
+ .text._ZN4core3ptr66drop_in_place$LT$tr*
  .text._ZN4core3ptr67drop_in_place$LT$skep_a*
- .text._ZN4core3ptr70drop_in_place$LT$c*
+ .text._ZN4core3ptr70drop_in_place$LT$core..option..Option$LT$t*
  .text._ZN4core3ptr710*
- .text._ZN4core3ptr71drop_in_place$LT$skep_engine..registry..r*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_engine..r*
  .text._ZN4core3ptr71drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr72drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
+ .text._ZN4core3ptr74drop_in_place$LT$$*
  .text._ZN4core3ptr74drop_in_place$LT$tr*
  .text._ZN4core3ptr750*
  .text._ZN4core3ptr80drop_in_place$LT$core..option..Option$LT$h*
  .text._ZN4core3ptr80drop_in_place$LT$h*
  .text._ZN4core3ptr80drop_in_place$LT$skep_*
  .text._ZN4core3ptr83drop_in_place$LT$skep_*
+ .text._ZN4core3ptr84drop_in_place$LT$$*
  .text._ZN4core3ptr84drop_in_place$LT$skep..daemon..service..swarm..i*
  .text._ZN4core3ptr85drop_in_place$LT$skep..daemon..r*
  .text._ZN4core3ptr85drop_in_place$LT$skep..daemon..se*
@@ -1194,6 +1206,8 @@ SECTIONS {
  .text._ZN4core3ptr92drop_in_place$LT$skep_m*
  .text._ZN4core3ptr93drop_in_place$LT$skep..daemon..d*
  .text._ZN4core3ptr94drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr96drop_in_place$LT$alloc..vec..into_iter..IntoIter$LT$skep_a*
+ .text._ZN4core3ptr96drop_in_place$LT$core..option..Option$LT$h*
  .text._ZN4core3ptr96drop_in_place$LT$skep..d*
  .text._ZN4core3ptr96drop_in_place$LT$skep_*
  .text._ZN4core3ptr98drop_in_place$LT$skep.*
@@ -1209,18 +1223,18 @@ SECTIONS {
  .text._ZN4skep6daemon10membership10Membership1*
  .text._ZN4skep6daemon10membership10Membership8*
  .text._ZN4skep6daemon10membership11*
- .text._ZN4skep6daemon10membership12pending_join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$1*
+ .text._ZN4skep6daemon10membership12pending_join4*
+ .text._ZN4skep6daemon10membership12pending_join6*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore4*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore6*
  .text._ZN4skep6daemon10membership4join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$16*
  .text._ZN4skep6daemon10membership5leave1*
  .text._ZN4skep6daemon10membership5leave54_$LT$impl$u20$skep..daemon..membership..Membership$GT$1*
- .text._ZN4skep6daemon10membership6s*
+ .text._ZN4skep6daemon10membership6*
  .text._ZN4skep6daemon10membership7manager13*
  .text._ZN4skep6daemon10membership7manager17*
  .text._ZN4skep6daemon10membership8autolock54_$LT$impl$u20$skep..daemon..membership..Membership$GT$19*
  .text._ZN4skep6daemon12*
- .text._ZN4skep6daemon3run10c*
  .text._ZN4skep6daemon3run14LocalResources3*
  .text._ZN4skep6daemon3run14LocalResources4open28_$u7b$$u7b$closure$u7d$$u7d$2*
  .text._ZN4skep6daemon3run14r*
@@ -1228,7 +1242,6 @@ SECTIONS {
  .text._ZN4skep6daemon3run17*
  .text._ZN4skep6daemon3run2*
  .text._ZN4skep6daemon3run3*
- .text._ZN4skep6daemon3run4*
  .text._ZN4skep6daemon3run6*
  .text._ZN4skep6daemon4d*
  .text._ZN4skep6daemon4gate4Gate3*
@@ -1237,35 +1250,32 @@ SECTIONS {
  .text._ZN4skep6daemon6docker16*
  .text._ZN4skep6daemon6docker9guest_api1*
  .text._ZN4skep6daemon7address5*
+ .text._ZN4skep6daemon7address6l*
  .text._ZN4skep6daemon7address9*
  .text._ZN4skep6daemon7o*
  .text._ZN4skep6daemon7service5i*
  .text._ZN4skep6daemon7service5swarm1*
  .text._ZN4skep6daemon7service5swarm5*
- .text._ZN4skep6daemon7service5swarm9*
+ .text._ZN4skep6daemon7service5swarm9d*
  .text._ZN4skep6daemon7t*
  .text._ZN4skep6daemon8deadline13with_deadline1*
- .text._ZN4skep9*
  .text._ZN50_$LT$$R*
- .text._ZN50_$LT$T*
  .text._ZN5alloc11collections5btree3*
  .text._ZN5alloc11collections5btree6*
+ .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$1*
  .text._ZN5alloc4*
  .text._ZN5hyper5proto2h26s*
  .text._ZN5prost8encoding1*
  .text._ZN5prost8encoding5bytes5*
  .text._ZN5tokio3net3tcp8listener11TcpListener6*
- .text._ZN5tokio3net4unix8*
  .text._ZN5tokio4*
- .text._ZN5tokio7runtime2*
+ .text._ZN5tokio6*
+ .text._ZN5tokio7runtime2io1*
  .text._ZN5tokio7runtime4*
- .text._ZN5tokio7runtime7r*
- .text._ZN5tokio7runtime8*
- .text._ZN5tokio7runtime9*
+ .text._ZN5tokio7runtime9scheduler12*
  .text._ZN5tonic4*
  .text._ZN5tonic5codec6decode18Streaming$LT$T$GT$3*
  .text._ZN5tonic6s*
- .text._ZN5tonic7request16Request$LT$T$GT$1*
  .text._ZN5tonic8response17Response$LT$T$GT$9*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$11e*
@@ -1273,11 +1283,11 @@ SECTIONS {
  .text._ZN67_$LT$M*
  .text._ZN68_$LT$skep.*
  .text._ZN68_$LT$skep_proto..pb..P*
- .text._ZN6rustls4conn1*
- .text._ZN6rustls4conn26ConnectionCore$LT$Data$GT$1*
+ .text._ZN6r*
  .text._ZN72_$LT$c*
  .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$1*
  .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$7*
+ .text._ZN74_$LT$a*
  .text._ZN76_$LT$skep..d*
  .text._ZN76_$LT$tr*
  .text._ZN78_$LT$tokio..s*
@@ -1287,29 +1297,27 @@ SECTIONS {
  .text._ZN7t*
  .text._ZN80_$LT$tokio_*
  .text._ZN81_$LT$st*
- .text._ZN81_$LT$tokio..sync..b*
- .text._ZN81_$LT$tokio..sync..m*
+ .text._ZN81_$LT$t*
  .text._ZN82_$LT$skep..d*
- .text._ZN82_$LT$t*
+ .text._ZN82_$LT$tokio..sync..mpsc..chan..R*
+ .text._ZN82_$LT$tokio_r*
  .text._ZN83_$LT$h*
  .text._ZN83_$LT$skep..d*
  .text._ZN83_$LT$t*
  .text._ZN84_$LT$skep_manager..r*
+ .text._ZN86_$LT$a*
  .text._ZN87*
  .text._ZN88_$LT$t*
  .text._ZN89_$LT$skep_e*
  .text._ZN89_$LT$skep_m*
- .text._ZN91_$LT$se*
- .text._ZN92_$LT$h2*
+ .text._ZN91_$LT$serde_json..ser..Compound$LT$W$C$F$GT$$u20$as$u20$serde_core..ser..SerializeStruct$GT$3*
  .text._ZN92_$LT$skep..d*
- .text._ZN93_$LT$skep..d*
  .text._ZN93_$LT$t*
  .text._ZN94_$LT$tokio_rustls..s*
  .text._ZN95_$LT$hyper..co*
  .text._ZN95_$LT$skep..cli..d*
+ .text._ZN95_$LT$skep_m*
  .text._ZN96_$LT$t*
- .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$19*
- .text._ZN98_$LT$a*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$10swarm_i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$12i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$4*
@@ -1373,7 +1381,6 @@ SECTIONS {
  .text._ZN10skep_agent7session14ManagerSession7w*
  .text._ZN10skep_agent8executor10supervisor17*
  .text._ZN10skep_agent8executor3run15RuntimeExecutor3*
- .text._ZN10skep_agent8executor3run7*
  .text._ZN10skep_agent8executor5units9NodeUnits8*
  .text._ZN10skep_agent8executor7manager11ManagerLink5s*
  .text._ZN10skep_agent8executor8d*
@@ -1672,7 +1679,6 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher8s*
  .text._ZN12skep_manager10dispatcher9*
  .text._ZN12skep_manager10membership11*
- .text._ZN12skep_manager10membership13*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule3*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule7*
  .text._ZN12skep_manager10membership3*
@@ -1808,7 +1814,6 @@ SECTIONS {
  .text._ZN4core3ptr203*
  .text._ZN4core3ptr212*
  .text._ZN4core3ptr215drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..B*
- .text._ZN4core3ptr217drop_in_place$LT$$LP$s*
  .text._ZN4core3ptr217drop_in_place$LT$$u*
  .text._ZN4core3ptr222drop_in_place$LT$tok*
  .text._ZN4core3ptr227drop_in_place$LT$$*
@@ -2092,6 +2097,7 @@ SECTIONS {
  .text._ZN12skep_runtime6cgroup7d*
  .text._ZN12skep_runtime6cgroup9*
  .text._ZN12skep_runtime7network3n*
+ .text._ZN12skep_runtime7network3run11pair_repair62_$LT$impl$u20$skep_runtime..network..run..network..Network$GT$1*
  .text._ZN12skep_runtime7network3run12*
  .text._ZN12skep_runtime7network3run13machine_links12MachineLinks4*
  .text._ZN12skep_runtime7network3run13machine_links12MachineLinks6*
@@ -2106,13 +2112,11 @@ SECTIONS {
  .text._ZN12skep_runtime7network3run5table5Table8*
  .text._ZN12skep_runtime7network3run7b*
  .text._ZN12skep_runtime7network3run7network7Network10r*
- .text._ZN12skep_runtime7network3run7network7Network12*
  .text._ZN12skep_runtime7network3run7network7Network14i*
  .text._ZN12skep_runtime7network3run7network7Network3*
  .text._ZN12skep_runtime7network3run7network7Network9*
  .text._ZN12skep_runtime7network3run7network8*
  .text._ZN12skep_runtime7network3sys6*
- .text._ZN12skep_runtime7network3sys7n*
  .text._ZN12skep_runtime7network4l*
  .text._ZN12skep_runtime7network4mesh3run3*
  .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh10*
@@ -2208,7 +2212,6 @@ SECTIONS {
  .text._ZN4core3ptr173*
  .text._ZN4core3ptr175*
  .text._ZN4core3ptr180*
- .text._ZN4core3ptr185*
  .text._ZN4core3ptr186*
  .text._ZN4core3ptr225*
  .text._ZN4core3ptr234*
@@ -2217,7 +2220,7 @@ SECTIONS {
  .text._ZN4core3ptr302*
  .text._ZN4core3ptr304*
  .text._ZN4core3ptr311*
- .text._ZN4core3ptr322*
+ .text._ZN4core3ptr32*
  .text._ZN4core3ptr36*
  .text._ZN4core3ptr44*
  .text._ZN4core3ptr49*
@@ -2373,6 +2376,7 @@ SECTIONS {
  .text._ZN7tracing1*
 )
 *.tracing_core.*(
+ .text._ZN12tracing_core1*
  .text._ZN12tracing_core5e*
  .text._ZN12tracing_core8*
  .text._ZN5*
@@ -2565,7 +2569,6 @@ SECTIONS {
  .text._ZN7*
 )
 *.serde_json.*(
- .text._ZN55_$LT$str$u20$as$u20$serde_json..value..index..Index$GT$10*
  .text._ZN70_$LT$serde_json..read..SliceRead$u20$as$u20$serde_json..read..Read$GT$10*
  .text.unlikely._ZN10serde_json4read9*
 )
@@ -2575,22 +2578,23 @@ SECTIONS {
  .text._ZN100_$LT$skep..cli..container..l*
  .text._ZN100_$LT$skep..cli..s*
  .text._ZN101*
+ .text._ZN102_$LT$h*
  .text._ZN102_$LT$skep..cli..c*
- .text._ZN102_$LT$skep..cli..service..n*
  .text._ZN102_$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN102_$LT$skep..cli..service..placement..PlacementL*
  .text._ZN102_$LT$skep..cli..service..s*
- .text._ZN103*
+ .text._ZN103_$LT$h*
+ .text._ZN103_$LT$skep..cli..container..c*
  .text._ZN104_$LT$c*
  .text._ZN104_$LT$hyper.*
  .text._ZN104_$LT$skep..cli..container..cr*
  .text._ZN105_$LT$s*
- .text._ZN106*
+ .text._ZN106_$LT$h*
+ .text._ZN106_$LT$s*
  .text._ZN109_$LT$a*
- .text._ZN10serde_core2de5*
- .text._ZN10serde_core2de9M*
+ .text._ZN10serde_c*
  .text._ZN10serde_json2*
- .text._ZN10serde_json5value2de8*
+ .text._ZN10serde_json5value2de82*
  .text._ZN10serde_json5value8*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$10swarm_i*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$11*
@@ -2600,9 +2604,9 @@ SECTIONS {
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$11get_s*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$13*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$14c*
- .text._ZN10tokio_util4sync4mpsc19P*
+ .text._ZN10skep_proto5*
  .text._ZN112*
- .text._ZN121_$LT$h*
+ .text._ZN121*
  .text._ZN125*
  .text._ZN12futures_util6future6future9*
  .text._ZN130*
@@ -2610,31 +2614,37 @@ SECTIONS {
  .text._ZN137_$LT$alloc..v*
  .text._ZN14*
  .text._ZN15*
- .text._ZN182*
- .text._ZN2h25proto7streams5*
+ .text._ZN28*
+ .text._ZN2h25c*
+ .text._ZN2h25proto1*
+ .text._ZN2h25proto7streams5store1*
+ .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$15*
+ .text._ZN2h25proto7streams7streams2*
+ .text._ZN2h25proto7streams7streams3*
  .text._ZN2h25proto7streams7streams7*
  .text._ZN2h25s*
- .text._ZN3std2io1*
+ .text._ZN3std2io19*
  .text._ZN3std2io5impls70*
+ .text._ZN3std2o*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$8*
  .text._ZN4core3ptr104drop_in_place$LT$h*
  .text._ZN4core3ptr106drop_in_place$LT$core..o*
  .text._ZN4core3ptr107drop_in_place$LT$skep..c*
- .text._ZN4core3ptr109drop_in_place$LT$st*
- .text._ZN4core3ptr110drop_in_place$LT$skep..c*
+ .text._ZN4core3ptr109drop_in_place$LT$core..t*
+ .text._ZN4core3ptr110drop_in_place$LT$skep..cli..l*
  .text._ZN4core3ptr121drop_in_place$LT$tokio..n*
+ .text._ZN4core3ptr125drop_in_place$LT$an*
+ .text._ZN4core3ptr125drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..sync..m*
- .text._ZN4core3ptr127drop_in_place$LT$a*
  .text._ZN4core3ptr127drop_in_place$LT$s*
- .text._ZN4core3ptr128drop_in_place$LT$core..a*
  .text._ZN4core3ptr134drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_p*
  .text._ZN4core3ptr136drop_in_place$LT$h*
- .text._ZN4core3ptr137drop_in_place$LT$h*
  .text._ZN4core3ptr138drop_in_place$LT$h*
+ .text._ZN4core3ptr161drop_in_place$LT$c*
  .text._ZN4core3ptr166drop_in_place$LT$hy*
  .text._ZN4core3ptr166drop_in_place$LT$tow*
  .text._ZN4core3ptr170drop_in_place$LT$$*
- .text._ZN4core3ptr174drop_in_place$LT$skep.*
+ .text._ZN4core3ptr174drop_in_place$LT$s*
  .text._ZN4core3ptr175drop_in_place$LT$h*
  .text._ZN4core3ptr1779*
  .text._ZN4core3ptr1809*
@@ -2647,26 +2657,28 @@ SECTIONS {
  .text._ZN4core3ptr193drop_in_place$LT$h*
  .text._ZN4core3ptr194drop_in_place$LT$h*
  .text._ZN4core3ptr195drop_in_place$LT$h*
- .text._ZN4core3ptr195drop_in_place$LT$skep.*
+ .text._ZN4core3ptr195drop_in_place$LT$skep..cli..d*
+ .text._ZN4core3ptr195drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..w*
  .text._ZN4core3ptr197drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..c*
  .text._ZN4core3ptr199drop_in_place$LT$core..p*
  .text._ZN4core3ptr2029*
- .text._ZN4core3ptr214*
+ .text._ZN4core3ptr214drop_in_place$LT$h*
  .text._ZN4core3ptr219drop_in_place$LT$hyper..proto..h2..client..h*
- .text._ZN4core3ptr224drop_in_place$LT$h*
  .text._ZN4core3ptr225drop_in_place$LT$$*
- .text._ZN4core3ptr230drop_in_place$LT$tokio..s*
+ .text._ZN4core3ptr234drop_in_place$LT$ht*
  .text._ZN4core3ptr235drop_in_place$LT$h*
  .text._ZN4core3ptr240drop_in_place$LT$s*
  .text._ZN4core3ptr247drop_in_place$LT$h*
  .text._ZN4core3ptr255*
  .text._ZN4core3ptr259drop_in_place$LT$h*
  .text._ZN4core3ptr261drop_in_place$LT$h*
+ .text._ZN4core3ptr275*
  .text._ZN4core3ptr283drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..I*
  .text._ZN4core3ptr296drop_in_place$LT$t*
+ .text._ZN4core3ptr298drop_in_place$LT$tonic..t*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..co*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..t*
- .text._ZN4core3ptr304drop_in_place$LT$ton*
+ .text._ZN4core3ptr304drop_in_place$LT$t*
  .text._ZN4core3ptr307drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..S*
  .text._ZN4core3ptr309drop_in_place$LT$tok*
  .text._ZN4core3ptr313drop_in_place$LT$tokio..runtime..task..core..Co*
@@ -2674,7 +2686,7 @@ SECTIONS {
  .text._ZN4core3ptr319drop_in_place$LT$$*
  .text._ZN4core3ptr322drop_in_place$LT$ton*
  .text._ZN4core3ptr324drop_in_place$LT$t*
- .text._ZN4core3ptr327drop_in_place$LT$c*
+ .text._ZN4core3ptr330drop_in_place$LT$c*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
@@ -2682,12 +2694,13 @@ SECTIONS {
  .text._ZN4core3ptr345drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..C*
  .text._ZN4core3ptr346drop_in_place$LT$tonic..co*
+ .text._ZN4core3ptr348drop_in_place$LT$$LT$t*
  .text._ZN4core3ptr348drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr34d*
  .text._ZN4core3ptr356drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..I*
  .text._ZN4core3ptr359drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..RefRequest$GT$$C$skep_proto..pb..RefRequest$C$skep_proto..pb..S*
  .text._ZN4core3ptr369drop_in_place$LT$tok*
- .text._ZN4core3ptr375*
+ .text._ZN4core3ptr375drop_in_place$LT$a*
  .text._ZN4core3ptr379drop_in_place$LT$tonic..t*
  .text._ZN4core3ptr381drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr394drop_in_place$LT$$*
@@ -2706,72 +2719,71 @@ SECTIONS {
  .text._ZN4core3ptr44drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr456*
  .text._ZN4core3ptr458*
- .text._ZN4core3ptr45drop_in_place$LT$se*
- .text._ZN4core3ptr45drop_in_place$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr45drop_in_place$LT$serde_json..v*
  .text._ZN4core3ptr461*
- .text._ZN4core3ptr462*
- .text._ZN4core3ptr463*
+ .text._ZN4core3ptr462drop_in_place$LT$h*
+ .text._ZN4core3ptr462drop_in_place$LT$t*
  .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..T*
  .text._ZN4core3ptr47drop_in_place$LT$skep..cli..l*
- .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..Ta*
+ .text._ZN4core3ptr48drop_in_place$LT$h*
+ .text._ZN4core3ptr48drop_in_place$LT$j*
  .text._ZN4core3ptr48drop_in_place$LT$skep.*
- .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..Se*
- .text._ZN4core3ptr48drop_in_place$LT$t*
- .text._ZN4core3ptr494*
+ .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr499*
- .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
  .text._ZN4core3ptr503*
  .text._ZN4core3ptr50drop_in_place$LT$h*
- .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..C*
  .text._ZN4core3ptr51drop_in_place$LT$skep..cli..a*
  .text._ZN4core3ptr524*
  .text._ZN4core3ptr52drop_in_place$LT$hyper..proto..h1..conn..W*
- .text._ZN4core3ptr52drop_in_place$LT$skep_proto..p*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr55drop_in_place$LT$skep..cli..f*
  .text._ZN4core3ptr55drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr56drop_in_place$LT$skep..cli..image..lo*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_i*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..pb..C*
  .text._ZN4core3ptr61drop_in_place$LT$skep..cli..se*
  .text._ZN4core3ptr62drop_in_place$LT$t*
  .text._ZN4core3ptr63drop_in_place$LT$skep..cli..s*
  .text._ZN4core3ptr64drop_in_place$LT$h*
- .text._ZN4core3ptr65drop_in_place$LT$alloc..vec..Vec$LT$a*
+ .text._ZN4core3ptr65drop_in_place$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$skep..cli..c*
+ .text._ZN4core3ptr66drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..D*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..c*
- .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..placement..PlacementL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..s*
  .text._ZN4core3ptr66drop_in_place$LT$t*
  .text._ZN4core3ptr67drop_in_place$LT$skep..cli..container..cr*
  .text._ZN4core3ptr67drop_in_place$LT$skep..cli..s*
- .text._ZN4core3ptr68drop_in_place$LT$c*
  .text._ZN4core3ptr68drop_in_place$LT$skep..cli..container..cr*
- .text._ZN4core3ptr69drop_in_place$LT$c*
  .text._ZN4core3ptr69drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr70drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr70drop_in_place$LT$skep..cli..i*
  .text._ZN4core3ptr71drop_in_place$LT$s*
+ .text._ZN4core3ptr72drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..Sl*
  .text._ZN4core3ptr72drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr72drop_in_place$LT$t*
  .text._ZN4core3ptr73drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
- .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..p*
- .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$st*
- .text._ZN4core3ptr75drop_in_place$LT$c*
+ .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
+ .text._ZN4core3ptr75drop_in_place$LT$alloc..vec..Vec$LT$s*
+ .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
+ .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..node..l*
+ .text._ZN4core3ptr77drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
+ .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..Se*
  .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..U*
  .text._ZN4core3ptr77drop_in_place$LT$s*
  .text._ZN4core3ptr78drop_in_place$LT$c*
  .text._ZN4core3ptr78drop_in_place$LT$skep..cli..a*
  .text._ZN4core3ptr79drop_in_place$LT$c*
- .text._ZN4core3ptr79drop_in_place$LT$hyper..proto..h*
+ .text._ZN4core3ptr79drop_in_place$LT$h*
  .text._ZN4core3ptr79drop_in_place$LT$skep..cli..node..c*
- .text._ZN4core3ptr80drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..m*
- .text._ZN4core3ptr80drop_in_place$LT$core..option..Option$LT$skep_proto..pb..N*
  .text._ZN4core3ptr80drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
  .text._ZN4core3ptr80drop_in_place$LT$skep..cli..image..command..r*
  .text._ZN4core3ptr80drop_in_place$LT$skep..cli..service..t*
@@ -2780,17 +2792,18 @@ SECTIONS {
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..w*
  .text._ZN4core3ptr81drop_in_place$LT$tonic..c*
  .text._ZN4core3ptr829*
+ .text._ZN4core3ptr82drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..model..f*
  .text._ZN4core3ptr82drop_in_place$LT$skep..cli..se*
  .text._ZN4core3ptr83drop_in_place$LT$f*
- .text._ZN4core3ptr83drop_in_place$LT$h*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..service..l*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..w*
  .text._ZN4core3ptr84drop_in_place$LT$h*
  .text._ZN4core3ptr84drop_in_place$LT$skep..cli..container..command..a*
+ .text._ZN4core3ptr85drop_in_place$LT$alloc..vec..i*
+ .text._ZN4core3ptr85drop_in_place$LT$h*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..conn*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..s*
- .text._ZN4core3ptr85drop_in_place$LT$tok*
  .text._ZN4core3ptr86drop_in_place$LT$$*
  .text._ZN4core3ptr86drop_in_place$LT$skep..cli..container..ta*
  .text._ZN4core3ptr87drop_in_place$LT$skep..c*
@@ -2798,36 +2811,38 @@ SECTIONS {
  .text._ZN4core3ptr89drop_in_place$LT$skep..cli..service..c*
  .text._ZN4core3ptr90drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr91drop_in_place$LT$skep..cli..c*
+ .text._ZN4core3ptr93drop_in_place$LT$$*
  .text._ZN4core3ptr93drop_in_place$LT$skep..cli..service..r*
  .text._ZN4core3ptr93drop_in_place$LT$skep..cli..service..t*
  .text._ZN4core3ptr95drop_in_place$LT$h*
  .text._ZN4core3ptr95drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr99drop_in_place$LT$skep..c*
- .text._ZN4core3str7*
+ .text._ZN4core3ptr99drop_in_place$LT$st*
  .text._ZN4core4iter6traits8iterator8Iterator8*
+ .text._ZN4core5array40_$LT$impl$u20$$u5b$T$u3b$$u20$N$u5d$$GT$3*
  .text._ZN4core5e*
  .text._ZN4core5slice4sort6shared9smallsort2*
- .text._ZN4core6option15*
+ .text._ZN4core6*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
  .text._ZN4http7request7Builder8*
  .text._ZN4skep3cli11convergence15f*
  .text._ZN4skep3cli11convergence17*
  .text._ZN4skep3cli11convergence5*
  .text._ZN4skep3cli4a*
- .text._ZN4skep3cli4info3*
- .text._ZN4skep3cli4info4*
- .text._ZN4skep3cli4info8*
+ .text._ZN4skep3cli4i*
  .text._ZN4skep3cli4l*
  .text._ZN4skep3cli4node4l*
  .text._ZN4skep3cli4node7c*
  .text._ZN4skep3cli4w*
  .text._ZN4skep3cli5e*
- .text._ZN4skep3cli5flags3*
+ .text._ZN4skep3cli5flags3env3*
+ .text._ZN4skep3cli5flags3env9*
  .text._ZN4skep3cli5flags6labels6*
  .text._ZN4skep3cli5image4list10*
  .text._ZN4skep3cli5image4load6*
  .text._ZN4skep3cli5image6*
  .text._ZN4skep3cli5login1*
+ .text._ZN4skep3cli5n*
  .text._ZN4skep3cli5swarm11*
  .text._ZN4skep3cli5swarm3*
  .text._ZN4skep3cli5swarm9I*
@@ -2835,10 +2850,7 @@ SECTIONS {
  .text._ZN4skep3cli6docker6attach6*
  .text._ZN4skep3cli6docker6c*
  .text._ZN4skep3cli6docker6o*
- .text._ZN4skep3cli6docker7request10ApiRequest3*
- .text._ZN4skep3cli6docker7request10ApiRequest4*
- .text._ZN4skep3cli6docker7request10ApiRequest7*
- .text._ZN4skep3cli6docker7request10ApiRequest9*
+ .text._ZN4skep3cli6docker7*
  .text._ZN4skep3cli6format5table4*
  .text._ZN4skep3cli6format5table7listing4*
  .text._ZN4skep3cli6format5table7listing6*
@@ -2853,32 +2865,25 @@ SECTIONS {
  .text._ZN4skep3cli6format6filter7Filters5*
  .text._ZN4skep3cli6format6filter7Filters7t*
  .text._ZN4skep3cli6format8template5value7*
- .text._ZN4skep3cli6format8template8compiled3*
- .text._ZN4skep3cli6ou*
+ .text._ZN4skep3cli6output5*
  .text._ZN4skep3cli7c*
  .text._ZN4skep3cli7service12option_lists11OptionL*
- .text._ZN4skep3cli7service15*
+ .text._ZN4skep3cli7service12option_lists4*
  .text._ZN4skep3cli7service4li*
  .text._ZN4skep3cli7service5*
  .text._ZN4skep3cli7service6c*
  .text._ZN4skep3cli7service6pretty4c*
  .text._ZN4skep3cli7service7c*
  .text._ZN4skep3cli7service7network19ServiceNetworkF*
- .text._ZN4skep3cli7service7o*
  .text._ZN4skep3cli7service8re*
  .text._ZN4skep3cli7service8s*
  .text._ZN4skep3cli7service9placement14PlacementL*
  .text._ZN4skep3cli9container3run1*
  .text._ZN4skep3cli9container3run7e*
  .text._ZN4skep3cli9container4lis*
- .text._ZN4skep3cli9container5p*
  .text._ZN4skep3cli9container6create3run4b*
  .text._ZN4skep3cli9container6create3run6*
- .text._ZN4skep3cli9container6create4body1_101*
- .text._ZN4skep3cli9container6create4body1_102*
- .text._ZN4skep3cli9container6create4body1_103*
- .text._ZN4skep3cli9container6create4body1_106*
- .text._ZN4skep3cli9container6create4body1_109*
+ .text._ZN4skep3cli9container6create4*
  .text._ZN4skep3cli9container6create5*
  .text._ZN4skep3cli9container6create6h*
  .text._ZN4skep3cli9container6create9resources13*
@@ -2886,22 +2891,26 @@ SECTIONS {
  .text._ZN53_$LT$h*
  .text._ZN59_$LT$s*
  .text._ZN5alloc3s*
- .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$14*
- .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$17*
- .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$6*
- .text._ZN5alloc5*
+ .text._ZN5alloc3vec16V*
+ .text._ZN5alloc5s*
  .text._ZN5hyper5proto2h12*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$1*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$20*
+ .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$12*
+ .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$14poll_read_b*
  .text._ZN5hyper5proto2h14conn5*
  .text._ZN5hyper5proto2h16d*
  .text._ZN5hyper5proto2h16encode7Encoder14*
+ .text._ZN5hyper5proto2h18dispatch32Dispatcher$LT$D$C$Bs$C$I$C$T$GT$10i*
  .text._ZN5hyper5proto2h18dispatch32Dispatcher$LT$D$C$Bs$C$I$C$T$GT$10poll_w*
  .text._ZN5hyper5proto2h2*
  .text._ZN5hyper5proto4*
- .text._ZN5hyper6*
- .text._ZN5p*
- .text._ZN5t*
+ .text._ZN5hyper6c*
+ .text._ZN5prost8encoding5bytes6*
+ .text._ZN5prost8encoding7*
+ .text._ZN5tokio2*
+ .text._ZN5tokio3net4*
+ .text._ZN5tokio7runtime9scheduler14current_thread6*
+ .text._ZN5ton*
+ .text._ZN5tower6*
  .text._ZN61*
  .text._ZN65_$LT$skep_proto..pb..I*
  .text._ZN65_$LT$skep_proto..pb..T*
@@ -2916,62 +2925,73 @@ SECTIONS {
  .text._ZN6anyhow7context10*
  .text._ZN6anyhow7context89*
  .text._ZN70_$LT$skep_proto..pb..NodeD*
- .text._ZN71_$LT$skep_proto..pb..S*
+ .text._ZN71_$LT$skep_proto..pb..Se*
  .text._ZN72_$LT$skep_proto..pb..Mi*
  .text._ZN72_$LT$skep_proto..pb..UpdateC*
  .text._ZN73_$LT$skep_proto..pb..ContainerSpec$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN73_$LT$skep_proto..pb..ContainerSpec$u20$as$u20$prost..message..Message$GT$11e*
  .text._ZN73_$LT$skep_proto..pb..R*
  .text._ZN74_$LT$b*
+ .text._ZN74_$LT$skep.*
  .text._ZN75_$LT$F*
- .text._ZN75_$LT$an*
+ .text._ZN75_$LT$a*
  .text._ZN75_$LT$skep..cli..p*
  .text._ZN75_$LT$skep_proto..pb..S*
+ .text._ZN76_$LT$skep..cli..s*
  .text._ZN77_$LT$h*
  .text._ZN77_$LT$skep_proto..pb..I*
  .text._ZN78_$LT$skep..cli..p*
- .text._ZN79_$LT$hy*
+ .text._ZN79_$LT$h*
  .text._ZN79_$LT$skep..cli..n*
  .text._ZN80_$LT$h*
- .text._ZN80_$LT$s*
+ .text._ZN80_$LT$se*
  .text._ZN81_$LT$skep..cli..f*
- .text._ZN82_$LT$core..char..ToL*
  .text._ZN82_$LT$f*
  .text._ZN82_$LT$h*
  .text._ZN82_$LT$skep..cli..c*
- .text._ZN83_$LT$s*
+ .text._ZN82_$LT$skep..cli..sw*
+ .text._ZN82_$LT$t*
+ .text._ZN83_$LT$skep.*
  .text._ZN84_$LT$h*
+ .text._ZN84_$LT$skep..cli..service..s*
  .text._ZN84_$LT$skep..cli..service..t*
  .text._ZN84_$LT$t*
  .text._ZN85_$LT$h*
- .text._ZN85_$LT$t*
+ .text._ZN85_$LT$skep..cli..sw*
  .text._ZN86_$LT$c*
  .text._ZN86_$LT$skep..cli..se*
- .text._ZN88_$LT$h2*
- .text._ZN88_$LT$hyper..client..dispatch..C*
+ .text._ZN86_$LT$skep..cli..swarm..t*
+ .text._ZN88_$LT$h*
  .text._ZN89_$LT$f*
+ .text._ZN89_$LT$skep..cli..se*
+ .text._ZN89_$LT$skep..cli..sw*
  .text._ZN90_$LT$s*
  .text._ZN91_$LT$h*
+ .text._ZN91_$LT$se*
  .text._ZN91_$LT$skep..cli..f*
- .text._ZN92_$LT$skep..cli..i*
+ .text._ZN92_$LT$skep..cli..c*
+ .text._ZN92_$LT$skep..cli..image..c*
+ .text._ZN92_$LT$skep..cli..image..lo*
  .text._ZN92_$LT$skep..cli..service..n*
  .text._ZN92_$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN92_$LT$skep..cli..service..placement..PlacementL*
- .text._ZN92_$LT$skep..cli..service..r*
  .text._ZN92_$LT$skep..cli..service..s*
+ .text._ZN93_$LT$h*
  .text._ZN93_$LT$skep..cli..no*
  .text._ZN93_$LT$skep..cli..service..c*
  .text._ZN94_$LT$skep..cli..n*
  .text._ZN94_$LT$skep..cli..service..t*
  .text._ZN94_$LT$tokio..i*
+ .text._ZN94_$LT$tokio_s*
  .text._ZN95*
  .text._ZN96_$LT$skep..cli..c*
  .text._ZN96_$LT$skep..cli..image..c*
  .text._ZN96_$LT$skep..cli..s*
- .text._ZN97_$LT$skep..cli..s*
- .text._ZN97_$LT$tow*
+ .text._ZN97_$LT$s*
+ .text._ZN97_$LT$t*
  .text._ZN98_$LT$$*
  .text._ZN98_$LT$c*
+ .text._ZN98_$LT$h*
  .text._ZN98_$LT$skep..cli..c*
  .text._ZN9hashbrown3r*
  .text.unlikely._ZN6anyhow5error3*
@@ -2982,6 +3002,7 @@ SECTIONS {
  .text._ZN11skep_docker5model5swarm4node1*
  .text._ZN11skep_docker5model5swarm4task10*
  .text._ZN11skep_docker5model5swarm4task15d*
+ .text._ZN11skep_docker5model5swarm5parts7*
  .text._ZN4core3ptr70drop_in_place$LT$a*
  .text._ZN5alloc7*
  .text._ZN65_$LT$skep_proto..pb..T*
@@ -3055,6 +3076,7 @@ SECTIONS {
  .text._ZN5tokio7runtime8blocking4*
  .text._ZN5tokio7runtime9*
  .text._ZN74_$LT$tokio..r*
+ .text._ZN84*
  .text._ZN94*
 )
 *.tonic.*(
@@ -3068,9 +3090,6 @@ SECTIONS {
  .text._ZN5tokio7runtime4task7*
  .text._ZN5tonic6status4*
  .text._ZN5tonic9transport7channel8endpoint8Endpoint1*
-)
-*.tracing_core.*(
- .text._ZN12tracing_core1*
 )
 /* busy daemon */
 *.axum.*(
@@ -3099,11 +3118,8 @@ SECTIONS {
 )
 *.hyper.*(
  .text._ZN3std3*
- .text._ZN4core3ptr42*
  .text._ZN4core3ptr49*
  .text._ZN4core3ptr8*
- .text._ZN5hyper5error5Error4*
- .text._ZN5hyper5error5Error6*
  .text._ZN72*
  .text._ZN8*
 )
@@ -3128,8 +3144,6 @@ SECTIONS {
 *.parking_lot.*(
  .text._ZN1*
  .text._ZN3*
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock1*
- .text.unlikely._ZN11parking_lot9*
 )
 *.percent_encoding.*(
  .text._ZN16percent_encoding12*
@@ -3161,8 +3175,6 @@ SECTIONS {
  .text._ZN4core3ptr75drop_in_place$LT$rustls..s*
  .text._ZN4core3ptr82drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr93drop_in_place$LT$a*
- .text._ZN6rustls12common_state11CommonState1*
- .text._ZN78_$LT$rustls..e*
  .text._ZN87*
 )
 *.serde.*(
@@ -3186,32 +3198,31 @@ SECTIONS {
  .text._ZN11skep_d*
  .text._ZN12skep_manager3run7manager7Manager3*
  .text._ZN12skep_manager3run7manager7Manager8*
- .text._ZN12skep_manager4raft3*
+ .text._ZN12skep_manager4*
  .text._ZN12skep_manager7forward4*
  .text._ZN12skep_manager7forward7service10LeaderCall13*
  .text._ZN134*
  .text._ZN259*
  .text._ZN263*
- .text._ZN2h25proto10connection22DynConnection$LT$B$GT$7*
+ .text._ZN2h25f*
+ .text._ZN2h25proto7streams10prioritize10Prioritize1*
  .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$17*
- .text._ZN3std3sys1*
  .text._ZN3std4sync6*
  .text._ZN4core3ptr110drop_in_place$LT$skep_d*
  .text._ZN4core3ptr111drop_in_place$LT$skep.*
  .text._ZN4core3ptr111drop_in_place$LT$tok*
  .text._ZN4core3ptr112drop_in_place$LT$skep_manager..n*
- .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..Vec$LT$h*
  .text._ZN4core3ptr117drop_in_place$LT$core..o*
  .text._ZN4core3ptr118drop_in_place$LT$skep..daemon..r*
  .text._ZN4core3ptr120drop_in_place$LT$$*
- .text._ZN4core3ptr123drop_in_place$LT$tokio..r*
+ .text._ZN4core3ptr123drop_in_place$LT$t*
  .text._ZN4core3ptr126drop_in_place$LT$tokio..runtime..task..core..Stage$LT$skep..d*
  .text._ZN4core3ptr129drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr134drop_in_place$LT$s*
  .text._ZN4core3ptr135drop_in_place$LT$tokio..ta*
  .text._ZN4core3ptr135drop_in_place$LT$tokio_*
  .text._ZN4core3ptr136drop_in_place$LT$skep_d*
- .text._ZN4core3ptr142drop_in_place$LT$sk*
+ .text._ZN4core3ptr142drop_in_place$LT$s*
  .text._ZN4core3ptr143drop_in_place$LT$s*
  .text._ZN4core3ptr143drop_in_place$LT$t*
  .text._ZN4core3ptr148drop_in_place$LT$h*
@@ -3223,13 +3234,11 @@ SECTIONS {
  .text._ZN4core3ptr155drop_in_place$LT$skep_engine..r*
  .text._ZN4core3ptr157drop_in_place$LT$skep..d*
  .text._ZN4core3ptr158drop_in_place$LT$skep_m*
- .text._ZN4core3ptr159drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr159drop_in_place$LT$t*
  .text._ZN4core3ptr160drop_in_place$LT$$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$..s*
  .text._ZN4core3ptr160drop_in_place$LT$skep.*
  .text._ZN4core3ptr162drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$c*
- .text._ZN4core3ptr171drop_in_place$LT$f*
  .text._ZN4core3ptr178drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr179drop_in_place$LT$skep_m*
@@ -3252,10 +3261,10 @@ SECTIONS {
  .text._ZN4core3ptr239drop_in_place$LT$h*
  .text._ZN4core3ptr250drop_in_place$LT$ton*
  .text._ZN4core3ptr254drop_in_place$LT$t*
- .text._ZN4core3ptr258drop_in_place$LT$a*
+ .text._ZN4core3ptr258drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$skep..daemon..d*
  .text._ZN4core3ptr264*
  .text._ZN4core3ptr265drop_in_place$LT$$*
- .text._ZN4core3ptr265drop_in_place$LT$a*
+ .text._ZN4core3ptr265drop_in_place$LT$alloc..b*
  .text._ZN4core3ptr265drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr274drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr277drop_in_place$LT$tok*
@@ -3271,9 +3280,10 @@ SECTIONS {
  .text._ZN4core3ptr336drop_in_place$LT$tok*
  .text._ZN4core3ptr340drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr344drop_in_place$LT$a*
- .text._ZN4core3ptr352drop_in_place$LT$h*
+ .text._ZN4core3ptr344drop_in_place$LT$h*
+ .text._ZN4core3ptr352*
  .text._ZN4core3ptr355drop_in_place$LT$$*
- .text._ZN4core3ptr356drop_in_place$LT$a*
+ .text._ZN4core3ptr356drop_in_place$LT$alloc..b*
  .text._ZN4core3ptr359drop_in_place$LT$$*
  .text._ZN4core3ptr366drop_in_place$LT$h*
  .text._ZN4core3ptr370drop_in_place$LT$a*
@@ -3284,33 +3294,30 @@ SECTIONS {
  .text._ZN4core3ptr380*
  .text._ZN4core3ptr391drop_in_place$LT$$*
  .text._ZN4core3ptr39d*
- .text._ZN4core3ptr406drop_in_place$LT$h*
  .text._ZN4core3ptr40drop_in_place$LT$h*
  .text._ZN4core3ptr410*
  .text._ZN4core3ptr425*
  .text._ZN4core3ptr431*
- .text._ZN4core3ptr442*
+ .text._ZN4core3ptr442drop_in_place$LT$a*
  .text._ZN4core3ptr446*
+ .text._ZN4core3ptr44drop_in_place$LT$skep_a*
  .text._ZN4core3ptr46drop_in_place$LT$hy*
  .text._ZN4core3ptr49drop_in_place$LT$skep_a*
+ .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..run..s*
  .text._ZN4core3ptr51drop_in_place$LT$hy*
- .text._ZN4core3ptr51drop_in_place$LT$rustls..m*
  .text._ZN4core3ptr51drop_in_place$LT$skep_a*
  .text._ZN4core3ptr52drop_in_place$LT$skep_a*
- .text._ZN4core3ptr52drop_in_place$LT$t*
  .text._ZN4core3ptr53drop_in_place$LT$skep_a*
  .text._ZN4core3ptr54drop_in_place$LT$r*
  .text._ZN4core3ptr54drop_in_place$LT$skep..d*
  .text._ZN4core3ptr55drop_in_place$LT$skep..d*
- .text._ZN4core3ptr56drop_in_place$LT$skep..d*
  .text._ZN4core3ptr56drop_in_place$LT$skep_a*
- .text._ZN4core3ptr57drop_in_place$LT$skep_i*
+ .text._ZN4core3ptr59drop_in_place$LT$skep..d*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..l*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..r*
- .text._ZN4core3ptr63drop_in_place$LT$skep..daemon..s*
  .text._ZN4core3ptr64drop_in_place$LT$skep_a*
  .text._ZN4core3ptr64drop_in_place$LT$skep_d*
  .text._ZN4core3ptr654*
@@ -3326,7 +3333,7 @@ SECTIONS {
  .text._ZN4core3ptr81drop_in_place$LT$skep_*
  .text._ZN4core3ptr82drop_in_place$LT$skep..d*
  .text._ZN4core3ptr85drop_in_place$LT$skep..d*
- .text._ZN4core3ptr85drop_in_place$LT$skep_*
+ .text._ZN4core3ptr85drop_in_place$LT$skep_m*
  .text._ZN4core3ptr86drop_in_place$LT$skep_agent..run..d*
  .text._ZN4core3ptr86drop_in_place$LT$skep_d*
  .text._ZN4core3ptr87drop_in_place$LT$skep_*
@@ -3336,25 +3343,26 @@ SECTIONS {
  .text._ZN4core3ptr90drop_in_place$LT$skep_*
  .text._ZN4core3ptr924*
  .text._ZN4core3ptr92drop_in_place$LT$skep..d*
- .text._ZN4core3ptr92drop_in_place$LT$skep_*
+ .text._ZN4core3ptr92drop_in_place$LT$skep_d*
+ .text._ZN4core3ptr93drop_in_place$LT$core..p*
  .text._ZN4core3ptr94drop_in_place$LT$skep.*
  .text._ZN4core3ptr95drop_in_place$LT$skep_*
+ .text._ZN4core3ptr97drop_in_place$LT$$*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..run..s*
- .text._ZN4core3ptr99drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$s*
  .text._ZN4skep6daemon3run13*
  .text._ZN4skep6daemon4*
  .text._ZN4skep6daemon6docker10*
  .text._ZN5hyper5error5Error14*
+ .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$10*
  .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$8*
+ .text._ZN5hyper5proto2h16encode7Encoder6*
  .text._ZN5hyper5proto2h18*
+ .text._ZN5hyper6*
+ .text._ZN5tokio7runtime2*
  .text._ZN65_$LT$T*
- .text._ZN75_$LT$a*
- .text._ZN79_$LT$h*
  .text._ZN79_$LT$tokio..i*
- .text._ZN81_$LT$tokio..task..j*
- .text._ZN83*
+ .text._ZN83_$LT$b*
  .text._ZN8a*
- .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$11*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$13r*
  .text._ZN98_$LT$t*
@@ -3411,7 +3419,6 @@ SECTIONS {
  .text._ZN4core3ptr116drop_in_place$LT$s*
  .text._ZN4core3ptr119*
  .text._ZN4core3ptr123drop_in_place$LT$c*
- .text._ZN4core3ptr124drop_in_place$LT$c*
  .text._ZN4core3ptr126drop_in_place$LT$t*
  .text._ZN4core3ptr132drop_in_place$LT$h*
  .text._ZN4core3ptr134drop_in_place$LT$a*
@@ -3665,7 +3672,6 @@ SECTIONS {
  .text._ZN11skep_engine9container3run6engine6Engine4*
  .text._ZN11skep_engine9container3run6engine8*
  .text._ZN11skep_engine9container5*
- .text._ZN120*
  .text._ZN134*
  .text._ZN136*
  .text._ZN137*
@@ -3934,7 +3940,7 @@ SECTIONS {
  .text._ZN4core3ptr153drop_in_place$LT$t*
  .text._ZN4core3ptr155*
  .text._ZN4core3ptr156*
- .text._ZN4core3ptr159drop_in_place$LT$s*
+ .text._ZN4core3ptr159drop_in_place$LT$skep_e*
  .text._ZN4core3ptr160drop_in_place$LT$skep_engine..container..run..f*
  .text._ZN4core3ptr161drop_in_place$LT$s*
  .text._ZN4core3ptr171*
@@ -4003,7 +4009,7 @@ SECTIONS {
  .text._ZN4core3ptr69drop_in_place$LT$t*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr70drop_in_place$LT$s*
- .text._ZN4core3ptr73drop_in_place$LT$s*
+ .text._ZN4core3ptr73drop_in_place$LT$skep_e*
  .text._ZN4core3ptr76drop_in_place$LT$t*
  .text._ZN4core3ptr81drop_in_place$LT$a*
  .text._ZN4core3ptr83drop_in_place$LT$a*
@@ -4159,7 +4165,7 @@ SECTIONS {
  .text._ZN4core3ptr103drop_in_place$LT$skep_manager..d*
  .text._ZN4core3ptr103drop_in_place$LT$t*
  .text._ZN4core3ptr104drop_in_place$LT$a*
- .text._ZN4core3ptr105*
+ .text._ZN4core3ptr105drop_in_place$LT$s*
  .text._ZN4core3ptr106drop_in_place$LT$$*
  .text._ZN4core3ptr106drop_in_place$LT$a*
  .text._ZN4core3ptr106drop_in_place$LT$c*
@@ -4301,7 +4307,7 @@ SECTIONS {
  .text._ZN4core3ptr65drop_in_place$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$skep_manager..store..n*
  .text._ZN4core3ptr65drop_in_place$LT$tokio..r*
- .text._ZN4core3ptr66drop_in_place$LT$s*
+ .text._ZN4core3ptr66drop_in_place$LT$skep_m*
  .text._ZN4core3ptr67drop_in_place$LT$s*
  .text._ZN4core3ptr68drop_in_place$LT$a*
  .text._ZN4core3ptr68drop_in_place$LT$skep_manager..a*
@@ -4357,8 +4363,7 @@ SECTIONS {
  .text._ZN4core3ptr94drop_in_place$LT$sl*
  .text._ZN4core3ptr95drop_in_place$LT$skep_manager..a*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..d*
- .text._ZN4core3ptr98drop_in_place$LT$alloc..collections..v*
- .text._ZN4core3ptr98drop_in_place$LT$s*
+ .text._ZN4core3ptr98*
  .text._ZN4core3ptr99drop_in_place$LT$skep_manager..m*
  .text._ZN4core3ptr99drop_in_place$LT$tokio..sync..mpsc..bounded..R*
  .text._ZN4core4iter6traits8iterator8Iterator7*
@@ -4398,6 +4403,7 @@ SECTIONS {
  .text._ZN8a*
  .text._ZN94_$LT$t*
  .text._ZN96*
+ .text.unlikely._ZN3std3*
  .text.unlikely._ZN9*
 )
 *.skep_proto.*(
@@ -4451,7 +4457,6 @@ SECTIONS {
  .text._ZN12skep_runtime5image4disk9store_dir9documents64_$LT$impl$u20$skep_runtime..image..disk..store_dir..StoreDir$GT$11r*
  .text._ZN12skep_runtime5image4disk9store_dir9documents64_$LT$impl$u20$skep_runtime..image..disk..store_dir..StoreDir$GT$12*
  .text._ZN12skep_runtime5image4disk9store_dir9documents64_$LT$impl$u20$skep_runtime..image..disk..store_dir..StoreDir$GT$13*
- .text._ZN12skep_runtime5image5error15*
  .text._ZN12skep_runtime5image6config15*
  .text._ZN12skep_runtime5image6d*
  .text._ZN12skep_runtime5image9catalogue9Catalogue7*
@@ -4466,6 +4471,7 @@ SECTIONS {
  .text._ZN12skep_runtime7network1*
  .text._ZN12skep_runtime7network3run13*
  .text._ZN12skep_runtime7network3run14reserved_ports13ReservedPorts6*
+ .text._ZN12skep_runtime7network3run5links5Links1*
  .text._ZN12skep_runtime7network3run5links5Links4*
  .text._ZN12skep_runtime7network3run5links5Links7*
  .text._ZN12skep_runtime7network3run5links5Links8*
@@ -4476,11 +4482,13 @@ SECTIONS {
  .text._ZN12skep_runtime7network3run5table5Table7*
  .text._ZN12skep_runtime7network3run5table5Table9*
  .text._ZN12skep_runtime7network3run6*
+ .text._ZN12skep_runtime7network3run7network7Network13*
  .text._ZN12skep_runtime7network3run7network7Network15*
  .text._ZN12skep_runtime7network3run7network7Network16*
  .text._ZN12skep_runtime7network3run7network7Network7*
  .text._ZN12skep_runtime7network3run9*
- .text._ZN12skep_runtime7network3sys1*
+ .text._ZN12skep_runtime7network3s*
+ .text._ZN12skep_runtime7network4disk10f*
  .text._ZN12skep_runtime7network4disk12*
  .text._ZN12skep_runtime7network4disk13*
  .text._ZN12skep_runtime7network4disk14*
@@ -4535,6 +4543,7 @@ SECTIONS {
  .text._ZN12skep_runtime9container3run9endpoints4*
  .text._ZN12skep_runtime9container3run9endpoints6*
  .text._ZN12skep_runtime9container4spec11*
+ .text._ZN12skep_runtime9container4spec16*
  .text._ZN12skep_runtime9container4spec1_101*
  .text._ZN12skep_runtime9container4spec1_97_$LT$impl$u20$serde_core..s*
  .text._ZN12skep_runtime9container4spec1_99*
@@ -4558,7 +4567,6 @@ SECTIONS {
  .text._ZN208_$LT$skep_runtime..container..spec.._..$LT$impl$u20$serde_core..de..Deserialize$u20$for$u20$skep_runtime..container..spec..ContainerE*
  .text._ZN208_$LT$skep_runtime..image..d*
  .text._ZN3std2fs4*
- .text._ZN3std6*
  .text._ZN3std7*
  .text._ZN42*
  .text._ZN44*
@@ -4578,20 +4586,20 @@ SECTIONS {
  .text._ZN4core3ptr129drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr147*
  .text._ZN4core3ptr157*
- .text._ZN4core3ptr172*
  .text._ZN4core3ptr177*
  .text._ZN4core3ptr182*
  .text._ZN4core3ptr205*
  .text._ZN4core3ptr219*
+ .text._ZN4core3ptr226*
  .text._ZN4core3ptr230*
  .text._ZN4core3ptr236*
  .text._ZN4core3ptr241*
  .text._ZN4core3ptr244*
- .text._ZN4core3ptr26*
+ .text._ZN4core3ptr264*
  .text._ZN4core3ptr288*
  .text._ZN4core3ptr40*
  .text._ZN4core3ptr42*
- .text._ZN4core3ptr45d*
+ .text._ZN4core3ptr45*
  .text._ZN4core3ptr46*
  .text._ZN4core3ptr47*
  .text._ZN4core3ptr50drop_in_place$LT$t*
@@ -4625,6 +4633,7 @@ SECTIONS {
  .text._ZN4core3str2*
  .text._ZN4core6option15Option$LT$T$GT$3z*
  .text._ZN4core6option15Option$LT$T$GT$8*
+ .text._ZN5alloc11collections5btree1*
  .text._ZN5i*
  .text._ZN5s*
  .text._ZN5tokio2io8*
@@ -4636,7 +4645,6 @@ SECTIONS {
  .text._ZN5tokio7runtime2*
  .text._ZN72_$LT$s*
  .text._ZN79_$LT$t*
- .text._ZN81_$LT$std..t*
  .text._ZN81_$LT$t*
  .text._ZN83_$LT$skep_runtime..container..s*
  .text._ZN83_$LT$skep_runtime..n*
