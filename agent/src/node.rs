@@ -187,7 +187,7 @@ impl NodeMachine {
         effects
     }
 
-    /// Returns when [`NodeMachine::tick`] or [`NodeMachine::begin_write`] must be called next.
+    /// Returns the time when [`NodeMachine::tick`] or [`NodeMachine::begin_write`] must be called next.
     /// `parted` means that the node has no connection to a manager.
     #[must_use]
     pub fn wake_at(&self, parted: bool) -> Option<Moment> {

@@ -167,7 +167,7 @@ impl ManagerSession {
         }
     }
 
-    /// Returns when the next tick is due.
+    /// Returns the time when the next tick is due.
     #[must_use]
     pub fn wake_at(&self) -> Option<Moment> {
         match self.phase {

@@ -319,7 +319,7 @@ impl Worker {
         effects
     }
 
-    /// Returns when [`Worker::tick`] must be called next.
+    /// Returns the time when [`Worker::tick`] must be called next.
     #[must_use]
     pub fn wake_at(&self) -> Option<Moment> {
         self.timers.first().map(|(at, _)| *at)

@@ -72,7 +72,7 @@ impl WriteSchedule {
         self.due.is_none() && !self.is_in_progress
     }
 
-    /// Returns when [`WriteSchedule::begin`] must be called next.
+    /// Returns the time when [`WriteSchedule::begin`] must be called next.
     #[must_use]
     pub fn wake_at(&self) -> Option<Moment> {
         self.due.filter(|_| !self.is_in_progress)

@@ -100,7 +100,7 @@ impl Renewal {
         self.under_way = Some(async move { store_identity(vault, identity, Autolock::default()).await }.boxed());
     }
 
-    /// Returns when [`Renewal::begin`] must be called.
+    /// Returns the time when [`Renewal::begin`] must be called.
     pub(crate) fn wake_at(&self) -> Option<Moment> {
         self.due.filter(|_| self.under_way.is_none())
     }

@@ -14,8 +14,8 @@ use skep_proto::model::TaskId;
 use super::{Worker, WorkerEffect};
 use crate::task::{TaskEffect, TaskInput};
 
-/// The unclaimed containers that are not removed yet. If a new task has the same id as a container,
-/// the map value is the next step of that task.
+/// The unclaimed containers that are not removed yet, by task id. A new task with the same id must
+/// wait for the removal. The value is the step that waits.
 pub(super) type Unclaimed = BTreeMap<TaskId, Option<TaskEffect>>;
 
 impl Worker {

@@ -30,7 +30,7 @@ fn container<'a>(state: &'a State, task: &Task) -> Option<&'a ContainerSpec> {
     Some(&state.service(task.service)?.revision_of(task)?.task.container)
 }
 
-/// Returns the task for which a node may get an image.
+/// Checks that the node may fetch the image for the given task. Returns that task.
 ///
 /// # Errors
 /// If the task should not run on this node, or does not use the image.

@@ -33,8 +33,8 @@ pub fn login_change(
     Ok(Some(Change::SetRegistryLogin { service, login: Box::new(stored.into()) }))
 }
 
-/// Returns the changes that give the object a new version, and that start a rolling update of each
-/// service with `OnChange::Roll` for this object. Also returns the reply for the user.
+/// Returns the changes that add a new version of the object, and the reply for the user. If a service
+/// uses the object with `OnChange::Roll`, the changes also start its rolling update.
 ///
 /// # Errors
 /// If the data is empty or too large.

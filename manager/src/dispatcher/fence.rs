@@ -59,7 +59,7 @@ impl FenceTimers {
         self.due.remove(&node);
     }
 
-    /// Returns when [`FenceTimers::stopped_tasks`] must be called next.
+    /// Returns the time when [`FenceTimers::stopped_tasks`] must be called next.
     #[must_use]
     pub fn next(&self) -> Option<Moment> {
         self.due.values().min().copied()

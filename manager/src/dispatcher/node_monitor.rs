@@ -137,7 +137,7 @@ impl NodeMonitor {
         &self.settings
     }
 
-    /// Returns when [`NodeMonitor::check_deadlines`] must be called next.
+    /// Returns the time when [`NodeMonitor::check_deadlines`] must be called next.
     #[must_use]
     pub fn wake_at(&self) -> Option<Moment> {
         self.deadlines.next().into_iter().chain(self.fence.next()).min()

@@ -125,8 +125,8 @@ fn was_stopped(view: &PlannerView<'_>, task: &Task) -> bool {
         && !lost_its_node(view, task)
 }
 
-/// Returns when the task started to run on its node. If the task never ran there, returns the time
-/// when it was marked as orphaned. If the task may still start, returns the current time.
+/// Returns the time when the task started to run on its node. If the task never ran there, returns
+/// the time when it was marked as orphaned. If the task may still start, returns the current time.
 fn arrived_at(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let status = &task.status;
     let removed = (status.state == TaskState::Orphaned).then_some(status.applied_at);

@@ -65,7 +65,7 @@ impl Planner {
         self.queue.add_changes(state, touched, now);
     }
 
-    /// Returns when the next round is due if no change wakes the loop earlier.
+    /// Returns the time when the next round is due if no change wakes the loop earlier.
     #[must_use]
     pub fn due(&self, now: Moment) -> Moment {
         self.queue.due(now)

@@ -320,17 +320,17 @@ pub(super) fn start_prepared(
     true
 }
 
-/// Returns when a prepared task may start at the latest. After this time, the task no longer waits
-/// for the stopping tasks of its slot.
+/// Returns the time when a prepared task may start at the latest. After this time, the task no
+/// longer waits for the stopping tasks of its slot.
 fn start_at(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> Moment {
     let others = blockers(view, tasks).filter(|task| task.id != head.id);
     let stopped = others.map(|task| stop_deadline(view, task)).max();
     delay_end(view, head).max(stopped).unwrap_or(Moment(0))
 }
 
-/// Returns when the start delay of a task ends, or `None` if the delay is over. If the remaining
-/// delay is longer than the restart policy allows, the start time was set by a leader with a fast
-/// clock. The delay then counts as over, so that the task does not wait far too long.
+/// Returns the time when the start delay of a task ends, or `None` if the delay is over. If the
+/// remaining delay is longer than the restart policy allows, the start time was set by a leader
+/// with a fast clock. The delay then counts as over, so that the task does not wait far too long.
 pub(super) fn delay_end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let longest = view.now + view.service.current().task.restart.delay_after(task.failures.in_a_row);
     task.start_after.filter(|due| *due > view.now && *due <= longest)

@@ -31,7 +31,8 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 /// two, because an image can be missing on two nodes and exist on a third one.
 const REFUSALS_MAX: usize = 3;
 
-/// Returns when the monitor time of a running task ends, or `None` if the monitor time is over.
+/// Returns the time when the monitor time of a running task ends, or `None` if the monitor time is
+/// over.
 pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let since = task.status.running_since.unwrap_or(task.status.applied_at);
     // If the start time is in the future, it was written by a leader with a fast clock. The monitor

@@ -317,8 +317,8 @@ fn has_failed(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, phase: SlotPhase) -
     }
 }
 
-/// Returns when the update delay ends, or `None` if the delay is over. The delay begins when this
-/// task starts. A task that is older than the update causes no delay.
+/// Returns the time when the update delay ends, or `None` if the delay is over. The delay begins
+/// when this task starts. A task that is older than the update causes no delay.
 fn delay_end(view: &PlannerView<'_>, task: &Task, since: Moment) -> Option<Moment> {
     let status = under_way(view)?;
     let until = since + view.service.rollout().delay;

@@ -53,7 +53,7 @@ pub(super) struct SlotTasks<'a> {
 }
 
 impl<'a> SlotTasks<'a> {
-    /// Returns when the newest task of the slot was created. The next task must get a later
+    /// Returns the time when the newest task of the slot was created. The next task must get a later
     /// creation time, even if this leader's clock is behind. So the tasks are always sorted by age.
     pub(super) fn last_created_at(&self) -> Moment {
         self.all.iter().map(|task| task.meta.created_at).max().unwrap_or_default()
@@ -89,7 +89,7 @@ impl<'a> PlannerView<'a> {
         Self { state, service, now, led_since, is_constrained, rooms, freshness }
     }
 
-    /// Returns when a pending task's time limit for finding a node ends. Returns `None` if the
+    /// Returns the time when a pending task's time limit for finding a node ends. Returns `None` if the
     /// limit is already over.
     ///
     /// A creation time far in the future was set by a leader with a fast clock. The waiting time

@@ -23,8 +23,8 @@ const MAGIC: &[u8; 8] = b"skepsnp1";
 /// state.
 const INTERVALS_MAX: u64 = 10;
 
-/// A snapshot is due when the log has this many bytes, unless the last snapshot is larger than the
-/// log. The limit exists because the log is kept in memory, and a starting manager reads the whole
+/// A snapshot is due when the log reaches this size or the size of the last snapshot, whichever is
+/// larger. The limit exists because the log is kept in memory, and a starting manager reads the whole
 /// log.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 

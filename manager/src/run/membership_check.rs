@@ -186,7 +186,7 @@ mod tests {
     use crate::group::{Leadership, MemberView};
 
     #[test]
-    fn only_a_voter_with_a_leader_would_notice_being_removed() {
+    fn only_a_voter_that_knows_the_leader_can_detect_its_own_removal() {
         let member = |is_voter| MemberView { id: 1, is_voter, matched: 0, is_reachable: true, newest_level: None };
         let group = |leader, members| {
             let leadership = Leadership { leader, ..Leadership::default() };

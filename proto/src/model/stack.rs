@@ -30,8 +30,9 @@ pub fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(NAMESPACE_LABEL).map(String::as_str)
 }
 
-/// Returns whether the image name `written` in a Compose file has led to the name `stored` in a
-/// service with these labels. The `docker` command adds the default tag and a digest to the name.
+/// Returns whether `written` and `stored` name the same image. `written` comes from a Compose file, and
+/// `stored` from the service that has these `labels`. The names can differ, because the `docker`
+/// command adds the default tag and a digest.
 #[must_use]
 pub fn is_same_image_name(labels: &BTreeMap<String, String>, stored: &str, written: &str) -> bool {
     // Without the label, the digest can come from an earlier version of the file.

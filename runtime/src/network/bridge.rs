@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn bridge_with_ipv6_keeps_the_smallest_mtu_of_ipv6() {
+    fn mtu_of_an_ipv6_bridge_is_at_least_1280() {
         let mut dual = want();
         dual.subnets.push("fd09::1/64".parse().unwrap());
         assert_eq!([want().mtu(1200, None), dual.mtu(1200, None), dual.mtu(1400, None)], [1200, 1280, 1400]);

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn other_notifications_require_a_full_comparison() {
+    fn changes_of_routes_addresses_and_settings_require_a_full_comparison() {
         for (kind, body) in [(RTM_NEWNETCONF, setting_of(-1)), (RTM_NEWROUTE, vec![0; 12]), (RTM_NEWADDR, vec![0; 8])] {
             let mut changed = ChangedLinks::default();
             changed.add(kind, &body);

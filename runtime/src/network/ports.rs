@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn exclusive_port_stays_available_on_other_addresses() {
+    fn exclusive_port_is_reserved_only_on_its_own_address() {
         let port = |last, is_exclusive| {
             let address = Some([127, 0, 0, last].into());
             PublishedPort { published: 80, target: 80, address, is_exclusive, ..PublishedPort::default() }

@@ -306,7 +306,7 @@ fn report_before_the_health_check_is_detected() {
 }
 
 #[test]
-fn run_after_its_time_limit_is_detected() {
+fn job_that_exceeds_its_time_limit_is_detected() {
     let mut spec = plain_spec("job", 0);
     (spec.mode, spec.job.time_limit) = (Mode::GlobalJob, Some(Duration::from_secs(1)));
     let status = JobStatus::of_new_service(&spec, NOW).unwrap();

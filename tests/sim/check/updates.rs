@@ -104,8 +104,8 @@ impl InvariantChecker {
     /// Returns the parallelism of the update that has stopped these tasks. One Raft entry can both
     /// stop tasks and store a new spec. In that case, the parallelism of the previous spec applies.
     ///
-    /// With `start-first`, an old task stops later than its successor was created. The update has
-    /// then begun with this slot before, perhaps under an earlier spec with a higher parallelism.
+    /// With `start-first`, the update creates the new task first and stops the old task later. So the
+    /// update of this slot may have begun under an earlier spec with a higher parallelism.
     fn parallelism(&self, state: &State, service: &Service, stopped: &[&&Task]) -> u32 {
         let began_before = |old: &Task| {
             let new = state.slot(service.id, old.slot).filter(|new| new.desired.is_live()).last();

@@ -171,7 +171,7 @@ fn node_labels_with_too_much_text_are_refused() {
 }
 
 #[test]
-fn too_many_restart_attempts_are_refused() {
+fn spec_with_too_many_restart_attempts_is_refused() {
     let attempts = |max_attempts| with(|spec| spec.task.restart.max_attempts = max_attempts);
     assert_eq!((attempts(None), attempts(Some(10_000))), (Ok(()), Ok(())));
     assert!(matches!(attempts(Some(10_001)), Err(Invalid::Number { .. })));

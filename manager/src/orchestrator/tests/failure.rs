@@ -159,7 +159,7 @@ fn hanging_task_fails_at_its_deadline() {
 }
 
 #[test]
-fn unschedulable_new_slot_causes_no_rollback() {
+fn update_is_not_rolled_back_if_an_added_replica_finds_no_node() {
     let mut spec = reacting(2, FailureAction::Rollback);
     (spec.update.deadline, spec.update.delay) = (3 * SECOND, 20 * SECOND);
     spec.task.placement.max_replicas_per_node = Some(1);

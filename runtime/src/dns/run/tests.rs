@@ -119,7 +119,7 @@ async fn queries_are_refused_without_the_daemon_only_if_the_container_has_other_
 }
 
 #[tokio::test]
-async fn slow_or_lying_server_of_one_container_does_not_affect_another_container() {
+async fn bad_upstream_server_affects_only_the_container_that_uses_it() {
     let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
     let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
     let _listeners = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());

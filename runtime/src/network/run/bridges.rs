@@ -150,7 +150,7 @@ impl Bridges {
         self.needs_repair |= is_incomplete || others.contains(&veth::LOOPBACK);
         for known in &self.others {
             self.needs_repair |= others.contains(&known.index);
-            // A bridge also has notifications when it gets or loses a port.
+            // The kernel reports a bridge as changed even if it only gains or loses a port.
             if !self.needs_repair && up.remove(&known.index) {
                 self.needs_repair = !self.kernel.get(&known.name).is_ok_and(|found| found.as_ref() == Some(known));
             }

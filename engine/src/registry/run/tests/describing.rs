@@ -39,7 +39,7 @@ async fn platforms_of_an_image_can_be_read_without_pulling_the_image() {
 }
 
 #[tokio::test]
-async fn list_of_tags_follows_the_next_page_and_skips_invalid_tags() {
+async fn client_reads_all_pages_of_tags_and_skips_invalid_tags() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     registry.add("web/page2", json!({"tags": ["1", "5000/other", "", "2"]}).to_string().into_bytes());
     registry.fail("web/tags/list", Fault::Status(200, vec![("link", "</v2/web/page2>; rel=\"next\"".to_owned())]));

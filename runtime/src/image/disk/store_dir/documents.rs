@@ -58,7 +58,7 @@ impl StoreDir {
         }
     }
 
-    /// Returns when an image was last used.
+    /// Returns the time when an image was last used.
     pub(crate) fn last_use(&self, id: &Digest) -> SystemTime {
         let metadata = fs::metadata(self.configs().join(id.hex()));
         metadata.and_then(|metadata| metadata.modified()).unwrap_or(SystemTime::UNIX_EPOCH)
