@@ -209,9 +209,14 @@ fn log_option(key: &str, value: &str) -> Result<(), Invalid> {
 /// Returns whether the text is a positive number with an optional unit, as in `1.5m` or `10 MiB`.
 fn is_size(text: &str) -> bool {
     let text = text.trim().to_ascii_lowercase();
-    let suffixes: [&[char]; 3] = [&['b'], &['i'], &['k', 'm', 'g']];
-    let number = suffixes.into_iter().fold(text.as_str(), |text, suffix| text.strip_suffix(suffix).unwrap_or(text));
-    number.trim().parse::<f64>().is_ok_and(|number| number.is_finite() && number > 0.0)
+    let text = text.strip_suffix("ib").or_else(|| text.strip_suffix('b')).unwrap_or(&text);
+    let number = text.strip_suffix(['k', 'm', 'g']).unwrap_or(text);
+    // The nodes read three decimal places, and need at least one byte.
+    let smallest = if number == text { 1.0 } else { 0.001 };
+    let number = number.trim();
+    number.starts_with(|first: char| first.is_ascii_digit())
+        && number.chars().all(|character| character.is_ascii_digit() || character == '.')
+        && number.parse::<f64>().is_ok_and(|number| (smallest..1e10).contains(&number))
 }
 
 fn hook(hook: &Hook) -> Result<(), Invalid> {
@@ -287,6 +292,9 @@ mod tests {
             (|spec| spec.log_driver.name = "fluentd".into(), "log driver"),
             (|spec| spec.log_driver.options = [("colour".into(), String::new())].into(), "log option"),
             (|spec| spec.log_driver.options = [("max-size".into(), "x".into())].into(), "as in 10m"),
+            (|spec| spec.log_driver.options = [("max-size".into(), "10Mi".into())].into(), "as in 10m"),
+            (|spec| spec.log_driver.options = [("max-size".into(), "1e3".into())].into(), "as in 10m"),
+            (|spec| spec.log_driver.options = [("max-size".into(), "0.5".into())].into(), "as in 10m"),
             (|spec| spec.log_driver.options = [("max-size".into(), "0k".into())].into(), "as in 10m"),
             (|spec| spec.log_driver.options = [("max-file".into(), "0".into())].into(), "above 0"),
             (|spec| spec.pre_stop = vec![Hook::default()], "empty command"),
