@@ -224,6 +224,25 @@ fn ports_without_an_address_get_the_host_address_of_their_network() {
 }
 
 #[test]
+fn changed_mtu_of_a_host_end_is_repaired() {
+    if !enter_test_machine() {
+        return;
+    }
+    let network = network();
+    let a = Member::start(&network, "a", &[on(&NetworkSpec { mtu: Some(1300), ..bridge(1) })]);
+    network.reconcile().unwrap();
+    let host_end = || run("ip link show master sk-n1");
+    let name = host_end().split([' ', '@']).nth(1).unwrap().to_owned();
+    run(&format!("ip link set {name} mtu 1400"));
+    network.reconcile().unwrap();
+    for id in network.take_damaged() {
+        network.reattach(&id, a.netns.0.as_fd()).unwrap();
+    }
+    assert!(host_end().contains("mtu 1300 "), "{}", host_end());
+    network.remove_all().unwrap();
+}
+
+#[test]
 fn running_container_follows_the_mtu_of_the_default_route() {
     if !enter_test_machine() {
         return;

@@ -341,13 +341,15 @@ pub(crate) fn end(runtime: &Runtime, container: &Container) -> Result<(), Runtim
 pub(crate) fn reconcile(runtime: &Runtime) -> Result<(), RuntimeError> {
     let Some(network) = runtime.backend.network() else { return Ok(()) };
     let mut result = network.reconcile();
-    for container in network.take_damaged().iter().filter_map(|id| runtime.registry.get(id).ok()) {
+    for id in network.take_damaged() {
+        // A container that is still being created is not in the registry yet.
+        let Ok(container) = runtime.registry.get(&id).inspect_err(|_| network.keep_damaged()) else { continue };
         let _lock = container.starting.lock();
         // A container that has ended needs no interface.
         let Ok(netns) = namespace(&container, "repair") else { continue };
         let repaired = network.reattach(&container.id, netns.as_fd());
         if namespace(&container, "repair").is_ok() {
-            result = result.and(repaired);
+            result = result.and(repaired.inspect_err(|_| network.keep_damaged()));
         }
     }
     Ok(result?)

@@ -53,13 +53,14 @@ impl Links {
         result
     }
 
-    /// Returns whether an interface needs no repair: it is a connected host end, or it is not in
-    /// use and belongs or belonged to a container.
+    /// Returns whether an interface needs no repair. An interface in use must be a host end with the
+    /// settings of its bridge. An unused interface must be a host end or already deleted.
     pub(super) fn is_intact(&mut self, index: u32, bridges: &Bridges) -> bool {
         let is_used = self.attached.values().any(|used| *used == index);
         match self.kernel.socket().and_then(|socket| socket.get(&link::get_index(index), link::parse)) {
             Ok(Some(link)) => veth::owner(&link).is_some_and(|(name, _)| {
-                !is_used || bridges.found(name).is_some_and(|bridge| is_connected(&link, (name, bridge)))
+                let fits = |bridge: FoundBridge| link.mtu == bridge.mtu && is_connected(&link, (name, bridge));
+                !is_used || bridges.found(name).is_some_and(fits)
             }),
             Ok(None) => !is_used,
             Err(_) => false,

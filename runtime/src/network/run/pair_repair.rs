@@ -25,6 +25,11 @@ impl Network {
         self.state.lock().take_damaged()
     }
 
+    /// Makes the next [`Self::take_damaged`] search again, because a container could not be repaired.
+    pub(crate) fn keep_damaged(&self) {
+        self.state.lock().keep_damaged();
+    }
+
     /// Creates the lost interface pairs of a container again, and corrects the MTU of its other pairs.
     ///
     /// # Errors

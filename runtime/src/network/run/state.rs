@@ -290,6 +290,10 @@ impl NetworkState {
         self.bridges.found(name).ok_or(NetworkError::Bridge { action: "find", bridge: name.to_owned(), source })
     }
 
+    pub(super) const fn keep_damaged(&mut self) {
+        self.has_new_links = true;
+    }
+
     pub(super) fn take_damaged(&mut self) -> Vec<ContainerId> {
         if !std::mem::take(&mut self.has_new_links) {
             return Vec::new();

@@ -263,7 +263,8 @@ impl MeshState {
     fn update_underlay(&mut self, access: &mut LinkAccess<'_>, pass: &mut Pass<'_>) -> Underlay {
         let is_suspect = pass.depth >= Depth::Devices || access.notices.has_routing;
         if self.underlay.as_ref().is_none_or(|known| is_suspect || access.notices.has_link(&known.interface)) {
-            let read = Underlay::read(access.socket, self.local).map(|underlay| self.underlay = Some(underlay));
+            let read = Underlay::read(access.socket, self.local);
+            let read = read.map(|new| self.underlay = Some(new.or_mtu_of(self.underlay.as_ref())));
             pass.fail_if(read.map_err(|source| MeshError::Netlink { source }));
         }
         self.underlay.clone().unwrap_or(Underlay::assumed(self.local))

@@ -51,6 +51,13 @@ impl Underlay {
         Ok(assumed)
     }
 
+    /// Keeps the `previous` MTU if no interface was found. A machine can lose its address for a moment,
+    /// and this must not change the MTU of all containers.
+    pub(super) fn or_mtu_of(self, previous: Option<&Self>) -> Self {
+        let mtu = previous.filter(|_| self.interface.is_empty()).map_or(self.mtu, |previous| previous.mtu);
+        Self { mtu, ..self }
+    }
+
     /// Returns the transport for unencrypted devices.
     pub(super) fn transport(&self) -> Transport {
         let source = match self.local.address {
