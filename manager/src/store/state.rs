@@ -142,6 +142,12 @@ impl State {
         self.services.values().map(|entry| &entry.service)
     }
 
+    /// Returns the number of services, including those that are being removed.
+    #[must_use]
+    pub fn service_count(&self) -> usize {
+        self.services.len()
+    }
+
     /// Looks up a service by name. Ignores services that are being removed. Names are
     /// case-insensitive.
     #[must_use]

@@ -21,7 +21,7 @@ const ITEM_COST_MAX: Duration = Duration::from_micros(5);
 /// wait for the processor. So the size of the cluster limits the pause, too.
 #[must_use]
 pub fn pause_after_check(state: &State, cost: Duration) -> Duration {
-    let items = u32::try_from(state.task_count() + state.services().count()).unwrap_or(u32::MAX);
+    let items = u32::try_from(state.task_count() + state.service_count()).unwrap_or(u32::MAX);
     let cost = cost.min(ITEM_COST_MAX.saturating_mul(items));
     if cost < Duration::from_millis(1) { Duration::ZERO } else { cost * PAUSE_FACTOR }
 }

@@ -26,9 +26,16 @@ pub async fn run(store: Store, stop: CancellationToken) {
 }
 
 async fn advance_stacks(store: &Store) {
-    let mut subscription = store.subscribe_to(Topics { services: true, objects: true, ..Topics::NONE });
+    let mut topics = Topics { objects: true, ..Topics::NONE };
+    let mut subscription = store.subscribe_to(topics);
     let mut next_check = Instant::now();
     loop {
+        // Changes of services matter only while a stack exists. A new subscription can miss a change,
+        // so all stacks are checked after it.
+        if topics.services != has_stacks(&store.read()) {
+            topics.services = !topics.services;
+            (subscription, next_check) = (store.subscribe_to(topics), Instant::now());
+        }
         let changed = tokio::select! {
             biased;
             () = sleep_until(next_check) => ChangedObjects { all: true, ..ChangedObjects::default() },
@@ -80,11 +87,14 @@ async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), Propos
     result
 }
 
+fn has_stacks(state: &State) -> bool {
+    state.objects(ObjectKind::Stack).next().is_some()
+}
+
 /// Returns the names of the stacks that must be checked. If a service was deleted, its stack label
 /// is gone too, so all stacks must be checked.
 fn concerned(state: &State, changed: &ChangedObjects) -> BTreeSet<String> {
-    let has_no_stacks = state.objects(ObjectKind::Stack).next().is_none();
-    if has_no_stacks || changed.all || changed.services.iter().any(|id| state.service(*id).is_none()) {
+    if changed.all || changed.services.iter().any(|id| state.service(*id).is_none()) {
         return state.objects(ObjectKind::Stack).map(|object| object.spec.name.clone()).collect();
     }
     let by_service = changed.services.iter().filter_map(|id| stack_of(&state.service(*id)?.spec.labels));
