@@ -76,6 +76,35 @@ pub fn thread_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
+/// Measures the processor time of consecutive steps, between which there is no `await`.
+/// [`thread_time`] is a system call, which costs as much as a short step. So short steps are
+/// measured with the wall clock.
+#[derive(Debug)]
+pub struct StepTimer {
+    step_began: Instant,
+    /// The last known processor time of the thread, plus the short steps since then.
+    used: Duration,
+}
+
+impl StepTimer {
+    /// A step below this duration has hardly waited for the processor.
+    const SHORT: Duration = Duration::from_micros(100);
+
+    /// Begins the first step.
+    #[must_use]
+    pub fn start() -> Self {
+        Self { used: thread_time(), step_began: Instant::now() }
+    }
+
+    /// Returns the processor time of the current step, and begins the next step.
+    pub fn lap(&mut self) -> Duration {
+        let (now, before) = (Instant::now(), self.used);
+        let elapsed = now - std::mem::replace(&mut self.step_began, now);
+        self.used = if elapsed < Self::SHORT { before + elapsed } else { thread_time() };
+        self.used.saturating_sub(before)
+    }
+}
+
 /// Returns a random seed for one planning step.
 #[must_use]
 pub fn seed() -> Seed {

@@ -5,7 +5,7 @@ use tracing::{debug, info, warn};
 
 use super::planner::{Planner, RETRY_AFTER, TransactionBatch};
 use crate::store::{ProposeError, Store, Topics};
-use crate::sys::{SteadyClock, seed, thread_time};
+use crate::sys::{SteadyClock, StepTimer, seed};
 
 /// The kinds of changes that wake the loop.
 pub const TOPICS: Topics = Topics { services: true, nodes: true, cluster: true, ..Topics::NONE };
@@ -59,11 +59,12 @@ async fn run_round(store: &Store, planner: &mut Planner, clock: &mut SteadyClock
 /// plan.
 fn plan_round(store: &Store, planner: &mut Planner, clock: &mut SteadyClock) -> Vec<TransactionBatch> {
     let mut round = planner.begin_round(&store.read(), clock.now(), seed());
+    let mut timer = StepTimer::start();
     loop {
-        let (now, began) = (clock.now(), thread_time());
+        let now = clock.now();
         let planned = planner.plan_next(&store.read(), now, seed(), &mut round);
         let Some(planned) = planned else { return round.into_batches() };
-        planner.start_cooldown(&planned, thread_time().saturating_sub(began), now);
+        planner.start_cooldown(&planned, timer.lap(), now);
         for reason in &planned.reasons {
             debug!(service.id = %planned.service, reason, "planned");
         }

@@ -2,7 +2,7 @@
 //! values are omitted from the message. So a spec without new options has the same encoding as in
 //! older versions of Skep.
 
-use std::sync::LazyLock;
+use prost::Message;
 
 use super::error::ConvertError;
 use super::fields::{each, in_range, span, span_ms};
@@ -65,7 +65,6 @@ impl TryFrom<pb::ContainerSpec> for ContainerSpec {
 
 impl From<&ContainerSpec> for pb::ContainerSpec {
     fn from(spec: &ContainerSpec) -> Self {
-        static DEFAULT: LazyLock<ContainerSpec> = LazyLock::new(ContainerSpec::default);
         let ulimit = |Ulimit { name, soft, hard }| pb::Ulimit { name, soft, hard };
         let LogDriver { name, options } = spec.log_driver.clone();
         Self {
@@ -88,7 +87,7 @@ impl From<&ContainerSpec> for pb::ContainerSpec {
             mounts: spec.mounts.iter().cloned().map(Into::into).collect(),
             secrets: spec.secrets.iter().cloned().map(Into::into).collect(),
             configs: spec.configs.iter().cloned().map(Into::into).collect(),
-            health: optional_part(&spec.health, &DEFAULT.health),
+            health: unless_default(spec.health.clone().into()),
             groups: spec.groups.clone(),
             tty: spec.tty,
             open_stdin: spec.open_stdin,
@@ -98,10 +97,10 @@ impl From<&ContainerSpec> for pb::ContainerSpec {
             sysctls: spec.sysctls.clone(),
             ulimits: spec.ulimits.iter().cloned().map(ulimit).collect(),
             oom_score_adj: spec.oom_score_adj,
-            privileges: optional_part(&spec.privileges, &DEFAULT.privileges),
+            privileges: unless_default(spec.privileges.clone().into()),
             shm_bytes: spec.shm_bytes,
             domainname: spec.domainname.clone(),
-            cgroup: optional_part(&spec.cgroup, &DEFAULT.cgroup),
+            cgroup: unless_default(spec.cgroup.clone().into()),
             log_driver: unless_default(pb::LogDriver { name, options }),
             post_start: spec.post_start.iter().cloned().map(Into::into).collect(),
             pre_stop: spec.pre_stop.iter().cloned().map(Into::into).collect(),
@@ -110,14 +109,10 @@ impl From<&ContainerSpec> for pb::ContainerSpec {
     }
 }
 
-/// Converts a part of a spec. Most parts have their default value, and then need no copy.
-fn optional_part<T: Clone + PartialEq, M: From<T> + Default + PartialEq>(part: &T, default: &T) -> Option<M> {
-    if part == default { None } else { unless_default(M::from(part.clone())) }
-}
-
-/// Returns `None` for a message in which no field is set.
-pub(super) fn unless_default<T: Default + PartialEq>(part: T) -> Option<T> {
-    (part != T::default()).then_some(part)
+/// Returns `None` for a message in which no field is set. A comparison with the default would be
+/// much slower, because some processors need hundreds of cycles to compare two empty strings.
+pub(super) fn unless_default<T: Message>(part: T) -> Option<T> {
+    (part.encoded_len() > 0).then_some(part)
 }
 
 impl TryFrom<pb::HealthCheck> for HealthCheck {
