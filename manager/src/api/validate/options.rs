@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn options_that_are_invalid_on_every_node_are_refused() {
-        let cases: [(Edit, &str); 15] = [
+        let cases: [(Edit, &str); 18] = [
             (|spec| spec.sysctls = [("vm.max_map_count".into(), "1".into())].into(), "set it on the nodes"),
             (|spec| spec.ulimits = vec![Ulimit { name: "nofile".into(), soft: -1, hard: 5 }], "soft limit"),
             (|spec| spec.ulimits = vec![Ulimit { name: "files".into(), soft: 1, hard: 1 }], "no such limit"),
