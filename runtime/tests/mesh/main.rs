@@ -108,6 +108,21 @@ fn many_containers_get_the_changes_of_a_virtual_address_in_the_background() {
 }
 
 #[test]
+fn connections_survive_when_the_table_of_a_container_grows() {
+    let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
+    let (a, _b) = pair(&alone, &alone);
+    balance(&alone, 2, &[12]);
+    let (_, stream) = a.namespace.inside(|| open([10, 5, 0, 2], 80)).unwrap();
+    // The first sets have room for 96 elements.
+    (20..220).for_each(|host| balance(&alone, host, &[12]));
+    echo(&stream);
+    for host in [2, 20, 219] {
+        assert_eq!(a.namespace.ask([10, 5, 0, host], 80).unwrap(), "12 sees 10.5.0.11");
+    }
+    assert_eq!(examine(&alone).repairs, []);
+}
+
+#[test]
 fn udp_packets_do_not_go_to_a_removed_backend() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
