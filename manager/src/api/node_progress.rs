@@ -145,7 +145,8 @@ impl<'a> NodeProgressBuilder<'a> {
             let wants = service.spec.mode == Mode::Global && !service.removing && service.ports_allocated();
             wants && service.spec.task.placement.allows(self.node)
         };
-        let services: Vec<_> = self.state.services().filter(wanted).cloned().collect();
+        let services: Vec<_> =
+            self.state.global_services().filter_map(|id| self.state.service(id)).filter(wanted).cloned().collect();
         for service in services {
             let newest = self.state.slot(service.id, Slot::Node(self.node.id)).last();
             match newest {

@@ -86,15 +86,16 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
 /// Returns a warning if a global service has no task because no node is suitable.
 #[must_use]
 pub fn warnings(state: &State, service: &Service) -> Vec<String> {
+    if !service.spec.mode.is_global() || desired(state, service) > 0 {
+        return Vec::new();
+    }
     let (name, nodes) = (&service.spec.name, state.nodes().filter(|node| node.accepts_tasks()).count());
-    let idle = service.spec.mode.is_global() && desired(state, service) == 0;
     let why = match nodes {
         0 => "no node takes tasks at the moment".to_owned(),
         1 => "the only node that takes tasks does not satisfy its constraints".to_owned(),
         _ => format!("none of the {nodes} nodes that take tasks satisfies its constraints"),
     };
-    let warning = || format!("no task of global service {name} runs anywhere: {why}; see `skep node ls`");
-    idle.then(warning).into_iter().collect()
+    vec![format!("no task of global service {name} runs anywhere: {why}; see `skep node ls`")]
 }
 
 /// Returns the number of slots that should have a running task.

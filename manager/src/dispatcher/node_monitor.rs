@@ -253,7 +253,7 @@ impl NodeMonitor {
             (self.settings, self.nodes) = read_settings(state);
             self.heartbeat.set_period(self.settings.period, now);
         }
-        let all = state.nodes().filter(|_| changes.all).map(|node| node.id);
+        let all = state.nodes().take_while(|_| changes.all).map(|node| node.id);
         let nodes: Vec<NodeId> = changes.nodes.iter().copied().chain(all).collect();
         nodes.into_iter().filter_map(|node| self.watch(state, now, node)).collect()
     }

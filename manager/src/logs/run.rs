@@ -1,6 +1,8 @@
 //! Serves one reader. Subscribes to the requested logs, merges the lines of all nodes in order of
 //! time, and finally ends all subscriptions.
 
+mod selection_watch;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -16,10 +18,10 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use self::selection_watch::SelectionWatch;
 use super::broker::{LogBroker, LogEvent, NodeSubscription, SubscriptionId};
 use super::error::LogError;
 use super::progress::{PlannedSubscription, ReadProgress, is_up, missing_message, reconnected_message, unfinished};
-use crate::store::{Subscription, Watch};
 use crate::sys;
 
 /// Maximum number of queued events for each subscription. If the queue is full, the agent must
@@ -37,6 +39,10 @@ const REPLIES_MAX: usize = 4;
 const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
 /// How often to check whether the nodes still answer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// If the search for new tasks takes this long, the next search waits for the next check. So a reader
+/// of a very large service does not read all its tasks after each change.
+const SLOW_SEARCH: Duration = Duration::from_millis(1);
 
 /// Sends replies to the reader.
 type ReplySender = mpsc::Sender<Result<pb::ServiceLogsReply, Status>>;
@@ -131,15 +137,19 @@ impl Reader {
     }
 
     async fn read(&mut self) -> Result<(), ReaderGone> {
-        let mut changes = SelectionWatch::new(self);
+        let mut changes = SelectionWatch::new(&self.broker.store, &self.progress);
         let mut check = tokio::time::interval(CHECK_INTERVAL);
         self.subscribe().await?;
         let follow = self.progress.follows();
+        let mut is_paused = false;
         while !self.is_over() {
             tokio::select! {
                 Some((id, receiver, event)) = self.next_events.next() => self.handle_event(id, receiver, event).await?,
-                () = changes.next(), if follow => self.subscribe().await?,
-                _ = check.tick() => self.check().await?,
+                () = changes.next(), if follow && !is_paused => is_paused = self.subscribe().await? >= SLOW_SEARCH,
+                _ = check.tick() => {
+                    is_paused = false;
+                    self.check().await?;
+                }
             }
             self.send_ready_lines().await?;
         }
@@ -152,16 +162,19 @@ impl Reader {
         self.open.is_empty() && (!self.progress.follows() || self.progress.is_over(&self.broker.store.read()))
     }
 
-    /// Subscribes to the logs of all tasks that have no subscription yet.
-    async fn subscribe(&mut self) -> Result<(), ReaderGone> {
+    /// Subscribes to the logs of all tasks that have no subscription yet. Returns the processor time
+    /// of the search for these tasks.
+    async fn subscribe(&mut self) -> Result<Duration, ReaderGone> {
+        let mut timer = sys::StepTimer::start();
         let next = self.progress.next(&self.broker.store.read());
+        let cost = timer.lap();
         for warning in next.warnings {
             self.warn(warning).await?;
         }
         for planned in next.subscriptions {
             self.open_subscription(planned).await?;
         }
-        Ok(())
+        Ok(cost)
     }
 
     async fn open_subscription(&mut self, planned: PlannedSubscription) -> Result<(), ReaderGone> {
@@ -372,29 +385,5 @@ impl Reader {
 
     async fn send_reply(&mut self, reply: pb::ServiceLogsReply) -> Result<(), ReaderGone> {
         self.replies.send(Ok(reply)).await.map_err(|_| ReaderGone)
-    }
-}
-
-/// Wakes the reader when the selected services may have new tasks. If the reader selected exactly
-/// one service, only changes of this service wake the reader. Otherwise every change does.
-enum SelectionWatch {
-    One(Watch),
-    Any(Subscription),
-}
-
-impl SelectionWatch {
-    fn new(reader: &Reader) -> Self {
-        let store = &reader.broker.store;
-        match (reader.progress.services.as_slice(), reader.progress.tasks.as_slice()) {
-            ([one], []) => Self::One(store.watch_service(*one)),
-            _ => Self::Any(store.subscribe()),
-        }
-    }
-
-    async fn next(&mut self) {
-        match self {
-            Self::One(watch) => watch.changed().await,
-            Self::Any(subscription) => drop(subscription.changed().await),
-        }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::{Moment, ServiceId};
+use skep_proto::model::{ClusterSpec, FeatureLevel, Moment, ServiceId};
 
 use crate::store::{ChangedObjects, State};
 
@@ -31,19 +31,24 @@ pub const COOLDOWN_FROM: Duration = Duration::from_millis(1);
 pub(super) struct WorkQueue {
     now: BTreeSet<ServiceId>,
     later: BTreeMap<ServiceId, Moment>,
+    /// The same entries as `later`, ordered by time.
+    later_by_time: BTreeSet<(Moment, ServiceId)>,
     cooling_down: BTreeMap<ServiceId, Moment>,
     /// The cooldowns of all services run one after another. This is the time at which the last one
     /// would end if there were no [`COOLDOWN_MAX`].
     cooldowns_end: Moment,
     nodes_at: Option<Moment>,
     scan_at: Moment,
+    /// The parts of the cluster object that planners read, as of the last full scan.
+    settings: Option<(ClusterSpec, FeatureLevel)>,
 }
 
 impl WorkQueue {
     /// Adds the services that are affected by these changes. A new or changed node affects all
     /// global services, because they may need a task on this node.
     pub(super) fn add_changes(&mut self, state: &State, touched: &ChangedObjects, now: Moment) {
-        if touched.all || touched.cluster {
+        // Most changes of the cluster object affect no service, for example the use of a join token.
+        if touched.all || (touched.cluster && self.settings != settings(state)) {
             return self.add_everything(state, now);
         }
         for &service in &touched.services {
@@ -51,8 +56,7 @@ impl WorkQueue {
         }
         if !touched.nodes.is_empty() {
             self.nodes_at = Some(now);
-            let global = state.services().filter(|service| service.spec.mode.is_global());
-            self.now.extend(global.map(|service| service.id));
+            state.global_services().for_each(|service| self.add_service(service, now));
         }
     }
 
@@ -61,8 +65,8 @@ impl WorkQueue {
         if self.scan_at <= now {
             self.add_everything(state, now);
         }
-        let due: Vec<ServiceId> = self.later.iter().filter(|(_, at)| **at <= now).map(|(id, _)| *id).collect();
-        for service in due {
+        while let Some(&(_, service)) = self.later_by_time.first().filter(|(at, _)| *at <= now) {
+            self.later_by_time.pop_first();
             self.later.remove(&service);
             self.now.insert(service);
         }
@@ -73,6 +77,7 @@ impl WorkQueue {
         self.now.extend(state.services().map(|service| service.id));
         self.nodes_at = Some(now);
         self.scan_at = now + FULL_SCAN_EVERY;
+        self.settings = settings(state);
     }
 
     fn add_service(&mut self, service: ServiceId, now: Moment) {
@@ -97,7 +102,9 @@ impl WorkQueue {
     /// Schedules the service to be planned no later than `at`.
     pub(super) fn schedule(&mut self, service: ServiceId, at: Moment) {
         let due = self.later.entry(service).or_insert(at);
+        self.later_by_time.remove(&(*due, service));
         *due = at.min(*due);
+        self.later_by_time.insert((*due, service));
     }
 
     /// Schedules a check of the nodes no later than `at`.
@@ -121,9 +128,13 @@ impl WorkQueue {
         if !self.now.is_empty() {
             return now;
         }
-        let later = self.later.values().copied().chain(self.nodes_at).min();
+        let later = self.later_by_time.first().map(|(at, _)| *at).into_iter().chain(self.nodes_at).min();
         later.map_or(self.scan_at, |at| at.min(self.scan_at))
     }
+}
+
+fn settings(state: &State) -> Option<(ClusterSpec, FeatureLevel)> {
+    state.cluster().map(|cluster| (cluster.spec, cluster.feature_level))
 }
 
 #[cfg(test)]
@@ -159,6 +170,17 @@ mod tests {
         let one = plans_per_service(1);
         assert!((500..650).contains(&one), "{one}");
         assert!((4..9).contains(&plans_per_service(100)), "{}", plans_per_service(100));
+    }
+
+    #[test]
+    fn service_is_due_once_at_its_earliest_time() {
+        let (mut queue, state, service) = (WorkQueue::default(), State::default(), ServiceId::new(1));
+        queue.add_due(&state, Moment(0));
+        assert!(queue.pop_nodes(Moment(0)));
+        [20, 10, 30].into_iter().for_each(|at| queue.schedule(service, Moment(at)));
+        assert_eq!(queue.due(Moment(0)), Moment(10));
+        queue.add_due(&state, Moment(10));
+        assert_eq!((queue.pop(), queue.due(Moment(10))), (Some(service), Moment(0) + FULL_SCAN_EVERY));
     }
 
     #[test]

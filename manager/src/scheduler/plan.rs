@@ -53,6 +53,9 @@ impl SchedulePlan {
 /// particular node only.
 #[must_use]
 pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
+    if state.unassigned().next().is_none() {
+        return SchedulePlan { complete: true, ..SchedulePlan::default() };
+    }
     let (nodes, addresses, preemption) = (NodeSet::new(state), AddressBudget::default(), Preemption::new(state));
     let mut pass = PassBuilder { state, now, seed, nodes, addresses, preemption, plan: SchedulePlan::default() };
     let complete = pass.run();

@@ -11,10 +11,20 @@ use tracing::{debug, info, warn};
 
 use super::plan::{RETRY_AFTER, SchedulePass, Scheduler};
 use crate::store::{ProposeError, Store, Topics};
-use crate::sys::{SteadyClock, seed};
+use crate::sys::{SteadyClock, StepTimer, seed};
 
 /// The kinds of changes that wake the loop.
 pub const TOPICS: Topics = Topics { scheduling: true, nodes: true, ..Topics::NONE };
+
+/// After a pass that places no task, the loop pauses for the time of this pass multiplied by this
+/// factor. While many tasks fit nowhere, each change would otherwise start a long pass at once.
+const PAUSE_FACTOR: u32 = 4;
+
+/// A shorter pass needs no pause.
+const PAUSE_FROM: Duration = Duration::from_millis(1);
+
+/// The longest pause. A new task can wait this long for its node.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Places waiting tasks until this manager loses leadership or `stop` is cancelled.
 pub async fn run(store: Store, stop: CancellationToken) {
@@ -47,13 +57,17 @@ async fn schedule(store: &Store) {
 
 /// Runs one pass. Returns the time until the next pass if nothing changes.
 async fn run_pass(store: &Store, scheduler: &mut Scheduler, now: Moment) -> Result<Duration, ProposeError> {
+    let mut timer = StepTimer::start();
     let SchedulePass { reasons, transaction, wait } = scheduler.run_pass(&store.read(), now, seed());
+    let cost = timer.lap();
     if let Some(reasons) = reasons {
         debug!(groups = reasons.len(), "the reasons why tasks wait for a node have changed");
         store.set_waiting_reasons(reasons);
     }
     if let Some(transaction) = transaction {
         store.propose(transaction).await?;
+    } else if cost >= PAUSE_FROM {
+        tokio::time::sleep(PAUSE_MAX.min(cost * PAUSE_FACTOR)).await;
     }
     Ok(wait)
 }

@@ -45,6 +45,7 @@ impl State {
             index: self.index + 1,
             cluster: self.cluster.clone(),
             nodes: nodes.collect(),
+            managers: self.managers.clone(),
             objects: self.objects.clone(),
             ..Self::default()
         };

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Cluster, Node, NodeId, Service, ServiceId, Slot, Task};
 
 use super::files::referenced_files;
@@ -23,6 +24,11 @@ impl State {
 
     /// Adds, replaces or removes a node. Returns the old node.
     pub(super) fn set_node(&mut self, id: NodeId, node: Option<Arc<Node>>) -> Option<Arc<Node>> {
+        if node.as_ref().is_some_and(|node| node.manager.is_some()) {
+            self.managers.insert(id);
+        } else {
+            self.managers.remove(&id);
+        }
         let entry = self.nodes.entry(id).or_default();
         entry.accepts_tasks = node.as_ref().is_some_and(|node| node.accepts_tasks());
         self.networks.update_node(entry.node.as_deref(), node.as_deref());
@@ -61,6 +67,9 @@ impl State {
             self.files.remove(&(file, service.id));
         }
         self.globals.remove(&service.id);
+        if let Some(stack) = stack_of(&service.spec.labels) {
+            self.stack_services.remove(&(stack.to_ascii_lowercase(), service.id));
+        }
         for name in service.spec.task.placement.avoided_services() {
             self.avoided.remove(&(name.to_ascii_lowercase(), service.id));
         }
@@ -75,6 +84,7 @@ impl State {
         self.host_ports.extend(fixed_host_ports(&service).into_iter().map(|(protocol, port)| (protocol, port, id)));
         self.avoided.extend(service.spec.task.placement.avoided_services().map(|name| (name.to_ascii_lowercase(), id)));
         self.files.extend(referenced_files(&service).map(|file| (file, id)));
+        self.stack_services.extend(stack_of(&service.spec.labels).map(|stack| (stack.to_ascii_lowercase(), id)));
         if service.spec.mode.is_global() {
             self.globals.insert(id);
         }

@@ -42,6 +42,10 @@ pub struct State {
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// Global services. They are marked as changed whenever a node is added or changes.
     pub(super) globals: BTreeSet<ServiceId>,
+    /// The nodes that are managers.
+    pub(super) managers: BTreeSet<NodeId>,
+    /// The lower-case name of the stack and the id of each service that belongs to a stack.
+    pub(super) stack_services: BTreeSet<(String, ServiceId)>,
     /// Hard anti-affinities. Each pair has the lower-case name of the avoided service, and the id
     /// of the service that has the rule.
     pub(super) avoided: BTreeSet<(String, ServiceId)>,
@@ -116,7 +120,7 @@ impl State {
 
     /// Returns all managers, ordered by node id.
     pub fn managers(&self) -> impl Iterator<Item = &Arc<Node>> {
-        self.nodes().filter(|node| node.manager.is_some())
+        self.managers.iter().filter_map(|id| self.node(*id))
     }
 
     /// Looks up a manager by its Raft id.
@@ -140,6 +144,18 @@ impl State {
     /// Returns all services, ordered by id, including those that are being removed.
     pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.services.values().map(|entry| &entry.service)
+    }
+
+    /// Returns the ids of the global services and global jobs.
+    pub fn global_services(&self) -> impl Iterator<Item = ServiceId> {
+        self.globals.iter().copied()
+    }
+
+    /// Returns the services of a stack, ordered by id, including those that are being removed. Names
+    /// of stacks are case-insensitive.
+    pub fn services_of_stack(&self, name: &str) -> impl Iterator<Item = &Arc<Service>> + use<'_> {
+        let key = |bits| (name.to_ascii_lowercase(), ServiceId::new(bits));
+        self.stack_services.range(key(0)..=key(u128::MAX)).filter_map(|(_, id)| self.service(*id))
     }
 
     /// Returns the number of services, including those that are being removed.

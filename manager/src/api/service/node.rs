@@ -28,8 +28,7 @@ pub(super) fn list(
     let ids: Vec<NodeId> = {
         let state = store.read();
         let named: Result<Vec<_>, _> = words.iter().map(|w| lookup::node(&state, w).map(|n| n.id)).collect();
-        let all = state.nodes().filter(|_| words.is_empty()).map(|node| node.id);
-        named?.into_iter().chain(all).collect()
+        if words.is_empty() { state.nodes().map(|node| node.id).collect() } else { named? }
     };
     let peers = peers.clone();
     Ok(stream_entries(store.clone(), &ids, PAGE_MAX, move |state, leader_state, id| {

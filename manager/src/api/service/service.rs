@@ -88,8 +88,8 @@ pub(super) fn list(store: &Store, words: &[String]) -> Result<ReplyStream<pb::Se
     let ids: Vec<ServiceId> = {
         let state = store.read();
         let named: Result<Vec<_>, _> = words.iter().map(|w| lookup::service(&state, w).map(|s| s.id)).collect();
-        let all = state.services().filter(|service| words.is_empty() && !service.removing).map(|service| service.id);
-        named?.into_iter().chain(all).collect()
+        let all = state.services().filter(|service| !service.removing).map(|service| service.id);
+        if words.is_empty() { all.collect() } else { named? }
     };
     Ok(stream_entries(store.clone(), &ids, SERVICES_PAGE_MAX, entry))
 }

@@ -60,7 +60,7 @@ pub(super) struct StackDraft<'a> {
 
 /// Returns the services of a stack, including those that are being removed.
 pub(super) fn services_of<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = &'a Service> {
-    state.services().map(|service| &**service).filter(move |service| belongs_to(&service.spec.labels, name))
+    state.services_of_stack(name).map(|service| &**service)
 }
 
 pub(super) fn belongs_to(labels: &BTreeMap<String, String>, name: &str) -> bool {
