@@ -19,7 +19,7 @@ use super::runtime::Runtime;
 use super::shim_connection::ShimConnection;
 use super::{confinement, devices, end, host_setup, limits, log_config, watch};
 use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
-use crate::container::{ContainerId, ContainerSpec, PublishedPort, RuntimeError, command, signal};
+use crate::container::{ContainerId, ContainerSpec, NamespaceMode, PublishedPort, RuntimeError, command, signal};
 use crate::image::Image;
 use crate::logs::net::check_receiver;
 use crate::network::{DEFAULT_NETWORK, Lease, Network};
@@ -74,6 +74,9 @@ impl ContainerBuilder<'_> {
         let record = self.record(spec, &image, &shim_config, connections)?;
         let (connection, shim_end) = ShimConnection::pair().map_err(|source| self.spawn_failed(source))?;
         let network = self.runtime.backend.network().filter(|_| !record.connections.endpoints.is_empty());
+        // The init process joins a spare late. In a shared pid namespace, other processes could see the
+        // machine's `/proc/net` through it until then.
+        let network = network.filter(|_| record.spec.namespaces.pid == NamespaceMode::Own);
         let netns = network.and_then(Network::take_spare_namespace);
         let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, netns.as_ref());
         spawned.map_err(|source| self.spawn_failed(source))?;
