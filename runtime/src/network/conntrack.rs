@@ -77,9 +77,10 @@ impl StaleConnections {
         let (IpAddr::V4(called), IpAddr::V4(address)) = (call.destination.0, answer.source.0) else { return false };
         let is_called = |key: &PortKey| key.includes(Protocol::Udp, (called, call.destination.1));
         let by = PortBackend { address, port: answer.source.1 };
-        let is_unanswered = answer.source == call.destination;
+        // A connection with a translated source comes from a container and leaves the machine.
+        let is_untranslated = answer.source == call.destination && answer.destination == call.source;
         self.removed_backends.iter().any(|(key, backend)| *backend == by && is_called(key))
-            || (is_unanswered && self.new_ports.iter().any(is_called))
+            || (is_untranslated && self.new_ports.iter().any(is_called))
     }
 }
 
@@ -198,6 +199,14 @@ mod tests {
         let stale = StaleConnections { new_ports: vec![DNS], ..Default::default() };
         assert!(delete_if_stale(&connection((HOST, 53), 17), &stale).is_some());
         assert!(delete_if_stale(&connection((CONTAINER, 5353), 17), &stale).is_none());
+    }
+
+    #[test]
+    fn publishing_a_port_keeps_outgoing_connections_of_containers() {
+        let list = Attributes::new().nest(CTA_TUPLE_ORIG, &one_way((CONTAINER, 4000), (CLIENT, 53), UDP));
+        let list = list.nest(CTA_TUPLE_REPLY, &one_way((CLIENT, 53), (HOST, 4000), UDP));
+        let stale = StaleConnections { new_ports: vec![DNS], ..Default::default() };
+        assert!(delete_if_stale(&[head(0).as_slice(), list.as_bytes()].concat(), &stale).is_none());
     }
 
     #[test]
