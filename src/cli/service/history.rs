@@ -141,8 +141,11 @@ fn diff(records: &[SpecRecord], flags: &ServiceDiffFlags) -> anyhow::Result<Stri
     let from = flags.from.map_or_else(|| before.with_context(|| missing("earlier version".to_owned())), find)?;
     let mut text = format!("--- version {}\n+++ version {}\n", from.spec_version, to.spec_version);
     for change in changes(&from.spec, &to.spec) {
+        // The short form omits ids, which can be the only difference.
+        let needs_ids = change.old.as_ref().map(short_text) == change.new.as_ref().map(short_text);
+        let show = |value: &serde_json::Value| if needs_ids { value.to_string() } else { short_text(value) };
         for (sign, value) in [('-', &change.old), ('+', &change.new)] {
-            text.extend(value.iter().map(|value| format!("{sign}{}: {}\n", change.field(), short_text(value))));
+            text.extend(value.iter().map(|value| format!("{sign}{}: {}\n", change.field(), show(value))));
         }
     }
     Ok(text)
