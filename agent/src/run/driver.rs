@@ -388,12 +388,7 @@ impl Driver {
         }
         match what.as_str() {
             "" => tracing::info!("the task list can be written again"),
-            error => {
-                tracing::error!(
-                    error,
-                    "the task list cannot be written, so no new task can start; will try again every second"
-                )
-            }
+            error => tracing::error!(error, "the task list cannot be written, so no task can start; will try again"),
         }
         let effects = self.machine.set_trouble(what);
         self.apply(now, effects);

@@ -272,7 +272,9 @@ fn invalid_alias_is_found_without_the_state() {
     let mut spec = replicated(1);
     let (network, aliases) = ("back".to_owned(), vec!["a b".to_owned()]);
     spec.task.networks = vec![skep_proto::model::NetworkAttachment { network, aliases, ..Default::default() }];
-    assert!(service_problem(&spec).unwrap().starts_with("use \"a b\" as an alias"));
+    spec.task.container.image = "web".to_owned();
+    let problem = service_problem(&spec).unwrap();
+    assert!(problem.starts_with("use \"a b\" as an alias"), "{problem}");
 }
 
 #[test]
