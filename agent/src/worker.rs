@@ -105,6 +105,8 @@ pub struct Worker {
     contact: LeaderContact,
     /// Tasks that stop when the node is disconnected for too long.
     fenced: BTreeSet<TaskId>,
+    /// The task list at the time when the node began to leave the cluster.
+    before_leaving: TaskList,
 }
 
 impl Worker {
@@ -120,6 +122,7 @@ impl Worker {
             unclaimed: Unclaimed::default(),
             contact: LeaderContact::default(),
             fenced: BTreeSet::new(),
+            before_leaving: TaskList::default(),
         }
     }
 
@@ -229,6 +232,7 @@ impl Worker {
 
     /// Kills and removes all tasks, because the node leaves the cluster.
     pub fn leave(&mut self, now: Moment) -> Vec<WorkerEffect> {
+        self.before_leaving = self.list();
         let ids: Vec<TaskId> = self.tasks.keys().copied().collect();
         ids.into_iter().flat_map(|id| self.step(now, id, TaskInput::Forget(true))).collect()
     }
@@ -355,12 +359,17 @@ impl Worker {
         self.tasks.is_empty() && self.unclaimed.is_empty()
     }
 
-    /// Returns the task list to write to disk.
+    /// Returns the task list to write to disk. While the node leaves, the list keeps the removed tasks.
+    /// The managers still assign them, so they would start again if a crash interrupted the leave.
     #[must_use]
     pub fn list(&self) -> TaskList {
         let used = self.specs.values().filter(|spec| spec.uses > 0);
-        let templates = used.filter_map(|spec| spec.body.as_ref().ok().cloned()).collect();
-        let records = self.tasks.iter().map(|(id, held)| record(*id, held)).collect();
+        let mut templates: Vec<_> = used.filter_map(|spec| spec.body.as_ref().ok().cloned()).collect();
+        let mut records: Vec<_> = self.tasks.iter().map(|(id, held)| record(*id, held)).collect();
+        let is_unused = |old: &&Arc<Template>| self.specs.get(&old.key()).is_none_or(|spec| spec.uses == 0);
+        templates.extend(self.before_leaving.templates.iter().filter(is_unused).cloned());
+        let is_removed = |old: &&TaskRecord| !self.tasks.contains_key(&old.assignment.task);
+        records.extend(self.before_leaving.records.iter().filter(is_removed).cloned());
         TaskList { templates, records }
     }
 }

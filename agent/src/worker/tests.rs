@@ -252,6 +252,19 @@ fn node_removes_all_tasks_when_leaving_the_swarm() {
 }
 
 #[test]
+fn interrupted_leave_does_not_start_a_task_again() {
+    let mut worker = running(&[task(1, 1)]);
+    let effects = worker.leave(NOW);
+    settle(&mut worker, effects);
+    let mut restarted = Worker::new(NODE);
+    let mut effects = restarted.restore(NOW, worker.list(), Vec::new());
+    effects.extend(restarted.receive(NOW, page(1, &[task(1, 1)], true)));
+    let done = settle(&mut restarted, effects);
+    assert!(!done.contains(&WorkerEffect::Start(TaskId::new(1))), "{done:?}");
+    assert_eq!(state(&restarted, 1), Some(TaskState::Failed));
+}
+
+#[test]
 fn running_task_reports_its_host_mode_ports() {
     let mut worker = Worker::new(NODE);
     let mut assignments = page(1, &[task(1, 1)], true);
