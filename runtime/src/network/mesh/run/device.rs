@@ -119,7 +119,11 @@ impl VxlanDevice {
         let is_suspect = pass.depth >= Depth::Devices || has_bridge_notice || access.notices.has_link(&self.name);
         let (index, damage) = match before {
             Some(index) if !is_suspect => (index, None),
-            _ => self.install_link(&spec, access.socket)?,
+            _ => {
+                let may_differ =
+                    before.flatten().is_none() || pass.depth >= Depth::Devices || access.notices.has_link(&self.name);
+                self.install_link(&spec, access.socket, may_differ)?
+            }
         };
         let changed = self.entries.take_changed();
         if let Some(index) = index {
@@ -143,11 +147,13 @@ impl VxlanDevice {
     }
 
     /// Creates or repairs the link. Returns its index, and a description of any damage that was
-    /// repaired.
+    /// repaired. `may_differ` is false if only the bridge has changed. The IPv6 settings are then not
+    /// read, because that is slow on a machine with many containers.
     fn install_link(
         &mut self,
         spec: &DeviceSpec,
         socket: &mut Socket,
+        may_differ: bool,
     ) -> io::Result<(Option<u32>, Option<&'static str>)> {
         let Some((mtu, bridge)) = placement(spec, socket)? else { return self.remove(socket).map(|()| (None, None)) };
         self.is_absent = false;
@@ -165,7 +171,9 @@ impl VxlanDevice {
         }
         // Some machines disable IPv6 for all interfaces, and the kernel then refuses the entries of
         // IPv6 addresses. Ignore errors, because a network without IPv6 does not need this.
-        let _ = enable_ipv6(&self.name);
+        if may_differ || damage.is_some() {
+            let _ = enable_ipv6(&self.name);
+        }
         if bridge != 0 && (damage.is_some() || !link.up) {
             socket.request(&device::without_learning(link.index))?;
         }

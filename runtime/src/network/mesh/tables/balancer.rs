@@ -74,7 +74,10 @@ pub(crate) fn set(content: &mut TableContent, address: IpAddr, backends: Option<
     let mut values: Vec<_> = usable.map(|backend| octets(*backend)).collect();
     values.sort_unstable();
     let old = content.list(Set::Backends(version), &key);
-    let has_stale_flows = old.is_empty() || old.iter().any(|value| values.binary_search(value).is_err());
+    // The table refuses all packets for an address without backends, so such an address has no flows.
+    let was_refused = content.elements.get(&Set::Virtual(version, 0)).is_some_and(|set| set.contains_key(&key));
+    let has_stale_flows =
+        (old.is_empty() && !was_refused) || old.iter().any(|value| values.binary_search(value).is_err());
     let count = u32::try_from(values.len()).unwrap_or(u32::MAX);
     let old_count = content.put_list(Set::Backends(version), &key, values);
     content.include(Set::Virtual(version, old_count), key.clone(), false);
