@@ -261,7 +261,7 @@ fn interrupted_leave_does_not_start_a_task_again() {
     effects.extend(restarted.receive(NOW, page(1, &[task(1, 1)], true)));
     let done = settle(&mut restarted, effects);
     assert!(!done.contains(&WorkerEffect::Start(TaskId::new(1))), "{done:?}");
-    assert_eq!(state(&restarted, 1), Some(TaskState::Failed));
+    assert_eq!(state(&restarted, 1), Some(TaskState::Shutdown));
 }
 
 #[test]
