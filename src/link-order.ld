@@ -30,7 +30,7 @@ SECTIONS {
 *.skep.*(
  .text._ZN111*
  .text._ZN3std2r*
- .text._ZN3std3*
+ .text._ZN3std3sys9*
  .text._ZN4skep3s*
  .text._ZN4skep4*
  .text._ZN73_$LT$skep..s*
@@ -224,6 +224,7 @@ SECTIONS {
  .text._ZN12clap_builder4util9*
  .text._ZN12clap_builder6output5usage5Usage23*
  .text._ZN12clap_builder6parser1*
+ .text._ZN12clap_builder6parser5*
  .text._ZN12clap_builder6parser6parser6Parser12*
  .text._ZN12clap_builder6parser6parser6Parser15p*
  .text._ZN12clap_builder6parser6parser6Parser15r*
@@ -231,6 +232,8 @@ SECTIONS {
  .text._ZN12clap_builder6parser6parser6Parser19*
  .text._ZN12clap_builder6parser6parser6Parser5*
  .text._ZN12clap_builder6parser6parser6Parser7*
+ .text._ZN12clap_builder6parser7matches11arg_matches10ArgMatches11c*
+ .text._ZN12clap_builder6parser7matches11arg_matches10ArgMatches15*
  .text._ZN12clap_builder6parser7matches11m*
  .text._ZN12clap_builder6parser9*
  .text._ZN12clap_builder7builder3arg3Arg19*
@@ -364,7 +367,7 @@ SECTIONS {
 )
 *.skep.*(
  .text._ZN101_$LT$a*
- .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
+ .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4f*
  .text._ZN103_$LT$alloc..vec..into_iter..IntoIter$LT$T$C$A$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
  .text._ZN106_$LT$core..iter..adapters..f*
  .text._ZN115_$LT$core..iter..adapters..filter_map..FilterMap$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$9*
@@ -399,13 +402,10 @@ SECTIONS {
  .text._ZN4core3ptr42drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr46drop_in_place$LT$h2*
- .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr49drop_in_place$LT$h*
  .text._ZN4core3ptr51drop_in_place$LT$c*
- .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr52drop_in_place$LT$c*
  .text._ZN4core3ptr52drop_in_place$LT$hyper..b*
- .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr59drop_in_place$LT$c*
  .text._ZN4core3ptr60drop_in_place$LT$c*
  .text._ZN4core3ptr634*
@@ -418,14 +418,12 @@ SECTIONS {
  .text._ZN4core3ptr99drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3str21_$LT$impl$u20$str$GT$12*
  .text._ZN4core3str7*
- .text._ZN4core5error5Error5*
  .text._ZN4http10extensions10Extensions6r*
  .text._ZN4http6header3map15*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$11try_i*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$15*
  .text._ZN4skep3cli4args3*
  .text._ZN4skep3cli4m*
- .text._ZN4skep3cli6misuse1*
  .text._ZN4skep3cli8*
  .text._ZN4sl*
  .text._ZN5alloc11collections5btree3map25BTreeMap$LT$K$C$V$C$A$GT$6*
@@ -433,6 +431,7 @@ SECTIONS {
  .text._ZN5alloc3str2*
  .text._ZN5alloc3vec16in_place_collect10*
  .text._ZN5bytes5*
+ .text._ZN5prost7message7Message6d*
  .text._ZN5prost8encoding6*
  .text._ZN5prost8encoding93*
  .text._ZN5prost8encoding9btree_map1*
@@ -442,21 +441,24 @@ SECTIONS {
  .text._ZN69_$LT$skep_proto..pb..R*
  .text._ZN70_$LT$alloc..v*
  .text._ZN71_$LT$skep.*
+ .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$15*
  .text._ZN73_$LT$skep.*
  .text._ZN74_$LT$skep..u*
  .text._ZN75_$LT$$*
  .text._ZN75_$LT$skep..cli..l*
  .text._ZN76_$LT$skep..cli..l*
  .text._ZN77_$LT$b*
- .text._ZN77_$LT$skep.*
+ .text._ZN77_$LT$skep..cli..s*
  .text._ZN79_$LT$a*
  .text._ZN79_$LT$skep..cli..v*
  .text._ZN7tracing4*
  .text._ZN80_$LT$skep.*
  .text._ZN82_$LT$skep..cli..i*
  .text._ZN83_$LT$skep..cli..a*
- .text._ZN83_$LT$tonic_prost..codec..ProstD*
+ .text._ZN83_$LT$skep..cli..c*
+ .text._ZN83_$LT$tonic_prost..codec..ProstDecoder$LT$U$GT$$u20$as$u20$tonic..codec..Decoder$GT$1*
  .text._ZN84_$LT$skep..cli..c*
+ .text._ZN84_$LT$skep..cli..o*
  .text._ZN84_$LT$skep..cli..sy*
  .text._ZN85_$LT$skep..cli..c*
  .text._ZN86_$LT$skep..cli..c*
@@ -467,12 +469,14 @@ SECTIONS {
  .text._ZN90_$LT$skep..cli..c*
  .text._ZN90_$LT$skep..cli..image..c*
  .text._ZN91_$LT$h2*
- .text._ZN92_$LT$hyper..proto..h2..P*
+ .text._ZN91_$LT$skep..cli..o*
+ .text._ZN92_$LT$hyper.*
  .text._ZN93_$LT$ht*
- .text._ZN93_$LT$skep..cli..c*
+ .text._ZN93_$LT$skep..cli..con*
  .text._ZN93_$LT$skep..cli..o*
  .text._ZN94_$LT$alloc..collections..v*
  .text._ZN94_$LT$skep..cli..o*
+ .text._ZN97_$LT$a*
  .text._ZN98_$LT$a*
  .text._ZN99*
  .text._ZN9hashbrown3map28HashMap$LT$K$C$V$C$S$C$A$GT$6i*
@@ -522,6 +526,7 @@ SECTIONS {
  .text._ZN5tokio7process3imp1*
  .text._ZN5tokio7runtime2*
  .text._ZN5tokio7runtime4park1*
+ .text._ZN5tokio7runtime4park4*
  .text._ZN5tokio7runtime4park5Inner4*
  .text._ZN5tokio7runtime4park5Inner6*
  .text._ZN5tokio7runtime4park5c*
@@ -708,8 +713,8 @@ SECTIONS {
  .text._ZN*
 )
 *.parking_lot.*(
- .text.unlikely._ZN11parking_lot1*
- .text.unlikely._ZN11parking_lot9*
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock14*
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
  .text.unlikely._ZN3*
 )
 *.parking_lot_core.*(
@@ -993,31 +998,30 @@ SECTIONS {
  .text._ZN10serde_json3*
  .text._ZN10skep_proto2pb12i*
  .text._ZN10skep_proto3*
- .text._ZN10t*
- .text._ZN110*
+ .text._ZN10tokio_util4u*
+ .text._ZN10tokio_util5*
+ .text._ZN110_$LT$f*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$12c*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$13*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$14*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$17*
- .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5*
- .text._ZN113_$LT$tracing_subscriber..layer..layered..Layered$LT$L$C$S$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$2*
+ .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5ev*
  .text._ZN115*
  .text._ZN116*
  .text._ZN117*
- .text._ZN119_$LT$tok*
+ .text._ZN119*
  .text._ZN11skep_engine5*
  .text._ZN11skep_engine9container3run4*
  .text._ZN120*
  .text._ZN122_$LT$f*
- .text._ZN124_$LT$t*
+ .text._ZN124_$LT$tracing_subscriber..fmt..fmt_layer..Layer$LT$S$C$N$C$E$C$W$GT$$u20$as$u20$tracing_subscriber..layer..Layer$LT$S$GT$$GT$8on_ev*
  .text._ZN12futures_util6stream1*
- .text._ZN12skep_manager3net17*
+ .text._ZN12skep_manager3net1*
  .text._ZN12skep_manager3run7manager7Manager1*
  .text._ZN12skep_manager3run7manager7Manager5*
  .text._ZN12skep_manager4raft3run4Raft5*
  .text._ZN12skep_manager5*
  .text._ZN12skep_manager7forward7service16*
- .text._ZN12skep_manager7forward7service9*
  .text._ZN12skep_r*
  .text._ZN12tokio_rustls6co*
  .text._ZN12tokio_rustls6s*
@@ -1033,13 +1037,11 @@ SECTIONS {
  .text._ZN18tracing_subscriber5*
  .text._ZN18tracing_subscriber6filter3env7*
  .text._ZN18tracing_subscriber6filter3env9EnvFilter12*
- .text._ZN18tracing_subscriber6filter3env9EnvFilter3*
- .text._ZN247_$LT$$LT$skep_*
+ .text._ZN24*
  .text._ZN257_$LT$$LT$skep_proto..pb..local_server..LocalServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..SwarmI*
  .text._ZN264*
  .text._ZN2h25codec12*
  .text._ZN2h25proto10connection22DynConnection$LT$B$GT$19*
- .text._ZN2h25proto7g*
  .text._ZN2h25proto7streams10prioritize10Prioritize13*
  .text._ZN2h25proto7streams4send4Send13*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$12*
@@ -1047,9 +1049,9 @@ SECTIONS {
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$13*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$3*
  .text._ZN2h25proto8*
- .text._ZN2h25proto9*
  .text._ZN2h26*
  .text._ZN36*
+ .text._ZN3std2os4unix3net4*
  .text._ZN3std6*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$6*
  .text._ZN4core3o*
@@ -1059,7 +1061,6 @@ SECTIONS {
  .text._ZN4core3ptr109drop_in_place$LT$skep_m*
  .text._ZN4core3ptr110drop_in_place$LT$skep_e*
  .text._ZN4core3ptr112drop_in_place$LT$skep_manager..net..r*
- .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..Vec$LT$h*
  .text._ZN4core3ptr115drop_in_place$LT$core..option..Option$LT$s*
  .text._ZN4core3ptr115drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr119drop_in_place$LT$h*
@@ -1082,6 +1083,7 @@ SECTIONS {
  .text._ZN4core3ptr154drop_in_place$LT$h*
  .text._ZN4core3ptr154drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr154drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr156drop_in_place$LT$a*
  .text._ZN4core3ptr159drop_in_place$LT$$*
  .text._ZN4core3ptr161drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$$u*
@@ -1090,7 +1092,7 @@ SECTIONS {
  .text._ZN4core3ptr167drop_in_place$LT$t*
  .text._ZN4core3ptr168drop_in_place$LT$skep.*
  .text._ZN4core3ptr170drop_in_place$LT$s*
- .text._ZN4core3ptr173drop_in_place$LT$t*
+ .text._ZN4core3ptr173drop_in_place$LT$to*
  .text._ZN4core3ptr177drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr180drop_in_place$LT$skep_manager..net..run..L*
  .text._ZN4core3ptr181drop_in_place$LT$skep.*
@@ -1107,9 +1109,8 @@ SECTIONS {
  .text._ZN4core3ptr220drop_in_place$LT$tokio..runtime..task..core..Stage$LT$t*
  .text._ZN4core3ptr222drop_in_place$LT$h*
  .text._ZN4core3ptr228drop_in_place$LT$$LT$f*
- .text._ZN4core3ptr228drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr230drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
- .text._ZN4core3ptr231drop_in_place$LT$skep.*
+ .text._ZN4core3ptr231drop_in_place$LT$s*
  .text._ZN4core3ptr232drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$skep..d*
  .text._ZN4core3ptr232drop_in_place$LT$h*
  .text._ZN4core3ptr235drop_in_place$LT$s*
@@ -1129,6 +1130,7 @@ SECTIONS {
  .text._ZN4core3ptr298drop_in_place$LT$$*
  .text._ZN4core3ptr299drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$t*
  .text._ZN4core3ptr300drop_in_place$LT$h*
+ .text._ZN4core3ptr303drop_in_place$LT$a*
  .text._ZN4core3ptr311drop_in_place$LT$a*
  .text._ZN4core3ptr312drop_in_place$LT$tok*
  .text._ZN4core3ptr325*
@@ -1153,20 +1155,22 @@ SECTIONS {
  .text._ZN4core3ptr42drop_in_place$LT$h2*
  .text._ZN4core3ptr42drop_in_place$LT$t*
  .text._ZN4core3ptr430*
- .text._ZN4core3ptr432*
  .text._ZN4core3ptr436drop_in_place$LT$a*
+ .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr497*
  .text._ZN4core3ptr50drop_in_place$LT$skep..d*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
+ .text._ZN4core3ptr51drop_in_place$LT$skep..cli..p*
+ .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr52drop_in_place$LT$skep_e*
  .text._ZN4core3ptr530*
+ .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr55drop_in_place$LT$skep_manager..net..run..A*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
  .text._ZN4core3ptr56drop_in_place$LT$skep_manager..ra*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..c*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..n*
- .text._ZN4core3ptr579*
  .text._ZN4core3ptr57drop_in_place$LT$h*
  .text._ZN4core3ptr57drop_in_place$LT$t*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..c*
@@ -1177,7 +1181,6 @@ SECTIONS {
  .text._ZN4core3ptr62drop_in_place$LT$skep..d*
  .text._ZN4core3ptr63drop_in_place$LT$skep..daemon..service..i*
  .text._ZN4core3ptr63drop_in_place$LT$skep_agent..e*
- .text._ZN4core3ptr66drop_in_place$LT$tr*
  .text._ZN4core3ptr67drop_in_place$LT$skep_a*
  .text._ZN4core3ptr70drop_in_place$LT$core..option..Option$LT$t*
  .text._ZN4core3ptr710*
@@ -1185,7 +1188,6 @@ SECTIONS {
  .text._ZN4core3ptr71drop_in_place$LT$skep_m*
  .text._ZN4core3ptr72drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
- .text._ZN4core3ptr74drop_in_place$LT$$*
  .text._ZN4core3ptr74drop_in_place$LT$tr*
  .text._ZN4core3ptr750*
  .text._ZN4core3ptr80drop_in_place$LT$core..option..Option$LT$h*
@@ -1223,8 +1225,6 @@ SECTIONS {
  .text._ZN4skep6daemon10membership10Membership1*
  .text._ZN4skep6daemon10membership10Membership8*
  .text._ZN4skep6daemon10membership11*
- .text._ZN4skep6daemon10membership12pending_join4*
- .text._ZN4skep6daemon10membership12pending_join6*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore4*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore6*
  .text._ZN4skep6daemon10membership4join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$16*
@@ -1246,37 +1246,39 @@ SECTIONS {
  .text._ZN4skep6daemon4d*
  .text._ZN4skep6daemon4gate4Gate3*
  .text._ZN4skep6daemon6docker10serve_unix28_$u7b$$u7b$closure$u7d$$u7d$1*
- .text._ZN4skep6daemon6docker15D*
+ .text._ZN4skep6daemon6docker15*
  .text._ZN4skep6daemon6docker16*
  .text._ZN4skep6daemon6docker9guest_api1*
- .text._ZN4skep6daemon7address5*
  .text._ZN4skep6daemon7address6l*
  .text._ZN4skep6daemon7address9*
  .text._ZN4skep6daemon7o*
  .text._ZN4skep6daemon7service5i*
- .text._ZN4skep6daemon7service5swarm1*
+ .text._ZN4skep6daemon7service5swarm4*
  .text._ZN4skep6daemon7service5swarm5*
  .text._ZN4skep6daemon7service5swarm9d*
  .text._ZN4skep6daemon7t*
  .text._ZN4skep6daemon8deadline13with_deadline1*
+ .text._ZN4skep9*
  .text._ZN50_$LT$$R*
  .text._ZN5alloc11collections5btree3*
  .text._ZN5alloc11collections5btree6*
- .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$1*
+ .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$16*
  .text._ZN5alloc4*
  .text._ZN5hyper5proto2h26s*
+ .text._ZN5prost7*
  .text._ZN5prost8encoding1*
  .text._ZN5prost8encoding5bytes5*
  .text._ZN5tokio3net3tcp8listener11TcpListener6*
  .text._ZN5tokio4*
  .text._ZN5tokio6*
- .text._ZN5tokio7runtime2io1*
+ .text._ZN5tokio7runtime2*
  .text._ZN5tokio7runtime4*
+ .text._ZN5tokio7runtime8*
  .text._ZN5tokio7runtime9scheduler12*
  .text._ZN5tonic4*
  .text._ZN5tonic5codec6decode18Streaming$LT$T$GT$3*
  .text._ZN5tonic6s*
- .text._ZN5tonic8response17Response$LT$T$GT$9*
+ .text._ZN5tonic8*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$11e*
  .text._ZN66_$LT$alloc..b*
@@ -1306,7 +1308,8 @@ SECTIONS {
  .text._ZN83_$LT$t*
  .text._ZN84_$LT$skep_manager..r*
  .text._ZN86_$LT$a*
- .text._ZN87*
+ .text._ZN87_$LT$c*
+ .text._ZN87_$LT$t*
  .text._ZN88_$LT$t*
  .text._ZN89_$LT$skep_e*
  .text._ZN89_$LT$skep_m*
@@ -1639,7 +1642,8 @@ SECTIONS {
  .text._ZN104_$LT$a*
  .text._ZN104_$LT$core..iter..s*
  .text._ZN105_$LT$s*
- .text._ZN106_$LT$core..iter..adapters..G*
+ .text._ZN106_$LT$c*
+ .text._ZN108_$LT$a*
  .text._ZN108_$LT$t*
  .text._ZN10skep_proto2pb15*
  .text._ZN10skep_proto3*
@@ -1649,7 +1653,6 @@ SECTIONS {
  .text._ZN111_$LT$skep_manager..access..service..AccessService$u20$as$u20$skep_proto..pb..task_access_server..TaskAccess$GT$18liste*
  .text._ZN111_$LT$skep_manager..d*
  .text._ZN114*
- .text._ZN115*
  .text._ZN116_$LT$f*
  .text._ZN12skep_manager10autoscaler3*
  .text._ZN12skep_manager10autoscaler4plan10Autoscaler8*
@@ -1659,7 +1662,10 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher11assignments15SentAssignments1*
  .text._ZN12skep_manager10dispatcher11assignments15SentAssignments6*
  .text._ZN12skep_manager10dispatcher11assignments15SentAssignments7*
- .text._ZN12skep_manager10dispatcher12*
+ .text._ZN12skep_manager10dispatcher12node_monitor11NodeMonitor1*
+ .text._ZN12skep_manager10dispatcher12node_monitor11NodeMonitor3*
+ .text._ZN12skep_manager10dispatcher12node_monitor11NodeMonitor5*
+ .text._ZN12skep_manager10dispatcher12node_monitor11r*
  .text._ZN12skep_manager10dispatcher13session_queue12SessionQueue13*
  .text._ZN12skep_manager10dispatcher13session_queue12SessionQueue3*
  .text._ZN12skep_manager10dispatcher3*
@@ -1679,19 +1685,19 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher8s*
  .text._ZN12skep_manager10dispatcher9*
  .text._ZN12skep_manager10membership11*
+ .text._ZN12skep_manager10membership13*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule3*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule7*
  .text._ZN12skep_manager10membership3*
  .text._ZN12skep_manager10membership4plan4*
  .text._ZN12skep_manager10rate_limit18RateLimit$LT$K$GT$4*
- .text._ZN12skep_manager12orchestrator10w*
+ .text._ZN12skep_manager12orchestrator10work_queue9WorkQueue1*
  .text._ZN12skep_manager12orchestrator3r*
  .text._ZN12skep_manager12orchestrator6reaper1*
  .text._ZN12skep_manager12orchestrator7planner1*
  .text._ZN12skep_manager12orchestrator7planner5*
  .text._ZN12skep_manager12orchestrator7planner7Planner11*
  .text._ZN12skep_manager12orchestrator7planner7Planner15*
- .text._ZN12skep_manager12orchestrator7planner7Planner3*
  .text._ZN12skep_manager12orchestrator7planner7Planner9*
  .text._ZN12skep_manager2ca11certificate12*
  .text._ZN12skep_manager2ca11certificate9*
@@ -1699,13 +1705,13 @@ SECTIONS {
  .text._ZN12skep_manager2ca5token6*
  .text._ZN12skep_manager3api5stack3*
  .text._ZN12skep_manager3api5stack7advance9*
- .text._ZN12skep_manager3api5stack8progress17*
  .text._ZN12skep_manager3api7service7control14ControlService3*
  .text._ZN12skep_manager3net15handshake_limit14HandshakeLimit5*
  .text._ZN12skep_manager3net3*
  .text._ZN12skep_manager3run14manager_client5*
  .text._ZN12skep_manager3run6server10log_reader1*
  .text._ZN12skep_manager3run7*
+ .text._ZN12skep_manager3sys9S*
  .text._ZN12skep_manager4logs6broker9LogBroker3*
  .text._ZN12skep_manager4logs7service112_$LT$impl$u20$skep_proto..pb..log_broker_server..LogBroker$u20$for$u20$skep_manager..logs..broker..LogBroker$GT$6*
  .text._ZN12skep_manager4raft3l*
@@ -1775,7 +1781,8 @@ SECTIONS {
  .text._ZN12skep_manager9allocator3*
  .text._ZN12skep_manager9allocator4plan1*
  .text._ZN12skep_manager9scheduler3*
- .text._ZN12skep_manager9scheduler4*
+ .text._ZN12skep_manager9scheduler4plan4*
+ .text._ZN12skep_manager9scheduler4plan9*
  .text._ZN12tokio_s*
  .text._ZN135*
  .text._ZN141*
@@ -1793,7 +1800,7 @@ SECTIONS {
  .text._ZN4core3ptr104drop_in_place$LT$alloc..collections..btree..map..BTreeMap$LT$skep_proto..model..id..NodeId$C$i*
  .text._ZN4core3ptr104drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr105drop_in_place$LT$skep_manager..d*
- .text._ZN4core3ptr107*
+ .text._ZN4core3ptr107drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr108drop_in_place$LT$s*
  .text._ZN4core3ptr109drop_in_place$LT$a*
  .text._ZN4core3ptr1107*
@@ -1814,6 +1821,7 @@ SECTIONS {
  .text._ZN4core3ptr203*
  .text._ZN4core3ptr212*
  .text._ZN4core3ptr215drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..B*
+ .text._ZN4core3ptr217drop_in_place$LT$$LP$s*
  .text._ZN4core3ptr217drop_in_place$LT$$u*
  .text._ZN4core3ptr222drop_in_place$LT$tok*
  .text._ZN4core3ptr227drop_in_place$LT$$*
@@ -1863,14 +1871,11 @@ SECTIONS {
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr62drop_in_place$LT$x*
  .text._ZN4core3ptr634*
- .text._ZN4core3ptr63drop_in_place$LT$skep_manager..sc*
  .text._ZN4core3ptr65drop_in_place$LT$$*
- .text._ZN4core3ptr65drop_in_place$LT$skep_manager..sc*
  .text._ZN4core3ptr66drop_in_place$LT$skep_manager..dispatcher..b*
  .text._ZN4core3ptr68drop_in_place$LT$$*
  .text._ZN4core3ptr68drop_in_place$LT$skep_manager..d*
  .text._ZN4core3ptr70drop_in_place$LT$c*
- .text._ZN4core3ptr70drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr71drop_in_place$LT$skep_manager..raft..n*
  .text._ZN4core3ptr71drop_in_place$LT$z*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
@@ -1885,6 +1890,7 @@ SECTIONS {
  .text._ZN4core3ptr87drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr88drop_in_place$LT$skep_manager..al*
  .text._ZN4core3ptr88drop_in_place$LT$skep_manager..au*
+ .text._ZN4core3ptr88drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr89drop_in_place$LT$alloc..vec..into_iter..IntoIter$LT$s*
  .text._ZN4core3ptr89drop_in_place$LT$c*
  .text._ZN4core3ptr90drop_in_place$LT$alloc..v*
@@ -2025,8 +2031,8 @@ SECTIONS {
  .text._ZN12skep_runtime4disk6remove11*
  .text._ZN12skep_runtime4disk6remove6*
  .text._ZN12skep_runtime5image3run12commit_layer61_$LT$impl$u20$skep_runtime..image..run..store..ImageStore$GT$11*
+ .text._ZN12skep_runtime5image3run5store10ImageStore1*
  .text._ZN12skep_runtime5image3run5store10ImageStore4*
- .text._ZN12skep_runtime5image3run5store10ImageStore6*
  .text._ZN12skep_runtime5image3run5store11*
  .text._ZN12skep_runtime5image3run5store5*
  .text._ZN12skep_runtime5image3run5store8*
@@ -2376,7 +2382,6 @@ SECTIONS {
  .text._ZN7tracing1*
 )
 *.tracing_core.*(
- .text._ZN12tracing_core1*
  .text._ZN12tracing_core5e*
  .text._ZN12tracing_core8*
  .text._ZN5*
@@ -2502,9 +2507,6 @@ SECTIONS {
 *.clap_builder.*(
  .text._ZN102*
  .text._ZN12clap_builder4util5*
- .text._ZN12clap_builder6parser5*
- .text._ZN12clap_builder6parser7matches11arg_matches10ArgMatches11c*
- .text._ZN12clap_builder6parser7matches11arg_matches10ArgMatches15*
  .text._ZN12clap_builder7builder7command7Command10*
  .text._ZN79*
 )
@@ -2576,7 +2578,8 @@ SECTIONS {
  .text._ZN100_$LT$$*
  .text._ZN100_$LT$h*
  .text._ZN100_$LT$skep..cli..container..l*
- .text._ZN100_$LT$skep..cli..s*
+ .text._ZN100_$LT$skep..cli..service..c*
+ .text._ZN100_$LT$skep..cli..service..re*
  .text._ZN101*
  .text._ZN102_$LT$h*
  .text._ZN102_$LT$skep..cli..c*
@@ -2593,20 +2596,22 @@ SECTIONS {
  .text._ZN106_$LT$s*
  .text._ZN109_$LT$a*
  .text._ZN10serde_c*
- .text._ZN10serde_json2*
- .text._ZN10serde_json5value2de82*
+ .text._ZN10serde_json2de10from_s*
+ .text._ZN10serde_json2de21Deserializer$LT$R$GT$12*
+ .text._ZN10serde_json2de21Deserializer$LT$R$GT$13*
+ .text._ZN10serde_json2de21Deserializer$LT$R$GT$7*
+ .text._ZN10serde_json5value2de8*
  .text._ZN10serde_json5value8*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$10swarm_i*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$11*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$4*
- .text._ZN10skep_proto2pb12s*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$10l*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$11get_s*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$13*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$14c*
  .text._ZN10skep_proto5*
  .text._ZN112*
- .text._ZN121*
+ .text._ZN121_$LT$h*
  .text._ZN125*
  .text._ZN12futures_util6future6future9*
  .text._ZN130*
@@ -2614,7 +2619,8 @@ SECTIONS {
  .text._ZN137_$LT$alloc..v*
  .text._ZN14*
  .text._ZN15*
- .text._ZN28*
+ .text._ZN182*
+ .text._ZN20*
  .text._ZN2h25c*
  .text._ZN2h25proto1*
  .text._ZN2h25proto7streams5store1*
@@ -2625,7 +2631,6 @@ SECTIONS {
  .text._ZN2h25s*
  .text._ZN3std2io19*
  .text._ZN3std2io5impls70*
- .text._ZN3std2o*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$8*
  .text._ZN4core3ptr104drop_in_place$LT$h*
  .text._ZN4core3ptr106drop_in_place$LT$core..o*
@@ -2639,6 +2644,7 @@ SECTIONS {
  .text._ZN4core3ptr127drop_in_place$LT$s*
  .text._ZN4core3ptr134drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_p*
  .text._ZN4core3ptr136drop_in_place$LT$h*
+ .text._ZN4core3ptr137drop_in_place$LT$h*
  .text._ZN4core3ptr138drop_in_place$LT$h*
  .text._ZN4core3ptr161drop_in_place$LT$c*
  .text._ZN4core3ptr166drop_in_place$LT$hy*
@@ -2685,10 +2691,10 @@ SECTIONS {
  .text._ZN4core3ptr315drop_in_place$LT$t*
  .text._ZN4core3ptr319drop_in_place$LT$$*
  .text._ZN4core3ptr322drop_in_place$LT$ton*
- .text._ZN4core3ptr324drop_in_place$LT$t*
- .text._ZN4core3ptr330drop_in_place$LT$c*
+ .text._ZN4core3ptr324drop_in_place$LT$ton*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
+ .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..Re*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr342drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..R*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..cl*
@@ -2714,7 +2720,6 @@ SECTIONS {
  .text._ZN4core3ptr41drop_in_place$LT$s*
  .text._ZN4core3ptr423*
  .text._ZN4core3ptr431drop_in_place$LT$h*
- .text._ZN4core3ptr440drop_in_place$LT$h*
  .text._ZN4core3ptr449drop_in_place$LT$h*
  .text._ZN4core3ptr44drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr456*
@@ -2740,6 +2745,7 @@ SECTIONS {
  .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..SwarmI*
+ .text._ZN4core3ptr54drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr55drop_in_place$LT$skep..cli..f*
  .text._ZN4core3ptr55drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr56drop_in_place$LT$skep..cli..image..lo*
@@ -2759,7 +2765,9 @@ SECTIONS {
  .text._ZN4core3ptr66drop_in_place$LT$t*
  .text._ZN4core3ptr67drop_in_place$LT$skep..cli..container..cr*
  .text._ZN4core3ptr67drop_in_place$LT$skep..cli..s*
+ .text._ZN4core3ptr68drop_in_place$LT$c*
  .text._ZN4core3ptr68drop_in_place$LT$skep..cli..container..cr*
+ .text._ZN4core3ptr69drop_in_place$LT$c*
  .text._ZN4core3ptr69drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr70drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr70drop_in_place$LT$skep..cli..i*
@@ -2798,6 +2806,7 @@ SECTIONS {
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..service..l*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..w*
+ .text._ZN4core3ptr84drop_in_place$LT$alloc..vec..Vec$LT$skep.*
  .text._ZN4core3ptr84drop_in_place$LT$h*
  .text._ZN4core3ptr84drop_in_place$LT$skep..cli..container..command..a*
  .text._ZN4core3ptr85drop_in_place$LT$alloc..vec..i*
@@ -2829,14 +2838,16 @@ SECTIONS {
  .text._ZN4skep3cli11convergence17*
  .text._ZN4skep3cli11convergence5*
  .text._ZN4skep3cli4a*
- .text._ZN4skep3cli4i*
- .text._ZN4skep3cli4l*
+ .text._ZN4skep3cli4info3*
+ .text._ZN4skep3cli4info4*
+ .text._ZN4skep3cli4info8*
+ .text._ZN4skep3cli4list7*
+ .text._ZN4skep3cli4list9*
  .text._ZN4skep3cli4node4l*
  .text._ZN4skep3cli4node7c*
  .text._ZN4skep3cli4w*
  .text._ZN4skep3cli5e*
- .text._ZN4skep3cli5flags3env3*
- .text._ZN4skep3cli5flags3env9*
+ .text._ZN4skep3cli5flags3*
  .text._ZN4skep3cli5flags6labels6*
  .text._ZN4skep3cli5image4list10*
  .text._ZN4skep3cli5image4load6*
@@ -2851,6 +2862,7 @@ SECTIONS {
  .text._ZN4skep3cli6docker6c*
  .text._ZN4skep3cli6docker6o*
  .text._ZN4skep3cli6docker7*
+ .text._ZN4skep3cli6docker8terminal4*
  .text._ZN4skep3cli6format5table4*
  .text._ZN4skep3cli6format5table7listing4*
  .text._ZN4skep3cli6format5table7listing6*
@@ -2867,20 +2879,24 @@ SECTIONS {
  .text._ZN4skep3cli6format8template5value7*
  .text._ZN4skep3cli6output5*
  .text._ZN4skep3cli7c*
+ .text._ZN4skep3cli7o*
  .text._ZN4skep3cli7service12option_lists11OptionL*
  .text._ZN4skep3cli7service12option_lists4*
+ .text._ZN4skep3cli7service15*
  .text._ZN4skep3cli7service4li*
  .text._ZN4skep3cli7service5*
  .text._ZN4skep3cli7service6c*
  .text._ZN4skep3cli7service6pretty4c*
  .text._ZN4skep3cli7service7c*
  .text._ZN4skep3cli7service7network19ServiceNetworkF*
+ .text._ZN4skep3cli7service7o*
  .text._ZN4skep3cli7service8re*
  .text._ZN4skep3cli7service8s*
  .text._ZN4skep3cli7service9placement14PlacementL*
  .text._ZN4skep3cli9container3run1*
  .text._ZN4skep3cli9container3run7e*
  .text._ZN4skep3cli9container4lis*
+ .text._ZN4skep3cli9container5p*
  .text._ZN4skep3cli9container6create3run4b*
  .text._ZN4skep3cli9container6create3run6*
  .text._ZN4skep3cli9container6create4*
@@ -2895,23 +2911,23 @@ SECTIONS {
  .text._ZN5alloc5s*
  .text._ZN5hyper5proto2h12*
  .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$12*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$14poll_read_b*
+ .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$14*
  .text._ZN5hyper5proto2h14conn5*
- .text._ZN5hyper5proto2h16d*
  .text._ZN5hyper5proto2h16encode7Encoder14*
  .text._ZN5hyper5proto2h18dispatch32Dispatcher$LT$D$C$Bs$C$I$C$T$GT$10i*
  .text._ZN5hyper5proto2h18dispatch32Dispatcher$LT$D$C$Bs$C$I$C$T$GT$10poll_w*
  .text._ZN5hyper5proto2h2*
  .text._ZN5hyper5proto4*
  .text._ZN5hyper6c*
- .text._ZN5prost8encoding5bytes6*
  .text._ZN5prost8encoding7*
+ .text._ZN5prost8encoding8*
  .text._ZN5tokio2*
  .text._ZN5tokio3net4*
  .text._ZN5tokio7runtime9scheduler14current_thread6*
  .text._ZN5ton*
  .text._ZN5tower6*
  .text._ZN61*
+ .text._ZN63_$LT$s*
  .text._ZN65_$LT$skep_proto..pb..I*
  .text._ZN65_$LT$skep_proto..pb..T*
  .text._ZN66_$LT$skep_proto..pb..S*
@@ -2934,47 +2950,46 @@ SECTIONS {
  .text._ZN74_$LT$b*
  .text._ZN74_$LT$skep.*
  .text._ZN75_$LT$F*
- .text._ZN75_$LT$a*
+ .text._ZN75_$LT$an*
  .text._ZN75_$LT$skep..cli..p*
  .text._ZN75_$LT$skep_proto..pb..S*
- .text._ZN76_$LT$skep..cli..s*
  .text._ZN77_$LT$h*
  .text._ZN77_$LT$skep_proto..pb..I*
  .text._ZN78_$LT$skep..cli..p*
  .text._ZN79_$LT$h*
  .text._ZN79_$LT$skep..cli..n*
  .text._ZN80_$LT$h*
- .text._ZN80_$LT$se*
+ .text._ZN80_$LT$serde_json..de..M*
+ .text._ZN80_$LT$serde_json..de..SeqAccess$LT$R$GT$$u20$as$u20$serde_core..de..SeqAccess$GT$17next_element_seed16*
  .text._ZN81_$LT$skep..cli..f*
  .text._ZN82_$LT$f*
  .text._ZN82_$LT$h*
  .text._ZN82_$LT$skep..cli..c*
- .text._ZN82_$LT$skep..cli..sw*
  .text._ZN82_$LT$t*
- .text._ZN83_$LT$skep.*
+ .text._ZN83*
  .text._ZN84_$LT$h*
  .text._ZN84_$LT$skep..cli..service..s*
  .text._ZN84_$LT$skep..cli..service..t*
  .text._ZN84_$LT$t*
  .text._ZN85_$LT$h*
- .text._ZN85_$LT$skep..cli..sw*
- .text._ZN86_$LT$c*
  .text._ZN86_$LT$skep..cli..se*
- .text._ZN86_$LT$skep..cli..swarm..t*
+ .text._ZN87*
  .text._ZN88_$LT$h*
  .text._ZN89_$LT$f*
  .text._ZN89_$LT$skep..cli..se*
- .text._ZN89_$LT$skep..cli..sw*
  .text._ZN90_$LT$s*
  .text._ZN91_$LT$h*
  .text._ZN91_$LT$se*
  .text._ZN91_$LT$skep..cli..f*
+ .text._ZN91_$LT$skep..cli..se*
  .text._ZN92_$LT$skep..cli..c*
  .text._ZN92_$LT$skep..cli..image..c*
  .text._ZN92_$LT$skep..cli..image..lo*
+ .text._ZN92_$LT$skep..cli..service..h*
  .text._ZN92_$LT$skep..cli..service..n*
  .text._ZN92_$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN92_$LT$skep..cli..service..placement..PlacementL*
+ .text._ZN92_$LT$skep..cli..service..r*
  .text._ZN92_$LT$skep..cli..service..s*
  .text._ZN93_$LT$h*
  .text._ZN93_$LT$skep..cli..no*
@@ -2982,8 +2997,11 @@ SECTIONS {
  .text._ZN94_$LT$skep..cli..n*
  .text._ZN94_$LT$skep..cli..service..t*
  .text._ZN94_$LT$tokio..i*
- .text._ZN94_$LT$tokio_s*
- .text._ZN95*
+ .text._ZN95_$LT$a*
+ .text._ZN95_$LT$h*
+ .text._ZN95_$LT$skep..cli..c*
+ .text._ZN95_$LT$skep..cli..service..h*
+ .text._ZN95_$LT$skep..cli..service..network..ServiceNetworkF*
  .text._ZN96_$LT$skep..cli..c*
  .text._ZN96_$LT$skep..cli..image..c*
  .text._ZN96_$LT$skep..cli..s*
@@ -2993,6 +3011,7 @@ SECTIONS {
  .text._ZN98_$LT$c*
  .text._ZN98_$LT$h*
  .text._ZN98_$LT$skep..cli..c*
+ .text._ZN98_$LT$tow*
  .text._ZN9hashbrown3r*
  .text.unlikely._ZN6anyhow5error3*
  .text.unlikely._ZN6anyhow9*
@@ -3002,7 +3021,6 @@ SECTIONS {
  .text._ZN11skep_docker5model5swarm4node1*
  .text._ZN11skep_docker5model5swarm4task10*
  .text._ZN11skep_docker5model5swarm4task15d*
- .text._ZN11skep_docker5model5swarm5parts7*
  .text._ZN4core3ptr70drop_in_place$LT$a*
  .text._ZN5alloc7*
  .text._ZN65_$LT$skep_proto..pb..T*
@@ -3031,11 +3049,13 @@ SECTIONS {
  .text._ZN10skep_proto7convert4spec125*
  .text._ZN10skep_proto7convert4task120*
  .text._ZN10skep_proto7convert7rollout126*
+ .text._ZN10skep_proto7convert9container126*
  .text._ZN10skep_proto7convert9container134*
  .text._ZN10skep_proto7convert9placement126*
  .text._ZN120*
- .text._ZN3*
  .text._ZN4core3ptr46*
+ .text._ZN4core3ptr47*
+ .text._ZN4core3ptr51*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..s*
  .text._ZN4core3ptr60drop_in_place$LT$skep_proto..model..c*
  .text._ZN4core3ptr60drop_in_place$LT$skep_proto..model..p*
@@ -3047,13 +3067,10 @@ SECTIONS {
  .text._ZN4core3ptr82drop_in_place$LT$a*
  .text._ZN4core3ptr89*
  .text._ZN5alloc1*
- .text._ZN63_$LT$A*
- .text._ZN81_$LT$skep_proto..model..container..P*
- .text._ZN82_$LT$skep_proto..model..container..H*
- .text._ZN85*
- .text._ZN86_$LT$skep_proto..model..c*
+ .text._ZN5p*
+ .text._ZN79_$LT$skep_proto..model..c*
+ .text._ZN83_$LT$skep_proto..model..c*
  .text._ZN86_$LT$skep_proto..model..s*
- .text._ZN98*
 )
 *.tokio.*(
  .text._ZN4core3ptr104*
@@ -3071,7 +3088,6 @@ SECTIONS {
  .text._ZN4core3ptr74*
  .text._ZN4core3ptr76drop_in_place$LT$tokio..s*
  .text._ZN5tokio3net3tcp6st*
- .text._ZN5tokio7runtime4park4*
  .text._ZN5tokio7runtime6*
  .text._ZN5tokio7runtime8blocking4*
  .text._ZN5tokio7runtime9*
@@ -3090,6 +3106,9 @@ SECTIONS {
  .text._ZN5tokio7runtime4task7*
  .text._ZN5tonic6status4*
  .text._ZN5tonic9transport7channel8endpoint8Endpoint1*
+)
+*.tracing_core.*(
+ .text._ZN12tracing_core1*
 )
 /* busy daemon */
 *.axum.*(
@@ -3118,8 +3137,11 @@ SECTIONS {
 )
 *.hyper.*(
  .text._ZN3std3*
+ .text._ZN4core3ptr42*
  .text._ZN4core3ptr49*
  .text._ZN4core3ptr8*
+ .text._ZN5hyper5error5Error4*
+ .text._ZN5hyper5error5Error6*
  .text._ZN72*
  .text._ZN8*
 )
@@ -3144,6 +3166,8 @@ SECTIONS {
 *.parking_lot.*(
  .text._ZN1*
  .text._ZN3*
+ .text.unlikely._ZN11parking_lot7*
+ .text.unlikely._ZN11parking_lot9*
 )
 *.percent_encoding.*(
  .text._ZN16percent_encoding12*
@@ -3175,6 +3199,8 @@ SECTIONS {
  .text._ZN4core3ptr75drop_in_place$LT$rustls..s*
  .text._ZN4core3ptr82drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr93drop_in_place$LT$a*
+ .text._ZN6rustls12common_state11CommonState1*
+ .text._ZN78_$LT$rustls..e*
  .text._ZN87*
 )
 *.serde.*(
@@ -3191,14 +3217,14 @@ SECTIONS {
  .text.unlikely._ZN6*
 )
 *.skep.*(
- .text._ZN107_$LT$s*
+ .text._ZN107*
  .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10*
  .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
  .text._ZN10skep_agent3*
  .text._ZN11skep_d*
  .text._ZN12skep_manager3run7manager7Manager3*
  .text._ZN12skep_manager3run7manager7Manager8*
- .text._ZN12skep_manager4*
+ .text._ZN12skep_manager4raft3*
  .text._ZN12skep_manager7forward4*
  .text._ZN12skep_manager7forward7service10LeaderCall13*
  .text._ZN134*
@@ -3206,12 +3232,15 @@ SECTIONS {
  .text._ZN263*
  .text._ZN2h25f*
  .text._ZN2h25proto7streams10prioritize10Prioritize1*
+ .text._ZN2h25proto7streams5store5Store8*
  .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$17*
+ .text._ZN3std3*
  .text._ZN3std4sync6*
  .text._ZN4core3ptr110drop_in_place$LT$skep_d*
  .text._ZN4core3ptr111drop_in_place$LT$skep.*
  .text._ZN4core3ptr111drop_in_place$LT$tok*
  .text._ZN4core3ptr112drop_in_place$LT$skep_manager..n*
+ .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..Vec$LT$h*
  .text._ZN4core3ptr117drop_in_place$LT$core..o*
  .text._ZN4core3ptr118drop_in_place$LT$skep..daemon..r*
  .text._ZN4core3ptr120drop_in_place$LT$$*
@@ -3223,8 +3252,7 @@ SECTIONS {
  .text._ZN4core3ptr135drop_in_place$LT$tokio_*
  .text._ZN4core3ptr136drop_in_place$LT$skep_d*
  .text._ZN4core3ptr142drop_in_place$LT$s*
- .text._ZN4core3ptr143drop_in_place$LT$s*
- .text._ZN4core3ptr143drop_in_place$LT$t*
+ .text._ZN4core3ptr143*
  .text._ZN4core3ptr148drop_in_place$LT$h*
  .text._ZN4core3ptr149drop_in_place$LT$skep..daemon..membership..l*
  .text._ZN4core3ptr152drop_in_place$LT$skep_*
@@ -3234,11 +3262,13 @@ SECTIONS {
  .text._ZN4core3ptr155drop_in_place$LT$skep_engine..r*
  .text._ZN4core3ptr157drop_in_place$LT$skep..d*
  .text._ZN4core3ptr158drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr159drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr159drop_in_place$LT$t*
  .text._ZN4core3ptr160drop_in_place$LT$$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$..s*
  .text._ZN4core3ptr160drop_in_place$LT$skep.*
  .text._ZN4core3ptr162drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$c*
+ .text._ZN4core3ptr171drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr179drop_in_place$LT$skep_m*
@@ -3300,13 +3330,13 @@ SECTIONS {
  .text._ZN4core3ptr431*
  .text._ZN4core3ptr442drop_in_place$LT$a*
  .text._ZN4core3ptr446*
- .text._ZN4core3ptr44drop_in_place$LT$skep_a*
  .text._ZN4core3ptr46drop_in_place$LT$hy*
  .text._ZN4core3ptr49drop_in_place$LT$skep_a*
  .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..run..s*
  .text._ZN4core3ptr51drop_in_place$LT$hy*
+ .text._ZN4core3ptr51drop_in_place$LT$rustls..m*
  .text._ZN4core3ptr51drop_in_place$LT$skep_a*
  .text._ZN4core3ptr52drop_in_place$LT$skep_a*
  .text._ZN4core3ptr53drop_in_place$LT$skep_a*
@@ -3314,6 +3344,7 @@ SECTIONS {
  .text._ZN4core3ptr54drop_in_place$LT$skep..d*
  .text._ZN4core3ptr55drop_in_place$LT$skep..d*
  .text._ZN4core3ptr56drop_in_place$LT$skep_a*
+ .text._ZN4core3ptr579*
  .text._ZN4core3ptr59drop_in_place$LT$skep..d*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..l*
@@ -3347,21 +3378,19 @@ SECTIONS {
  .text._ZN4core3ptr93drop_in_place$LT$core..p*
  .text._ZN4core3ptr94drop_in_place$LT$skep.*
  .text._ZN4core3ptr95drop_in_place$LT$skep_*
- .text._ZN4core3ptr97drop_in_place$LT$$*
+ .text._ZN4core3ptr97drop_in_place$LT$$u*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..run..s*
  .text._ZN4skep6daemon3run13*
  .text._ZN4skep6daemon4*
  .text._ZN4skep6daemon6docker10*
- .text._ZN5hyper5error5Error14*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$10*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$8*
+ .text._ZN5hyper5error5Error1*
+ .text._ZN5hyper5proto2h14*
  .text._ZN5hyper5proto2h16encode7Encoder6*
  .text._ZN5hyper5proto2h18*
  .text._ZN5hyper6*
- .text._ZN5tokio7runtime2*
  .text._ZN65_$LT$T*
+ .text._ZN75_$LT$a*
  .text._ZN79_$LT$tokio..i*
- .text._ZN83_$LT$b*
  .text._ZN8a*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$11*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$13r*
@@ -3614,6 +3643,7 @@ SECTIONS {
  .text._ZN10serde_core2de5*
  .text._ZN10serde_core3*
  .text._ZN10serde_json2*
+ .text._ZN114*
  .text._ZN116_$LT$a*
  .text._ZN11skep_docker5model5f*
  .text._ZN11skep_docker5model7network10*
@@ -3636,8 +3666,8 @@ SECTIONS {
  .text._ZN11skep_docker5model9container6stored12*
  .text._ZN11skep_docker5model9container6stored13StoredRequest2*
  .text._ZN11skep_docker5model9container6stored13StoredRequest4*
- .text._ZN11skep_docker5model9container6stored14*
  .text._ZN11skep_docker5model9container6stored1_*
+ .text._ZN11skep_docker5model9container7d*
  .text._ZN11skep_docker5model9container7s*
  .text._ZN11skep_docker5model9container8networks1*
  .text._ZN11skep_docker5model9container8networks4*
@@ -3736,6 +3766,7 @@ SECTIONS {
  .text._ZN4core3ptr228*
  .text._ZN4core3ptr247*
  .text._ZN4core3ptr249*
+ .text._ZN4core3ptr252*
  .text._ZN4core3ptr259*
  .text._ZN4core3ptr267*
  .text._ZN4core3ptr269*
@@ -4070,8 +4101,6 @@ SECTIONS {
 *.skep_manager.*(
  .text._ZN103*
  .text._ZN104_$LT$futures_util..stream..s*
- .text._ZN106_$LT$core..iter..adapters..chain..Chain$LT$A$C$B$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
- .text._ZN108_$LT$a*
  .text._ZN10tokio_util4sync1*
  .text._ZN110*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$10l*
@@ -4084,7 +4113,9 @@ SECTIONS {
  .text._ZN120*
  .text._ZN124_$LT$arc_swap..strategy..hybrid..HybridStrategy$LT$Cfg$GT$$u20$as$u20$arc_swap..strategy..sealed..InnerStrategy$LT$T$GT$$GT$1*
  .text._ZN12futures_util6stream6*
- .text._ZN12skep_manager10dispatcher1*
+ .text._ZN12skep_manager10dispatcher11*
+ .text._ZN12skep_manager10dispatcher12node_monitor11NodeMonitor9*
+ .text._ZN12skep_manager10dispatcher13session_queue12SessionQueue14h*
  .text._ZN12skep_manager10dispatcher5*
  .text._ZN12skep_manager10dispatcher6*
  .text._ZN12skep_manager10dispatcher7*
@@ -4148,6 +4179,7 @@ SECTIONS {
  .text._ZN12skep_manager7forward4*
  .text._ZN12skep_manager7forward6policy2*
  .text._ZN12skep_manager9a*
+ .text._ZN12skep_manager9scheduler4*
  .text._ZN12skep_manager9scheduler6*
  .text._ZN12skep_manager9scheduler8node_set7NodeSet4t*
  .text._ZN136*
@@ -4169,6 +4201,7 @@ SECTIONS {
  .text._ZN4core3ptr106drop_in_place$LT$$*
  .text._ZN4core3ptr106drop_in_place$LT$a*
  .text._ZN4core3ptr106drop_in_place$LT$c*
+ .text._ZN4core3ptr107*
  .text._ZN4core3ptr108drop_in_place$LT$a*
  .text._ZN4core3ptr110drop_in_place$LT$t*
  .text._ZN4core3ptr111*
@@ -4301,10 +4334,12 @@ SECTIONS {
  .text._ZN4core3ptr62drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr63drop_in_place$LT$skep_manager..a*
  .text._ZN4core3ptr63drop_in_place$LT$skep_manager..d*
+ .text._ZN4core3ptr63drop_in_place$LT$skep_manager..sc*
  .text._ZN4core3ptr63drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr64drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr64drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr65drop_in_place$LT$a*
+ .text._ZN4core3ptr65drop_in_place$LT$skep_manager..sc*
  .text._ZN4core3ptr65drop_in_place$LT$skep_manager..store..n*
  .text._ZN4core3ptr65drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr66drop_in_place$LT$skep_m*
@@ -4349,7 +4384,6 @@ SECTIONS {
  .text._ZN4core3ptr86drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr87drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr88drop_in_place$LT$alloc..v*
- .text._ZN4core3ptr88drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr89drop_in_place$LT$a*
  .text._ZN4core3ptr89drop_in_place$LT$s*
  .text._ZN4core3ptr90drop_in_place$LT$s*
@@ -4403,7 +4437,6 @@ SECTIONS {
  .text._ZN8a*
  .text._ZN94_$LT$t*
  .text._ZN96*
- .text.unlikely._ZN3std3*
  .text.unlikely._ZN9*
 )
 *.skep_proto.*(
@@ -4614,6 +4647,7 @@ SECTIONS {
  .text._ZN4core3ptr62*
  .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr64*
+ .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..e*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..o*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..s*
  .text._ZN4core3ptr67drop_in_place$LT$t*
