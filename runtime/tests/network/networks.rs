@@ -229,10 +229,14 @@ fn changed_mtu_of_a_host_end_is_repaired() {
         return;
     }
     let network = network();
-    let a = Member::start(&network, "a", &[on(&NetworkSpec { mtu: Some(1300), ..bridge(1) })]);
-    network.reconcile().unwrap();
-    let host_end = || run("ip link show master sk-n1");
-    let name = host_end().split([' ', '@']).nth(1).unwrap().to_owned();
+    let spec = NetworkSpec { mtu: Some(1300), ..bridge(1) };
+    let a = Member::start(&network, "a", &[on(&spec)]);
+    let name = run("ip link show master sk-n1").split([' ', '@']).nth(1).unwrap().to_owned();
+    let host_end = || run(&format!("ip link show {name}"));
+    // With a second port, the bridge keeps its MTU. So only the host end shows the damage.
+    let _b = Member::start(&network, "b", &[on(&spec)]);
+    // These reconciles read the notifications of the setup, which would cause a full comparison.
+    (0..3).for_each(|_| network.reconcile().unwrap());
     run(&format!("ip link set {name} mtu 1400"));
     network.reconcile().unwrap();
     for id in network.take_damaged() {
