@@ -1,8 +1,8 @@
-//! Tells the linker of a release build to put the commonly used functions side by side.
+//! Tells the linker to group frequently used functions together in release builds.
 //!
-//! The kernel maps code in pieces of 64 KiB and more. If the used functions are spread over the
-//! whole binary, an idle daemon maps most of it, and each command and shim needs more page faults
-//! to start. `benches/link-order/run` writes the linker script.
+//! The kernel maps code in chunks of at least 64 KiB. If the frequently used functions were
+//! scattered, an idle daemon would map most of the binary. Each command and shim would also start
+//! with more page faults. `benches/link-order/run` generates the linker script.
 
 use std::env;
 

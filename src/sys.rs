@@ -39,15 +39,15 @@ static CHOOSE: unsafe extern "C" fn(std::ffi::c_int, *const *const std::ffi::c_c
 /// Every block of mimalloc has at least this alignment.
 const BLOCK_ALIGN_MIN: usize = align_of::<usize>();
 
-// The crate `mimalloc` links this function, but always calls the variant with an alignment. That
-// variant is slower, and requests extra bytes for most blocks of more than a kilobyte.
+// The `mimalloc` crate links `mi_malloc`, but always calls the aligned variant instead. That
+// variant is slower, and requests extra bytes for most blocks larger than a kilobyte.
 unsafe extern "C" {
     fn mi_malloc(size: usize) -> *mut c_void;
     fn mi_collect(force: bool);
 }
 
-/// Returns the free memory of this thread and of ended threads to the kernel. mimalloc does this
-/// only during later allocations, so an idle daemon would keep the memory of its busiest moment.
+/// Returns the free memory of this thread and of exited threads to the kernel. By itself, mimalloc
+/// does this only during later allocations, so an idle daemon would stay at its peak memory use.
 pub(crate) fn return_free_memory() {
     // SAFETY: any thread may call this function at any time. It changes no block that is in use.
     unsafe { mi_collect(true) };

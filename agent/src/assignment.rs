@@ -16,8 +16,7 @@ pub struct Assignments {
     pub complete: bool,
     /// Whether this is the last message of the complete set.
     pub complete_end: bool,
-    /// Templates that were not sent before in this session. The list contains an error in place of
-    /// an invalid template.
+    /// Templates that are new in this session. An invalid template is stored as an error.
     pub templates: Vec<(TemplateKey, Result<Template, ConvertError>)>,
     /// New tasks, and tasks whose assignment has changed.
     pub tasks: Vec<TaskAssignment>,

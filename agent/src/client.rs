@@ -23,18 +23,18 @@ use tower::service_fn;
 
 use crate::identity::{Identity, IdentityError};
 
-/// Maximum time to open a TCP connection. The limit is short, because an offline machine does not
-/// answer, and the agent may have to try other managers before the leader marks this node as down.
+/// Timeout for opening a TCP connection. An offline machine never answers. The timeout is short, so
+/// that the agent can try other managers before the leader marks this node as down.
 const TCP_MAX: Duration = Duration::from_secs(1);
 
 /// Timeout for the TCP and TLS handshakes together. A manager on the same continent usually needs a
 /// tenth of this time, but is slower when thousands of agents connect at once.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 
-/// Time in milliseconds for the manager to acknowledge sent data. After this time, the kernel
-/// closes the connection. Heartbeats are sent regularly, so this timeout always detects a lost
-/// connection. The timeout is short, because a node must connect to a new leader within three
-/// seconds, or it is marked as down.
+/// TCP timeout in milliseconds: the kernel closes the connection if sent data stays unacknowledged
+/// for this long. The agent sends heartbeats regularly, so this timeout always detects a lost
+/// connection. The timeout is short, because a node is marked as down if it does not connect to a
+/// new leader within three seconds.
 const SILENCE_MS_MAX: u32 = 2_000;
 
 /// Interval of HTTP/2 pings on an idle connection. The pings detect connections that hang before a
@@ -42,17 +42,17 @@ const SILENCE_MS_MAX: u32 = 2_000;
 /// rare, and cost little in a large swarm.
 const PING_AFTER: Duration = Duration::from_secs(30);
 
-/// Maximum time to wait for the answer to a ping.
+/// Timeout for the response to a ping.
 const PING_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum number of bytes that the manager may send in one call before the agent reads them.
+/// HTTP/2 flow control window of one call: the maximum number of unread bytes from the manager.
 const CALL_WINDOW: u32 = 1 << 20;
 
-/// Maximum number of unread bytes in all calls. The limit is large enough for all tunnels of the
-/// node. So the session still gets its messages, even if a container does not read its input.
+/// HTTP/2 flow control window of the whole connection, in bytes. It is large enough for all tunnels
+/// of the node. So a container that does not read its input cannot block the session's messages.
 const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 
-/// The reason why a manager was not reached.
+/// The reason why a connection to a manager failed.
 pub type ConnectError = Box<dyn Error + Send + Sync>;
 
 /// Connects to managers.
@@ -64,8 +64,8 @@ pub trait Connect: Send + Sync + 'static {
     /// If nothing answers, or if the peer is not a manager of this cluster.
     async fn connect(&self, address: &str) -> Result<Channel, ConnectError>;
 
-    /// Connects to HOST:PORT only to request the next certificate. The connection accepts expired
-    /// certificates on both sides.
+    /// Connects to HOST:PORT to renew the certificate. Both sides accept expired certificates on
+    /// this connection.
     ///
     /// # Errors
     /// If nothing answers, or if the peer is not a manager of this cluster.

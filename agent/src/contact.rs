@@ -1,12 +1,11 @@
 //! Records when this node was last in contact with a leader. This time decides whether tasks with
 //! [`OnDisconnect::StopAfter`](skep_proto::model::OnDisconnect) may start and continue to run.
-//! [`skep_proto::model::disconnect`] explains why a task and its replacement then never run at the
-//! same time.
+//! [`skep_proto::model::disconnect`] explains why such a task never runs at the same time as its
+//! replacement.
 //!
-//! All times are durations since the machine's boot. This clock also advances while the machine
-//! sleeps, and nobody can set it. A contact is a heartbeat that the leader has confirmed. The time
-//! of the contact is when the node sent the heartbeat, because the confirmation can arrive very
-//! late.
+//! All times are durations since boot. The boot clock keeps running while the machine is suspended,
+//! and cannot be set. A contact is a heartbeat that the leader has confirmed. The contact time is
+//! the time when the node sent the heartbeat, because the confirmation can arrive very late.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -75,8 +74,8 @@ impl LeaderContact {
     }
 
     /// Returns whether a task may start. `after` is the time without contact after which the task
-    /// must stop. The last contact must have happened in this process. Otherwise, this process
-    /// could have missed a decision of the managers.
+    /// must stop. A contact by an earlier process does not count, because this process may have
+    /// missed a decision of the managers since then.
     #[must_use]
     pub fn allows_start(&self, after: Duration) -> bool {
         self.is_from_this_process && self.allows_running(after)
@@ -131,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn answer_to_an_unknown_heartbeat_is_ignored() {
+    fn confirmation_of_an_unknown_heartbeat_is_ignored() {
         let mut contact = LeaderContact::restored(None, SECOND);
         let old = contact.next_heartbeat();
         contact.begin_session();
@@ -140,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn late_answer_to_an_old_heartbeat_is_ignored() {
+    fn late_confirmation_of_an_old_heartbeat_is_ignored() {
         let mut contact = LeaderContact::restored(None, SECOND);
         let first = contact.next_heartbeat();
         contact.advance(SECOND * 2);

@@ -1,5 +1,5 @@
-//! The agent's files: the task list, the addresses of the managers, and the epoch of the cluster. A
-//! damaged task list prevents the agent from starting. The other files are optional.
+//! The agent's files: the task list, the manager addresses, and the cluster epoch. A damaged task
+//! list prevents the agent from starting. The other files are optional.
 //!
 //! To replace a file, the agent writes a new file in the same directory, syncs the new file, and
 //! renames it. So after a power failure, the file has either the complete old content or the
@@ -32,8 +32,9 @@ const FILE_LEN_MAX: u64 = 256 << 20;
 /// before its program writes anything.
 const ROOM_MIN: u64 = 128 << 10;
 
-/// The disk is almost full if fewer than this many bytes are available. The limit is much higher
-/// than [`ROOM_MIN`], because a manager frees its reserved disk space when the disk is full.
+/// The disk counts as almost full if fewer bytes are available. This threshold is much higher than
+/// [`ROOM_MIN`], because a manager releases its reserved space on a full disk, and that raises the
+/// free space again.
 const AVAILABLE_MIN: u64 = 32 << 20;
 
 /// The directory with the agent's files.
@@ -46,8 +47,8 @@ pub struct Files {
 }
 
 impl Files {
-    /// Creates the key of the task list and the directory `DATA/agent`. Only root can read the
-    /// directory.
+    /// Creates the directory `DATA/agent` and the encryption key for the task list. Only root can
+    /// read the directory.
     ///
     /// # Errors
     /// If the directory or the key cannot be created or used.
@@ -81,9 +82,8 @@ impl Files {
         exchange(&path, &bytes).map_err(|source| AgentError::Write { path, source })
     }
 
-    /// Returns an error if the disk has too little space to start a new task. This separate check
-    /// is necessary, because a write of the task list needs no new space and succeeds on a full
-    /// disk.
+    /// Returns an error if the disk has too little space to start a new task. Writing the task list
+    /// does not detect a full disk, because the list's files are preallocated.
     ///
     /// # Errors
     /// If the disk is full.
@@ -122,8 +122,8 @@ impl Files {
         replace(&path, &text, 0o600).map_err(|source| AgentError::Write { path, source })
     }
 
-    /// Reads the latest known epoch of the cluster. A damaged file counts as missing, because the
-    /// next manager sends the epoch.
+    /// Reads the latest known cluster epoch. A damaged file is treated as missing, because the
+    /// agent gets the epoch again when it connects to a manager.
     #[must_use]
     pub fn read_epoch(&self) -> ClusterEpoch {
         let bytes = read_bounded(&self.epoch_path()).unwrap_or_default();
@@ -153,8 +153,8 @@ impl Files {
         self.dir.join("tasks")
     }
 
-    /// Returns the path of the epoch file. The file is called `era`, which is the former name of
-    /// the epoch, because existing nodes already have a file with this name.
+    /// Returns the path of the epoch file. The file keeps its old name `era` for compatibility with
+    /// existing nodes.
     fn epoch_path(&self) -> PathBuf {
         self.dir.join("era")
     }
@@ -195,8 +195,8 @@ fn exchange(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()?;
     let is_exchanged = rustix::fs::renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE).is_ok();
     if !is_exchanged {
-        // The exchange fails at the first write, because there is no old file, and on file systems
-        // that cannot exchange names. So rename the new file instead.
+        // Swapping the names fails on the first write, when there is no old file, and on file
+        // systems that do not support it. Fall back to a plain rename.
         fs::rename(&spare, path)?;
         drop(allocated(&spare, bytes.len() as u64));
     }
@@ -233,8 +233,8 @@ pub(crate) fn replace_and_wipe(path: &Path, bytes: &[u8], mode: u32) -> io::Resu
     before.map_or(Ok(()), |before| wipe(&before))
 }
 
-/// Returns how many disk blocks the root user can still use. `available` excludes the blocks that
-/// are reserved for this user. On ext4, `free` includes up to 4,096 blocks that no user can use.
+/// Returns how many disk blocks root can still use. `available` excludes the blocks that are
+/// reserved for root. On ext4, `free` includes up to 4,096 blocks that not even root can use.
 fn usable_blocks(free: u64, available: u64) -> u64 {
     available.max(free.saturating_sub(4_096))
 }
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_the_agent_are_readable_only_by_their_owner() {
+    fn agent_files_are_readable_only_by_their_owner() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(&Vault::at(dir.path()), NodeRole::Worker).unwrap();

@@ -42,7 +42,7 @@ pub enum AgentError {
         #[source]
         source: DecodeError,
     },
-    /// The key of the task list cannot be used.
+    /// The encryption key for the task list cannot be used.
     #[error(transparent)]
     ListKey(#[from] VaultError),
     /// The containers of this node cannot be listed. In this case the agent must not start, because
@@ -63,7 +63,8 @@ pub enum AgentError {
         /// Number of remaining containers.
         count: usize,
     },
-    /// The agent ended before it answered the daemon. The log of the daemon contains the reason.
+    /// The agent exited before it answered the daemon's request. The daemon log contains the
+    /// reason.
     #[error("reach the agent: it has ended; see the log of the daemon")]
     Ended,
 }

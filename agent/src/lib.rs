@@ -2,7 +2,7 @@
 //! tasks on disk, and runs the tasks through an [`Executor`](sys::Executor). The agent makes no
 //! decisions about the cluster, and continues to work without managers.
 //!
-//! An assignment takes this path:
+//! An assignment passes through these modules:
 //!
 //! - [`run`] receives the assignment from the stream, and [`assignment`] validates it.
 //! - [`worker`] compares the assignment with the known tasks, and [`task`] chooses the next step of

@@ -1,4 +1,4 @@
-//! All decisions of a node in one place, without I/O.
+//! The decision logic of a node, without I/O.
 //!
 //! [`NodeMachine`] combines the state machines [`Worker`], [`ManagerSession`], [`WriteSchedule`] and
 //! [`Reporter`]. It passes each input to the state machine that handles it. The results are inputs
@@ -30,8 +30,8 @@ use crate::task::TaskInput;
 use crate::worker::{TaskList, Worker, WorkerEffect};
 use crate::write_schedule::WriteSchedule;
 
-/// Minimum number of heartbeats within the disconnect time limit of a task. With this number, the
-/// task keeps running even if two heartbeats and one answer are lost.
+/// Minimum number of heartbeats within a task's disconnect timeout. With this number, the task
+/// keeps running even if two heartbeats and one confirmation are lost.
 const HEARTBEATS_MIN: u32 = 4;
 
 /// The state machine of one node.
@@ -157,7 +157,7 @@ impl NodeMachine {
         self.apply_worker_effects(now, effects)
     }
 
-    /// Returns the maximum time until the next call of [`NodeMachine::advance_uptime`].
+    /// Returns how long the driver may wait before it must call [`NodeMachine::advance_uptime`].
     #[must_use]
     pub fn next_stop_in(&self) -> Option<Duration> {
         self.worker.next_stop_in()
@@ -178,7 +178,7 @@ impl NodeMachine {
         match self.ending {
             None => effects.extend(self.session_step(now, AgentSessionInput::Tick)),
             Some(Shutdown { finish_until: Some(until), .. }) if until <= now => effects.push(NodeEffect::Disconnect),
-            // Continue with heartbeats until the last container is gone.
+            // Keep sending heartbeats until the last container is gone.
             Some(Shutdown { finish_until: None, .. }) if self.session.is_open() => {
                 effects.extend(self.session_step(now, AgentSessionInput::Tick));
             }
@@ -264,8 +264,8 @@ impl NodeMachine {
     }
 
     /// Adjusts the heartbeat interval for tasks that must stop when the node is disconnected. These
-    /// tasks need several confirmed heartbeats within their time limit. Sends a heartbeat
-    /// immediately if a task needs a confirmed heartbeat before it can start.
+    /// tasks need several confirmed heartbeats within their disconnect timeout. Sends a heartbeat
+    /// immediately if a task is waiting for a confirmed heartbeat in order to start.
     fn request_contact(&mut self, now: Moment) -> Vec<NodeEffect> {
         self.session.set_max_period(now, self.worker.shortest_stop_after().map(|after| after / HEARTBEATS_MIN));
         if self.session.is_open() && self.worker.needs_contact() { vec![self.heartbeat()] } else { Vec::new() }
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn node_still_reports_its_problem_after_its_description_changes() {
+    fn description_update_keeps_the_reported_node_problem() {
         let (now, managers) = (Moment(0), vec!["a:1".to_owned()]);
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), managers, Seed::new(1), now);
         assert!(machine.set_trouble("full".into()).is_empty(), "there is no session yet");
@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn time_of_the_confirmed_heartbeat_is_stored_before_a_task_starts() {
+    fn leader_contact_time_is_stored_before_a_task_starts() {
         let (mut machine, _) = fenced();
         machine.step(Moment(0), TaskId::new(7), TaskInput::Prepared(Ok(())));
         assert!(machine.begin_write(Moment(0)).is_some());

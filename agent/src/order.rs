@@ -97,10 +97,10 @@ pub enum Recovered {
     Exited(Exited),
 }
 
-/// Classifies a failed step. The agent repeats a step only after a temporary failure.
+/// Classifies a failed step. The agent retries a step only after a temporary failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
-    /// The task itself is wrong. It would fail again on every node.
+    /// The task itself is invalid. It would fail on every node.
     Task,
     /// The node has a problem. The task may succeed on another node.
     Node,

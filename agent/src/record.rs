@@ -27,7 +27,7 @@ const MAGIC_2: &[u8; 8] = b"SKEPTL2\n";
 /// Length of the salt in bytes. Each write uses a new salt, and so a new key.
 pub const SALT_LEN: usize = 32;
 
-/// The purpose string that is passed to the encryption. Decryption needs the same string.
+/// Identifies the purpose of the encrypted data. Decryption must use the same string.
 const PURPOSE: &str = "skep task list";
 
 /// The reason why a task list cannot be decoded.
@@ -63,7 +63,7 @@ struct RecordMessage {
     status: Option<pb::TaskStatus>,
 }
 
-/// Derives the key for one write from the key of the task list and the salt.
+/// Derives a single-use key from the task list key and the salt.
 fn derive(key: &[u8; KEY_LEN], salt: &[u8]) -> Zeroizing<[u8; KEY_LEN]> {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), salt);
     Zeroizing::new(tag.as_ref().try_into().expect("the digest has the length of a key"))
@@ -78,15 +78,14 @@ pub fn encode(list: &TaskList, key: &[u8; KEY_LEN], salt: &[u8; SALT_LEN]) -> Ve
     ListEncoder::default().encode(list, key, salt)
 }
 
-/// The first byte of each task in a [`ListMessage`]: field 2, with a length. *Source:* the encoding
-/// of Protocol Buffers.
+/// The protobuf tag that precedes each task in a [`ListMessage`]: field 2, length-delimited.
+/// *Source:* the encoding of Protocol Buffers.
 const TASK_KEY: u8 = 2 << 3 | 2;
 
 /// Estimated size of an encoded task in bytes.
 const TASK_BYTES: usize = 160;
 
-/// Encodes task lists. It keeps the encoded templates of the last list, because templates are large
-/// and rarely change.
+/// Encodes task lists. Caches the encoded templates, because templates are large and rarely change.
 #[derive(Default)]
 pub(crate) struct ListEncoder(BTreeMap<TemplateKey, (Weak<Template>, Zeroizing<Vec<u8>>)>);
 
@@ -103,7 +102,7 @@ impl ListEncoder {
         self.update_templates(&list.templates);
         let templates = || list.templates.iter().map(|template| &self.0[&template.key()].1);
         let length = templates().map(|bytes| bytes.len()).sum::<usize>() + list.records.len() * TASK_BYTES;
-        // Protobuf decodes a sequence of encoded lists as one list.
+        // Protobuf merges concatenated messages, so these parts decode as one list.
         let mut clear = Zeroizing::new(Vec::with_capacity(length));
         templates().for_each(|bytes| clear.extend_from_slice(bytes));
         for record in &list.records {
@@ -115,7 +114,7 @@ impl ListEncoder {
         [MAGIC.as_slice(), salt, &(body.len() as u64).to_be_bytes(), &body].concat()
     }
 
-    /// Encodes the new templates, and forgets the unused ones.
+    /// Adds new templates to the cache, and evicts unused ones.
     fn update_templates(&mut self, templates: &[Arc<Template>]) {
         let mut before = std::mem::take(&mut self.0);
         for template in templates {
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn encoder_notices_a_replaced_template_and_forgets_an_unused_one() {
+    fn encoder_cache_drops_replaced_and_unused_templates() {
         let (mut encoder, mut list) = (ListEncoder::default(), list());
         let mut round_trip = |list: &TaskList| decode(&encoder.encode(list, &KEY, &[9; SALT_LEN]), &KEY).unwrap();
         assert_eq!([round_trip(&list), round_trip(&list)], [list.clone(), list.clone()]);
@@ -255,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_template_does_not_cause_the_loss_of_stored_tasks() {
+    fn stored_tasks_survive_an_invalid_template() {
         let mut list = list();
         Arc::make_mut(&mut list.templates[0]).spec = TaskSpec::default();
         let read = decode(&encoded(&list), &KEY).unwrap();

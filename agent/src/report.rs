@@ -9,8 +9,8 @@ use skep_proto::model::TaskId;
 /// all size limits.
 pub const BATCH_MAX: usize = 1_000;
 
-/// Maximum number of unacknowledged batches. When this limit is reached, new changes must wait.
-/// Later, only the newest status of each task is sent. So a busy manager receives fewer messages.
+/// Maximum number of unacknowledged batches. At this limit, new changes wait and are merged, so
+/// that only the newest status of each task is sent. So a busy manager receives fewer messages.
 pub const UNACKNOWLEDGED_MAX: u64 = 4;
 
 /// The content of one report message.
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn number_of_unacknowledged_report_batches_is_limited() {
+    fn unacknowledged_report_batches_are_limited() {
         let mut reporter = Reporter::default();
         for n in 0..10_000 {
             reporter.status_changed(id(n), 0);

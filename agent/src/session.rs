@@ -1,8 +1,8 @@
 //! Decides when to connect to which manager, when to send heartbeats, and when to give up a
 //! connection. The code is a state machine without I/O.
 //!
-//! The agent stops connecting only when the node was removed from the cluster or the daemon stops.
-//! After any other failure, the agent tries another manager:
+//! The agent keeps reconnecting until the node is removed from the cluster or the daemon stops.
+//! After a failure, the agent tries another manager:
 //!
 //! - If a manager gave the address of the leader, the agent tries the leader almost immediately.
 //! - Otherwise it tries each known manager once, in random order. So a thousand agents that lost
@@ -10,8 +10,8 @@
 //! - After all managers have failed, a new round begins. The delay between rounds doubles each
 //!   time. The new round includes the addresses from the configuration, because such an address may
 //!   still be correct after all managers have changed their addresses.
-//! - The delay stays short if a manager answered that there is no leader. That manager has already
-//!   waited for a leader before it answered.
+//! - The delay stays short if a manager answered that there is no leader. No backoff is needed,
+//!   because that manager has already waited for an election before it answered.
 
 mod message;
 
@@ -47,15 +47,15 @@ pub const REDIRECTS_MAX: u32 = 3;
 /// ignored.
 pub const MANAGERS_MAX: usize = 64;
 
-/// Minimum number of unanswered heartbeats before the manager is considered dead. If the agent's
-/// process was paused, it sends only one late heartbeat afterwards. One heartbeat is below this
-/// limit, so such a pause does not end the session.
+/// Minimum number of unanswered heartbeats before the manager is considered dead. The limit is two,
+/// because a suspended agent sends one late heartbeat when it resumes. That heartbeat alone must
+/// not end the session.
 const UNANSWERED_MAX: u32 = 2;
 
 /// Minimum time without a message before a manager is considered dead, even with a short heartbeat
-/// interval. This time is a compromise. A manager with thousands of new connections answers slowly,
-/// but a new leader marks the node as down after three seconds. In a large swarm, both the agent
-/// and the leader wait longer.
+/// interval. The value is a trade-off. It must be long, because a manager with thousands of new
+/// connections answers slowly. It must be short, because a new leader marks the node as down after
+/// three seconds. In a large swarm, both the agent and the leader wait longer.
 const SILENCE_MIN: Duration = Duration::from_millis(2_900);
 
 /// Minimum heartbeat interval, even if a manager requests a shorter one.
@@ -87,7 +87,7 @@ pub struct ManagerSession {
     /// Address of the leader, as reported by the last manager that answered.
     leader: Option<String>,
     period: Duration,
-    /// Upper limit of the heartbeat interval, independent of the manager's value.
+    /// Upper limit for the heartbeat interval, even if the manager allows a longer one.
     max_period: Option<Duration>,
     /// The latest known epoch of the cluster.
     epoch: ClusterEpoch,
@@ -123,8 +123,8 @@ impl ManagerSession {
         self.epoch
     }
 
-    /// Records the epoch of a manager. Returns `false` if this epoch is earlier than the latest
-    /// known epoch. The agent must not obey such a manager.
+    /// Records a manager's epoch. Returns `false` if the epoch is stale, that is, older than the
+    /// latest known one. The agent must then ignore this manager.
     pub fn observe_epoch(&mut self, epoch: ClusterEpoch) -> bool {
         self.epoch = self.epoch.max(epoch);
         self.epoch == epoch
@@ -280,8 +280,8 @@ impl ManagerSession {
         drawn.and_then(|i| untried.get(i).copied()).or(self.managers.first()).cloned()
     }
 
-    /// Handles a lost connection. The next attempt has a random delay, so that not all agents
-    /// connect at the same time.
+    /// Handles a lost connection. The next attempt has a random delay, so that the agents do not
+    /// all reconnect at once.
     fn lost(&mut self, now: Moment) -> Vec<AgentSessionEffect> {
         if self.is_open() {
             // The manager of the last session is probably down, so try it last.
@@ -355,9 +355,9 @@ impl ManagerSession {
         Vec::new()
     }
 
-    /// Returns a random delay between 80% and 95% of the heartbeat interval. So a heartbeat arrives
-    /// in time even if the network delays it a little. Also, the nodes do not all send at the same
-    /// moment.
+    /// Returns a random delay between 80% and 95% of the heartbeat interval. The margin lets a
+    /// heartbeat arrive in time despite network latency. The jitter keeps the nodes from all
+    /// sending at once.
     fn heartbeat_delay(&mut self) -> Duration {
         let period = self.max_period.map_or(self.period, |max_period| max_period.min(self.period));
         self.random_delay(period * 4 / 5, period * 19 / 20)

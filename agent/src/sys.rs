@@ -23,7 +23,7 @@ use crate::order::{Exited, Fault, FaultKind, Recovered, Started, TaskOrder};
 /// - When the node leaves the cluster, a second `stop` with a shorter grace period can overlap the
 ///   first `stop`.
 ///
-/// If the future of a call is dropped, the work of the call may or may not be completed.
+/// If a call's future is dropped, the operation may or may not complete.
 #[async_trait]
 pub trait Executor: Send + Sync + 'static {
     /// Returns the current description of the machine.
@@ -33,7 +33,7 @@ pub trait Executor: Send + Sync + 'static {
     async fn describe(&self) -> Result<NodeDescription, ExecError>;
 
     /// Makes sure that this node has the images, secrets and configs of a task. This can take
-    /// minutes. The agent drops the call if the task is no longer wanted.
+    /// minutes. The agent cancels the call if the task is no longer wanted.
     ///
     /// # Errors
     /// If the image is missing and cannot be pulled. A failed or dropped call leaves no files
@@ -48,8 +48,8 @@ pub trait Executor: Send + Sync + 'static {
     /// left.
     async fn prepare(&self, order: &TaskOrder) -> Result<(), ExecError>;
 
-    /// Runs the pre-start steps of a prepared task that have not succeeded yet. The agent drops the
-    /// call if the task is no longer wanted.
+    /// Runs the remaining pre-start steps of a prepared task, skipping those that have already
+    /// succeeded. The agent cancels the call if the task is no longer wanted.
     ///
     /// # Errors
     /// If a step has failed.
@@ -64,7 +64,7 @@ pub trait Executor: Send + Sync + 'static {
     async fn start(&self, task: TaskId) -> Result<Started, ExecError>;
 
     /// Waits until a started task has passed its post-start hooks and its first health check. The
-    /// agent drops the call if the task is no longer wanted.
+    /// agent cancels the call if the task is no longer wanted.
     ///
     /// # Errors
     /// If the program has ended, or has failed and was stopped.
@@ -72,8 +72,8 @@ pub trait Executor: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Uses the connection of a new session to get secrets and to serve users. The agent drops the
-    /// call when the session ends.
+    /// Uses a new session's connection to fetch secrets and to serve users who connect to tasks.
+    /// The agent cancels the call when the session ends.
     async fn serve_session(&self, _channel: tonic::transport::Channel) {}
 
     /// Accepts one page of changes to the node's overlay networks and ingress ports. Must not
@@ -102,10 +102,9 @@ pub trait Executor: Send + Sync + 'static {
     /// function when the disk is almost full. It can run concurrently with all other calls.
     async fn free_disk_space(&self) {}
 
-    /// Stores the time of the last contact with a leader, as a duration since the machine's boot.
-    /// The watchdogs of containers read this time. The watchdogs stop the tasks that must not run
-    /// on a disconnected node, even if the daemon dies or hangs. The call takes no longer than the
-    /// write of a small file.
+    /// Stores the time of the last leader contact, as a duration since boot. The container
+    /// watchdogs read this time. They stop tasks that must not run on a disconnected node, even if
+    /// the daemon dies or hangs. This call must be fast: at most the time to write a small file.
     ///
     /// # Errors
     /// If the time cannot be stored. The watchdogs will then stop their containers.

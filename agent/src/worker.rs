@@ -105,7 +105,7 @@ pub struct Worker {
     contact: LeaderContact,
     /// Tasks that stop when the node is disconnected for too long.
     fenced: BTreeSet<TaskId>,
-    /// The task list at the time when the node began to leave the cluster.
+    /// Snapshot of the task list from just before the node began to leave the cluster.
     before_leaving: TaskList,
 }
 
@@ -152,8 +152,8 @@ impl Worker {
         }
         let begun = self.tasks.get(&id).is_some_and(|held| held.machine.may_run());
         if let Some(after) = self.stops_after(id).filter(|_| begun) {
-            // If the disconnect time limit has already expired, stop the task now, even if the node
-            // is about to reconnect.
+            // If the disconnect timeout has already expired, stop the task now, even if the node is
+            // about to reconnect.
             effects.extend(self.stop_if_disconnected(now, id, after));
         }
         effects.extend(self.step(now, id, TaskInput::Recovered(found)));
@@ -237,9 +237,9 @@ impl Worker {
         ids.into_iter().flat_map(|id| self.step(now, id, TaskInput::Forget(true))).collect()
     }
 
-    /// Passes an input to a task. Ignores inputs for unknown tasks, because those tasks were
-    /// already removed. The result of a step for an unclaimed container is never passed to a task,
-    /// even if a new task has the same id.
+    /// Passes an input to a task. Ignores inputs for unknown tasks, which were already removed. A
+    /// step result for an unclaimed container (see `unclaimed.rs`) never reaches a task, even if a
+    /// new task has the same id.
     pub fn step(&mut self, now: Moment, id: TaskId, input: TaskInput) -> Vec<WorkerEffect> {
         if let Some(effects) = self.unclaimed_step(id, &input) {
             return effects;
@@ -359,8 +359,9 @@ impl Worker {
         self.tasks.is_empty() && self.unclaimed.is_empty()
     }
 
-    /// Returns the task list to write to disk. While the node leaves, the list keeps the removed tasks.
-    /// The managers still assign them, so they would start again if a crash interrupted the leave.
+    /// Returns the task list to write to disk. While the node is leaving the cluster, the list also
+    /// includes the tasks that were already removed. The managers still assign these tasks, so
+    /// after a crash they would otherwise start again.
     #[must_use]
     pub fn list(&self) -> TaskList {
         let used = self.specs.values().filter(|spec| spec.uses > 0);

@@ -1,6 +1,6 @@
-//! Decides when the task list is written. One write contains all changes since the previous write
-//! began. So fifty new tasks need only one sync of the disk, and changes during a write are part of
-//! the next write.
+//! Decides when the task list is written. Changes are batched: each write contains all changes
+//! since the previous write began. So fifty new tasks need only one fsync. Changes during a write
+//! go into the next write.
 
 use std::time::Duration;
 

@@ -2,12 +2,12 @@
 //! with mutual TLS on the loopback interface. Only the containers are simulated.
 //!
 //! Usage: `cargo run --release --example agents -- [AGENTS] [TASKS_PER_AGENT] [IDLE_SECONDS]
-//! [CONNECTED]`, by default 500, 100, 10 and a thousandth of all tasks.
+//! [CONNECTED]`. The defaults are 500, 100, 10, and 0.1% of all tasks.
 //!
-//! The state has 100 secrets and 100 overlay networks, and every service refers to a secret.
-//! `CONNECTED` of the tasks are on the networks, in services of 100 replicas. Each node on a network
-//! learns all endpoints of this network and all other nodes, so the simulated agents of one machine
-//! cannot put every task on a network. They also do not ask for the content of secrets.
+//! The cluster has 100 secrets and 100 overlay networks, and every service refers to a secret.
+//! `CONNECTED` is the number of tasks on overlay networks, in services of 100 replicas. One machine
+//! cannot simulate all tasks on networks, because each node on a network stores all its endpoints
+//! and all other nodes. The simulated agents also never fetch the content of secrets.
 //!
 //! The program runs as two processes, so that the memory and CPU time of the manager can be
 //! measured separately. The first process is the manager, and the second process contains all
@@ -32,7 +32,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// First command line argument of the process that contains the agents.
 const NODES_WORD: &str = "nodes";
 
-/// Size of the measurement.
+/// Parameters of the benchmark.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Size {
     /// Number of nodes.

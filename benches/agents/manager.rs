@@ -36,8 +36,8 @@ const OBJECTS: usize = 100;
 /// a busy machine. It is also longer than the interval at which the manager checks all objects.
 const PROGRESS_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// The program pauses after it has counted the nodes or tasks. The pause is at least this many
-/// times longer than the counting. So counting uses at most 5% of the manager's time.
+/// After counting the nodes or tasks, the program sleeps at least this many times as long as the
+/// count took. So counting uses at most 5% of the manager's time.
 const PAUSE_FACTOR: u32 = 20;
 
 /// Resource usage of both processes at one time.
@@ -206,7 +206,7 @@ impl Bench {
 
     /// Measures the cost of heartbeats and sessions in an idle cluster.
     async fn measure_idle(&self) -> anyhow::Result<()> {
-        // Wait until the monitor time, the last acknowledgements and delayed writes are finished.
+        // Wait for the update monitoring period, the last acknowledgements and delayed writes.
         tokio::time::sleep(UpdateConfig::default().monitor + Duration::from_secs(3)).await;
         let before = self.sample()?;
         tokio::time::sleep(Duration::from_secs(self.size.idle_s)).await;

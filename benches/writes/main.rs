@@ -4,9 +4,9 @@
 //! Usage: `writes skep SOCKET CLIENTS SECONDS` or `writes etcd HOST:PORT CLIENTS SECONDS`. Prints
 //! the rate, and the median and 99th percentile of the latency in microseconds.
 //!
-//! Each client waits for its answer before the next write. Each write creates something new. Skep
-//! creates a service, which is validated, named, indexed and watched. etcd sets a key with a value
-//! of the same size.
+//! Each client waits for the response before its next write. Each write creates a new object. In
+//! Skep it is a service, which is validated, named, indexed and watched. In etcd it is a key whose
+//! value has the same size as the service.
 #![expect(clippy::print_stdout, reason = "a measuring tool: prints what it measured")]
 
 mod etcd;

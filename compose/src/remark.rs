@@ -35,7 +35,7 @@ impl fmt::Display for Place {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("read {place}: {message}")]
 pub struct ComposeError {
-    /// The line that must change.
+    /// The line that causes the error.
     pub place: Place,
     /// The problem, and how to solve it.
     pub message: String,

@@ -1,14 +1,14 @@
-//! Defines the error of a call: an HTTP status and a message for the client.
+//! Defines the API's error type: an HTTP status and a message for the client.
 
 use http::StatusCode;
 
-/// The answer to a failed call. If Docker has a message for the same error, use the same text,
+/// The error response to a request. If Docker has a message for the same error, use the same text,
 /// because some clients search messages for certain words.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HttpError {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
-    /// Whether the answer is plain text and not JSON.
+    /// Whether the response body is plain text instead of JSON.
     pub(crate) is_plain: bool,
 }
 
@@ -47,12 +47,12 @@ impl HttpError {
         Self::new(StatusCode::NOT_IMPLEMENTED, message)
     }
 
-    /// The daemon cannot answer now.
+    /// The daemon is temporarily unavailable.
     pub(crate) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 
-    /// Puts Docker's name of the failed operation before the message.
+    /// Prefixes the message with Docker's name for the failed operation.
     pub(crate) fn within(mut self, operation: &str) -> Self {
         self.message = format!("{operation}: {}", self.message);
         self

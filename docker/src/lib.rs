@@ -11,7 +11,7 @@
 //!
 //! **Folders**
 //! - `request` parses the parts of a request, without I/O: version, path, query, filters and JSON.
-//! - `model` has the JSON bodies of requests and answers.
+//! - `model` has the JSON bodies of requests and responses.
 //! - `server` has the I/O: connections, streams and hijacked connections.
 //! - `endpoint` has one function for each call, and the table of all paths.
 //! - `status.rs` is the only place that chooses HTTP statuses and messages for errors of the
@@ -20,8 +20,7 @@
 //! **Invariants**
 //! - If a client disconnects, its streams end at once, but a change that is in progress continues.
 //! - Request bodies have a maximum size. Archives are the exception, because they are streamed.
-//! - A call that this version does not support is answered with an error, never with a false
-//!   success.
+//! - An unsupported request gets an error. The API never pretends that it has succeeded.
 //!
 //! Read next: `endpoint/mod.rs` for the paths, and `server/mod.rs` for the life of a request.
 

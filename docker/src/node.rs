@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use ipnet::Ipv4Net;
 use skep_proto::pb;
 
-/// Tells the API about the swarm of this node.
+/// Gives the API access to this node's swarm state.
 pub trait NodeInfo: Send + Sync + fmt::Debug {
     /// Returns the current state of the node in its swarm. The function must not block, because the
     /// API calls it for every ping of a client.
@@ -16,7 +16,7 @@ pub trait NodeInfo: Send + Sync + fmt::Debug {
     /// Returns the path of the socket on which the daemon serves its gRPC services.
     fn control_socket(&self) -> PathBuf;
 
-    /// Returns the networks of the swarm on which this node has a container.
+    /// Returns the swarm networks that this node's containers use.
     fn used_networks(&self) -> Vec<pb::Object> {
         Vec::new()
     }
@@ -31,7 +31,7 @@ pub struct SwarmStatus {
     pub node_id: String,
     /// Address at which the other nodes reach this node. Empty if it has none.
     pub node_address: String,
-    /// Whether the node is a manager and can answer calls about the swarm.
+    /// Whether the node is a manager and can serve swarm requests.
     pub is_manager: bool,
     /// The error that prevents the node from working in the swarm. Empty if there is no error.
     pub error: String,
@@ -53,7 +53,7 @@ pub enum SwarmState {
     Pending,
     /// The node belongs to a swarm.
     Active,
-    /// The node belongs to a swarm but cannot work in it.
+    /// The node belongs to a swarm, but an error prevents it from working.
     Error,
     /// The node is a manager that waits for its unlock key.
     Locked,

@@ -1,4 +1,4 @@
-//! Chooses the HTTP status and the message for each error of the engine and of the managers.
+//! Maps engine errors and manager errors to HTTP statuses and messages.
 //!
 //! Docker's clients search the messages for certain words: `docker run` pulls an image after "No
 //! such image", and returns the exit code 127 after "executable file not found". So this file uses
@@ -92,8 +92,8 @@ fn files_error(error: &FilesError) -> HttpError {
     }
 }
 
-/// Returns the answer to a failed call for a file in the container `name`. As in Docker, the
-/// message contains the path of the file and the name of the container.
+/// Returns the HTTP error for a failed file operation in the container `name`. As in Docker, the
+/// message contains the file path and the container name.
 pub(crate) fn path_error(error: ContainerError, name: &str) -> HttpError {
     match error {
         ContainerError::Files(FilesError::NotFound { path }) => {
@@ -154,7 +154,7 @@ fn image_error(error: &ImageError) -> HttpError {
     }
 }
 
-/// Returns the answer to an invalid name of an image.
+/// Returns the HTTP error for an invalid image name.
 pub(crate) fn bad_reference(text: &str) -> HttpError {
     let has_only_wrong_case =
         ImageReference::parse(text).is_err() && ImageReference::parse(&text.to_ascii_lowercase()).is_ok();
@@ -239,7 +239,8 @@ fn registry_error(error: &RegistryError) -> HttpError {
             RegistryError::NotFound { .. } => {
                 HttpError::not_found(format!("manifest for {image} not found: manifest unknown: manifest unknown"))
             }
-            // The text of these errors is only a reason, so the message also needs the operation.
+            // A search error states only the cause, so use the outer error, which also names the
+            // operation.
             RegistryError::Search(_) => other(registry_error(source).status, error),
             source => registry_error(source),
         },
@@ -284,7 +285,7 @@ pub(crate) fn out_of_sequence() -> HttpError {
     HttpError::internal("rpc error: code = Unknown desc = update out of sequence")
 }
 
-/// Returns a function that converts the errors from the lookup of one swarm object.
+/// Returns a function that converts a failed swarm object lookup to an HTTP error.
 pub(crate) fn lookup_error(kind: &str, name: &str) -> impl FnOnce(Status) -> HttpError {
     move |status| match status.code() {
         Code::NotFound => HttpError::not_found(format!("{kind} {name} not found")),

@@ -1,5 +1,5 @@
-//! Runs each fuzz target on its seeds, as a normal test of the root package. So the targets keep
-//! compiling, and the seeds keep reaching the code behind the first checks.
+//! Runs each fuzz target on its seeds, as a normal test of the root package. This ensures that the
+//! targets still compile, and that the seeds still pass input validation and reach the deeper code.
 #![expect(clippy::unwrap_used, reason = "a fuzz target reports a broken property with a panic")]
 
 mod targets;

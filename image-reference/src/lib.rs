@@ -11,8 +11,8 @@ use std::fmt;
 /// The registry that is used if a reference contains none. The short form of a reference omits this
 /// registry.
 const DEFAULT_REGISTRY: &str = "docker.io";
-/// Prefix that Docker's registry adds to an image name without a slash: `web` means `library/web`.
-/// The short form omits this prefix.
+/// Prefix that Docker Hub adds to an image name without a slash: `web` means `library/web`. The
+/// short form omits this prefix.
 const DEFAULT_PATH: &str = "library/";
 /// The tag that is used if a reference contains none.
 const DEFAULT_TAG: &str = "latest";
@@ -80,7 +80,7 @@ impl ImageReference {
     /// Returns the name in short form, without the tag. The short form names the same image.
     #[must_use]
     pub fn repository(&self) -> String {
-        // Without its registry, `docker.io/a.io/web` would be an image of the registry `a.io`.
+        // Keep `docker.io` in `docker.io/a.io/web`, or `a.io` would be parsed as the registry.
         if self.registry != DEFAULT_REGISTRY || self.path.split('/').next().is_some_and(is_host) {
             return format!("{}/{}", self.registry, self.path);
         }

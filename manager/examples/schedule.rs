@@ -163,7 +163,7 @@ impl Bench {
         assert!(self.state.tasks().all(|task| task.node.is_some()), "every task has a node");
     }
 
-    /// Measures how long the orchestrator needs to find out that services need no change.
+    /// Measures how long the orchestrator takes to plan services that need no change.
     fn plan_unchanged(&mut self, services: &[ServiceId], times: &mut RunTimes) {
         for &service in services {
             let started = clock();

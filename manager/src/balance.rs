@@ -40,7 +40,7 @@ struct Share<'a> {
     tasks: u64,
     /// Number of tasks that the node can still take.
     room: u64,
-    /// Number of soft rules that the node violates.
+    /// Number of soft placement rules that the node violates.
     misses: usize,
     /// The tasks that may leave the node.
     movable: Vec<&'a Task>,
@@ -61,7 +61,8 @@ pub fn obstacle(service: &Service) -> Option<&'static str> {
     table.into_iter().find(|(applies, _)| *applies).map(|(_, reason)| reason)
 }
 
-/// Returns how many tasks of the service may move at the same time. An update has the same limit.
+/// Returns how many tasks of the service may move at the same time. This is the same limit as for a
+/// rolling update.
 #[must_use]
 pub fn moves_at_once(service: &Service) -> usize {
     usize::try_from(service.spec.update.parallelism)
@@ -151,8 +152,8 @@ fn shares<'a>(state: &'a State, service: &'a Service, ready_by: Moment) -> Vec<S
     shares
 }
 
-/// Returns the task of a slot that can be moved. The task must run on an active node, and must be
-/// the only task of the slot that may run.
+/// Returns the slot's task if it can be moved. The task must be running on an active node, and must
+/// be the slot's only live task.
 fn movable<'a>(state: &State, tasks: &[&'a Task]) -> Option<&'a Task> {
     let mut wanted = tasks.iter().copied().filter(|task| task.desired.is_live());
     let task = wanted.next().filter(|_| wanted.next().is_none())?;

@@ -64,7 +64,7 @@ pub enum CallerError {
         /// The calling node.
         node: NodeId,
     },
-    /// The node's certificate has expired, and the state contains another key for this node.
+    /// The node's certificate has expired, and its key differs from the key in the cluster state.
     #[error(
         "accept node {node}: its certificate has expired, and its key is not the one that the swarm has stored for this \
          node; leave and join again"
@@ -73,7 +73,7 @@ pub enum CallerError {
         /// The calling node.
         node: NodeId,
     },
-    /// This manager has no state yet.
+    /// This manager has no cluster state yet.
     #[error("accept the call: this manager has no cluster state yet; try again in a moment")]
     NoState,
     /// The certificate belongs to another cluster that has the same root certificate.
@@ -84,7 +84,7 @@ pub enum CallerError {
         /// The cluster id in the node's certificate.
         theirs: ClusterId,
     },
-    /// The node is not in the state, so it was removed.
+    /// The node was removed: it is not in the cluster state.
     #[error("accept node {node}: it was removed from the swarm; leave and join again")]
     Removed {
         /// The calling node.

@@ -1,12 +1,12 @@
 //! Feature levels let managers of two versions work together during an upgrade.
 //!
 //! Every manager applies the Raft log by itself. If an old manager did not know a change, or
-//! applied the change in another way, its state would differ from the state of the other managers.
-//! So the cluster object contains a feature level, and `apply` follows the rules of that level:
+//! applied it differently, the managers' states would diverge. So the cluster object contains a
+//! feature level, and `apply` follows the rules of that level:
 //!
-//! - A new version of skep knows the current level and the next one. As long as one manager runs
-//!   the old version, the level does not change, and the new managers write only log entries that
-//!   the old version knows. So an operator can still go back to the old version.
+//! - A new version of skep knows the current level and the next one. While any manager runs the old
+//!   version, the level does not change, and the new managers write only log entries that the old
+//!   version knows. So an operator can still downgrade.
 //! - Once every manager supports the next level, the leader raises the level with a log entry (see
 //!   [`crate::membership`]). All later entries may use the new features.
 //! - A manager refuses to start if its version does not support the cluster's level. A running
@@ -49,8 +49,8 @@ impl From<ManagerLevels> for pb::FeatureLevels {
 }
 
 impl From<Option<pb::FeatureLevels>> for ManagerLevels {
-    /// Reads the feature levels from a message that another manager has sent. A manager that does
-    /// not send its levels supports only the first level.
+    /// Reads the feature levels from another manager's message. If the levels are missing, that
+    /// manager supports only the first level.
     fn from(levels: Option<pb::FeatureLevels>) -> Self {
         let levels = levels.unwrap_or_default();
         let current = (levels.current != 0).then_some(FeatureLevel(levels.current));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_without_feature_levels_is_treated_as_the_oldest_version() {
+    fn missing_feature_levels_default_to_the_oldest_level() {
         let silent = ManagerLevels::from(None);
         assert_eq!(silent, ManagerLevels { current: None, newest: OLDEST });
         assert!(check_peer(levels(2, 2), silent).is_err());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use skep_proto::model::FeatureLevel;
 use tokio::sync::watch;
 
-/// Says whether this manager is the leader, and which leader this manager knows.
+/// This manager's view of the leadership: who the leader is, and whether it is this manager.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// Whether this manager is the leader and has applied all entries that were committed before
@@ -63,12 +63,12 @@ pub struct MemberView {
     pub newest_level: Option<FeatureLevel>,
 }
 
-/// Raft ids of the managers from which this manager has received a Raft message within the last
-/// election timeout. This manager's own id is included. On the leader, the set contains all members
-/// that answer. A follower gets messages from the leader, but perhaps from no other member.
+/// Raft ids of the managers that sent this manager a Raft message within the last election timeout,
+/// plus this manager's own id. On the leader, these are all reachable members. On a follower, the
+/// leader may be the only other entry.
 ///
-/// The set is empty while this manager does not know which managers answer. If there is no leader,
-/// this manager learns which managers answer when it requests their votes.
+/// The set is empty while this manager does not know which managers are reachable. If there is no
+/// leader, this manager finds that out when it requests their votes.
 pub type Reachability = watch::Receiver<BTreeSet<u64>>;
 
 /// A change to the membership of the Raft group. Each change is idempotent.
@@ -78,7 +78,7 @@ pub enum MemberChange {
     AddLearner(u64),
     /// Makes a learner a voter.
     Promote(u64),
-    /// Removes a member. No later member can have the same id.
+    /// Removes a member. Its id is never reused.
     Remove(u64),
 }
 

@@ -27,10 +27,10 @@
 //! - [`status`]: the gRPC code of each error.
 //! - [`group`]: the members of the Raft group.
 //! - [`feature`]: feature levels. They let managers of two versions work together.
-//! - [`balance`]: the moves that rebalance the tasks of a service.
+//! - [`balance`]: chooses which tasks to move to rebalance a service.
 //! - [`limits`]: limits on input from outside.
 //! - [`rate_limit`]: limits on how often each caller may cause work.
-//! - [`proof`]: proofs that a manager has the state of the cluster.
+//! - [`proof`]: lets a manager prove that it holds the cluster state.
 //! - [`sys`]: the clock and random numbers, for the files that do I/O.
 //!
 //! The daemon uses [`Manager`].

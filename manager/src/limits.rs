@@ -1,17 +1,17 @@
 //! Defines every limit on input from outside the managers, with the reason for each number.
 //!
-//! Managers have three kinds of callers. An **anonymous** caller shows no certificate. It can only
-//! fetch the root certificate and join. A **node** shows a certificate that was signed by the
-//! cluster's root. An **administrator** uses the daemon's socket. The sections of this file follow
-//! the order in which a manager processes input: connections, requests, strings, and the Raft log
-//! entries that a caller can cause.
+//! Managers have three kinds of callers. An **anonymous** caller presents no certificate. It can
+//! only fetch the root certificate and join. A **node** presents a certificate that was signed by
+//! the cluster's root. An **administrator** uses the daemon's socket. The sections of this file
+//! follow the order in which a manager processes input: connections, requests, strings, and the
+//! Raft log entries that a caller can cause.
 //!
 //! Two rules hold for all limits. First, a caller reaches its own limit before it can use up the
 //! capacity that other callers need. Second, a request above a limit changes nothing, and the error
 //! says which limit was exceeded.
 //!
-//! The limits of the store's rules are part of what `apply` does: [`ATTACHMENTS_MAX`],
-//! [`NETWORKS_MAX`] and [`OBJECTS_BYTES_MAX`]. Another value needs a new feature level.
+//! The store's `apply` function enforces [`ATTACHMENTS_MAX`], [`NETWORKS_MAX`] and
+//! [`OBJECTS_BYTES_MAX`]. So changing one of these limits needs a new feature level.
 //!
 //! The valid range of a single value is not a limit in this sense. Such ranges, for example for a
 //! signal number or an amount of memory, are defined beside their checks in `api::validate`.
@@ -20,11 +20,10 @@ use std::time::Duration;
 
 // Limits on connections to the managers' port.
 
-/// Maximum number of connections whose TLS handshake is not finished. If a manager fails, thousands
-/// of agents connect to the other managers at the same time. A handshake takes a millisecond. Each
-/// connection needs [`HANDSHAKE_BYTES_MAX`] plus a few kilobytes, so all connections together need
-/// at most 50 MB of memory. At the limit, a new connection evicts the oldest handshake of the
-/// address that has the most handshakes.
+/// Maximum number of TLS handshakes in progress. If a manager fails, thousands of agents connect to
+/// the other managers at the same time. A handshake takes a millisecond. Each connection needs
+/// [`HANDSHAKE_BYTES_MAX`] plus a few kilobytes, so all of them need at most 50 MB of memory. At
+/// the limit, a new connection evicts the oldest handshake from the busiest address.
 pub const HANDSHAKES_MAX: usize = 2_048;
 
 /// Time limit for a TLS handshake, including the wait for its first byte. A distant node on a slow
@@ -35,24 +34,24 @@ pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 /// KB, and each certificate of a chain has 1 to 2 KB.
 pub const HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 
-/// Cost of a handshake that fails or shows no certificate. Each address has a cost counter, which
-/// decreases as time passes. While the counter is above [`ALLOWANCE`], new handshakes of this
-/// address wait. This cost allows a burst of 200 handshakes, and then 20 a second. A joining machine
-/// needs two. A handshake with a certificate resets the counter.
+/// Rate limit cost of a handshake that fails or presents no certificate. The cost is added to the
+/// client address's debt, which decreases as time passes. While the debt is above [`ALLOWANCE`],
+/// new handshakes from this address wait. This allows a burst of 200 handshakes, and then 20 a
+/// second. A joining machine needs two. A handshake with a certificate resets the debt.
 pub const HANDSHAKE_PRICE: Duration = Duration::from_millis(50);
 
-/// Maximum time that a handshake waits because of [`HANDSHAKE_PRICE`]. A node can have the same
-/// address as an attacker, and it must still connect within its time limit of two seconds. An
-/// attacker with many connections gets one handshake a second for each connection.
+/// Maximum time that the rate limit ([`HANDSHAKE_PRICE`]) delays a handshake. A real node may share
+/// its address with an attacker, and must still connect within its two-second timeout. The attacker
+/// then gets one handshake a second per connection.
 pub const HANDSHAKE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of connections without a certificate. Only a joining machine needs such a
 /// connection, for less than a second. At the limit, a new connection evicts the oldest connection
-/// of the address that has the most connections.
+/// from the busiest address.
 pub const ANONYMOUS_CONNECTIONS_MAX: usize = 256;
 
-/// A connection without a certificate is closed after this time without a request. A machine that
-/// joins sends its request immediately.
+/// Idle timeout for a connection without a certificate. A joining machine sends its request
+/// immediately.
 pub const ANONYMOUS_IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum duration of a connection without a certificate. A machine that joins may have to wait
@@ -64,10 +63,10 @@ pub const ANONYMOUS_LIFE_MAX: Duration = Duration::from_secs(60);
 /// node that has the most connections.
 pub const NODE_CONNECTIONS_MAX: usize = 16_384;
 
-/// Maximum number of connections of one node. A manager needs the most connections: one for Raft,
-/// eight for forwarded calls, two for its agent, and some short-lived ones. At the limit, a new
-/// connection evicts the oldest connection. So the dead connections of a node do not block the node
-/// when it restarts after a power failure.
+/// Maximum number of connections per node. A manager needs the most: one for Raft, eight for
+/// forwarded calls, two for its agent, and some short-lived ones. At the limit, a new connection
+/// evicts the oldest one. So dead connections cannot lock out a node that restarts after a power
+/// failure.
 pub const CONNECTIONS_PER_NODE_MAX: usize = 32;
 
 /// Number of file descriptors that are reserved for other parts of the daemon: files, containers
@@ -77,9 +76,8 @@ pub const FILES_RESERVED: usize = 1_024;
 
 // Limits on requests to the managers' port.
 
-/// Maximum number of concurrent calls on a connection with a certificate. An agent has one call for
-/// its session and one for log requests. The agent also has one call for each user who is reading
-/// logs, and a few other calls.
+/// Maximum number of concurrent calls on a connection with a certificate. An agent makes one call
+/// for its session, one for log requests, one for each user who is reading logs, and a few others.
 pub const STREAMS_MAX: u32 = 1_024;
 
 /// Maximum number of forwarded calls on one connection to the leader. At the limit, the manager
@@ -94,7 +92,7 @@ pub const FORWARD_CONNECTIONS_MAX: usize = 8;
 /// Maximum number of bytes that a node may send in one call before the manager reads them.
 pub const CALL_WINDOW: u32 = 1 << 20;
 
-/// Maximum number of unread bytes in all calls of a node's connection. If a user is slow, the
+/// Maximum number of unread bytes across all calls on a node's connection. If a user is slow, the
 /// manager stops reading the log lines or tunnel data for that user. A node has at most 64 log
 /// readers and [`TUNNELS_MAX`] tunnels. So these calls can never fill the whole window and block
 /// the node's heartbeats.
@@ -124,16 +122,17 @@ pub const IMAGE_COPY_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum size in bytes of a message in a tunnel. Both ends send at most 32 KiB at once.
 pub const TUNNEL_MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum number of concurrent calls on a connection without a certificate. A machine that joins
-/// makes one call after the other.
+/// Maximum number of concurrent calls on a connection without a certificate. A joining machine
+/// makes one call at a time.
 pub const ANONYMOUS_STREAMS_MAX: u32 = 4;
 
 /// On a connection without a certificate, the first `ANONYMOUS_CALLS_FREE` calls are answered
 /// without delay. A joining machine makes only one call on each connection.
 pub const ANONYMOUS_CALLS_FREE: usize = 4;
 
-/// Delay of each call after the first [`ANONYMOUS_CALLS_FREE`] on a connection without a
-/// certificate. All such connections together can then make at most 2,000 calls a second.
+/// Delay for each call on a connection without a certificate, after the first
+/// [`ANONYMOUS_CALLS_FREE`] calls. This limits all such connections to 2,000 calls a second in
+/// total.
 pub const ANONYMOUS_PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum number of bytes that a caller without a certificate may send before the manager reads
@@ -144,28 +143,28 @@ pub const ANONYMOUS_WINDOW: u32 = (64 << 10) - 1;
 /// Maximum size of all headers of one request in bytes. gRPC sends a few hundred bytes.
 pub const HEADERS_BYTES_MAX: u32 = 16 << 10;
 
-/// Maximum size in bytes of a request about certificates or membership. A signing request has 500
-/// bytes, and the description of a machine has a few hundred. Callers without a certificate cannot
-/// send other kinds of requests, so their unfinished requests need at most 32 MB of memory.
+/// Maximum size in bytes of a certificate or membership request. A signing request has 500 bytes,
+/// and a machine description has a few hundred. Callers without a certificate can send only these
+/// requests, so their unfinished requests need at most 32 MB of memory.
 pub const JOIN_BYTES_MAX: usize = 32 << 10;
 
-/// Maximum number of requests about certificates or membership that are read from workers at the
-/// same time. Further requests wait. So the unfinished requests need at most 32 MB of memory.
+/// Maximum number of certificate or membership requests that are read from workers at the same
+/// time. Further requests wait. So the unfinished requests need at most 32 MB of memory.
 pub const WORKER_REQUESTS_MAX: usize = 1_024;
 
-/// Maximum number of requests about certificates or membership that are read from one node at the
-/// same time. Further requests from the node must wait. An agent makes one request at a time, but
-/// its requests on broken connections may still be counted. With this limit, an attacker needs at
+/// Maximum number of certificate or membership requests that are read from one node at the same
+/// time. Further requests from the node must wait. An agent makes one request at a time, but its
+/// requests on broken connections may still count. With this limit, an attacker must control at
 /// least 256 nodes to delay the other nodes.
 pub const WORKER_REQUESTS_PER_NODE_MAX: usize = 4;
 
-/// A request about certificates or membership must arrive completely within this time.
+/// Timeout for receiving a complete certificate or membership request.
 pub const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum size in bytes of a request that has no stricter limit. This is the default limit of the
-/// gRPC library. Every valid change of a service is smaller: see `api::validate`. When a manager
-/// forwards a request, it keeps a copy for retries until the leader's answer begins. A stream of
-/// messages that exceeds this size is not copied.
+/// Default maximum size of a request in bytes, as in the gRPC library. Every valid service update
+/// is smaller: see `api::validate`. When a manager forwards a request, it buffers a copy for
+/// retries until the leader's response starts. A streaming request that exceeds this size is not
+/// buffered.
 pub const REQUEST_BYTES_MAX: usize = 4 << 20;
 
 // Limits on strings in requests.
@@ -174,8 +173,8 @@ pub const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// P-256 key, and 1,700 bytes with a 4096-bit RSA key.
 pub const SIGNING_REQUEST_BYTES_MAX: usize = 8 << 10;
 
-/// Maximum size in bytes of the PEM text of a root certificate or its key. A root certificate with
-/// a 4096-bit RSA key has 2,000 bytes.
+/// Maximum size in bytes of a PEM-encoded root certificate or key. A root certificate with a
+/// 4096-bit RSA key has 2,000 bytes.
 pub const PEM_LEN_MAX: usize = 64 * 1024;
 
 // Limits on messages from agents. The limits on the strings in these messages are defined in the
@@ -195,8 +194,8 @@ pub const LOG_MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 // Limits on calls about tasks and networks.
 
-/// Maximum number of attachments on one node. Further attachments are refused, because each change
-/// copies the whole list.
+/// Maximum number of network attachments on one node. Further attachments are refused, because each
+/// change copies the whole list.
 pub const ATTACHMENTS_MAX: usize = 1_024;
 
 /// Maximum number of DNS names of a container on one network. Each node on the network stores the
@@ -207,8 +206,8 @@ pub const ATTACHMENT_NAMES_MAX: usize = 64;
 /// never longer, and a container id has 64 characters.
 pub const ATTACHMENT_TEXT_LEN_MAX: usize = 253;
 
-/// Maximum total size of the names of one attachment, in bytes. A node object contains all
-/// attachments of the node, and must fit into one reply of the API.
+/// Maximum total size in bytes of the DNS names in one network attachment. A node object contains
+/// all of its attachments, and must fit into one API reply.
 pub const ATTACHMENT_NAMES_BYTES_MAX: usize = 1_024;
 
 /// Maximum time to wait for a node to accept a tunnel. This includes the time that the node needs
@@ -223,8 +222,8 @@ pub const NETWORK_REPORT_TIME_MAX: Duration = Duration::from_secs(30);
 /// task fails. With a higher limit, the user would wait longer for this error.
 pub const IMAGE_SOURCES_MAX: usize = 8;
 
-/// Maximum number of tasks, and of nodes, that the leader reads when it searches for an image. Any
-/// node can start a search, so the cost must not grow with the size of the cluster.
+/// Maximum number of tasks that the leader scans when it searches for an image. The same limit
+/// applies to nodes. Any node can start a search, so the cost must not grow with the cluster size.
 pub const IMAGE_SEARCH_MAX: usize = 2_000;
 
 // Limits on the streams of agents and managers.
@@ -238,8 +237,8 @@ pub const HELLO_TIME_MAX: Duration = Duration::from_secs(10);
 pub const LOG_READERS_MAX: usize = 256;
 
 /// Maximum number of log subscriptions that wait to be sent to an agent. Above the limit, a reader
-/// gets a warning instead of the lines of this node. A node serves at most 64 readers, so a longer
-/// queue would not help.
+/// gets a warning instead of this node's logs. A node serves at most 64 readers, so a longer queue
+/// would not help.
 pub const LOG_SUBSCRIPTIONS_MAX: usize = 64;
 
 /// Maximum size in bytes of a proposal, which becomes one Raft log entry. This size is enough for
@@ -254,25 +253,26 @@ pub const RAFT_MESSAGE_BYTES_MAX: usize = 40 << 20;
 /// But after a leader change, the transfers from the old and the new leader can overlap.
 pub const RECEIVED_SNAPSHOTS_MAX: usize = 2;
 
-/// Maximum number of managers that are asked when a node claims that the cluster has a later epoch.
-/// This limit, and a pause after each claim, prevent a node from causing much work with false
-/// claims.
+/// Maximum number of managers that are contacted to verify a node's claim that the cluster has a
+/// later epoch. Together with a pause after each claim, this limits the work that false claims can
+/// cause.
 pub const CLAIM_MANAGERS_MAX: usize = 16;
 
-// Rate limits on the work that one node can cause for the leader. Each message has a cost, which is
-// a duration. The leader adds the cost to the node's counter, and the counter decreases as time
-// passes. While the counter is above [`ALLOWANCE`], the leader reads no further messages of this
+// Rate limits on the work that one node can cause for the leader. Each message has a cost, measured
+// in time. The leader adds the cost to the node's debt, which decreases as time passes (a leaky
+// bucket). While the debt is above [`ALLOWANCE`], the leader reads no further messages from this
 // node. Other nodes are not affected.
 
-/// The leader stops reading a node's messages while the node's cost counter is above this value.
-/// The value allows 10,000 task changes at once, for example ten changes for each of 1,000 tasks.
+/// Burst size of the rate limit. The leader stops reading a node's messages while the node's debt
+/// (its accumulated cost) is above this value. The value allows 10,000 task changes at once, for
+/// example ten changes for each of 1,000 tasks.
 pub const ALLOWANCE: Duration = Duration::from_secs(10);
 
-/// Cost of each message. This cost allows 2,000 messages a second. An agent sends one heartbeat a
-/// second, or up to 20 if it has tasks that stop when the node is disconnected.
+/// Rate limit cost of each message. It allows 2,000 messages a second. An agent sends one heartbeat
+/// a second, or up to 20 if it has tasks that stop when the node is disconnected.
 pub const MESSAGE_PRICE: Duration = Duration::from_micros(500);
 
-/// Additional cost of each kibibyte of a message. This cost allows 2 MiB a second.
+/// Additional rate limit cost per KiB of a message. It allows 2 MiB a second.
 pub const KIB_PRICE: Duration = Duration::from_micros(500);
 
 /// Additional cost of each task in a report. This cost allows 10,000 tasks a second. A machine
@@ -288,24 +288,24 @@ pub const ENTRY_PRICE: Duration = Duration::from_millis(500);
 /// rejection.
 pub const REFUSAL_PRICE: Duration = Duration::from_millis(100);
 
-/// Cost of connecting a container to an attachable network, or of disconnecting the container. Each
-/// call writes a Raft log entry. These calls have their own cost counter, and are refused while it
-/// is above [`ALLOWANCE`]. This cost allows a burst of 500 calls, and then 50 a second.
+/// Rate limit cost of connecting a container to an attachable network, or of disconnecting it. Each
+/// call writes a Raft log entry. These calls have a separate rate limit, and are refused while
+/// their debt is above [`ALLOWANCE`]. This allows a burst of 500 calls, and then 50 a second.
 pub const ATTACHMENT_PRICE: Duration = Duration::from_millis(20);
 
-/// Cost of a request to find or copy an image. Each copy causes a log message. These requests have
-/// their own cost counter. This cost allows a burst of 100 requests, and then 10 a second.
+/// Rate limit cost of a request to find or copy an image. Each copy writes a log message. These
+/// requests have a separate rate limit, which allows a burst of 100, and then 10 a second.
 pub const IMAGE_REQUEST_PRICE: Duration = Duration::from_millis(100);
 
 // Limits on the objects that users create. A list of objects is a stream with one message for each
 // object, and gRPC limits a message to 4 MiB.
 
-/// Maximum number of networks. Further networks are refused, because all networks must be checked
-/// when a subnet is chosen.
+/// Maximum number of networks. The limit exists because choosing a subnet checks every network.
 pub const NETWORKS_MAX: usize = 10_000;
 
-/// Maximum size of all named objects together in bytes. Each manager keeps them in memory, and a
-/// new manager receives all of them. The limit allows about 500 secrets of the largest size.
+/// Maximum total size in bytes of all named objects, such as secrets and configs. Each manager
+/// keeps them in memory, and a new manager receives all of them. The limit allows about 500 secrets
+/// of the largest size.
 pub const OBJECTS_BYTES_MAX: usize = 256 << 20;
 
 /// Maximum number of published ports of one service. Each port adds a firewall rule on every node.
@@ -323,8 +323,8 @@ pub const PLACEMENT_MAX: usize = 64;
 /// Maximum size in bytes of all labels that users put on one node.
 pub const NODE_LABELS_BYTES_MAX: usize = 32 << 10;
 
-/// Maximum value that a user can set as the restart limit of a service. A task stores the time of
-/// each restart in six bytes.
+/// Highest restart limit that a user can set for a service. A task stores a six-byte timestamp for
+/// each restart.
 pub const RESTART_ATTEMPTS_MAX: u32 = 10_000;
 
 /// Maximum number of networks of one service. Each network adds an interface to every task.
@@ -341,8 +341,8 @@ pub const DNS_NAME_LEN_MAX: usize = 253;
 /// the kernel, and each mount slows down the start of the container.
 pub const MOUNTS_MAX: usize = 512;
 
-/// Maximum number of hooks of one container. They run one after the other, so each hook delays the
-/// start or the stop of the task.
+/// Maximum number of hooks per container. They run sequentially, so each hook makes the task start
+/// or stop more slowly.
 pub const HOOKS_MAX: usize = 32;
 
 /// Maximum number of disks in one I/O limit of a container, such as the read rate. The value for
@@ -353,12 +353,12 @@ pub const DISKS_MAX: usize = 64;
 /// every node.
 pub const CONSTRAINT_VALUES_MAX: usize = 1_000;
 
-/// Maximum number of slots that have their own volumes. The service object stores the node of each
-/// such slot, and must fit into one message.
+/// Maximum number of slots (replicas) that have their own volumes. The service object records the
+/// node for each such slot, and must fit into one message.
 pub const VOLUME_SLOTS_MAX: u32 = 10_000;
 
-/// Maximum number of services in one deploy, and also the maximum number of other objects. A larger
-/// stack is refused, because a deploy is planned under one lock of the state.
+/// Maximum number of services in one stack deploy. The same limit applies separately to the other
+/// objects. A larger stack is refused, because the state stays locked while a deploy is planned.
 pub const STACK_PARTS_MAX: usize = 1_024;
 
 /// Maximum size of a registry login in bytes. The tokens of some cloud registries have a few
@@ -374,19 +374,18 @@ pub const TOKEN_USES_MAX: u32 = 1_000_000;
 
 // Limits on the streams that users read.
 
-/// Maximum number of simultaneous backups. Further backups are refused, because each backup keeps a
-/// copy of all objects that change while it runs.
+/// Maximum number of concurrent backups. Further backups are refused, because a running backup
+/// keeps a copy of every object that changes.
 pub const BACKUPS_MAX: usize = 2;
 
-/// Time after which an unfinished backup is cancelled. A manager can send a million tasks (110 to
-/// 200 MB) in a few seconds. To finish in time, a client must read only a third of a megabyte per
-/// second.
+/// Timeout for a backup. A manager can send a million tasks (110 to 200 MB) in a few seconds. Even
+/// a client that reads just a third of a megabyte per second finishes in time.
 ///
 /// A running backup keeps a copy of each object that changes. In the worst case, these copies need
 /// as much memory as the state itself. So a client that has stopped reading must not keep a backup
 /// running forever.
 pub const BACKUP_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// Maximum number of unfinished nodes that are listed in the progress of a root rotation. Further
-/// nodes are only counted, because most terminals cannot show more lines.
+/// Maximum number of pending nodes that the progress output of a root rotation lists. Further nodes
+/// are only counted, because most terminals cannot show more lines.
 pub const WAITING_NODES_SHOWN_MAX: usize = 64;

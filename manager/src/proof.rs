@@ -1,4 +1,4 @@
-//! Creates proofs that this manager has the state of the cluster, and adds the proofs to messages.
+//! Creates signed proofs that this manager holds the cluster state, and adds them to messages.
 //! [`skep_proto::proof`] explains these proofs.
 //!
 //! Every manager has the key of the cluster's root certificate in its state, so every manager can
@@ -14,28 +14,28 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use crate::ca::certificate::Root;
 use crate::store::Store;
 
-/// Subject of the certificates that serve as proofs. The subject is only information for people who
-/// read such a certificate.
+/// Subject of the certificates that serve as proofs. It is informational, for people who read such
+/// a certificate.
 const SUBJECT: &str = "skep-epoch";
 
 /// A statement that a proof can confirm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// The cluster's epoch is the epoch in this manager's state.
+    /// The cluster's current epoch is the one in this manager's state.
     ClusterEpoch,
-    /// Like [`Claim::ClusterEpoch`], and the given node has the state of the cluster.
+    /// Like [`Claim::ClusterEpoch`], and also states that the given node holds the cluster state.
     Holder(NodeId),
     /// The given node was removed from the cluster.
     Removed(NodeId),
-    /// Like [`Claim::ClusterEpoch`], and the manager with the given node id and Raft id was removed
-    /// from the Raft group.
+    /// Like [`Claim::ClusterEpoch`], and also states that the manager with this node id and Raft id
+    /// was removed from the Raft group.
     RemovedManager(NodeId, u64),
 }
 
 /// Returns a proof of the claim. The proof is empty if this manager has no state yet.
 #[must_use]
 pub fn proof(store: &Store, claim: Claim) -> String {
-    // Copy the cluster first, because signing takes too long to hold the lock.
+    // Clone the cluster object first, so that the lock is not held during the slow signing.
     let cluster = store.read().cluster().cloned();
     cluster.and_then(|cluster| sign(&cluster, claim).ok()).unwrap_or_default()
 }
@@ -61,7 +61,7 @@ fn sign(cluster: &Cluster, claim: Claim) -> Result<String, rcgen::Error> {
     Ok(params.signed_by(&KeyPair::from_pem(root.key)?, &issuer)?.pem() + root.chain)
 }
 
-/// Adds a proof to the metadata of a call or of an answer.
+/// Adds a proof to the gRPC metadata of a request or response.
 pub fn attach(metadata: &mut MetadataMap, proof: &str) {
     if !proof.is_empty() {
         metadata.insert_bin(PROOF_HEADER, MetadataValue::from_bytes(proof.as_bytes()));

@@ -1,8 +1,8 @@
-//! Limits how often each caller may cause a certain kind of work.
+//! Per-caller rate limiting.
 //!
-//! The limit is a leaky bucket. Each use has a price, which is a duration and is added to the debt
-//! of the caller. The debt decreases as real time passes. A debt up to [`ALLOWANCE`] has no effect,
-//! so short bursts are allowed.
+//! The limiter is a leaky bucket. Each operation has a price, given as a duration, which is added
+//! to the caller's debt. The debt decreases in real time. A caller is not limited until its debt
+//! exceeds [`ALLOWANCE`], so short bursts are allowed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use skep_proto::model::Moment;
 
 use crate::limits::ALLOWANCE;
 
-/// The debts of all callers. `K` identifies a caller.
+/// A rate limiter that tracks the debt of each caller. `K` identifies a caller.
 #[derive(Debug)]
 pub struct RateLimit<K> {
     /// For each caller, the time at which its debt is zero.
     clear_at: BTreeMap<K, Moment>,
-    /// Number of callers above which the callers without a debt are removed. It is twice the number
-    /// after the last cleanup, so a cleanup costs little for each call.
+    /// When the map grows beyond this size, callers with no debt are removed. The threshold is
+    /// twice the size after the last cleanup, so the amortized cost per call is small.
     cleanup_above: usize,
 }
 
@@ -31,16 +31,15 @@ impl<K: Ord> RateLimit<K> {
     /// Adds `price` to the debt of the caller and returns `true`. If the debt would exceed the
     /// allowance, adds nothing and returns `false`.
     pub fn admit(&mut self, caller: K, now: Moment, price: Duration) -> bool {
-        // Without the upper bound, a backward jump of the clock would block the caller for a long
-        // time.
+        // Cap the debt. Otherwise a backward clock jump would block the caller for a long time.
         let debt = self.debt(&caller, now).min(ALLOWANCE);
         let is_admitted = debt + price <= ALLOWANCE;
         self.set_debt(caller, now, if is_admitted { debt + price } else { debt });
         is_admitted
     }
 
-    /// Adds the price of work that is already done. The debt does not grow beyond the point at
-    /// which [`Self::delay`] returns `delay_max`.
+    /// Adds `price` to the caller's debt for work that is already done. The debt is capped, so that
+    /// [`Self::delay`] never exceeds `delay_max`.
     pub fn charge(&mut self, caller: K, now: Moment, price: Duration, delay_max: Duration) {
         let debt = (self.debt(&caller, now) + price).min(ALLOWANCE + delay_max);
         self.set_debt(caller, now, debt);
@@ -88,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn delay_begins_above_the_allowance_and_has_a_maximum() {
+    fn caller_over_the_limit_gets_a_bounded_delay() {
         let (mut limit, now) = (RateLimit::default(), Moment(5_000));
         let mut delay_after = |count| {
             (0..count).for_each(|_| limit.charge("flooder", now, PRICE, SECOND));
@@ -101,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn callers_without_a_debt_are_forgotten() {
+    fn cleanup_removes_idle_callers() {
         let mut limit = RateLimit::default();
         (0..10_000).for_each(|caller| limit.charge(caller, Moment(caller), PRICE, SECOND));
         assert!(limit.clear_at.len() <= 41, "{} callers", limit.clear_at.len());

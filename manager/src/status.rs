@@ -1,6 +1,6 @@
-//! Maps each error to a gRPC code. This table is not part of a component, because it needs the
-//! errors of all components. The gRPC message contains the whole chain of errors, so a user sees in
-//! one line what failed and why.
+//! Maps each error to a gRPC status code. The mapping is a top-level module, because it covers the
+//! errors of all components. The gRPC message contains the whole error chain, so a user sees in one
+//! line what failed and why.
 
 use std::error::Error;
 
@@ -39,7 +39,7 @@ impl From<CallerError> for Status {
             | CallerError::NotAManager { .. } => Code::PermissionDenied,
         };
         match error {
-            // Mark this error so that clients can recognize it. Users of a demoted manager get the
+            // Tag this error so that clients can recognize it. A demoted manager's users get this
             // error until that manager learns of its new role.
             CallerError::NotAManager { .. } => Reason::NotAManager.add_to(status(code, &error)),
             _ => status(code, &error),

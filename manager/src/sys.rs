@@ -36,8 +36,9 @@ pub fn random_bits() -> u128 {
     u128::from_be_bytes(bytes)
 }
 
-/// Returns 128 random bits for the id of an object. This is faster than [`random_bits`], because
-/// each thread requests many ids at once. The bits wait in memory, so they are not for secrets.
+/// Returns 128 random bits for an object id. This is faster than [`random_bits`], because each
+/// thread fetches random bytes in batches. Do not use it for secrets, because the batch is buffered
+/// in memory.
 ///
 /// # Panics
 /// Like [`random_bits`].
@@ -68,26 +69,27 @@ pub fn random_key() -> [u8; 32] {
     bytes
 }
 
-/// Returns the processor time that this thread has used. A loop that limits its own load must
-/// measure with this clock, because the wall clock also counts the time of other programs. The
-/// difference of two values has a meaning only if there is no `await` between them.
+/// Returns the CPU time that this thread has used. A loop that throttles itself must use this
+/// clock, because wall-clock time includes the time when other programs run. Do not compare two
+/// values across an `await`, because the async task may move to another thread.
 #[must_use]
 pub fn thread_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
-/// Measures the processor time of consecutive steps, between which there is no `await`.
-/// [`thread_time`] is a system call, which costs as much as a short step. So short steps are
-/// measured with the wall clock.
+/// Measures the CPU time of consecutive steps. There must be no `await` between the steps. Short
+/// steps are measured with the wall clock, because [`thread_time`] is a system call that costs as
+/// much as such a step.
 #[derive(Debug)]
 pub struct StepTimer {
     step_began: Instant,
-    /// The last known processor time of the thread, plus the short steps since then.
+    /// The thread's CPU time at the last system call, plus the duration of the short steps since
+    /// then.
     used: Duration,
 }
 
 impl StepTimer {
-    /// A step below this duration has hardly waited for the processor.
+    /// For a step shorter than this, wall-clock time is a good estimate of CPU time.
     const SHORT: Duration = Duration::from_micros(100);
 
     /// Begins the first step.
@@ -96,7 +98,7 @@ impl StepTimer {
         Self { used: thread_time(), step_began: Instant::now() }
     }
 
-    /// Returns the processor time of the current step, and begins the next step.
+    /// Returns the CPU time of the current step, and begins the next step.
     pub fn lap(&mut self) -> Duration {
         let (now, before) = (Instant::now(), self.used);
         let elapsed = now - std::mem::replace(&mut self.step_began, now);
@@ -133,8 +135,8 @@ impl SteadyClock {
 }
 
 /// A monotonic clock for deadlines. It starts at the wall-clock time, and then only adds the
-/// elapsed time. If deadlines used the wall clock, a correction by an hour would make all nodes
-/// count as silent for an hour.
+/// elapsed time. With the wall clock, a forward jump of an hour would look like an hour without
+/// heartbeats from every node.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     started: Instant,
@@ -190,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_from_several_system_calls_are_all_different() {
+    fn random_ids_are_unique_across_batches() {
         let ids: std::collections::BTreeSet<u128> = (0..3 * IDS_PER_CALL).map(|_| random_id()).collect();
         assert_eq!(ids.len(), 3 * IDS_PER_CALL);
     }

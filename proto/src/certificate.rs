@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn subject_of_a_certificate_identifies_the_node() {
+    fn certificate_subject_identifies_the_node() {
         let (node, cluster) = (NodeId::new(7), ClusterId::new(9));
         let (id, swarm) = (node.to_string(), cluster.to_string());
         let (cn, ou, o) = (DnType::CommonName, DnType::OrganizationalUnitName, DnType::OrganizationName);

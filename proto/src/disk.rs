@@ -26,8 +26,9 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
 /// content or the complete new content. The order matters: sync the content, rename the file, then
 /// sync its directory.
 ///
-/// The crate `skep-runtime` has a similar function. The two crates must not depend on each other:
-/// the runtime knows nothing about the cluster, and this crate knows nothing about the runtime.
+/// The crate `skep-runtime` has a similar function. It is duplicated on purpose, because the two
+/// crates must not depend on each other: the runtime knows nothing about the cluster, and this
+/// crate knows nothing about the runtime.
 ///
 /// # Errors
 /// If a system call fails.

@@ -1,9 +1,9 @@
-//! Merges several sorted sources into one sequence in order of time. Managers and agents use this
-//! module for log lines. The module does no I/O.
+//! Merges several sorted sources into one sequence in chronological order. Managers and agents use
+//! this module for log lines. The module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Merges the items of several sources in order of time.
+/// Merges the items of several sources in chronological order.
 ///
 /// An item is returned only when no source can still deliver an older item. A source has *caught
 /// up* when it has delivered all its existing items. The merge does not wait for such a source,
@@ -32,8 +32,8 @@ pub struct Merged<K, T> {
     pub source: K,
     /// The item.
     pub item: T,
-    /// Whether this was the last stored item of its source. The caller should then read more items
-    /// from the source.
+    /// Whether this was the last buffered item of its source. If so, the caller should read more
+    /// items from that source.
     pub is_last: bool,
 }
 

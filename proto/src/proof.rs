@@ -1,14 +1,14 @@
-//! Proofs for claims that only a manager may make. There are three kinds of claims: the cluster is
-//! in a certain epoch, a node has the cluster's state, or a node or manager was removed.
+//! Signed proofs for claims that only a manager may make. There are three claims: "the cluster is
+//! in this epoch", "this node holds the cluster state", and "this node or manager was removed".
 //!
-//! The certificate of a node proves the node's identity. The certificate does not prove that the
-//! node still belongs to the cluster, because a removed node keeps its certificate. So a message
-//! about a later epoch or a removed node needs an additional proof.
+//! A node certificate proves only the node's identity. It does not prove cluster membership,
+//! because a removed node keeps its certificate. So a message that announces a new epoch or a node
+//! removal needs an additional proof.
 //!
 //! A proof is a certificate signed by the cluster's root key, which only managers have. The DNS
 //! name in the proof encodes the whole claim, for example the cluster and the removed node. So a
-//! proof cannot be replayed for another node. The proof contains the root's public key, so a
-//! machine without the root key cannot use the proof as a TLS certificate.
+//! proof cannot be replayed for another node. The public key in the proof is the root's own key. So
+//! a machine without the private root key cannot use the proof as a TLS certificate.
 //!
 //! The receiver checks a proof against its currently trusted roots. During a root rotation, the
 //! proof's certificate chain is valid under both roots. After the rotation, all proofs and
@@ -24,7 +24,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use crate::model::{ClusterEpoch, ClusterId, Moment, NodeId};
 use crate::tls::{certificates, root_store, verifier};
 
-/// Name of the call metadata that contains a proof, as PEM bytes.
+/// Name of the gRPC metadata entry that carries a proof in PEM format.
 pub const PROOF_HEADER: &str = "skep-proof-bin";
 
 /// Maximum length of a proof in bytes. A chain of two certificates with 4096-bit RSA signatures
@@ -49,9 +49,9 @@ pub fn removed_name(cluster: ClusterId, node: NodeId) -> String {
     format!("removed-{node}.cluster-{cluster}")
 }
 
-/// Returns the DNS name for the claim that a manager was removed from the group of managers in this
-/// epoch. The manager is identified by its node and its Raft id. Raft ids are never used again, so
-/// the claim stays true.
+/// Returns the DNS name for the claim that a manager was removed from the Raft group in this epoch.
+/// The manager is identified by its node and its Raft id. Raft ids are never reused, so the claim
+/// stays true.
 #[must_use]
 pub fn removed_manager_name(cluster: ClusterId, epoch: ClusterEpoch, node: NodeId, raft_id: u64) -> String {
     format!("removed-manager-{raft_id}.node-{node}.epoch-{}.cluster-{cluster}", epoch.0)
@@ -64,8 +64,8 @@ pub fn proves(proof: &str, roots: &str, name: &str, now: Moment) -> bool {
     proof.len() <= PROOF_LEN_MAX && leads_to(name, proof, roots, now)
 }
 
-/// Returns whether the first certificate of the chain is valid for this DNS name and was signed by
-/// one of the roots. The root may have signed directly or through the rest of the chain.
+/// Returns whether the chain's first certificate is valid for this DNS name and was signed by one
+/// of the roots, either directly or through the intermediate certificates in the chain.
 #[must_use]
 pub fn leads_to(name: &str, chain: &str, roots: &str, now: Moment) -> bool {
     let (Ok(chain), Ok(trust)) = (certificates(chain, "certificate"), root_store(roots)) else { return false };

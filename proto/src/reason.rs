@@ -11,9 +11,9 @@ const REASON_HEADER: &str = "skep-reason";
 /// The reason why a call was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// The call needs a manager, but the called node is not a manager, or not any more.
+    /// The call requires a manager, but the receiving node is not (or no longer) a manager.
     NotAManager,
-    /// The call needs a node outside a swarm, but the called node is an active member of one.
+    /// The call is only allowed outside a swarm, but the receiving node is an active swarm member.
     AlreadyAMember,
 }
 

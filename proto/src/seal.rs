@@ -1,6 +1,6 @@
-//! Encrypts secrets on disk with AES-256-GCM. The key is stored elsewhere. The purpose of a secret
-//! is part of the authenticated data. So an encrypted secret cannot be decrypted for another
-//! purpose.
+//! Encrypts secrets on disk with AES-256-GCM. The key is stored elsewhere. Each secret has a
+//! `purpose` string, which is used as additional authenticated data. So decryption fails if the
+//! caller passes a different purpose.
 
 use ring::aead::{self, AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use zeroize::{Zeroize, Zeroizing};

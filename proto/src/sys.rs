@@ -2,8 +2,8 @@
 //! database.
 //!
 //! By default, a panic ends only its own thread or tokio task. For example, a manager without its
-//! Raft thread would still accept calls but never decide anything. So the process ends at once if
-//! an essential part panics. The service manager (such as systemd) restarts the process within a
+//! Raft thread would still accept calls but never commit anything. So the process exits immediately
+//! if an essential part panics. The service manager (such as systemd) restarts the process within a
 //! second, and containers are not affected. A tokio task that serves a single caller or container
 //! is not essential, so its panic does not end the process.
 

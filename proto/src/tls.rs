@@ -45,7 +45,7 @@ pub enum TlsError {
     Identity(#[source] rustls::Error),
 }
 
-/// Returns the cryptography library.
+/// Returns the crypto provider for rustls.
 #[must_use]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
@@ -61,9 +61,9 @@ pub fn client_config(certificate: &str, key: &str, roots: &str) -> Result<Arc<Cl
     node_config((certificate, key, roots), false)
 }
 
-/// Returns a configuration that is like [`client_config`], but also accepts expired certificates of
-/// managers. A node that was offline for a long time uses this configuration to renew its own
-/// certificate. The connection must not be used for anything else.
+/// Like [`client_config`], but also accepts expired manager certificates. A node that was offline
+/// for a long time uses this configuration to renew its own certificate. The connection must not be
+/// used for anything else.
 ///
 /// # Errors
 /// The same errors as in [`client_config`].
@@ -100,7 +100,7 @@ pub fn identity(
     Ok((certificates(certificate, "node's certificate")?, key))
 }
 
-/// Returns a store that contains these root certificates, which are PEM.
+/// Builds a trust store from root certificates in PEM format.
 ///
 /// # Errors
 /// If a root certificate cannot be used.
@@ -127,8 +127,8 @@ pub(crate) fn certificates(pem: &str, what: &'static str) -> Result<Vec<Certific
     read.map_err(|source| TlsError::Pem { what, source })
 }
 
-/// Returns a time at which the certificate is valid, as close to `now` as possible. With this time,
-/// an expired certificate passes the verification.
+/// Clamps `now` to the certificate's validity period. An expired certificate passes verification
+/// with the returned time.
 #[must_use]
 pub fn nearest_valid_time(certificate: &CertificateDer<'_>, now: UnixTime) -> UnixTime {
     let Some((from, until)) = validity(certificate) else { return now };

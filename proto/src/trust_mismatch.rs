@@ -12,7 +12,7 @@ use std::{fmt, io};
 
 use rustls::{AlertDescription, CertificateError, OtherError};
 
-/// A reason why a manager's certificate is not accepted, in addition to the usual certificate
+/// Skep's own reasons for rejecting a manager's certificate, in addition to the standard TLS
 /// errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrustMismatch {
@@ -42,8 +42,8 @@ impl From<TrustMismatch> for rustls::Error {
     }
 }
 
-/// The error [`TrustMismatch::Root`], with the certificate of the other manager. From this
-/// certificate, the caller can find out which root certificate the other manager uses.
+/// A [`TrustMismatch::Root`] error that includes the peer's certificate. The certificate tells the
+/// caller which root certificate the peer uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UntrustedManager {
     /// The certificate in DER.
@@ -64,8 +64,7 @@ impl From<UntrustedManager> for rustls::Error {
     }
 }
 
-/// Returns the certificate of the other manager, if the connection failed with an
-/// [`UntrustedManager`] error.
+/// Returns the peer's certificate if the connection failed with an [`UntrustedManager`] error.
 #[must_use]
 pub fn untrusted_manager<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a UntrustedManager> {
     successors(Some(error), |&error| error.source()).find_map(|error| match typed(error)? {
@@ -92,8 +91,8 @@ pub fn is_trust_mismatch(error: &(dyn Error + 'static)) -> bool {
     })
 }
 
-/// The TLS alerts of a server that does not accept our certificate. At that point the server has
-/// already proved its own identity.
+/// The TLS alerts that a server sends when it rejects our certificate. The server has already
+/// proved its own identity when it sends them.
 const ALERTS: [AlertDescription; 2] = [AlertDescription::UnknownCA, AlertDescription::DecryptError];
 
 fn is_tls_mismatch(error: &rustls::Error) -> bool {
@@ -106,8 +105,8 @@ fn is_tls_mismatch(error: &rustls::Error) -> bool {
     }
 }
 
-/// Returns whether `text` is the message of one of the [`ALERTS`]. In TLS 1.3 these alerts arrive
-/// after HTTP/2 has begun, and the HTTP/2 library keeps only the message of an error.
+/// Returns whether `text` is the message of one of the [`ALERTS`]. In TLS 1.3, these alerts arrive
+/// after HTTP/2 has started. The HTTP/2 library keeps only the error text, not the error type.
 fn is_alert_text(text: &str) -> bool {
     ALERTS.iter().any(|alert| rustls::Error::AlertReceived(*alert).to_string() == text)
 }

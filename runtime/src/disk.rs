@@ -97,7 +97,7 @@ impl BackgroundRemover {
         drop(self.queue.send(paths));
     }
 
-    /// Returns whether some files are not removed yet.
+    /// Returns whether removals are still pending.
     pub(crate) fn is_busy(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_a_directory_are_deleted_in_the_background() {
+    fn directory_content_is_deleted_in_the_background() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("a/b")).unwrap();
         fs::write(dir.path().join("c"), b"").unwrap();

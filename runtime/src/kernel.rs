@@ -1,6 +1,6 @@
 //! Checks whether the kernel is new enough to run containers.
 
-/// The oldest supported version of Linux. It is the kernel of Debian 12, which `tests/vm` boots.
+/// The oldest supported Linux version. This is the Debian 12 kernel, which `tests/vm` runs.
 ///
 /// Linux 5.12 already has all needed system calls (the newest is `mount_setattr`). But Skep is not
 /// tested on such old kernels, and a missing feature could silently weaken the isolation.
@@ -19,7 +19,7 @@ pub(crate) fn version(release: &str) -> (u32, u32) {
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
-/// Checks the release of a kernel, as `uname -r` prints it.
+/// Checks that the kernel is new enough. `release` is the output of `uname -r`.
 ///
 /// # Errors
 /// If the kernel is too old.

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn command_names_and_aliases_of_docker_are_accepted() {
+    fn docker_command_names_and_aliases_are_accepted() {
         let lines = [
             "service list",
             "service remove web",

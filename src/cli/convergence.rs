@@ -79,8 +79,8 @@ pub(crate) fn all_run(progress: &pb::ServiceProgress, target: &ConvergenceTarget
     progress.spec_version >= target.spec_version && served == progress.desired && progress.leftover == 0
 }
 
-/// Returns why a task of the target version failed, or `None` if no task has failed. The text
-/// completes a sentence that begins with "failed to".
+/// Returns why a task of the target version failed, or `None` if no task has failed. The text is
+/// printed after the words "failed to".
 pub(crate) fn failure_message(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> Option<String> {
     let failure = progress.failure.as_ref().filter(|_| progress.spec_version >= target.spec_version)?;
     let (name, what) = (&target.name, outcome::failed_task(&target.name, failure));
@@ -118,8 +118,7 @@ pub(crate) fn cannot_converge(progress: &pb::ServiceProgress, target: &Convergen
         && progress.running + ended == progress.desired
 }
 
-/// Returns why the service cannot converge. The text completes a sentence that begins with "failed
-/// to".
+/// Returns why the service cannot converge. The text is printed after the words "failed to".
 pub(crate) fn cannot_converge_message(name: &str, progress: &pb::ServiceProgress) -> String {
     let mut parts = vec![format!("{} of {} tasks are running", progress.running, progress.desired)];
     parts.extend(reasons(progress));
@@ -158,8 +157,8 @@ pub(crate) fn snapshot(
     ProgressSnapshot { overall: tasks, slots: (1..=shown).map(slot).collect(), phase }
 }
 
-/// Assigns each slot to the display line that has the same number. After the service was scaled
-/// down, a slot number can be higher than the number of lines. Such a slot gets a free line.
+/// Assigns slot N to display line N. After a scale-down, a slot number can exceed the number of
+/// lines. Such a slot gets an unused line.
 fn slots_by_line(progress: &pb::ServiceProgress, shown: u32) -> BTreeMap<u32, &pb::SlotProgress> {
     let (own, beyond): (Vec<_>, Vec<_>) = progress.slots.iter().partition(|slot| slot.slot <= shown);
     let mut lines: BTreeMap<u32, &pb::SlotProgress> = own.into_iter().map(|slot| (slot.slot, slot)).collect();
@@ -330,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_with_a_high_number_uses_a_free_progress_line() {
+    fn progress_shows_a_slot_whose_number_exceeds_the_replica_count() {
         let slots = [4, 2].map(|number| slot(number, pb::TaskState::Running, "")).to_vec();
         let progress = pb::ServiceProgress { desired: 2, running: 2, slots, ..Default::default() };
         let drawn = lines(&snapshot(&progress, &target(0, false), WaitPhase::Working));

@@ -53,7 +53,7 @@ pub(crate) fn split_results<T>(results: Vec<anyhow::Result<T>>) -> (Vec<T>, Vec<
 }
 
 /// Joins the errors of a command that handles several arguments. If all errors have the same exit
-/// code, the result has that code. Otherwise, the result has [`Exit::Failed`].
+/// code, the joined error has that code. Otherwise, its code is [`Exit::Failed`].
 ///
 /// # Errors
 /// If `errors` is not empty.

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn template_of_the_info_command_can_use_fields_of_the_swarm() {
+    fn info_template_can_use_swarm_fields() {
         let shown = object(&manager());
         assert_eq!(shown["Swarm"]["LocalNodeState"], "active");
         assert_eq!(shown["Swarm"]["ControlAvailable"], true);

@@ -60,7 +60,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &InspectArguments) -> anyhow::Re
     Ok(Exit::Done)
 }
 
-/// The reason why a search among the objects of one kind found nothing.
+/// The reason why the lookup for one kind of object found nothing.
 #[derive(Debug)]
 enum Miss {
     /// No object of this kind has this name or id.
@@ -94,8 +94,8 @@ fn miss(error: anyhow::Error) -> Result<Miss, anyhow::Error> {
         (Some(Code::NotFound | Code::InvalidArgument), _) => Ok(Miss::NotFound),
         (_, Some(StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST)) => Ok(Miss::NotFound),
         (Some(code), _) if !unavailable.contains(&code) => Err(error),
-        // An error without a status means that the Docker API does not answer. The operator may
-        // have disabled this API.
+        // An error without an HTTP status means that the Docker API is unreachable. The operator
+        // may have disabled this API.
         _ => Ok(Miss::Unavailable(error)),
     }
 }

@@ -66,7 +66,8 @@ impl ListFlags {
 /// Whether the JSON output of `inspect` contains fields that are null.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NullFields {
-    /// Prints null fields, because the daemon's Docker API decides which fields are null.
+    /// Keeps null fields. This is used for objects from the daemon's Docker API, whose JSON is
+    /// printed as it is.
     Keep,
     /// Omits null fields, as Docker does. This is used for swarm objects. The client builds their
     /// JSON with null for each empty field, so that templates can use every field.
@@ -92,7 +93,7 @@ impl InspectFlags {
         self.show_mixed(found.into_iter().map(|found| found.map(|object| (object, nulls))).collect())
     }
 
-    /// Same as [`InspectFlags::show`] for objects of different kinds.
+    /// Same as [`InspectFlags::show`], but for a mix of object kinds.
     ///
     /// # Errors
     /// Same as [`InspectFlags::show`].
@@ -120,8 +121,8 @@ pub(crate) struct PrettyFlags {
 }
 
 impl PrettyFlags {
-    /// Checks that `--format` and `--pretty` are not used together. Call this before any request,
-    /// because wrong usage must not cause a request.
+    /// Checks that `--format` and `--pretty` are not used together. Call this first, so that a
+    /// usage error is reported before any request is sent.
     ///
     /// # Errors
     /// If both `--format` and `--pretty` are set.

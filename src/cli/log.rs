@@ -107,8 +107,8 @@ impl LineAssembler {
 #[derive(Debug)]
 pub(crate) struct Tail<T> {
     most: usize,
-    /// Lines that were written at or after this time count as new. New lines are never dropped,
-    /// even if the limit `most` is exceeded.
+    /// Lines written at or after this time are never dropped, even if there are more than `most`
+    /// lines.
     new_from: u64,
     held: VecDeque<(u64, T)>,
 }

@@ -40,9 +40,9 @@ pub(crate) struct LogoutFlags {
     server: String,
 }
 
-/// Verifies the credentials at the registry, and then stores them. The daemon contacts the
-/// registry, because the daemon also pulls the images and can have other network settings than the
-/// client.
+/// Verifies the credentials with the registry, and then stores them. The daemon does the
+/// verification, because the daemon pulls the images and its network settings can differ from the
+/// client's.
 ///
 /// # Errors
 /// If the registry refuses the credentials, or if they cannot be stored.

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_error_of_the_run_command_has_dockers_exit_code() {
+    fn run_usage_error_has_the_same_exit_code_as_in_docker() {
         let code = |line: &str| {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let mut tree = Arguments::command();

@@ -29,9 +29,9 @@ pub(crate) fn failed_task(name: &str, failure: &pb::SlotProgress) -> String {
     format!("task {task}{at}{} did not keep running: {}", failure.node_name, failure.error)
 }
 
-/// Adds the scheduler's reason to the failure of a task that has found no node. The managers delete
-/// such a task, so `service ps` cannot show the reason later. `reason` keeps the reason from one
-/// progress message to the next.
+/// Appends the scheduler's reason to the error of a task that could not be scheduled. The managers
+/// delete such a task, so `service ps` cannot show the reason later. `reason` stores the last known
+/// reason between calls.
 pub(crate) fn explain_missing_node(progress: &mut pb::ServiceProgress, reason: &mut Option<String>) {
     let is_pending = |slot: &&pb::SlotProgress| slot.state() == pb::TaskState::Pending && !slot.error.is_empty();
     let has_failed = progress.failure.is_some() || progress.rollback_cause.is_some();
@@ -90,8 +90,8 @@ fn rolls_back(service: &pb::Service) -> bool {
     config.is_some_and(|config| config.failure_action() == pb::FailureAction::Rollback)
 }
 
-/// Checks that a newer version of the service still contains the requested change. `asked` is the
-/// version that introduced the change.
+/// Checks that a newer service version still contains the change that this command made. `asked` is
+/// the version that this command created.
 ///
 /// # Errors
 /// If another user has overwritten this change.
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_of_a_task_without_a_node_gets_the_reason_of_the_scheduler() {
+    fn unschedulable_task_error_includes_the_scheduler_reason() {
         let state = pb::TaskState::Pending.into();
         let slots = vec![pb::SlotProgress { state, error: "n1 is full".into(), ..Default::default() }];
         let mut reason = None;

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_the_flags_are_sent_in_the_request() {
+    fn flag_values_are_sent_in_the_request() {
         let line = "init --advertise-addr eth0 --listen-addr 0.0.0.0:2378 --availability drain --dispatcher-heartbeat 2s \
                     --task-history-limit -1 --cert-expiry 1h --autolock --raft-heartbeat 50ms --raft-election 500ms";
         let SwarmCommand::Init(flags) = parsed(line) else { panic!() };

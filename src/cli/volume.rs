@@ -97,7 +97,7 @@ pub(crate) struct Volume {
     mountpoint: String,
     #[serde(deserialize_with = "null_as_default")]
     labels: BTreeMap<String, String>,
-    /// Only the answer to `system df` contains this field.
+    /// Set only in the response to `system df`.
     pub(crate) usage_data: Option<VolumeUsage>,
 }
 

@@ -26,9 +26,9 @@ use super::output::{print, print_to_stderr, progress_output};
 use super::{outcome, service};
 use crate::exit::Exit;
 
-/// Maximum number of consecutive attempts to reach the leader again after its answer was lost. With
-/// [`RETRY_DELAY`] between them, the attempts take 15 seconds. The election of a new leader is much
-/// faster. After the last attempt, the user gets the daemon's error.
+/// Maximum number of consecutive retries after the connection to the leader was lost. With
+/// [`RETRY_DELAY`] between them, the retries take 15 seconds, much longer than a leader election.
+/// After the last retry, the user gets the daemon's error.
 const RETRIES_MAX: u32 = 60;
 /// Delay between two attempts to reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -148,7 +148,7 @@ struct ServiceWait {
     /// The version of the service that this command has stored.
     asked: pb::Service,
     last: Option<pb::ServiceProgress>,
-    /// The latest reason why a task had no node.
+    /// The most recent reason why a task could not be scheduled.
     pending_reason: Option<String>,
     /// Whether to wait until the tasks have run for the monitor time.
     watches: bool,
@@ -237,7 +237,7 @@ async fn follow_removal(daemon: &Daemon, id: &str, last: &mut Option<pb::Service
 pub(crate) enum WatchError {
     /// The connection or the daemon has failed.
     Daemon(Status),
-    /// The function that handles the messages has returned an error.
+    /// The message callback returned an error.
     Local(anyhow::Error),
 }
 

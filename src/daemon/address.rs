@@ -40,7 +40,7 @@ pub(crate) fn listen(text: &str) -> anyhow::Result<SocketAddr> {
     parse(text, PORT_DEFAULT).with_context(|| format!("use {text:?} as the listen address: write IP or IP:PORT"))
 }
 
-/// Reads `IP`, `IP:PORT`, `[IP]` or `[IP]:PORT`.
+/// Parses `IP`, `IP:PORT`, `[IP]` or `[IP]:PORT`.
 fn parse(text: &str, port: u16) -> Option<SocketAddr> {
     let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
     let ip = || Some(SocketAddr::new(bare.unwrap_or(text).parse::<IpAddr>().ok()?, port));
@@ -95,7 +95,7 @@ pub(crate) fn advertise(
     }
 }
 
-/// Returns the address for the traffic of containers, from `IP` or `INTERFACE`.
+/// Returns the address for container traffic. The input has the form `IP` or `INTERFACE`.
 ///
 /// # Errors
 /// If this machine has no such address or interface.
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_of_a_manager_node_connects_to_the_local_manager() {
+    fn agent_on_a_manager_node_connects_to_the_local_manager() {
         assert_eq!(local_agent_address(any()).to_string(), "127.0.0.1:2377");
         assert_eq!(local_agent_address(listen("[::]:99").unwrap()).to_string(), "127.0.0.1:99");
         assert_eq!(local_agent_address(listen("0.0.0.0").unwrap()).to_string(), "127.0.0.1:2377");

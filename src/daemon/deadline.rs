@@ -1,6 +1,7 @@
 //! Applies the time limit that a client of the local socket sends in the header `grpc-timeout`.
 //!
-//! The limit ends when the answer begins. A client ends a longer stream by cancelling its call.
+//! The limit applies only until the response begins. To end a streaming response after that, the
+//! client must cancel the call.
 //!
 //! *Source*: "gRPC over HTTP2", section "Requests".
 
@@ -56,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn time_limit_can_have_every_unit() {
+    fn grpc_timeout_accepts_all_time_units() {
         for text in ["1H", "60M", "3600S", "3600000m"] {
             assert_eq!(parse(text), Some(Duration::from_secs(3_600)), "{text}");
         }
@@ -67,7 +68,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn call_ends_at_its_time_limit() {
+    async fn call_is_cancelled_when_its_timeout_expires() {
         for (limit, expected) in [("1m", Code::DeadlineExceeded), ("soon", Code::InvalidArgument)] {
             let request = http::Request::post("/").header("grpc-timeout", limit).body(Body::empty()).unwrap();
             let response = with_deadline(request, never_answer).await.unwrap();

@@ -22,7 +22,7 @@ pub(crate) struct Lock {
 /// Content of `swarm.json`: the settings from `swarm init` or `swarm join`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SwarmFile {
-    /// Format of this file. The daemon refuses a newer format.
+    /// Format version of this file. The daemon refuses a newer version.
     pub format: u32,
     /// Whether the node is a manager.
     pub manager: bool,
@@ -42,7 +42,7 @@ pub(crate) struct SwarmFile {
 }
 
 impl SwarmFile {
-    /// Returns the settings of a manager that knows no other manager.
+    /// Returns the settings for the only manager of a swarm.
     pub(crate) fn sole_manager(listen: SocketAddr, advertise: SocketAddr) -> Self {
         let (listen, advertise) = (listen.to_string(), advertise.to_string());
         Self {

@@ -56,8 +56,8 @@ pub(crate) struct DockerOptions {
     pub tlskey: Option<PathBuf>,
 }
 
-/// The open sockets of the Docker API. Clients can connect, but they get an answer only after
-/// [`DockerListeners::serve`].
+/// The listening sockets of the Docker API. Clients can already connect, but their requests wait
+/// until [`DockerListeners::serve`] is called.
 pub(crate) struct DockerListeners {
     unix: Option<UnixListener>,
     tcp: Option<(TcpListener, TlsAcceptor)>,
@@ -201,7 +201,7 @@ fn group_id(groups: &str, name: &str) -> Option<u32> {
 }
 
 impl DockerListeners {
-    /// Answers clients until the server is closed.
+    /// Serves clients until the server is closed.
     pub(crate) fn serve(self, api: &DockerApi) -> DockerServer {
         let mut tasks = Vec::new();
         if let Some(listener) = self.unix {
@@ -254,7 +254,7 @@ pub(crate) struct SwarmInfo {
 }
 
 impl SwarmInfo {
-    /// Creates a value that reads the state of the swarm from `membership`.
+    /// Creates an instance that reads the swarm state from `membership`.
     pub(crate) fn new(membership: Arc<Membership>) -> Self {
         Self { membership, last: parking_lot::Mutex::default() }
     }

@@ -79,7 +79,7 @@ impl Gate {
     }
 }
 
-/// Returns whether the path of a request names a method of this gRPC service.
+/// Returns whether a request path refers to a method of this gRPC service.
 pub(crate) fn is_call_of(service: &str, path: &str) -> bool {
     path.strip_prefix('/').and_then(|path| path.strip_prefix(service)).is_some_and(|rest| rest.starts_with('/'))
 }
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn gate_passes_only_the_services_for_users() {
+    async fn gate_forwards_only_user_facing_grpc_services() {
         let cases = [
             ("/skep.v1.Control/ListTasks", true),
             ("/skep.v1.Authority/Get", true),

@@ -133,7 +133,7 @@ struct Active {
     /// Latest cluster epoch that is known to this node. It can be newer than the epoch of the
     /// agent's last session.
     known_epoch: ClusterEpoch,
-    /// Whether the node has received addresses of managers in the epoch `known_epoch`.
+    /// Whether the node has received manager addresses for the epoch `known_epoch`.
     has_new_managers: bool,
     /// Cancels a running attempt to become a manager when the node leaves the swarm.
     cancel_join: CancellationToken,

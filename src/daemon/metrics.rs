@@ -42,7 +42,7 @@ pub(crate) struct NodeMetrics {
     pub cluster: Option<ClusterSample>,
 }
 
-/// Values that only a manager has.
+/// Metrics that exist only on a manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterSample {
     /// Whether this manager is the leader.
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_of_a_worker_contain_only_its_containers() {
+    fn worker_reports_only_container_metrics() {
         let sample = NodeMetrics { containers: BTreeMap::from([("running", 3)]), cluster: None };
         let text = page(&sample);
         assert!(text.contains("# TYPE skep_node_containers gauge\nskep_node_containers{status=\"running\"} 3\n"));

@@ -7,13 +7,12 @@
 //!   role.
 //! - **Input and output**: The daemon gets calls on the local socket ([`service`]), SIGTERM and
 //!   SIGINT. It runs containers through the runtime.
-//! - **Order at start**: The daemon locks its directories. It starts the runtime, which continues
-//!   to manage the containers of the previous daemon. Then it opens the local socket, and starts
-//!   the node in its swarm. The socket answers before the swarm works. So `skep info` can show why
-//!   the node could not start in its swarm.
-//! - **Order at stop**: The agent reports the stop. The manager transfers its leadership to another
-//!   manager and writes its files. Then the socket closes. The containers continue to run, because
-//!   each has its own shim.
+//! - **Startup order**: The daemon locks its directories. It starts the runtime, which takes over
+//!   the containers of the previous daemon. Then it opens the local socket, and starts the node in
+//!   its swarm. The socket opens first, so that `skep info` can show why the node could not start.
+//! - **Shutdown order**: The agent reports the shutdown. The manager transfers its leadership to
+//!   another manager and writes its files. Then the socket closes. The containers continue to run,
+//!   because each has its own shim.
 //! - **Crash**: All important data is on disk. The next start reads the containers, the Raft log,
 //!   the agent's task list and `swarm.json`, exactly like any other start.
 //!

@@ -45,7 +45,7 @@ use crate::SHIM_WORD;
 use crate::exit::Exit;
 use crate::telemetry;
 
-/// The subdirectory of the run directory for the secrets and notes of tasks.
+/// Subdirectory of the run directory that holds the secrets and executor state of each task.
 const TASKS_DIR: &str = "tasks";
 
 /// Pause after the daemon failed to accept a connection.
@@ -269,8 +269,8 @@ fn runtime_config(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyho
     })
 }
 
-/// Removes everything that a node has left on this machine and in this network namespace. Keeps the
-/// data directory and the run directory themselves.
+/// Removes everything that a node has created on this machine and in this network namespace. Keeps
+/// the data directory and the run directory themselves.
 ///
 /// # Errors
 /// If something cannot be removed, or if a daemon uses one of the directories.
@@ -323,8 +323,8 @@ pub(super) async fn delay_after_error<T>(accepted: std::io::Result<T>) -> std::i
     accepted
 }
 
-/// Serves the local socket until `stop` is cancelled. The server of tonic is not used, because its
-/// general router and its other layers take longer than the checks of a typical call.
+/// Serves the local socket until `stop` is cancelled. Avoids tonic's server, because its router and
+/// middleware take more time than validating a typical call.
 async fn serve(socket: UnixListener, local: LocalService, gate: Gate, stop: CancellationToken) {
     let local = LocalServer::new(local).max_decoding_message_size(MESSAGE_LEN_MAX);
     while let Some(accepted) = stop.run_until_cancelled(socket.accept()).await {
@@ -334,7 +334,7 @@ async fn serve(socket: UnixListener, local: LocalService, gate: Gate, stop: Canc
     }
 }
 
-/// Answers the calls of one client. After `stop`, only the calls in progress continue.
+/// Serves one client connection. After `stop` is cancelled, only in-flight calls continue.
 async fn serve_connection(stream: UnixStream, local: LocalServer<LocalService>, gate: Gate, stop: CancellationToken) {
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         with_deadline(request.map(Body::new), |request| {
@@ -346,8 +346,8 @@ async fn serve_connection(stream: UnixStream, local: LocalServer<LocalService>, 
         })
     });
     let mut builder = http2::Builder::new(TokioExecutor::new());
-    // Only root can connect, and the Docker API shares one connection among all its clients. So
-    // the streams need no limits.
+    // Do not limit the number of HTTP/2 streams. Only root can connect, and the Docker API shares
+    // one connection among all its clients.
     builder.max_concurrent_streams(None).max_local_error_reset_streams(None).auto_date_header(false);
     let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
     let result = tokio::select! {

@@ -39,8 +39,8 @@ pub(crate) struct SwarmEvents {
 /// An object as this manager last saw it.
 #[derive(Debug)]
 enum SeenObject {
-    /// A service, shared with the state. Most notifications concern only the tasks of a service, and
-    /// a comparison of the pointers detects this.
+    /// A service, shared with the cluster state through an `Arc`. Most notifications concern only
+    /// its tasks, so a pointer comparison usually shows that the service is unchanged.
     Service(Arc<Service>),
     /// Only a summary of other objects is kept, because they can contain keys.
     Other(Box<ObjectSummary>),
@@ -132,7 +132,7 @@ fn all_keys(state: &State) -> Vec<ObjectKey> {
     keys
 }
 
-/// Returns an object, or `None` if users no longer see the object.
+/// Looks up an object. Returns `None` if it does not exist or is a service being removed.
 fn find(state: &State, (kind, id): ObjectKey) -> Option<SeenObject> {
     let summary = match kind {
         EventKind::Service => {
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn unchanged_object_has_no_event() {
+    fn unchanged_object_causes_no_event() {
         let action = |old, new| event(old, new).map(|(action, _)| action);
         let web = web(1, "1");
         assert_eq!((action(Some(&web), Some(&web)), action(None, None)), (None, None));

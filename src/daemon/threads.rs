@@ -13,14 +13,14 @@ use tokio::runtime::{Builder, Runtime};
 /// threads would only need more memory, because no call needs a CPU for long.
 const THREADS: usize = 2;
 
-/// Time after which an unused thread for blocking work ends and releases its memory. The threads
-/// get work in turn. So with a longer time, a few periodic checks would keep many threads alive.
+/// Idle time after which a blocking thread exits and releases its memory. Work is distributed
+/// round-robin, so with a longer time, a few periodic checks would keep many threads alive.
 const UNUSED_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How often the threads for async work return their free memory.
+/// Interval at which the async worker threads return their free memory to the kernel.
 const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Number of requests to return memory since the start.
+/// Counter that is incremented to ask all threads to return their free memory.
 static REQUESTS: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
@@ -47,7 +47,8 @@ async fn request_returns() {
     loop {
         tokio::time::sleep(RETURN_INTERVAL).await;
         REQUESTS.fetch_add(1, Ordering::Relaxed);
-        // Empty tasks wake a sleeping thread. It sees the request before it sleeps again.
+        // Spawn empty tasks to wake idle threads. Each woken thread checks `REQUESTS` before it
+        // sleeps again.
         for _ in 0..THREADS {
             tokio::spawn(async {});
         }

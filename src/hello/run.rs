@@ -32,7 +32,8 @@ const PORT: u16 = 80;
 /// kernel's queue. The wait is short, because a page takes microseconds.
 const CONNECTIONS_MAX: u32 = 256;
 
-/// Maximum number of connections that wait in the kernel. Further clients must repeat their SYN.
+/// Maximum number of connections in the kernel's accept queue. Further clients must resend their
+/// SYN.
 const BACKLOG: u32 = 1024;
 
 /// Time limit for open connections after SIGTERM or SIGINT. An answer takes microseconds, so the

@@ -25,7 +25,7 @@ const START_TIME_MAX: Duration = Duration::from_secs(20);
 /// daemon.
 const STOP_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// Interval between two checks whether a daemon has started or stopped.
+/// Polling interval while waiting for a daemon to start or stop.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns a connection to the daemon of `node`. Starts the daemon if it does not answer.

@@ -127,7 +127,7 @@ pub(super) fn hello_spec(published: u16) -> pb::ServiceSpec {
     }
 }
 
-/// Prints a line. Ignores a closed output, so that `skep down | head -1` still removes everything.
+/// Prints a line. Ignores a broken pipe, so that `skep down | head -1` still removes everything.
 pub(super) fn report(line: &str) {
     let _ = crate::cli::output::print(&format!("{line}\n"));
 }

@@ -35,7 +35,7 @@ const PORTS_MAX: u16 = 20;
 /// Time limit until all nodes are ready. They need a few milliseconds, but the machine can be busy.
 pub(super) const READY_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Interval between two checks of the nodes.
+/// Polling interval while waiting for the nodes to become ready.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Options of `skep up`.
@@ -220,8 +220,8 @@ fn network() -> Network {
 fn make_network(plan: &UpPlan) -> anyhow::Result<()> {
     let network = network();
     let nodes: Vec<_> = plan.nodes.iter().filter_map(|node| Some((node, node.network.as_ref()?))).collect();
-    // Register all nodes before the reconcile. It removes the addresses of unknown nodes from the
-    // firewall, which would disconnect the nodes of a running swarm.
+    // Register all nodes before reconciling. Reconciling removes the addresses of unknown nodes
+    // from the firewall, which would disconnect the nodes of a running swarm.
     for (node, node_network) in &nodes {
         let (id, lease) = lease_of(node, node_network);
         network.restore(&id, lease);
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_that_is_a_mount_point_is_emptied() {
+    fn removing_a_mount_point_only_deletes_its_content() {
         if !nix::unistd::geteuid().is_root() {
             assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs root");
             println!("SKIP: this test needs root");
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn second_run_keeps_the_nodes_connected() {
+    fn running_up_twice_keeps_the_nodes_connected() {
         if !nix::unistd::geteuid().is_root() {
             assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs root");
             println!("SKIP: this test needs root");

@@ -16,10 +16,10 @@ use tokio::net::UnixListener;
 use crate::assert_exit_code;
 use crate::fake::{DaemonState, FakeDaemon};
 
-/// Content type of an answer that contains both output streams of a program.
+/// Content type of a response that contains both stdout and stderr.
 const MULTIPLEXED: &str = "application/vnd.docker.multiplexed-stream";
 
-/// An answer of the Docker API. Each answer is used once.
+/// A predefined response of the fake Docker API. Each response is used once.
 pub(crate) struct DockerAnswer {
     /// Method and path, without the version and the query.
     call: &'static str,
@@ -128,7 +128,7 @@ fn run_command_returns_dockers_exit_code_after_a_failed_start() {
 }
 
 #[test]
-fn failed_push_is_reported_with_the_error_of_the_registry() {
+fn failed_push_shows_the_registry_error() {
     let error = "{\"errorDetail\":{\"message\":\"denied\"},\"error\":\"denied\"}\n";
     let fake = fake(&[("POST /images/reg.io/a/push", 200, error)]);
     let result = fake.run("push -q reg.io/a:1");

@@ -42,7 +42,7 @@ pub(crate) struct DaemonState {
     pub(crate) objects: Vec<pb::Object>,
     /// Header and content of the last upload.
     pub(crate) uploaded: (pb::ImageUploadHeader, Vec<u8>),
-    /// Answers that the Docker API will give.
+    /// Predefined responses of the fake Docker API.
     pub(crate) docker: Vec<DockerAnswer>,
     /// Calls that the Docker API has received. The first string contains the method, the path and
     /// the query. The second string is the body.

@@ -230,7 +230,7 @@ fn stderr_lines_of_a_task_are_printed_to_stderr() {
 }
 
 #[test]
-fn log_stream_continues_after_a_change_of_the_leader() {
+fn log_stream_continues_after_a_leader_change() {
     let reply = |texts: &[(&str, u64)]| {
         let line = |(text, at): &(&str, u64)| pb::LogLine {
             task: vec![0; 16],

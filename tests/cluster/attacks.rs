@@ -5,10 +5,10 @@
 //!
 //! During an attack, `service ls` may take twice its normal time. Two measures make this comparison
 //! reliable on a small, busy machine:
-//! - A real attacker has its own processors. So during the measurement, the attacker gets only the
-//!   processor time that nothing else needs. Only the work of the managers can slow down a command.
-//! - A round measures the normal time, and then the time during the attack. Other programs can
-//!   disturb one round, so the test fails only if no round passes in [`ROUNDS_TIME_MAX`].
+//! - A real attacker has its own CPUs. So during the measurement, the attacker runs at idle
+//!   priority. Then only the load on the managers can slow down a command.
+//! - Each round measures the latency without and then with the attack. Other programs can disturb
+//!   one round, so the test fails only if no round passes in [`ROUNDS_TIME_MAX`].
 
 mod nodes;
 mod unauthenticated;
@@ -31,14 +31,14 @@ use tokio_util::sync::CancellationToken;
 use crate::support::swarm::{Swarm, statuses};
 use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for, write_script};
 
-/// How long the first round of an attack continues after it has reached its full strength. A node
-/// that the attack cuts off counts as down within this time.
+/// Duration of the first attack round, counted from when the attack reaches full load. It is long
+/// enough for a node to be marked down if the attack disconnects it.
 const ATTACK: Duration = Duration::from_secs(8);
 
 /// Time after which the test starts no more rounds.
 const ROUNDS_TIME_MAX: Duration = Duration::from_secs(180);
 
-/// Minimum number of commands in a measurement. The managers answer them in turn.
+/// Minimum number of commands in a measurement. They go to the managers round-robin.
 const SAMPLES_MIN: usize = 21;
 
 /// Maximum additional memory that a manager may use during an attack. Partly read requests need at
@@ -60,13 +60,13 @@ pub(crate) struct AttackTest {
 pub(crate) struct Target {
     /// The addresses of the managers, with the leader first.
     pub(crate) managers: Vec<SocketAddr>,
-    /// Gets the id of the attacker's thread.
+    /// The attacker sends its thread id on this channel once the attack is at full load.
     full_strength: mpsc::Sender<Pid>,
 }
 
 impl Target {
-    /// Reports that the attack has reached its full strength. Every attacker must call this,
-    /// because the checks start only then.
+    /// Reports that the attack has reached full load. Every attacker must call this, because the
+    /// test waits for this signal before it starts its checks.
     pub(crate) fn report_full_strength(&self) {
         let _ = self.full_strength.send(gettid());
     }
@@ -96,8 +96,8 @@ impl AttackTest {
         }
     }
 
-    /// Measures the normal time of a command, and then runs the attack for at least `length`.
-    /// Returns whether the median time during the attack is at most twice the normal one.
+    /// Measures the baseline latency of a command, then runs the attack for at least `length`.
+    /// Returns whether the median latency during the attack is at most twice the baseline.
     fn round<A>(&mut self, attack: &A, length: Duration, meanwhile: impl FnOnce(&mut Swarm)) -> bool
     where
         A: AsyncFn(Target) + Sync,
@@ -284,7 +284,7 @@ fn huge_strings_from_a_worker_do_not_slow_down_the_managers() {
 }
 
 #[test]
-fn worker_cannot_slow_down_the_managers_with_many_node_descriptions() {
+fn flood_of_node_descriptions_does_not_slow_down_the_managers() {
     if !can_run() {
         return;
     }

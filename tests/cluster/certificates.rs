@@ -141,7 +141,8 @@ fn swarm_with_expired_certificates_recovers_by_itself() {
     manager.start();
     wait_until_ready(&manager, 2);
     assert!(manager.log().contains("this manager renewed its certificate by itself"), "{}", manager.log());
-    // The stored state of the worker is still Ready, so only its log shows that it is back.
+    // The stored state of the worker is still `Ready` from before. So check the log to see that the
+    // worker has reconnected.
     wait_for("the worker to renew its certificate and open a session", SOON, || {
         let log = worker.log();
         log.split_once("requesting a new one from the managers")?.1.contains("session opened").then_some(())
@@ -193,7 +194,7 @@ fn manager_with_an_old_root_certificate_cannot_force_a_new_cluster() {
 }
 
 #[test]
-fn root_certificate_is_replaced_after_a_dead_node_is_abandoned() {
+fn ca_rotation_completes_after_a_dead_node_is_abandoned() {
     if !can_run() {
         return;
     }

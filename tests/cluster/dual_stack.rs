@@ -1,4 +1,4 @@
-//! Tests IPv6 clients of published ports, and the IPv6 route of tasks to the outside.
+//! Tests IPv6 clients of published ports, and outbound IPv6 traffic from tasks.
 
 use crate::support::swarm::Swarm;
 use crate::support::{Machine, SOON, can_run, wait_for};
@@ -29,7 +29,7 @@ fn task_sees_the_address_of_an_ipv6_client() {
     create(manager, "--name plain -p 8081:80", "exec httpd -f -p 0.0.0.0:80");
     create(manager, "--name client --network back", "exec sleep 1000");
 
-    // The program that listens only on IPv4 gets its clients from the relay.
+    // The service `plain` listens only on IPv4, so IPv6 clients reach it through a relay.
     for (port, input, expected) in [(8080, "", " fd99::1:"), (8081, r"GET / HTTP/1.0\r\n\r\n", "404 Not Found")] {
         for node in ["fd99::11", "fd99::12"] {
             let script = format!("(printf '{input}'; sleep 0.2) | busybox nc -w 2 {node} {port}");

@@ -57,7 +57,7 @@ fn daemon_mounts_missing_cgroup_filesystems() {
 }
 
 #[test]
-fn containers_are_refused_if_the_machine_cannot_restrict_device_access() {
+fn containers_are_refused_if_device_access_cannot_be_restricted() {
     if !can_run() {
         return;
     }
@@ -89,7 +89,7 @@ fn inherited_file_descriptors_are_closed() {
 }
 
 #[test]
-fn containers_get_the_real_name_servers_instead_of_the_local_dns_stub() {
+fn containers_use_upstream_name_servers_instead_of_the_local_stub() {
     if !can_run() {
         return;
     }

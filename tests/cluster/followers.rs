@@ -157,7 +157,7 @@ fn killing_the_leader_does_not_interrupt_a_service() {
     wait_for_change(at, "after");
     eprintln!("leader killed to a change made through a follower: {:?}", killed.elapsed());
 
-    // Follow the log for longer than the new leader waits for the worker.
+    // Keep following the log until the new leader's grace period for the worker has passed.
     let (mut gap, until) = (Duration::ZERO, Instant::now() + Duration::from_secs(7));
     while Instant::now() < until {
         let waited = Instant::now();
@@ -213,8 +213,8 @@ fn quorum_error_shows_which_managers_are_missing() {
     assert!(swarm.machines[3].container_pids().contains(&before[0]), "the first task was not touched");
 }
 
-/// A silent machine closes no connections, so only timeouts can detect its failure. Managers,
-/// agents and waiting clients must all detect it.
+/// An unreachable machine does not close its connections, so only timeouts can detect the failure.
+/// Managers, agents and waiting clients must all detect it.
 #[test]
 fn unreachable_leader_is_replaced_without_moving_tasks() {
     if !can_run() {

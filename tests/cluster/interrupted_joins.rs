@@ -28,8 +28,8 @@ fn new_joiner(network: &TestNetwork) -> Machine {
     network.machine_with(Machine::use_real_disk)
 }
 
-/// Waits until the given time. Checks without a pause, because each step takes only milliseconds.
-/// Also returns if the join has ended, because this thread may have missed a temporary file.
+/// Waits until it is time to kill the daemon. Busy-waits, because each join step takes only
+/// milliseconds. Also returns if the join has ended, in case this thread missed a short-lived file.
 fn wait_for_kill_time(time: KillTime, data_dir: &Path, has_ended: impl Fn() -> bool) {
     let there = |file: &str| {
         let deadline = Instant::now() + SOON;

@@ -18,7 +18,7 @@ fn sorted_logs(machine: &Machine, service: &str) -> Vec<String> {
 }
 
 #[test]
-fn exit_code_of_the_create_command_shows_the_job_result() {
+fn create_command_exit_code_reflects_the_job_result() {
     if !can_run() {
         return;
     }

@@ -52,7 +52,7 @@ fn failed_join_does_not_change_the_node_or_the_swarm() {
 }
 
 #[test]
-fn join_survives_a_failure_of_the_leader() {
+fn join_survives_a_leader_failure() {
     if !can_run() {
         return;
     }

@@ -104,7 +104,7 @@ fn tasks_on_healthy_nodes_keep_running_after_a_leader_change() {
 }
 
 #[test]
-fn tasks_continue_after_the_loss_of_the_quorum() {
+fn tasks_keep_running_after_quorum_loss() {
     if !can_run() {
         return;
     }
@@ -203,7 +203,7 @@ fn role_of_a_node_can_be_changed() {
 }
 
 #[test]
-fn lost_state_of_a_manager_is_restored_from_the_other_managers() {
+fn manager_recovers_its_lost_state_from_the_other_managers() {
     if !can_run() {
         return;
     }

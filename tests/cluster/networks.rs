@@ -1,8 +1,8 @@
 //! Tests the networks of a swarm with five nodes, in the situations that have caused outages in
 //! other orchestrators. `docs/outages.md` lists these situations.
 //!
-//! The start of five nodes is expensive, so all scenarios share one swarm ([`lab`]). The test prints
-//! the name and the duration of each scenario. Two variables change it for runs by hand:
+//! Starting five nodes is expensive, so all scenarios share one swarm ([`lab`]). The test prints
+//! the name and duration of each scenario. Two environment variables are available for manual runs:
 //! - `SKEP_TEST_REQUEST_SECONDS` is the duration of the long requests during the update.
 //! - `SKEP_TEST_OLD_BINARY` is the path of an older `skep`. The swarm starts with this version, and
 //!   is upgraded in the second scenario.
@@ -35,7 +35,7 @@ fn networks_of_five_nodes_survive_known_outages() {
     }
     let mut lab = Lab::new();
     run_scenarios!(lab: faults::disconnected_node_causes_no_duplicate_task_or_address);
-    // From now on, a slow restart of a daemon must not move its tasks.
+    // Use a long heartbeat period, so that a slow daemon restart does not move any tasks.
     lab.skep("swarm update --dispatcher-heartbeat 30s");
     run_scenarios!(lab:
         updates::encrypted_network_works_during_an_upgrade_of_the_nodes,
@@ -45,7 +45,7 @@ fn networks_of_five_nodes_survive_known_outages() {
         faults::records_forget_drained_killed_and_rebooted_tasks,
         churn::new_task_resolves_its_own_names_immediately,
         churn::stack_can_be_deployed_and_removed_a_hundred_times,
-        // The last two scenarios do not restore the swarm.
+        // These two scenarios must run last, because they do not undo their changes to the swarm.
         faults::large_transfers_work_with_a_small_mtu,
         churn::ten_thousand_tasks_leak_no_address,
     );

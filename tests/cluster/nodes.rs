@@ -37,7 +37,7 @@ fn drain_command_waits_until_all_tasks_have_moved() {
 }
 
 #[test]
-fn drain_command_respects_the_availability_minimum() {
+fn drain_command_respects_min_available() {
     if !can_run() {
         return;
     }

@@ -103,7 +103,7 @@ fn services_are_reachable_from_other_nodes() {
 }
 
 #[test]
-fn mtu_of_an_overlay_must_fit_into_the_network_of_the_node() {
+fn overlay_mtu_must_fit_the_node_network() {
     if !can_run() {
         return;
     }
@@ -129,7 +129,7 @@ fn mtu_of_an_overlay_must_fit_into_the_network_of_the_node() {
 }
 
 #[test]
-fn running_task_follows_the_mtu_of_its_node() {
+fn running_task_adapts_to_a_node_mtu_change() {
     if !can_run() {
         return;
     }

@@ -1,5 +1,5 @@
-//! Tests the recovery after the loss of the quorum. One manager continues alone, and the others
-//! join it when they return.
+//! Tests the recovery from quorum loss. One manager continues alone, and the others join it when
+//! they return.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -132,7 +132,7 @@ fn backup_under_writes(writer: &Machine, taker: &Machine, file: &Path, key: &Pat
     })
 }
 
-/// Checks that a restore fails with one line, and that the machine is then not part of a swarm.
+/// Checks that a restore fails with a one-line error, and leaves the machine outside any swarm.
 fn assert_refused(machine: &Machine, file: &Path, key: &Path, words: &str) {
     let (file, key) = (file.display().to_string(), key.display().to_string());
     let sentence = machine.skep(&["restore", "--key-file", &key, &file]).refused(1);

@@ -108,7 +108,7 @@ fn daemon_refuses_an_old_kernel() {
     }
     let (network, files) = (TestNetwork::new(), tempfile::tempdir().unwrap());
     let dir = files.path().join("node").display().to_string();
-    // With this option, the kernel reports a version 2.6 to the program.
+    // With this option, the kernel reports its version as 2.6 to the program.
     let old = ["timeout", "60", "setarch", std::env::consts::ARCH, "--uname-2.6"];
     let output =
         network.run(&[&old[..], &[crate::support::SKEP, "daemon", "--data-dir", &dir, "--run-dir", &dir]].concat());

@@ -141,7 +141,7 @@ fn pulled_image_can_run_in_a_service() {
 }
 
 #[test]
-fn node_pulls_a_private_image_with_the_credentials_of_the_service() {
+fn node_pulls_a_private_image_with_the_service_credentials() {
     if !can_run_registry() {
         return;
     }

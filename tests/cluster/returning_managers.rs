@@ -24,7 +24,7 @@ fn wait_until_back(machine: &Machine, at: &Machine, managers: usize) {
 }
 
 #[test]
-fn manager_rejoins_after_its_role_was_changed_twice_while_it_was_offline() {
+fn manager_rejoins_after_two_role_changes_while_offline() {
     if !can_run() {
         return;
     }

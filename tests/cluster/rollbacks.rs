@@ -51,14 +51,14 @@ fn failed_update_is_rolled_back_with_exit_code_3() {
 }
 
 #[test]
-fn scaling_does_not_start_a_failed_update_again() {
+fn scaling_does_not_restart_a_failed_update() {
     if !can_run() {
         return;
     }
     let network = TestNetwork::new();
     let machine = machine(&network);
     service(&machine, &format!("create --name web --replicas 2 {QUICK} box sleep 1000")).ok();
-    // The program does not exist, so the new task fails however short the monitor time is.
+    // The program does not exist, so the new task fails even with a very short monitor time.
     assert!(service(&machine, "update --entrypoint /missing web").refused(1).contains("paused"));
     for replicas in [3, 3, 1] {
         service(&machine, &format!("scale web={replicas}")).ok();

@@ -1,4 +1,4 @@
-//! Tests the whole life of services.
+//! Tests the lifecycle of services.
 
 use crate::support::{SOON, TestNetwork, can_run, wait_for, wait_for_value};
 

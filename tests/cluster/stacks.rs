@@ -84,7 +84,8 @@ fn services_and_secrets_of_a_stack_are_updated_together() {
     assert_eq!(machine.skep(&["secret", "ls", "-q"]).ok(), "");
 }
 
-/// A stack in which `once` runs its step as a job, and `each` runs two steps in its task.
+/// A stack with two services. `once` runs its pre-start step as a job. `each` runs two pre-start
+/// steps inside its task.
 const PRE_START_STACK: &str = r#"
 x-quick: &quick {update_config: {monitor: 1ms}, rollback_config: {monitor: 1ms}}
 services:

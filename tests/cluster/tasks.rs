@@ -6,7 +6,7 @@ use std::fs;
 use crate::support::swarm::Swarm;
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 
-/// Runs `skep` with the words of `line`, and then with `rest`.
+/// Runs `skep` with the words of `line` as arguments, followed by `rest`.
 fn run(machine: &Machine, line: &str, rest: &[&str]) -> String {
     machine.skep(&[&line.split_whitespace().collect::<Vec<_>>(), rest].concat()).ok()
 }

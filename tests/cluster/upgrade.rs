@@ -1,9 +1,9 @@
 //! Tests the upgrade of a running swarm from the previous feature level to the newest one. A daemon
 //! with `--feature-level-max` behaves like the older version.
 //!
-//! The test does not check the length of pauses, because it depends on the load of the machine. Two
+//! The test does not check how long writes stall, because that depends on the machine's load. Two
 //! other checks show that the swarm keeps its quorum. First, writes succeed while each manager is
-//! down. Second, only the stop of a leader causes an election.
+//! down. Second, an election happens only when the leader is stopped.
 
 use std::process::Command;
 use std::sync::Mutex;
@@ -19,8 +19,8 @@ use crate::support::{Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
 /// The feature level of the old version.
 const OLD_LEVEL: u32 = NEWEST.0 - 1;
 
-/// Number of elections that a busy machine may cause. It is lower than the number of restarts, so
-/// the test fails if each restart causes one more election.
+/// Number of extra elections that are tolerated on a busy machine. It is lower than the number of
+/// restarts, so the test fails if every restart causes an extra election.
 const EXTRA_ELECTIONS_MAX: u64 = 3;
 
 /// Pause between two writes. It leaves processor time for the daemons.
@@ -141,8 +141,8 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
         return;
     }
     let mut swarm = Swarm::with(3, 2, |machine| install(machine, true));
-    // A stopped node counts as down after a few seconds. Fill all nodes, so that no task can move
-    // to another node.
+    // A stopped node counts as down after a few seconds. Run the maximum number of replicas on
+    // every node, so that its tasks cannot move elsewhere.
     let full = ["--replicas", "5", "--replicas-max-per-node", "1", "skep/hello"];
     swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();
     let containers = |swarm: &Swarm| swarm.machines.iter().map(Machine::container_pids).collect::<Vec<_>>();

@@ -14,7 +14,7 @@ const CRATES: [&str; 8] = ["image-reference", "proto", "compose", "manager", "ag
 /// Files and folders with these names may do I/O. All other files of a crate must work without I/O.
 const DRIVERS: [&str; 9] = ["run", "service", "client", "disk", "net", "sys", "executor", "server", "endpoint"];
 
-/// Text that files without I/O must not contain, with the reason.
+/// Strings that are forbidden in I/O-free files, each with the reason.
 const IMPURE: [(&str, &str); 7] = [
     ("async fn", "code that waits cannot be replayed in a simulation"),
     ("tracing::", "only drivers log; code without I/O returns its reasons"),
@@ -127,7 +127,7 @@ fn crates_have_no_forbidden_dependencies() {
 }
 
 #[test]
-fn components_of_the_manager_do_not_use_each_other() {
+fn manager_components_do_not_depend_on_each_other() {
     let components = [
         "access",
         "orchestrator",

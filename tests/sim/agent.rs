@@ -65,7 +65,7 @@ pub(crate) struct SimAgent {
     pub(crate) labels: BTreeMap<String, String>,
     /// The node has left the cluster.
     pub(crate) has_left: bool,
-    /// The process does nothing before this time.
+    /// The simulated process is frozen until this time.
     pub(crate) frozen_until: Micros,
 }
 

@@ -11,10 +11,10 @@ use super::requests::{self, ApiAnswer, ApiRequest};
 use super::simulation::Simulation;
 use super::time::{MS, Micros};
 
-/// How many of 1000 answers are lost.
+/// Probability that a response is lost, in permille.
 const LOST_ANSWERS_PERMILLE: u64 = 30;
 
-/// How many of 1000 requests are sent together with other requests for the same object.
+/// Probability that a request is sent together with others for the same object, in permille.
 const CONCURRENT_PERMILLE: u64 = 250;
 
 impl Simulation {

@@ -30,17 +30,17 @@ pub(crate) struct FaultSettings {
     /// True after the end of the fault phase. From then on, nothing fails, and programs exit only
     /// if they are stopped.
     pub(crate) is_off: bool,
-    /// How many of 1000 steps of an executor fail.
+    /// Probability that an executor step fails, in permille.
     pub(crate) step_failures: u64,
-    /// How many of 1000 writes of a task list fail.
+    /// Probability that a task list write fails, in permille.
     pub(crate) write_failures: u64,
     /// Maximum delay of a message.
     pub(crate) latency_max: Micros,
     /// Maximum time that a manager needs to sync its Raft log.
     pub(crate) sync_max: Micros,
-    /// How many of 1000 messages between managers are lost.
+    /// Probability that a message between managers is lost, in permille.
     pub(crate) losses: u64,
-    /// How many of 1000 messages between managers are delivered twice.
+    /// Probability that a message between managers is delivered twice, in permille.
     pub(crate) duplicates: u64,
 }
 

@@ -51,7 +51,7 @@ pub(crate) struct FakeContainer {
 }
 
 impl FakeContainer {
-    /// Returns a running container with these files, for the tests of invariants.
+    /// Returns a running container with these files. Used to test the invariants.
     pub(crate) fn running_with(files: Vec<pb::TaskFile>) -> Self {
         let image = STEADY.to_owned();
         Self { phase: Phase::Running, image, has_health_check: false, files, single: None, kill_at: None }
@@ -69,7 +69,7 @@ pub(crate) struct SingleWriter {
 enum ExecutorStep {
     Prepare(Box<TaskOrder>),
     Start,
-    /// The second part of a start, which waits for the first result of the health check.
+    /// The second phase of starting a task: waiting for the first health check result.
     AwaitHealth,
     Stop,
     Remove,
@@ -133,8 +133,8 @@ impl FakeExecutor {
         self.schedule_step(ctx, task, ExecutorStep::Start, delay);
     }
 
-    /// Ends the wait for a health check. Other steps may succeed although they were cancelled, so
-    /// they just continue.
+    /// Cancels the wait for a health check. Other steps just continue, because a cancelled step is
+    /// allowed to succeed.
     pub(crate) fn cancel(&mut self, ctx: &mut SimContext, task: TaskId) {
         self.cancelled.insert(task);
         let waits =
@@ -191,9 +191,9 @@ impl FakeExecutor {
         }
     }
 
-    /// Finishes an executor step and returns its result. Returns `None` if the step was dropped
-    /// because the agent's process ended. The result has no input for the agent if the start still
-    /// waits for a health check.
+    /// Finishes an executor step and returns its result, or `None` if the step was dropped because
+    /// the agent's process ended. The `TaskInput` is `None` while a started task still waits for
+    /// its health check.
     pub(crate) fn finish_step(
         &mut self,
         ctx: &mut SimContext,
@@ -217,7 +217,8 @@ impl FakeExecutor {
         Some((task, Some(input), StepOutcome::Other))
     }
 
-    /// Starts the program, unless an earlier agent has started it and died before its health check.
+    /// Starts the program, unless it was already started. That happens if the previous agent
+    /// process died while waiting for the health check.
     fn finish_start(
         &mut self,
         ctx: &mut SimContext,

@@ -11,8 +11,8 @@
 //! connects the Raft members. [`membership`] promotes, demotes and replaces managers. [`upgrade`]
 //! installs newer and older versions on managers. [`fault`] injects faults. [`user`] creates
 //! requests to the control API, and [`workload`] adds the [`jobs`], [`stacks`] and [`secrets`] of a
-//! run. [`check`] contains the invariants, and [`scenarios`] counts the situations that they need.
-//! INVARIANTS.md lists which invariant checks which promise.
+//! run. [`check`] contains the invariants, and [`scenarios`] counts how often the situations that
+//! they check occur. INVARIANTS.md maps each guarantee to its invariant.
 //!
 //! CONTRIBUTING.md explains how to run many seeds, replay one, and add a fault or an invariant.
 

@@ -19,13 +19,13 @@ use super::{manager_index, raft_id};
 /// Number of agents that always remain in the cluster.
 const AGENTS_MIN: usize = 4;
 
-/// Delay before a node tries again to adopt its role or to join.
+/// Retry delay for a role change or a join.
 const RETRY: Micros = 2 * SECOND;
 
 /// If a manager has had no leader for this time, it asks whether it was removed from the group.
 pub(super) const LEADERLESS_MAX: Micros = 3 * SECOND;
 
-/// Maximum time that a request to demote a manager may need.
+/// Maximum duration of a request to demote a manager.
 const DEMOTION_MAX: Micros = 30 * SECOND;
 
 impl Simulation {

@@ -58,7 +58,7 @@ pub(crate) struct Conn {
 pub(crate) struct LinkCut {
     /// The time when the link is restored.
     pub(crate) until: Micros,
-    /// If set, the link is alternately cut and restored, each time for this duration.
+    /// If set, the link flaps: it switches between cut and restored at this interval.
     pub(crate) flap_interval: Option<Micros>,
 }
 

@@ -119,8 +119,8 @@ impl Simulation {
         }
     }
 
-    /// Two leaders in one term would both accept writes. This check counts every elected member,
-    /// even if it never starts its loops.
+    /// A term must have at most one leader, because two leaders would both accept writes. The check
+    /// counts every elected member, even if it never starts the leader's loops.
     fn invariant_each_term_has_at_most_one_leader(&mut self, index: usize) -> Verdict {
         let daemon = self.managers[index].daemon.as_ref();
         let Some(term) = daemon.and_then(|daemon| daemon.raft.elected_term()) else { return Ok(()) };
@@ -162,8 +162,8 @@ impl Simulation {
         self.report_snapshot_result(&packet, false);
     }
 
-    /// Returns the delay of a Raft message. In clusters with frequent faults, many messages are so
-    /// late that others overtake them.
+    /// Returns the delay of a Raft message. In clusters with frequent faults, many delays are long
+    /// enough to reorder messages.
     fn random_latency(&mut self) -> Micros {
         let max = self.ctx.faults.latency_max;
         let is_late = self.has_frequent_faults() && !self.ctx.faults.is_off && self.ctx.rng.chance(400);

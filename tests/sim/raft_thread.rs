@@ -62,8 +62,8 @@ pub(crate) struct RaftRound {
 pub(crate) struct SimRaftThread {
     member: MemoryMember,
     inputs: Vec<RaftInput>,
-    /// The leadership that the member reports while its disk accepts no writes. `None` if the disk
-    /// accepts writes.
+    /// While the disk is read-only, the leadership state that the member reports. `None` if the
+    /// disk is writable.
     read_only: Option<Leadership>,
     pending: Vec<PendingProposal>,
     /// An unfinished change of the Raft members, with the term in which the change was requested.
@@ -211,12 +211,13 @@ impl SimRaftThread {
         self.member.is_alone()
     }
 
-    /// Returns the leadership as this member knows it.
+    /// Returns this member's view of who the leader is.
     pub(crate) fn leadership(&self) -> Leadership {
         self.read_only.unwrap_or_else(|| self.member.leadership())
     }
 
-    /// Returns the term in which this member leads. The leader's loops may not have started yet.
+    /// Returns the term in which this member is the leader. Its leader loops may not have started
+    /// yet.
     pub(crate) fn elected_term(&self) -> Option<u64> {
         self.member.elected_term()
     }

@@ -28,7 +28,7 @@ pub(crate) enum ApiRequest {
     Create(ServiceId, Box<ServiceSpec>),
     Scale(ServiceId, u32),
     Edit(ServiceId, SpecEdit),
-    /// A request about the update of a service.
+    /// Pauses, resumes, aborts or rolls back a service update.
     Steer(ServiceId, Steering),
     /// A rollback, the autoscaler or a new version of a secret has changed the spec of the service.
     /// This variant is not a real request.
@@ -48,7 +48,7 @@ pub(crate) enum ApiRequest {
     Read,
 }
 
-/// A request about the update of a service.
+/// An action that controls a service update, such as a pause or a rollback.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Steering {
     Pause,
@@ -135,8 +135,8 @@ pub(crate) fn version(state: &State, id: StoredId) -> Option<u64> {
     }
 }
 
-/// Returns the services that the user changes directly. The parts of the stack change only through
-/// deploys, and have their own invariants.
+/// Returns the services that the user changes directly. The stack's services are excluded, because
+/// they change only through deploys and have their own invariants.
 pub(crate) fn services(state: &State) -> impl Iterator<Item = &Service> {
     state.services().map(|it| &**it).filter(|it| !it.removing && stack_of(&it.spec.labels).is_none())
 }
@@ -154,8 +154,8 @@ fn object(state: &State, id: ObjectId) -> Option<&Arc<Object>> {
 }
 
 impl ApiRequest {
-    /// Returns the id of the object that the request changes, or `None` for a read and for the
-    /// stack.
+    /// Returns the id of the object that the request changes, or `None` for reads and stack
+    /// requests.
     pub(crate) fn target(&self) -> Option<StoredId> {
         match self {
             Self::Create(id, _)
@@ -243,7 +243,8 @@ pub(crate) fn changes(
         ApiRequest::AddVersion(id, version) => {
             let object = object(state, *id).ok_or(ApiAnswer::Refused)?;
             let planned = plan_version(state, object, &secrets::content(&object.spec.name, *version)).ok();
-            // The content names its version, so the request fails if another version came first.
+            // The content contains the expected version number. So fail the request if another
+            // request has added that version first.
             let (changes, reply) = planned.filter(|(_, reply)| reply.version == *version).ok_or(ApiAnswer::Failed)?;
             ctx.scenarios.count("secret versions");
             ctx.scenarios.count_if(!reply.rolled.is_empty(), "secret versions that roll");
@@ -299,8 +300,8 @@ fn change(request: &ApiRequest, state: &State, group: &Group, now: Moment) -> Re
         ApiRequest::AddNode(id) => Ok(Change::PutNode(Box::new(new_node(*id)))),
         ApiRequest::RemoveNode(id) => {
             let node = state.node(*id).ok_or(refused)?;
-            // Use force only if the node is not down. For a node that is down, force confirms that
-            // the machine is switched off, and the simulated user cannot know that.
+            // Use force only if the node is not down. Forcing the removal of a down node declares
+            // that its machine is switched off, which the simulated user cannot know.
             check_removal(state, node, node.status.state != NodeState::Down).map_err(|_| ApiAnswer::Failed)?;
             Ok(Change::RemoveNode { node: *id, if_version: node.meta.version })
         }

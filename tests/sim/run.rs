@@ -20,14 +20,14 @@ use super::upgrade::OLD;
 /// Maximum number of log lines that are printed for a failed run.
 const SHOWN_LINES_MAX: usize = 120;
 
-/// How many of 1000 clusters have 100 nodes.
+/// Share of clusters with 100 nodes, in permille.
 const LARGE_PERMILLE: u64 = 10;
 
-/// How many of 1000 clusters have several manager faults per second. In these clusters, elections
-/// often overlap. In other clusters, elections almost never overlap.
+/// Share of clusters with several manager faults per second, in permille. Elections often overlap
+/// in these clusters, but almost never in the others.
 const FREQUENT_FAULTS_PERMILLE: u64 = 200;
 
-/// How many of 1000 clusters start with managers of the old version.
+/// Share of clusters whose managers start with the old version, in permille.
 const OLD_PERMILLE: u64 = 333;
 
 /// Returns the size of the cluster and its faults for a seed. Most clusters are small, because

@@ -1,5 +1,6 @@
-//! Counts the situations that a run has reached. An invariant proves nothing if its situation never
-//! occurs, so a run with many seeds fails if one of [`REQUIRED`] is missing.
+//! Counts how often each interesting situation occurs. An invariant proves nothing if the situation
+//! that it checks never occurs. So a test with many seeds fails if any situation in [`REQUIRED`] is
+//! missing.
 
 use std::collections::BTreeMap;
 

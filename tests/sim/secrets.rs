@@ -1,7 +1,7 @@
 //! Secrets and configs in tasks: the user's requests, and the calls in which agents get the files.
 //!
-//! The leader answers these calls with the real rules. A call takes no time, but it fails if the
-//! agent cannot reach a leader.
+//! The leader answers these calls with the production code. A call takes no time, but it fails if
+//! the agent cannot reach a leader.
 
 use skep_manager::access::rules::{OwnTask, file_changes};
 use skep_manager::store::{ChangedObjects, State};
@@ -18,19 +18,21 @@ use super::simulation::Simulation;
 use super::time::{MS, Micros};
 use super::user::{random_creation, random_object};
 
-/// Maximum number of versions of one object. The managers keep so many versions, so a slot can
-/// always return to an earlier spec.
+/// Maximum number of versions of one secret or config. The managers retain this many versions, so a
+/// slot can always return to an earlier spec.
 const VERSIONS_MAX: u32 = 5;
 
 /// Delay before an agent asks again for the new versions of a task's files.
 const RETRY_DELAY: Micros = 500 * MS;
 
-/// Returns the content of a version. A check can tell from the content which version a task got.
+/// Returns the content of a secret or config version. The content includes the version number, so a
+/// check can tell which version a task got.
 pub(crate) fn content(name: &str, version: u32) -> Vec<u8> {
     format!("{name}@{version}").into_bytes()
 }
 
-/// Creates an object and services that use it. After that, sometimes adds a version.
+/// Returns a random request. The first requests create a secret or config, and services that use
+/// it. Later requests sometimes add a version.
 pub(crate) fn random_request(rng: &mut SimRng, state: &State, number: u64) -> Option<ApiRequest> {
     let Some(object) = random_stored_object(rng, state) else {
         return Some(ApiRequest::CreateObject(ObjectId::new(rng.bits()), Box::new(random_object(rng, number))));
@@ -46,7 +48,7 @@ fn random_stored_object<'a>(rng: &mut SimRng, state: &'a State) -> Option<&'a Ob
     rng.pick(&requests::objects(state).map(|object| &**object).collect::<Vec<_>>())
 }
 
-/// Lets a service use a secret or config, with a random reaction to new versions.
+/// Adds a secret or config to a service spec, with a random `OnChange` policy.
 pub(crate) fn add_reference(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) {
     let Some(object) = random_stored_object(rng, state) else { return };
     let newest = Some(object.versions.newest());
@@ -92,8 +94,8 @@ impl Simulation {
         (is_reachable && manager.daemon.as_ref()?.term.is_some()).then_some(index)
     }
 
-    /// Gets the files that this step of an executor needs. Also tries to get files without the
-    /// right to do so: for the other tasks of the slot, and as another node.
+    /// Fetches the secrets and configs that an executor step needs. Also sends unauthorized
+    /// requests: for the other tasks of the slot, and in the name of another node.
     pub(super) fn fetch_files(&mut self, agent: usize, step: u64) -> Option<Vec<pb::TaskFile>> {
         let task = self.agents[agent].executor.task_that_needs_files(step)?;
         let store = self.managers[self.reachable_leader(agent)?].daemon.as_ref()?.store.clone();
@@ -107,7 +109,7 @@ impl Simulation {
         answer(&mut self.ctx, &state, (node, task), false)
     }
 
-    /// Tells the tasks that follow a changed secret or config about the change.
+    /// Notifies the tasks that subscribe to a secret or config when it changes.
     pub(super) fn announce_files(&mut self, changes: &ChangedObjects) {
         let Some(notice) = file_changes(changes) else { return };
         let is_changed = |source: &Vec<u8>| notice.objects.is_empty() || notice.objects.contains(source);
@@ -120,8 +122,8 @@ impl Simulation {
         }
     }
 
-    /// Replaces the files that a running task follows. An agent asks every new leader again, so
-    /// only the answer of the current leader ends the attempts.
+    /// Updates the secrets and configs that a running task subscribes to. Retries until the current
+    /// leader answers, because a real agent repeats its request to every new leader.
     pub(super) fn follow_files(&mut self, agent: usize, task: TaskId) {
         let own = &self.agents[agent];
         let container = own.executor.containers.get(&task).filter(|it| it.phase == Phase::Running);

@@ -26,8 +26,8 @@ use super::user::User;
 /// for each node.
 const CONVERGENCE_MAX: Micros = 400 * SECOND;
 
-/// Maximum time in which an update replaces one task. An update of a global service can replace the
-/// tasks of all nodes one after the other.
+/// Maximum time that an update needs to replace one task. An update of a global service may need
+/// this time once per node.
 const ROLLOUT_STEP_MAX: Micros = 15 * SECOND;
 
 /// How long the cluster must stay converged before the run ends.

@@ -21,8 +21,8 @@ use super::workload::add_health_check;
 /// Name of the only stack.
 pub(crate) const STACK: &str = "shop";
 
-/// Each service of the stack has this variable. Its value is the content of the stack's secret in
-/// the same Compose file, so a check can tell whether a task has got the right secret.
+/// An environment variable of every service in the stack. Its value equals the secret's content in
+/// the same Compose file, so a check can tell whether a task got the right secret.
 pub(crate) const KEY_VARIABLE: &str = "KEY=";
 
 const NETWORK: &str = "shop_net";
@@ -36,7 +36,8 @@ pub(crate) enum StackRequest {
     Remove,
 }
 
-/// Sometimes returns a request for the stack. Most deploys may end before the next request.
+/// Sometimes returns a request for the stack. Requests are rare during a deploy, so that most
+/// deploys can finish.
 pub(crate) fn random_request(rng: &mut SimRng, state: &State) -> Option<StackRequest> {
     let stack = state.stack(STACK).map(|(_, stack)| stack);
     let is_deploying = stack.is_some_and(|stack| stack.state() == Some(StackState::Deploying));
@@ -50,8 +51,8 @@ pub(crate) fn random_request(rng: &mut SimRng, state: &State) -> Option<StackReq
     })
 }
 
-/// Returns a deploy of one to three services, each of which depends on the service before it. Of
-/// 1000 services, `broken_permille` have an image that does not work.
+/// Returns a deploy of one to three services. Each service depends on the previous one.
+/// `broken_permille` is the probability that a service gets a broken image.
 pub(crate) fn random_deploy(rng: &mut SimRng, broken_permille: u64) -> pb::DeployStackRequest {
     let key = rng.below(3).to_string();
     let mut services: Vec<pb::StackService> = Vec::new();

@@ -130,8 +130,8 @@ impl Simulation {
             self.report_too_old(if own.newest < packet.levels.newest { to } else { from });
             return false;
         }
-        // The last messages of a process can arrive after the process has ended. Their stream has
-        // ended, too, so it is not recorded.
+        // The last messages of a process can arrive after it has exited. Its stream is already
+        // closed then, so do not record the stream.
         if is_running && !packet.has_snapshot() {
             daemon.streams.insert((from, incarnation), packet.levels.newest);
             daemon.update_newest_level(from);

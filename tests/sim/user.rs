@@ -58,7 +58,7 @@ pub(crate) struct User {
     pub(crate) proposed: BTreeSet<u64>,
     /// The specs at the start of the simulation.
     pub(crate) initial_specs: ClusterSpecs,
-    /// The minimum versions for each open read, by the number of the call.
+    /// For each pending read, the minimum versions that it must return. The key is the call number.
     pub(crate) reads: BTreeMap<u64, MinVersions>,
     pub(crate) history: WriteHistory,
 }
@@ -69,7 +69,7 @@ impl User {
         Self { workload: Workload::of_seed(seed), ..Self::default() }
     }
 
-    /// Creates a random request that fits the current state.
+    /// Creates a random request based on the current state.
     pub(crate) fn next_request(&mut self, rng: &mut SimRng, state: &State, now: Micros) -> (u64, ApiRequest) {
         self.count += 1;
         let has_workloads = state.feature_level() >= skep_manager::feature::WORKLOADS;

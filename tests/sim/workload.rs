@@ -1,5 +1,5 @@
-//! The features on which the user of a run concentrates. A run is too short for all features, and
-//! most errors need several requests for the same feature.
+//! Selects the features that a simulation run focuses on. A run is too short to cover all features,
+//! and most bugs appear only after several requests for the same feature.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ impl Workload {
         }
     }
 
-    /// Sometimes returns a request that only this workload has.
+    /// Sometimes returns a request that is specific to this workload.
     pub(crate) fn request(self, rng: &mut SimRng, state: &State, number: u64) -> Option<ApiRequest> {
         match self {
             Self::Stacks => stacks::random_request(rng, state).map(ApiRequest::Stack),
@@ -68,7 +68,8 @@ pub(crate) fn add_health_check(rng: &mut SimRng, spec: &mut ServiceSpec) {
     }
 }
 
-/// Creates the first services early, because these features need several services.
+/// Often returns a request to create a service while there are fewer than three, because the
+/// placement features need several services.
 fn random_placement_request(rng: &mut SimRng, state: &State, number: u64) -> Option<ApiRequest> {
     (requests::services(state).count() < 3 && rng.chance(500)).then(|| super::user::random_creation(rng, state, number))
 }
@@ -93,8 +94,8 @@ fn add_placement_rules(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) 
     }
 }
 
-/// Gives a service one healthy task for each node. A node that returns is then empty, and another
-/// node has two tasks, so a task must move.
+/// Gives a service one healthy task per node. After a node fails and returns, it has no task while
+/// another node has two. So rebalancing must move a task.
 fn add_rebalancing(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) {
     let replicas = u32::try_from(state.nodes().count()).unwrap_or(u32::MAX).min(8);
     spec.mode = Mode::Replicated { replicas };

@@ -56,8 +56,8 @@ impl Disk {
         run(Command::new("fsfreeze").arg("--unfreeze").arg(&self.at));
     }
 
-    /// Thaws the file system if it is frozen. A process that waits for a frozen disk cannot even be
-    /// killed.
+    /// Thaws the file system if it is frozen. Otherwise, a process that is blocked on it could not
+    /// even be killed.
     pub(crate) fn thaw_if_frozen(&self) {
         if self.image.is_some() {
             drop(Command::new("fsfreeze").arg("--unfreeze").arg(&self.at).output());

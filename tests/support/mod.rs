@@ -28,8 +28,8 @@ use std::time::{Duration, Instant};
 /// busy.
 pub(crate) const SOON: Duration = Duration::from_secs(60);
 
-/// Minimum and maximum pause between two checks of a condition. Most checks start a process, so
-/// frequent checks during a long wait would take the processors away from the daemons.
+/// Minimum and maximum delay between two checks of a condition. Most checks start a process, so
+/// frequent checks during a long wait would take CPU time from the daemons.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
@@ -166,7 +166,8 @@ impl TestNetwork {
             ip(&format!("-n {name} link set {device} up"));
         }
         ip(&format!("-n {name} route add default via 10.99.0.1"));
-        // Without these routes, each search for a missing image would wait for a name server.
+        // Make the name servers unreachable. Otherwise, each lookup of a missing image would wait
+        // for a DNS response.
         for server in name_servers() {
             ip(&format!("-n {name} route replace unreachable {server}"));
         }
@@ -224,7 +225,7 @@ pub(crate) struct Machine {
     pub options: Vec<String>,
     /// File system for the data directory, if it is not the machine's normal disk.
     pub disk: Option<disk::Disk>,
-    /// File system in memory that covers `dir`.
+    /// In-memory file system that is mounted at `dir`.
     memory: Option<disk::Disk>,
     dir: tempfile::TempDir,
     daemon: Option<Child>,
@@ -359,8 +360,7 @@ impl Machine {
         child.wait().expect("wait for the daemon");
     }
 
-    /// Simulates a loss of power: kills the daemon and the containers, and deletes the files in
-    /// memory.
+    /// Simulates a power loss: kills the daemon and the containers, and deletes the run directory.
     pub(crate) fn lose_power(&mut self) {
         self.kill();
         let home = self.run_dir();
@@ -394,8 +394,8 @@ impl Machine {
         self.skep_with(arguments, b"")
     }
 
-    /// Runs `skep` with this machine's daemon. Repeats the command while it fails because of an
-    /// election. A second execution of the command must be harmless.
+    /// Runs `skep` with this machine's daemon. Retries while the command fails because of an
+    /// election, so the command must be idempotent.
     #[track_caller]
     pub(crate) fn skep_during_election(&self, arguments: &[&str]) -> CommandResult {
         let begun = Instant::now();
@@ -410,9 +410,9 @@ impl Machine {
         let mut command = Command::new(SKEP);
         command.arg("-H").arg(format!("unix://{}", self.run_dir().join("skep.sock").display())).args(verb);
         for (applies_to, option, value) in TEST_DEFAULTS {
-            // A forced new cluster keeps the settings of the old one.
+            // `--force-new-cluster` keeps the settings of the old cluster, so it needs no defaults.
             let is_set = rest.iter().any(|word| word.starts_with(option) || *word == "--force-new-cluster");
-            // A job refuses the options of updates.
+            // Jobs do not accept update options.
             let is_job = rest.iter().any(|word| ["replicated-job", "global-job"].contains(word));
             if verb == applies_to && !is_set && !is_job {
                 command.args([option, value]);
@@ -533,7 +533,7 @@ fn remove_cgroup(dir: &Path) -> bool {
     for child in entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
         remove_cgroup(&child);
     }
-    // With cgroup v1, a frozen process does not end.
+    // Thaw the cgroup, because with cgroup v1 a frozen process cannot be killed.
     let _ = fs::write(dir.join("freezer.state"), "THAWED");
     let pids = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     for pid in pids.lines().filter_map(|line| line.parse().ok()).filter(|pid: &i32| *pid > 0) {

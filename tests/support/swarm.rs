@@ -84,7 +84,7 @@ impl Swarm {
 pub(crate) fn wait_for_change(machine: &Machine, name: &str) {
     wait_for("a change to be made", SOON, || {
         let result = change(machine, name);
-        // An earlier try may have succeeded although its answer was lost.
+        // An earlier attempt may have succeeded although its response was lost.
         (result.code == 0 || result.err.contains("is taken")).then_some(())
     });
 }

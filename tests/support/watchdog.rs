@@ -1,8 +1,8 @@
 //! Shared test code for the loops of `manager` and `agent`. It polls a loop step by step, and fails
 //! the test if the loop spins. A loop can spin in two ways:
 //! - It wakes itself after every poll. A limit on the number of polls detects this.
-//! - It never returns from a poll. This blocks its runtime and all timeouts, so another thread
-//!   detects it.
+//! - It never returns from a poll. This blocks the async runtime and its timeouts, so the check for
+//!   this case runs on another thread.
 #![expect(clippy::disallowed_methods, reason = "driver: starts the thread under test")]
 
 use std::any::Any;
@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Maximum number of polls while the clock does not advance. At this limit, the test fails, because
-/// the loop never waits.
+/// Maximum number of polls while the clock does not advance. A loop that reaches this limit is
+/// spinning, so the test fails.
 const SPIN: usize = 1_000;
 
 /// Time limit for one test case. A case normally takes a few milliseconds. Even on a busy machine,

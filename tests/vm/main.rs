@@ -83,7 +83,7 @@ fn networks_work_with_wireguard_and_without_ipvs() {
     assert_all_passed(&machine::run(&files, &guest));
 }
 
-/// `tests/run` leaves this test out, because Python is very slow in the emulator.
+/// `tests/run` skips this test, because firewalld uses Python, which is very slow in the emulator.
 #[test]
 fn networks_work_with_firewalld() {
     let Some(files) = VmFiles::find() else { return };

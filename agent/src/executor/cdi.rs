@@ -21,7 +21,7 @@ pub struct CdiDevice {
     pub class: String,
     /// The full name, such as `nvidia.com/gpu=0`.
     pub name: String,
-    /// Whether the device is only another name for one or several other devices of the file.
+    /// Whether the device is an alias for one or more other devices in the file.
     pub is_alias: bool,
     /// Whether the file asks for hooks, which Skep does not run.
     pub has_hooks: bool,
@@ -159,7 +159,7 @@ containerEdits:
 ";
 
     #[test]
-    fn shared_settings_of_two_cdi_devices_are_added_once() {
+    fn settings_shared_by_two_cdi_devices_are_added_once() {
         let (devices, mut spec) = (read_devices(TWO_CARDS).unwrap(), ContainerSpec::default());
         assert_eq!(devices.iter().map(|device| device.is_alias).collect::<Vec<_>>(), [true, false, false, true]);
         devices[1..3].iter().for_each(|device| device.add_to(&mut spec));

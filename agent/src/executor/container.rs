@@ -33,8 +33,8 @@ pub enum SpecError {
 /// Prefix of the labels that Docker adds to the containers of tasks.
 const LABEL_PREFIX: &str = "com.docker.swarm.";
 
-/// Returns the id of a task's container. Earlier versions of Skep used the id of the task, and their
-/// containers keep running after an upgrade.
+/// Returns the id of a task's container. Earlier Skep versions used the task id as the container
+/// id. Such containers keep running after an upgrade, so that id is tried first.
 ///
 /// # Panics
 /// Never: both forms have at most 32 characters of 0-9 and a-z, which is a valid container id.
@@ -50,7 +50,7 @@ pub fn container_id(runtime: &Runtime, task: TaskId) -> ContainerId {
 #[must_use]
 pub fn task_id(info: &ContainerInfo) -> Option<TaskId> {
     let task: TaskId = info.spec.labels.get(&format!("{LABEL_PREFIX}task.id"))?.parse().ok()?;
-    // Users can give any label to their own containers, but they cannot choose the id.
+    // A user can forge the label on a standalone container, but cannot choose the container id.
     (info.id.as_str() == task.container_id() || info.id.as_str() == task.to_string()).then_some(task)
 }
 
@@ -89,9 +89,9 @@ pub fn spec(order: &TaskOrder, node_hostname: &str) -> Result<ContainerSpec, Spe
     })
 }
 
-/// Returns the environment variables that every container gets. They contain the service, task,
-/// slot and node, so the user needs no placeholders for these values. The user's variables come
-/// later in the list, so they override these variables.
+/// Returns the environment variables that every container gets: its service, task, slot and node.
+/// So users need no template placeholders for these values. User-defined variables come later in
+/// the list and take precedence.
 fn task_env(order: &TaskOrder, node_hostname: &str) -> [String; 4] {
     [
         format!("SKEP_SERVICE={}", order.template.service_name),
@@ -160,8 +160,8 @@ pub fn started(info: &ContainerInfo) -> Started {
     Started { pid: info.pid.unwrap_or(0), container_id: info.id.to_string(), ports }
 }
 
-/// Converts a port whose number was chosen by this node. Such a port is always a host-mode port,
-/// because the managers choose the numbers of all other ports.
+/// Converts a port whose number this node has allocated. It is always a host-mode port, because the
+/// managers allocate all other port numbers.
 fn host_port(port: &PublishedPort) -> PortConfig {
     let protocol = match port.protocol {
         skep_runtime::Protocol::Tcp => Protocol::Tcp,

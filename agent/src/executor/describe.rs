@@ -10,8 +10,8 @@ use skep_proto::model::{NodeDescription, Platform, Resources};
 /// Number of nano-CPUs in one CPU.
 const NANOS: u64 = 1_000_000_000;
 
-/// Files that can contain the memory limit of the daemon's cgroup. The file of cgroup v1 comes
-/// first, because a machine with both cgroup versions has no memory limit in v2.
+/// Files that can contain the memory limit of the daemon's cgroup. The cgroup v1 file comes first:
+/// on a machine with both cgroup versions, the memory limit is only in v1.
 const MEMORY_LIMITS: [&str; 2] = ["/sys/fs/cgroup/memory/memory.limit_in_bytes", "/sys/fs/cgroup/memory.max"];
 
 /// Data about the machine. [`describe`] converts it into the description of the node.

@@ -22,15 +22,15 @@ use tonic::{Code, Status, Streaming};
 use super::manager::ManagerLink;
 use super::tunnel::{outgoing, relay};
 
-/// A copy fails if the leader or the other node is idle for this time. Idle means that it does not
-/// send or does not read.
+/// Idle timeout: a copy fails if the leader or the other node stops sending or reading for this
+/// long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Delay before the next request if the leader is busy with too many image copies.
 const BUSY_DELAY: Duration = Duration::from_secs(2);
 
-/// Maximum number of attempts to start a copy while the leader is busy with other copies. These
-/// attempts take ten minutes. After the last attempt, the task fails.
+/// Maximum number of attempts to start a copy while the leader is busy with other copies. The
+/// attempts take ten minutes in total, and then the task fails.
 const BUSY_ATTEMPTS_MAX: u32 = 300;
 
 /// The reason why this node did not get an image from another node.
@@ -45,7 +45,7 @@ pub(super) enum CopyError {
 }
 
 impl CopyError {
-    /// Returns whether a copy from any other node would fail, too.
+    /// Returns whether it is pointless to try another node after this error.
     fn is_final(&self) -> bool {
         match self {
             Self::Manager(status) => matches!(status.code(), Code::FailedPrecondition | Code::ResourceExhausted),
@@ -59,7 +59,7 @@ impl CopyError {
 #[derive(Debug)]
 pub(super) struct ImageReceiver {
     images: ImageStore,
-    /// Held during a copy. So several tasks with the same image cause only one copy.
+    /// Held during a copy, so that several tasks with the same image cause only one copy.
     turn: Mutex<()>,
 }
 
@@ -68,7 +68,8 @@ impl ImageReceiver {
         Self { images, turn: Mutex::default() }
     }
 
-    /// Asks one node after the other for an image of a task. `name` must contain a digest.
+    /// Fetches a task's image from other nodes, trying them one by one. `name` must contain a
+    /// digest.
     pub(super) async fn fetch(
         &self,
         manager: &ManagerLink,

@@ -24,8 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// loop, because older versions of the manager refuse every attempt.
 const LISTEN_DELAY: Duration = Duration::from_secs(5);
 
-/// Maximum number of unread notices about changed files for each task. If more notices arrive, the
-/// task fetches its files, even though the files may be unchanged.
+/// Maximum number of unread file change notices per task. On overflow, the task fetches its files
+/// again, even though they may be unchanged.
 const NOTICES_MAX: usize = 64;
 
 /// The content of one secret or config of a task.
@@ -36,7 +36,7 @@ pub(super) struct ReceivedFile {
     /// The signal to send to the program when the file changes. If the string is empty, no signal
     /// is sent.
     pub(super) signal: String,
-    /// Ids of the secrets and configs on which the content depends.
+    /// Ids of the secrets and configs from which the content was built.
     pub(super) sources: Vec<Vec<u8>>,
 }
 
@@ -82,7 +82,8 @@ struct SessionGuard<'a>(&'a ManagerLink, u64);
 
 impl Drop for SessionGuard<'_> {
     fn drop(&mut self) {
-        // The next session can begin before tokio has dropped the future of the old session.
+        // Check the session number: a new session can begin before tokio drops the old session's
+        // future.
         self.0.session.send_if_modified(|(number, channel)| *number == self.1 && channel.take().is_some());
     }
 }
@@ -115,7 +116,7 @@ impl ManagerLink {
         Ok(())
     }
 
-    /// Returns all future notices about changed secrets and configs.
+    /// Subscribes to notices about changed secrets and configs.
     pub(super) fn file_changes(&self) -> FileNotices {
         self.has_followers.send_replace(true);
         FileNotices(self.file_changes.subscribe())
@@ -193,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_ignores_changes_of_unrelated_secrets() {
+    fn task_ignores_changes_to_unrelated_secrets() {
         let link = ManagerLink::default();
         let mut notices = link.file_changes();
         let mut wakes = |objects: &[u8], count: usize| {

@@ -1,9 +1,9 @@
-//! Runs tasks as containers of this node's engine. So Docker clients see these containers, too.
+//! Runs tasks as containers in this node's engine, where Docker clients can see them too.
 //!
-//! The executor has no state of its own. All state is in the files of the engine, the runtime and
-//! the tasks (`task_dir.rs`). The id of a container is computed from the id of its task. So a
-//! restarted daemon finds the container of each task without a separate table, which could get
-//! lost. The agent ignores containers with other ids, because it did not create them.
+//! The executor is stateless. All state is in the files of the engine, the runtime and the tasks
+//! (`task_dir.rs`). A container's id is derived from its task id. So a restarted daemon finds each
+//! task's container without a lookup table, which could get lost. The agent ignores containers with
+//! other ids, because it did not create them.
 //!
 //! - Templates in the environment and the hostname are expanded by the executor and not by the
 //!   managers, because only the node knows its hostname.

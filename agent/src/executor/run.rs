@@ -203,8 +203,8 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn wait_until_ready(&self, task: TaskId) -> Result<(), Exited> {
-        // After a restart, the daemon forwards connections to every running program. This task must
-        // get no connections until it is ready.
+        // A restarted daemon forwards connections to every running program, ready or not. Close the
+        // task's ports until the task is ready.
         self.networks.close_ports(task);
         let ready = tokio::select! {
             biased;
@@ -229,9 +229,9 @@ impl Executor for RuntimeExecutor {
         Box::pin(self.fail(task, reason)).await
     }
 
-    /// Stops a task and returns its exit code, or `None` if the container was never started. Such a
-    /// container already has a process that waits for the start. This process ends when the
-    /// container is removed.
+    /// Stops a task and returns its exit code, or `None` if the container was never started. An
+    /// unstarted container already has a process, which waits for the start. That process exits
+    /// when the container is removed.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         self.stop_steps(task, grace).await?;
         let rest = self.networks.drain(task, grace).await;
@@ -354,8 +354,8 @@ fn failed(action: &'static str, error: RuntimeError) -> ExecError {
     ExecError { action, kind: fault_kind(&error), source: Box::new(error) }
 }
 
-/// Classifies an error of the runtime. The runtime itself retries after most temporary problems, so
-/// only a failed fork counts as temporary here. After any other error of the machine, the task may
+/// Classifies a runtime error. Only a failed fork counts as temporary, because the runtime itself
+/// retries most other temporary problems. Any other machine error is a node fault: the task may
 /// succeed on another node.
 fn fault_kind(error: &RuntimeError) -> FaultKind {
     match error {

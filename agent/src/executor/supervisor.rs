@@ -1,5 +1,5 @@
-//! Manages the secrets, configs, mounts, hooks and health check of a task's container. Each of them
-//! needs more than one call of the engine.
+//! Manages the features of a task's container that need more than one engine call: secrets,
+//! configs, mounts, hooks and the health check.
 #![expect(clippy::disallowed_methods, reason = "driver: creates the sources of mounts, and limits the time of hooks")]
 
 use std::collections::BTreeMap;
@@ -28,8 +28,7 @@ use super::tunnel::GuestApi;
 use crate::order::{Exited, FaultKind, Recovered, TaskOrder};
 use crate::sys::ExecError;
 
-/// Maximum number of characters of a command's output that are copied into the error message of a
-/// task.
+/// Maximum number of characters of command output in a task's error message.
 const OUTPUT_SHOWN: usize = 200;
 
 /// Maximum time to wait for a task to close a secret or config file that must be updated. After
@@ -43,7 +42,7 @@ pub struct TaskSettings {
     pub dir: PathBuf,
     /// Address of this machine in the container network.
     pub gateway: Ipv4Addr,
-    /// The Docker API for users who connect to a task from a manager.
+    /// The Docker API that serves users who connect to a task through a manager.
     pub api: GuestApi,
     /// The overlay networks and ingress ports of this node.
     pub networks: NodeNetworks,
@@ -175,8 +174,8 @@ impl Supervisor {
         self.dir(task).remove().map_err(|error| fault("remove the files of the task", FaultKind::Node, error))
     }
 
-    /// Recovers after a restart of the daemon: pins the mounted images again, and removes the
-    /// directories of tasks that have no container.
+    /// Recovers after a daemon restart: pins the mounted images again so that they are not deleted,
+    /// and removes the directories of tasks that have no container.
     pub(super) fn recover(&self) {
         for task in TaskDir::tasks(&self.settings.dir) {
             let result = if self.containers.get(container_id(self.containers.runtime(), task).as_str()).is_ok() {
@@ -288,8 +287,8 @@ impl Supervisor {
         }
     }
 
-    /// Writes the files that have changed. Returns the ids of the secrets and configs from which
-    /// the files are made.
+    /// Writes the files that have changed. Returns the ids of the secrets and configs that the
+    /// files were built from.
     async fn replace_files(&self, task: TaskId, files: Vec<ReceivedFile>) -> io::Result<Vec<Vec<u8>>> {
         for ReceivedFile { position, data, signal, .. } in &files {
             let Some(file) = self.dir(task).open_if_changed(*position as usize, data)? else { continue };

@@ -1,4 +1,4 @@
-//! Takes leases on files. No crate that Skep uses has a safe wrapper for them. *Source*: fcntl(2).
+//! Takes file leases. None of Skep's dependencies has a safe wrapper for them. *Source*: fcntl(2).
 #![expect(unsafe_code, reason = "calls fcntl for leases")]
 
 use std::fs::File;
@@ -7,7 +7,8 @@ use std::os::fd::AsRawFd;
 
 use nix::libc::{self, c_int};
 
-/// The command that chooses the signal of a descriptor. *Source*: `asm-generic/fcntl.h`.
+/// The `fcntl` command that sets which signal a file descriptor raises. *Source*:
+/// `asm-generic/fcntl.h`.
 const F_SETSIG: c_int = 10;
 
 /// Takes a write lease. Every other attempt to open the file then waits until `file` is closed. The
@@ -17,8 +18,8 @@ const F_SETSIG: c_int = 10;
 /// [`io::ErrorKind::WouldBlock`] if the file is open elsewhere. Another error if the kernel has no
 /// leases.
 pub(super) fn take_write_lease(file: &File) -> io::Result<()> {
-    // The kernel sends a signal when another process opens the file. The default signal, SIGIO,
-    // would end the daemon. SIGURG is ignored.
+    // The kernel signals the lease holder when another process opens the file. The default signal,
+    // SIGIO, would kill the daemon. Use SIGURG, which is ignored by default.
     for (command, argument) in [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_WRLCK)] {
         // SAFETY: The descriptor is open, and both commands take an integer and access no memory.
         if unsafe { libc::fcntl(file.as_raw_fd(), command, argument) } < 0 {

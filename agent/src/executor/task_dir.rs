@@ -24,7 +24,7 @@ use zeroize::Zeroizing;
 
 use super::sys::take_write_lease;
 
-/// Delay between two checks whether all readers have closed a file.
+/// Polling interval while waiting for all readers to close a file.
 const LEASE_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Everything that the executor must know about a task after its container was created.
@@ -116,15 +116,15 @@ impl TaskDir {
     }
 
     /// Opens a file for [`overwrite`] if its content differs from `data`. Returns `None` if the
-    /// tmpfs is no longer mounted, so that no secret is written to the underlying directory.
+    /// tmpfs is no longer mounted, because the secret would then be written to the underlying
+    /// directory.
     pub(super) fn open_if_changed(&self, position: usize, data: &[u8]) -> io::Result<Option<File>> {
         let file = OpenOptions::new().write(true).open(self.file(position))?;
         let is_mounted = rustix::fs::fstat(&file)?.st_dev != rustix::fs::stat(&self.0)?.st_dev;
         Ok((is_mounted && *Zeroizing::new(fs::read(self.file(position))?) != data).then_some(file))
     }
 
-    /// Removes the tmpfs from this machine's mounts. A container keeps the files that it has
-    /// mounted.
+    /// Unmounts the tmpfs from the host. A container keeps the files that it has already mounted.
     pub(super) fn detach_files(&self) {
         // The call fails if nothing is mounted.
         while unmount(self.files(), UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {}

@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_placeholder_of_a_global_task_contains_the_node_id() {
+    fn slot_placeholder_expands_to_the_node_id_for_global_tasks() {
         let order = TaskOrder { slot: 0, ..order() };
         assert_eq!(expand("{{.Task.Slot}}", &order, ""), Ok(order.node.to_string()));
     }

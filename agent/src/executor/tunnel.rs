@@ -98,9 +98,9 @@ pub async fn relay(
         loop {
             let length = match reader.read(&mut buffer).await {
                 Ok(length) => length,
-                // The peer has closed the socket without reading all data. The kernel reports this
-                // error only after we have read everything that the peer has sent. So treat the
-                // error as EOF.
+                // `ConnectionReset` means that the peer closed the socket with unread data. Treat
+                // it as EOF: the kernel reports it only after we have read everything that the peer
+                // sent.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => 0,
                 Err(error) => return Status::from(error),
             };

@@ -1,4 +1,4 @@
-//! Gives the units of generic resources, such as GPUs, to tasks.
+//! Assigns units of generic resources, such as GPUs, to tasks.
 //!
 //! The scheduler only counts the units. The node chooses the units, because only the node knows
 //! which units are still used by containers. Each container has a label with its units, so a
@@ -24,8 +24,7 @@ const UNITS_LABEL: &str = "skep.units";
 pub struct NodeUnits {
     resources: Vec<GenericResource>,
     devices: Vec<CdiDevice>,
-    /// This lock is taken before the units of a task are chosen, and released when the task's
-    /// container exists.
+    /// Held from the moment a task's units are chosen until the task's container exists.
     choosing: Mutex<()>,
 }
 
@@ -41,7 +40,7 @@ pub enum UnitError {
     /// An option of the daemon refers to an unknown CDI device.
     #[error("offer the device {0}: no CDI file describes it; check --cdi-spec-dir")]
     NoDevice(String),
-    /// Too few units are free, because other containers are using them.
+    /// Not enough units are free, because other containers are using them.
     #[error("this node has {free} free units of {kind}, and the task needs {wanted}")]
     Taken {
         /// Kind of the resource.
@@ -54,9 +53,8 @@ pub enum UnitError {
 }
 
 impl NodeUnits {
-    /// Reads the CDI files in these directories, and adds the resources that are given in the
-    /// daemon's options. A malformed file is logged and skipped, because another program has
-    /// written it.
+    /// Reads the CDI files in these directories, and adds the resources from the daemon's options.
+    /// A malformed file is only logged and skipped, because CDI files come from other programs.
     ///
     /// # Errors
     /// If an option is malformed or refers to an unknown device.
@@ -70,8 +68,8 @@ impl NodeUnits {
         Self::new(options, devices)
     }
 
-    /// Combines the resources from the daemon's options with the discovered devices. If both have
-    /// the same kind of resource, only the options are used for that kind.
+    /// Merges the resources from the daemon's options with the discovered devices. If a resource
+    /// kind appears in both, the options take precedence.
     fn new(options: &[String], devices: Vec<CdiDevice>) -> Result<Self, UnitError> {
         let mut resources: Vec<GenericResource> = Vec::new();
         for text in options {

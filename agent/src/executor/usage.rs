@@ -26,7 +26,7 @@ use crate::run::clock::uptime;
 /// Time limit for the request to a task. The leader asks again after three seconds.
 const REQUEST_TIME_MAX: Duration = Duration::from_millis(1_500);
 
-/// Maximum number of bytes that are read from a task. A longer answer is an error.
+/// Maximum size of a task's HTTP response in bytes. A longer response is an error.
 const ANSWER_BYTES_MAX: u64 = 8 << 10;
 
 /// Measures a task. Returns `None` if the task is not running.
@@ -34,8 +34,8 @@ pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> O
     let id = container_id(runtime, TaskId::from_bytes(&probe.task).ok()?);
     let pid = runtime.inspect(&id).ok()?.pid?;
     let namespace = File::open(format!("/proc/{pid}/ns/net"));
-    // This call fails if the task has ended. So if the call succeeds, the process id that was used
-    // above still belongs to the task.
+    // This call also guards against PID reuse. It fails if the task has ended, so on success the
+    // PID used above still belongs to the task.
     let usage = runtime.usage(&id).await.ok()?;
     let counter = |name: &str| usage.memory_stats.iter().find(|(key, _)| key == name).map(|(_, bytes)| *bytes);
     let cached = counter("total_inactive_file").or(counter("inactive_file")).unwrap_or(0);
@@ -57,8 +57,8 @@ pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> O
     Some(measured)
 }
 
-/// Returns the answer to an HTTP request. Uses HTTP/1.0, so that the server avoids chunked encoding
-/// and closes the connection.
+/// Sends an HTTP request and returns the response. Uses HTTP/1.0, so that the server avoids chunked
+/// encoding and closes the connection.
 async fn fetch(namespace: File, port: u16, path: &str) -> io::Result<Vec<u8>> {
     let (sender, connected) = oneshot::channel();
     // Use a new thread for each attempt, because a pooled thread must not change its namespace.
@@ -75,9 +75,9 @@ async fn fetch(namespace: File, port: u16, path: &str) -> io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// Parses the number in an HTTP answer, and returns it in thousandths. Error messages never include
-/// the answer, because the answer could be the data of another program: a task in the host network
-/// can specify any port of the node.
+/// Parses the number in an HTTP response, and returns it multiplied by 1000. Error messages never
+/// quote the response, because that could leak another program's data: a task in the host network
+/// can specify any port on the node.
 fn read_number(answer: &[u8]) -> io::Result<u64> {
     let text = String::from_utf8_lossy(answer);
     let status = text.strip_prefix("HTTP/1.").and_then(|rest| rest.split_whitespace().nth(1)?.parse::<u16>().ok());

@@ -86,9 +86,8 @@ pub async fn join(order: &JoinOptions) -> Result<IssuedIdentity, IdentityError> 
     loop {
         let error = match ask_to_join(order).await {
             Err(error) if error.is_outcome_unknown() => error,
-            // If the manager answered an earlier request, the manager may be restarting now, so try
-            // again. Keep the earlier answer as the error, because it is more helpful than a
-            // connection error.
+            // A manager that answered an earlier request may now be restarting, so retry. Keep its
+            // earlier error, which is more helpful than a connection error.
             Err(error) if !error.is_final() => asked.ok_or(error)?,
             joined => return joined,
         };
@@ -207,17 +206,16 @@ fn refused(address: &str, status: &Status) -> IdentityError {
     IdentityError::Refused { address: address.to_owned(), reason: status.message().to_owned() }
 }
 
-/// Converts the manager's refusal into an error. The manager's message explains the problem with
-/// the token. Removes the prefix of this message, because the returned error adds the same prefix.
+/// Converts the manager's rejection into an error. The manager's message explains the problem with
+/// the token. Its prefix is stripped, because the returned error adds the same prefix again.
 fn not_admitted(address: &str, status: &Status) -> IdentityError {
     let said = status.message();
     let reason = said.strip_prefix("failed to join: ").unwrap_or(said).to_owned();
     IdentityError::NotAdmitted { address: address.to_owned(), reason, is_final: is_decided(status.code()) }
 }
 
-/// Returns whether this status code is a final decision of the manager, so that a retry would have
-/// the same result. With any other code, the manager has made no decision, or the decision is
-/// unknown.
+/// Returns whether the status code is a final decision of the manager, which a retry would not
+/// change. Any other code means that the manager has not decided, or that the outcome is unknown.
 fn is_decided(code: Code) -> bool {
     matches!(code, Code::PermissionDenied | Code::InvalidArgument | Code::NotFound | Code::AlreadyExists)
 }

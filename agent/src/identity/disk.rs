@@ -28,7 +28,7 @@ const SEALED: (&str, &str) = ("-----BEGIN SKEP SEALED KEY-----\n", "\n-----END S
 /// of the daemon.
 const EXPOSED: &str = "Lay-In-Clear: yes\n";
 
-/// The purpose string that is passed to the encryption. Decryption needs the same string.
+/// Identifies the purpose of the encrypted data. Decryption must use the same string.
 const PURPOSE: &str = "skep tls key";
 
 /// The key as it is stored in the file.
@@ -69,8 +69,8 @@ pub fn store(vault: &Vault, identity: &Identity) -> Result<(), IdentityError> {
     };
     write_pair(&guard, form, &path, (&identity.key, &identity.certificate))?;
     drop(guard);
-    // The key of the task list is encrypted only if the private key is encrypted. A worker never
-    // gets an unlock key, so both keys of a worker must be unencrypted.
+    // Encrypt the task list key only if the private key is encrypted. A worker never gets an unlock
+    // key, so it must store both keys unencrypted.
     Ok(list_key::set_sealed(vault, form != KeyForm::Clear)?)
 }
 

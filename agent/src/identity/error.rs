@@ -15,7 +15,7 @@ pub enum IdentityError {
     /// The text is not a join token.
     #[error(transparent)]
     Token(#[from] TokenError),
-    /// No manager was reached.
+    /// No manager could be reached.
     #[error(
         "reach a manager at {address}: check that a manager is there, not a worker, and that its port is open to this machine"
     )]
@@ -29,7 +29,7 @@ pub enum IdentityError {
     /// No address of a manager is known.
     #[error("get a certificate: no address of a manager is known")]
     NoManagers,
-    /// A manager of another cluster answers.
+    /// The manager at this address belongs to another cluster.
     #[error(
         "join the swarm: the manager at {address} is not in the cluster of this token, or the swarm's root certificate was replaced \
          since; get a new token with `swarm join-token` there"
@@ -48,7 +48,7 @@ pub enum IdentityError {
         /// Whether a repeated request would have the same result.
         is_final: bool,
     },
-    /// The manager refuses any request other than a join request.
+    /// The manager has rejected a request. A rejected join request is `NotAdmitted` instead.
     #[error("join the swarm: the manager at {address} says: {reason}")]
     Refused {
         /// Address of the manager, as HOST:PORT.

@@ -17,9 +17,8 @@ use skep_proto::tls::{ALPN, TlsError, provider, root_store, verifier};
 use super::certificate::{Identity, first_certificate};
 use super::error::IdentityError;
 
-/// Returns the TLS configuration that a joining node uses after it has checked the root certificate
-/// against the join token. With this configuration, the node presents no certificate, and trusts
-/// only this root certificate.
+/// Returns the TLS configuration for a joining node that has already checked the root certificate
+/// against the join token. The node presents no client certificate, and trusts only this root.
 ///
 /// # Errors
 /// If the root is not a certificate.
@@ -76,8 +75,8 @@ fn with_h2(mut config: ClientConfig) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-/// Accepts every server certificate. The signatures in the TLS handshake are still verified,
-/// because the TLS library makes this easy.
+/// Accepts every server certificate. The TLS handshake signatures are still verified, because the
+/// TLS library provides that check without extra work.
 #[derive(Debug)]
 struct NoVerification {
     provider: Arc<CryptoProvider>,

@@ -1,4 +1,4 @@
-//! Collects log lines until they fill a message, and reads the options of a log subscription.
+//! Batches log lines into messages, and parses the options of a log subscription.
 
 use skep_proto::model::{Moment, NodeId, TaskId};
 use skep_proto::pb;

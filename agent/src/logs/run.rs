@@ -138,8 +138,8 @@ impl TaskLogReader {
 struct TaskLog {
     task: TaskId,
     stream: ReadyChunks<LogStream>,
-    /// For standard output and standard error: the time of the latest piece of an incomplete line.
-    /// `None` if the last line is complete.
+    /// Timestamp of the latest fragment of an incomplete line, for stdout and for stderr. `None` if
+    /// the last line is complete.
     unfinished: [Option<Moment>; 2],
 }
 
@@ -156,8 +156,8 @@ impl TaskLog {
         self.unfinished[usize::from(line.stderr)] = line.partial.then_some(line.at);
     }
 
-    /// Returns an empty final piece for each output stream whose last line has no newline. This
-    /// piece completes the line, because no more output will come.
+    /// Returns an empty final fragment for each output stream whose last line has no newline. The
+    /// fragment completes the line, because no more output will come.
     fn ends(&self) -> impl Iterator<Item = LogLine> {
         let end =
             |(at, stderr): (Option<Moment>, bool)| Some(LogLine { at: at?, stderr, data: Vec::new(), partial: false });
@@ -165,12 +165,12 @@ impl TaskLog {
     }
 }
 
-/// The unsent lines of all logs, merged in order of time.
+/// The unsent lines of all logs, merged by timestamp.
 struct OutgoingLines<'a> {
     reader: &'a TaskLogReader,
     merge: Merge<TaskId, LogLine>,
-    /// The logs that have unsent lines in `merge`. The agent continues to read a log as soon as
-    /// these lines have been sent.
+    /// The logs that are paused because they have unsent lines in `merge`. Reading resumes when
+    /// those lines have been sent.
     sent_logs: BTreeMap<TaskId, TaskLog>,
     batch: LineBatch,
     out: mpsc::Sender<pb::PublishRequest>,

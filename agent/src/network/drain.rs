@@ -12,9 +12,9 @@ use super::sockets::TcpSocket;
 /// A connection counts as idle if the task has answered and then sent nothing for this time.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 
-/// Minimum time that a program gets to exit after its stop signal, even if draining has used the
-/// whole grace period. This time must be much shorter than the safety margin that the managers wait
-/// before they start a replacement task.
+/// Minimum time for a program to exit after its stop signal, even if draining has used up the grace
+/// period. The managers wait for a safety margin before they start a replacement task. This time
+/// must be much shorter than that margin.
 const EXIT_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// Returns how long a program may run between its stop signal and SIGKILL. `drained` is the part of
@@ -26,13 +26,12 @@ pub(super) fn rest_of_grace(grace: Duration, drained: Duration) -> Duration {
 /// The requests that were in flight when a task stopped getting new connections.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
-    /// For each connection: how many bytes had been received when the agent first saw a response
-    /// from the task.
+    /// Bytes received per connection, at the moment when the agent first saw the task respond.
     answered: BTreeMap<u64, u64>,
-    /// For each connection: how many bytes had been sent when the agent first saw the connection.
+    /// Bytes sent per connection, at the moment when the agent first saw the connection.
     first_sent: BTreeMap<u64, u64>,
-    /// For each connection with a request that directly followed a response: how many bytes had
-    /// been sent. A later keep-alive probe of TCP would hide this request.
+    /// Bytes sent per connection, at the moment when a new request directly followed a response.
+    /// The agent must remember such a request, because a later TCP keepalive probe would hide it.
     followed: BTreeMap<u64, u64>,
 }
 
@@ -66,12 +65,12 @@ impl OpenRequests {
     }
 }
 
-/// Returns whether a request has arrived in the same clock tick of the kernel as the last response
-/// was sent, but after it. The times alone cannot distinguish this from a fast response.
+/// Returns whether a new request arrived just after the last response, within the same kernel clock
+/// tick. The timestamps alone look the same as for a request that got a fast response.
 ///
-/// A busy client acknowledges each response with its next request. If it has no further request,
-/// its acknowledgement comes some ticks later. Other clients acknowledge immediately, so the order
-/// stays unknown, and their connections count as idle.
+/// The TCP ACK shows the difference. A busy client sends the ACK for a response together with its
+/// next request. If it has no next request, the ACK comes a few ticks later. Other clients always
+/// send the ACK immediately. For them the order is unknown, and their connections count as idle.
 fn request_followed_response(socket: &TcpSocket) -> bool {
     let acknowledgements = socket.packets_received.saturating_sub(socket.data_packets_received);
     let is_busy_client = acknowledgements < socket.data_packets_received / 2;
@@ -134,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn time_for_draining_is_subtracted_from_the_grace_period() {
+    fn drain_time_is_subtracted_from_the_grace_period() {
         let rest = |grace, drained| rest_of_grace(Duration::from_secs(grace), Duration::from_secs(drained)).as_secs();
         assert_eq!([rest(60, 0), rest(60, 20), rest(60, 61), rest(2, 2), rest(0, 1)], [60, 40, 5, 2, 0]);
     }

@@ -1,23 +1,24 @@
 //! Decides what to write to the file that stores the network view.
 //!
-//! The file contains a full copy of the network view, followed by the pages of later updates. Each
-//! page begins with its length. A new copy is written only when the pages together are as large as
-//! the last copy. So the average cost of a change does not depend on the size of the view.
+//! The file contains a snapshot of the network view, followed by the pages (messages) of later
+//! updates. Each page has a length prefix. A new snapshot is written only when the pages together
+//! are as large as the last snapshot. So the average cost of a change is independent of the view's
+//! size.
 
 use prost::Message;
 use skep_proto::pb;
 
 use super::view::NetworkView;
 
-/// At least this many changes can be appended to the file before the view is copied again, even if
-/// the view is small.
+/// Minimum number of changes that can be appended before a new snapshot is written, even if the
+/// view is small.
 const ROOM_MIN: usize = 1_000;
 
 /// The pages of network updates that are not written to the file yet.
 #[derive(Debug, Default)]
 pub(super) struct ViewJournal {
     waiting: Vec<pb::NetworkUpdate>,
-    /// The number of changes that may still be appended. `None`: the file needs a new copy.
+    /// Number of changes that may still be appended. `None` if the file needs a new snapshot.
     room: Option<usize>,
 }
 
@@ -30,7 +31,7 @@ pub(super) struct JournalWrite {
 }
 
 impl ViewJournal {
-    /// Records a page that the view is about to receive.
+    /// Records an update page before it is applied to the view.
     pub(super) fn record(&mut self, page: &pb::NetworkUpdate) {
         self.room = self.room.and_then(|room| room.checked_sub(page.changes.len().max(1)));
         match self.room {
@@ -58,8 +59,8 @@ impl JournalWrite {
     }
 }
 
-/// Parses the network view from the content of a file. Returns `None` if the file does not begin
-/// with a full copy of the view. Ignores an incomplete last page, which a crash can cause.
+/// Parses the network view from the file content. Returns `None` if the file does not begin with a
+/// snapshot. Ignores a truncated last page, which a crash can cause.
 pub(super) fn read_view(mut bytes: &[u8]) -> Option<NetworkView> {
     let mut pages = std::iter::from_fn(|| pb::NetworkUpdate::decode_length_delimited(&mut bytes).ok());
     let copy = pages.next().filter(|copy| copy.complete && !copy.more)?;

@@ -18,11 +18,11 @@
 //! - **Crash and leader change.** The kernel keeps forwarding traffic without the daemon. The view
 //!   is stored in the run directory, so the next daemon can answer DNS queries before it finds a
 //!   leader.
-//! - **Why do the nodes not acknowledge the removal of a task?** Each stop would cost a message from
-//!   every node, and one slow node would delay all updates. The task's own sockets show whether any
-//!   node still sends connections.
+//! - **Why don't nodes acknowledge that they have stopped routing to a task?** Each task stop would
+//!   cost a message from every node, and one slow node would delay all updates. Instead, the task's
+//!   own sockets show whether any node still sends connections.
 //!
-//! Read next: [`view`], `routes.rs` (what the view means for the runtime), [`run`] (the I/O).
+//! Read next: [`view`], `routes.rs` (computes the routes from the view), [`run`] (the I/O).
 
 mod drain;
 mod journal;

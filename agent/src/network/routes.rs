@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn loaded_network_view_is_equal_to_the_stored_view() {
+    fn network_view_survives_a_round_trip() {
         let (before, mut after) = (view(), NetworkView::default());
         after.receive(before.to_update());
         assert_eq!(answer(&after, "tasks.web"), answer(&before, "tasks.web"));

@@ -1,4 +1,4 @@
-//! Turns the changed parts of the view into settings of the runtime.
+//! Converts changes in the network view into settings for the runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
@@ -86,7 +86,7 @@ impl GivenSettings {
     }
 
     /// Returns a setting for each port that these services publish now or published before. A port
-    /// may have moved from one of the services to another.
+    /// may have moved between these services.
     fn ports(&mut self, view: &NetworkView, local: &LocalTasks, services: &BTreeSet<ServiceId>) -> Vec<TrafficSetting> {
         let old = services.iter().filter_map(|id| self.ports.remove(id)).flatten();
         let mut ports: BTreeMap<_, _> = old.map(|key| (key, None)).collect();

@@ -1,5 +1,5 @@
-//! Reads the kernel's descriptions of the sockets of a container. *Source*: sock_diag(7), and
-//! `struct tcp_info` in `linux/tcp.h`.
+//! Parses the kernel's socket diagnostics for a container. *Source*: sock_diag(7), and `struct
+//! tcp_info` in `linux/tcp.h`.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
@@ -41,7 +41,7 @@ pub(super) struct TcpSocket {
     pub(super) since_sent: Duration,
     pub(super) since_received: Duration,
     pub(super) since_acknowledged: Duration,
-    /// Number of all received packets, and of the packets with data among them.
+    /// Total number of received packets. The next field counts only the packets that carry data.
     pub(super) packets_received: u32,
     pub(super) data_packets_received: u32,
 }
@@ -51,8 +51,8 @@ pub(super) fn request(family: u8) -> Vec<u8> {
     request_for(family, IPPROTO_TCP, STATES)
 }
 
-/// Returns the request for the IPv6 sockets that wait for TCP or UDP clients. The answer has the
-/// same form for both protocols.
+/// Returns the request for listening IPv6 sockets, either TCP or UDP. The response has the same
+/// format for both protocols.
 pub(super) fn ipv6_listeners(is_udp: bool) -> Vec<u8> {
     let (protocol, state) = if is_udp { (IPPROTO_UDP, CLOSE) } else { (IPPROTO_TCP, LISTEN) };
     request_for(FAMILIES[1], protocol, 1 << state)

@@ -16,7 +16,7 @@ pub struct NetworkView {
     pub(super) ports: BTreeMap<ServiceId, Vec<PortConfig>>,
     /// The number of ready tasks by service and peer.
     pub(super) targets: BTreeMap<ServiceId, BTreeMap<u32, u32>>,
-    /// The pages of an update whose last page is still missing.
+    /// The buffered pages of an update whose last page has not arrived yet.
     pub(super) unfinished: pb::NetworkUpdate,
     pub(super) changed: ChangedParts,
 }
@@ -93,8 +93,8 @@ impl NetworkView {
         self.ports.contains_key(&service) || self.networks.values().any(|it| it.services.contains_key(&service))
     }
 
-    /// Returns the standalone containers of this node that the managers know, as pairs of container
-    /// id and network.
+    /// Returns this node's standalone containers that are known to the managers, as pairs of
+    /// container id and network.
     pub(super) fn own_containers(&self) -> Vec<(String, ObjectId)> {
         let own = self.data_path.as_ref().map(|own| own.number);
         let endpoints = self.networks.iter().flat_map(|(&id, network)| {

@@ -28,7 +28,7 @@ pub enum NodeEffect {
     StoreManagers(Vec<String>),
     /// Close the stream.
     Disconnect,
-    /// Send nothing more, and wait until the manager closes the stream.
+    /// Stop sending, and wait until the manager closes the stream.
     FinishStream,
     /// The cluster has removed this node.
     Removed,
@@ -44,7 +44,7 @@ pub enum NodeEffect {
     InvalidAssignments(ConvertError),
     /// Fetch the image and create the container of a task.
     Prepare(TaskOrder),
-    /// Cancel the prepare or start step of a task if that step is waiting.
+    /// Cancel a task's prepare or start step if it is waiting, for example for an image download.
     CancelStep(TaskId),
     /// Start a task.
     Start(TaskId),

@@ -21,7 +21,7 @@ const FINISH_MAX: Duration = Duration::from_millis(500);
 /// immediately, so the agent waits only for the kernel.
 const LEAVE_MAX: Duration = Duration::from_secs(60);
 
-/// State of an agent that is ending.
+/// State of an agent that is shutting down.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shutdown {
     pub(super) until: Moment,

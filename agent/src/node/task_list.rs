@@ -9,7 +9,7 @@ use crate::order::{Fault, FaultKind};
 use crate::task::TaskInput;
 use crate::worker::TaskList;
 
-/// Delay before a failed write is repeated.
+/// Delay before a failed write is retried.
 const REWRITE_DELAY: Duration = Duration::from_secs(1);
 
 impl NodeMachine {

@@ -197,8 +197,8 @@ impl Agent {
         self.view.clone()
     }
 
-    /// Sends the new autolock version to the managers. Call this after the vault has applied the
-    /// autolock change.
+    /// Tells the managers which autolock version this node has applied. Call this after the vault
+    /// has applied an autolock change.
     pub async fn refresh(&self) {
         // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.
@@ -228,8 +228,8 @@ impl Agent {
         let _ = self.commands.send(AgentCommand::UseIdentity(Box::new(identity))).await;
     }
 
-    /// Sends a goodbye message, finishes the current steps, and ends. Containers continue to run.
-    /// With `leaving`, does the same as [`Agent::leave`].
+    /// Sends a goodbye message, finishes the current steps, and stops the agent. Containers
+    /// continue to run. If `leaving` is set, this is the same as [`Agent::leave`].
     ///
     /// # Errors
     /// If the task list could not be written.

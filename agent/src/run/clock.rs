@@ -9,7 +9,7 @@ use skep_proto::model::{Moment, Seed, SteadyTime};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// The clock of the agent, which never goes back. See [`SteadyTime`].
+/// The agent's monotonic clock. See [`SteadyTime`].
 #[derive(Debug)]
 pub(crate) struct AgentClock {
     zero: Instant,
@@ -38,8 +38,8 @@ pub(crate) fn seed() -> Seed {
     Seed::new(Uuid::new_v4().as_u128())
 }
 
-/// Returns the time since the machine's boot. This clock also advances while the machine sleeps,
-/// and nobody can set it.
+/// Returns the time since boot. This clock keeps running while the machine is suspended, and cannot
+/// be set.
 ///
 /// # Panics
 /// Never: Linux has this clock since version 2.6.39.

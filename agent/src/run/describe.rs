@@ -1,4 +1,4 @@
-//! Reads the description of the machine again at a fixed interval, outside the loop of the agent.
+//! Refreshes the machine description periodically, outside the agent's loop.
 #![expect(clippy::disallowed_methods, reason = "driver: describes the machine outside the loop")]
 
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use tokio::task::JoinHandle;
 use super::storage::ended;
 use crate::sys::{ExecError, Executor};
 
-/// Interval at which the agent reads the description of the machine again. The memory and the
-/// labels of a machine change rarely, so a delay of one minute is acceptable.
+/// Interval between refreshes of the machine description. A machine's memory and labels rarely
+/// change, so a delay of one minute is acceptable.
 pub(super) const DESCRIBE_EVERY: Duration = Duration::from_secs(60);
 
-/// Runs at most one read at a time.
+/// Reads the machine description in the background, one read at a time.
 pub(super) struct Describer {
     executor: Arc<dyn Executor>,
     running: Option<JoinHandle<Result<NodeDescription, ExecError>>>,
@@ -26,7 +26,7 @@ impl Describer {
         Self { executor, running: None, due_at: now + DESCRIBE_EVERY }
     }
 
-    /// Returns the time of the next read, or `None` while a read runs.
+    /// Returns the time of the next read, or `None` while a read is in progress.
     pub(super) fn wake_at(&self) -> Option<Moment> {
         self.running.is_none().then_some(self.due_at)
     }
@@ -38,12 +38,12 @@ impl Describer {
         }
     }
 
-    /// Waits for the result of the running read. Never returns if no read runs.
+    /// Waits for the result of the current read. Waits forever if no read is in progress.
     pub(super) async fn next(&mut self) -> Result<NodeDescription, ExecError> {
         ended(&mut self.running).await
     }
 
-    /// Plans the next read. Returns the description, or logs the error.
+    /// Schedules the next read. Returns the description, or logs the error.
     pub(super) fn end(&mut self, now: Moment, result: Result<NodeDescription, ExecError>) -> Option<NodeDescription> {
         self.due_at = now + DESCRIBE_EVERY;
         let log = |error: &ExecError| {

@@ -27,12 +27,13 @@ use crate::node::{NodeEffect, NodeMachine};
 use crate::sys::{ExecError, Executor};
 use crate::task::TaskInput;
 
-/// Maximum number of messages to read before the agent checks whether the manager is silent. Even a
-/// busy agent has only a few queued messages.
+/// Maximum number of queued messages to process before the agent checks whether the manager has
+/// timed out. Even a busy agent has only a few queued messages.
 const CATCH_UP_MAX: usize = 64;
 
-/// Minimum time between two reports while tasks are being prepared or started. Each report can cause
-/// a log entry, and network updates for all nodes. The report of the last task is never delayed.
+/// Minimum interval between reports while tasks are being prepared or started. Each report can
+/// cause a Raft log entry and network updates for all nodes. The report for the last starting task
+/// is never delayed.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An event of the loop.
@@ -49,7 +50,7 @@ pub(crate) enum DriverEvent {
     Described(Result<NodeDescription, ExecError>),
     /// Result of a certificate renewal.
     Renewed(Result<Identity, IdentityError>),
-    /// A planned action is due.
+    /// A timer has expired.
     Tick,
 }
 
@@ -65,7 +66,7 @@ pub(crate) struct Driver {
     renewal: Renewal,
     storage: AgentStorage,
     describer: Describer,
-    /// The earliest time of the next report while tasks start.
+    /// The earliest time for the next report while tasks are starting.
     next_report_at: Option<Moment>,
     inbox: mpsc::Receiver<AgentCommand>,
     view: watch::Sender<AgentView>,
@@ -75,7 +76,7 @@ pub(crate) struct Driver {
     is_expired: bool,
     /// The credentials that were sent in this session.
     sent_credentials: pb::Credentials,
-    /// HOST:PORT of each manager with which the last TLS handshake failed because of an untrusted
+    /// HOST:PORT of the managers whose last TLS handshake failed because of an untrusted
     /// certificate.
     trust_mismatch: BTreeSet<String>,
 }
@@ -243,7 +244,8 @@ impl Driver {
         self.view.send_if_modified(|view| view.update(&self.machine, &self.renewal, !self.trust_mismatch.is_empty()));
     }
 
-    /// Sends the waiting reports. While tasks start, their reports are collected for a short time.
+    /// Sends the pending reports. While tasks are starting, their reports are batched for a short
+    /// time.
     fn send_reports(&mut self, now: Moment) {
         self.next_report_at.take_if(|at| *at <= now);
         if self.next_report_at.is_some() && self.steps.is_starting_tasks() {
@@ -280,7 +282,7 @@ impl Driver {
     }
 
     /// Does all work that is due now. Reads queued messages first, so that a slow agent does not
-    /// wrongly conclude that the manager is silent.
+    /// wrongly conclude that the manager has timed out.
     fn tick(&mut self, now: Moment) {
         for _ in 0..CATCH_UP_MAX {
             let Some(event) = self.link.next().now_or_never() else { break };

@@ -52,10 +52,10 @@ pub(crate) enum LinkEvent {
     Message(FromManager),
     /// The stream failed or was closed. The string says why.
     Lost(String),
-    /// A manager of this cluster answered, but the manager or this node does not trust the
-    /// certificate of the other side.
+    /// A manager of this cluster answered, but one side does not trust the other side's
+    /// certificate.
     TrustMismatch,
-    /// The manager was not reached. The string says why.
+    /// The manager could not be reached. The string says why.
     Unreachable(String),
 }
 
@@ -68,10 +68,10 @@ struct LinkStream {
     hello_sent: (Moment, Instant),
     /// Time when the last heartbeat was sent. `None` if the manager has already answered it.
     beat: Option<Instant>,
-    /// The shortest measured time that a message needs to reach the manager.
+    /// The lowest measured one-way latency to the manager.
     delay: Option<Duration>,
     logs: Option<AbortOnDropHandle<()>>,
-    /// The last measurement for the autoscaler.
+    /// The background job that measures tasks for the autoscaler's last request.
     measurement: Option<AbortOnDropHandle<()>>,
 }
 
@@ -164,7 +164,8 @@ impl SessionLink {
         if stream.measurement.as_ref().is_some_and(|last| !last.is_finished()) {
             return;
         }
-        // A weak sender does not keep the stream open after the goodbye.
+        // Use a weak sender, so that the measurement does not keep the stream open after the
+        // goodbye message.
         let Some(outbound) = stream.outbound.as_ref().map(mpsc::Sender::downgrade) else { return };
         stream.measurement = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             let measure = |probe| {
@@ -180,7 +181,8 @@ impl SessionLink {
         })));
     }
 
-    /// Measures the delay of the connection, and warns if the manager's clock shows another time.
+    /// Measures the connection latency, and warns about clock skew between this node and the
+    /// manager.
     fn compare_clocks(&mut self, welcome: &pb::Welcome, manager: &str) {
         let Some((sent, round)) = self.hello_sent() else { return };
         let (received, answered) = (Moment(welcome.hello_ms), Moment(welcome.clock_ms));
@@ -191,8 +193,8 @@ impl SessionLink {
         }
     }
 
-    /// Adds the wall-clock time to a heartbeat. The clock of the state machine never goes back, so
-    /// it may differ from the wall clock.
+    /// Adds the wall-clock time to a heartbeat. The state machine cannot do this, because its clock
+    /// is monotonic and may differ from the wall clock.
     pub(crate) fn with_time(&self, message: ToManager) -> ToManager {
         match message {
             ToManager::Heartbeat(pb::Heartbeat { seq, .. }) => {
@@ -219,8 +221,8 @@ impl SessionLink {
         }
     }
 
-    /// Records a measured delay of the connection. Only the minimum is kept, because longer delays
-    /// can include queueing time on either machine.
+    /// Records a latency measurement. Only the minimum is kept, because higher values can include
+    /// queueing time on either machine.
     fn measured(&mut self, delay: Duration) {
         if let LinkState::Open(stream) = &mut self.state {
             stream.delay = Some(stream.delay.map_or(delay, |known| known.min(delay)));
@@ -287,8 +289,8 @@ impl SessionLink {
     }
 }
 
-/// Filters out false claims. A message may announce a later epoch or the removal of this node.
-/// Such a message is ignored unless it contains a valid proof.
+/// Removes unproven claims from a manager's message. A message may claim that there is a newer
+/// epoch, or that this node was removed. Such a claim is ignored unless it has a valid proof.
 ///
 /// A removed manager still has its certificate, but only current managers can create proofs.
 /// Without this check, a removed manager could make this node ignore all other managers or

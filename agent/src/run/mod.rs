@@ -12,8 +12,8 @@
 //! - **Crash:** the task list shows which tasks were accepted, and the containers show the progress
 //!   of these tasks. If a step was in progress, the next daemon repeats the step or finds that it
 //!   was completed.
-//! - **Change of leader:** the stream closes, the session machine finds another manager, and the
-//!   agent sends all statuses again. Tasks are not affected.
+//! - **Leader change:** the stream closes, the session's state machine finds another manager, and
+//!   the agent sends all statuses again. Tasks are not affected.
 //! - **Stop:** the agent sends a goodbye message, waits for steps that change containers, and
 //!   writes the task list. Containers continue to run. If a container ends later, the next daemon
 //!   reads its exit code from the runtime's files.

@@ -48,8 +48,8 @@ pub(crate) struct Renewal {
 }
 
 impl Renewal {
-    /// Creates the state of the renewal. An identity without a readable certificate is never
-    /// renewed. Such an identity is used only for connections without TLS.
+    /// Creates the renewal state. An identity without a readable certificate is never renewed,
+    /// because it is used only for connections without TLS.
     pub(crate) fn new(vault: Vault, identity: Arc<Identity>) -> Self {
         let (due, until) = (due(&identity), until(&identity));
         let credentials = tls::credentials(&identity);
@@ -110,7 +110,8 @@ impl Renewal {
         self.due = Some(now);
     }
 
-    /// Returns whether the certificate has expired. Managers then accept no session.
+    /// Returns whether the certificate has expired. Managers reject sessions with an expired
+    /// certificate.
     pub(crate) fn is_expired(&self, now: Moment) -> bool {
         self.until.is_some_and(|until| until <= now)
     }

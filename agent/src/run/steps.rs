@@ -31,8 +31,8 @@ pub(crate) struct Steps {
     running: JoinSet<StepEnd>,
     waits: FuturesUnordered<BoxFuture<'static, StepEnd>>,
     prepares: Arc<Semaphore>,
-    /// A signal for each task that is being prepared or started. The signal interrupts the current
-    /// or next wait for a download, a hook or the health check.
+    /// A cancellation signal for each task that is being prepared or started. It interrupts the
+    /// step when the step waits for a download, a hook or the health check.
     cancels: BTreeMap<TaskId, Arc<Notify>>,
 }
 
@@ -118,7 +118,7 @@ impl Steps {
         input: fn(Result<T, Fault>) -> TaskInput,
         step: impl Future<Output = Result<T, ExecError>> + Send + 'static,
     ) {
-        // An async block would need the memory of `step` twice.
+        // Use `map`, because an async block would store `step` twice and double the future's size.
         self.running.spawn(AssertUnwindSafe(step).catch_unwind().map(move |result| {
             let result = match result {
                 Ok(result) => result.map_err(|error| log_fault(task, &error)),
@@ -159,8 +159,8 @@ impl Steps {
     }
 }
 
-/// Returns the error for a cancelled step. The error is temporary, so that a shutdown of the agent
-/// does not make the task fail. The next agent repeats the step.
+/// Returns the error for a cancelled step. The error is temporary, so that an agent shutdown does
+/// not fail the task. The agent retries the step after its restart.
 fn cancellation(action: &'static str) -> ExecError {
     ExecError { action, kind: FaultKind::Temporary, source: "the wait was cancelled".into() }
 }

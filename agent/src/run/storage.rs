@@ -69,8 +69,8 @@ impl AgentStorage {
         written
     }
 
-    /// Waits for the current write, and then writes the final task list, which has `count` tasks. If
-    /// the node has left the cluster, removes the files of the agent instead.
+    /// Waits for the current write, and then writes the final task list, which has `count` tasks.
+    /// If the node has left the cluster, deletes the agent's files instead.
     pub(crate) async fn finish(&mut self, list: TaskList, count: usize, has_left: bool) -> Result<(), AgentError> {
         if let Some(write) = self.write.take() {
             // Ignore the result, because the code below writes or removes the same file.

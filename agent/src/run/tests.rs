@@ -7,9 +7,9 @@
 //! interrupted. A step is one poll of the loop, or one message that the manager receives. An
 //! interruption is a crash of the daemon, a clean stop, or a broken connection.
 //!
-//! The test checks five claims: a stop ends within a time limit, the agent notices a broken
-//! connection by itself, no program starts twice, each acknowledged report is true, and in the end
-//! all tasks run and the manager knows it.
+//! The test checks five properties: a stop finishes in time, the agent detects a broken connection,
+//! no program starts twice, each acknowledged report is correct, and eventually all tasks run and
+//! are reported as running.
 #![expect(clippy::disallowed_methods, reason = "driver: starts the loop under test and its manager")]
 
 use std::collections::BTreeSet;
@@ -48,8 +48,8 @@ use crate::vault::Vault;
 #[path = "../../../tests/support/watchdog.rs"]
 mod watchdog;
 
-/// Number of random seeds. With each seed, different calls to the manager fail. One additional case
-/// has no seed, and no call fails in that case.
+/// Number of random seeds. Each seed makes different calls to the manager fail. One extra case runs
+/// without a seed and without failures.
 const SEEDS: u64 = 2;
 const TROUBLED_CALLS: usize = 4;
 
@@ -57,9 +57,9 @@ const TROUBLED_CALLS: usize = 4;
 /// before it tries all managers again.
 const GOAL_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum time from a broken connection to the next connection attempt. Even an agent that misses
-/// the failure would reconnect, because the manager is silent. But that would take at least 2.4
-/// seconds, which is longer than this limit.
+/// Maximum time from a broken connection to the next connection attempt. An agent that misses the
+/// failure would still reconnect after its heartbeat timeout. But that takes at least 2.4 seconds,
+/// so such an agent fails the test.
 const RECONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum time for a clean stop. The steps in progress take a few milliseconds.
@@ -230,7 +230,7 @@ impl Connect for Bed {
         }
         let (ours, theirs) = tokio::io::duplex(64 << 10);
         let coming = futures_util::stream::iter([Ok::<DuplexStream, std::io::Error>(theirs)]);
-        // The connection stays open after the stream of incoming connections has ended.
+        // The server keeps serving this connection even after `coming` has ended.
         let serving = Server::builder().add_service(DispatcherServer::new(self.clone())).serve_with_incoming(coming);
         tokio::spawn(serving);
         let mut ours = Some(TokioIo::new(ours));
@@ -302,8 +302,8 @@ impl Life {
     async fn begin(bed: &Bed, dir: &Path) -> Self {
         bed.begin_session(CancellationToken::new());
         bed.now.lock().connection.cancel();
-        // Paused time advances only when no write is in progress. So this short sleep waits until
-        // the writes of a crashed process are finished.
+        // Tokio advances the paused clock only when no write is in progress. So this short sleep
+        // waits until the crashed agent's writes have finished.
         sleep(Duration::from_millis(1)).await;
         let identity = Identity {
             node: NodeId::new(9),
@@ -336,7 +336,7 @@ impl Life {
         Self { commands, task }
     }
 
-    /// Stops the loop in the same way as the daemon, and waits for its end.
+    /// Stops the loop as the daemon would, and waits until it has exited.
     async fn stop(self) {
         let (answer, answered) = oneshot::channel();
         self.commands.send(AgentCommand::Stop(answer)).await.unwrap();

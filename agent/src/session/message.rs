@@ -5,7 +5,7 @@ use std::time::Duration;
 /// An event that the session must handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentSessionInput {
-    /// A planned action is due.
+    /// A timer has expired.
     Tick,
     /// The stream is open, and the hello message was sent.
     Connected,

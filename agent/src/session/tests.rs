@@ -265,7 +265,7 @@ fn disconnected_agent_tries_a_newly_added_manager_immediately() {
 }
 
 #[test]
-fn manager_of_an_earlier_epoch_is_rejected() {
+fn manager_with_a_stale_epoch_is_rejected() {
     let mut session = session(&["a:1"]);
     assert!(
         session.observe_epoch(ClusterEpoch(5))

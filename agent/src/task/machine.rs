@@ -1,4 +1,4 @@
-//! The decisions for one task.
+//! The decision logic for one task.
 
 mod disconnect;
 mod start;
@@ -16,7 +16,7 @@ use crate::order::{Exited, Fault, FaultKind, Started};
 /// seconds. Then the task fails, and the managers replace it.
 pub const TRIES_MAX: u32 = 10;
 
-/// Delay before a failed step is repeated.
+/// Delay before a failed step is retried.
 pub const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum delay between two attempts to stop a container. The agent never gives up, because it
@@ -123,7 +123,8 @@ impl TaskMachine {
         TaskStatus { message: state_text(self.state).into(), ..self.stored_status() }
     }
 
-    /// Returns the status for the task list. It has no message, because that follows from the state.
+    /// Returns the status to store in the task list. The message is omitted, because it can be
+    /// derived from the state.
     #[must_use]
     pub fn stored_status(&self) -> TaskStatus {
         let mut status = TaskStatus::new(self.state, self.since, "");

@@ -34,7 +34,7 @@ pub enum TaskInput {
     /// The node was disconnected for too long, so the task must stop, even if the node has
     /// reconnected since. The text is the explanation for the user.
     Disconnected(String),
-    /// A timer of the task is due.
+    /// A timer of the task has expired.
     Tick,
 }
 

@@ -182,7 +182,7 @@ fn task_can_be_stopped_before_its_first_health_check() {
 }
 
 #[test]
-fn task_that_ends_during_its_start_is_not_reported_as_running() {
+fn task_that_exits_while_starting_is_not_reported_as_running() {
     let unhealthy = Exited { error: Some("unhealthy container".into()), ..exit(0) };
     for (exit, state) in [(exit(0), TaskState::Complete), (unhealthy, TaskState::Failed)] {
         let mut task = at(TaskState::Starting);
@@ -201,7 +201,7 @@ fn exit_after_a_stop_request_is_not_a_failure() {
 }
 
 #[test]
-fn desired_state_of_a_task_never_goes_back() {
+fn desired_task_state_never_moves_backwards() {
     let mut task = at(TaskState::Running);
     task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 4));
     assert_eq!((task.desired(), task.generation()), (DesiredState::Running, 5));
@@ -228,7 +228,7 @@ fn container_is_kept_after_the_task_has_ended() {
 }
 
 #[test]
-fn stopping_task_is_killed_if_it_is_removed_by_force() {
+fn forced_removal_kills_a_stopping_task() {
     let mut task = at(TaskState::Running);
     task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6));
     assert_eq!(task.step(NOW, TaskInput::Forget(true)), [TaskEffect::Stop(true)]);
@@ -238,7 +238,7 @@ fn stopping_task_is_killed_if_it_is_removed_by_force() {
 }
 
 #[test]
-fn number_of_retries_after_temporary_failures_is_limited() {
+fn retries_after_temporary_failures_are_limited() {
     let mut task = at(TaskState::Preparing);
     let mut now = NOW;
     for _ in 0..TRIES_MAX {
@@ -336,7 +336,7 @@ fn restarted_daemon_continues_to_stop_a_task() {
 
 proptest! {
     #[test]
-    fn state_of_a_task_never_goes_back(picks in prop::collection::vec(0usize..23, 0..60)) {
+    fn task_state_never_moves_backwards(picks in prop::collection::vec(0usize..23, 0..60)) {
         let mut task = TaskMachine::new(DesiredState::Ready, 5, NOW);
         let all = inputs();
         let (mut desired, mut now) = (task.desired(), NOW);

@@ -158,7 +158,7 @@ impl Vault {
         Ok(())
     }
 
-    /// Removes the vault, because the machine is no longer a manager or has left the swarm.
+    /// Deletes the vault. Call this when the machine is no longer a manager or has left the swarm.
     ///
     /// # Errors
     /// If the file cannot be removed.
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn outdated_changes_of_the_unlock_key_are_ignored() {
+    fn stale_unlock_key_changes_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let vault = opened(dir.path());
         let first = Autolock::default().with_key(Some(key(1)));

@@ -41,7 +41,7 @@ impl SealedKey {
     }
 }
 
-/// The purpose string that is passed to the encryption. Decryption needs the same string.
+/// Identifies the purpose of the encrypted data. Decryption must use the same string.
 const PURPOSE: &str = "skep node key";
 
 impl LockFile {
@@ -138,7 +138,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bytes_survive_a_round_trip_through_hexadecimal_text(bytes: Vec<u8>, text in "\\PC{0,20}") {
+        fn hex_encoding_survives_a_round_trip(bytes: Vec<u8>, text in "\\PC{0,20}") {
             prop_assert_eq!(unhex(&hex(&bytes)), Some(bytes));
             let _ = unhex(&text);
             let _ = LockFile::decode(text.as_bytes());

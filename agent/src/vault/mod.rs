@@ -7,9 +7,9 @@
 //! - **Input and output:** an operator enters the unlock key after a restart. The managers send
 //!   changes of the unlock key ([`Vault::apply_lock`], [`Vault::remove_lock`]). The vault returns
 //!   the node key as soon as this key is known.
-//! - **Why a separate node key:** two files contain a secret key, and two files cannot be changed
-//!   atomically. With the node key, a new unlock key changes only `lock.json`. So a single unlock
-//!   key always opens all secrets. `lock.json` contains the id of that key
+//! - **Why a separate node key:** the secret keys are in two files, which cannot be re-encrypted
+//!   atomically. With a node key in between, a new unlock key changes only `lock.json`. So a single
+//!   unlock key always opens all secrets. `lock.json` contains the id of that unlock key
 //!   ([`KeyId`](skep_proto::model::KeyId)).
 //! - **Order:** when autolock is turned on, the encrypted node key is on disk before anything is
 //!   encrypted with the node key. When autolock is turned off, everything is decrypted before the

@@ -88,7 +88,7 @@ impl Worker {
         self.fenced.iter().filter_map(|id| self.stops_after(*id)).any(|after| !self.contact.allows_start(after))
     }
 
-    /// Returns the maximum time until the next call of [`Worker::advance_uptime`].
+    /// Returns how long the caller may wait before it must call [`Worker::advance_uptime`].
     #[must_use]
     pub fn next_stop_in(&self) -> Option<Duration> {
         let begun =
@@ -159,8 +159,8 @@ mod tests {
         Assignments { complete: true, complete_end: true, templates, tasks: vec![task], ..Assignments::default() }
     }
 
-    /// Returns a worker with a task, 100 seconds after the boot of the machine. `in_contact` tells
-    /// whether the node has contact with a leader at this time.
+    /// Returns a worker with one task, 100 seconds after boot. `in_contact` sets whether the node
+    /// has contact with a leader at that time.
     fn prepared(in_contact: bool) -> Worker {
         let mut worker = Worker::new(NodeId::new(9));
         worker.restore_contact(LeaderContact::restored(None, SECOND * 100));
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn task_that_is_still_starting_stops_after_a_long_disconnection() {
+    fn starting_task_stops_after_a_long_disconnection() {
         let mut worker = prepared(true);
         worker.step(NOW, TASK, TaskInput::Prepared(Ok(())));
         assert!(stops(&worker.advance_uptime(NOW, SECOND * 131)).is_empty(), "one step at a time");
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn daemon_restart_does_not_extend_the_disconnect_time_limit() {
+    fn daemon_restart_does_not_extend_the_disconnect_timeout() {
         let (mut worker, effects) = restarted(Some(SECOND * 100), SECOND * 120);
         assert!(stops(&effects).is_empty());
         assert_eq!(

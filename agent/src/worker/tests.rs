@@ -97,7 +97,7 @@ fn task_is_stopped_if_the_managers_consider_it_ended() {
 
 /// Swarm rule 12.
 #[test]
-fn worker_removes_tasks_that_are_missing_from_the_complete_assignment_set() {
+fn worker_removes_tasks_missing_from_the_complete_assignment_set() {
     let mut worker = running(&[task(1, 1), task(2, 1), task(3, 1)]);
     worker.begin_session();
     let first = worker.receive(NOW, page(1, &[task(1, 1)], false));
@@ -131,7 +131,7 @@ fn incomplete_set_of_assignments_does_not_remove_tasks() {
 }
 
 #[test]
-fn worker_removes_only_the_tasks_that_are_listed_in_an_update() {
+fn incremental_update_removes_only_the_listed_tasks() {
     let mut worker = running(&[task(1, 1), task(2, 1)]);
     let effects = worker.receive(NOW, delta(&[], &[1, 77]));
     settle(&mut worker, effects);
@@ -252,7 +252,7 @@ fn node_removes_all_tasks_when_leaving_the_swarm() {
 }
 
 #[test]
-fn interrupted_leave_does_not_start_a_task_again() {
+fn crash_while_leaving_the_swarm_does_not_restart_tasks() {
     let mut worker = running(&[task(1, 1)]);
     let effects = worker.leave(NOW);
     settle(&mut worker, effects);
@@ -278,7 +278,7 @@ fn running_task_reports_its_host_mode_ports() {
 }
 
 #[test]
-fn worker_waits_before_it_tries_again_to_prepare_a_task() {
+fn worker_retries_a_failed_prepare_step_after_a_delay() {
     let mut worker = Worker::new(NODE);
     worker.receive(NOW, page(1, &[task(1, 1)], true));
     let fault = crate::order::Fault { kind: crate::order::FaultKind::Temporary, reason: "busy".into() };

@@ -14,8 +14,8 @@ use skep_proto::model::TaskId;
 use super::{Worker, WorkerEffect};
 use crate::task::{TaskEffect, TaskInput};
 
-/// The unclaimed containers that are not removed yet, by task id. A new task with the same id must
-/// wait for the removal. The value is the step that waits.
+/// The unclaimed containers that still exist, by task id. A new task with the same id must wait
+/// until the container is removed. The map value is the new task's postponed step, if any.
 pub(super) type Unclaimed = BTreeMap<TaskId, Option<TaskEffect>>;
 
 impl Worker {

@@ -66,7 +66,7 @@ impl Session {
                 self.statuses.insert(id, task.status.clone().unwrap());
             }
             if self.acks {
-                // The agent may have closed the stream after its last report.
+                // Ignore send errors: the agent may have closed the stream after its last report.
                 let ack = ToAgent::Ack(pb::Ack { seq: report.seq, ..Default::default() });
                 let _ = self.outbound.send(Ok(pb::ManagerMessage { message: Some(ack) })).await;
             }

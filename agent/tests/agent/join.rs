@@ -252,7 +252,8 @@ async fn each_kind_of_join_failure_has_its_own_error_message() {
     assert_eq!(error.to_string(), format!("join the swarm at {address}: no"));
     assert!(error.is_final());
     assert!(JoinOptions::new(&address, "SWMTKN-1-nonsense").is_err());
-    // This socket does not listen. It refuses connections, and no other test can get its port.
+    // Bind a socket without listening. Connections to it are refused, and no other test can take
+    // its port.
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let closed = socket.local_addr().unwrap().to_string();

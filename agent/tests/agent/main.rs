@@ -28,7 +28,7 @@ static ROOT: LazyLock<(rcgen::KeyPair, String)> = LazyLock::new(|| {
     (key, root)
 });
 
-/// Creates a proof with the key of the root certificate, as a manager does.
+/// Signs a proof with the root certificate's private key, as a manager does.
 fn proof_of(name: String) -> String {
     let root = rcgen::CertificateParams::default();
     let issuer = rcgen::Issuer::from_params(&root, &ROOT.0);
@@ -116,7 +116,7 @@ async fn slow_image_download_does_not_delay_other_tasks() {
     wait_for("the unwanted tasks are gone", || view.borrow().tasks == 2).await;
     session.send(set("endless", &ids(30..31), DesiredState::Running)).await;
     session.until(ids(30..31), TaskState::Preparing).await;
-    // This time limit is shorter than the time that an agent waits for unfinished steps.
+    // Shutdown must cancel the download: this timeout is shorter than the wait for steps.
     tokio::time::timeout(Duration::from_secs(4), agent.shutdown(false)).await.unwrap().unwrap();
 }
 
@@ -295,7 +295,7 @@ async fn agent_removes_its_containers_only_when_leaving_the_swarm() {
 }
 
 #[tokio::test]
-async fn agent_does_not_believe_without_proof_that_its_node_was_removed() {
+async fn agent_ignores_a_node_removal_without_a_valid_proof() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..2)).await;

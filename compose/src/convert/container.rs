@@ -16,8 +16,9 @@ impl Converter<'_> {
         let text = |key| service.get(key).text();
         let texts = |key| service.get(key).texts();
         let flag = |key| service.get(key).flag();
-        // Mark these keys as read. Normally the loader has removed them. They remain only if a file
-        // is missing, and the loader has already reported that problem.
+        // Mark these keys as read, so that they are not reported as unknown. The loader normally
+        // removes them. They remain only if a file is missing, which the loader has already
+        // reported.
         service.get("env_file");
         service.get("label_file");
         Ok(pb::ContainerSpec {

@@ -68,7 +68,7 @@ impl Converter<'_> {
     }
 }
 
-/// Refuses the condition `service_healthy` for a service whose health check is disabled.
+/// Rejects the condition `service_healthy` if the dependency's health check is disabled.
 pub(super) fn check_health_conditions(fields: &[Fields<'_>], services: &[pb::StackService]) -> Result<()> {
     let is_disabled = |service: &&pb::StackService| {
         let check = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref()?.health.as_ref());

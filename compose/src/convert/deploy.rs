@@ -33,8 +33,8 @@ impl Converter<'_> {
         Ok(())
     }
 
-    /// Converts `rollback_config`. Files often give it the same keys as `update_config`. So the
-    /// action `rollback` is accepted, and means `pause`, as in Docker.
+    /// Converts `rollback_config`. Users often copy it from `update_config`, so the failure action
+    /// `rollback` is accepted. As in Docker, it is treated as `pause`.
     fn rollback(&mut self, field: Field<'_>) -> Result<pb::UpdateConfig> {
         let mut config = update(field)?;
         if config.failure_action() == pb::FailureAction::Rollback {
@@ -102,7 +102,7 @@ fn restart(field: Field<'_>) -> Result<pb::RestartPolicy> {
         return Ok(policy);
     }
     let fields = field.fields()?;
-    // `docker compose` also accepts the words of `restart` here.
+    // Like `docker compose`, also accept the values of the `restart` key, such as `always`.
     let conditions = [
         ("any", Any),
         ("on-failure", OnFailure),

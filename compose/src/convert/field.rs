@@ -32,8 +32,8 @@ impl<'a> Fields<'a> {
         self.map.and_then(|map| map.get(key)).map_or(missing, |node| Field::new(key, node))
     }
 
-    /// Returns an error for the first key that was never read. Keys that begin with `x-` are
-    /// allowed, because they belong to other programs. The only exception is `x-skep`.
+    /// Returns an error for the first key that was never read, and is therefore unknown. Extension
+    /// keys (`x-*`) other than `x-skep` are ignored, because they belong to other programs.
     pub(crate) fn finish(&self) -> Result<()> {
         let known = self.known.borrow();
         let is_unknown = |key: &str| !known.contains(&key) && (!key.starts_with("x-") || key == "x-skep");

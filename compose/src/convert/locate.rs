@@ -1,8 +1,8 @@
 //! Finds the line that makes a service invalid.
 //!
-//! The rules for services check a whole spec, and know nothing about Compose keys. So this module
-//! converts the service again without each of its keys, until the problem is gone. It then does the
-//! same inside this key.
+//! Validation checks a whole service spec, and knows nothing about Compose keys. So this module
+//! removes one key at a time and converts the service again, until the error disappears. It then
+//! repeats the search among the children of that key.
 
 use skep_proto::model::ServiceSpec;
 use skep_proto::pb;
@@ -13,20 +13,20 @@ use crate::load::{Project, ProjectFiles};
 use crate::remark::{Place, Remark};
 use crate::yaml::{Value, YamlNode};
 
-/// Maximum number of entries that are tried in one list or mapping. A problem in a later entry gets
-/// the line of the list or mapping.
+/// Maximum number of entries to try in one list or mapping. An error in a later entry is reported
+/// at the first line of the list or mapping.
 const ENTRIES_MAX: usize = 100;
 
-/// Maximum number of services for which the line is searched. Further problems get the line of
-/// their service.
+/// Maximum number of invalid services for which the exact line is searched. Further errors are
+/// reported at the first line of their service.
 const SERVICES_MAX: usize = 8;
 
-/// Returns the first problem of a spec. The text is written to follow "failed to".
+/// Validates a spec and returns the first error. The text completes the sentence "failed to ...".
 pub type ServiceCheck = fn(&ServiceSpec) -> Option<String>;
 
 impl Project {
-    /// Checks each service of `stack`, which must be the result of [`Project::stack`]. Returns the
-    /// problems. The place of an invalid service in `stack` becomes the line of the wrong key.
+    /// Validates each service of `stack`, which must come from [`Project::stack`], and returns the
+    /// errors. Also updates `stack.places`, so that each invalid service points to its invalid key.
     #[must_use]
     pub fn locate_problems(&self, machine: &dyn ProjectFiles, stack: &mut Stack, check: ServiceCheck) -> Vec<Remark> {
         let names = Converter::new(self, machine);
@@ -45,8 +45,8 @@ impl Project {
         problems
     }
 
-    /// Returns the line of the value that causes a problem of the service `key`. If two values
-    /// contradict each other, returns the later line.
+    /// Returns the line of the value that causes `problem` in the service `key`. If two values
+    /// conflict, returns the later line.
     pub(super) fn locate(
         &self,
         machine: &dyn ProjectFiles,
@@ -70,8 +70,9 @@ impl Project {
                     suspects.push((left.is_none(), place, position));
                 }
             }
-            // A removal can reveal the next problem, but it can also cause a new one. So a suspect
-            // that leaves a problem counts only if there is no other suspect.
+            // Removing an entry may replace the error with a different one. That error was either
+            // hidden before, or caused by the removal. So blame such an entry only if it is the
+            // only suspect.
             let is_only = suspects.len() == 1;
             match suspects.into_iter().max() {
                 Some((is_solved, place, position)) if is_solved || is_only => {
@@ -102,8 +103,9 @@ fn problem_of(spec: pb::ServiceSpec, check: ServiceCheck) -> Option<String> {
     }
 }
 
-/// Returns a copy of a service without one entry, and the line of this entry. `path` contains the
-/// positions that lead to the list or mapping. Returns `None` if there is no such entry.
+/// Returns a copy of a service with one entry removed, and the line of that entry. `path` holds the
+/// child indexes that lead to the entry's list or mapping. Returns `None` if there is no such
+/// entry.
 fn without(service: &YamlNode, path: &[usize], position: usize) -> Option<(YamlNode, Place)> {
     let mut rest = service.clone();
     let mut parent = &mut rest;
@@ -118,7 +120,7 @@ fn without(service: &YamlNode, path: &[usize], position: usize) -> Option<(YamlN
         }
         Value::Null | Value::Text { .. } => return None,
     };
-    // A service without an image cannot be converted, so it gets a valid one.
+    // A service without an image cannot be converted, so insert a valid dummy image.
     if service.get("image").is_some() && rest.get("image").is_none() {
         rest.insert("image", YamlNode::from_text(&removed.place, "image"));
     }

@@ -148,7 +148,8 @@ impl Converter<'_> {
     }
 }
 
-/// Reads `on_change`. Returns whether a new version replaces the tasks, and the signal that it sends.
+/// Parses `on_change`. Returns whether a new version of the secret or config replaces the tasks,
+/// and which signal the tasks get (empty for none).
 fn reaction(text: &str) -> Option<(bool, String)> {
     match text {
         "nothing" => Some((false, String::new())),

@@ -13,8 +13,8 @@ use crate::remark::{Place, Remarks, Result};
 /// too, because a few large port ranges could otherwise fill the memory.
 const PORTS_MAX: usize = 1_024;
 
-/// The lines of the ports of one service, by protocol and number. The number is the published one,
-/// or the target if the port has no published number.
+/// The source line of each port of a service, keyed by protocol and published port. A port without
+/// a published number is keyed by its target port.
 pub(super) type PortPlaces = BTreeMap<(i32, u32), Place>;
 
 pub(super) fn ports(field: Field<'_>, remarks: &mut Remarks) -> Result<(Vec<pb::PortConfig>, PortPlaces)> {

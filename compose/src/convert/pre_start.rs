@@ -1,8 +1,8 @@
 //! Converts `pre_start`: programs that must succeed before a service starts.
 //!
-//! A step with `per_replica: true` runs in each task. So does every step of a service with only one
-//! task, because the step then finds the volumes of the task's node. Any other step must run once
-//! for all tasks, so it becomes a job of the stack, and the service depends on this job.
+//! A step with `per_replica: true` runs inside each task. In a service with only one task, all
+//! steps run inside that task, where they can use the volumes on its node. Any other step must run
+//! once for the whole service. It becomes a job in the stack, and the service depends on that job.
 
 use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL, PRE_START_LABEL};
 use skep_proto::model::{ContainerSpec, PreStartStep, RestartPolicy, ServiceName, UpdateConfig};
@@ -15,7 +15,8 @@ use super::stack::Converter;
 use crate::remark::Result;
 
 impl Converter<'_> {
-    /// Adds the steps to a service. Returns the jobs of the steps that run once.
+    /// Adds the per-task steps to a service. Returns a job for each step that runs once per
+    /// service.
     pub(super) fn pre_start(
         &mut self,
         field: Field<'_>,
@@ -54,7 +55,7 @@ impl Converter<'_> {
         Ok(jobs)
     }
 
-    /// Returns the job that runs a step once. The job fails with its first task.
+    /// Returns the job that runs a step once. If the job's task fails, it is not retried.
     fn job(
         &mut self,
         owner: &pb::ServiceSpec,

@@ -115,7 +115,8 @@ fn generic_resource(field: Field<'_>) -> Result<pb::GenericResource> {
     Ok(pb::GenericResource { kind: kind.required_text()?, count, names: Vec::new() })
 }
 
-/// Reads a list of disks. Each item has a path, and a number with the key `unit`.
+/// Parses a list of per-disk limits. Each item has a `path` and a limit. `unit` is the name of the
+/// key that holds the limit.
 fn disk_limits(list: Field<'_>, unit: &'static str) -> Result<std::vec::IntoIter<(String, u64)>> {
     let mut limits = Vec::new();
     for item in list.items()? {

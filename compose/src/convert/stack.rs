@@ -23,12 +23,12 @@ pub struct Stack {
     pub places: BTreeMap<String, Place>,
     /// All remarks about the project.
     pub remarks: Remarks,
-    /// The lines of the ports, by the name of the service.
+    /// The source line of each port, by service name.
     port_places: BTreeMap<String, PortPlaces>,
 }
 
 impl Stack {
-    /// Returns the line that has caused a problem that the managers report.
+    /// Returns the source line for an error that the managers have reported.
     #[must_use]
     pub fn place_of(&self, problem: &pb::StackProblem) -> Option<&Place> {
         let ports = self.port_places.get(&problem.subject);
@@ -156,7 +156,7 @@ impl<'a> Converter<'a> {
         extension::apply(self, service.get("x-skep"), (&mut spec, &mut task))?;
         spec.task = Some(task);
         let dependencies = self.dependencies(service)?;
-        // This key is converted when all services are complete.
+        // Only mark the key as read. It is converted later, after all services.
         service.get("pre_start");
         deploy.finish()?;
         service.finish()?;
@@ -168,7 +168,7 @@ impl<'a> Converter<'a> {
         format!("{}_{key}", self.project.name)
     }
 
-    /// Returns the name of a service in the cluster. Such a name is one DNS label.
+    /// Returns the cluster-wide name of a service. The name is a single DNS label.
     pub(super) fn service_name(&self, key: &str) -> String {
         self.scoped(key).replace('.', "-")
     }
@@ -193,7 +193,7 @@ impl<'a> Converter<'a> {
         Ok(labels)
     }
 
-    /// Adds a notice if the key is set.
+    /// If the key is set, adds a notice that the key has no effect.
     pub(super) fn no_effect(&mut self, field: Field<'_>, reason: &str) {
         if field.is_set() {
             self.remarks.notice(field.place, format!("{:?} has no effect: {reason}", field.key));

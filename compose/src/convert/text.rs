@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_and_durations_are_read_in_all_units() {
+    fn sizes_and_durations_are_parsed_in_all_units() {
         let sizes = ["7", "1k", "2MB", "1.5GiB", "1 g", "", "m", "-1", "1x", "99999999p"].map(bytes);
         assert_eq!(sizes[..5], [7, 1 << 10, 2 << 20, 3 << 29, 1 << 30].map(Some));
         assert_eq!(sizes[5..], [None; 5]);

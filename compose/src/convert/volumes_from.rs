@@ -37,8 +37,8 @@ impl Converter<'_> {
         Ok(sources)
     }
 
-    /// Copies the mounts. A service gets its mounts before it passes them on. The caller must have
-    /// refused cycles.
+    /// Copies the mounts in dependency order, so that chains of `volumes_from` work. The caller
+    /// must already have rejected cycles.
     pub(super) fn add_volumes_from(&mut self, fields: &[Fields<'_>], services: &mut [pb::StackService]) -> Result<()> {
         let positions: BTreeMap<String, usize> =
             services.iter().map(|service| service.name().to_owned()).zip(0..).collect();
@@ -66,8 +66,8 @@ fn mounts(service: &mut pb::StackService) -> &mut Vec<pb::Mount> {
     &mut task.container.get_or_insert_default().mounts
 }
 
-/// Adds the mounts of another service to `own`. As in Docker, a mount of `own` has priority, and
-/// only volumes and bind mounts are copied.
+/// Adds another service's mounts to `own`. As in Docker, only volumes and bind mounts are copied,
+/// and existing mounts in `own` take precedence.
 fn copy(source: &VolumesFromItem<'_>, mut theirs: Vec<pb::Mount>, own: &mut Vec<pb::Mount>) -> Result<()> {
     let (field, other) = (source.field, &source.service);
     let advice = "name the same volume in \"volumes\" of both services";
@@ -88,7 +88,7 @@ fn copy(source: &VolumesFromItem<'_>, mut theirs: Vec<pb::Mount>, own: &mut Vec<
         }
         mount.read_only |= source.is_read_only;
         if mount.kind() == pb::MountKind::Volume {
-            // Only the image of the other service may fill an empty volume.
+            // An empty volume must be populated from the other service's image, not from this one.
             mount.volume.get_or_insert_default().no_copy = true;
         }
         own.push(mount);

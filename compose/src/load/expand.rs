@@ -24,7 +24,7 @@ impl Expander<'_> {
                 self.path(object.get_mut("file"))?;
             }
         }
-        // A volume with the mount option `bind` shows a folder, so its device is a path.
+        // A volume with the mount option `bind` is a bind mount, so its `device` is a path.
         for options in children(document, "volumes").into_iter().filter_map(|volume| volume.get_mut("driver_opts")) {
             if options.text_of("o").split(',').any(|option| matches!(option, "bind" | "rbind"))
                 && !options.text_of("device").starts_with(['/', '{'])

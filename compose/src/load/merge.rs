@@ -31,8 +31,8 @@ pub(super) fn merge(earlier: &mut YamlNode, later: YamlNode, key: &str) {
     }
 }
 
-/// Returns whether the later file chooses another log driver. The options of the earlier driver are
-/// then not valid.
+/// Returns whether the later file selects a different log driver. In that case, the earlier
+/// driver's options no longer apply.
 fn has_other_driver(earlier: &YamlNode, later: &YamlNode) -> bool {
     let (before, after) = (earlier.text_of("driver"), later.text_of("driver"));
     !before.is_empty() && !after.is_empty() && before != after
@@ -58,7 +58,8 @@ fn identity(item: &YamlNode, key: &str) -> Option<String> {
     match (item.text(), key) {
         (Some(text), _) => Some(text.to_owned()),
         (None, "volumes" | "devices") => Some(target.to_owned()),
-        // A relative target starts at the default folder, so one file has two spellings.
+        // A relative target is relative to the default folder. Strip the folder, so that both
+        // spellings compare equal.
         (None, "secrets") => Some(target.strip_prefix("/run/secrets/").unwrap_or(target).to_owned()),
         (None, "configs") => Some(target.trim_start_matches('/').to_owned()),
         (None, "ports") => {

@@ -19,8 +19,8 @@ pub const STANDARD_INPUT: &str = "-";
 /// Maximum length of a chain of `extends` or `include`. A longer chain is refused.
 const CHAIN_MAX: usize = 32;
 
-/// Each file counts as at least this many bytes in the memory budget. So a project can read only a
-/// few thousand files, even if the files are small and include each other many times.
+/// Minimum number of bytes that each file costs in the memory budget. This limits a project to a
+/// few thousand file reads, even if small files include each other many times.
 const FILE_BYTES_MIN: usize = 16 << 10;
 
 /// Access to the files of the machine on which the user runs the command.
@@ -99,7 +99,7 @@ pub(super) struct Loader<'a> {
     machine: &'a dyn ProjectFiles,
     pub(super) remarks: Remarks,
     pub(super) budget: MemoryBudget,
-    /// The chain of files whose `include` section is currently being processed.
+    /// The stack of files whose `include` sections are being processed.
     including: Vec<String>,
 }
 
@@ -240,7 +240,8 @@ impl Loader<'_> {
                 }
             }
             project.map_mut().into_iter().for_each(|rest| rest.retain(|key, _| key != "name" && key != "version"));
-            // Keep the remaining keys, so that the conversion refuses them and reports their lines.
+            // Keep any other top-level keys, so that the conversion can reject them with their line
+            // numbers.
             merge(document, project, "");
         }
         Ok(())

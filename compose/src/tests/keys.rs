@@ -85,7 +85,7 @@ fn ignored_compose_keys_are_reported_as_notices() {
 }
 
 #[test]
-fn service_that_must_complete_is_restarted_only_after_a_failure() {
+fn service_that_must_complete_restarts_only_on_failure() {
     let stack =
         stack(&(web("depends_on: {init: {condition: service_completed_successfully}}") + "  init: {image: i}\n"));
     let condition = |key| stack.task(key).restart.as_ref().unwrap().condition();
@@ -109,14 +109,14 @@ fn compose_extension_sets_skep_specific_options() {
 }
 
 #[test]
-fn service_can_have_settings_on_the_undeclared_default_network() {
+fn default_network_can_be_configured_without_a_declaration() {
     let stack = stack(&web("networks: {default: {aliases: [www], priority: 1}}"));
     assert_eq!(stack.task("web").networks[0].aliases, ["web", "www"]);
     assert_eq!(stack.spec.objects[0].labels.keys().collect::<Vec<_>>(), [NAMESPACE_LABEL]);
 }
 
 #[test]
-fn restart_policy_accepts_the_words_of_restart() {
+fn restart_condition_accepts_unless_stopped_and_no() {
     for (word, wanted) in [("unless-stopped", pb::RestartCondition::Any), ("no", pb::RestartCondition::None)] {
         let stack = stack(&web(&format!("deploy: {{restart_policy: {{condition: {word}}}}}")));
         assert_eq!(stack.task("web").restart.as_ref().unwrap().condition(), wanted);
@@ -133,7 +133,7 @@ fn external_secret_can_have_a_fixed_version() {
 }
 
 #[test]
-fn pre_start_steps_of_a_single_task_run_in_this_task() {
+fn pre_start_steps_of_a_single_replica_run_inside_the_task() {
     let stack = stack(&web("pre_start: [{command: a b, environment: [TAG]}, {image: tools}]"));
     let steps = &stack.container("web").pre_start;
     let first = steps[0].hook.as_ref().unwrap();
@@ -142,7 +142,7 @@ fn pre_start_steps_of_a_single_task_run_in_this_task() {
 }
 
 #[test]
-fn pre_start_steps_for_several_tasks_become_jobs() {
+fn pre_start_steps_become_jobs_with_several_replicas() {
     let keys = "scale: 2\nuser: app\nentrypoint: serve\nports: [80]\nlabels: [proxy=yes]\ndepends_on: [db]\n\
                 pre_start: [{command: migrate}, {image: tools}, {command: warm, per_replica: true}]";
     let stack = stack(&(web(keys) + "  db: {image: db}\n"));
@@ -182,7 +182,7 @@ fn volumes_from_copies_the_mounts_of_other_services() {
 }
 
 #[test]
-fn service_chooses_its_reaction_to_a_new_version_of_a_secret() {
+fn on_change_sets_how_a_service_handles_secret_updates() {
     let keys = "secrets: [{source: a, x-skep: {on_change: roll}}, {source: b, x-skep: {on_change: 'signal:USR1'}}]";
     let stack = stack(&(web(keys) + "secrets: {a: {external: true}, b: {content: x}}\n"));
     let reactions: Vec<_> = stack.container("web").secrets.iter().map(|it| (it.roll, it.signal.as_str())).collect();
@@ -191,7 +191,7 @@ fn service_chooses_its_reaction_to_a_new_version_of_a_secret() {
 }
 
 #[test]
-fn rollback_config_can_repeat_the_update_config() {
+fn rollback_config_accepts_the_same_values_as_update_config() {
     let stack = stack(&web("deploy:\n  update_config: &both {failure_action: rollback}\n  rollback_config: *both"));
     let service = stack.service("web");
     assert_eq!(service.update.as_ref().unwrap().failure_action(), pb::FailureAction::Rollback);

@@ -25,7 +25,7 @@ fn variables_are_replaced_in_all_forms() {
 }
 
 #[test]
-fn missing_input_does_not_stop_the_compose_conversion() {
+fn missing_files_and_variables_do_not_stop_the_conversion() {
     let text = web(
         "user: ${WHO:?name a user}\nenv_file: [a.env, {path: b.env, required: false}]\nsecrets: [key]\nhostname: $H",
     );
@@ -88,7 +88,7 @@ fn several_compose_files_are_merged_into_one_project() {
 }
 
 #[test]
-fn later_file_replaces_the_secret_or_config_with_the_same_path() {
+fn later_file_overrides_a_secret_or_config_with_the_same_target() {
     let objects = "{a: {external: true}, b: {external: true}}";
     let first = web("secrets: [a]\nconfigs: [a]") + &format!("secrets: {objects}\nconfigs: {objects}\n");
     let second = web("secrets: [{source: b, target: /run/secrets/a}]\nconfigs: [{source: b, target: /a}]");
@@ -101,7 +101,7 @@ fn later_file_replaces_the_secret_or_config_with_the_same_path() {
 }
 
 #[test]
-fn relative_device_of_a_bind_volume_starts_at_the_folder_of_the_file() {
+fn bind_volume_device_is_relative_to_the_compose_file() {
     let volumes = "volumes:\n  a: {driver_opts: {type: none, o: bind, device: ./data}}\n  \
                    b: {driver_opts: {type: tmpfs, o: size=1m, device: tmpfs}}\n";
     let stack = stack(&(web("volumes: ['a:/a', 'b:/b']") + volumes));

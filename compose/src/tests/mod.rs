@@ -48,7 +48,7 @@ fn stack(text: &str) -> Stack {
     try_stack(&[("compose.yaml", text)]).unwrap()
 }
 
-/// Returns a Compose file with one service, `web`. `keys` begins in line 4.
+/// Returns a Compose file with one service, `web`. The text in `keys` starts on line 4.
 fn web(keys: &str) -> String {
     let keys: Vec<String> = keys.lines().map(|line| format!("    {line}\n")).collect();
     format!("services:\n  web:\n    image: web\n{}", keys.concat())

@@ -7,7 +7,7 @@ fn refusal(files: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn error_for_a_wrong_service_key_contains_the_line_number() {
+fn invalid_service_key_error_shows_the_line_number() {
     let cases = [
         ("enviroment: {}", 4, "\"web\" has no key \"enviroment\"; write \"environment\""),
         ("deploy:\n  replica: 2", 5, "\"deploy\" has no key \"replica\"; write \"replicas\""),
@@ -47,7 +47,7 @@ fn error_for_a_wrong_service_key_contains_the_line_number() {
 }
 
 #[test]
-fn broken_rule_of_the_managers_gets_the_line_of_its_key() {
+fn validation_error_shows_the_line_in_the_compose_file() {
     fn check(spec: &skep_proto::model::ServiceSpec) -> Option<String> {
         let container = &spec.task.container;
         let problem = match () {
@@ -73,7 +73,7 @@ fn broken_rule_of_the_managers_gets_the_line_of_its_key() {
 }
 
 #[test]
-fn port_that_the_managers_refuse_gets_its_own_line() {
+fn port_error_from_the_managers_shows_the_line_of_the_port() {
     let stack = stack(&web("ports:\n  - 81:80\n  - 2376-2378:90-92\n  - 2377:53/udp\n  - 99"));
     let (tcp, udp) = (pb::Protocol::Tcp, pb::Protocol::Udp);
     for (protocol, port, line) in [(tcp, 2377, 6), (udp, 2377, 7), (tcp, 99, 8), (pb::Protocol::Unspecified, 0, 2)] {
@@ -84,7 +84,7 @@ fn port_that_the_managers_refuse_gets_its_own_line() {
 }
 
 #[test]
-fn invalid_alias_gets_the_line_of_its_key() {
+fn invalid_alias_error_shows_the_line_of_the_alias() {
     fn check(spec: &skep_proto::model::ServiceSpec) -> Option<String> {
         let mut aliases = spec.task.networks.iter().flat_map(|attachment| &attachment.aliases);
         aliases.any(|alias| alias == "a b").then(|| "use the alias".to_owned())
@@ -99,7 +99,7 @@ fn invalid_alias_gets_the_line_of_its_key() {
 }
 
 #[test]
-fn error_for_a_cycle_contains_all_members_of_the_cycle() {
+fn cycle_error_lists_all_members() {
     let waiting = "services:\n  a: {image: a, depends_on: [b]}\n  b: {image: b, links: [a]}\n";
     assert!(refusal(&[("compose.yaml", waiting)]).contains(":2: \"depends_on\" has a cycle: a -> b -> a"));
     let extending = "services:\n  a: {extends: b}\n  b: {extends: a}\n";
@@ -114,7 +114,7 @@ fn error_for_a_cycle_contains_all_members_of_the_cycle() {
 }
 
 #[test]
-fn error_contains_the_source_file_of_the_wrong_value() {
+fn error_names_the_file_that_contains_the_invalid_value() {
     let base = "services:\n  base:\n    image: a\n    tty: maybe\n";
     let files = [("compose.yaml", &*web("extends: {file: base.yaml, service: base}")), ("base.yaml", base)];
     assert_eq!(refusal(&files), "read base.yaml:4: \"tty\" must be true or false, not \"maybe\"");
@@ -130,7 +130,7 @@ fn secret_that_is_too_large_is_refused() {
 }
 
 #[test]
-fn waiting_for_a_disabled_health_check_is_refused() {
+fn dependency_on_a_disabled_health_check_is_refused() {
     let text =
         web("depends_on: {db: {condition: service_healthy}}") + "  db: {image: d, healthcheck: {disable: true}}\n";
     let error = refusal(&[("compose.yaml", &text)]);

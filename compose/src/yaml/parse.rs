@@ -7,8 +7,8 @@ use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 use super::tree::{Map, MemoryBudget, MergeTag, Value, YamlNode};
 use crate::remark::{Place, Result};
 
-/// Maximum depth of a tree. Real Compose files need eight levels. A deeper file is refused, because
-/// the functions on trees are recursive.
+/// Maximum depth of a tree. Real Compose files need eight levels. The limit prevents a stack
+/// overflow, because the tree functions are recursive.
 const DEPTH_MAX: usize = 48;
 
 /// Parses a file and returns its non-empty YAML documents.

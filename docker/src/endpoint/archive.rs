@@ -1,4 +1,4 @@
-//! The calls that read and write files of containers.
+//! API endpoints that read and write files in containers.
 
 use http::StatusCode;
 use skep_engine::container::{CommitRequest, WriteFilesOptions};
@@ -25,7 +25,7 @@ routes! {
 
 fn path(call: &Call) -> Result<String, HttpError> {
     let path = call.query.optional("path").map(str::to_owned);
-    // Docker's message also has no space after `path`.
+    // The missing space after `path` is intentional: Docker's message has the same typo.
     path.ok_or_else(|| HttpError::invalid("bad parameter: pathcannot be empty"))
 }
 

@@ -1,7 +1,7 @@
-//! The calls that build images.
+//! API endpoints for building images.
 //!
-//! `/session` and `/grpc` have no route. So `docker buildx` learns that this daemon has no
-//! BuildKit, and runs BuildKit in a container.
+//! `/session` and `/grpc` are deliberately not routed. This tells `docker buildx` that the daemon
+//! has no BuildKit, so `buildx` runs BuildKit in a container.
 
 use super::Answer;
 use crate::error::HttpError;

@@ -133,8 +133,8 @@ async fn update(mut call: Call) -> Answer {
     Ok(Reply::json(&Updated { warnings: None }))
 }
 
-/// Removes the link `CONTAINER/ALIAS`. As in Docker, a running container keeps the name until its
-/// next start.
+/// Removes the link `CONTAINER/ALIAS`. As in Docker, the alias keeps working in a running container
+/// until the container restarts.
 async fn remove_link(call: &Call) -> Answer {
     let no_link = || HttpError::invalid(format!("{} is not a link; write CONTAINER/ALIAS", call.name));
     let (name, alias) = call.name.trim_start_matches('/').split_once('/').ok_or_else(no_link)?;

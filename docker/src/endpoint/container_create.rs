@@ -40,8 +40,8 @@ async fn create(mut call: Call) -> Answer {
     Ok(Reply::json_with(StatusCode::CREATED, &ContainerCreated { id: container.id, warnings }))
 }
 
-/// Changes the status 404 to 400. `docker run` takes each status 404 for a missing image: it hides
-/// the message and pulls the image of the container.
+/// Changes HTTP status 404 to 400. `docker run` interprets every 404 as a missing image: it would
+/// hide the error message and pull the image.
 fn missing_is_invalid(error: HttpError) -> HttpError {
     if error.status == StatusCode::NOT_FOUND { HttpError::invalid(error.message) } else { error }
 }
@@ -58,7 +58,8 @@ fn port_warning(api: &ApiConfig, config: &ContainerConfig) -> Option<String> {
     requests.iter().all(|request| is_closed(&request.network)).then(|| text.to_owned())
 }
 
-/// Returns a warning if the container has options for SELinux labels, but gets no labels.
+/// Returns a warning if the container has SELinux label options, but this machine does not apply
+/// SELinux labels.
 fn label_warning(api: &ApiConfig, config: &ContainerConfig) -> Option<String> {
     let has_options = config.spec.selinux.iter().any(|option| option != skep_runtime::security::selinux::DISABLE);
     let text = "This machine gives containers no SELinux labels, so it cannot apply the option label";

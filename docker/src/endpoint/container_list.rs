@@ -48,8 +48,8 @@ fn summarize(call: &Call, container: &ContainerDetails, now_ns: u64) -> Containe
         .with_current_image(|name| config.images.store().id_of(name).map(|id| id.to_string()))
 }
 
-/// Returns the containers that match the filters, newest first. Leaves out stopped containers
-/// unless `all` is set or a filter asks for them.
+/// Returns the containers that match the filters, newest first. Stopped containers are included
+/// only if `all` is set or a filter selects them.
 fn select(api: &ApiConfig, filters: Filters, all: bool) -> Result<Vec<ContainerDetails>, HttpError> {
     let context = FilterContext {
         image_id: &|name| api.images.get(name).ok().map(|details| details.image.id),

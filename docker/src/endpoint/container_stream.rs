@@ -1,4 +1,4 @@
-//! The long-running calls for containers: attach, logs, statistics and wait.
+//! Long-running API endpoints for containers: attach, logs, statistics and wait.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -125,7 +125,8 @@ async fn attach_to_container(call: Call) -> Answer {
     Ok(call.hijack(has_frames, |connection| attachment.run(connection)))
 }
 
-/// Like [`attach_to_container`], but over a WebSocket, for web pages. The output has no frames.
+/// Like [`attach_to_container`], but over a WebSocket, for browsers. Stdout and stderr are not
+/// multiplexed.
 async fn attach_to_websocket(call: Call) -> Answer {
     let head = websocket_head(&call.headers)?;
     let mut attachment = Attachment::new(&call)?;
@@ -185,8 +186,8 @@ impl Attachment {
         let container = self.container;
         let streams = match streams {
             Ok(streams) => streams,
-            // Only log the error. The client receives the same error in the answer to its start
-            // call.
+            // Only log the error. The client gets the same error in the response to its start
+            // request.
             Err(error) => return tracing::debug!(%error, container = container.id, "a client was not attached"),
         };
         match attach(connection, streams, self.options, ready(()), &self.stop).await {
@@ -226,7 +227,7 @@ async fn sample(containers: &Containers, id: &str) -> Result<Sample, ContainerEr
 }
 
 /// Sends the resource usage once, or every second. Clients need two samples to compute the CPU
-/// usage. So the first answer takes a second, unless the client asks for a single sample.
+/// usage. So the first response takes a second, unless the client asks for a single sample.
 async fn stats(call: Call) -> Answer {
     let containers = call.api.config.containers.clone();
     let container = containers.get(&call.name)?;

@@ -1,4 +1,4 @@
-//! The call that sends events.
+//! The API endpoint that streams events.
 
 use std::time::Duration;
 

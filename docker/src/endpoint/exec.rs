@@ -1,4 +1,4 @@
-//! The calls that run additional programs in a container (`docker exec`).
+//! API endpoints that run additional programs in a container (`docker exec`).
 
 use std::time::Duration;
 
@@ -49,15 +49,15 @@ async fn start(mut call: Call) -> Answer {
     let body: ExecStart = call.json_or_default().await?;
     let (containers, id, size) = (call.api.config.containers.clone(), call.name.clone(), body.terminal_size());
     let spec = containers.startable_exec(&id)?.spec;
-    // Check the privileges again. Another client may have created this exec. Or the swarm may have
-    // forbidden privileged programs since the exec was created.
+    // Check the privileges again, because another client may have created this exec. The swarm may
+    // also have forbidden privileged programs since then.
     call.guest.iter().try_for_each(|guest| guest.admit_program(spec.privileged))?;
     if body.detach {
         containers.start_exec(&id, true, size).await?;
         return Ok(Reply::status(StatusCode::OK));
     }
-    // As in Docker, the field `tty` of this request decides whether the output has frames. It does
-    // not matter whether the program has a terminal.
+    // As in Docker, the `tty` field of this request decides whether the output is multiplexed. It
+    // does not matter whether the program has a terminal.
     let has_frames = !body.tty;
     let detach_keys = if spec.terminal { Some(DetachKeys::parse(&spec.detach_keys)?) } else { None };
     let (options, stop) = (AttachOptions { has_frames, detach_keys }, call.api.stop.clone());
@@ -75,7 +75,7 @@ async fn start(mut call: Call) -> Answer {
     }))
 }
 
-/// Returns Docker's message for the case that a program cannot be started.
+/// Returns Docker's error message for a program that fails to start.
 fn start_error(error: ContainerError) -> String {
     match error {
         ContainerError::Runtime(RuntimeError::Execute { reason, .. }) => {

@@ -1,4 +1,4 @@
-//! The calls for images.
+//! API endpoints for images.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ routes! {
     GET "/distribution/{}/json" => describe_remote,
 }
 
-/// Parses the name of an image.
+/// Parses an image name.
 pub(super) fn parse_name(text: &str) -> Result<ImageReference, HttpError> {
     ImageReference::parse(text).map_err(|_| bad_reference(text))
 }
@@ -58,14 +58,14 @@ fn requested_platform(call: &Call) -> Result<Option<Platform>, HttpError> {
     platform.map_err(|error| HttpError::invalid(format!("failed to parse platform: {error}")))
 }
 
-/// Checks that all these images are for the platform that the client asks for, if it asks for one.
+/// Checks that all these images match the requested platform, if the client has requested one.
 pub(super) async fn check_platforms(call: &Call, names: Vec<String>) -> Result<(), HttpError> {
     let Some(wanted) = requested_platform(call)? else { return Ok(()) };
     let (images, wanted) = (call.api.config.images.clone(), format!("{}/{}", wanted.os, wanted.architecture));
     blocking(move || names.iter().try_for_each(|name| check_platform(name, &images.get(name)?.image, &wanted))).await
 }
 
-/// Returns the number of containers of each image.
+/// Returns the number of containers that use each image.
 fn container_counts(call: &Call) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for container in call.api.config.containers.list() {
@@ -154,8 +154,8 @@ async fn save(call: Call) -> Answer {
     call.archive(work).await
 }
 
-/// Adds the images in an archive to this machine. As in Docker, the response has the status 200
-/// even after an error, and the error is a line of the stream.
+/// Loads the images from an archive. As in Docker, the HTTP status is 200 even on failure. The
+/// error is sent as a line in the response stream.
 async fn load(mut call: Call) -> Answer {
     let platform = requested_platform(&call)?.unwrap_or_else(Platform::of_this_machine);
     let (images, mut archive) = (call.api.config.images.clone(), call.archive_body());
@@ -165,7 +165,7 @@ async fn load(mut call: Call) -> Answer {
             Err(error) => {
                 let message = HttpError::from(error).message;
                 tracing::info!(message, "an archive with images was refused");
-                // This fails if the client has disconnected.
+                // Ignore send errors: they only mean that the client has disconnected.
                 let _ = sender.send_json(&ErrorLine::new(&message)).await;
                 return Ok(());
             }

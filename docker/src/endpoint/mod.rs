@@ -1,14 +1,14 @@
-//! The calls of the API, with one function for each call.
+//! The API endpoints, with one handler function for each.
 //!
 //! Each file has a table `ROUTES` with its paths, followed by the handler functions. A handler gets
 //! a [`Call`] and returns a [`Reply`], or an error whose text the user sees. The operator `?`
 //! converts an error of the engine into an error response, see `status.rs`. A handler has no
 //! business logic: it reads the request, calls the engine, and translates the result with `model`.
 //!
-//! The engine's calls for images and volumes wait for the disk, so they run with [`blocking`].
+//! The engine's image and volume functions block on disk I/O, so they run inside [`blocking`].
 //!
-//! **To add a call**: add a line to `ROUTES`, write the function, record the bodies that Docker
-//! sends, and add structs with the same fields to `model`.
+//! **To add an endpoint**: add a line to `ROUTES`, write the handler, capture the JSON bodies that
+//! Docker sends, and add structs with the same fields to `model`.
 
 use futures_util::future::BoxFuture;
 use http::Method;
@@ -52,7 +52,7 @@ pub(crate) type Answer = Result<Reply, HttpError>;
 /// The function that handles a call.
 pub(crate) type Handler = fn(Call) -> BoxFuture<'static, Answer>;
 
-/// A method and a path of the API, with the function that handles them.
+/// An HTTP method and path, with their handler.
 pub(crate) struct Route {
     pub(crate) method: Method,
     /// The path without the version. `{}` stands for a name.
@@ -93,8 +93,8 @@ pub(crate) fn find(method: &Method, path: &str) -> Option<(Handler, String)> {
     routes.find_map(|route| Some((route.handler, match_path(route.pattern, path)?)))
 }
 
-/// Runs a function that blocks, for example while it waits for the disk, on a separate thread. If
-/// the function panics, the caller panics, too.
+/// Runs a blocking function, such as disk I/O, on a separate thread. A panic in the function
+/// propagates to the caller.
 pub(crate) async fn blocking<T: Send + 'static>(function: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(function).await {
         Ok(value) => value,

@@ -1,5 +1,5 @@
-//! The calls for networks. This file handles the local networks, and `swarm/network.rs` adds the
-//! networks of the swarm.
+//! API endpoints for networks. This file handles local networks, and `swarm/network.rs` adds the
+//! swarm networks.
 
 use std::collections::BTreeMap;
 
@@ -27,8 +27,8 @@ routes! {
     POST "/networks/{}/disconnect" => disconnect,
 }
 
-/// Length of a short id, as shown by clients. A shorter id prefix, such as `db`, could also be the
-/// name of a network.
+/// Length of a short id, as shown by clients. A shorter id prefix is ambiguous: `db`, for example,
+/// could also be a network name.
 const SHORT_ID_LEN: usize = 12;
 
 /// A network of this machine.
@@ -38,9 +38,8 @@ pub(super) enum FoundNetwork {
 }
 
 impl FoundNetwork {
-    /// Finds a local network by its name, its id, or an id prefix. If `text` is both a short id
-    /// prefix of a local network and the name of a swarm network, the name has priority, and the
-    /// result is "not found".
+    /// Finds a local network by name, id or id prefix. Returns "not found" if `text` is a short id
+    /// prefix that is also the name of a swarm network, because names take precedence.
     pub(super) async fn find(call: &Call, text: &str) -> Result<Self, HttpError> {
         let found = Self::find_local(&call.api.config, text);
         let is_prefix = match &found {

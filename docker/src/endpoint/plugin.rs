@@ -1,4 +1,4 @@
-//! The calls for plugins. Skep has no plugins.
+//! API endpoints for plugins. Skep has no plugins.
 
 use super::Answer;
 use crate::error::HttpError;

@@ -1,4 +1,4 @@
-//! The calls for the daemon itself, for example `docker info`.
+//! API endpoints about the daemon itself, for example for `docker info`.
 
 use skep_engine::container::ContainerState;
 use skep_engine::registry::registry_name;
@@ -18,8 +18,8 @@ routes! {
     POST "/auth" => log_in,
 }
 
-/// Answers the first call of each client. The client reads the newest supported API version from
-/// the response headers.
+/// Handles the ping that each client sends first. The client reads the newest supported API version
+/// from the response headers.
 async fn ping(call: Call) -> Answer {
     let swarm = call.api.config.node.swarm();
     let role = match (swarm.state.name(), swarm.is_manager) {

@@ -1,4 +1,4 @@
-//! The calls that pull, import and push images.
+//! API endpoints that pull, import and push images.
 
 use std::sync::Arc;
 
@@ -84,8 +84,7 @@ async fn report<T>(
         };
         let snapshot = progress.borrow_and_update().clone();
         for line in first.take().into_iter().chain(lines.next(&snapshot)) {
-            // An error can be ignored here: if the client disconnects, the stream drops this
-            // future.
+            // Ignore send errors: if the client disconnects, the response stream drops this future.
             let _ = sender.send_json(&line).await;
         }
         if let Some(result) = result {

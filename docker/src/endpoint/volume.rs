@@ -1,4 +1,4 @@
-//! The calls for volumes.
+//! API endpoints for volumes.
 
 use std::collections::BTreeMap;
 

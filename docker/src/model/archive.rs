@@ -1,4 +1,4 @@
-//! The JSON formats for files of containers.
+//! The JSON formats for files in containers.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -7,8 +7,8 @@ use skep_engine::container::{ChangeKind, PathStat};
 
 use crate::request::rfc3339_ns;
 
-/// The file types in a Linux file mode, each with the bits that Go uses for the same type.
-/// *Source:* stat(2), and the package `io/fs` of Go.
+/// Maps each file type in a Linux file mode to the mode bits that Go uses for it. *Source:*
+/// stat(2), and Go's `io/fs` package.
 const TYPES: [(u32, u32); 7] = [
     (0o140_000, 1 << 24),
     (0o120_000, 1 << 27),
@@ -69,7 +69,7 @@ impl From<(String, ChangeKind)> for FileChange {
     }
 }
 
-/// The answer of `/commit`.
+/// The response body of `/commit`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ContainerCommitted {
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn http_header_with_file_information_is_the_same_as_in_docker() {
+    fn path_stat_header_is_the_same_as_in_docker() {
         let stat = PathStat {
             name: "tmp".to_owned(),
             size_bytes: 4096,

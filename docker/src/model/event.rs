@@ -11,7 +11,7 @@ use crate::request::Filters;
 /// leave out the details.
 const ACTIONS_WITH_DETAILS: [&str; 3] = ["health_status", "exec_create", "exec_start"];
 
-/// An event in the answer of `/events`.
+/// An event in the `/events` stream.
 #[derive(Debug, Serialize)]
 pub(crate) struct EventMessage<'a> {
     /// The fields `status`, `id` and `from` are from old versions of Docker. Only events of
@@ -88,8 +88,8 @@ fn wants_action(filters: &Filters, action: &str) -> bool {
     filters.allows("event", action) || filters.values("event").any(is_short)
 }
 
-/// Returns whether the event is about an image in the filter `image`, or about a container of such
-/// an image. The tag may be omitted in the filter.
+/// Returns whether the event matches the `image` filter. It matches if it is about one of the
+/// listed images, or about a container that uses one. The filter may omit the tag.
 fn wants_image(filters: &Filters, event: &Event) -> bool {
     let attribute = if event.kind == EventKind::Image { "name" } else { "image" };
     let name = event.attributes.get(attribute).map_or("", String::as_str);

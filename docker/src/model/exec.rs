@@ -48,7 +48,7 @@ fn terminal_size([rows, columns]: [u16; 2]) -> TerminalSize {
     TerminalSize { rows, columns }
 }
 
-/// The answer of `POST /containers/{id}/exec`.
+/// The response body of `POST /containers/{id}/exec`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ExecCreated {
@@ -60,7 +60,7 @@ pub(crate) struct ExecCreated {
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ExecStart {
     pub(crate) detach: bool,
-    /// Whether the client expects the output of a terminal, which has no frames.
+    /// Whether the client expects raw terminal output instead of multiplexed frames.
     pub(crate) tty: bool,
     console_size: [u16; 2],
 }
@@ -72,7 +72,7 @@ impl ExecStart {
     }
 }
 
-/// The answer of `GET /exec/{id}/json`.
+/// The response body of `GET /exec/{id}/json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ExecInspect {

@@ -9,7 +9,7 @@ pub(crate) const FRAME_HEADER_BYTES: usize = 8;
 
 /// Content type of a stream that has frames.
 const MULTIPLEXED: &str = "application/vnd.docker.multiplexed-stream";
-/// Content type of a stream without frames, and of all streams before version 1.42 of the API.
+/// Content type of a stream without frames. Before API version 1.42, all streams had this type.
 const RAW: &str = "application/vnd.docker.raw-stream";
 
 /// An output stream of a program. The values are the numbers of the streams in the frame header.

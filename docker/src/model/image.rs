@@ -152,8 +152,8 @@ impl ImageInspect {
     }
 }
 
-/// Returns the default settings that the image has for its containers. As in Docker, some fields
-/// are always present, and the others only if they are set.
+/// Returns the image's default container settings. As in Docker, some fields are always present,
+/// and the others only if they are set.
 fn container_defaults(version: ApiVersion, stored: Option<&Map<String, Value>>) -> Value {
     let value = |key: &str| stored.and_then(|stored| stored.get(key)).filter(|value| !is_empty(value)).cloned();
     let mut shown = Map::new();
@@ -226,7 +226,7 @@ impl From<RemovedImage> for DeletedItem {
     }
 }
 
-/// The answer of `/images/prune`.
+/// The response body of `/images/prune`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ImagesPruned {
@@ -234,7 +234,7 @@ pub(crate) struct ImagesPruned {
     pub(crate) space_reclaimed: u64,
 }
 
-/// The answer of `/distribution/{name}/json`.
+/// The response body of `/distribution/{name}/json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Distribution {
@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn description_of_a_committed_image_contains_its_parent_image() {
+    fn inspecting_a_committed_image_shows_its_parent() {
         let image = Image { id: "sha256:2".to_owned(), parent: "sha256:1".to_owned(), ..Image::default() };
         let version = ApiVersion(1, 51);
         let summary = serde_json::to_value(ImageSummary::new(version, image.clone(), 0)).unwrap();

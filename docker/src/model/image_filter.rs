@@ -51,7 +51,7 @@ impl ImageFilter {
         })
     }
 
-    /// Returns whether the filters for labels and for the creation time select an image.
+    /// Returns whether an image matches the label and creation time filters.
     pub(crate) fn allows(&self, image: &Image) -> bool {
         let created = unix_seconds(&image.created);
         self.filters.allows_labels(&image.config.labels)
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_values_of_image_filters_are_refused() {
+    fn invalid_image_filter_values_are_refused() {
         let missing = |_: &str| Err(HttpError::not_found("No such image"));
         for text in [r#"{"dangling":["x"]}"#, r#"{"until":["x"]}"#, r#"{"reference":["[a"]}"#, r#"{"before":["x"]}"#] {
             assert!(ImageFilter::new(Filters::parse(text).unwrap(), 0, &missing).is_err(), "{text}");

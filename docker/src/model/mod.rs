@@ -1,11 +1,11 @@
-//! The JSON bodies of requests and answers, and the frames of output streams.
+//! The JSON bodies of requests and responses, and the frames of output streams.
 //!
 //! These files do no I/O. The structs serialise exactly as in Docker 28.5, because clients
 //! distinguish an empty list from `null` and a missing field from an empty one. A plain `Option`
 //! serialises as `null`, and `skip_serializing_if` marks a field that Docker omits. Structs of
 //! requests have `#[serde(default)]`, see [`crate::request::parse_json`].
 //!
-//! Each file here belongs to the file with the same name in `endpoint`.
+//! Each file here corresponds to the file with the same name in `endpoint`.
 
 mod archive;
 mod container;

@@ -17,7 +17,7 @@ use crate::request::{Filters, rfc3339_ns};
 /// The filters of `GET /networks`.
 pub(crate) const NETWORK_FILTERS: [&str; 8] = ["dangling", "driver", "id", "label", "label!", "name", "scope", "type"];
 
-/// Maximum size of a packet on the bridge in bytes.
+/// MTU of the bridge in bytes.
 const MTU: &str = "1500";
 
 /// A network that every machine has.
@@ -52,7 +52,7 @@ impl Predefined {
         Digest::of(format!("network {} {}", settings.id, self.name()).as_bytes()).hex().to_owned()
     }
 
-    /// Finds a network by its name, its id, or the beginning of its id.
+    /// Finds a network by name, id or id prefix.
     pub(crate) fn find(text: &str, settings: &DaemonSettings) -> Option<Self> {
         let named = Self::named(text);
         let has_id = |network: &Self| !text.is_empty() && network.id(settings).starts_with(text);
@@ -65,12 +65,12 @@ impl Predefined {
     }
 }
 
-/// Returns the id of the connection between a container and the network with this name.
+/// Returns the endpoint id of a container on the given network.
 pub(crate) fn endpoint_id(container: &str, network: &str) -> String {
     Digest::of(format!("endpoint {container} {network}").as_bytes()).hex().to_owned()
 }
 
-/// A network in the answers of `GET /networks`.
+/// A network in the response to `GET /networks`.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct NetworkResource {
@@ -171,7 +171,7 @@ impl NetworkResource {
         }
     }
 
-    /// Returns whether every machine has this network.
+    /// Returns whether this is a predefined network: `bridge`, `host` or `none`.
     fn is_predefined(&self) -> bool {
         Predefined::named(&self.name).is_some()
     }
@@ -226,7 +226,7 @@ pub(crate) struct ConnectBody {
     pub(crate) endpoint_config: EndpointConfig,
 }
 
-/// The answer of `/networks/prune`.
+/// The response body of `/networks/prune`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct NetworksPruned {

@@ -30,7 +30,7 @@ pub(crate) struct NetworkCreate {
     pub(crate) labels: BTreeMap<String, String>,
 }
 
-/// The addresses of a network, in requests and in answers.
+/// The IP address settings of a network, in requests and responses.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Ipam {
@@ -59,7 +59,7 @@ pub(crate) struct ConfigFrom {
     pub(crate) network: String,
 }
 
-/// The answer of `POST /networks/create`.
+/// The response body of `POST /networks/create`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct NetworkCreated {
@@ -68,7 +68,7 @@ pub(crate) struct NetworkCreated {
 }
 
 impl NetworkCreate {
-    /// Translates a request for a network of this machine.
+    /// Translates a request to create a local network.
     ///
     /// # Errors
     /// If an address is invalid, or if the engine does not support a setting.

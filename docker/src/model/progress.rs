@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_of_a_layer_is_reported_only_if_it_changes() {
+    fn layer_progress_is_reported_only_when_it_changes() {
         let layer = |name: &str, state| {
             let digest = Digest::of(name.as_bytes());
             LayerProgress { digest, size_bytes: 9, state, mounted_from: None }

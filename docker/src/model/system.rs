@@ -32,7 +32,7 @@ pub(crate) struct MachineSummary {
     pub(crate) now_ns: u64,
 }
 
-/// The answer of `/version`.
+/// The response body of `/version`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct VersionSummary {
@@ -110,7 +110,7 @@ pub(crate) struct ObjectCounts {
     pub(crate) event_listeners: usize,
 }
 
-/// The answer of `/info`.
+/// The response body of `/info`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Info {
@@ -322,7 +322,8 @@ impl Info {
         }
     }
 
-    /// Adds the security module that protects containers, or the reason why it does not.
+    /// Adds the active security module (AppArmor or SELinux), or a warning that explains why
+    /// containers are not protected.
     pub(crate) fn with_security(mut self, module: Option<&str>, warning: Option<String>) -> Self {
         self.security_options.extend(module.map(|name| format!("name={name}")));
         if let Some(warning) = warning {
@@ -332,7 +333,7 @@ impl Info {
     }
 }
 
-/// The answer of `/system/df`. A list is `null` if the client did not ask for it.
+/// The response body of `/system/df`. A list is `null` if the client did not ask for it.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct DiskUsage {
@@ -343,7 +344,7 @@ pub(crate) struct DiskUsage {
     pub(crate) build_cache: Option<[(); 0]>,
 }
 
-/// The answer of `/auth`.
+/// The response body of `/auth`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct AuthReply {

@@ -13,7 +13,7 @@ const ANONYMOUS: &str = "com.docker.volume.anonymous";
 /// The filters of `GET /volumes`.
 pub(crate) const VOLUME_FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
 
-/// A volume in the answers of the API.
+/// A volume in API responses.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Volume {
@@ -73,7 +73,7 @@ pub(crate) fn is_prunable(filters: &Filters, all: bool, volume: &skep_engine::vo
     volume.users.is_empty() && (all || volume.labels.contains_key(ANONYMOUS)) && filters.allows_labels(&volume.labels)
 }
 
-/// The answer of `GET /volumes`.
+/// The response body of `GET /volumes`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct VolumeList {
@@ -92,7 +92,7 @@ pub(crate) struct VolumeCreate {
     pub(crate) cluster_volume_spec: Option<Value>,
 }
 
-/// The answer of `/volumes/prune`.
+/// The response body of `/volumes/prune`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct VolumesPruned {

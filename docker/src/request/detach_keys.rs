@@ -7,8 +7,8 @@ use crate::error::HttpError;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DetachKeys {
     keys: Vec<u8>,
-    /// Number of detach keys that the user has pressed so far. These keys are held back, and go to
-    /// the program only if the user does not complete the sequence.
+    /// Number of keys in the detach sequence that the user has pressed so far. These keys are
+    /// buffered, and are sent to the program only if the user does not complete the sequence.
     pressed: usize,
 }
 
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_names_of_detach_keys_are_refused() {
+    fn invalid_detach_key_names_are_refused() {
         let parse = |text| DetachKeys::parse(text).map(|keys| keys.keys);
         assert_eq!(parse("ctrl-@,a,ctrl-],ctrl-_").unwrap(), [0, b'a', 29, 31]);
         assert_eq!(parse("foo").unwrap_err().message, "Invalid detach keys (foo) provided");

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::Pattern;
 use crate::error::HttpError;
 
-/// The values of each filter, by the name of the filter.
+/// The values of each filter, by filter name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Filters(BTreeMap<String, BTreeSet<String>>);
 
@@ -61,7 +61,7 @@ impl Filters {
         self.0.get(name).into_iter().flatten().map(String::as_str)
     }
 
-    /// Returns the value of a yes-or-no filter, or `None` if the client has not sent the filter.
+    /// Returns the value of a boolean filter, or `None` if the client has not sent the filter.
     ///
     /// # Errors
     /// If the filter has several values, or a value that means neither yes nor no.

@@ -1,10 +1,9 @@
 //! Parses JSON as Docker does: field names are case-insensitive, unknown fields are ignored, and
 //! `null` counts as a missing field.
 //!
-//! The standard deserializer of `serde_json` is case-sensitive. So this file has its own
-//! deserializer, which reads the document that `serde_json` has parsed. For a struct, serde passes
-//! the expected field names to this deserializer. The keys of maps, such as labels, keep their
-//! case.
+//! The standard `serde_json` deserializer is case-sensitive. So this file wraps the parsed document
+//! in a custom deserializer. Serde tells the deserializer which field names a struct expects, and
+//! these names are matched case-insensitively. Map keys, such as labels, keep their case.
 //!
 //! Structs of requests need `#[serde(default)]`. They must not use `#[serde(flatten)]`, because
 //! serde then does not pass the field names.
@@ -78,8 +77,8 @@ impl de::Error for WrongValue {
 /// A parsed JSON value that is deserialized by Docker's rules.
 struct Lenient(Value);
 
-/// Defines the methods that read one type of value. As in Go, `null` means the default value of the
-/// expected type, for example 0.
+/// Defines the deserializer methods for single value types. As in Go, `null` becomes the type's
+/// zero value, for example 0.
 macro_rules! null_is {
     ($($method:ident => $visit:ident($default:expr),)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, WrongValue> {
@@ -115,8 +114,8 @@ impl<'de> Deserializer<'de> for Lenient {
         match self.0 {
             Value::Object(fields) => visitor.visit_map(FieldsVisitor::new(known_fields(fields, names))),
             Value::Null => visitor.visit_map(FieldsVisitor::new(BTreeMap::new())),
-            // Without this error, serde would use the items of the list as the values of the
-            // fields.
+            // Reject arrays. Serde would otherwise fill the struct's fields from the array by
+            // position.
             Value::Array(_) => Err(de::Error::invalid_type(de::Unexpected::Seq, &visitor)),
             other => Self(other).deserialize_any(visitor),
         }
@@ -267,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn only_field_names_are_case_insensitive() {
+    fn field_names_ignore_case_but_map_keys_do_not() {
         let body = parse(
             r#"{"image":"a","LABELS":{"Image":"x","image":"y"},"limits":{"CPURealtimePeriod":-5,
                 "inner":[{"cpurealtimeperiod":7}]},"Unknown":{"a":[1]}}"#,

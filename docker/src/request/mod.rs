@@ -2,7 +2,7 @@
 //! detach keys.
 //!
 //! These files do no I/O. All input comes from clients, so no function may panic on invalid input.
-//! An error has the same text as in Docker if a client could depend on this text.
+//! Error messages match Docker's wherever a client could depend on the text.
 //!
 //! Different clients write the same value in different ways: `force=1` or `force=True`, two JSON
 //! forms of filters, and field names in upper or lower case. Docker accepts all these forms, so

@@ -4,11 +4,11 @@ use regex::bytes::{Regex, RegexBuilder};
 
 use crate::error::HttpError;
 
-/// Maximum size in bytes of a compiled pattern. Without this limit, a client could make the daemon
-/// use much memory with a short text such as `(a{999}){999}`.
+/// Maximum size in bytes of a compiled pattern. Without this limit, a short pattern such as
+/// `(a{999}){999}` could make the daemon use a lot of memory.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 
-/// A compiled pattern. The time of a search is proportional to the length of the searched text.
+/// A compiled pattern. Matching takes linear time in the length of the input.
 #[derive(Clone, Debug)]
 pub(crate) struct Pattern(Regex);
 
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn too_large_regex_is_refused() {
+    fn oversized_regex_is_refused() {
         assert!(Pattern::regex(r"^\w+.\d$").unwrap().is_match("web-1"));
         assert!(Pattern::regex("(a{999}){999}").is_none() && Pattern::regex("(").is_none());
     }

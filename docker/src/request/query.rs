@@ -19,7 +19,7 @@ impl Query {
         Self(pairs.collect())
     }
 
-    /// Returns the first value of a parameter, or an empty text.
+    /// Returns the first value of a parameter, or an empty string if it is missing.
     pub(crate) fn text(&self, key: &str) -> &str {
         self.0.iter().find(|(name, _)| name == key).map_or("", |(_, value)| value)
     }
@@ -55,7 +55,7 @@ impl Query {
         text.trim().parse().map(Some).map_err(invalid)
     }
 
-    /// Returns the filters of the parameter `filters`.
+    /// Parses the `filters` parameter.
     ///
     /// # Errors
     /// If the JSON is malformed, or if a filter is not one of `known`.

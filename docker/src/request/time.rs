@@ -1,4 +1,4 @@
-//! Parses the times in requests, and formats the times in answers.
+//! Parses timestamps in requests, and formats timestamps for responses.
 
 use jiff::{SignedDuration, Timestamp};
 
@@ -7,7 +7,7 @@ use crate::error::HttpError;
 /// Go's zero time, which stands for "never".
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
-/// Formats Unix nanoseconds as in Docker's answers. 0 means never.
+/// Formats Unix nanoseconds as in Docker's responses. 0 means never.
 pub(crate) fn rfc3339_ns(at_ns: u64) -> String {
     let time = Timestamp::from_nanosecond(i128::from(at_ns));
     time.ok().filter(|_| at_ns != 0).map_or_else(|| NEVER.to_owned(), |time| time.to_string())
@@ -19,7 +19,7 @@ pub(crate) fn rfc3339_fixed(at_ns: u64) -> String {
     format!("{time:.9}")
 }
 
-/// Formats Unix seconds as in Docker's answers. 0 means never.
+/// Formats Unix seconds as in Docker's responses. 0 means never.
 pub(crate) fn rfc3339_s(at_s: u64) -> String {
     rfc3339_ns(at_s.saturating_mul(1_000_000_000))
 }
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn time_bounds_of_events_are_parsed_as_unix_seconds() {
+    fn since_and_until_are_parsed_as_unix_seconds() {
         for (text, expected) in [
             ("", None),
             ("0", Some(0)),

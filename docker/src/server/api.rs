@@ -71,7 +71,7 @@ impl DockerApi {
         self.state.tasks.track_future(connection::serve(state, stream, None)).await;
     }
 
-    /// Does the same as [`Self::serve`] for a client that may use only one container.
+    /// Like [`Self::serve`], but for a client that is restricted to one container.
     pub async fn serve_guest(&self, stream: impl ClientStream, guest: Guest) {
         let state = Arc::clone(&self.state);
         self.state.tasks.track_future(connection::serve(state, stream, Some(guest))).await;

@@ -46,8 +46,8 @@ pub(crate) struct AttachOptions {
 /// The reason why an attachment has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttachEnd {
-    /// The streams have ended normally. Usually the program has closed its output. If the client is
-    /// attached only to the input, the client has closed the input.
+    /// The streams have ended normally. Usually this means that the program closed its output. For
+    /// an input-only attachment, it means that the client closed the input.
     Finished,
     /// The user has pressed the detach keys.
     Detached,
@@ -105,7 +105,7 @@ pub(crate) async fn attach(
             _ = interrupted => {}
         }
     }
-    // This fails if the client has already disconnected.
+    // Ignore errors: they only mean that the client has already disconnected.
     let _ = writer.into_inner().shutdown().await;
     Ok(end)
 }
@@ -217,7 +217,7 @@ mod tests {
 
     use super::*;
 
-    /// The test has one thread for all tasks, so it would hang if a write blocked this thread.
+    /// The test uses a single-threaded runtime, so it would hang if a write blocked the thread.
     #[tokio::test]
     async fn full_terminal_buffer_does_not_block_other_async_tasks() {
         let terminal = nix::pty::openpty(None, None).unwrap();

@@ -20,10 +20,10 @@ use crate::request::{ApiVersion, Query, parse_json, registry_credentials};
 /// secret of 500 KB.
 const JSON_BYTES_MAX: usize = 8 << 20;
 
-/// A call of a client.
+/// One API request from a client.
 pub(crate) struct Call {
     pub(crate) api: Arc<ApiState>,
-    /// The API version that the client uses. It decides which fields the answer must have.
+    /// The API version that the client uses. It determines which fields the response must have.
     pub(crate) version: ApiVersion,
     /// The name or id in the path, decoded. Empty if the path has none.
     pub(crate) name: String,
@@ -46,8 +46,8 @@ impl Call {
         parse_json(&self.body.collect(JSON_BYTES_MAX).await?)
     }
 
-    /// Parses the same JSON body twice, as type `A` and as type `B`. Use this function when the
-    /// content of the body decides which type applies.
+    /// Parses the same JSON body as both type `A` and type `B`. Use this when the right type
+    /// depends on the body's content.
     ///
     /// # Errors
     /// If there is no body, or if it is not JSON of both types.
@@ -69,8 +69,8 @@ impl Call {
         if text.trim_ascii().is_empty() { Ok(T::default()) } else { parse_json(&text) }
     }
 
-    /// Checks that the content type is JSON. This prevents cross-site request forgery: a browser
-    /// lets a web page send some content types to any server, but not JSON.
+    /// Checks that the content type is JSON. This prevents cross-site request forgery: browsers
+    /// allow cross-origin requests with some content types, but not with JSON.
     fn check_json_type(&self) -> Result<(), HttpError> {
         let text = self.header(CONTENT_TYPE.as_str());
         let essence = text.split(';').next().unwrap_or_default().trim();
@@ -85,7 +85,7 @@ impl Call {
         self.body.reader()
     }
 
-    /// Returns the value of a header, or an empty text.
+    /// Returns the value of a header, or an empty string if it is missing.
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }

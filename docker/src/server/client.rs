@@ -1,4 +1,4 @@
-//! Connections of clients.
+//! Client connections.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -22,16 +22,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for checking whether a client has read the response head.
 const HEAD_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How many times the server checks whether a client has read the response head. After the last
-/// check, the server sends the program's output anyway.
+/// Maximum number of checks for whether a client has read the response head. After the last check,
+/// the server sends the program's output anyway.
 const HEAD_CHECKS_MAX: usize = 1000;
 
 /// Idle time before the kernel sends TCP keepalive probes. Without these probes, the daemon would
 /// never notice that a client's machine has lost power.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
-/// After a client has closed its socket, the server keeps reading for this time. So the last
-/// request is executed even if the client does not wait for the answer.
+/// How long the server keeps reading after a client has closed its socket. This way, the last
+/// request still runs if the client does not wait for the response.
 const LAST_REQUEST_TIME: Duration = Duration::from_millis(200);
 
 /// A connection that [`super::DockerApi::serve`] accepts.
@@ -61,7 +61,7 @@ impl ClientStream for TlsStream<TcpStream> {
 /// A hijacked connection, which carries the streams of a program instead of HTTP.
 pub(crate) struct ClientConnection {
     stream: Box<dyn ClientStream>,
-    /// Data that the client has sent directly after its request, before the answer.
+    /// Data that the client sent right after its request, without waiting for the response.
     early: Bytes,
 }
 
@@ -123,7 +123,7 @@ pub(super) fn hang_up(socket: BorrowedFd<'_>) -> impl Future<Output = ()> + Send
 }
 
 fn is_closed(socket: &OwnedFd) -> bool {
-    // The kernel always reports `HUP` and `ERR`, so the request needs no flags.
+    // The kernel always reports `HUP` and `ERR`, so the poll needs no event flags.
     let mut sockets = [PollFd::new(socket, PollFlags::empty())];
     let polled = poll(&mut sockets, Some(&Timespec::default()));
     polled.is_ok() && sockets[0].revents().intersects(PollFlags::HUP | PollFlags::ERR)

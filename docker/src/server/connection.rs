@@ -23,8 +23,8 @@ use super::reply::{Reply, ReplyBody, Takeover};
 /// closed after this time. Clients then reconnect automatically.
 const HEAD_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// Maximum time for which a connection stays open after the API has begun to close. Only a client
-/// that does not read its answer reaches this limit. That client loses the rest of the answer.
+/// Maximum time that a connection stays open after API shutdown begins. Only a client that does not
+/// read its response reaches this limit. That client loses the rest of the response.
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Serves requests until the client disconnects, the API closes, or a call hijacks the connection.

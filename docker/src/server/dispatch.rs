@@ -1,4 +1,4 @@
-//! Finds the function for a request and runs it.
+//! Routes each request to its handler.
 
 use std::sync::Arc;
 
@@ -27,8 +27,7 @@ pub(super) async fn dispatch(api: &Arc<ApiState>, request: Request<Incoming>, gu
         Err(error) => return with_headers(Reply::error(&error)),
     };
     let Some((handler, name)) = endpoint::find(&head.method, path) else {
-        // Omit the API's own headers. If these headers are missing, clients know that the path is
-        // unknown.
+        // Omit the usual API headers. Clients recognize an unknown path by their absence.
         return Reply::error(&HttpError::not_found("page not found"));
     };
     let name = match &guest {
@@ -54,7 +53,8 @@ pub(super) async fn dispatch(api: &Arc<ApiState>, request: Request<Incoming>, gu
     }))
 }
 
-/// Adds the API's own headers to an answer. Clients read the newest supported version from them.
+/// Adds the usual API headers to a response. Clients read the newest supported API version from
+/// these headers.
 fn with_headers(mut reply: Reply) -> Reply {
     let version = HeaderValue::from_str(&NEWEST.to_string()).expect("a version has only digits and a dot");
     reply.headers.insert("api-version", version);

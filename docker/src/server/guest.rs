@@ -37,14 +37,14 @@ impl Guest {
         Ok(())
     }
 
-    /// Replaces the id of the task by the id of its container. The client knows only the task.
+    /// Translates the task id in `name` to the container id. The client knows only the task id.
     pub(super) fn container_for(&self, containers: &Containers, name: String) -> String {
         let id = self.task.container_id();
-        // The container of an earlier version of Skep has the id of the task.
+        // Earlier versions of Skep used the task id as the container id.
         if name == self.task.to_string() && containers.get(&id).is_ok() { id } else { name }
     }
 
-    /// Checks and logs a call of the client.
+    /// Authorizes and logs an API call from the client.
     pub(super) fn admit(&self, containers: &Containers, method: &Method, path: &str) -> Result<(), HttpError> {
         let (_, path) = split_version(path)?;
         let is_allowed = self.may_call(method, path, |exec| containers.exec(exec).ok().map(|exec| exec.container));

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use crate::model::MachineSummary;
 
-/// The type numbers of filesystems, with Docker's names for them. *Source:* statfs(2).
+/// Filesystem magic numbers, with Docker's name for each. *Source:* statfs(2).
 const FILESYSTEMS: [(i64, &str); 5] = [
     (0xEF53, "extfs"),
     (0x5846_5342, "xfs"),
@@ -41,7 +41,7 @@ pub(crate) fn now_ns() -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Returns a value of `/etc/os-release`. *Source:* os-release(5).
+/// Returns the value of `key` in the text of `/etc/os-release`. *Source:* os-release(5).
 fn release_value(text: &str, key: &str) -> Option<String> {
     let value = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))?;
     Some(value.trim_matches(['"', '\'']).to_owned())

@@ -5,13 +5,14 @@
 //! disconnects does not interrupt a change in progress. The handler gets a [`Call`] and returns a
 //! [`Reply`] or an error.
 //!
-//! **Streams.** The data of a stream come from a task that ends when the client disconnects or the
-//! API closes. There are two kinds:
-//! - [`Call::stream`] answers immediately. Clients of `wait`, `events` and followed logs do not
-//!   continue before they have the status.
-//! - [`Call::progress`] and [`Call::archive`] answer when the first data is ready. So an earlier
-//!   error gets its own status, for example 404 for a missing image. A later error ends the stream:
-//!   a JSON stream reports it in the last line, and an archive stream aborts the connection.
+//! **Streams.** A tokio task produces the data of each stream. The task ends when the client
+//! disconnects or the API closes. There are two kinds of streams:
+//! - [`Call::stream`] responds immediately, because clients of `wait`, `events` and `logs --follow`
+//!   block until they receive the HTTP status.
+//! - [`Call::progress`] and [`Call::archive`] respond when the first data is ready. So an error
+//!   before that point gets its own HTTP status, for example 404 for a missing image. A later error
+//!   ends the stream: a JSON stream reports it in the last line, and an archive stream aborts the
+//!   connection.
 //!
 //! **Hijacked connections.** The input and output of a container are sent directly on the
 //! connection, without HTTP. The handler returns [`Call::hijack`]. Then `connection.rs` takes the

@@ -1,9 +1,9 @@
 //! Accepts quotation marks in a URL, as in `curl -g '/tasks?filters={"service":["web"]}'`.
 //!
-//! Docker accepts such a URL, but hyper refuses it. So the marks are percent-encoded before hyper
-//! reads them. Only request lines may change, so this module follows the requests of a connection.
-//! It stops at a chunked body and at a call that can hijack the connection. All later data then
-//! stays unchanged.
+//! Docker accepts such a URL, but hyper rejects it. So the quotes are percent-encoded before hyper
+//! reads them. Only request lines may change, so this module tracks where each request begins.
+//! Tracking stops at a chunked body or at a call that can hijack the connection. All later data
+//! passes through unchanged.
 
 use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;
@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::client::ClientStream;
 
-/// Parts of the paths of all calls that can hijack a connection without an `Upgrade` header.
+/// Path fragments of the calls that can hijack a connection without an `Upgrade` header.
 const HIJACKING_PATHS: [&str; 2] = ["/attach", "/exec/"];
 
 /// The part of a request to which the next byte belongs.
@@ -33,7 +33,7 @@ enum RequestPart {
 }
 
 impl RequestPart {
-    /// Returns the part that follows this complete line of a request's head.
+    /// Returns the next parser state after a complete line of the request head.
     fn after_line(self, line: &[u8]) -> Self {
         let line = String::from_utf8_lossy(line).trim().to_ascii_lowercase();
         let Self::Headers { body } = self else {
@@ -53,11 +53,12 @@ impl RequestPart {
     }
 }
 
-/// A connection whose request lines have `%22` in place of each quotation mark.
+/// Wraps a connection, and replaces each quotation mark in a request line with `%22`.
 pub(super) struct QuoteEncoder<S> {
     stream: S,
     part: RequestPart,
-    /// The unfinished line of a head. Its length is limited, because hyper refuses long heads.
+    /// The header line or request line read so far. Its length is bounded, because hyper rejects
+    /// long request heads.
     line: Vec<u8>,
     /// Encoded data that the caller has not read yet.
     pending: Bytes,
@@ -68,7 +69,8 @@ impl<S> QuoteEncoder<S> {
         Self { stream, part: RequestPart::Line, line: Vec::new(), pending: Bytes::new() }
     }
 
-    /// Returns the encoded form of the next data of the connection, or `None` if nothing changes.
+    /// Encodes the next chunk read from the connection. Returns `None` if the chunk needs no
+    /// change.
     fn encode(&mut self, data: &[u8]) -> Option<Bytes> {
         let (mut encoded, mut copied, mut at) = (Vec::new(), 0, 0);
         while at < data.len() {
@@ -173,7 +175,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_quotes_in_request_lines_are_encoded() {
-        // An apostrophe stands for a quotation mark that must be encoded.
+        // In these cases, `'` stands for a `"` that must be encoded.
         let cases = [
             "GET /a?b={'c':['']} HTTP/1.1\r\nA: \"b\"\r\n\r\n\r\nGET /a?'b' HTTP/1.1\r\n\r\n",
             "POST /a?' HTTP/1.1\r\nContent-Length: 8\r\n\r\n{\"d\":\n1}GET /a?' HTTP/1.1\r\n\r\n",

@@ -1,4 +1,4 @@
-//! Answers to calls.
+//! HTTP responses to API calls.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -13,11 +13,11 @@ use super::client::ClientConnection;
 use super::stream::{Interrupted, StreamReceiver};
 use crate::error::HttpError;
 
-/// Content type of JSON answers, and of streams with one JSON object per line.
+/// Content type of JSON responses, and of streams with one JSON object per line.
 pub(super) const JSON: &str = "application/json";
 const PLAIN: &str = "text/plain; charset=utf-8";
 
-/// The answer to a call.
+/// The response to an API call.
 pub(crate) struct Reply {
     status: StatusCode,
     pub(super) headers: HeaderMap,
@@ -40,29 +40,29 @@ pub(super) struct Takeover {
 }
 
 impl Reply {
-    /// Returns an answer without content.
+    /// Returns a response without a body.
     pub(crate) fn status(status: StatusCode) -> Self {
         Self { status, headers: HeaderMap::new(), content: Content::Whole(Bytes::new()) }
     }
 
-    /// Returns a JSON answer with the status 200.
+    /// Returns a JSON response with status 200.
     pub(crate) fn json(value: &impl Serialize) -> Self {
         Self::json_with(StatusCode::OK, value)
     }
 
-    /// Returns a JSON answer.
+    /// Returns a JSON response.
     pub(crate) fn json_with(status: StatusCode, value: &impl Serialize) -> Self {
         let mut text = serde_json::to_vec(value).expect("the models have only text keys");
         text.push(b'\n');
         Self::content(status, JSON, text)
     }
 
-    /// Returns an answer in plain text with the status 200.
+    /// Returns a plain-text response with status 200.
     pub(crate) fn text(text: &'static str) -> Self {
         Self::content(StatusCode::OK, PLAIN, text)
     }
 
-    /// Returns the answer to a call that failed.
+    /// Returns the error response for a failed call.
     pub(super) fn error(error: &HttpError) -> Self {
         if error.is_plain {
             return Self::content(error.status, PLAIN, format!("{}\n", error.message));
@@ -88,9 +88,9 @@ impl Reply {
         self
     }
 
-    /// Returns an answer that takes over the connection. The server sends `head`, which must end
-    /// with an empty line. Then the server passes the connection to the function `run`, and closes
-    /// the connection when this function ends.
+    /// Returns a response that hijacks the connection. The server sends `head`, which must end with
+    /// an empty line. Then it passes the connection to `run`, and closes the connection when `run`
+    /// ends.
     pub(crate) fn take_over<F, Run>(head: String, run: F) -> Self
     where
         F: FnOnce(ClientConnection) -> Run + Send + 'static,
@@ -115,7 +115,7 @@ impl Reply {
     }
 }
 
-/// The content of an answer, for hyper.
+/// The response body that is passed to hyper.
 pub(super) enum ReplyBody {
     Whole(Bytes),
     Stream(StreamReceiver),

@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::error::HttpError;
 
-/// Maximum number of archive pieces that are queued for the reader. Each piece has at most 400 KB.
+/// Maximum number of archive chunks that are queued for the reader. Each chunk has at most 400 KB.
 /// hyper stops reading while the queue is full.
 const PIECES_MAX: usize = 4;
 

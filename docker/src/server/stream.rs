@@ -15,11 +15,11 @@ use super::reply::{JSON, Reply};
 use crate::error::HttpError;
 use crate::model::ErrorLine;
 
-/// Maximum number of data pieces that are queued for a slow client. While the queue is full, the
+/// Maximum number of chunks that are queued for a slow client. While the queue is full, the
 /// producer waits.
 const PIECES_MAX: usize = 8;
 
-/// Size in bytes of the pieces of an archive.
+/// Size of one archive chunk in bytes.
 const ARCHIVE_PIECE_BYTES: usize = 64 << 10;
 
 /// Content type of archives.
@@ -59,7 +59,7 @@ impl StreamSender {
         self.sender.send(Ok(data.into())).await.map_err(|_| ClientGone)
     }
 
-    /// Sends one JSON object in a line.
+    /// Sends a JSON object as one line.
     ///
     /// # Errors
     /// If the client has disconnected.
@@ -90,7 +90,7 @@ impl Write for StreamWriter {
     }
 }
 
-/// Receives the data of a stream for hyper.
+/// The receiving end of a stream, from which hyper reads the response body.
 pub(super) struct StreamReceiver {
     first: Option<Result<Bytes, Interrupted>>,
     rest: mpsc::Receiver<Result<Bytes, Interrupted>>,

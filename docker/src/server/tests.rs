@@ -1,4 +1,4 @@
-//! Tests the server over real sockets. Some calls of the API exist only in these tests.
+//! Tests the server over real sockets. The tests add some API endpoints of their own.
 #![expect(clippy::disallowed_methods, reason = "the tests start clients and programs")]
 
 use std::io::{Read, Write};
@@ -108,7 +108,7 @@ async fn attach_cat(call: Call) -> Answer {
         let (stdin, mut input) = pipe();
         let (mut output, stdout) = pipe();
         let (mut errors, stderr) = pipe();
-        // The first line is in the pipe before the server reads from it.
+        // Write the first line now, so that it is ready before the server reads the pipe.
         errors.write_all(b"ready\n").unwrap();
         drop(errors);
         let program = std::thread::spawn(move || {
@@ -126,7 +126,7 @@ async fn attach_cat(call: Call) -> Answer {
     }))
 }
 
-/// The reasons why attachments have ended, from all tests.
+/// Records why each attach session ended. Shared by all tests.
 static ENDS: std::sync::Mutex<Vec<AttachEnd>> = std::sync::Mutex::new(Vec::new());
 
 fn pipe() -> (std::io::PipeWriter, std::io::PipeReader) {

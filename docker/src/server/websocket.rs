@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 use super::client::ClientConnection;
 use crate::error::HttpError;
 
-/// The text that each server appends to the client's key before it computes the answer.
+/// The GUID that the server appends to the client's key to compute `Sec-WebSocket-Accept`.
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// Maximum number of bytes in one message to the client.
@@ -28,7 +28,7 @@ const MESSAGE_BYTES_MAX: usize = 32 << 10;
 /// Maximum number of bytes in a control message.
 const CONTROL_BYTES_MAX: u64 = 125;
 
-/// The kinds of messages that the protocol defines.
+/// WebSocket opcodes.
 const BINARY: u8 = 2;
 const CLOSE: u8 = 8;
 const PING: u8 = 9;
@@ -39,7 +39,7 @@ const PONG: u8 = 10;
 const LAST: u8 = 0x80;
 const MASKED: u8 = 0x80;
 
-/// Returns the head of the answer that opens a WebSocket.
+/// Returns the HTTP response head that completes the WebSocket handshake.
 ///
 /// # Errors
 /// If the request does not ask for a WebSocket, or if it is a cross-origin request. Cross-origin
@@ -130,8 +130,8 @@ async fn forward_input(
             let count = usize::try_from(rest).unwrap_or(usize::MAX).min(MESSAGE_BYTES_MAX);
             let data = &mut buffer[..count];
             reader.read_exact(data).await?;
-            // The length of each piece except the last is a multiple of the mask's length. So each
-            // piece begins with the first byte of the mask.
+            // Each chunk except the last is a multiple of the mask length. So the mask can restart
+            // at its first byte for each chunk.
             data.iter_mut().zip(mask.iter().cycle()).for_each(|(byte, mask)| *byte ^= mask);
             match kind {
                 CLOSE => return Ok(()),
@@ -158,7 +158,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         assert!(websocket_head(&headers).is_err());
         headers.insert(SEC_WEBSOCKET_KEY, HeaderValue::from_static("dGhlIHNhbXBsZSBub25jZQ=="));
-        // These values are the example of the RFC.
+        // These values come from the example in the RFC.
         assert!(websocket_head(&headers).unwrap().contains("Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n"));
         headers.insert(HOST, HeaderValue::from_static("node:2376"));
         headers.insert(ORIGIN, HeaderValue::from_static("https://node:2376"));

@@ -115,7 +115,8 @@ fn log_options_select_the_printed_lines(env: &TestEnv) {
     env.run(&["run", "--name", "log", IMAGE, "sh", "-c", "echo one; echo two; echo err >&2; echo -n three"]);
     assert_eq!(env.run(&["logs", "log"]), "one\ntwo\nthree");
     assert_eq!(env.run_with_input(&["logs", "log"], "").1, "one\ntwo\nthreeerr");
-    // The order of lines from different streams is not certain, so this container uses only one.
+    // The order of lines across stdout and stderr is undefined, so this container writes only to
+    // stdout.
     env.run(&["run", "--name", "plain", IMAGE, "sh", "-c", "echo one; echo two; echo -n three"]);
     assert_eq!(env.run(&["logs", "--tail", "1", "plain"]), "three");
     assert_eq!(env.run(&["logs", "--follow", "log"]), "one\ntwo\nthree");
@@ -187,8 +188,8 @@ fn container_errors_have_the_same_text_as_in_docker(env: &TestEnv) {
         let message = env.fail(args);
         assert!(message.contains(expected), "docker {args:?}: {message}");
     }
-    // After a status 404, the client would pull the image instead of showing the message. Docker
-    // has this fault.
+    // These errors must not have status 404, or the client would pull the image instead of showing
+    // the message. Docker has this bug, so skip the rest for Docker.
     if !env.is_skep() {
         return;
     }

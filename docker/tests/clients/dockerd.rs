@@ -14,12 +14,12 @@ pub(crate) fn is_wanted() -> bool {
     std::env::var_os("SKEP_TEST_DOCKERD").is_some()
 }
 
-/// A daemon without containers. It has the same settings as Skep has in these tests.
+/// A `dockerd` process without containers, configured like Skep in these tests.
 pub(crate) struct Dockerd(Child);
 
 impl Dockerd {
     pub(crate) fn start(root: &Path, socket: &Path) -> Self {
-        // The private `/run` keeps the daemon away from a containerd of this machine.
+        // A private `/run` stops `dockerd` from connecting to the host's containerd.
         let script =
             "hostname test-machine && mount -t tmpfs tmpfs /run && mount --make-rshared / && exec dockerd \"$@\"";
         fs::write(root.join("daemon.json"), "{}").unwrap();

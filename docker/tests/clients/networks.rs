@@ -53,7 +53,7 @@ fn published_port_survives_a_change_of_the_container_network(env: &TestEnv) {
     assert!(settings.contains("nameserver 127.0.0.11") && settings.contains("ndots:0"), "{settings}");
     env.run(&["network", "disconnect", "bridge", "web"]);
     let address = env.run(&["inspect", "--format", "{{.NetworkSettings.Networks.next.IPAddress}}", "web"]);
-    // Docker keeps its rules in another form.
+    // Docker stores its firewall rules in a different format, so check only Skep's.
     if env.is_skep() {
         let rules = std::process::Command::new("nft").args(["list", "ruleset", "ip"]).output().unwrap().stdout;
         assert!(String::from_utf8_lossy(&rules).contains(&format!("{address} . 80")), "{address}");

@@ -178,7 +178,7 @@ impl TestEnv {
         let mut command = self.command(args);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut stdin = child.stdin.take().unwrap();
-        // The command may stop reading its input until its output is read.
+        // The command may block until its output is read, so write the input in a separate thread.
         let output = std::thread::scope(|scope| {
             scope.spawn(move || stdin.write_all(input.as_bytes()).unwrap());
             child.wait_with_output().unwrap()
@@ -228,7 +228,7 @@ impl Drop for TestEnv {
                 api.containers().close().await;
                 runtime.purge().await.unwrap();
             }),
-            // The bridges of Docker's networks would remain for the next test.
+            // Clean up, or the bridges of Docker's networks would leak into the next test.
             TestDaemon::Docker { .. } => {
                 let ids = String::from_utf8(self.output(&["ps", "--all", "--quiet"]).stdout).unwrap();
                 self.output(&["rm", "--force"].into_iter().chain(ids.lines()).collect::<Vec<_>>());

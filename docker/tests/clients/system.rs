@@ -1,5 +1,4 @@
-//! Tests the description of the daemon, its events and networks, and the errors for features that
-//! Skep does not have.
+//! Tests daemon info, events, networks, and the errors for features that Skep does not support.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;

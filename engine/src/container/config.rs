@@ -52,7 +52,7 @@ pub struct ContainerConfig {
     pub publish_all: bool,
     /// Time between the stop signal and SIGKILL. `None` means 10 seconds.
     pub stop_timeout: Option<Duration>,
-    /// Text that the caller stores with the container. The engine does not read it.
+    /// Opaque data that the caller stores with the container. The engine does not read it.
     pub api_data: String,
 }
 
@@ -125,8 +125,8 @@ pub struct HealthCheck {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HealthTest {
-    /// The command of the image's health check. The other fields of [`HealthCheck`] override the
-    /// fields of the image.
+    /// Use the command from the image's health check. The other fields of [`HealthCheck`] override
+    /// the image's values.
     #[default]
     Inherit,
     /// No check, even if the image has one.

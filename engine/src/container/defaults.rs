@@ -63,7 +63,7 @@ pub(super) fn signal_number(name: &str) -> Result<i32, ContainerError> {
     signal::number(name).ok_or_else(|| RuntimeError::UnknownSignal { name: name.to_owned() }.into())
 }
 
-/// Rejects invalid settings early, so that they do not fail later when the container starts.
+/// Validates the settings, so that errors appear at creation and not later at start.
 pub(super) fn check(config: &ContainerConfig, is_transient: bool, image: &ImageConfig) -> Result<(), ContainerError> {
     let invalid = |reason: &str| Err(ContainerError::Invalid { reason: reason.to_owned() });
     let spec = &config.spec;
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn exposed_port_is_a_number_with_a_protocol() {
+    fn exposed_port_is_parsed_into_number_and_protocol() {
         let table = [
             ("80", Some((80, Protocol::Tcp))),
             ("53/UDP", Some((53, Protocol::Udp))),

@@ -67,7 +67,7 @@ pub struct ContainerDetails {
     /// Whether `docker restart` has stopped the container and will start it again. Meanwhile, the
     /// container has the state `Running`.
     pub is_restarting_by_user: bool,
-    /// Process id of the container's first process, as the host sees it, or 0.
+    /// Host PID of the container's first process, or 0.
     pub pid: u32,
     /// Last exit code.
     pub exit_code: i32,

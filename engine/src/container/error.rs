@@ -34,8 +34,8 @@ pub enum ContainerError {
     /// The request contains an invalid value.
     #[error("{reason}")]
     Invalid {
-        /// What is wrong, and what the user can do. Unlike the other messages, this text does not
-        /// follow the words "failed to".
+        /// What is wrong, and what the user can do. Unlike the other error messages, this one is
+        /// shown without the prefix "failed to".
         reason: String,
     },
     /// The container does not run.

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 /// program that is not running. If all programs are running, the new program is refused.
 const EXECS_MAX: usize = 4096;
 
-/// Time for which a program stays in the table after its end, in nanoseconds. Clients must read its
-/// exit code within this time.
+/// How long an exited program stays in the table, in nanoseconds. Clients must read its exit code
+/// within this time.
 const KEPT_NS: u64 = 300 * 1_000_000_000;
 
 /// The progress of an exec program.
@@ -20,7 +20,7 @@ pub(super) enum ExecStage {
     Ended(u64),
 }
 
-/// One `docker exec` program in the table of such programs.
+/// An entry in [`ExecTable`]: one `docker exec` program.
 #[derive(Clone, Debug)]
 pub(super) struct ExecEntry<T> {
     pub(super) container: String,
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn ended_exec_program_is_remembered_for_five_minutes() {
+    fn finished_exec_is_kept_for_five_minutes() {
         let mut table = ExecTable::default();
         table.insert("old".into(), entry("a", ExecStage::Ended(10), 0));
         table.insert("new".into(), entry("a", ExecStage::Prepared, 10 + KEPT_NS));

@@ -47,8 +47,8 @@ impl HealthCheck {
         }
     }
 
-    /// Adds the result of a check to the state. Returns whether the status has changed.
-    /// `since_start` is the time between the start of the container and the start of the check.
+    /// Records a check result. Returns whether the status has changed. `since_start` is how long
+    /// the container had been running when the check began.
     pub(super) fn record(&self, state: &mut HealthState, result: HealthResult, since_start: Duration) -> bool {
         let before = state.status;
         let counts = state.status != HealthStatus::Starting || since_start >= self.start_period;
@@ -69,8 +69,8 @@ impl HealthCheck {
 }
 
 impl HealthState {
-    /// Sets the status to `Starting` if no check has run since `started_ns`. The stored state of a
-    /// container has the status of the previous run until the first change of the status.
+    /// Resets the status to `Starting` if no check has run since `started_ns`. This is needed
+    /// because the status on disk belongs to the previous run until the status first changes.
     pub(super) fn forget_runs_before(&mut self, started_ns: u64) {
         if self.log.last().is_none_or(|result| result.start_ns < started_ns) {
             (self.status, self.failing_streak) = (HealthStatus::Starting, 0);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn health_check_command_is_run_by_the_shell_of_the_image() {
+    fn shell_health_check_uses_the_image_shell() {
         let check = of_image(&ImageHealthCheck {
             test: ["CMD-SHELL", "exit 1"].map(str::to_owned).to_vec(),
             ..ImageHealthCheck::default()

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::ContainerError;
 
-/// All containers by id, and the container that owns each name. An id and a name can be reserved
-/// before the container exists.
+/// Maps ids to containers, and names to ids. An id and a name can be reserved before the container
+/// exists.
 #[derive(Debug)]
 pub(super) struct ContainerIndex<T> {
     /// The containers by id. The value is `None` while the container is being created.
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn container_is_not_found_while_its_id_is_only_reserved() {
+    fn lookup_ignores_a_reserved_id_without_a_container() {
         let mut index = index();
         assert!(index.reserve_id("abc2") && !index.reserve_id("abc2") && !index.reserve_id("f0"));
         assert!(index.find("abc2").is_err());
@@ -138,7 +138,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn container_is_found_by_a_unique_prefix_of_its_id(ids in prop::collection::btree_set("[ab]{3,5}", 1..8)) {
+        fn container_is_found_by_a_unique_id_prefix(ids in prop::collection::btree_set("[ab]{3,5}", 1..8)) {
             let mut index = ContainerIndex::default();
             ids.iter().for_each(|id| index.insert(id, id.clone()));
             for id in &ids {

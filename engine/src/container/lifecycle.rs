@@ -42,7 +42,7 @@ pub(super) enum RunFound {
     Running,
 }
 
-/// The next step for a container after the end of a run, or after the start of the daemon.
+/// The next step for a container after a run ends or the daemon starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NextStep {
     /// The container does not start again by itself.
@@ -74,7 +74,7 @@ pub(super) struct Lifecycle {
     /// How long the restart policy waited before the last start. 0 if a user has started the
     /// container.
     pub(super) delay: Duration,
-    /// Whether a user has ended the last run.
+    /// Whether a user stopped the last run.
     pub(super) was_stopped: bool,
     /// The command that a user has given to end the current run. `None` if there was no such
     /// command.
@@ -83,8 +83,8 @@ pub(super) struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// Returns the state for a container whose stored state was lost. The container counts as
-    /// running, so that the restart policy decides whether it starts.
+    /// Returns the fallback for a container whose stored state was lost. The container is treated
+    /// as running, so its restart policy decides whether it starts again.
     pub(super) fn unknown() -> Self {
         Self { state: ContainerState::Running, started_ns: 1, ..Self::default() }
     }
@@ -142,7 +142,7 @@ impl Lifecycle {
         }
     }
 
-    /// Records that a start by a user has failed. A container that has never run keeps the state
+    /// Records that a manual start has failed. A container that has never run keeps the state
     /// `Created`.
     pub(super) fn start_failed(&mut self, exit_code: i32, error: String) {
         (self.exit_code, self.error, self.end_reason) = (exit_code, error, None);

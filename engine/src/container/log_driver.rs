@@ -12,12 +12,12 @@ use super::ContainerError;
 /// --details`.
 const DETAILS: [&str; 2] = ["labels", "env"];
 
-/// The options of every driver that choose whether a slow log makes the program wait. They are
-/// accepted but have no effect, because the log never makes a program wait.
+/// The options that select blocking or non-blocking logging, for any driver. They are accepted but
+/// have no effect, because logging never blocks a program.
 const DELIVERY: [&str; 2] = ["mode", "max-buffer-size"];
 
-/// Number of log files if the client sets the size of a file but not the number of files. *Source:*
-/// Docker's driver `json-file`.
+/// Default number of log files if the client sets `max-size` but not `max-file`. *Source:* Docker's
+/// driver `json-file`.
 const FILES: u64 = 1;
 
 /// Returns the log destination for a container with this log driver. The options can select labels

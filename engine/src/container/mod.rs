@@ -1,4 +1,4 @@
-//! The containers of this machine, as users know them.
+//! Manages the user-visible containers of this machine.
 //!
 //! **A container is a record; a run is one execution of it.** The record holds the
 //! [`ContainerConfig`], the name and the last exit. The home directory holds the writable layer and
@@ -14,10 +14,10 @@
 //! Their records are in `RUN/engine`, which is empty after a reboot. The runtime gives them a
 //! temporary home directory, so creating them does not wait for the disk.
 //!
-//! The runtime deletes that directory together with the run. So an ended run stays in the runtime
-//! until the container is removed. If a user starts a transient container again, its files move to
-//! `DATA/engine/transient/ID`. For a swarm task, the run is created together with the container, so
-//! that the start is fast.
+//! The runtime deletes the temporary home directory together with the run. So a finished run stays
+//! in the runtime until the container is removed. If a user starts a transient container again, its
+//! files move to `DATA/engine/transient/ID`. For a swarm task, the run is created together with the
+//! container, so that the start is fast.
 //!
 //! **States** (`lifecycle.rs`): created → running ⇄ paused → exited → running …, and removing at
 //! the end. While a restart policy waits for its next try, the container is restarting.

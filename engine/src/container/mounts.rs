@@ -20,8 +20,8 @@ pub(super) fn clean(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// Returns the number of components of a path. The engine mounts paths with fewer components first,
-/// because one mount can be inside another.
+/// Returns the number of path components. The engine mounts shallower paths first, because mounts
+/// can be nested.
 pub(super) fn depth(path: &str) -> usize {
     clean(path).matches('/').count()
 }

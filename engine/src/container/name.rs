@@ -36,9 +36,9 @@ pub(super) fn valid(text: &str) -> Option<&str> {
     is_valid.then_some(name)
 }
 
-/// Returns a random name such as `eager_turing`. The words are chosen with `random`. `tries` counts
-/// the earlier attempts that gave a name that was already in use. After [`PLAIN_TRIES`] attempts, a
-/// number is appended to make the name unique.
+/// Returns a random name such as `eager_turing`. `random` selects the words. `tries` is the number
+/// of name collisions so far. After [`PLAIN_TRIES`] collisions, a number is appended to make the
+/// name unique.
 pub fn generated(random: u64, tries: u32) -> String {
     let [first, second, third, fourth, ..] = random.to_ne_bytes();
     let word = |words: &[&'static str; 64], byte: u8| words[usize::from(byte % 64)];
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn container_names_follow_the_rules_of_docker() {
+    fn container_name_validation_matches_docker() {
         let long = "a".repeat(BYTES_MAX);
         for name in ["ab", "/web", "web.1.x_y-z", "0a", &long] {
             assert_eq!(valid(name), Some(name.trim_start_matches('/')));

@@ -10,7 +10,7 @@ use super::ContainerConfig;
 use super::record::Record;
 use crate::network::NetworkRequest;
 
-/// Length of the short form of an id. *Source:* Docker.
+/// Length of a short id. *Source:* Docker.
 const SHORT_ID: usize = 12;
 
 impl ContainerConfig {

@@ -1,5 +1,4 @@
-//! Decides whether a container starts again after its end, and when. *Source:* Docker's restart
-//! policies.
+//! Decides whether and when an exited container restarts. *Source:* Docker's restart policies.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ const DELAY_MIN: Duration = Duration::from_millis(100);
 /// Maximum delay before a restart.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// If a run lasts at least this long, the delay before the next restart is [`DELAY_MIN`] again.
+/// A run that lasts at least this long resets the restart delay to [`DELAY_MIN`].
 const STABLE_RUN: Duration = Duration::from_secs(10);
 
 /// The last run of a container.

@@ -82,7 +82,7 @@ impl Record {
         spec.name.clone_from(&self.name);
         spec.image.clone_from(&self.image_id);
         spec.home = home;
-        // Several tasks of a service can publish the same port of this machine.
+        // Task ports are not exclusive: several tasks of a service can publish the same host port.
         spec.ports.iter_mut().for_each(|port| port.is_exclusive = !self.has_early_run());
         let volumes = self.config.volumes.iter().zip(volume_dirs).map(|(volume, path)| Mount {
             target: volume.target.clone(),

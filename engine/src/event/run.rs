@@ -15,7 +15,7 @@ use super::{Event, EventKind, KEPT_EVENTS_MAX};
 /// subscriber loses the oldest events.
 const WAITING_EVENTS_MAX: usize = 4096;
 
-/// The events of this machine. All clones have the same events.
+/// The event log of this machine. Clones share the same log.
 #[derive(Clone, Debug)]
 pub struct Events {
     inner: Arc<Mutex<EventLog>>,
@@ -81,7 +81,7 @@ impl Events {
     }
 }
 
-/// The events that one client follows.
+/// One client's subscription to events.
 #[derive(Debug)]
 pub struct EventSubscription {
     kept: VecDeque<Arc<Event>>,

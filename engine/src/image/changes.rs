@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_have_the_format_of_go() {
+    fn durations_are_parsed_in_go_format() {
         for (text, expected) in [("1m30s", 90_000), ("1.5h", 5_400_000), ("250ms", 250), ("0", 0)] {
             assert_eq!(duration(text), Some(Duration::from_millis(expected)), "{text}");
         }

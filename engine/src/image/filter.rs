@@ -16,8 +16,8 @@ pub struct PruneFilter {
 }
 
 impl PruneFilter {
-    /// Returns whether the image matches the filter. If `until_s` is set, an image without a time
-    /// of creation does not match.
+    /// Returns whether the image matches the filter. If `until_s` is set, an image without a
+    /// creation time does not match.
     #[must_use]
     pub fn matches(&self, image: &Image) -> bool {
         let created_s = image.created_s();

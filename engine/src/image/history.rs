@@ -4,8 +4,7 @@ use skep_runtime::image::{StoredImage, unix_seconds};
 
 use super::ImageHistoryEntry;
 
-/// The placeholder for the image id of a build step whose image is not on this machine. *Source:*
-/// `docker history`.
+/// The id shown for a build step whose image is not on this machine. *Source:* `docker history`.
 const MISSING: &str = "<missing>";
 
 /// Returns the build steps of an image, newest first. `parents` contains the ancestors of the

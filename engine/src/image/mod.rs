@@ -1,4 +1,4 @@
-//! Images as users know them: their history, archives, pushes and removal.
+//! User-facing image operations: history, archives, push and removal.
 //!
 //! The [`ImageStore`](skep_runtime::image::ImageStore) stores the images, and
 //! [`registry`](crate::registry) pulls them. This component adds the behaviour of Docker's image

@@ -15,15 +15,14 @@ use super::history::history;
 use crate::event::{EventKind, Events};
 use crate::registry::{Credentials, PullProgress, PushedImage, Registries, RegistryError};
 
-/// Time between two checks of the free disk space.
+/// Interval between free disk space checks.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of parent images that are looked up for the history of an image. Each parent is
 /// read from the disk.
 const PARENTS_MAX: usize = 128;
 
-/// The images of this machine. All clones have the same images. Most calls block while they wait
-/// for the disk.
+/// The images of this machine. Clones share the same state. Most calls block on disk I/O.
 #[derive(Clone, Debug)]
 pub struct Images {
     store: ImageStore,
@@ -40,7 +39,7 @@ pub struct ImageDetails {
     pub config: serde_json::Value,
     /// Digests of the unpacked layers, lowest first.
     pub layer_digests: Vec<String>,
-    /// Time when a user last gave the image a name, in Unix seconds. 0 if this never happened.
+    /// When a user last tagged the image, in Unix seconds. 0 if never.
     pub tagged_s: u64,
 }
 
@@ -116,7 +115,7 @@ impl Images {
         Ok(history(&image, &parents))
     }
 
-    /// Returns the disk space that the images use, and the number of containers of each image.
+    /// Returns the disk space that the images use, and how many containers use each image.
     #[must_use]
     pub fn disk_usage(&self) -> ImageDiskUsage {
         self.store.usage()
@@ -251,7 +250,7 @@ impl Images {
         Ok(image)
     }
 
-    /// Publishes an event about an image itself, and not about one of its names.
+    /// Publishes an event for the whole image, rather than for one of its names.
     fn publish_whole(&self, action: &str, id: &str) {
         let labels = self.store.get(id).map(|image| image.config.labels).unwrap_or_default();
         self.events.publish_image(action, id, id, &labels);
@@ -316,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn image_push_can_run_on_any_thread() {
+    async fn image_push_future_is_send() {
         let (_directory, images) = images();
         fn movable<T: Send>(future: T) -> T {
             future

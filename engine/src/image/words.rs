@@ -38,7 +38,7 @@ pub(super) fn expand(word: &str, env: &[String]) -> Result<String, &'static str>
     Expansion { letters: word.chars().peekable(), env, depth: 0 }.until(None)
 }
 
-/// Maximum depth of variables that are nested in each other, as in `${A:-${B:-c}}`.
+/// Maximum nesting depth of variables, as in `${A:-${B:-c}}`.
 const DEPTH_MAX: usize = 10;
 
 struct Expansion<'a> {

@@ -30,7 +30,8 @@ impl NetworksDir {
         let mut networks = Vec::new();
         for path in entries.flatten().map(|entry| entry.path()) {
             if path.extension().is_some_and(|extension| extension == "new") {
-                // The creation was interrupted before it was acknowledged.
+                // A leftover from a network creation that was interrupted before it was
+                // acknowledged.
                 let _ = fs::remove_file(&path);
                 continue;
             }

@@ -13,13 +13,13 @@ pub enum NetworksError {
     /// No network has this name or id.
     #[error("find network {reference}: there is none with this name or id")]
     NotFound {
-        /// The text that the caller has given.
+        /// The name or id that the caller gave.
         reference: String,
     },
     /// Several network ids begin with the given prefix.
     #[error("find network {reference}: several ids begin with these characters; give more of them")]
     Ambiguous {
-        /// The text that the caller has given.
+        /// The id prefix that the caller gave.
         reference: String,
     },
     /// Another network already has this name.

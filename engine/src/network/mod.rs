@@ -2,12 +2,12 @@
 //!
 //! **A network is a record** in `DATA/networks/ID.json`: its name, subnets, options and labels. The
 //! runtime creates the bridge from this record, and needs no storage of its own. The networks
-//! `bridge`, `host` and `none` have no record, because every machine has them. Networks across nodes
-//! belong to the managers, and this component does not know them.
+//! `bridge`, `host` and `none` have no record, because every machine has them. Cluster networks
+//! belong to the managers, and are not handled here.
 //!
 //! **Subnets.** If the user gives no subnet, the network gets the first free subnet of a private
-//! pool (`plan.rs`). The choice avoids the machine's routes, so a new network never hides the local
-//! network or a VPN.
+//! pool (`plan.rs`). Subnets that overlap the machine's routes are skipped, so a new network never
+//! makes the local network or a VPN unreachable.
 //!
 //! **Invariants**
 //! - A name belongs to one network, and the subnets of two networks never overlap.

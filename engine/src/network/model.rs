@@ -24,12 +24,12 @@ pub struct NewNetwork {
     pub has_ipv6: bool,
     /// Whether the network blocks traffic to and from the outside.
     pub is_internal: bool,
-    /// Docker's flag `attachable`. It matters only for networks across nodes, because containers
-    /// can always connect to a local network.
+    /// Docker's flag `attachable`. It matters only for cluster networks, because containers can
+    /// always connect to a local network.
     pub is_attachable: bool,
     /// Options of the driver, with Docker's names.
     pub options: BTreeMap<String, String>,
-    /// Options for the choice of addresses. They are only stored, as in Docker.
+    /// Address management (IPAM) options. As in Docker, they are stored but have no effect.
     pub address_options: BTreeMap<String, String>,
     /// Labels of the network.
     pub labels: BTreeMap<String, String>,
@@ -44,7 +44,7 @@ pub struct WantedSubnet {
     pub gateway: Option<IpAddr>,
     /// The part of the subnet from which addresses are leased.
     pub range: Option<IpNet>,
-    /// Addresses that are never given to containers. The keys are names for these addresses.
+    /// Addresses that are never given to containers, keyed by name.
     pub reserved: BTreeMap<String, IpAddr>,
 }
 

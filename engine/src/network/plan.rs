@@ -23,7 +23,7 @@ const POOL: [(Ipv4Addr, u8); 5] = [
 ];
 
 /// Prefix length of the subnets from the pool. A bridge has at most 1,023 ports, so a larger subnet
-/// would be wasted. Docker uses the prefix length 16, so its pool is enough for only 31 networks.
+/// would waste addresses. Docker uses /16, so its pool holds only 31 networks.
 const POOL_PREFIX: u8 = 22;
 
 /// Maximum length of a name in bytes. DNS cannot carry longer names.

@@ -17,16 +17,16 @@ const INTERFACE_OPTION: &str = "com.docker.network.endpoint.ifname";
 pub struct NetworkRequest {
     /// Name of the network. In a new request, it can also be the id or an id prefix.
     pub network: String,
-    /// Id that the network had when the engine stored the request. Empty if the network did not
-    /// exist, and for the networks that every machine has.
+    /// The network's id at the time when the request was stored. Empty if the network did not
+    /// exist, or if it is a built-in network.
     pub network_id: String,
     /// IPv4 address. `None` means any free address.
     pub ipv4: Option<Ipv4Addr>,
     /// IPv6 address. `None` means any free address, if the network has IPv6.
     pub ipv6: Option<Ipv6Addr>,
-    /// Further addresses of the interface, which are valid only on this network.
+    /// Additional link-local addresses for the interface.
     pub link_local: Vec<IpAddr>,
-    /// Hardware address. `None` means an address that is made from the IPv4 address.
+    /// MAC address. If `None`, it is derived from the IPv4 address.
     pub mac: Option<[u8; 6]>,
     /// Further DNS names of the container on this network.
     pub aliases: Vec<String>,

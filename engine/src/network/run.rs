@@ -45,8 +45,8 @@ impl NetworkHost for Runtime {
     }
 }
 
-/// The networks that users have created on this machine. All clones have the same networks. A
-/// `reference` is the name of a network, its id, or a unique prefix of this id.
+/// The user-defined networks of this machine. Clones share the same state. In the methods,
+/// `reference` is a network name, an id, or a unique id prefix.
 #[derive(Clone, Debug)]
 pub struct Networks(Arc<NetworkStore>);
 
@@ -139,9 +139,9 @@ impl Networks {
         Ok(())
     }
 
-    /// Returns the runtime's spec of a network. `reference` can also be the name of the default
-    /// network. If `user` is the id of a container, the network cannot be removed until
-    /// [`Self::release`] is called.
+    /// Returns the runtime spec of a network. `reference` can also name the default network. If
+    /// `user` (a container id) is set, the network cannot be removed until [`Self::release`] is
+    /// called.
     pub(crate) fn resolve(&self, reference: &str, user: Option<&str>) -> Result<NetworkSpec, NetworksError> {
         if reference == DEFAULT_NETWORK {
             let [default, _] = self.0.host.built_in();

@@ -25,8 +25,8 @@ pub(super) fn parse<'a>(headers: impl Iterator<Item = &'a str>) -> Vec<Challenge
     found
 }
 
-/// Reads one header from left to right. Each call consumes text or ends the loop, so the time is
-/// proportional to the length of the header.
+/// Parses one header from left to right. Each step consumes input or ends the loop, so parsing
+/// takes linear time.
 struct ChallengeParser<'a> {
     rest: &'a str,
 }

@@ -61,7 +61,7 @@ impl Credentials {
     }
 }
 
-/// The request and the answer of a credential helper (`docker-credential-NAME`).
+/// The request and response format of a credential helper (`docker-credential-NAME`).
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct HelperEntry {
@@ -166,8 +166,8 @@ impl DockerConfig {
     }
 }
 
-/// Returns the registry for the server name that a user has entered. The server name can be a URL.
-/// An empty name means Docker's registry.
+/// Returns the registry for a server name or URL that a user has entered. An empty name means
+/// Docker Hub.
 ///
 /// # Errors
 /// If the name cannot be the registry part of an image name. Credentials for such a name could
@@ -187,8 +187,7 @@ pub(super) fn server_key(registry: &str) -> &str {
     if registry == DOCKER_HUB { DOCKER_HUB_KEY } else { registry }
 }
 
-/// Finds the entry of a registry. Other spellings of the key are accepted if there is no entry with
-/// the exact key.
+/// Finds a registry's entry. Prefers the exact key, and falls back to other spellings of it.
 fn find<'a>(entries: &'a Map<String, Value>, registry: &str) -> Option<(&'a String, &'a Value)> {
     let exact = entries.get_key_value(server_key(registry));
     exact.or_else(|| entries.iter().find(|(key, _)| is_key_of(key, registry)))
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_found_under_all_key_formats_of_docker() {
+    fn credential_lookup_accepts_all_docker_key_formats() {
         let auth = STANDARD.encode("me:pass:word");
         for (key, registry) in [
             ("https://index.docker.io/v1/", "docker.io"),

@@ -41,7 +41,7 @@ pub enum RegistryError {
         /// The error message of the registry in parentheses, or an empty text.
         detail: String,
     },
-    /// The registry denies access. Its answer does not show whether the image exists.
+    /// The registry denies access. Its response does not reveal whether the image exists.
     #[error("find {repository} on {server}: it does not exist, or it needs a login (skep login){detail}")]
     Denied {
         /// Name of the server.
@@ -103,15 +103,15 @@ pub enum RegistryError {
         /// The cause.
         reason: String,
     },
-    /// The answer of the server breaks the rules of the protocol.
+    /// The server's response violates the protocol.
     #[error("read the answer of {server}: {reason}")]
     Malformed {
         /// Name of the server.
         server: String,
-        /// Description of the broken rule.
+        /// Description of the violation.
         reason: &'static str,
     },
-    /// The credentials are not sent to the token service, because an attacker could receive them.
+    /// The token service is untrusted: sending the credentials could expose them to an attacker.
     #[error(
         "send the password to {service}: {server} names this token service, but one of the two connections is not encrypted, so an attacker could get the password"
     )]

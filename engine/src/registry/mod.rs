@@ -10,8 +10,8 @@
 //!
 //! **Invariants**
 //! - Credentials are sent only to their own registry and to its token service. A token service on
-//!   another host gets them only if the registry named that service over TLS. Credentials are not
-//!   sent to another server after a redirect.
+//!   another host gets them only if the registry announced that service over TLS. Credentials are
+//!   not sent to another server after a redirect.
 //! - Connections are encrypted, and certificates are verified. The only exceptions are registries
 //!   that the operator lists, and names that resolve only to loopback addresses. The connector
 //!   resolves a name once, and connects to the addresses that it has checked. This prevents DNS

@@ -1,4 +1,4 @@
-//! Decides when a failed request is repeated.
+//! Decides when to retry a failed request.
 
 use std::time::Duration;
 

@@ -8,8 +8,8 @@ use skep_runtime::image::oci::{Descriptor, Document, OciIndex, OciManifest, Plat
 use skep_runtime::image::{Digest, ImageError};
 
 /// Maximum number of documents that are read for one image. An index with one nested index and a
-/// few possible manifests needs five documents. The limit is needed because an index can refer to
-/// itself or to thousands of other documents.
+/// few candidate manifests needs five. The limit is needed because an index can refer to itself or
+/// to thousands of other documents.
 const DOCUMENTS_MAX: usize = 16;
 
 /// Build tools use this annotation to mark an index entry as an attestation. An attestation is not
@@ -21,8 +21,8 @@ const ATTESTATION: (&str, &str) = ("vnd.docker.reference.type", "attestation-man
 pub(super) enum SearchStep {
     /// Fetch this document, and pass it to [`ManifestSearch::read`].
     Fetch(Descriptor),
-    /// The last document is an image manifest. This variant contains the descriptor of the image's
-    /// configuration. If the configuration is for another platform, the caller must continue with
+    /// The last document was an image manifest. The value describes the image's configuration. If
+    /// that configuration is for another platform, the caller must continue with
     /// [`ManifestSearch::reject`].
     Found(Descriptor),
 }
@@ -69,7 +69,7 @@ struct DocumentKind {
 #[derive(Debug)]
 pub(super) struct ManifestSearch {
     wanted: Platform,
-    /// The manifests and indexes that can be read next. The best one is at the end.
+    /// The manifests and indexes that are still to be read. The best candidate is last.
     candidates: Vec<Descriptor>,
     seen: BTreeSet<Digest>,
     /// Platforms of the image that do not match the requested platform.
@@ -114,9 +114,8 @@ impl ManifestSearch {
         self.next_candidate()
     }
 
-    /// Adds the manifests of an index that match the requested platform. Descriptors without a
-    /// platform, for example those of nested indexes, are tried last, because their documents must
-    /// be read to find out the platform.
+    /// Adds the index entries that match the requested platform. Entries without a platform, such
+    /// as nested indexes, are tried last, because their platform is known only after fetching them.
     fn add_candidates(&mut self, index: OciIndex) {
         let mut fitting = Vec::new();
         for descriptor in index.manifests {
@@ -185,9 +184,8 @@ mod tests {
             self.add(&json!({"schemaVersion": 2, "config": config, "layers": []}))
         }
 
-        /// Searches for a manifest. Returns the `number` that the test gave to the manifest, and
-        /// how many documents were read. The test stores `number` in the size field of the
-        /// configuration.
+        /// Searches for a manifest. Returns the manifest's test `number`, and how many documents
+        /// were read. The tests store `number` in the size field of the configuration.
         fn search(&self, first: &Digest, wanted: &str) -> Result<(u64, usize), SearchError> {
             let mut search = ManifestSearch::new(Platform::parse(wanted).unwrap());
             let mut step = search.read(&self.0[first])?;
@@ -241,7 +239,7 @@ mod tests {
 
     /// A malicious index can refer many times to itself or to other indexes (CVE-2026-53493).
     #[test]
-    fn search_for_an_image_reads_a_limited_number_of_documents() {
+    fn manifest_search_reads_a_limited_number_of_documents() {
         let mut documents = Documents::default();
         let empty: Vec<Digest> = (0..100).map(|number| documents.add(&json!({"manifests": [], "x": number}))).collect();
         let entries: Vec<Value> = empty.iter().map(|digest| json!({"digest": digest, "size": 1})).collect();

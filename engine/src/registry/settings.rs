@@ -9,9 +9,9 @@ use ipnet::IpNet;
 
 use super::url::is_server;
 
-/// Name of Docker's registry in image names.
+/// Name of Docker Hub in image names.
 pub(super) const DOCKER_HUB: &str = "docker.io";
-/// Server of Docker's registry.
+/// Hostname of the Docker Hub registry server.
 const DOCKER_HUB_SERVER: &str = "registry-1.docker.io";
 
 /// The folders of Docker and of Skep that contain root certificates for individual registries.
@@ -28,7 +28,7 @@ const PART_BYTES: u64 = 32 << 20;
 /// The settings of an operator for registries.
 #[derive(Clone, Debug)]
 pub struct RegistrySettings {
-    /// Mirrors of Docker's registry, in the order in which they are tried.
+    /// Docker Hub mirrors, in the order in which they are tried.
     mirrors: Vec<RegistryEndpoint>,
     /// Servers that may be unencrypted or have an invalid certificate, as HOST or HOST:PORT.
     insecure_hosts: Vec<String>,

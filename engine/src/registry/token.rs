@@ -16,8 +16,7 @@ use super::url::{is_encrypted, same_host};
 /// Specification" of the distribution project.
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(60);
 
-/// A token is treated as expired slightly early, by this margin. The margin allows for clock skew
-/// and for the duration of a request.
+/// A token is treated as expired this much earlier, to allow for clock skew and request latency.
 const MARGIN: Duration = Duration::from_secs(10);
 
 /// Maximum number of cached tokens. Each token has a few kilobytes. A full cache evicts the token
@@ -40,16 +39,16 @@ pub(super) struct TokenRequest {
 /// Returns whether a token service may receive the credentials of a registry. `registry` is the URL
 /// of the registry that has referred the client to this service.
 ///
-/// If the registry uses TLS, the service must use TLS, too. Otherwise, the service must be on the
-/// same host as the registry, and must also be unencrypted. Without TLS, an attacker in the network
-/// could name another token service and collect passwords (CVE-2026-33540).
+/// If the registry uses TLS, the service must use TLS, too. If the registry is unencrypted, the
+/// service must be unencrypted and on the same host. The reason: without TLS, a network attacker
+/// could point the client to another token service and collect passwords (CVE-2026-33540).
 pub(super) fn may_get_credentials(registry: &Uri, service: &Uri) -> bool {
     let is_trusted = is_encrypted(registry) && is_encrypted(service);
     is_trusted || (same_host(registry, service) && is_encrypted(registry) == is_encrypted(service))
 }
 
-/// Returns the request for a token with the rights in `scopes`. If `scopes` is empty, the request
-/// only checks the credentials.
+/// Builds the request for a token with the permissions in `scopes`. If `scopes` is empty, the
+/// request only checks the credentials.
 pub(super) fn request(
     realm: &str,
     service: &str,
@@ -78,7 +77,7 @@ fn query(fields: &[(&str, &str)]) -> String {
     pairs.collect::<Vec<_>>().join("&")
 }
 
-/// The answer of a token service.
+/// The response of a token service.
 #[derive(Debug, Deserialize)]
 pub(super) struct TokenReply {
     #[serde(default)]
@@ -104,7 +103,7 @@ impl TokenReply {
 pub(super) struct TokenKey {
     /// HOST or HOST:PORT of the registry.
     pub(super) server: String,
-    /// The rights of the token, separated by spaces.
+    /// The token's permission scopes, separated by spaces.
     pub(super) scopes: String,
     /// The [`Credentials::fingerprint`] of the credentials, if there are any.
     pub(super) credentials: Option<Digest>,
@@ -170,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn token_request_has_the_format_of_the_registry_specification() {
+    fn token_request_follows_the_registry_specification() {
         let scopes = ["repository:a/b:pull,push", "repository:c:pull"].map(str::to_owned);
         let asked = request("https://a.io/token", "reg.io", &scopes, Some(&password()));
         let query =
@@ -187,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_read_from_either_of_two_response_fields() {
+    fn token_is_read_from_the_token_or_access_token_field() {
         let read = |text: &str| serde_json::from_str::<TokenReply>(text).unwrap().authorization();
         assert_eq!(read(r#"{"token":"a","expires_in":300}"#), Some(("Bearer a".into(), Duration::from_secs(300))));
         assert_eq!(read(r#"{"access_token":"b"}"#), Some(("Bearer b".into(), LIFETIME_DEFAULT)));
@@ -208,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn number_of_stored_tokens_is_limited() {
+    fn token_cache_size_is_limited() {
         let mut cache = TokenCache::default();
         for number in 0..1_000 {
             let lifetime = Duration::from_secs(1_000 + number);

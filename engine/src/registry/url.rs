@@ -1,10 +1,10 @@
-//! Resolves and compares URLs from the answers of registries, for example the target of a redirect.
+//! Resolves and compares URLs in registry responses, such as redirect targets.
 
 use http::Uri;
 use http::uri::Authority;
 
-/// Returns the absolute URL for `location`, which comes from an answer of the server at `base`.
-/// `location` can be relative to `base`. Returns `None` if the URL is invalid.
+/// Resolves `location` against `base`, the URL of the server that sent it. Returns the absolute
+/// URL, or `None` if the URL is invalid.
 ///
 /// *Source*: RFC 3986, section 4.2.
 pub(super) fn resolve(base: &Uri, location: &str) -> Option<Uri> {

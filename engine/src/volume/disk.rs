@@ -48,8 +48,7 @@ impl VolumesDir {
         Ok(Self { root, remover, discarded: AtomicU64::new(0) })
     }
 
-    /// Reads the records of all volumes. Removes a volume whose creation was interrupted, unless
-    /// the volume contains files.
+    /// Reads the records of all volumes. Also removes half-created volumes that contain no files.
     pub(super) fn read_all(&self) -> Result<BTreeMap<String, VolumeRecord>, VolumeError> {
         let mut volumes = BTreeMap::new();
         let listed = fs::read_dir(&self.root).map_err(file_error("list", &self.root))?;
@@ -116,8 +115,7 @@ impl VolumesDir {
         sync_directory(&volume).and_then(|()| sync_directory(&self.root))
     }
 
-    /// Removes a volume whose creation was interrupted. Fails if the volume contains files of
-    /// users.
+    /// Removes a half-created volume. Fails if the volume contains user files.
     fn undo_creation(&self, name: &str) -> io::Result<()> {
         let ignore_missing = |removed: io::Result<()>| match removed {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -61,8 +61,8 @@ pub enum VolumeError {
         /// Ids of the containers.
         users: Vec<String>,
     },
-    /// A filesystem is mounted in the volume. The removal of the volume would delete the files of
-    /// this filesystem.
+    /// A filesystem is mounted inside the volume, so removing the volume would delete that
+    /// filesystem's files.
     #[error("remove volume {name}: a filesystem is mounted at {}; unmount it first", path.display())]
     Mounted {
         /// Name of the volume.

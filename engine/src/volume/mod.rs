@@ -14,8 +14,7 @@
 //! - A named volume is removed only if a user requests this. An anonymous volume can also be
 //!   removed together with its container, if the user asks for this.
 //! - A removal never deletes the files of another mount, such as a file server or a second disk.
-//! - As soon as the creation of a volume was reported as successful, the volume survives a power
-//!   loss.
+//! - An acknowledged volume creation survives a power loss.
 //! - A new volume gets the files that the container's image has at the mount point. It gets either
 //!   all of these files or none.
 //!

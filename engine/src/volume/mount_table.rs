@@ -12,7 +12,7 @@ pub(super) fn mount_points_in(table: &[u8], dir: &Path) -> Vec<PathBuf> {
     points.filter(|point| point.starts_with(dir)).collect()
 }
 
-/// Replaces octal numbers such as `\040` by their characters.
+/// Decodes octal escapes such as `\040`.
 fn unescaped(field: &[u8]) -> PathBuf {
     let (mut rest, mut path) = (field, Vec::with_capacity(field.len()));
     while let Some((first, more)) = rest.split_first() {

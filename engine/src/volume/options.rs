@@ -9,9 +9,8 @@ use rustix::mount::{MountFlags, MountPropagationFlags};
 /// Options of mount(8) that are ignored. Most of them matter only when a machine boots.
 const IGNORED: [&str; 7] = ["", "defaults", "auto", "noauto", "nofail", "_netdev", "nouser"];
 
-/// Options that set or clear a mount flag. All filesystems have these flags. The last value of each
-/// entry is true if the option sets the flag, and false if it clears the flag. *Source:* mount(8),
-/// "Filesystem-independent mount options".
+/// Options that set or clear a generic mount flag. The `bool` is true if the option sets the flag,
+/// and false if it clears the flag. *Source:* mount(8), "Filesystem-independent mount options".
 const FLAGS: [(&str, MountFlags, bool); 25] = [
     ("ro", MountFlags::RDONLY, true),
     ("rw", MountFlags::RDONLY, false),
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn address_of_the_file_server_becomes_a_mount_option() {
+    fn file_server_address_becomes_a_mount_option() {
         let address = Some("10.0.0.1".parse().unwrap());
         let table = [
             ("nfs", ":/x", "addr=files,nolock,rw", "files", "nolock,addr=10.0.0.1"),

@@ -42,8 +42,7 @@ impl VolumeRecord {
         serde_json::from_slice(bytes).ok().filter(|record: &Self| record.version <= VERSION)
     }
 
-    /// Returns whether a stored record was not completely written, because the creation of the
-    /// volume was interrupted.
+    /// Returns whether a stored record is truncated because the volume creation was interrupted.
     pub(super) fn is_incomplete(bytes: &[u8]) -> bool {
         serde_json::from_slice::<IgnoredAny>(bytes).is_err()
     }

@@ -16,9 +16,8 @@ use crate::event::{EventKind, Events};
 mod fill;
 mod mounts;
 
-/// The volumes of this machine. All clones of this value manage the same volumes. Every call can
-/// block while it waits for the disk. If a volume is on a file server, a call can also wait for the
-/// network.
+/// The volumes of this machine. Clones share the same state. Every call can block on disk I/O, or
+/// on the network if the volume is on a file server.
 #[derive(Clone, Debug)]
 pub struct Volumes {
     inner: Arc<VolumesInner>,
@@ -28,8 +27,7 @@ pub struct Volumes {
 struct VolumesInner {
     dir: VolumesDir,
     events: Events,
-    /// This mutex is never locked during a disk operation. Instead, [`Volumes::lock`] prevents
-    /// other operations on the same volume.
+    /// Never held during disk I/O. [`Volumes::lock`] serializes operations on one volume instead.
     state: Mutex<VolumesState>,
     /// Wakes the threads that wait for the lock of a volume.
     unlocked: Condvar,
@@ -171,8 +169,8 @@ impl Volumes {
                     removed.push(volume.name);
                     freed += bytes;
                 }
-                // The list of volumes is outdated: a container now uses this volume, or another
-                // client has removed the volume.
+                // The list is stale: a container now uses this volume, or another client has
+                // removed it.
                 Err(VolumeError::InUse { .. } | VolumeError::NotFound { .. }) => {}
                 Err(error) => {
                     tracing::warn!(volume = volume.name, %error, source = ?std::error::Error::source(&error), "an unused volume cannot be removed");
@@ -207,7 +205,7 @@ impl Volumes {
         Ok(self.describe(name, volume))
     }
 
-    /// Records that a container does not refer to any volume any more.
+    /// Releases all volumes that a container has reserved.
     pub fn release(&self, container: &str) {
         for volume in self.inner.state.lock().volumes.values_mut() {
             volume.users.remove(container);

@@ -1,7 +1,8 @@
 //! Unpacks a tar archive: as an image (`import`), as saved images (`load`), or into a container
 //! (`cp`). The first byte of the input selects the operation, and the form of the archive.
 //!
-//! The main property is that nothing outside the root changes. `sandbox.rs` has the others.
+//! The main property is that nothing outside the root changes. See `sandbox.rs` for the other
+//! properties.
 
 use std::fs;
 
@@ -45,7 +46,7 @@ fn copy_into_container(sandbox: &Sandbox, archive: &[u8]) -> bool {
     is_written
 }
 
-/// Corrects the checksums of all headers. Otherwise the reader would refuse almost every change.
+/// Fixes all header checksums. Otherwise the tar reader would reject almost every mutated input.
 fn with_checksums(bytes: &[u8]) -> Vec<u8> {
     let mut archive = bytes.to_vec();
     for block in archive.chunks_exact_mut(BLOCK_BYTES).filter(|block| block[257..].starts_with(b"ustar")) {
@@ -57,9 +58,9 @@ fn with_checksums(bytes: &[u8]) -> Vec<u8> {
     archive
 }
 
-/// Builds an archive from lines of the form `TYPE NAME VALUE`. The value is the target of a link,
-/// or the content of another member. `@` stands for the path `outside`. In this form, small changes
-/// create new combinations of links and files.
+/// Builds an archive from lines of the form `TYPE NAME VALUE`. `VALUE` is the target for a link,
+/// and the content for any other entry. `@` stands for the path `outside`. With this format, small
+/// mutations create new combinations of links and files.
 fn from_lines(lines: &[u8], outside: &str) -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
     for line in String::from_utf8_lossy(lines).replace('@', outside).lines() {
@@ -68,7 +69,7 @@ fn from_lines(lines: &[u8], outside: &str) -> Vec<u8> {
         let kind = EntryType::new(kind.first().copied().unwrap_or_default());
         let (link, content): (&[u8], Vec<u8>) = match kind {
             EntryType::Link | EntryType::Symlink => (value, Vec::new()),
-            // The length of a record includes its own three digits, a space and a newline.
+            // The length field of a PAX record counts its own three digits, a space and a newline.
             EntryType::XHeader => (b"", [format!("{:03} ", value.len() + 5).as_bytes(), value, b"\n"].concat()),
             _ => (b"", value.to_vec()),
         };

@@ -1,7 +1,8 @@
 //! Sends a packet from a container to the name server.
 //!
-//! Properties: an answer has the id of its query and fits the transport. The server never answers
-//! an answer. A successful answer repeats the question, and contains no address of another network.
+//! Properties: a response has the id of its query and fits the transport's size limit. The server
+//! never replies to a response. A successful response repeats the question, and leaks no address
+//! from another network.
 
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;

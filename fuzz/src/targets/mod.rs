@@ -9,12 +9,12 @@ mod reference;
 mod sandbox;
 mod shim;
 
-/// One kind of input with its properties.
+/// A fuzz target: one kind of input, and the properties to check for it.
 pub(crate) struct Target {
     pub(crate) name: &'static str,
-    /// Checks the properties for one input. Returns whether the product accepted the input.
+    /// Checks the properties for one input. Returns whether the code under test accepted the input.
     pub(crate) check: fn(&[u8]) -> bool,
-    /// Returns inputs that the product accepts. The fuzzer starts from them.
+    /// Returns valid inputs for the initial corpus.
     pub(crate) seeds: fn() -> Vec<Vec<u8>>,
     /// Whether the target changes the owners of files, or mounts filesystems.
     #[cfg_attr(not(test), expect(dead_code, reason = "fuzz/run always runs as root"))]

@@ -1,11 +1,11 @@
-//! Parses the options of a tmpfs and of a volume, and cleans the target of a mount. The lines of
-//! the input are the options, the type and the device of the volume, and the target.
+//! Parses tmpfs options and volume options, and normalizes a mount target. The input lines are: the
+//! options, the volume type, the volume device, and the target.
 //!
-//! Properties: the options of a tmpfs cannot turn it into another kind of mount, and the last
-//! option wins. The kernel receives no option that the user did not write. A clean target stays
-//! below the root.
+//! Properties: tmpfs options cannot turn the mount into another kind of mount, and the last option
+//! wins. The kernel receives only options that the user wrote. A normalized target stays below the
+//! root.
 
-// The file is included directly, because the whole engine would double the time of the build.
+// Include the file directly, because depending on the whole engine would double the build time.
 #[path = "../../../engine/src/volume/options.rs"]
 mod volume;
 

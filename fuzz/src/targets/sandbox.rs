@@ -1,4 +1,4 @@
-//! A temporary directory for the targets that write files, and the properties of the image store.
+//! A temporary directory for the targets that write files, and property checks for the image store.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use skep_runtime::image::oci::Platform;
 use skep_runtime::image::{Image, ImageError, ImageStore};
 
-/// The directory `outside` contains one file, `secret`. No input may change them.
+/// Has a directory `outside` with one file, `secret`. No input may change either of them.
 pub(super) struct Sandbox {
     dir: tempfile::TempDir,
     before: Vec<String>,
@@ -50,8 +50,9 @@ impl Sandbox {
     /// Checks the store in `data` after it has read an input. Returns whether the store accepted
     /// the input.
     ///
-    /// A refused input leaves nothing in the store, and the error is safe for a terminal. An
-    /// accepted image contains no dangerous device, and another store can load the saved image.
+    /// A rejected input must leave the store empty, and its error must be safe to print in a
+    /// terminal. An accepted image must contain no dangerous device, and another store must be able
+    /// to load it after a save.
     pub(super) fn check_store(&self, store: &ImageStore, outcome: Result<Vec<Image>, ImageError>) -> bool {
         self.assert_outside_is_unchanged();
         assert_eq!(names(&self.path("data")), ["images"]);
@@ -86,8 +87,9 @@ fn names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Checks the first levels of a layer, whose paths are short enough for the kernel. Only whiteouts
-/// (number 0) and the devices that every container has are allowed.
+/// Checks a layer for dangerous devices. Only whiteouts (device number 0) and the standard
+/// container devices are allowed. The depth is limited, because deeper paths can be too long for
+/// the kernel.
 fn assert_no_device(dir: &Path, depth: usize) {
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let file = entry.metadata().unwrap();

@@ -1,7 +1,7 @@
-//! Decodes a datagram of the shim protocol, as each kind of message.
+//! Tries to decode a shim protocol datagram as each message type.
 //!
-//! Properties: a decoded message survives encoding and decoding, and fits into a datagram. The
-//! pieces of a configuration give the configuration again.
+//! Properties: a decoded message survives a round trip, and fits into a datagram. A configuration
+//! is unchanged after it is split into pieces and joined again.
 
 use std::fmt::Debug;
 
@@ -10,7 +10,8 @@ use skep_runtime::shim::protocol::{
     DATAGRAM_MAX, Failure, InitReport, ShimConfig, ShimReply, ShimRequest, ShimState, add_piece, pieces,
 };
 
-/// The encoder may shorten the text of a failure in a longer datagram.
+/// Inputs up to this size must survive a round trip unchanged. In longer ones, the encoder may
+/// truncate the error text.
 const UNCUT_BYTES_MAX: usize = 1000;
 
 pub(super) fn check(input: &[u8]) -> bool {

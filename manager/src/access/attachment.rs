@@ -27,7 +27,7 @@ pub fn attachment(state: &State, request: pb::AttachmentRequest) -> Result<Attac
     Ok(AttachedContainer { id, network, names, addresses, mac: mac.try_into().ok() })
 }
 
-/// Returns the network whose name is `word`, or else the only network whose id begins with `word`.
+/// Finds a network by name, or else by unique id prefix.
 fn find_network(state: &State, word: &str) -> Option<ObjectId> {
     if let Some(object) = state.object_by_name(ObjectKind::Network, word) {
         return Some(object.id);

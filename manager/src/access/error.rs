@@ -58,7 +58,7 @@ pub enum AccessError {
         /// Maximum number of tunnels.
         max: usize,
     },
-    /// The task does not name an image with the requested digest.
+    /// The task does not use an image with the requested digest.
     #[error("copy an image for task {task}: the task has no image with this digest")]
     OtherImage {
         /// The task.

@@ -1,4 +1,4 @@
-//! Decides which images a node may get from other nodes, which nodes it asks, and when.
+//! Decides which images a node may fetch from other nodes, from which nodes, and when.
 
 use std::collections::BTreeSet;
 
@@ -13,12 +13,12 @@ use crate::limits::{
 use crate::rate_limit::RateLimit;
 use crate::store::State;
 
-/// Maximum number of image sources that are nodes which have run a task with the image. The list of
-/// sources also contains managers and other nodes, because an operator may have pulled the image
-/// there.
+/// Maximum number of source nodes that are chosen because they have run a task with the image. The
+/// source list also contains managers and other nodes, because an operator may have pulled the
+/// image there.
 const USERS_MAX: usize = 4;
 
-/// Returns whether a container names the image with this registry digest.
+/// Returns whether a container spec refers to the image with this registry digest.
 fn uses(container: &ContainerSpec, digest: &str) -> bool {
     let mounted = container.mounts.iter().filter(|mount| mount.kind == MountKind::Image).map(|mount| &mount.source);
     let steps = container.pre_start.iter().map(|step| &step.image);
@@ -75,7 +75,7 @@ pub struct CopyLimits {
 }
 
 impl CopyLimits {
-    /// Counts one call of a node.
+    /// Counts a node's call against its rate limit.
     ///
     /// # Errors
     /// If the node has made too many calls.

@@ -1,8 +1,8 @@
 //! Gives nodes the confidential data of their tasks, and connects users with these tasks.
 //!
 //! - **Owns** the open tunnels. A tunnel carries one connection between a user and the Docker API
-//!   of the node of a task. The managers only copy its bytes. A tunnel can also carry the report
-//!   of a node for `network doctor`.
+//!   on a task's node. The managers only relay its bytes. A tunnel can also carry a node's report
+//!   for `network doctor`.
 //! - **Input and output.** A node asks for the secrets, configs or registry login of a task when it
 //!   needs them. When a user opens a tunnel, the node gets an offer on a stream that it keeps open.
 //!   The node accepts the offer by opening a new stream.
@@ -15,12 +15,12 @@
 //!   not ended. Each tunnel is logged with its user. A slow tunnel delays no other stream.
 //! - **Crash and leader change.** This component has no files. Nodes ask the next leader again.
 //!   All tunnels break, and their users get an error.
-//! - **Why do secrets not travel with the assignments?** The agent would have to keep them in its
-//!   memory and out of its task list, and large files would delay the heartbeats of the session.
+//! - **Why are secrets not sent with the assignments?** The agent would have to hold them in
+//!   memory, separate from its task list. Large files would also delay the session's heartbeats.
 //! - **Why do the managers expand the templates?** They can then refuse a service with a broken
 //!   template, and a node gets only the results.
 //!
-//! Read next: [`rules`] (who gets what), then [`service`] (the RPCs).
+//! Read next: [`rules`] (access rules), then [`service`] (the RPCs).
 
 pub mod attachment;
 pub mod error;

@@ -1,4 +1,4 @@
-//! Decides which data a node may get, and which task a user means.
+//! Decides which data a node may get, and resolves the task names that users give.
 
 use std::sync::Arc;
 
@@ -86,7 +86,8 @@ impl OwnTask {
     }
 }
 
-/// Returns the notice for the nodes about a change, or `None` if it concerns no secret or config.
+/// Returns a notice that tells nodes which secrets and configs have changed, or `None` if none
+/// have.
 #[must_use]
 pub fn file_changes(changed: &ChangedObjects) -> Option<pb::FileChanges> {
     let files = changed.objects.iter().filter(|(kind, _)| matches!(kind, ObjectKind::Secret | ObjectKind::Config));

@@ -37,7 +37,7 @@ use crate::sys;
 /// Delay before a tunnel is offered again, if the node is not listening for offers.
 const OFFER_DELAY: Duration = Duration::from_millis(100);
 
-/// Interval at which the stream of offers checks whether its node was removed.
+/// How often a node's tunnel offer stream checks whether the node was removed.
 const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 type Replies<T> = BoxStream<'static, Result<T, Status>>;
@@ -62,7 +62,7 @@ struct TunnelTable {
     offered: BTreeMap<(NodeId, Vec<u8>), OfferedTunnel>,
 }
 
-/// A tunnel that waits for its node.
+/// A tunnel that its node has not accepted yet.
 struct OfferedTunnel {
     from_user: Replies<pb::TunnelPart>,
     /// Receives the stream of the node.
@@ -75,7 +75,7 @@ impl fmt::Debug for OfferedTunnel {
     }
 }
 
-/// The offers for one node. The node's entry in the table is removed when this value is dropped.
+/// A node's subscription to tunnel offers. Dropping it removes the node from the table.
 struct OfferListener {
     table: Arc<Mutex<TunnelTable>>,
     node: NodeId,
@@ -190,12 +190,12 @@ impl AccessService {
     }
 }
 
-/// Returns an offer that has only a new id.
+/// Returns an empty offer with a new random id.
 fn new_offer() -> pb::TunnelOffer {
     pb::TunnelOffer { id: sys::random_bits().to_be_bytes().to_vec(), ..pb::TunnelOffer::default() }
 }
 
-/// Passes on the data from one end of a tunnel. If the stream ends before the data is complete, the
+/// Relays the data from one end of a tunnel. If the input ends before the data is complete, the
 /// returned stream ends with an error.
 fn relayed<S>(parts: S, stop: &CancellationToken) -> Replies<pb::TunnelPart>
 where

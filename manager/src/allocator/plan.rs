@@ -8,8 +8,8 @@ use skep_proto::model::{Moment, PortConfig, Protocol, Service, ServiceId};
 use super::port::{PortsExhausted, assign};
 use crate::store::{Change, ChangedObjects, State, Transaction};
 
-/// Time between two full scans if nothing changes. A full scan checks all services, including those
-/// that found no free port before.
+/// Interval between full scans when nothing changes. A full scan checks all services, including
+/// those for which no port was free before.
 pub const FULL_SCAN_EVERY: Duration = Duration::from_secs(30);
 
 /// Delay before the next attempt, if a proposal failed or was refused because the state had
@@ -87,7 +87,7 @@ impl AllocatorPass {
         None
     }
 
-    /// Shortens the time until the next full scan, because a proposal was refused.
+    /// Schedules an earlier full scan after a proposal was refused.
     pub fn refused(&mut self) {
         self.wait = RETRY_AFTER;
     }

@@ -15,9 +15,9 @@ pub struct PortsExhausted {
     pub protocol: Protocol,
 }
 
-/// Chooses the missing port numbers. A requested number is kept. A host-mode port without a number
-/// stays as it is, because the node of the task chooses its number later. An ingress port without a
-/// number gets its previous number if that is free, and otherwise the lowest free number.
+/// Assigns the missing port numbers. Explicit numbers are kept. Host-mode ports are left
+/// unassigned, because the task's node chooses the number later. An ingress port gets its previous
+/// number if that is free, and otherwise the lowest free number.
 ///
 /// # Errors
 /// If no number is free for an ingress port. No port is then assigned, and the caller must try

@@ -13,7 +13,7 @@ use crate::sys;
 /// The kinds of changes that wake the allocator.
 pub const TOPICS: Topics = Topics { services: true, ..Topics::NONE };
 
-/// Assigns published ports until this manager no longer leads or `stop` is cancelled.
+/// Assigns published ports until this manager loses leadership or `stop` is cancelled.
 pub async fn run(store: Store, stop: CancellationToken) {
     stop.run_until_cancelled(allocate(&store)).await;
 }

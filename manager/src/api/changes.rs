@@ -1,4 +1,4 @@
-//! Builds the changes for data that services use but do not contain: registry logins, and new
+//! Builds the store changes for data that lives outside the service spec: registry logins, and new
 //! versions of secrets and configs.
 
 use std::collections::BTreeMap;

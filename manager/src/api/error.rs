@@ -118,7 +118,7 @@ pub enum ApiError {
         /// The node.
         node: NodeId,
     },
-    /// The node is a manager, and the remaining managers would have no majority.
+    /// The node is a manager, and removing it would lose the quorum.
     #[error("remove node {node}, which is a manager")]
     RemoveVoter {
         /// The node.
@@ -127,7 +127,7 @@ pub enum ApiError {
         #[source]
         source: QuorumLoss,
     },
-    /// The node cannot be demoted, because the remaining managers would have no majority.
+    /// Demoting the node would lose the quorum.
     #[error("demote node {node}")]
     Demote {
         /// The node.
@@ -139,13 +139,13 @@ pub enum ApiError {
     /// The requested lifetime of the join token is too long.
     #[error("make a join token: --expires takes at most 366 days; leave it out for a token that never expires")]
     TokenLife,
-    /// The request allows the join token to be used too many times.
+    /// The requested usage limit of the join token is too high.
     #[error("make a join token: --uses takes at most {max}; leave it out for a token without a limit")]
     TokenUses {
         /// Maximum number of uses.
         max: u32,
     },
-    /// The request for an additional join token contains no limit.
+    /// An additional join token was requested without a time limit or a usage limit.
     #[error("make another join token: the standard one already has no limits; use --expires or --uses")]
     TokenUnlimited,
     /// The cluster already has too many valid join tokens with a time limit or a usage limit.

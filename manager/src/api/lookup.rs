@@ -6,7 +6,7 @@ use skep_proto::model::{Node, NodeId, Object, ObjectId, ObjectKind, Service, Ser
 
 use crate::store::State;
 
-/// Maximum number of ids in the error message if several objects match. More ids would not help the
+/// Maximum number of ids listed in the error for an ambiguous name. More ids would not help the
 /// user.
 const NAMED_MAX: usize = 5;
 

@@ -5,10 +5,10 @@
 //! - **Input and output.** The API receives Control RPCs from the local socket or from another
 //!   manager. It proposes transactions and sends replies. It sends each list as a stream of small
 //!   messages, because gRPC limits the size of a message.
-//! - **Invariants.** If a spec passes [`validate`], its tasks can run on a node, or they wait and
-//!   the user sees a reason that helps to solve the problem. An update must contain the version of
-//!   the object that the user has read. A client that watches an object always gets its newest
-//!   state. It can miss intermediate states, but never the last one.
+//! - **Invariants.** If a spec passes [`validate`], its tasks either can run, or wait with a reason
+//!   that helps the user fix the problem. An update must contain the object version that the user
+//!   has read. A client that watches an object can miss intermediate states, but always gets the
+//!   newest one.
 //! - **Crash and leader change.** An unfinished call fails with `Unavailable`. The client must read
 //!   the object to find out whether the change was committed. The API does not retry the call,
 //!   because only the client knows whether a retry is safe.

@@ -81,7 +81,8 @@ pub(super) fn resolve_with(
     })
 }
 
-/// Checks the rules for one of the `count` networks of a service that do not depend on the state.
+/// Validates one network attachment without using the cluster state. `count` is the service's
+/// number of networks.
 pub(super) fn check_attachment(attachment: &NetworkAttachment, count: usize) -> Result<(), ConnectionProblem> {
     if let Some(rule) = broken_attachment_rule(attachment, count) {
         return Err(ConnectionProblem::Network { network: attachment.network.clone(), rule });
@@ -90,7 +91,7 @@ pub(super) fn check_attachment(attachment: &NetworkAttachment, count: usize) -> 
     invalid.map_or(Ok(()), |alias| Err(ConnectionProblem::Alias(alias.clone())))
 }
 
-/// Returns the port that an error refuses, or `None` if the error is not about one port.
+/// Returns the port that caused an error, or `None` if the error is not about one port.
 pub(super) fn refused_port(error: &(dyn Error + 'static)) -> Option<(Protocol, u16)> {
     match (error.downcast_ref::<ApiError>(), error.downcast_ref::<Refusal>()) {
         (Some(ApiError::Connection(ConnectionProblem::Port { port, protocol, .. })), _)
@@ -140,7 +141,7 @@ fn broken_port_rule(state: &State, spec: &ServiceSpec, port: &PortConfig) -> Opt
 }
 
 /// Returns whether the managers or the overlay networks use the port. Encrypted networks use the
-/// port number that follows the data path port.
+/// data path port plus one.
 fn is_used_by_swarm(state: &State, port: &PortConfig) -> bool {
     match port.protocol {
         Protocol::Tcp => {

@@ -69,9 +69,9 @@ impl<'a> NodeProgressBuilder<'a> {
         (next.is_live() && next.status.state < TaskState::Running).then_some(next)
     }
 
-    /// Adds the replacement task `next` to the report. The old task has already left the drained
-    /// node. If no other node is suitable for `next`, the drained node still counts as converged,
-    /// because waiting would not help.
+    /// Reports the replacement task `next`, whose old task has already left the drained node. If no
+    /// other node is suitable for `next`, the drain still counts as converged, because waiting
+    /// would not help.
     fn add_moved(&mut self, next: &Task) {
         match self.waiting(next) {
             Some(reason) => {
@@ -103,9 +103,9 @@ impl<'a> NodeProgressBuilder<'a> {
             self.state.slot(task.service, task.slot).skip_while(|other| other.id != task.id).skip(1).collect();
         let next = newer.iter().rev().find(|next| next.is_live());
         let failed = newer.iter().rev().find(|ended| ended.status.state.is_failure());
-        // Usually the old task stops as soon as its replacement runs. The minimum number of running
-        // tasks matters only if the replacement has no node, or if an earlier replacement has
-        // failed.
+        // Usually the old task stops as soon as its replacement runs. The service's minimum of
+        // running tasks is a reason to wait only if the replacement has no node, or if an earlier
+        // replacement has failed.
         let is_held = failed.is_some() || next.is_none_or(|next| next.node.is_none());
         let minimum = if is_held { self.minimum_reason(task) } else { None };
         let failed = failed.map(|ended| format!("its replacement failed: {}", ended.status.error));
@@ -151,8 +151,9 @@ impl<'a> NodeProgressBuilder<'a> {
             let newest = self.state.slot(service.id, Slot::Node(self.node.id)).last();
             match newest {
                 Some(task) if task.status.state == TaskState::Running && task.desired.is_live() => {}
-                // This task has ended and gets no replacement. The orchestrator stops a task and
-                // creates its replacement in one transaction, so a replacement would already exist.
+                // This task has ended and will not be replaced. Otherwise the replacement would
+                // already exist, because the orchestrator stops a task and replaces it in one
+                // transaction.
                 Some(task) if task.status.state.has_ended_by_itself() => {}
                 Some(task) if task.is_live() => {
                     let why = self.waiting(task);

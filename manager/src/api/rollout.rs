@@ -1,5 +1,5 @@
-//! Handles the requests with which users control an update: rollback, pause, resume and abort. Also
-//! tells users what the restart policy does next.
+//! Handles the user commands that control an update: rollback, pause, resume and abort. Also tells
+//! users what the restart policy does next.
 
 use std::sync::Arc;
 
@@ -76,11 +76,12 @@ pub fn resume(service: &Service, now: Moment) -> Result<Change, RolloutError> {
     ))
 }
 
-/// Returns the change that scales a service without a new spec version. Returns `None` unless a
-/// failure has paused the update and `spec` changes only the number of replicas.
+/// Returns the change that scales a service without creating a spec version. This applies only if a
+/// failure has paused the update and `spec` changes just the replica count. Otherwise returns
+/// `None`.
 ///
-/// A new version would start the failed update again. It would stop one more running task, and give
-/// the failed spec to the new slots.
+/// A new spec version would restart the failed update. That update would stop one more running
+/// task, and use the failed spec for the new slots.
 #[must_use]
 pub fn scale_in_pause(state: &State, service: &Service, if_version: u64, spec: &ServiceSpec) -> Option<Change> {
     let Mode::Replicated { replicas } = spec.mode else { return None };
@@ -106,9 +107,8 @@ pub fn abort(state: &State, service: &Service, now: Moment) -> Result<Change, Ro
     rollback(service, service.last_good_version())
 }
 
-/// Returns the status of the update if the update must still replace or monitor tasks. An update
-/// also counts as unfinished if the spec has just changed and the orchestrator has not stored a
-/// status yet.
+/// Returns the update status if the update still has tasks to replace or monitor. An update also
+/// counts as unfinished right after a spec change, before the orchestrator has stored a status.
 fn unfinished(state: &State, service: &Service, now: Moment, verb: &'static str) -> Result<UpdateStatus, RolloutError> {
     let freshness = service.freshness();
     let node_of = |task: &Task| task.node.and_then(|node| state.node(node)).map(Arc::as_ref);
@@ -132,7 +132,8 @@ fn set_status(service: &Service, status: UpdateStatus) -> Change {
 #[must_use]
 pub fn history(service: &Service) -> Vec<pb::SpecRecord> {
     let mut specs: Vec<pb::SpecRecord> = service.history.past.iter().map(|record| (&**record).into()).collect();
-    // The history does not contain very large specs, or specs from before an upgrade of Skep.
+    // Add the previous spec if the history lacks it. The history omits very large specs, and specs
+    // from before a Skep upgrade.
     let previous = service.spec_version - 1;
     if let Some(spec) = service.previous_spec.as_deref().filter(|_| specs.iter().all(|it| it.spec_version != previous))
     {

@@ -24,8 +24,7 @@ pub const SLOTS_SHOWN_MAX: usize = 64;
 pub struct TaskCount {
     /// Number of slots that should have a running task.
     pub desired: u32,
-    /// Number of slots with a running task. Tasks on nodes without contact to the managers do not
-    /// count.
+    /// Number of slots with a running task. Tasks on disconnected nodes do not count.
     pub running: u32,
 }
 
@@ -36,8 +35,8 @@ struct ServiceProgressBuilder<'a> {
     freshness: Freshness<'a>,
 }
 
-/// Returns the numbers of tasks for the output of `skep service ls`. The numbers include tasks of
-/// older spec versions, because these tasks still run during an update.
+/// Returns the task counts for `skep service ls`. They include tasks of older spec versions,
+/// because these tasks still run during an update.
 #[must_use]
 pub fn count_tasks(state: &State, service: &Service) -> TaskCount {
     let runs =
@@ -154,9 +153,9 @@ impl<'a> ServiceProgressBuilder<'a> {
         exists && (!task.desired.is_live() || (!self.is_current(task) && self.is_counted(slot)))
     }
 
-    /// Returns whether the last task of the slot has ended and gets no replacement. The
-    /// orchestrator marks an ended task as stopped and creates its replacement in one transaction.
-    /// So if the state does not contain the replacement now, there will be none.
+    /// Returns whether the slot's last task has ended and will not be replaced. The orchestrator
+    /// stops an ended task and creates its replacement in one transaction. So if no replacement
+    /// exists now, none will come.
     fn has_ended(&self, last: &Task, live: Option<&&Task>) -> bool {
         let by_itself = last.status.state.has_ended_by_itself();
         live.is_none() && by_itself && last.desired == DesiredState::Shutdown && self.is_current(last)
@@ -220,8 +219,8 @@ fn trouble_of<'a>(state: &'a State, task: &Task) -> Option<&'a str> {
     trouble.filter(|trouble| !trouble.is_empty())
 }
 
-/// Returns whether the task's node has contact to the managers. Only then do the managers know
-/// whether the task runs.
+/// Returns whether the task's node is connected to the managers. Otherwise they cannot know whether
+/// the task runs.
 fn has_contact(state: &State, task: &Task) -> bool {
     node_of(state, task).is_some_and(Node::has_contact)
 }

@@ -35,8 +35,8 @@ pub fn count_single_writers(state: &State, node: NodeId) -> usize {
 /// nodes. With `force`, the operator confirms that the machine is off. But a connected node is
 /// clearly not off. So a connected node with single-writer tasks is not removed, even with `force`.
 ///
-/// A manager can be removed only if it is down, and only with force. The caller of this function
-/// must also check that the remaining managers keep a majority.
+/// A manager can be removed only if it is down, and only with `force`. The caller must also check
+/// that the remaining managers keep a quorum.
 ///
 /// # Errors
 /// If the node must not be removed. The error contains the reason.
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn user_is_told_which_node_delays_a_single_writer_task() {
+    fn wait_reason_names_the_node_that_blocks_a_single_writer() {
         let mut world = World::new(2);
         let mut spec = replicated(1);
         spec.task.on_disconnect = OnDisconnect::StopAfter(Duration::from_secs(30));

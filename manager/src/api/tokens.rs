@@ -1,4 +1,5 @@
-//! Replaces the standard join tokens, and creates additional join tokens that have limits.
+//! Rotates the standard join tokens, and creates additional tokens with a time limit or a usage
+//! limit.
 
 use std::time::Duration;
 
@@ -61,7 +62,7 @@ impl TokenOptions {
         Ok(())
     }
 
-    /// Creates an additional join token that has limits.
+    /// Creates an additional join token with a time limit or a usage limit.
     ///
     /// # Errors
     /// If the request contains no limit, or if the cluster already has too many limited tokens.
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn old_join_tokens_of_a_role_are_invalid_after_a_rotation() {
+    fn rotation_invalidates_all_old_join_tokens_of_the_role() {
         let mut cluster = cluster();
         let manager = TokenOptions { role: NodeRole::Manager, life: None, uses: Some(1) };
         manager.create(&mut cluster, TokenSecret::new(11), NOW).unwrap();
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_range_limits_of_a_join_token_are_refused() {
+    fn out_of_range_join_token_limits_are_refused() {
         assert!(matches!(options(u64::MAX, 0), Err(ApiError::TokenLife)));
         assert!(matches!(options(0, TOKEN_USES_MAX + 1), Err(ApiError::TokenUses { .. })));
         assert!(TokenOptions::new(&pb::TokenRequest::default()).is_err(), "the role is missing");

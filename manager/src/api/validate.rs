@@ -120,7 +120,8 @@ fn ports(ports: &[PortConfig]) -> Result<(), Invalid> {
 fn host_ports(spec: &ServiceSpec) -> Result<(), Invalid> {
     let host = spec.ports.iter().find(|port| port.mode == PublishMode::Host && port.published != 0);
     let Some(PortConfig { published: port, .. }) = host.copied() else { return Ok(()) };
-    // The autoscaler does not validate the spec again, so the spec must be valid at its maximum.
+    // The autoscaler does not validate the spec again, so validate it with the maximum replica
+    // count.
     let mode = spec.autoscale.as_ref().map_or(spec.mode, |it| Mode::Replicated { replicas: it.max_replicas });
     match (mode, spec.task.placement.max_replicas_per_node) {
         (Mode::Replicated { replicas }, Some(per_node)) if per_node > 1 && replicas > 1 => {

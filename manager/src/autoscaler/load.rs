@@ -1,9 +1,8 @@
 //! Computes how many replicas a service needs for its current load.
 //!
-//! The needed number of replicas is the total load of all tasks, divided by the target load of one
-//! task. Some tasks have no measurement, because they start slowly or do not answer. Such a task
-//! must not cause scaling. So it counts as idle when the service would grow, and as fully used when
-//! the service would shrink.
+//! The needed replica count is the total load of all tasks, divided by the target load of one task.
+//! Some tasks have no measurement, because they start slowly or do not answer. Such a task must not
+//! cause scaling. So it counts as idle when scaling up, and as fully loaded when scaling down.
 
 use skep_proto::model::autoscale::millis_text;
 use skep_proto::model::{Autoscale, TaskSpec};
@@ -11,7 +10,7 @@ use skep_proto::model::{Autoscale, TaskSpec};
 /// The number of replicas does not change while the load is within this percentage of the target.
 const TOLERANCE_PERCENT: u128 = 10;
 
-/// Billionths of a CPU in one CPU.
+/// One CPU in nano-CPUs.
 const ONE_CPU: u64 = 1_000_000_000;
 
 /// The measured load of one task. `None` means that the value was not measured.
@@ -58,8 +57,8 @@ pub(super) fn needs(settings: &Autoscale, task: &TaskSpec, replicas: u32, loads:
     [cpu, memory, metric].into_iter().flatten().collect()
 }
 
-/// Returns the needed number of replicas for one load target. `describe` formats the average of the
-/// values.
+/// Returns the needed replica count for one load target. `describe` formats the average load for
+/// users.
 fn need(name: &str, replicas: u32, (target, values): (u128, &[u64]), describe: impl Fn(u128) -> String) -> ReplicaNeed {
     if values.is_empty() {
         return ReplicaNeed { replicas, reason: format!("{name} is not known") };

@@ -1,15 +1,15 @@
 //! Chooses the number of replicas of each autoscaled service, based on the load of the service's
 //! tasks.
 //!
-//! - **Owns** the number of replicas of the services that have autoscale settings. The orchestrator
-//!   creates and removes the tasks.
+//! - **Owns** the replica count of each autoscaled service. The orchestrator creates and removes
+//!   the tasks.
 //! - **Input and output.** The loop works in rounds. Each round reads the measurements that the
 //!   previous round requested from the agents, proposes new replica counts, and requests new
 //!   measurements. Requests and answers pass through the leader state of the store. Agents measure
 //!   only on request, so a cluster without autoscaled services has no extra work.
-//! - **Invariants.** The number of replicas stays between its minimum and maximum. It grows only if
-//!   two rounds in a row need more replicas. It shrinks only if every round of the quiet period
-//!   needs fewer replicas. A task without a measurement never causes a change.
+//! - **Invariants.** The replica count stays between its minimum and maximum. It grows only if two
+//!   rounds in a row need more replicas. It shrinks only if every round in the quiet period (the
+//!   scale-down delay) needs fewer replicas. A task without a measurement never causes a change.
 //! - **Crash and leader change.** Measurements exist only in the memory of the leader. A new leader
 //!   keeps the number of replicas, and begins the quiet period again.
 //! - **Why is the quiet period counted in rounds, not in time?** A clock that jumps forward would

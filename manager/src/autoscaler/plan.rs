@@ -12,12 +12,12 @@ use crate::store::{Change, State, UsageAnswers};
 /// Time between two rounds. An agent must answer within this time.
 pub const PERIOD: Duration = Duration::from_secs(3);
 
-/// The service is scaled only after this many rounds in a row have needed a change. A single round
-/// may only show a short peak, such as the start of a program.
+/// Number of consecutive rounds that must need a change before a service is scaled. A single round
+/// may only show a short spike, such as a program's startup.
 const ROUNDS_MIN: u32 = 2;
 
-/// Number of replicas that the autoscaler may always add at once. A larger service may at most
-/// double its size, so that one wrong measurement cannot fill the cluster.
+/// One scaling step may add this many replicas or double the service, whichever is more. The limit
+/// prevents one wrong measurement from filling the cluster.
 const GROWTH_ALWAYS: u32 = 4;
 
 /// The data that the autoscaler keeps between two rounds.
@@ -43,7 +43,7 @@ struct Trend {
 /// The result of one round.
 #[derive(Debug, Default)]
 pub struct ScalePlan {
-    /// The new numbers of replicas. Each change is a transaction of its own.
+    /// The replica count changes. Each change is a separate transaction.
     pub changes: Vec<Change>,
     /// The tasks that each node must measure for the next round.
     pub requests: BTreeMap<NodeId, pb::UsageRequest>,

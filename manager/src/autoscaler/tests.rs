@@ -48,8 +48,8 @@ impl ScaledWorld {
         replicas
     }
 
-    /// Answers the requests of the previous round, plans a round, and returns the new number of
-    /// replicas. `measure` gets the position of the task and the number of the round.
+    /// Answers the previous round's measurement requests, plans a round, and returns the new
+    /// replica count. `measure` gets the task index and the round number.
     fn round(&mut self, measure: impl Fn(usize, u64) -> Option<pb::TaskUsage>) -> u32 {
         self.rounds += 1;
         let asked = self.plan.requests.values().flat_map(|request| &request.tasks).enumerate();
@@ -191,7 +191,7 @@ proptest! {
     }
 
     #[test]
-    fn constant_load_leads_to_a_constant_number_of_replicas(first in 2u32..=20, load in 0u64..300) {
+    fn replica_count_stabilizes_under_constant_load(first in 2u32..=20, load in 0u64..300) {
         let mut scaled = ScaledWorld::with_metric(first);
         let last = (0..15).map(|_| scaled.round_with_load(load)).last().unwrap();
         prop_assert!((0..10).all(|_| scaled.round_with_load(load) == last));

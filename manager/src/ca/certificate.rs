@@ -1,5 +1,5 @@
-//! Creates root certificates and the certificates of nodes. The current time is a parameter. The
-//! signing library adds random numbers to the signatures, but no code here depends on them.
+//! Creates root certificates and node certificates. Callers pass in the current time. Signatures
+//! contain randomness from the signing library, but no code here depends on it.
 
 use std::time::Duration;
 
@@ -80,9 +80,8 @@ pub fn sign_request(root: &Root<'_>, request: &str, subject: Subject, now: Momen
     Ok(signed.pem() + root.chain)
 }
 
-/// Signs a new certificate for an existing key of a node. The caller has the root's key, so no
-/// other manager is needed. This does not help if the node's key was stolen: the node then needs a
-/// new key.
+/// Signs a new certificate for a node's existing key. The caller has the root key, so no other
+/// manager is needed. Do not use this if the node's key was stolen: the node then needs a new key.
 ///
 /// # Errors
 /// If the key or the root cannot be used.
@@ -107,9 +106,9 @@ pub fn sign_root(key: &KeyPair, now: Moment) -> Result<String, CaError> {
     signed.map(|c| c.pem()).map_err(|source| CaError::Sign { name: CA_NAME.to_owned(), source })
 }
 
-/// Uses the old root to sign the name and key of the new root. Returns this cross-signed
-/// certificate as PEM. With it, nodes that still trust only the old root can verify certificates
-/// that the new root has signed.
+/// Cross-signs the new root: the old root signs the new root's name and key. Returns the
+/// certificate as PEM. It lets nodes that trust only the old root verify certificates from the new
+/// root.
 ///
 /// # Errors
 /// If one of the two roots cannot be used.
@@ -202,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_certificate_contains_the_name_of_the_ca() {
+    fn manager_certificate_contains_the_ca_name() {
         let der = issue(NodeRole::Manager);
         let (_, parsed) = X509Certificate::from_der(&der).unwrap();
         let names = format!("{:?}", parsed.subject_alternative_name().unwrap().unwrap().value);

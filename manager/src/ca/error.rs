@@ -23,10 +23,10 @@ pub enum CaError {
     /// The id of the join attempt has the wrong length.
     #[error("join: the id of the join attempt does not have {ATTEMPT_LEN} bytes")]
     Attempt,
-    /// The request continues an earlier join, but that join has not created a node.
+    /// The request resumes an earlier join attempt, but that attempt created no node.
     #[error("join: the interrupted join had not created a node yet; run the join command again")]
     UnknownAttempt,
-    /// The request continues an earlier join, but the node of that join has already connected.
+    /// The request resumes an earlier join attempt, but that attempt's node has already connected.
     #[error(
         "join: node {node} of this join attempt has already connected; leave the swarm on this machine and join again"
     )]
@@ -63,8 +63,8 @@ pub enum CaError {
     /// The request for a new root contains only the certificate or only the key.
     #[error("use the new root: give its certificate and its key, both or neither")]
     IncompleteRoot,
-    /// The root rotation cannot abandon the node, because the node does not exist, is connected, or
-    /// is a manager.
+    /// The node cannot be abandoned (skipped by the root rotation), because it does not exist, is
+    /// connected, or is a manager.
     #[error("abandon node {node}: {why}")]
     CannotAbandon {
         /// The node.

@@ -10,8 +10,8 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::error::CaError;
 use crate::limits::PEM_LEN_MAX;
 
-/// Minimum time for which a new root certificate must still be valid, in seconds. Docker uses the
-/// same limit. A root that expires soon would have to be replaced again soon.
+/// Minimum remaining validity of a new root certificate, in seconds. Docker uses the same limit. A
+/// root that expires soon would have to be replaced again soon.
 const LIFE_SECONDS_MIN: i64 = 365 * 24 * 3600;
 
 /// Checks a new root certificate and its key.

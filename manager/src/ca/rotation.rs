@@ -41,7 +41,7 @@ pub struct RotationNode {
     pub is_abandoned: bool,
 }
 
-/// The next steps that the caller must take.
+/// The next rotation steps that the caller must take.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RotationPlan {
     /// Nodes that must renew their certificates now. The value is the time at which the node was
@@ -52,11 +52,11 @@ pub struct RotationPlan {
     pub is_done: bool,
     /// The progress of the rotation, which administrators can watch.
     pub progress: RotationProgress,
-    /// Time at which the caller must plan again, even if nothing changes before.
+    /// Time at which the caller must plan again, even if nothing has changed by then.
     pub wake_at: Option<Moment>,
 }
 
-/// After the rotation, a node must report these digests of root certificates.
+/// The root certificate digests that every node must report before the rotation can end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RotationGoal {
     /// Digest of the new root.
@@ -83,7 +83,7 @@ pub fn rotation_nodes(state: &State, leader_state: &LeaderState, goal: &Rotation
     state.nodes().map(|node| rotation_node(node)).collect()
 }
 
-/// Plans the next step. The caller passes the field `renewing` of the previous plan.
+/// Plans the next step. For `renewing`, pass [`RotationPlan::renewing`] from the previous plan.
 #[must_use]
 pub fn plan(nodes: &[RotationNode], renewing: &BTreeMap<NodeId, Moment>, now: Moment) -> RotationPlan {
     let ready = |node: &&RotationNode| node.trusts && !node.is_certified && !node.is_down;
@@ -115,15 +115,15 @@ fn progress(nodes: &[RotationNode]) -> RotationProgress {
 
 /// Returns the cluster object as it must be after the rotation, or `None` if no rotation is
 /// running. The new root replaces the old root. All join tokens become invalid, because they
-/// contain the digest of the old root. So `worker_token` and `manager_token` replace the standard
-/// tokens, and the limited tokens are removed.
+/// contain the old root's digest. So `worker_token` and `manager_token` replace the standard
+/// tokens, and the additional tokens that have limits are removed.
 #[must_use]
 pub fn finished(cluster: &Cluster, worker_token: String, manager_token: String) -> Option<Cluster> {
     let mut after = cluster.clone();
     let next = after.rotation.take()?;
     let replaced = std::mem::replace(&mut after.root_certificate, next.certificate);
-    // An administrator can return to an earlier root. That root must then be removed from
-    // `past_roots`.
+    // An administrator can rotate back to an earlier root. That root becomes the current root, so
+    // remove it from `past_roots`.
     after.past_roots.retain(|root| *root != after.root_certificate && *root != replaced);
     after.past_roots.insert(0, replaced);
     after.past_roots.truncate(PAST_ROOTS_MAX);

@@ -22,7 +22,7 @@ use crate::sys;
 pub struct ClusterOptions {
     /// Settings of the cluster.
     pub spec: ClusterSpec,
-    /// Description of the first machine.
+    /// Description of the cluster's first machine.
     pub description: NodeDescription,
     /// Whether the first machine accepts tasks.
     pub availability: Availability,
@@ -38,20 +38,20 @@ pub struct ClusterOptions {
 /// read the key.
 #[derive(Clone)]
 pub struct NodeIdentity {
-    /// The node's id, which is the CN of the certificate.
+    /// The node's id, which is the certificate's Common Name (CN).
     pub node: NodeId,
-    /// The cluster's id, which is the O of the certificate.
+    /// The cluster's id, which is the certificate's Organization (O).
     pub cluster: ClusterId,
-    /// PEM of the certificate chain.
+    /// The certificate chain, in PEM format.
     pub certificate: String,
-    /// PEM of the key, in PKCS 8.
+    /// The private key, in PKCS 8 PEM format.
     pub key: String,
-    /// PEM of the root certificates that the node trusts.
+    /// The root certificates that the node trusts, in PEM format.
     pub root: String,
 }
 
 impl std::fmt::Debug for NodeIdentity {
-    /// Omits the private key.
+    /// Formats the identity without the private key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("NodeIdentity").field("node", &self.node).finish_non_exhaustive()
     }
@@ -117,8 +117,8 @@ pub fn renew_own_certificate(state: &State, identity: &NodeIdentity) -> Result<O
     Ok(Some(NodeIdentity { certificate, ..identity.clone() }))
 }
 
-/// Returns whether less than 10% of the certificate's lifetime is left. This happens only if the
-/// normal renewal has failed, because that renewal starts when at least 20% is left.
+/// Returns whether less than 10% of the certificate's lifetime is left. Normal renewal starts while
+/// at least 20% is left, so `true` means that normal renewal has failed.
 fn expires_soon(certificate: &str, now: Moment) -> bool {
     let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok();
     let Some((from, until)) = der.and_then(|der| validity(&der)) else { return false };

@@ -18,7 +18,7 @@ use crate::store::{Change, ProposeError, Refusal, Store, Transaction};
 use crate::sys;
 
 /// Maximum number of attempts to renew a certificate. An attempt fails only if it races with
-/// another change of the node object. Four failures in a row are very unlikely. If they happen, the
+/// another update of the node object. Four failures in a row are very unlikely. In that case, the
 /// node retries later.
 const RENEW_TRIES: u32 = 4;
 

@@ -6,7 +6,7 @@ use skep_proto::model::{Cluster, Grant, JoinToken, Moment, NodeRole, RootDigest,
 
 use super::error::CaError;
 
-/// A join token that has passed the check.
+/// A join token that has been validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcceptedToken {
     /// The role of the new node.
@@ -16,8 +16,8 @@ pub struct AcceptedToken {
     pub token: TokenText,
 }
 
-/// Checks a join token. `apply` checks the token again, because another machine may use it up in
-/// the meantime.
+/// Validates a join token. The store's `apply` function checks the token again, because another
+/// machine may use it up in the meantime.
 ///
 /// # Errors
 /// If the token is malformed, belongs to another swarm, has an unknown secret, has expired, or is
@@ -43,8 +43,9 @@ pub fn check_token(cluster: &Cluster, token: &str, now: Moment) -> Result<Accept
     Ok(accepted)
 }
 
-/// Gives one use back to a join token. This is needed if a machine joined with the token but never
-/// connected. Returns the changed cluster, or `None` if the token has no usage limit.
+/// Increases the remaining uses of a join token by one. This is needed if a machine joined with the
+/// token but never connected. Returns the updated cluster, or `None` if the token has no usage
+/// limit.
 #[must_use]
 pub fn return_use(cluster: &Cluster, token: &str, role: NodeRole) -> Option<Cluster> {
     let token: JoinToken = token.parse().ok()?;
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn secret_in_the_join_token_determines_the_role_of_the_node() {
+    fn join_token_secret_determines_the_node_role() {
         let (cluster, digest) = cluster();
         assert_eq!(role_of(&cluster, &token(digest, 5)).unwrap(), NodeRole::Worker);
         assert_eq!(role_of(&cluster, &token(digest, 6)).unwrap(), NodeRole::Manager);
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_a_join_token_are_enforced() {
+    fn join_token_limits_are_enforced() {
         let (mut cluster, digest) = cluster();
         let grant = |secret, role| Grant {
             token: token(digest, secret),

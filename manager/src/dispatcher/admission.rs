@@ -8,15 +8,15 @@ use super::registry::end_session_because;
 use crate::caller::{Caller, CallerError};
 use crate::store::State;
 
-/// The decision about a new stream.
+/// The decision to serve, redirect or refuse an agent's new stream.
 #[derive(Clone, Debug, PartialEq)]
 pub enum StreamAdmission {
     /// The stream becomes the session of this node.
     Served(NodeId),
     /// This manager does not serve the node, but another manager may.
     Redirected,
-    /// The node was removed, so no manager serves it. The manager must confirm its leadership and
-    /// then send this message to the node.
+    /// The node was removed, so no manager serves it. The manager must confirm that it is still the
+    /// leader, and then send the contained message to the node.
     Refused(NodeId, pb::EndSession),
 }
 
@@ -42,7 +42,7 @@ pub(super) fn removed() -> pb::EndSession {
     pb::EndSession { removed: true, ..end_session_because("the node was removed from the swarm") }
 }
 
-/// The reason that a manager sends to an agent when the manager is not the leader.
+/// The error text that an agent gets from a manager that is not the leader.
 const NO_LEADER: &str = "this manager does not lead the swarm";
 
 /// Returns HOST:PORT of the leader. Returns `None` if this manager is the leader, or if the
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_sends_the_address_of_the_leader_to_the_agent() {
+    fn follower_redirects_the_agent_to_the_leader() {
         let state = manager_state(&[(1, "10.0.0.1:2377"), (2, "10.0.0.2:2377"), (3, "")]);
         let hint = |leader| redirect(&state, 1, leader).leader;
         assert_eq!(hint(Some(2)), "10.0.0.2:2377");

@@ -1,11 +1,11 @@
 //! Limits the work that one node can cause for the leader. A node that sends too much must wait.
 //! Other nodes are not affected.
 //!
-//! The rate limit is a leaky bucket. Each message has a price, which is a duration. The leader adds
-//! the price to the node's charged time. The charged time decreases as real time passes. It has no
-//! effect up to [`ALLOWANCE`], so a healthy node never waits. Above that limit, the session stops
-//! reading from the node's stream until enough time has passed. HTTP/2 flow control then slows the
-//! agent down. A new session does not reset the charged time.
+//! The rate limit is a leaky bucket. Each message has a price, measured in time, which the leader
+//! adds to the node's debt. The debt decreases as real time passes. A debt up to [`ALLOWANCE`] has
+//! no effect, so a healthy node never waits. Above that limit, the session stops reading from the
+//! node's stream until enough time has passed. HTTP/2 flow control then slows the agent down. A new
+//! session does not reset the debt.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use skep_proto::pb::agent_message::Message as FromAgent;
 
 use crate::limits::{ALLOWANCE, ENTRY_PRICE, KIB_PRICE, MESSAGE_PRICE, TASK_PRICE};
 
-/// The rate limit of one node. Each message adds to the node's charged time, which decreases as
-/// real time passes.
+/// The rate limit of one node, as a leaky bucket. Each message adds to the node's debt, which
+/// decreases as real time passes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
     debt: Duration,
@@ -25,15 +25,15 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// Adds `price` to the node's charged time. Returns how long the session must wait before it
-    /// reads from the node again.
+    /// Charges `price` against the node's rate limit. Returns how long the session must wait before
+    /// it reads from the node again.
     pub fn spend(&mut self, now: Moment, price: Duration) -> Duration {
         self.debt = self.debt(now) + price;
         self.as_of = now.max(self.as_of);
         self.debt.saturating_sub(ALLOWANCE)
     }
 
-    /// Returns whether the charged time has decreased to zero.
+    /// Returns whether the node's debt is zero, so that its full rate limit is available again.
     #[must_use]
     pub fn is_clear(&self, now: Moment) -> bool {
         self.debt(now).is_zero()
@@ -44,12 +44,12 @@ impl Allowance {
     }
 }
 
-/// Returns how much a message adds to the charged time of its node.
+/// Returns how much a message counts against its node's rate limit.
 #[must_use]
 pub fn price(message: &pb::AgentMessage) -> Duration {
     let Some(message) = &message.message else { return MESSAGE_PRICE };
     let (bytes, more) = match message {
-        // Nearly all messages are heartbeats, so their size is not measured.
+        // Skip measuring the size of heartbeats, because they make up nearly all messages.
         FromAgent::Heartbeat(_) | FromAgent::Goodbye(_) => return MESSAGE_PRICE,
         FromAgent::Report(report) => (report.encoded_len(), TASK_PRICE * count(report.tasks.len())),
         FromAgent::Usage(report) => (report.encoded_len(), TASK_PRICE * count(report.tasks.len())),
@@ -60,8 +60,8 @@ pub fn price(message: &pb::AgentMessage) -> Duration {
     MESSAGE_PRICE + KIB_PRICE * count(bytes / 1024) + more
 }
 
-/// Converts a number to `u32`, because a duration can be multiplied only by this type. No message
-/// contains more items than a `u32` can count.
+/// Converts a count to `u32`, because `Duration` can be multiplied only by `u32`. The number of
+/// items in a message always fits.
 fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }

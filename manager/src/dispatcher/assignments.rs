@@ -16,7 +16,7 @@ pub const PAGE_TASKS_MAX: usize = 512;
 /// allows much larger messages.
 pub const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// The assignments that one session has sent.
+/// The assignments that a session has already sent to its agent.
 #[derive(Clone, Debug, Default)]
 pub struct SentAssignments {
     /// The tasks that were sent. The value is the last desired state that was sent for the task.
@@ -79,8 +79,8 @@ impl SentAssignments {
         pages.finish()
     }
 
-    /// Like [`Self::refresh`], but checks only the tasks in `news` if possible. So the cost of a
-    /// change does not depend on the number of tasks on the node.
+    /// Like [`Self::refresh`], but checks only the changed tasks in `news` if possible. This keeps
+    /// the cost of an update independent of the number of tasks on the node.
     pub fn update(&mut self, node: NodeId, state: &State, news: &ChangedTasks) -> Vec<pb::Assignments> {
         let ChangedTasks::Known(changed) = news else { return self.refresh(node, state) };
         if !self.complete || state.node(node).is_none() {
@@ -179,7 +179,7 @@ fn assignment(task: &Task, desired: DesiredState) -> pb::Assignment {
 fn template(service: &Service, spec_version: u64) -> Option<pb::TaskTemplate> {
     let revision = service.revisions.get(&spec_version)?;
     let mut spec = pb::TaskSpec::from(&revision.task);
-    // The user's variables come later, so they override the variables of a job.
+    // Insert the job's environment variables first, so that the user's variables override them.
     if let (Mode::ReplicatedJob { total_completions, .. }, Some(container)) = (service.spec.mode, &mut spec.container) {
         let own = ["SKEP_JOB_INDEX={{.Task.Index}}".to_owned(), format!("SKEP_JOB_COMPLETIONS={total_completions}")];
         container.env.splice(..0, own);
@@ -194,7 +194,7 @@ fn template(service: &Service, spec_version: u64) -> Option<pb::TaskTemplate> {
     })
 }
 
-/// Distributes the assignments over messages of limited size.
+/// Splits the assignments into messages of limited size.
 struct PageBuilder {
     done: Vec<pb::Assignments>,
     open: pb::Assignments,

@@ -11,8 +11,9 @@ use crate::store::{Change, ObservedStatus, ProposeError, Transaction};
 /// milliseconds later.
 pub const BATCH_MAX: usize = 4_096;
 
-/// Approximate maximum size of one proposal in bytes. The last report can exceed this limit by up
-/// to 4 MiB, the maximum size of a gRPC message. That is safe, because a log entry can have 32 MiB.
+/// Approximate maximum size of one proposal in bytes. The last report in a proposal can exceed this
+/// limit by up to 4 MiB, the maximum gRPC message size. That is safe, because a Raft log entry can
+/// hold 32 MiB.
 pub const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// A change that must be committed.
@@ -25,9 +26,9 @@ pub enum PendingWrite {
         /// The statuses.
         reported: Vec<ObservedStatus>,
     },
-    /// Task statuses that need no acknowledgement, for example for tasks that stopped on a silent
-    /// node. These statuses must be committed before any later write that marks the node as ready.
-    /// So the writes must keep their order.
+    /// Task statuses that need no acknowledgement, for example for tasks that stopped on an
+    /// unreachable node. Writes must stay in order, because these statuses must be committed before
+    /// a later write marks the node as ready.
     Statuses(Vec<ObservedStatus>),
     /// The status of a node. The newest status replaces earlier ones in the same proposal.
     Node {
@@ -58,7 +59,7 @@ pub struct Batch {
     writes: Vec<PendingWrite>,
     items: usize,
     bytes: usize,
-    /// Limits the number of writes in the next proposal, after a proposal was too large for the
+    /// Maximum number of writes in the next proposal. Set after a proposal was too large for the
     /// Raft log. `None` means no limit.
     part: Option<usize>,
 }
@@ -71,7 +72,7 @@ impl Batch {
         self.writes.push(write);
     }
 
-    /// Returns whether the next proposal has its maximum size.
+    /// Returns whether the batch has reached the maximum size of a proposal.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.items >= BATCH_MAX || self.bytes >= BATCH_BYTES_MAX
@@ -109,7 +110,7 @@ impl Batch {
         nodes.chain(reports).map(|change| Transaction { changes: vec![change], at }).collect()
     }
 
-    /// Processes the result of a proposal. Writes that can be proposed again stay in the batch.
+    /// Processes the result of a proposal. Writes that can be retried stay in the batch.
     pub fn proposed(&mut self, error: Option<&ProposeError>) -> ProposalOutcome {
         match error {
             None => ProposalOutcome::Committed(self.take_proposed()),
@@ -169,8 +170,8 @@ impl Batch {
         outcome
     }
 
-    /// Removes the task reports from the batch, because the agents repeat them in their next
-    /// sessions. Keeps the node statuses, because these are never repeated.
+    /// Removes the task reports from the batch, because the agents resend them in their next
+    /// sessions. Keeps the node statuses, because they are never resent.
     fn forget_reports(&mut self) {
         self.writes.retain(|write| matches!(write, PendingWrite::Node { .. }));
         self.part = None;
@@ -214,7 +215,7 @@ pub enum ProposalOutcome {
     Committed(Vec<ReportId>),
     /// Propose again after a pause.
     Retry,
-    /// Propose again. The proposal was too large for the Raft log, and the next one is smaller.
+    /// Retry with a smaller proposal, because the last one was too large for the Raft log.
     Smaller,
     /// Log an error: an item was dropped because it is too large for the Raft log. The value is the
     /// node that sent the item.

@@ -1,21 +1,21 @@
-//! Measures how late the leader checks its nodes.
+//! Measures how far behind schedule the leader is when it checks for missed heartbeats.
 //!
 //! On a busy machine, a node's deadline can expire while its heartbeat waits unread in a socket.
-//! The leader must not conclude from its own delay that the node is silent. So the leader notes the
-//! time, and reads all waiting messages (see [`super::run`]). Then the leader measures the silence
-//! of every node only up to the noted time. So a message that arrived in time always counts, even
-//! if the reading takes long.
+//! The leader must not mistake its own delay for a silent node. So the leader records the current
+//! time and then reads all waiting messages (see [`super::run`]). It measures each node's silence
+//! only up to the recorded time. This way, a message that arrived in time always counts, even if
+//! reading is slow.
 
 use std::time::Duration;
 
 use skep_proto::model::Moment;
 
-/// Maximum delay of a check for silent nodes. A longer delay means that this process was suspended
-/// or got no CPU time. Agents may be reconnecting after such a delay. So the check marks no node as
-/// down, and every node gets a new grace period.
+/// Maximum delay of a heartbeat check. A longer delay means that this process was suspended or got
+/// no CPU time, and agents may be reconnecting. In that case, the check marks no node as down, and
+/// every node gets a new grace period.
 const STALL: Duration = Duration::from_millis(1_000);
 
-/// The delay of a check of the nodes.
+/// How late the leader's check for missed heartbeats is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockLag {
     /// All messages that arrived before this time were read.
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lag_of_more_than_one_second_is_too_long() {
+    fn lag_over_one_second_is_too_long() {
         let quick = ClockLag::measured(Moment(3_000), Moment(3_001), Moment(3_002));
         assert_eq!((quick.as_of, quick.is_too_long()), (Moment(3_001), false));
         let busy = ClockLag::measured(Moment(3_000), Moment(3_100), Moment(4_000));

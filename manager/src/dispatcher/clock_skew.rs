@@ -12,16 +12,16 @@ use skep_proto::model::Moment;
 /// Number of recent heartbeats that are compared. They cover a few seconds, so the leader notices a
 /// corrected clock within a few seconds.
 const SAMPLES: usize = 8;
-/// Minimum number of heartbeats before a clock can count as behind.
+/// Minimum number of heartbeats before the leader reports that a node's clock is behind.
 const BEHIND_MIN: usize = 2;
-/// A new clock difference is reported if it has changed by at least this much. Normal clocks drift
-/// by less than this in an hour.
+/// The clock skew is reported again only after it has changed by at least this much. Normal clocks
+/// drift less than this in an hour.
 const STEP_MS: u64 = 100;
-/// A clock counts as wrong if it differs from the leader's clock by at least this much. The
-/// timestamps in the logs of two nodes can then no longer be compared.
+/// A clock is out of sync if it differs from the leader's clock by at least this much. Log
+/// timestamps from different nodes are then no longer comparable.
 const OFF_MS: u64 = 1_000;
-/// A wrong clock counts as right again when the difference falls below this value. The value is
-/// lower than [`OFF_MS`], to avoid repeated reports about a clock near that limit.
+/// A clock is in sync again when the skew falls below this value. The value is lower than
+/// [`OFF_MS`], to avoid repeated reports about a clock near that limit.
 const IN_SYNC_MS: u64 = 500;
 
 /// The measured difference between one node's clock and the leader's clock.
@@ -32,14 +32,13 @@ pub struct ClockSkew {
     is_off: bool,
 }
 
-/// A change of a node's clock difference that must be reported.
+/// A change in a node's clock skew that must be reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SkewReport {
     /// Number of milliseconds by which the node's clock is ahead of the leader's clock. Negative if
     /// the node's clock is behind.
     pub ahead_ms: i64,
-    /// `Some(true)` if the clock has just become wrong, `Some(false)` if it has just become right
-    /// again.
+    /// `Some(true)` if the clock has just gone out of sync, `Some(false)` if it is back in sync.
     pub became_off: Option<bool>,
 }
 
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_of_a_node_clock_is_reported_once() {
+    fn each_clock_skew_change_is_reported_once() {
         let mut skew = ClockSkew::default();
         skew.add_sample(NOW.0, 0, NOW);
         assert_eq!(skew.add_sample(NOW.0 + 600_000, 0, NOW), report(600_000, Some(true)));

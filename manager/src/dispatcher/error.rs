@@ -28,12 +28,12 @@ pub enum DispatchError {
         /// The node that sent the report.
         node: NodeId,
     },
-    /// A report on a task has a field that is larger than allowed.
+    /// A field in a task report exceeds its size limit.
     #[error("accept the report on task {task}: it has {size} {what}, and at most {max} are allowed")]
     TooLarge {
         /// The task.
         task: TaskId,
-        /// Unit and name of the field.
+        /// The field's unit and name, for the error message.
         what: &'static str,
         /// Size of the field.
         size: usize,

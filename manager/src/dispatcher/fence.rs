@@ -21,12 +21,11 @@ use skep_proto::model::{Moment, NodeId, NodeState, Task, TaskState, TaskStatus};
 use super::heartbeat::seconds;
 use crate::store::{ObservedStatus, State};
 
-/// If a written task status has not reached the cluster state after this time, the status is
-/// written again.
+/// Delay before a task status is proposed again if it has not yet appeared in the cluster state.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Timers for silent nodes. For each node, `heard` is the time of its last message, and `due` is
-/// the time of the next check of its tasks.
+/// Timers that expire when the tasks of an unreachable node have certainly stopped. For each node,
+/// `heard` is the time of its last message, and `due` is when to check its tasks next.
 #[derive(Clone, Debug, Default)]
 pub struct FenceTimers {
     heard: BTreeMap<NodeId, Moment>,
@@ -34,8 +33,8 @@ pub struct FenceTimers {
 }
 
 impl FenceTimers {
-    /// Starts the timers of a node that is down. `heard` must not be earlier than the last message
-    /// that a leader received from the node.
+    /// Starts the timers of a node that is down. `heard` must be at or after the time when any
+    /// leader last received a message from the node.
     pub fn start(&mut self, state: &State, node: NodeId, heard: Moment) {
         self.heard.insert(node, heard);
         let first = fenced_tasks(state, node).map(|(_, fence)| heard + fence).min();
@@ -45,15 +44,15 @@ impl FenceTimers {
         };
     }
 
-    /// Restarts the timers of a node. Call this function when the node's status "down" is
-    /// committed, because the node may have received more tasks before that commit.
+    /// Restarts a node's timers. Call this after the node's "down" status is committed, because
+    /// more tasks may have been assigned to the node before that commit.
     pub fn restart(&mut self, state: &State, node: NodeId) {
         if let Some(&heard) = self.heard.get(&node) {
             self.start(state, node, heard);
         }
     }
 
-    /// Stops the timers of a node that has returned or was removed.
+    /// Stops the timers of a node that has reconnected or was removed.
     pub fn stop(&mut self, node: NodeId) {
         self.heard.remove(&node);
         self.due.remove(&node);
@@ -100,8 +99,9 @@ fn has_left(state: &State, node: NodeId) -> bool {
     state.node(node).is_some_and(|node| node.has_left())
 }
 
-/// Returns the tasks that stop when this node loses contact, and the fence time of each task. If
-/// the node has left the swarm, returns all of its tasks with a fence time of zero.
+/// Returns the tasks that stop when this node loses contact. Each task comes with its fence time:
+/// the time without contact after which it has certainly stopped. If the node has left the swarm,
+/// returns all of its tasks with a fence time of zero.
 fn fenced_tasks(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, Duration)> {
     let left = has_left(state, node);
     state.tasks_on(node).filter(|task| task.holds_resources()).filter_map(move |task| {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn task_is_considered_stopped_after_its_fence_time() {
+    fn task_counts_as_stopped_after_the_fencing_timeout() {
         let (world, task) = world();
         let (mut fences, heard) = (FenceTimers::default(), world.now);
         fences.start(&world.state, node_id(1), heard);

@@ -15,28 +15,28 @@ use super::clock_lag::ClockLag;
 /// A node is marked down after this many heartbeat periods without a message. So two heartbeats may
 /// be lost or late.
 const GRACE_PERIODS: u32 = 3;
-/// The leader checks a silent node `period / EARLY_CHECK_DIVISOR` before the node's grace period
-/// ends. This leaves time to commit the new node state.
+/// The leader checks a silent node slightly before its grace period ends, to leave time for
+/// committing the new node state. The check is early by `period / EARLY_CHECK_DIVISOR`.
 const EARLY_CHECK_DIVISOR: u32 = 10;
 /// Maximum number of heartbeats per second from all nodes together. A heartbeat and its answer take
 /// about 130 microseconds on a busy machine, so this many heartbeats use an eighth of a CPU core.
 /// In a larger cluster, the heartbeat period becomes longer, and the load stays the same.
 const HEARTBEATS_PER_SECOND_MAX: usize = 1_000;
-/// Deadlines are rounded up to multiples of this time. So thousands of nodes wake the monitor loop
-/// at most twenty times a second.
+/// Deadlines are rounded up to a multiple of this interval. So the monitor loop wakes at most
+/// twenty times a second, even with thousands of nodes.
 const DEADLINE_STEP_MS: u64 = 50;
 /// Minimum time that agents get to find a new leader, even if the heartbeat period is very short.
 /// An agent notices a dead manager when a ping times out. The ping timeout and the election
 /// together fit into this time.
 const RETURN_TIME_MIN: Duration = Duration::from_millis(2_900);
-/// Time that a new leader needs for each agent that reconnects. In this time, the leader does one
-/// TLS handshake and sends one complete set of assignments.
+/// Time that a new leader needs per reconnecting agent: one TLS handshake, and sending one complete
+/// set of assignments.
 const RETURN_COST: Duration = Duration::from_millis(2);
 
-/// Returns the heartbeat period of all nodes, without jitter. The result is `wanted` if the leader
-/// can handle the heartbeats of all nodes at that rate. Otherwise, the result is the smallest
-/// multiple of `wanted` that is long enough. With multiples, the period rarely changes. This
-/// matters because each change must be sent to every node.
+/// Returns the heartbeat period for all nodes, without jitter. This is `wanted` if the leader can
+/// handle that heartbeat rate. Otherwise it is the smallest multiple of `wanted` that is long
+/// enough. Rounding to a multiple keeps changes rare, which matters because each change must be
+/// sent to every node.
 #[must_use]
 pub fn scaled_period(wanted: Duration, nodes: usize) -> Duration {
     let least = nodes.saturating_mul(1_000) / HEARTBEATS_PER_SECOND_MAX;
@@ -74,8 +74,8 @@ impl HeartbeatSettings {
         Self { period, previous_grace: None }
     }
 
-    /// Changes the heartbeat period. The nodes need some time to learn the new period. So a shorter
-    /// grace period takes effect only after one old grace period has passed.
+    /// Changes the heartbeat period. If the grace period gets shorter, the old grace period applies
+    /// one last time, because the nodes need time to learn the new heartbeat period.
     pub fn set_period(&mut self, period: Duration, now: Moment) {
         let grace = self.grace(now);
         if std::mem::replace(&mut self.period, period) != period {
@@ -97,10 +97,9 @@ impl HeartbeatSettings {
     }
 }
 
-/// Returns how much time the nodes get to connect to a new leader. The result is the grace period,
-/// plus the time that the new leader needs to accept all agents. Docker doubles the grace period
-/// instead. But in a small cluster, that only delays the replacement of tasks from the old leader's
-/// machine.
+/// Returns how long the nodes have to connect to a new leader: the grace period, plus the time that
+/// the leader needs to accept all agents. Docker doubles the grace period instead. In a small
+/// cluster, doubling would only delay replacing the tasks that ran on the old leader's machine.
 #[must_use]
 pub fn return_grace(period: Duration, nodes: usize) -> Duration {
     grace(period).max(RETURN_TIME_MIN) + RETURN_COST.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX))
@@ -142,9 +141,9 @@ impl Deadlines {
     }
 
     /// Checks the nodes whose deadline has passed. Returns the nodes that were silent for the whole
-    /// grace period, and stops watching them. The other nodes get a new deadline. If the leader
-    /// itself was delayed for too long, no node expires. `heard` returns the time of a node's last
-    /// message if the node has a session.
+    /// grace period, and stops watching them. The other nodes get a new deadline. No node expires
+    /// if the leader itself was delayed for too long. The callback `heard` returns the time of a
+    /// node's last message, or `None` if the node has no session.
     pub fn expire(&mut self, lag: ClockLag, grace: Duration, heard: impl Fn(NodeId) -> Option<Moment>) -> Vec<NodeId> {
         let now = lag.as_of;
         let mut silent = Vec::new();
@@ -190,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn every_message_restarts_the_grace_period_of_the_node() {
+    fn every_message_restarts_the_node_grace_period() {
         let mut deadlines = Deadlines::default();
         deadlines.set(NodeId::new(1), Moment(3_000));
         let now = ClockLag::none(Moment(3_000));

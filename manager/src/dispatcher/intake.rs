@@ -1,10 +1,10 @@
 //! Checks each message from an agent when it arrives, before its strings are stored in memory or in
 //! the Raft log.
 //!
-//! If an error message or a hostname is too long, its middle is removed. Other strings, such as a
-//! container id, would be useless if shortened. If such a string is too long, the item that
-//! contains it is refused, and the rest of the message is accepted. A long string never ends a
-//! session, because the agent would reconnect and send the same string.
+//! An error message or a hostname that is too long is shortened in the middle. Other strings, such
+//! as a container id, would be useless if shortened. If such a string is too long, only the item
+//! that contains it is refused. A long string never ends a session, because the agent would
+//! reconnect and send the same string.
 
 use std::fmt;
 
@@ -62,7 +62,7 @@ pub struct AgentHello {
     pub epoch: ClusterEpoch,
     /// HOST:PORT of the managers that the agent knows.
     pub managers: Vec<String>,
-    /// Whether the agent can measure its tasks for the autoscaler.
+    /// Whether the agent can measure the load of its tasks for the autoscaler.
     pub measures_usage: bool,
 }
 
@@ -140,7 +140,7 @@ pub fn read_description(said: pb::NodeDescription) -> (Box<NodeDescription>, Sho
     (Box::new(read), cut)
 }
 
-/// Reads the report on one task.
+/// Reads the status report for one task.
 ///
 /// # Errors
 /// If the report is malformed, or if a field is too long and cannot be shortened.

@@ -39,9 +39,8 @@
 //!   is no leader, they keep an agent's stream open for a few seconds and wait for the election.
 //! - **Crash and leader change.** The dispatcher stores nothing of its own. Agents find the new
 //!   leader, describe themselves and report every task again. The new leader keeps the stored node
-//!   states, so that these states do not change back and forth. All agents connect to the new
-//!   leader at once. So the leader waits long enough for thousands of TLS handshakes before it
-//!   marks a node as down.
+//!   states, so that they do not flap. All agents connect to the new leader at once. So the leader
+//!   waits long enough for thousands of TLS handshakes before it marks a node as down.
 //! - **Why there is no message for each change:** only the current state matters. After a wake-up,
 //!   a session compares its node's tasks with the assignments that were already sent. So startup,
 //!   normal operation and recovery use the same code. A wake-up says which tasks have changed

@@ -1,12 +1,12 @@
 //! Sends the network configuration to the nodes. Each node gets the part that it needs to forward
 //! traffic.
 //!
-//! A node gets only the overlay networks on which it has a live task or an attached container. The
-//! node also gets the list of the other nodes and the ingress ports, but only if it has such a
-//! network or if some service has an ingress port.
+//! A node gets only the overlay networks on which it has a live task or an attached container. If
+//! the node has such a network, or if any service has an ingress port, the node also gets the list
+//! of other nodes and the ingress ports.
 //!
-//! The journals in the store contain only the keys that have changed. The session sends the current
-//! values of these keys.
+//! The store's change journals record which keys have changed, but not their values. The session
+//! looks up the current values and sends them.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,8 @@ use skep_proto::pb::network_change::Change;
 
 use crate::store::{NetworkMember, SharedFact, State, is_ready};
 
-/// Size in bytes at which a page is full. Further changes go into the next page.
+/// Maximum size of one update message (a page), in bytes. Once a page reaches this size, further
+/// changes go into the next page.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// The network information that one session has sent to its node.
@@ -88,8 +89,8 @@ impl SentNetworks {
     }
 }
 
-/// Adds the changes of one network after the journal position `seen`. If these changes are not
-/// known, adds the whole network.
+/// Adds the changes to one network since the journal position `seen`. If the journal cannot provide
+/// these changes, adds the whole network.
 fn add_network(state: &State, id: ObjectId, seen: Option<u64>, changes: &mut Vec<Change>) {
     let describe = |member| match member {
         NetworkMember::Service(service) => Change::Service(network_service(state, id, service)),
@@ -204,7 +205,8 @@ fn hostname(state: &State, service: &Service, task: &Task, slot: &str) -> Option
     };
     let name: String =
         pieces(&service.revision_of(task)?.task.container.hostname).ok()?.into_iter().map(value).collect();
-    // In DNS, the name of the service must not resolve to a single task.
+    // Skip a hostname that equals the service name, because in DNS the service name must not
+    // resolve to a single task.
     (!name.eq_ignore_ascii_case(service.spec.name.as_str())).then_some(name)
 }
 

@@ -18,9 +18,9 @@ use super::settings::{SessionSettings, read_settings};
 use crate::group::Predecessor;
 use crate::store::{ChangedObjects, State};
 
-/// An agent that has sent a `Goodbye` message may be away as long as a silent node, but at least
-/// for this time. Then the node is marked down, and its tasks are replaced on other nodes. A restart
-/// for an upgrade takes less time.
+/// Minimum grace period after an agent's `Goodbye` message. The normal grace period applies if it
+/// is longer. Afterwards the node is marked down, and its tasks are replaced on other nodes. An
+/// agent restart during an upgrade takes less time than this.
 const GOODBYE_GRACE_MIN: Duration = Duration::from_secs(3);
 
 /// Status message of a node whose agent has stopped.
@@ -54,14 +54,14 @@ pub enum SessionEvent {
     Ended {
         /// The node.
         node: NodeId,
-        /// The way in which the session ended.
+        /// How the session ended.
         end: SessionEnd,
         /// Time of the node's last message.
         heard: Moment,
     },
 }
 
-/// The way in which a session ended.
+/// How a session ended.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SessionEnd {
     /// The connection broke, or the agent sent an invalid message.
@@ -83,7 +83,7 @@ pub enum MonitorEffect {
     EndSession(NodeId, pb::EndSession),
 }
 
-/// The states of all nodes during one term.
+/// Tracks the state of every node during one Raft term.
 #[derive(Debug)]
 pub struct NodeMonitor {
     settings: SessionSettings,
@@ -94,8 +94,8 @@ pub struct NodeMonitor {
     /// For each node without a session, the last node state that the monitor has written. This
     /// write may not be committed yet.
     written_states: BTreeMap<NodeId, NodeState>,
-    /// For each node without a session, the time of its last message. If that time is not known
-    /// exactly, the value is later, never earlier.
+    /// For each node without a session, the time of its last message. If the exact time is unknown,
+    /// the value is an upper bound.
     heard: BTreeMap<NodeId, Moment>,
     fence: FenceTimers,
 }
@@ -103,10 +103,10 @@ pub struct NodeMonitor {
 impl NodeMonitor {
     /// Creates the monitor at the start of a term. It watches every node that is not down.
     ///
-    /// The new leader does not know when each node last had contact with an earlier leader. So the
-    /// new leader measures the silence of each node from the start of the term. The exception is
-    /// the previous leader's node. This manager knows how long that node has already been silent,
-    /// and subtracts this time from the node's grace period.
+    /// The new leader does not know when each node last had contact with an earlier leader. So it
+    /// measures each node's silence from the start of the term. The exception is the previous
+    /// leader's node: this manager knows how long that node has already been silent, and shortens
+    /// its grace period by that time.
     #[must_use]
     pub fn new(state: &State, now: Moment, before: Option<Predecessor>) -> Self {
         let (settings, nodes) = read_settings(state);
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_waits_less_for_the_node_of_the_former_leader() {
+    fn previous_leader_node_gets_a_shorter_grace_period() {
         let (mut world, _) = two_nodes();
         world.edit_node(1, |node| node.manager = Some(ManagerStatus { raft_id: 7, address: "a:1".into() }));
         for (silent, left) in [(0, 2_910), (2_000, 910), (60_000, 500)] {
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_of_a_stopped_node_grows_with_the_heartbeat_period() {
+    fn stopped_node_grace_period_grows_with_the_heartbeat_period() {
         let (mut world, mut monitor) = two_nodes();
         monitor.heartbeat = HeartbeatSettings::new(SECOND * 10);
         let stopped = SessionEvent::Ended { node: node_id(2), end: SessionEnd::Goodbye, heard: world.now };
@@ -483,7 +483,7 @@ mod tests {
                 SessionEvent::Started { node, address, description: Box::default() },
             );
         }
-        // The deadlines of the nodes expire soon, because heartbeats do not move the deadlines.
+        // The node deadlines are about to expire, because heartbeats do not extend them.
         world.wait(Duration::from_millis(2_800));
         let heard = world.now;
         let lost = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Lost, heard };
@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_are_considered_stopped_after_their_fence_time() {
+    fn tasks_count_as_stopped_after_the_fencing_timeout() {
         let (mut world, mut monitor, fence) = nodes_with_fenced_tasks();
         let heard = world.now + SECOND;
         while world.state.nodes().any(|node| node.status.state != NodeState::Down) {
@@ -629,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_counts_the_fence_time_from_its_election() {
+    fn new_leader_starts_the_fencing_timeout_at_its_election() {
         let (mut world, _, fence) = nodes_with_fenced_tasks();
         world.set_node_state(1, NodeState::Down);
         world.wait(fence);

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::allowance::Allowance;
 
-/// Value of [`SessionHandle::last_heard_ms`] while the session has paused reading. The node is not
-/// considered silent during this pause.
+/// Special value of [`SessionHandle::last_heard_ms`] that means that the session has paused
+/// reading. The node does not count as silent during the pause.
 const NOT_READING: u64 = u64::MAX;
 
 /// The handle through which the leader's loops communicate with a session.
@@ -51,20 +51,19 @@ impl SessionHandle {
         self.last_heard_ms.store(now.0, Ordering::Relaxed);
     }
 
-    /// Adds `price` to the node's charged time. Returns how long the session must wait before it
-    /// reads from the node again.
+    /// Charges `price` against the node's rate limit. Returns how long the session must wait before
+    /// it reads from the node again.
     pub fn spend(&self, now: Moment, price: Duration) -> Duration {
         self.allowance.lock().spend(now, price)
     }
 
-    /// Records that the session does not read from its node. The node counts as alive until the
-    /// next call of [`SessionHandle::record_message`].
+    /// Records that the session has paused reading from its node. The node counts as alive until
+    /// the next call to [`SessionHandle::record_message`].
     pub fn pause_silence(&self) {
         self.last_heard_ms.store(NOT_READING, Ordering::Relaxed);
     }
 
-    /// Returns the time of the node's last message. Returns `now` while the session does not read
-    /// from the node.
+    /// Returns the time of the node's last message, or `now` while the session has paused reading.
     #[must_use]
     pub fn last_heard(&self, now: Moment) -> Moment {
         match self.last_heard_ms.load(Ordering::Relaxed) {
@@ -121,14 +120,14 @@ pub struct Registry(Arc<Mutex<Sessions>>);
 #[derive(Debug, Default)]
 struct Sessions {
     open: BTreeMap<NodeId, Arc<SessionHandle>>,
-    /// The rate limits of nodes that have no session. An entry can be removed when its charged time
-    /// has decreased to zero.
+    /// The rate limit state of nodes that have no session. An entry can be removed once the node's
+    /// debt is zero (see [`Allowance`]).
     debts: BTreeMap<NodeId, Allowance>,
 }
 
 impl Registry {
-    /// Registers the session of a node, and ends the node's previous session, if any. The new
-    /// session inherits the node's rate limit, including the charged time.
+    /// Registers a node's session, and ends its previous session, if any. The rate limit state
+    /// carries over to the new session.
     pub fn register(&self, node: NodeId, handle: Arc<SessionHandle>) {
         let mut sessions = self.0.lock();
         let owed = sessions.debts.remove(&node);
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn node_stays_alive_while_the_leader_does_not_read_its_messages() {
+    fn node_counts_as_alive_while_the_leader_pauses_reading() {
         let handle = SessionHandle::new(SessionId::new(1), Moment(1));
         handle.pause_silence();
         assert_eq!(handle.last_heard(Moment(99)), Moment(99));

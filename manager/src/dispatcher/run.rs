@@ -28,16 +28,16 @@ const EVENTS_MAX: usize = 1_024;
 /// Maximum number of heartbeats that wait for a confirmation. Further heartbeats are not confirmed.
 /// Their agents ask again with the next heartbeat.
 const CONFIRMATIONS_MAX: usize = 4_096;
-/// Pause after a failed proposal. During the pause, the Raft log can recover, or this manager can
-/// learn of a new leader.
+/// Delay before a failed proposal is retried. It gives the Raft log time to recover, and this
+/// manager time to learn of a new leader.
 const RETRY: Duration = Duration::from_millis(100);
-/// Number of times that the monitor yields to Tokio so that all waiting messages are read. At each
-/// yield, Tokio runs all async tasks that are ready. These tasks read from up to a thousand
-/// sockets, and pass the messages on to the next async task. So eight yields are enough for 5,000
-/// nodes. On an idle manager, they take microseconds.
+/// Number of times that the monitor yields to Tokio so that all waiting messages are read. In each
+/// round, Tokio runs all ready async tasks, which read from up to a thousand sockets and pass the
+/// messages on. So eight rounds are enough for 5,000 nodes. On an idle manager, the rounds take
+/// only microseconds.
 const READ_ROUNDS: usize = 8;
-/// Maximum time that the monitor loop sleeps. The value does not matter, because every deadline
-/// wakes the loop.
+/// Maximum time that the monitor loop sleeps. The exact value does not matter, because every
+/// deadline wakes the loop anyway.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
 
 impl Dispatcher {
@@ -97,7 +97,7 @@ impl Dispatcher {
     }
 
     /// Proposes the batch, and tells the sessions which reports are committed. Writes that can be
-    /// proposed again stay in the batch.
+    /// retried stay in the batch.
     async fn commit(&self, batch: &mut Batch) -> Result<(), ProposeError> {
         let result = self.store.propose_all(batch.transactions(sys::now())).await.map(|_| ());
         match batch.proposed(result.as_ref().err()) {

@@ -37,9 +37,9 @@ use open_session::OpenSession;
 /// Maximum number of messages in the send queue of one connection. Further messages wait in the
 /// session. The session computes no new messages until all waiting messages are sent.
 const OUT_MAX: usize = 4;
-/// Maximum time that a stream waits for a new leader. This time is longer than an election, and
-/// shorter than an agent's timeout for the `Welcome` message. So agents need not reconnect
-/// repeatedly during an election.
+/// Maximum time that a stream waits for a new leader, so that agents do not keep reconnecting
+/// during an election. It is longer than an election, and shorter than the agent's timeout for the
+/// `Welcome` message.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The sending side of a stream to an agent.
@@ -59,7 +59,7 @@ pub struct Dispatcher {
     pub(super) before: Option<Predecessor>,
 }
 
-/// The channels from the sessions to the leader's loops of one term.
+/// The channels through which sessions reach the leader's loops during one Raft term.
 #[derive(Clone, Debug)]
 pub(super) struct TermChannels {
     pub(super) writes: mpsc::Sender<PendingWrite>,
@@ -80,7 +80,7 @@ impl Dispatcher {
         Self { store, registry, clock: Clock::start(), channels, own, leader, before: None }
     }
 
-    /// Returns a copy of this service for the leader's loops of one term.
+    /// Returns a copy of this service for the leader's loops to use during one Raft term.
     #[must_use]
     pub fn in_term(&self, won: Leadership) -> Self {
         Self { store: self.store.in_term(won.term), before: won.before, ..self.clone() }
@@ -93,10 +93,10 @@ impl Dispatcher {
     /// Confirms that this manager is still the leader, and then decides whether to serve the
     /// stream.
     ///
-    /// Admits a caller after the other managers have confirmed that this manager is still the
-    /// leader. A replaced leader must not open a session, because its state is stale. It could make
-    /// a node run an ended task again, or tell a new node that the node was removed. Concurrent
-    /// streams share one confirmation.
+    /// Admits a caller after a quorum has confirmed that this manager is still the leader. A former
+    /// leader must not open a session, because its state is stale. It could restart a task that has
+    /// ended, or wrongly tell a new node that it was removed. Concurrent streams share one
+    /// confirmation.
     async fn admit_as_leader(&self, caller: Caller) -> Result<StreamAdmission, DispatchError> {
         match self.store.barrier().await {
             Ok(()) => self.admit(caller, true),
@@ -109,8 +109,8 @@ impl Dispatcher {
         redirect(&self.store.read(), self.own, *self.leader.borrow())
     }
 
-    /// Returns the channels of this term. Waits while no leader is known. Returns `None` if another
-    /// manager leads, or if no leader is elected in time.
+    /// Returns the channels for the current term. Waits while no leader is known. Returns `None` if
+    /// another manager is the leader, or if no leader is elected in time.
     async fn channels(&self) -> Option<TermChannels> {
         let (mut channels, mut leader) = (self.channels.subscribe(), self.leader.clone());
         let decided = async {
@@ -170,7 +170,7 @@ fn send_end(out: &Outgoing, end_session: pb::EndSession) {
     out.try_send(Ok(say(ToAgent::EndSession(end_session)))).expect("the channel is new and has room");
 }
 
-/// The stream of an agent, from its opening to its end.
+/// The gRPC stream between one agent and this manager.
 struct AgentStream {
     dispatcher: Dispatcher,
     channels: TermChannels,
@@ -186,8 +186,9 @@ impl AgentStream {
         let (clock, registry) = (&self.dispatcher.clock, &self.dispatcher.registry);
         let session = SessionId::new(sys::random_bits());
         let handle = Arc::new(SessionHandle::new(session, clock.now()));
-        // Register the session before the `Hello` message is read. If a node opens many streams,
-        // the manager then reads only the newest stream, and the older streams take no memory.
+        // Register the session before reading the `Hello` message, because registering ends the
+        // node's older sessions. So a node that opens many streams uses memory only for the newest
+        // one.
         registry.register(self.node, Arc::clone(&handle));
         let end = self.serve(&handle, inbound, out).await;
         tracing::debug!(node.id = %self.node, %session, ?end, "session ended");
@@ -266,16 +267,15 @@ fn close(out: &Outgoing, end_session: pb::EndSession) -> SessionEnd {
     SessionEnd::Closed(end_session)
 }
 
-/// If the message says that the node was removed, adds a proof of the removal. Agents ignore such a
-/// message without a proof, because a removed manager still has its certificate and could send the
-/// message too.
+/// Adds a proof of removal to a message that tells a node that it was removed. Agents require the
+/// proof, because a removed manager still has its certificate and could forge the message.
 fn with_removal_proof(store: &Store, node: NodeId, end_session: pb::EndSession) -> pb::EndSession {
     let proof = if end_session.removed { proof(store, Claim::Removed(node)) } else { String::new() };
     pb::EndSession { proof, ..end_session }
 }
 
-/// If the agent knows only earlier epochs, adds a proof of the current epoch to the `Welcome`
-/// message.
+/// Adds a proof of the current cluster epoch to the `Welcome` message, if the agent's epoch is
+/// older.
 fn with_epoch_proof(store: &Store, mut message: pb::ManagerMessage, known: ClusterEpoch) -> pb::ManagerMessage {
     if let Some(ToAgent::Welcome(welcome)) = &mut message.message
         && known < ClusterEpoch(welcome.epoch)

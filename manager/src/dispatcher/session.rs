@@ -23,7 +23,7 @@ pub struct NodeSession {
     networks: SentNetworks,
     /// The root certificates that the agent must trust.
     trust: TrustedRoots,
-    /// The agent's credentials, as the agent has reported them.
+    /// The credentials that the agent has reported.
     credentials: Option<NodeCredentials>,
     /// Whether the agent must renew its certificate now.
     is_to_renew: bool,
@@ -31,8 +31,8 @@ pub struct NodeSession {
     /// the digest of the new root certificates, and whether the agent must renew its certificate.
     /// The digest is empty if the agent already trusted these roots.
     sent_policy: Option<(NodeRole, Vec<u8>, bool)>,
-    /// The reason why items of a report were refused. It is sent to the agent with the next
-    /// acknowledgement.
+    /// Why some items in a report were refused. The next acknowledgement carries this text to the
+    /// agent.
     refused: String,
     /// Sequence number of the newest report.
     newest_seq: u64,
@@ -136,8 +136,7 @@ impl NodeSession {
         self.update(state, &ChangedTasks::Unknown)
     }
 
-    /// Does the same as [`Self::refresh`]. But if `news` contains a list of changed tasks, only
-    /// these tasks are checked.
+    /// Like [`Self::refresh`], but if `news` lists the changed tasks, checks only those tasks.
     pub fn update(&mut self, state: &State, news: &ChangedTasks) -> Vec<pb::ManagerMessage> {
         let certificate_policy = self.certificate_policy(state).map(ToAgent::CertificatePolicy);
         let pages = self.sent.update(self.node, state, news);
@@ -187,10 +186,10 @@ impl NodeSession {
         }
     }
 
-    /// Returns the messages that confirm heartbeat `seq`. First come all changes that the node has
-    /// not received yet. The last message says that this manager was still the leader after it
-    /// received the heartbeat. Returns nothing if the node is not ready, because the node's tasks
-    /// may already have replacements.
+    /// Returns the messages that confirm heartbeat `seq`: first all changes that the node has not
+    /// received yet, then the confirmation itself. It says that this manager was still the leader
+    /// after it received the heartbeat. Returns nothing if the node is not ready, because the
+    /// node's tasks may already have replacements.
     pub fn confirm_leadership(&mut self, seq: u64, state: &State) -> Vec<pb::ManagerMessage> {
         if state.node(self.node).is_none_or(|node| node.status.state != NodeState::Ready) {
             return Vec::new();

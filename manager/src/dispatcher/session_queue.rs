@@ -1,9 +1,9 @@
 //! Keeps the messages of one open session in the right order.
 //!
-//! [`NodeSession`] decides what to send. [`SessionQueue`] decides when. The queue computes nothing new
-//! while a message still waits to be sent, so a slow agent gets fewer and larger messages. While a
-//! report waits because the Raft log is busy, the queue reads no further message from the agent. So
-//! a slow Raft log makes the agents wait, and their reports do not fill the memory.
+//! [`NodeSession`] decides what to send. [`SessionQueue`] decides when. The queue computes new
+//! messages only after all earlier ones are sent, so a slow agent gets fewer and larger messages.
+//! While a report waits for a busy Raft log, the queue stops reading from the agent (backpressure).
+//! This keeps the agents' reports from filling the memory.
 
 use std::collections::VecDeque;
 
@@ -34,9 +34,8 @@ pub enum SessionAction {
     ConfirmLeadership(u64),
     /// Record the new description of the node.
     DescriptionChanged(Box<NodeDescription>),
-    /// A report is waiting for space in the queue of writes to the Raft log. Until
-    /// [`SessionQueue::take_report`] is called, the node must not be marked down because of its
-    /// silence.
+    /// A report is waiting because the Raft write queue is full, so the session has paused reading.
+    /// The node must not be marked down until [`SessionQueue::take_report`] is called.
     ReportWaits,
     /// Part of the message was refused or shortened, and the rest was accepted. The value is the
     /// reason.
@@ -56,7 +55,7 @@ pub fn with_timestamps(mut message: pb::ManagerMessage, hello_at: Moment, now: M
     message
 }
 
-/// An open session.
+/// The message queue of an open session.
 #[derive(Debug)]
 pub struct SessionQueue {
     machine: NodeSession,
@@ -64,9 +63,9 @@ pub struct SessionQueue {
     session: SessionId,
     /// Messages that wait to be sent. New messages are computed only when this queue is empty.
     outgoing: VecDeque<pb::ManagerMessage>,
-    /// A report that is waiting for space in the queue of writes to the Raft log.
+    /// A report that is waiting for space in the Raft write queue.
     report: Option<PendingWrite>,
-    /// The settings that the agent knows.
+    /// The settings that were last sent to the agent.
     sent_settings: SessionSettings,
     /// The last autoscaler round in which the agent was asked to measure its tasks. `None` if the
     /// agent cannot measure tasks.
@@ -109,8 +108,8 @@ impl SessionQueue {
         self.outgoing.pop_front()
     }
 
-    /// Returns the waiting report. The caller must already have reserved space for the report in
-    /// the queue of writes.
+    /// Returns the waiting report. The caller must first reserve space for it in the Raft write
+    /// queue.
     pub fn take_report(&mut self) -> Option<PendingWrite> {
         self.report.take()
     }
@@ -126,7 +125,7 @@ impl SessionQueue {
         self.machine.set_renewal(renew);
     }
 
-    /// Records that the agent can measure its tasks.
+    /// Records that the agent can measure the load of its tasks.
     pub fn enable_usage(&mut self) {
         self.usage_round = Some(0);
     }
@@ -162,8 +161,9 @@ impl SessionQueue {
         self.outgoing.extend(self.machine.confirm_leadership(seq, state));
     }
 
-    /// Acknowledges a heartbeat, unless another message is already queued. Any message shows the
-    /// agent that this manager is alive. So the queue stays short even if the agent reads slowly.
+    /// Acknowledges a heartbeat, unless another message is already queued. Any message tells the
+    /// agent that this manager is alive. Skipping the acknowledgement keeps the queue short if the
+    /// agent reads slowly.
     pub fn acknowledge_heartbeat(&mut self) {
         if self.is_idle() {
             self.outgoing.push_back(say(ToAgent::HeartbeatAck(pb::HeartbeatAck {})));

@@ -19,7 +19,7 @@ use crate::limits::REQUEST_BYTES_MAX;
 #[derive(Debug)]
 pub struct ReplayBody(Arc<Mutex<BufferedBody>>);
 
-/// The request body for one attempt to forward the call. The body ends with an error if a later
+/// The request body for one attempt to forward the call. It fails with an error as soon as a newer
 /// attempt starts.
 #[derive(Debug)]
 pub struct AttemptBody {
@@ -44,7 +44,7 @@ enum BodyPart {
     Trailers(HeaderMap),
 }
 
-/// The error that ends the body of an attempt when a later attempt starts.
+/// The error that an attempt's body returns after a newer attempt has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("send the request: a later attempt has replaced this one")]
 pub struct Superseded;
@@ -69,9 +69,8 @@ impl ReplayBody {
         (first || kept.is_stored).then(|| AttemptBody { kept: Arc::clone(&self.0), number, next: 0 })
     }
 
-    /// Returns the whole body for this manager's own services. After that, no further attempt to
-    /// forward the call is possible. If there was no attempt before, the result is the original
-    /// body.
+    /// Returns the whole body, so that this manager can serve the call itself. The call can then no
+    /// longer be forwarded. If it was never forwarded, the result is the original body.
     #[must_use]
     pub fn into_body(self) -> Option<Body> {
         let shared = match Arc::try_unwrap(self.0) {
@@ -84,8 +83,8 @@ impl ReplayBody {
         Some(Body::new(attempt))
     }
 
-    /// Stops buffering the body. The caller does this when the answer has begun, because there will
-    /// be no further attempt.
+    /// Stops buffering the body. Call this once the response has started, because the request will
+    /// not be retried after that.
     pub fn stop_storing(&self) {
         self.0.lock().is_stored = false;
     }
@@ -158,9 +157,8 @@ fn frame(part: BodyPart) -> Frame<Bytes> {
     }
 }
 
-/// Relays the leader's answer to the caller. If the connection breaks, the error is sent in the
-/// trailers, where gRPC clients expect it. The value `held` is kept alive until the answer has
-/// ended.
+/// Relays the leader's response to the caller. If the connection breaks, the error is sent in the
+/// trailers, where gRPC clients expect it. Keeps `held` alive until the response has ended.
 #[derive(Debug)]
 pub struct ResponseRelay<T> {
     leader: String,
@@ -169,7 +167,7 @@ pub struct ResponseRelay<T> {
 }
 
 impl<T> ResponseRelay<T> {
-    /// Creates the body from the leader's answer.
+    /// Wraps the body of the leader's response.
     #[must_use]
     pub fn new(leader: String, incoming: Incoming, held: T) -> Self {
         Self { leader, incoming: Some(incoming), _held: held }
@@ -200,8 +198,8 @@ impl<T: Unpin> HttpBody for ResponseRelay<T> {
     }
 }
 
-/// An answer from this manager's own services. The answer ends with an error if this manager loses
-/// leadership before the answer is complete.
+/// A response body from this manager's own services. It ends with an error if this manager loses
+/// leadership before the response is complete.
 pub struct WhileLeading<F> {
     inner: Option<Body>,
     lost: Pin<Box<F>>,
@@ -227,8 +225,8 @@ impl<F: Future<Output = ()>> HttpBody for WhileLeading<F> {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Some(inner) = self.inner.as_mut() else { return Poll::Ready(None) };
-        // Send all available data before the error, so that the caller still gets the reply to a
-        // successful change.
+        // Send all available data before the error, so that the caller still gets the reply if its
+        // change succeeded.
         if let Poll::Ready(frame) = Pin::new(inner).poll_frame(cx) {
             return Poll::Ready(frame);
         }
@@ -246,7 +244,7 @@ impl<F: Future<Output = ()>> HttpBody for WhileLeading<F> {
     }
 }
 
-/// Returns trailers that contain the error that ended the answer.
+/// Returns the gRPC trailers that end a response with `error`.
 fn error_trailers(error: ForwardError) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
     Status::from(error).add_header(&mut trailers).expect("a status is always text");

@@ -19,19 +19,19 @@ use super::policy::LeaderTarget;
 use crate::limits::{FORWARD_CONNECTIONS_MAX, FORWARDED_CALLS_MAX};
 use crate::net::{DialError, Dialer};
 
-/// If a caller does not read its answer, this manager buffers at most this many bytes of the
-/// answer.
+/// Flow control window of one call. If a caller does not read its response, this manager buffers at
+/// most this many bytes of it.
 const CALL_WINDOW: u32 = 128 << 10;
-/// Flow control window of a connection. It is as large as the windows of all calls together, so a
-/// caller that does not read its answer cannot block other calls.
+/// Flow control window of a connection. It is the sum of all call windows, so a caller that does
+/// not read its response cannot block other calls.
 const CONNECTION_WINDOW: u32 = 512 * CALL_WINDOW;
 /// If the leader sends nothing for this long during a call, this manager sends a ping to the
 /// leader.
 const PING_AFTER: Duration = Duration::from_millis(1_500);
-/// If the leader does not answer a ping within this time, the connection and its calls are lost.
+/// Ping timeout. If the leader does not reply in time, the connection and its calls fail.
 const PING_TIME_MAX: Duration = Duration::from_millis(1_500);
-/// Maximum time for which unfinished calls may continue when this manager stops. The calls on the
-/// manager's port have the same limit.
+/// How long unfinished calls may continue when this manager stops. The same limit applies to
+/// incoming calls on the manager's port.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The connections to the current leader.
@@ -58,15 +58,15 @@ struct Pool {
 #[derive(Clone, Debug)]
 pub struct LeaderConnection {
     sender: SendRequest<AttemptBody>,
-    /// Each call on this connection holds a reference to this value, and the pool holds one more.
-    /// So the number of references shows how many calls use the connection.
+    /// Its reference count tracks how many calls use the connection: each call holds one reference,
+    /// and the pool holds one more.
     load: Arc<()>,
 }
 
 /// The result of sending a request.
 #[derive(Debug)]
 pub enum SendOutcome {
-    /// The answer has begun.
+    /// The response has started to arrive.
     Answered(Response<Incoming>),
     /// The request was certainly not sent.
     NotSent,
@@ -86,9 +86,8 @@ impl LeaderConnections {
         self.stale.store(true, Ordering::Relaxed);
     }
 
-    /// Returns a connection that can take another call. If a connection is currently being opened,
-    /// waits for that connection instead of opening a second one. If the opening fails, returns its
-    /// error.
+    /// Returns a connection that can take another call. If a connection is already being opened,
+    /// waits for it instead of opening a second one. Returns an error if that connection fails.
     ///
     /// # Errors
     /// If the leader cannot be reached, or if all connections are full.
@@ -156,8 +155,7 @@ impl Pool {
 }
 
 impl LeaderConnection {
-    /// Sends one request and waits until its answer begins. If the caller drops the future, the
-    /// call ends.
+    /// Sends one request and waits for the response headers. Dropping the future cancels the call.
     pub async fn send(&mut self, request: Request<AttemptBody>) -> SendOutcome {
         match self.sender.try_send_request(request).await {
             Ok(response) => SendOutcome::Answered(response),

@@ -36,11 +36,11 @@ pub enum ForwardError {
         /// Hostname and address of the called manager.
         asked: String,
     },
-    /// This manager considers itself the leader, but the other managers have not confirmed this.
+    /// This manager considers itself the leader, but no quorum has confirmed this.
     #[error("confirm that this manager still leads the swarm")]
     LeadershipUnconfirmed(#[source] ProposeError),
-    /// The connection to the leader was lost during a change. Only the caller knows whether the
-    /// call may be repeated.
+    /// The connection to the leader was lost during a write call. Only the caller knows whether a
+    /// retry is safe.
     #[error(
         "get the answer of the leader ({leader}): contact with it was lost, and the change may or may not have \
          been made; check the result before you try again"
@@ -55,7 +55,7 @@ pub enum ForwardError {
         /// Hostname and address of the leader.
         leader: String,
     },
-    /// The leader changed while the answer was streamed.
+    /// The leader changed while the response was being streamed.
     #[error("complete the answer: the leader of the swarm has changed; try again")]
     LeaderChanged,
     /// Too many forwarded calls are in progress.
@@ -65,7 +65,7 @@ pub enum ForwardError {
         max: usize,
     },
     /// Another manager forwarded the call to this manager, but this manager is not the leader. A
-    /// header in the answer informs the forwarding manager.
+    /// response header tells the forwarding manager so.
     #[error("answer the call: this manager does not lead the swarm")]
     NotLeading {
         /// Raft id of the leader, or 0 if it is unknown.
@@ -81,13 +81,13 @@ pub enum ForwardError {
         /// The manager that forwarded the call.
         by: NodeId,
     },
-    /// A request about certificates or membership is larger than any valid one.
+    /// A certificate or membership request exceeds the maximum size of a valid request.
     #[error("read the request: it has more than {max} bytes")]
     TooLarge {
         /// Maximum size in bytes.
         max: usize,
     },
-    /// A request did not arrive completely in time.
+    /// The request body did not arrive completely before the timeout.
     #[error("read the request: it did not arrive completely within {limit:?}")]
     Unfinished {
         /// The time limit.

@@ -11,10 +11,10 @@ use super::error::ForwardError;
 use crate::caller::{Caller, CallerError, CertifiedNode, ForwardedBy, PeerAddress};
 use crate::store::State;
 
-/// Header that contains the original caller of a forwarded request. Only managers may set it.
+/// Header that identifies the original caller of a forwarded request. Only managers may set it.
 pub const CALLER: HeaderName = HeaderName::from_static("skep-caller");
-/// Response header that says that the manager is not the leader and has not executed the call. The
-/// value is the Raft id of the leader, or 0 if the leader is unknown.
+/// Response header from a manager that is not the leader and has not executed the call. The value
+/// is the leader's Raft id, or 0 if the leader is unknown.
 pub const NOT_LEADING: HeaderName = HeaderName::from_static("skep-not-leading");
 
 /// Value of the caller header for a caller without a certificate.
@@ -71,7 +71,7 @@ impl RequestOrigin {
         self.via.map_or(Ok(()), |via| Caller::Node(via).require_manager(state))
     }
 
-    /// Returns the caller header for the leader.
+    /// Returns the header value that tells the leader who the original caller is.
     ///
     /// # Panics
     /// This cannot happen, because ids, roles and addresses are plain ASCII.
@@ -87,7 +87,7 @@ impl RequestOrigin {
         HeaderValue::try_from(format!("{place} {who}")).expect("ids, roles and addresses are plain ASCII")
     }
 
-    /// Stores the caller in the extensions of the request, where the gRPC services read it.
+    /// Stores the caller in the request extensions, where the gRPC services read it.
     pub fn write_to(&self, extensions: &mut http::Extensions) {
         extensions.insert(self.caller);
         extensions.remove::<PeerAddress>();
@@ -135,8 +135,8 @@ pub(super) fn refusal(error: ForwardError) -> Response<Body> {
     response
 }
 
-/// Reads the [`NOT_LEADING`] header of an answer. Returns the Raft id of the leader, or 0 if the
-/// leader is unknown. Returns `None` if the answer has no such header.
+/// Reads the [`NOT_LEADING`] response header. Returns the leader's Raft id, or 0 if the leader is
+/// unknown. Returns `None` if the header is missing.
 #[must_use]
 pub fn declined(headers: &HeaderMap) -> Option<u64> {
     let value = headers.get(&NOT_LEADING)?;
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn unreadable_caller_header_is_refused() {
+    fn malformed_caller_header_is_refused() {
         for text in ["", "-", "local", "- root", "x local", "- 1 swarm-manager", "- x swarm-worker y", "- local x"] {
             let written = HeaderValue::from_str(text).unwrap();
             let refused = read_origin(node(NodeRole::Manager), Some(written));

@@ -6,28 +6,28 @@
 //!   call, not the messages. So no RPC needs its own code here.
 //! - **Input and output.** The component receives requests, and looks up the current leader and its
 //!   address. If this manager is the leader, its own services answer. Otherwise the component
-//!   returns the answer of the leader. Headers, body and trailers are streamed in both directions.
-//!   If the caller disconnects, the call to the leader ends too.
+//!   returns the leader's response. Headers, body and trailers are streamed in both directions. If
+//!   the caller disconnects, the call to the leader ends too.
 //! - **The caller's identity** is sent to the leader in a header ([`headers`]). Each manager
 //!   removes this header from the calls that it receives. The value is trusted only if the sender
 //!   is a manager of this cluster, according to both its certificate and the cluster state. The
 //!   call then has the rights of the original caller.
 //! - **Forwarded once.** A forwarded call is never forwarded again. If a follower gets a forwarded
-//!   call, it declines the call with a header in its answer. The manager that forwarded the call
-//!   then waits for the next leader.
+//!   call, it declines the call with a response header. The manager that forwarded the call then
+//!   waits for the next leader.
 //! - **Executed at most once.** A call is retried only if it was certainly not executed: it was not
 //!   sent, or the called manager declined it. A read-only call ([`policy`]) may be retried until
-//!   its answer has begun. If the answer to any other call is lost, the error says that the change
-//!   may or may not have been made. Only the caller knows whether a retry is safe.
-//! - **No stale answers.** Before this manager answers a user's call, it confirms that it is still
-//!   the leader ([`crate::store::Store::barrier`]). So the answer contains everything that any
-//!   manager has acknowledged before. Also, a caller that was just demoted from manager to worker
-//!   no longer has the rights of a manager. If this manager is no longer the leader, it forwards
-//!   the call without executing it.
+//!   its response has started. If the response to any other call is lost, the error says that the
+//!   change may or may not have been made. Only the caller knows whether a retry is safe.
+//! - **No stale reads.** Before this manager answers a user's call, it confirms that it is still
+//!   the leader ([`crate::store::Store::barrier`]). So the response reflects every change that any
+//!   manager has acknowledged. Also, a caller that was just demoted to worker no longer has a
+//!   manager's rights. If this manager is no longer the leader, it forwards the call without
+//!   executing it.
 //! - **No leader.** A call waits as long as an election takes. Then the call fails, and the error
 //!   says which managers are missing and what to do. A newly elected leader counts as leader only
 //!   after it has applied its first log entry.
-//! - **Leader change.** When this manager loses leadership, its open answer streams end with an
+//! - **Leader change.** When this manager loses leadership, its open response streams end with an
 //!   error. The data for these streams (log lines, and the reasons why tasks wait) now goes to the
 //!   next leader.
 //! - **Why do clients not find the leader themselves?** They use the socket of one machine and have
@@ -35,8 +35,8 @@
 //!   same code, and it could be forgotten in a new RPC.
 //!
 //! Files: [`policy`] (which calls are forwarded), [`headers`] (the headers between managers),
-//! [`quorum`] (the error text without a leader), [`body`] (bodies that can be sent again, and
-//! answers that can end early), [`client`] (connections to the leader), [`service::limiter`] (how
+//! [`quorum`] (the error text when there is no leader), [`body`] (requests that can be resent, and
+//! responses that can end early), [`client`] (connections to the leader), [`service::limiter`] (how
 //! many requests are read at the same time), [`service`] (the forwarding itself).
 
 pub mod body;

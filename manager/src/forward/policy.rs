@@ -7,9 +7,9 @@ use skep_proto::pb::{authority_server, ca_server, control_server, membership_ser
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::store::State;
 
-/// Calls that every manager answers itself, although the other calls of their gRPC services need
-/// the leader. A joining node may ask any manager for the root certificate, because all managers
-/// know this certificate. A probe asks about the called manager itself.
+/// Calls that any manager answers itself, although the rest of their gRPC service needs the leader.
+/// A joining node may ask any manager for the root certificate, because all managers know it. A
+/// probe checks the manager that receives it.
 const ANSWERED_BY_ALL: [(&str, &str); 2] =
     [(ca_server::SERVICE_NAME, "GetRoot"), (membership_server::SERVICE_NAME, "Probe")];
 
@@ -53,26 +53,26 @@ pub fn needs_leader(path: &str) -> bool {
     leaders.contains(&service) && !ANSWERED_BY_ALL.contains(&(service, method))
 }
 
-/// Returns whether the call changes nothing. Such a call may always be repeated. The method name
-/// shows whether a call changes something.
+/// Returns whether the call is read-only, based on its method name. A read-only call is always safe
+/// to retry.
 #[must_use]
 pub fn is_read_only(path: &str) -> bool {
     let (_, method) = parts(path);
     ["Get", "List", "Watch"].iter().any(|word| method.starts_with(word)) || method.ends_with("Logs")
 }
 
-/// Returns whether a manager answers the call from its own state while there is no leader. Only the
-/// request for the unlock key allows such a stale read. Users need this key most when so many
-/// managers are locked that no leader can be elected. The key has an id, so the caller can check
-/// that it got the right key.
+/// Returns whether a manager may answer the call from its own, possibly stale state while there is
+/// no leader. This is true only for reading the unlock key. Users need that key most when so many
+/// managers are locked that there is no quorum. The key has an id, so the caller can check that it
+/// got the right key.
 #[must_use]
 pub fn allows_stale_read(path: &str) -> bool {
     parts(path) == (control_server::SERVICE_NAME, "GetUnlockKey")
 }
 
 /// Returns whether this manager must confirm that it is still the leader before it answers the
-/// call. A read must contain all acknowledged changes. A change must be checked against the current
-/// rights of the caller.
+/// call. The confirmation ensures that a read sees all acknowledged changes, and that a write is
+/// checked against the caller's current rights.
 #[must_use]
 pub fn needs_linearizable_read(path: &str) -> bool {
     [control_server::SERVICE_NAME, tunnels_server::SERVICE_NAME].contains(&parts(path).0) || is_read_only(path)

@@ -61,13 +61,13 @@ impl QuorumStatus {
         Self { trust_mismatch, silent, behind, ..self }
     }
 
-    /// Returns whether too few managers answer to elect a leader.
+    /// Returns whether the quorum is lost: too few managers are reachable to elect a leader.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.managers > 0 && self.reachable < self.quorum()
     }
 
-    /// Returns how many managers an election needs.
+    /// Returns the quorum size: the number of managers needed to elect a leader.
     fn quorum(&self) -> usize {
         self.managers / 2 + 1
     }
@@ -85,8 +85,8 @@ fn name(node: &Node) -> String {
 }
 
 impl QuorumStatus {
-    /// Returns an explanation for users who ask for the status of this manager. It says what is
-    /// missing, what still works, and what to do.
+    /// Returns the explanation that users see in this manager's status: what is missing, what still
+    /// works, and what to do.
     #[must_use]
     pub fn explain(&self) -> String {
         let quorum = self.quorum();
@@ -137,12 +137,11 @@ impl QuorumStatus {
     }
 }
 
-/// The message that users get during an election, and shortly after the start of a manager.
+/// Error message during an election, and shortly after a manager has started.
 const NOT_YET: &str =
     "this manager knows no leader at present: the managers are electing one, or this manager has not reached them yet";
 
-/// The message that users get from a manager that was disconnected while the root certificate was
-/// replaced.
+/// Error message from a manager that missed a root certificate rotation while it was disconnected.
 pub const LEFT_BEHIND: &str = "the other managers answer but reject this manager's certificate: it was left behind when the \
                                swarm's root certificate was replaced; its tasks run on; to bring it back, leave with `skep swarm leave \
                                --force` here and join again with a new token";
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn error_about_a_lost_quorum_suggests_solutions() {
+    fn lost_quorum_error_suggests_solutions() {
         let text = status_text(&[1, 2, 3], &[1]);
         for words in ["2 of its 3 managers do not answer", "m2 at 10.0.0.2:2377, m3 at 10.0.0.3:2377", "2 are needed"] {
             assert!(text.contains(words), "{text}");
@@ -260,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn error_message_contains_at_most_five_missing_managers() {
+    fn error_message_lists_at_most_five_missing_managers() {
         let text = status_text(&[1, 2, 3, 4, 5, 6, 7, 8, 9], &[1]);
         assert!(text.contains("8 of its 9") && text.contains(", ...)"), "{text}");
     }

@@ -41,8 +41,8 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Delay before another attempt if the leader did not answer, or if the state does not contain the
 /// leader yet.
 const RECHECK_DELAY: Duration = Duration::from_millis(100);
-/// After an election, this manager still waits this long for answers from the former leader. A
-/// former leader that is alive learns of the election at the same time, and then ends its calls.
+/// After an election, this manager waits this long for late responses from the former leader. If
+/// the former leader is alive, it learns of the election at the same time and ends its calls.
 const LATE_ANSWER_TIME_MAX: Duration = Duration::from_millis(300);
 /// Maximum number of attempts for a read-only call that loses its connection to the leader.
 const LOSSES_MAX: u32 = 3;
@@ -63,7 +63,7 @@ pub struct ForwardContext {
     pub dialer: Dialer,
 }
 
-/// Receives every call to a manager before the call reaches the manager's services.
+/// Middleware that sees every call to a manager before the manager's services do.
 #[derive(Clone, Debug)]
 pub struct Forward<S> {
     forwarder: Arc<Forwarder>,
@@ -155,7 +155,8 @@ impl Forwarder {
         let (caller, peer) = (Caller::of(request.extensions()), PeerAddress::of(request.extensions()));
         check_caller(caller, request.uri().path())?;
         let origin = RequestOrigin::of(caller, peer, request.headers_mut())?;
-        // The extensions of any other request already describe its origin.
+        // Only a forwarded request needs this. Other requests already carry their origin in their
+        // extensions.
         if origin.is_forwarded() {
             origin.write_to(request.extensions_mut());
         }
@@ -173,16 +174,17 @@ impl Forwarder {
         Ok(serve(services, request).await)
     }
 
-    /// Checks that the sender of a forwarded request is still a manager. Other requests need no lock.
+    /// Checks that the sender of a forwarded request is still a manager. Direct requests skip the
+    /// check, so they do not lock the state.
     fn admit(&self, origin: &RequestOrigin) -> Result<(), ForwardError> {
         if origin.is_forwarded() { Ok(origin.admit(&self.context.store.read())?) } else { Ok(()) }
     }
 
     /// Reads the whole body of a small request. The request is passed on only after it is complete.
     async fn collect(&self, caller: Caller, body: Body) -> Result<Body, ForwardError> {
-        // The per-node limit does not apply to managers, because they forward the requests of many
-        // nodes. But the limit applies to a manager whose certificate has expired, because such a
-        // manager sends only its own requests.
+        // Managers are exempt from the per-node limit, because they forward requests for many
+        // nodes. A manager with an expired certificate is not exempt, because it sends only its own
+        // requests.
         let node = match caller {
             Caller::Node(CertifiedNode { node, role: NodeRole::Worker, .. })
             | Caller::Expired(CertifiedNode { node, .. }) => Some(node),
@@ -206,7 +208,7 @@ impl Forwarder {
         let _ = leader.wait_for(|seen| *seen != Some(raft_id)).await;
     }
 
-    /// Waits until a manager with another Raft id is the leader. Then also waits for
+    /// Waits until a manager other than `raft_id` is the leader, and then for another
     /// [`LATE_ANSWER_TIME_MAX`].
     async fn until_replaced(&self, raft_id: u64) {
         let mut leader = self.context.leader.clone();
@@ -257,7 +259,8 @@ impl LeaderCall<'_> {
                     }
                 },
             };
-            // Box this large future, so that it needs no memory for calls that are served locally.
+            // Box this large future, so that calls that are served locally do not allocate memory
+            // for it.
             let error = match Box::pin(self.forward(&target)).await {
                 ForwardOutcome::Answered(response) => return Ok(response),
                 ForwardOutcome::NotRun(error) => error,
@@ -290,7 +293,7 @@ impl LeaderCall<'_> {
     /// Waits until the leader is known, and returns what to do with the call.
     async fn route(&self, deadline: Instant) -> Result<CallRoute, ForwardError> {
         let ForwardContext { store, own, leader, .. } = &self.forwarder.context;
-        // The leader needs no address, so it does not wait for the lock of the state.
+        // If this manager is the leader, it needs no address lookup and can skip the state lock.
         if *leader.borrow() == Some(*own) {
             return Ok(CallRoute::Serve);
         }
@@ -339,7 +342,7 @@ impl LeaderCall<'_> {
         Ok(serve(services, Request::from_parts(self.head, body)).await)
     }
 
-    /// Passes the call to this manager's own services. The answer ends when this manager loses
+    /// Passes the call to this manager's own services. The response ends if this manager loses
     /// leadership.
     async fn serve_while_leading<S: RequestHandler>(
         self: Box<Self>,

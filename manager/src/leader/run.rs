@@ -16,13 +16,13 @@ use crate::store::Store;
 use crate::sys::Consensus;
 use crate::{allocator, api, ca, membership, orchestrator, scheduler};
 
-/// Delay before the loops are restarted. If this manager has lost leadership, it learns of the loss
-/// during this delay.
+/// Delay before the loops are restarted. It gives this manager time to notice if it has lost
+/// leadership.
 const RESTART_DELAY: Duration = Duration::from_millis(50);
 
-/// Number of times that the leader waits [`END_WAIT`] for its loops to end. Normally they end
-/// within a second. A loop that still runs after ten seconds is stuck in a computation. The process
-/// must then exit, because nothing else can stop the loop.
+/// How many times the leader waits [`END_WAIT`] for its loops to end. Normally they end within a
+/// second. A loop that still runs after ten seconds is stuck in a computation. The process must
+/// then exit, because that is the only way to stop the loop.
 const END_WAITS: u32 = 10;
 const END_WAIT: Duration = Duration::from_secs(1);
 
@@ -91,9 +91,8 @@ async fn join_all(loops: &mut JoinSet<()>) {
     }
 }
 
-/// Starts all loops, in the order that is explained in [`super`]. After this term, the store
-/// refuses proposals from these loops. So a loop that ends late cannot change the state at the same
-/// time as the loops of the next term.
+/// Starts all loops, in the order that [`super`] explains. After this term, the store refuses their
+/// proposals. So a loop that ends late cannot interfere with the loops of the next term.
 fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken) -> JoinSet<()> {
     let store = context.store.in_term(won.term);
     let mut loops = JoinSet::new();

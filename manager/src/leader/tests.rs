@@ -178,8 +178,8 @@ fn leader_informs_all_former_managers_despite_any_interruption() {
             (cluster.epoch, cluster.former_managers) = (ClusterEpoch(7), vec!["a:1".to_owned(), "b:1".to_owned()]);
         });
     })
-    // A manager that does not answer is called again after one second, then after two seconds, then
-    // after four, and so on.
+    // Calls to an unreachable manager are retried with exponential backoff: 1 s, 2 s, 4 s, and so
+    // on.
     .within(Duration::from_secs(20))
     .run(|bed| bed.store.read().cluster().unwrap().former_managers.is_empty());
 }
@@ -267,7 +267,7 @@ fn come_back(bed: &TestBed) {
 }
 
 #[test]
-fn leader_starts_all_loops_again_after_every_interruption() {
+fn leader_restarts_all_loops_after_every_interruption() {
     let start = |bed: &TestBed| {
         let dispatcher = Dispatcher::new(bed.store.clone(), OWN, watch::channel(Some(OWN)).1);
         let context =

@@ -45,7 +45,7 @@ pub(super) struct NodeSubscription {
 pub(super) enum LogEvent {
     /// The agent has started to answer.
     Started,
-    /// Log lines in order of time.
+    /// Log lines, sorted by timestamp.
     Lines(Vec<pb::LogLine>),
     /// The agent has sent all lines that existed when the subscription started.
     CaughtUp,

@@ -16,7 +16,7 @@
 //! - **Reconnects.** If the stream of a node breaks, a reader with `follow` gets the next lines as
 //!   soon as the node answers again. No line is lost or repeated. For each task, the broker
 //!   remembers the timestamp of the last line, and how many lines had this timestamp.
-//! - **Order.** Agents send their lines in order of time. The reader gets the lines of all nodes
+//! - **Order.** Agents send their lines sorted by timestamp. The reader gets the lines of all nodes
 //!   merged in the same order. A reader with `follow` gets all existing lines first, then a marker,
 //!   and then new lines. The reader's stream ends when the services are removed. A silent node
 //!   delays the lines of other nodes by a few seconds at most.

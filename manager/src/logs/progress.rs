@@ -29,7 +29,7 @@ pub struct ReadProgress {
     initial_tasks: Option<BTreeSet<TaskId>>,
 }
 
-/// The position up to which a reader has received the log of a task.
+/// How far a reader has read a task's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct ReadPosition {
     /// Time of the last line that the reader got.
@@ -73,7 +73,7 @@ enum SubscriptionKind {
 }
 
 impl ReadProgress {
-    /// Creates the progress of a new reader.
+    /// Creates the read progress for a new log reader.
     #[must_use]
     pub fn new(services: Vec<ServiceId>, tasks: Vec<TaskId>, options: pb::LogOptions) -> Self {
         Self { services, tasks, options: default_streams(options), ..Self::default() }
@@ -153,9 +153,9 @@ impl ReadProgress {
         tasks.iter().filter_map(|task| self.positions.get(task)).map(|position| position.at).min().unwrap_or(0)
     }
 
-    /// Marks these tasks as missing after their subscription has failed. [`ReadProgress::next`]
-    /// then returns a new subscription for these tasks. Returns how many of the tasks were not
-    /// marked before.
+    /// Marks the logs of these tasks as missing, because their subscription has failed.
+    /// [`ReadProgress::next`] then subscribes to them again. Returns the number of newly marked
+    /// tasks.
     pub fn mark_missing(&mut self, tasks: &[TaskId]) -> usize {
         self.subscribed.retain(|task| !tasks.contains(task));
         tasks.iter().filter(|task| self.missing.insert(**task)).count()
@@ -191,8 +191,8 @@ impl ReadProgress {
         !is_duplicate
     }
 
-    /// Returns the names of the tasks and nodes from which these lines come. Omits the names that
-    /// the reader already has.
+    /// Returns the task and node names for these lines. Omits the names that the reader already
+    /// has.
     pub fn sources(&mut self, lines: &[pb::LogLine], state: &State) -> Vec<pb::LogSource> {
         let ids = lines.iter().filter_map(|line| TaskId::from_bytes(&line.task).ok());
         let new: BTreeSet<TaskId> = ids.filter(|id| !self.announced.contains(id)).collect();
@@ -220,7 +220,7 @@ pub fn unfinished(state: &State, mut tasks: Vec<TaskId>) -> Vec<TaskId> {
     tasks
 }
 
-/// Returns the message that tells the reader that a node answers again.
+/// Returns the message that tells the reader that a node has reconnected.
 #[must_use]
 pub fn reconnected_message(state: &State, node: NodeId) -> String {
     format!("node {} answers again; its logs continue", name(state, node))
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn log_of_a_new_task_is_read_from_its_first_line() {
+    fn new_task_log_is_read_from_the_first_line() {
         let (mut world, service) = running();
         let mut progress = follow(service, 0);
         progress.next(&world.state);
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_log_continues_at_the_next_line() {
+    fn interrupted_log_resumes_at_the_next_line() {
         let (world, service) = running();
         let mut progress = follow(service, -1);
         let first = progress.next(&world.state).subscriptions.remove(0);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn same_logs_are_requested_again_if_no_line_has_arrived() {
+    fn retry_requests_the_same_logs_if_no_line_arrived() {
         let (world, service) = running();
         let mut progress = follow(service, 0);
         let first = progress.next(&world.state).subscriptions.remove(0);

@@ -1,5 +1,5 @@
-//! Serves one reader. Subscribes to the requested logs, merges the lines of all nodes in order of
-//! time, and finally ends all subscriptions.
+//! Serves one log reader. Subscribes to the requested logs, merges the lines of all nodes by
+//! timestamp, and finally ends all subscriptions.
 
 mod selection_watch;
 
@@ -40,8 +40,8 @@ const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
 /// How often to check whether the nodes still answer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// If the search for new tasks takes this long, the next search waits for the next check. So a reader
-/// of a very large service does not read all its tasks after each change.
+/// A search for new tasks that takes this long is slow, and the next search is postponed until the
+/// next periodic check. This avoids scanning all tasks of a very large service after every change.
 const SLOW_SEARCH: Duration = Duration::from_millis(1);
 
 /// Sends replies to the reader.
@@ -97,8 +97,8 @@ struct Reader {
     next_events: FuturesUnordered<BoxFuture<'static, NextEvent>>,
     /// Lines that are not sent yet, because other nodes may still send older lines.
     merge: Merge<SubscriptionId, pb::LogLine>,
-    /// Whether the reader has received all lines that existed at the start. After that, the lines
-    /// of one node do not wait for the lines of other nodes.
+    /// Whether the reader has received all lines that existed at the start. After that, lines are
+    /// sent as they arrive, without waiting for older lines from other nodes.
     is_live: bool,
 }
 
@@ -118,8 +118,8 @@ struct OpenSubscription {
     /// Time of the last event, or time when the subscription was sent if there was no event yet.
     last_event_at: Instant,
     started: bool,
-    /// The channel for the events of the subscription. The channel is stored here while the lines
-    /// of the previous event wait to be sent to the user. During this time, no event is read.
+    /// Holds the subscription's event channel while reading is paused. Reading pauses until the
+    /// lines from the previous event are sent to the user.
     parked: Option<mpsc::Receiver<LogEvent>>,
 }
 
@@ -162,8 +162,8 @@ impl Reader {
         self.open.is_empty() && (!self.progress.follows() || self.progress.is_over(&self.broker.store.read()))
     }
 
-    /// Subscribes to the logs of all tasks that have no subscription yet. Returns the processor time
-    /// of the search for these tasks.
+    /// Subscribes to the logs of all tasks that have no subscription yet. Returns the CPU time
+    /// spent on finding these tasks.
     async fn subscribe(&mut self) -> Result<Duration, ReaderGone> {
         let mut timer = sys::StepTimer::start();
         let next = self.progress.next(&self.broker.store.read());
@@ -206,7 +206,8 @@ impl Reader {
         self.next_events.push(next.boxed());
     }
 
-    /// Lets the next periodic check subscribe to the logs of these tasks again. Sends no warning.
+    /// Schedules a retry: the next periodic check subscribes to these tasks again. Sends no
+    /// warning.
     fn retry_later(&mut self, node: NodeId, tasks: &[TaskId]) {
         let new_tasks = self.progress.mark_missing(tasks);
         if new_tasks > 0 {
@@ -214,9 +215,9 @@ impl Reader {
         }
     }
 
-    /// Handles the end of a node's answer. Some tasks may still be running, for example if their
-    /// daemon has restarted. With the option `follow`, the next periodic check subscribes to these
-    /// tasks again.
+    /// Handles the end of a node's log stream. Some tasks may still be running, for example after a
+    /// daemon restart. With the option `follow`, the next periodic check subscribes to these tasks
+    /// again.
     fn finish(&mut self, id: SubscriptionId) {
         self.broker.close(id);
         self.merge.close(id);
@@ -269,8 +270,9 @@ impl Reader {
         Ok(())
     }
 
-    /// Sends the lines that are ready. A line is ready if no node can still send an older line.
-    /// When all existing lines are sent, also sends a marker for their end, but only once.
+    /// Sends the lines that are ready. A line is ready once no node can send an older line. After
+    /// the last line that existed at the start, sends a one-time marker that the reader has caught
+    /// up.
     async fn send_ready_lines(&mut self) -> Result<(), ReaderGone> {
         // Wait for nodes that are not connected yet, because they may have older lines.
         if !self.is_live && !self.absent.is_empty() {
@@ -314,8 +316,8 @@ impl Reader {
         self.send_reply(pb::ServiceLogsReply { lines, sources, ..Default::default() }).await
     }
 
-    /// Handles the start of a node's answer. If the reader was warned about missing lines from this
-    /// node, the reader is now told that the node answers again.
+    /// Handles the start of a node's log stream. If the reader was warned about missing lines from
+    /// this node, tells the reader that the node is back.
     async fn handle_start(&mut self, id: SubscriptionId) -> Result<(), ReaderGone> {
         let Some(subscription) = self.open.get_mut(&id) else { return Ok(()) };
         subscription.started = true;
@@ -360,7 +362,7 @@ impl Reader {
     async fn abort(&mut self, id: SubscriptionId, why: &str) -> Result<(), ReaderGone> {
         self.broker.close(id);
         if self.progress.follows() {
-            // All lines that the reader did not get are requested again by the next subscription.
+            // The next subscription requests the discarded lines again.
             self.merge.discard(id);
         } else {
             self.merge.close(id);

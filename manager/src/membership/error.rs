@@ -1,4 +1,4 @@
-//! Errors of the calls with which managers join and leave the Raft group.
+//! Errors for the RPCs that let managers join and leave the Raft group.
 
 use skep_proto::model::NodeId;
 
@@ -58,7 +58,7 @@ pub enum MembershipError {
         /// The node that called.
         node: NodeId,
     },
-    /// The Raft group was not changed in time.
+    /// The change to the Raft group timed out.
     #[error(
         "change the group of managers: the change was not complete after {seconds} s and continues; check `skep node ls`"
     )]

@@ -1,4 +1,4 @@
-//! Decides when the feature level of the cluster can rise (see [`crate::feature`]).
+//! Decides when the cluster's feature level can be raised (see [`crate::feature`]).
 
 use skep_proto::model::FeatureLevel;
 
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn feature_level_rises_when_all_managers_support_the_new_level() {
+    fn feature_level_is_raised_when_all_managers_support_it() {
         let all = |newest: [u32; 3]| (1..).zip(newest).map(|(id, newest)| member(id, true, Some(newest))).collect();
         assert_eq!(next(1, all([2, 2, 2])), Some(2));
         assert_eq!(next(1, all([2, 1, 2])), None, "an old manager is left");
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn feature_level_does_not_rise_while_a_manager_is_disconnected() {
+    fn feature_level_is_not_raised_while_a_manager_is_disconnected() {
         let two = [member(1, true, Some(2)), member(2, true, Some(2))];
         assert_eq!(next(1, two.to_vec()), None, "the third manager has not joined the group yet");
         for third in [member(3, false, Some(2)), member(3, true, None)] {

@@ -1,4 +1,5 @@
-//! Decides when to call the managers of earlier epochs, and interprets their answers.
+//! Decides when to call former managers (the managers of earlier cluster epochs), and interprets
+//! their replies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use skep_proto::model::{ClusterEpoch, Moment};
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// For each address, the time of the next call and the last delay.
+/// The retry schedule: for each address, the time of the next call and the last backoff delay.
 #[derive(Debug, Default)]
 pub struct CallSchedule(BTreeMap<String, (Moment, Duration)>);
 
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_to_a_silent_former_manager_are_retried_with_backoff() {
+    fn unreachable_former_manager_is_retried_with_backoff() {
         let former = ["a:1".to_owned(), "b:1".to_owned()];
         let (mut calls, mut now) = (CallSchedule::default(), Moment(0));
         assert_eq!(calls.due(&former, now), former);
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn epoch_of_another_manager_is_compared_with_our_epoch() {
+    fn peer_epoch_is_classified_as_earlier_same_or_later() {
         for (theirs, means) in [
             (None, EpochRelation::Earlier),
             (Some(ClusterEpoch(4)), EpochRelation::Earlier),

@@ -25,13 +25,13 @@
 //! - **Why does the RPC not change the group itself?** The manager that serves the RPC can fail
 //!   before the change is complete. A loop must then complete the change anyway, so the loop makes
 //!   all changes.
-//! - **Cluster epochs.** A cluster that continues with one manager, or from a backup, starts a new
-//!   epoch ([`recovery`]). The first change in the new Raft log makes one manager the only voter. A
-//!   former manager learns of the new epoch from any manager or agent that knows this epoch. The
-//!   former manager then archives its log and joins again. But it might never meet such a node. So
-//!   the state keeps the addresses of the former managers, and the leader calls each address until
-//!   that manager has joined the new epoch ([`former_managers`]). Former managers must join even if
-//!   they still have a quorum, because the operator's latest decision wins.
+//! - **Cluster epochs.** A cluster starts a new epoch when it is recovered with one manager or from
+//!   a backup ([`recovery`]). The first change in the new Raft log makes one manager the only
+//!   voter. A former manager learns of the new epoch from any manager or agent that knows it. The
+//!   former manager then archives its log and joins again. But it might never contact such a node.
+//!   So the state keeps the addresses of the former managers, and the leader calls each address
+//!   until that manager has joined the new epoch ([`former_managers`]). Former managers must join
+//!   even if they still have a quorum, because the operator's latest decision wins.
 //! - **Removed while disconnected.** Raft does not tell a disconnected manager that it was removed
 //!   from the group. This is true even if its node was added again later. So a manager without a
 //!   leader asks other managers whether it is still a member. If its Raft id was removed, the

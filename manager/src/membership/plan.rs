@@ -98,9 +98,8 @@ fn wait_reason(node: NodeId, loss: QuorumLoss) -> String {
     format!("manager {node} cannot leave yet: failed to {loss}")
 }
 
-/// Finds a member of the Raft group that belongs to no node, and returns the step that removes this
-/// member. Such a member remains if its node was removed, or if its node has joined again with
-/// another Raft id.
+/// Returns a step that removes an orphaned Raft member, if there is one. A member is orphaned if
+/// its node was removed, or has rejoined with another Raft id.
 fn remove_unknown_member(
     managers: &[&Node],
     group: &Group,

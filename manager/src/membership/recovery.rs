@@ -9,7 +9,7 @@ use crate::store::{Change, State, Transaction};
 /// several epochs.
 const FORMER_MAX: usize = 64;
 
-/// Status message of the nodes in a new epoch, until they connect.
+/// Status message of every node after a cluster recovery, until the node reconnects.
 const NOT_CONNECTED: &str = "not connected since the swarm was recreated";
 
 /// Returns the first transaction of the new epoch. The transaction makes this node the only
@@ -33,8 +33,8 @@ pub fn restore_backup(state: &State, newcomer: &Node, status: &ManagerStatus, no
 fn new_epoch(state: &State, own: Node, now: Moment) -> Option<Transaction> {
     let cluster = state.cluster()?;
     let epoch = cluster.epoch.next(now);
-    // Managers of the former epoch may have changed their unlock key. Raise the version of the
-    // autolock settings, so that those managers switch to the key in this state.
+    // Former managers may have changed their unlock key. Raise the version of the autolock
+    // settings, so that they switch to the recovered cluster's key.
     let lock = cluster.lock.in_epoch(epoch);
     let others = || state.managers().filter(|other| other.id != own.id);
     let former_managers = former_addresses(others().filter_map(|other| other.manager.as_ref()), cluster, &own);
@@ -56,8 +56,8 @@ fn unknown_states(state: &State) -> impl Iterator<Item = Change> + '_ {
     })
 }
 
-/// Returns the addresses at which managers of earlier epochs may still run, newest first. The
-/// address of this manager is not in the list, because no other manager uses it now.
+/// Returns the addresses at which managers of earlier epochs may still run, newest first. Omits
+/// this manager's own address, because no other manager can be using it.
 fn former_addresses<'a>(others: impl Iterator<Item = &'a ManagerStatus>, cluster: &Cluster, own: &Node) -> Vec<String> {
     let here = own.manager.as_ref().map(|status| &status.address);
     let mut all: Vec<String> = Vec::new();

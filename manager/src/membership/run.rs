@@ -15,16 +15,16 @@ use crate::store::{Change, Store, Topics, Transaction};
 use crate::sys;
 use crate::sys::Consensus;
 
-/// Maximum time between two plans. The loop must also plan when the state does not change, because
-/// a learner can catch up meanwhile.
+/// Maximum interval between planning runs. The loop must run even without state changes, because a
+/// learner may have caught up in the meantime.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Delay before a failed step is repeated. A step fails if another change was written first, or if
-/// this manager has lost leadership.
+/// Delay before a failed step is retried. A step fails after a write conflict, or if this manager
+/// has lost leadership.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// How often to look for nodes that never connected. This interval is much shorter than the time
-/// that a new node gets for its first connection.
+/// How often to look for nodes that never connected. This interval is much shorter than the timeout
+/// for a new node's first connection.
 const UNCONNECTED_CHECK_EVERY: Duration = Duration::from_secs(60);
 
 /// The kinds of changes that wake the loop. Tasks are not included, because they change often and

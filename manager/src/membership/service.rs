@@ -25,7 +25,7 @@ use crate::sys::Consensus;
 /// enough for several elections.
 const DONE_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Maximum number of attempts to write a node object when the write races with other writes.
+/// Maximum number of attempts to write a node object if there are write conflicts.
 const TRIES_MAX: u32 = 8;
 
 /// Maximum time to wait for a new manager to confirm its identity at its address.
@@ -41,7 +41,7 @@ pub struct MembershipService {
 }
 
 impl MembershipService {
-    /// Creates the service of this node.
+    /// Creates the Membership service for this node.
     #[must_use]
     pub fn new(store: Store, consensus: Arc<dyn Consensus>, dialer: Dialer, own: NodeId) -> Self {
         Self { store, consensus, dialer, own }
@@ -113,9 +113,9 @@ impl MembershipService {
             can_go?;
         }
         self.write(|state| Ok(demotion_change(state, node))).await?;
-        // The membership loop removes the leaving manager from the voters as soon as the other
-        // managers have a quorum without it. This call does not wait for the removal, because the
-        // other managers may never come back.
+        // The membership loop removes the leaving manager from the voters as soon as the remaining
+        // managers have a quorum. If they have none now, fail instead of waiting, because the
+        // missing managers may never come back.
         can_go?;
         self.wait_until(|group, state| {
             let stays = state.node(node).is_some_and(|node| node.manager.is_some());
@@ -124,8 +124,8 @@ impl MembershipService {
         .await
     }
 
-    /// Calls `change` with the current state, and writes the returned change. Tries again if
-    /// another change of the same object was written first.
+    /// Calls `change` with the current state, and writes the returned change. Retries after a write
+    /// conflict.
     async fn write(
         &self,
         change: impl Fn(&State) -> Result<Option<Change>, MembershipError>,
@@ -215,8 +215,9 @@ impl Membership for MembershipService {
         Ok(Response::new(pb::RaftMembershipReply { proof: proof(&self.store, claim), ..reply }))
     }
 
-    /// Returns the identity and the epoch of this manager. A manager that has not joined yet has no
-    /// list of nodes. So it answers every node whose certificate was signed by the cluster's root.
+    /// Returns this manager's identity and epoch. Until this manager has joined, it has no node
+    /// list to check callers against. So it answers any node whose certificate was signed by the
+    /// cluster's root.
     async fn probe(&self, request: Request<pb::RaftProbeRequest>) -> Result<Response<pb::RaftProbeReply>, Status> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
@@ -254,9 +255,8 @@ impl MembershipService {
     }
 }
 
-/// Checks whether a caller may probe this manager. All nodes of the cluster are allowed. An unknown
-/// node is also allowed if it has proven a later epoch, because the node may have joined in that
-/// epoch.
+/// Checks whether a caller may probe this manager. All nodes of the cluster may. So may an unknown
+/// node that has proven a later epoch, because it may have joined in that epoch.
 fn may_probe(caller: Caller, has_proven_epoch: bool, state: &State) -> Result<(), CallerError> {
     match caller.require_node(state) {
         Ok(_) | Err(CallerError::NoState) => Ok(()),
@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ip_of_the_caller_is_used_if_the_address_has_no_host() {
+    fn caller_ip_is_used_if_the_address_has_no_host() {
         let peer = Some(PeerAddress("10.0.0.7:41234".parse().unwrap()));
         for (given, expected) in [
             (":2377", "10.0.0.7:2377"),

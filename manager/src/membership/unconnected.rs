@@ -8,14 +8,15 @@ use skep_proto::model::{Moment, NodeId};
 
 use crate::store::{Change, State};
 
-/// Time that a new node gets for its first connection. Each new leader restarts this timer. The
-/// time is much longer than the ten seconds after which `skep swarm join` reports a failure. So a
-/// machine that was shut down during the join can continue when it starts again. A node that
-/// connects too late learns that it was removed.
+/// Timeout for a new node's first connection. Each new leader restarts this timer. It is much
+/// longer than the ten seconds after which `skep swarm join` reports a failure. So a machine that
+/// was shut down during the join can finish joining after it restarts. A node that connects too
+/// late learns that it was removed.
 const FIRST_CONNECTION_TIME_MAX: Duration = Duration::from_secs(3600);
 
-/// For each node that has never connected, the time when this leader first saw the node. The time
-/// under earlier leaders does not count, because there may have been no leader for hours.
+/// For each node that has never connected, the time when this leader first saw the node. Time
+/// before this leader's election does not count, because the cluster may have had no leader for
+/// hours.
 #[derive(Debug, Default)]
 pub struct UnconnectedNodes(BTreeMap<NodeId, Moment>);
 

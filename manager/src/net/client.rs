@@ -24,8 +24,8 @@ use crate::caller::{CertifiedNode, MANAGER_OU};
 /// continent needs a tenth of this time.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The kernel closes a connection if the other side does not acknowledge sent data within this many
-/// milliseconds. Heartbeats make sure that there is always some data to acknowledge.
+/// TCP user timeout in milliseconds: the kernel closes a connection if sent data stays
+/// unacknowledged for this long. Heartbeats ensure that there is always data to acknowledge.
 const SILENCE_MS_MAX: u32 = 3_000;
 
 /// A ping is sent after this time without traffic. The ping detects a manager process that hangs
@@ -98,7 +98,7 @@ async fn connect_tls(address: String, config: Arc<ClientConfig>) -> std::io::Res
     let failure = stream.fill_buf().await.err();
     match failure {
         Some(error) if is_trust_mismatch(&error) => Err(error),
-        // After any other error, the first call fails.
+        // Ignore other errors here. They make the first call on this connection fail.
         _ => Ok(TokioIo::new(stream)),
     }
 }

@@ -13,8 +13,7 @@ use super::connection_table::ConnectionTable;
 /// Minimum time between two log lines about evicted connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The table for one kind of connection. All async tasks that serve such connections share the
-/// table.
+/// The open connections of one kind, shared by all async tasks that serve them.
 #[derive(Debug)]
 pub struct SharedConnectionTable<O: Ord>(Arc<Mutex<TableState<O>>>);
 
@@ -51,15 +50,14 @@ impl<O: Ord> Clone for SharedConnectionTable<O> {
 }
 
 impl<O: Clone + Display + Ord> SharedConnectionTable<O> {
-    /// Creates a table like [`ConnectionTable::new`]. `kind` is the name of these connections in
-    /// log messages.
+    /// Like [`ConnectionTable::new`]. `kind` names these connections in log messages.
     #[must_use]
     pub fn new(kind: &'static str, max: usize, max_per_owner: usize) -> Self {
         let table = ConnectionTable::new(max, max_per_owner);
         Self(Arc::new(Mutex::new(TableState { kind, table, displaced_since_log: 0, logged_at: None })))
     }
 
-    /// Gives a new connection a permit. If the limit is reached, an older connection must end.
+    /// Returns a permit for a new connection. At the limit, evicts an older connection.
     #[must_use]
     pub fn acquire(&self, owner: O) -> ConnectionPermit<O> {
         let end = CancellationToken::new();

@@ -1,4 +1,4 @@
-//! Chooses the connection that must end when a new one arrives and the limit is reached.
+//! Chooses which connection to evict when a new one arrives and the limit is reached.
 //!
 //! Connections are counted for each owner. The owner is the node in the client's certificate, or
 //! the client's address if there is no certificate. The owner with the most connections loses its
@@ -37,7 +37,7 @@ impl<O: Clone + Ord, H> ConnectionTable<O, H> {
     }
 
     /// Adds a new connection and returns its number. If a limit was already reached, also returns
-    /// the older connection that must end.
+    /// the evicted connection, which the caller must close.
     pub fn add(&mut self, owner: &O, connection: H) -> (u64, Option<H>) {
         let own = self.owners.get(owner).map_or(0, BTreeMap::len);
         let displaced = if own >= self.max_per_owner {
@@ -87,9 +87,9 @@ impl<O: Clone + Ord, H> ConnectionTable<O, H> {
     }
 }
 
-/// Returns the address or network for which a client's connections are counted. For IPv4, this is
-/// the client's address. For IPv6, this is the /64 network of the address, because one customer can
-/// use any address in that network.
+/// Returns the key under which a client's connections are counted. For IPv4, this is the client's
+/// address. For IPv6, this is the address's /64 prefix, because one customer can use any address in
+/// that network.
 #[must_use]
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -110,8 +110,8 @@ pub struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    /// Calculates the limits from the number of files that the process may open. If this number is
-    /// too low for all connections, the limits of all kinds are reduced in proportion.
+    /// Derives the connection limits from the process's open file limit. If that is too low for all
+    /// connections, all connection limits are scaled down proportionally.
     #[must_use]
     pub fn within(files: u64) -> Self {
         let files = usize::try_from(files).unwrap_or(usize::MAX);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_limits_do_not_exceed_the_limit_on_open_files() {
+    fn connection_limits_respect_the_open_file_limit() {
         let all = ConnectionLimits { handshakes: 2_048, anonymous: 256, nodes: 16_384 };
         assert_eq!(ConnectionLimits::within(1 << 20), all);
         assert_eq!(ConnectionLimits::within(u64::MAX), all);

@@ -62,7 +62,7 @@ pub enum DialError {
         /// The time limit.
         limit: Duration,
     },
-    /// Another node answered, because the address now belongs to another machine.
+    /// The wrong node answered, because the address now belongs to another machine.
     #[error("connect to node {wanted}: another node answers at {address}")]
     Another {
         /// HOST:PORT.

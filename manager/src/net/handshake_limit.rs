@@ -1,4 +1,4 @@
-//! Slows down the handshakes of an address that makes many connections without a certificate.
+//! Rate-limits TLS handshakes from an address that makes many connections without a certificate.
 //!
 //! A handshake is the most expensive work that a client without a certificate can cause. The
 //! manager learns only at the end of a handshake whether the client has a certificate. So it counts
@@ -39,8 +39,8 @@ impl HandshakeLimit {
         self.addresses.lock().charge(address, self.clock.now(), HANDSHAKE_PRICE, HANDSHAKE_DELAY_MAX);
     }
 
-    /// Resets the count of an address from which a node has connected. A machine connects with its
-    /// certificate as soon as it has joined. So thousands of machines behind one address can join
+    /// Resets an address's rate limit after a node has connected from it with a certificate. Every
+    /// machine does that right after it joins, so thousands of machines behind one address can join
     /// without a delay.
     pub fn clear(&self, address: IpAddr) {
         self.addresses.lock().clear(&address);

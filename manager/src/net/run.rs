@@ -155,8 +155,8 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     if is_all && address.is_ipv6() {
         setsockopt(&socket, sockopt::Ipv6V6Only, &false)?;
     }
-    // A restarted daemon must be able to use the port, even if the kernel still keeps old
-    // connections of the previous process.
+    // Let a restarted daemon bind the port, even if the kernel still holds connections from the
+    // previous process.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -167,7 +167,8 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 async fn accept(tcp: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
         match tcp.accept().await {
-            // A socket that accepts both IPv4 and IPv6 reports an IPv4 address in IPv6 form.
+            // A dual-stack socket reports IPv4 clients as IPv4-mapped IPv6 addresses. Convert them
+            // back.
             Ok((stream, from)) => return (stream, SocketAddr::new(from.ip().to_canonical(), from.port())),
             Err(error) => {
                 tracing::warn!(%error, "accept failed; trying again");

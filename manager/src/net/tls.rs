@@ -63,7 +63,7 @@ pub fn client_config(certificate: &str, key: &str, root: &str) -> Result<Arc<Cli
 pub struct TlsSlot(watch::Sender<Arc<ServerConfig>>);
 
 impl TlsSlot {
-    /// Creates the slot with its first TLS configuration.
+    /// Creates the holder with the initial TLS configuration.
     #[must_use]
     pub fn new(config: Arc<ServerConfig>) -> Self {
         Self(watch::Sender::new(config))

@@ -1,15 +1,15 @@
-//! Finds *displaced* slots. Such a slot would have no running task even without an update, because
-//! the nodes do not have enough capacity for all slots. An update does not wait for these slots.
+//! Finds *displaced* slots: replicas that cannot run because the cluster lacks capacity, not
+//! because of an update. An update does not wait for these slots.
 //!
 //! A slot is displaced in three cases:
 //! - The slot never had a task on a node.
-//! - The node of the slot's last task was lost. If the update had already stopped that task, the
-//!   slot is displaced only if its new task would fit on the lost node.
-//! - Another slot, which was not running, has taken the capacity that this slot's last task used.
-//!   So the service has as many running tasks as before.
+//! - The slot's last task lost its node. If the update had already stopped that task, the slot is
+//!   displaced only if its new task would fit on the lost node.
+//! - A slot that was not running has taken the capacity that this slot's last task used. So the
+//!   service has as many running tasks as before.
 //!
-//! The rules are strict to protect against a new spec that fits on no node. An update to such a
-//! spec must not stop more running tasks than the update's parallelism allows.
+//! The rules are strict because a new spec may fit on no node. An update to such a spec must not
+//! stop more running tasks than its parallelism allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +31,8 @@ pub(super) fn among(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>]) -> BTre
 fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arrivals<'_>) -> bool {
     let Some(head) = tasks.head() else { return false };
     let earlier = || tasks.all.iter().rev().filter(|task| task.id != head.id && task.node.is_some());
-    // Use the last task that ran, because a newer task can lose its node before it starts. It is
-    // unknown whether an orphaned task ran, so assume that it did.
+    // Use the last task that ran, because a newer task can lose its node before it starts. An
+    // orphaned task may have run, so assume that it did.
     let may_have_run = |task: &&&Task| task.status.running_since.is_some() || task.status.state == TaskState::Orphaned;
     let last = earlier().find(may_have_run).or(earlier().next());
     let Some(last) = last else { return head.replaces.is_none() };
@@ -41,8 +41,9 @@ fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arriva
 }
 
 /// Returns whether this stopped task must stay in the history until the update is complete. If the
-/// update has moved a slot to another node, only this task shows which capacity the slot has left.
-/// Without it, the slot would look like a new one that has displaced another slot.
+/// update has moved a slot to another node, this task is the only record of the capacity that the
+/// slot freed. Without it, the moved slot would look like a new slot that has displaced another
+/// one.
 pub(super) fn needs(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     let status = view.service.update_status.as_ref();
     let is_open = status.is_some_and(|status| status.replaces && status.state != UpdateState::Completed);
@@ -90,16 +91,16 @@ impl<'a> Arrivals<'a> {
         arrivals
     }
 
-    /// Returns whether the capacity that the ended task `last` has freed went to a slot that had no
-    /// running task. The capacity may instead have gone to a slot whose old task was stopped by the
-    /// update. The function then repeats the check for that old task.
+    /// Returns whether a slot that was not running has taken the capacity that the ended task
+    /// `last` freed. If the capacity went to a slot that the update has moved, follows the chain:
+    /// repeats the check for the capacity that this slot's old task freed.
     ///
-    /// Compare both the times and the versions to decide what happened later. Times alone are not
-    /// sufficient, because they come from the clocks of different leaders. Versions alone are not
-    /// sufficient, because a task gets a new version with each change.
+    /// Uses both timestamps and versions to order the events. Timestamps alone are unreliable,
+    /// because they come from different leaders' clocks. Versions alone are unreliable, because
+    /// every change gives a task a new version.
     fn has_taken_room_of(&self, view: &PlannerView<'_>, last: &Task) -> bool {
         let mut left = last;
-        // The loop is bounded, because slots that have swapped their nodes form a cycle.
+        // Bound the loop, because slots that have swapped nodes would make it run forever.
         for _ in 0..self.0.len() {
             let is_later = |arrival: &&Arrival<'_>| {
                 let is_later_in_log = arrival.version >= left.meta.version || left.status.state != TaskState::Shutdown;
@@ -116,8 +117,7 @@ impl<'a> Arrivals<'a> {
     }
 }
 
-/// Returns whether the managers have stopped the task although it could have stayed on its node.
-/// This happens in an update.
+/// Returns whether the managers stopped the task although its node was fine, as an update does.
 fn was_stopped(view: &PlannerView<'_>, task: &Task) -> bool {
     !task.desired.is_live()
         && matches!(task.status.state, TaskState::Running | TaskState::Shutdown)

@@ -22,14 +22,12 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{restart, room};
 use crate::store::Change;
 
-/// When a replacement has waited this long for a node, the orchestrator checks whether it fits on
-/// any node. If not, the old task may stop although the replacement does not run. The scheduler
-/// assigns thousands of tasks a second. So a task that fits somewhere waits this long only during
-/// an election or a slow commit.
+/// How long a replacement may wait for a node before the orchestrator checks whether it fits on any
+/// node. If it fits nowhere, the old task may stop first. The scheduler assigns thousands of tasks
+/// a second, so a task that fits waits this long only during an election or a slow commit.
 pub const PLACEMENT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// After a replacement has failed, the next replacement for the same task waits at least this long,
-/// even if the restart delay is shorter.
+/// Minimum delay before a failed replacement is retried, even if the restart delay is shorter.
 const AGAIN_MIN: Duration = Duration::from_secs(1);
 
 /// Returns how many running tasks the plan may stop before their replacements run.
@@ -47,8 +45,8 @@ pub(super) fn allowed_stops<'a>(view: &PlannerView<'_>, slots: impl Iterator<Ite
     available.saturating_sub(usize::try_from(demand.of(replicas.saturating_sub(finished))).unwrap_or(usize::MAX))
 }
 
-/// Returns whether the last task of the slot has ended and the restart policy allows no successor.
-/// Such a slot is ignored when the minimum number of running tasks is computed from a percentage.
+/// Returns whether the slot's last task has ended and will not be restarted. Such a slot does not
+/// count when the minimum number of running tasks is a percentage.
 fn is_finished(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> bool {
     tasks.head().is_none() && tasks.newest().is_some_and(|last| restart::is_finished(view, last))
 }
@@ -111,8 +109,8 @@ pub(super) fn successor_options(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, h
     }
 }
 
-/// Stops a running task on a drained node although its replacement does not run. This happens when
-/// the replacement has no node, or when an earlier replacement has failed.
+/// Stops a task on a drained node before its replacement is running. This happens when the
+/// replacement has no node, or when an earlier replacement has failed.
 pub(super) fn stop_without_replacement(
     view: &PlannerView<'_>,
     tasks: &SlotTasks<'_>,
@@ -131,7 +129,7 @@ pub(super) fn stop_without_replacement(
     true
 }
 
-/// Returns whether the old task should stop although its replacement does not run yet.
+/// Returns whether the old task should stop before its replacement is running.
 fn should_stop_old(
     view: &PlannerView<'_>,
     tasks: &SlotTasks<'_>,

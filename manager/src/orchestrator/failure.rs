@@ -13,11 +13,11 @@
 //!   previous spec ([`trial::fallback`]).
 //! - *Rollback*: the service returns to the last spec that worked. A rollback is an update with its
 //!   own settings. It can pause, but it is never rolled back.
-//! - *Continue*: no number of failures stops the update.
+//! - *Continue*: the update continues, however many tasks fail.
 //!
 //! The decision is stored in its own transaction, before any task is changed because of the
-//! failure. So every later leader knows the decision. If an update replaces no task, as at the
-//! start of a new service, only the first failure is recorded.
+//! failure. So every later leader knows the decision. If an update replaces no task, as when a new
+//! service starts, only the first failure is recorded.
 //!
 //! [`SlotFailures`]: skep_proto::model::SlotFailures
 
@@ -47,8 +47,8 @@ pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut
     true
 }
 
-/// Looks for a new task that has just failed. Returns the change with which the update reacts, and
-/// the task's failure.
+/// Looks for a new task that has just failed. Returns the resulting change (pause, roll back, or
+/// just record the failure) and the task's failure.
 fn judge_update(
     view: &PlannerView<'_>,
     status: &UpdateStatus,
@@ -89,7 +89,7 @@ pub(super) fn name(status: &UpdateStatus) -> &'static str {
 }
 
 /// Returns the slots whose new task has missed its deadline because of the new spec. Skips
-/// displaced slots, because their tasks would fit on no node even without the update.
+/// displaced slots, which would lack capacity even without the update.
 fn overdue_slots<'a>(view: &PlannerView<'_>, slots: &'a [SlotTasks<'a>]) -> Vec<&'a SlotTasks<'a>> {
     let is_overdue = |tasks: &&SlotTasks<'_>| tasks.head().is_some_and(|head| trial::is_overdue(view, head));
     let mut overdue: Vec<&SlotTasks<'_>> = slots.iter().filter(is_overdue).collect();

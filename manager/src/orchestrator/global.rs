@@ -15,8 +15,8 @@ use crate::store::Change;
 pub(super) enum Eligibility {
     /// The node must have a task.
     Eligible,
-    /// The node is paused, down or not connected yet. The task on this node is not changed. A task
-    /// of a global service cannot move to another node, so there is no reason to stop the task.
+    /// The node is paused, down or not connected yet. Its task is left unchanged: a global task
+    /// cannot move to another node, so there is no reason to stop it.
     Unavailable,
     /// The node is drained or does not match the constraints. The service must have no task there.
     Ineligible,
@@ -73,7 +73,8 @@ fn reconcile_slot<'a>(
     if eligibility == Eligibility::Eligible || node.is_some_and(|node| keeps_its_place(view, node, tasks)) {
         rollout.add(view, tasks, phase);
     } else if node.is_some_and(|node| is_awaited(view, node)) && is_starting(tasks) {
-        // An earlier update may have stopped the old task. A newer spec must not free that place.
+        // An earlier update may have stopped this slot's old task. So the slot still counts towards
+        // the parallelism, even though the spec has changed again.
         rollout.add_changing(view, tasks);
     }
     phase
@@ -86,7 +87,7 @@ fn keeps_its_place(view: &PlannerView<'_>, node: &Node, tasks: &SlotTasks<'_>) -
     is_awaited(view, node) && tasks.head().is_some_and(|head| !view.is_outdated(head))
 }
 
-/// Returns whether an update is under way, and the node is disconnected but not yet marked down.
+/// Returns whether an update is in progress and the node is disconnected, but not yet marked down.
 fn is_awaited(view: &PlannerView<'_>, node: &Node) -> bool {
     matches!(node.status.state, NodeState::Disconnected | NodeState::Unknown) && update::under_way(view).is_some()
 }
@@ -108,7 +109,7 @@ fn stop(tasks: &SlotTasks<'_>, is_known: bool, draft: &mut PlanDraft) -> bool {
     acts
 }
 
-/// Creates a task for each eligible node that has no task, and returns the number of these nodes.
+/// Creates a task for each eligible node that has none, and returns how many such nodes there are.
 /// The scheduler checks later whether each task fits on its node.
 fn fill(
     view: &PlannerView<'_>,

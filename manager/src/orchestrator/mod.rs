@@ -33,7 +33,7 @@
 //! of an update. So a new leader can plan every service from the stored state.
 //!
 //! **Why does the orchestrator not handle each event separately?** It would then need special code
-//! for each event that it has missed. Instead, an event only says which service must be planned.
+//! to recover from missed events. Instead, an event only says which service must be planned.
 //!
 //! **Read next**: [`slot`], then [`update`].
 

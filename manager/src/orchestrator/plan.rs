@@ -13,9 +13,9 @@ use crate::store::{Change, State, Transaction};
 /// readers wait for a few milliseconds at most.
 pub const PROPOSED_MAX: usize = 4_096;
 
-/// Maximum number of changes in one plan. The next plan contains the remaining changes. A plan can
-/// have more changes than one proposal, because reading a service with a million tasks takes longer
-/// than creating a few thousand tasks.
+/// Maximum number of changes in one plan. The next plan contains the remaining changes. A plan may
+/// span several proposals, because each plan reads the whole service. With a million tasks, that
+/// takes longer than creating a few thousand tasks.
 pub const CHANGES_MAX: usize = 8 * PROPOSED_MAX;
 
 /// Maximum number of explanations in one plan. They are only logged, and nobody would read a longer
@@ -65,7 +65,7 @@ pub(super) struct PlanDraft {
     plan: TaskPlan,
 }
 
-/// Properties of a new task that depend on the previous task of the slot.
+/// Properties that a new task derives from the previous task in its slot.
 #[derive(Debug, Default)]
 pub(super) struct SuccessorOptions {
     pub(super) replaces: Option<TaskId>,
@@ -98,7 +98,7 @@ impl PlanDraft {
         self.stops_left = self.stops_left.saturating_sub(1);
     }
 
-    /// Returns a seed for ids that the caller creates itself.
+    /// Returns a random seed, so that the caller can generate its own ids.
     pub(super) fn seed(&mut self) -> Seed {
         Seed::new(self.seed.draw())
     }
@@ -150,8 +150,8 @@ impl PlanDraft {
     }
 
     /// Returns the change that creates a task. The task has the newest spec, unless `from`
-    /// specifies another version. The task starts in the state PENDING and waits only for a node,
-    /// because the ports of the service are already allocated.
+    /// specifies another version. It starts in the state PENDING (waiting for a node), because the
+    /// service's ports are already allocated.
     pub(super) fn new_task(
         &mut self,
         service: &Service,

@@ -22,9 +22,9 @@ pub struct Planner {
     queue: WorkQueue,
     /// When this leader started its first round.
     led_since: Option<Moment>,
-    /// Whether the disk of this manager may be full. A manager with a full disk refuses proposals
-    /// that add tasks, but accepts other changes. So the two kinds of changes are then proposed
-    /// separately.
+    /// Whether this manager's disk may be full. With a full disk, a manager refuses proposals that
+    /// add tasks, but accepts other changes. So new tasks are then proposed separately from other
+    /// changes.
     is_disk_full: bool,
 }
 
@@ -54,8 +54,8 @@ pub struct TransactionBatch {
     /// The transactions, in the order of their creation.
     pub transactions: Vec<Transaction>,
     owners: Vec<Option<ServiceId>>,
-    /// Whether all transactions of the batch add tasks. Such transactions get their own batch while
-    /// the disk may be full.
+    /// Whether every transaction in the batch adds tasks. While the disk may be full, such
+    /// transactions get their own batch.
     has_only_additional_tasks: bool,
 }
 
@@ -71,7 +71,7 @@ impl Planner {
         self.queue.due(now)
     }
 
-    /// Begins a round. If a check of the nodes is due, this check is planned first.
+    /// Begins a planning round. If the check for long-down nodes is due, plans it first.
     pub fn begin_round(&mut self, state: &State, now: Moment, seed: Seed) -> PlanningRound {
         self.led_since.get_or_insert(now);
         self.queue.add_due(state, now);
@@ -105,8 +105,8 @@ impl Planner {
         Some(PlannedService { service, reasons, is_idle })
     }
 
-    /// Delays the next plan of a service if the last plan took long to compute and contained no
-    /// change.
+    /// Delays the service's next plan if the last plan was slow to compute and contained no
+    /// changes.
     pub fn start_cooldown(&mut self, planned: &PlannedService, took: Duration, now: Moment) {
         if planned.is_idle {
             self.queue.start_cooldown(planned.service, took, now);
@@ -130,9 +130,9 @@ impl Planner {
         refused
     }
 
-    /// Handles a batch that was refused because the disk is full. Returns `true` if the batch only
-    /// added tasks, so the loop can continue with the next batch. If the result is `false`, all
-    /// services must be planned again. From now on, new tasks go into separate batches.
+    /// Handles a batch that was refused because the disk is full. From now on, new tasks go into
+    /// separate batches. Returns `true` if the batch only added tasks, so the loop can continue
+    /// with the next batch. If it returns `false`, all services must be planned again.
     pub fn handle_full_disk(&mut self, batch: &TransactionBatch, now: Moment) -> bool {
         self.is_disk_full = true;
         if batch.has_only_additional_tasks {
@@ -185,8 +185,8 @@ fn split(transactions: Vec<(Transaction, Option<ServiceId>)>) -> Vec<Transaction
     batches
 }
 
-/// Returns the weight of a change in a batch. A new task with many recorded restarts is large and
-/// counts as several changes, because a proposal must fit into one log entry.
+/// Returns how much a change counts towards the batch size. A new task with a long restart history
+/// counts as several changes, because it is large and a proposal must fit into one log entry.
 fn weight(change: &Change) -> usize {
     const RESTARTS: usize = 32;
     if let Change::CreateTask(task) = change { 1 + task.restarts.len() / RESTARTS } else { 1 }
@@ -200,7 +200,7 @@ mod tests {
     use crate::fixture::{World, replicated};
 
     #[test]
-    fn only_new_tasks_must_wait_while_the_disk_is_full() {
+    fn full_disk_blocks_only_new_tasks() {
         let mut world = World::new(1);
         let other = ServiceSpec { name: ServiceName::new("other").unwrap(), ..replicated(1) };
         let services = [replicated(1), other].map(|spec| world.create(spec));

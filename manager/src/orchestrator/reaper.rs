@@ -12,8 +12,8 @@ use super::{displaced, trial};
 use crate::store::{Change, ObservedStatus, State};
 
 /// How long a node may be down before its tasks are marked as orphaned. Until then, the tasks keep
-/// their reserved resources, because they may still run. After a failure at night, an operator can
-/// still repair the node on the next day.
+/// their reserved resources, because they may still run. A day lets an operator repair a node that
+/// failed during the night.
 pub const ORPHANED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// Removes all tasks of a service that is being removed. The service object is deleted together
@@ -46,8 +46,8 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
     draft.add_atomic(gone, || format!("{:?} has old tasks to delete", tasks.slot));
 }
 
-/// Returns whether only this task shows which node has the volumes of the slot. After a cancelled
-/// move, the service records the wrong node until the next task of the slot gets a node.
+/// Returns whether this task is the only record of which node holds the slot's volumes. After a
+/// cancelled move, the service object names the wrong node until the slot's next task is assigned.
 fn shows_data(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     task.desired != DesiredState::Remove
         && task.status.running_since.is_some()
@@ -55,7 +55,7 @@ fn shows_data(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> boo
         && tasks.head().is_some_and(|next| next.node.is_none() && next.replaces == Some(task.id))
 }
 
-/// Returns whether the task is not running and should not run any more.
+/// Returns whether the task is neither running nor supposed to run.
 fn is_over(task: &Task) -> bool {
     let state = task.status.state;
     !task.desired.is_live() && (state.is_terminal() || state < TaskState::Assigned)
@@ -93,9 +93,8 @@ pub fn plan_nodes(state: &State, now: Moment, seed: Seed) -> TaskPlan {
     draft.finish()
 }
 
-/// Marks the tasks of the node as orphaned, except single-writer tasks. The dispatcher decides when
-/// a single-writer task on a lost node has certainly stopped, because the dispatcher knows when the
-/// node was last connected.
+/// Marks the node's tasks as orphaned, except single-writer tasks. The dispatcher handles those: it
+/// knows when the node was last connected, and so when they have certainly stopped.
 fn orphan(state: &State, node: &Node, now: Moment, draft: &mut PlanDraft) {
     let is_single = |task: &Task| state.service(task.service).is_some_and(|service| service.is_single_writer(task));
     let lost = state.tasks_on(node.id).filter(|task| task.holds_resources() && !is_single(task));

@@ -1,5 +1,5 @@
-//! Moves tasks to rebalance a service ([`crate::balance`]). This module begins the automatic moves,
-//! and finishes all moves.
+//! Moves tasks between nodes to rebalance a service ([`crate::balance`]). This module starts
+//! automatic moves, and completes both automatic and manual moves.
 //!
 //! A move is optional, so it must never reduce the number of running tasks. The old task stops only
 //! after the new one has run for the monitor time. If anything goes wrong before that, the new task
@@ -19,9 +19,9 @@ use crate::store::Change;
 /// pull a large image.
 const START_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// Begins the next moves if the service has automatic rebalancing and no other change is pending. A
-/// node gets tasks only after it has been ready for one interval, so that tasks do not move to an
-/// unstable node.
+/// Starts the next moves if the service has automatic rebalancing and no other change is pending.
+/// To avoid unstable nodes, a node gets tasks only after it has been ready for one rebalancing
+/// interval.
 pub(super) fn begin_when_due(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     let (state, service) = (view.state, view.service);
     let Some(every) = service.spec.task.placement.rebalance_every else { return };

@@ -59,18 +59,17 @@ fn reconcile_slot<'a>(
     rollout.add(view, tasks, phase);
 }
 
-/// Reconciles a slot. Returns early for most slots, because they have one running task and need no
-/// change.
+/// Reconciles a slot, with a fast path for the common case: one running task that needs no change.
 fn reconcile_if_needed(phase: SlotPhase, tasks: &SlotTasks<'_>, view: &PlannerView<'_>, draft: &mut PlanDraft) -> bool {
     let at_rest = tasks.all.len() == 1 && matches!(phase, SlotPhase::Settled { .. });
     !at_rest && slot::reconcile(view, tasks, draft)
 }
 
-/// Marks tasks as REJECTED if they violate their placement constraints after the labels of their
-/// node have changed. The tasks are then replaced like other ended tasks, and users see the reason.
-/// Single-writer tasks are instead moved as in a drain, because a rejected task counts as ended
-/// before it has stopped. This function does not apply if the user changes the constraints of the
-/// service. The tasks then become outdated, and the update replaces them.
+/// Marks tasks as REJECTED if a node label change makes them violate their placement constraints.
+/// They are then replaced like other ended tasks, and users see the reason. Single-writer tasks are
+/// moved as in a drain instead, because a rejected task counts as ended before it has stopped. If
+/// the user changes the service's constraints, this function does not apply: the tasks become
+/// outdated, and the update replaces them.
 fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     if !view.is_constrained {
         return false;
@@ -112,8 +111,8 @@ fn shrink(
         ended.extend(surplus_free_slots(slots, phases, replicas.saturating_sub(occupied.len())));
     }
     if occupied.len() > replicas {
-        // Slots with volumes are removed by number, so that N replicas always use the volumes 1 to
-        // N.
+        // If slots have their own volumes, remove the highest slot numbers first, so that N
+        // replicas always use the volumes 1 to N.
         let mut ordered =
             if view.service.spec.task.has_slot_volumes() { occupied } else { order_by_value(slots, occupied) };
         ended.extend(ordered.split_off(replicas));
@@ -140,10 +139,10 @@ fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: us
     surplus_free_slots
 }
 
-/// Sorts the slots so that a scale-down can remove the last ones. The nodes with the most tasks
-/// must lose tasks first. So the slots of each node are numbered, running slots first, and all
-/// slots are sorted by this number. Slots without a node or with several tasks come last, because
-/// removing them has the least effect.
+/// Sorts the slots so that a scale-down removes the last ones. The nodes with the most tasks must
+/// lose tasks first. So each slot is ranked within its node (running slots first), and all slots
+/// are sorted by rank. Slots without a node or with several tasks come last, because removing them
+/// has the least effect.
 fn order_by_value(slots: &[SlotTasks<'_>], mut indexes: Vec<usize>) -> Vec<usize> {
     indexes.sort_by_key(|&index| !runs(&slots[index]));
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();

@@ -28,9 +28,8 @@ pub(super) enum RestartDecision {
 /// Decides whether a task that has ended gets a successor.
 ///
 /// A task that had to leave its node always gets a successor. This does not count as a restart,
-/// because the restart policy is about failures of the program, and the program did not fail. The
-/// successor starts without the restart delay, unless the managers have rejected the task. In that
-/// case, the delay gives the old container time to stop.
+/// because the program did not fail. The successor skips the restart delay, except after the
+/// managers have rejected the task. In that case, the delay gives the old container time to stop.
 pub(super) fn decide(view: &PlannerView<'_>, task: &Task) -> RestartDecision {
     let policy = &view.next_revision(task).task.restart;
     let mut restarts = counted_restarts(view, policy, task);
@@ -100,8 +99,8 @@ pub(super) fn is_finished(view: &PlannerView<'_>, task: &Task) -> bool {
         && denies_restart(policy, task, counted_restarts(view, policy, task).len())
 }
 
-/// Returns the restart times that a replacement inherits from a task that did not end by itself. A
-/// replacement with a different spec inherits no restart times.
+/// Returns the restart history that a replacement inherits from a task that was stopped or moved. A
+/// replacement with a different spec inherits nothing.
 pub(super) fn carried_restarts(view: &PlannerView<'_>, task: &Task) -> Vec<Moment> {
     let same = task.spec_version == view.next_version(task);
     if same { task.restarts.clone() } else { Vec::new() }
@@ -142,8 +141,8 @@ fn counted_restarts(view: &PlannerView<'_>, policy: &RestartPolicy, task: &Task)
     task.restarts.iter().copied().filter(|&at| at >= since).collect()
 }
 
-/// Adds a restart to the list. `at` is the start time of the successor. With an earlier time, a
-/// long restart delay could push the restart out of the restart window. The list keeps at most
+/// Adds a restart to the list. `at` is the successor's start time, not the failure time. Otherwise
+/// a long restart delay could push the restart out of the restart window. The list keeps at most
 /// `max_attempts` entries, and is empty if restarts are not limited.
 fn record_restart(policy: &RestartPolicy, restarts: &mut Vec<Moment>, at: Moment) {
     let Some(max) = policy.max_attempts else {

@@ -13,8 +13,8 @@ use super::trial::old_beside;
 use super::view::{PlannerView, SlotTasks};
 use crate::store::{Change, State};
 
-/// Stops the old task if nothing else prevents the new task from starting. Returns whether the old
-/// task was stopped.
+/// Stops the old task if it is the only thing that keeps the new task from starting. Returns
+/// whether the old task was stopped.
 pub(super) fn make_room(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Task, draft: &mut PlanDraft) -> bool {
     if new.status.state != TaskState::Pending || view.is_outdated(new) || view.is_paused() {
         return false;
@@ -46,8 +46,8 @@ fn record_stopped_first(view: &PlannerView<'_>) -> Option<Change> {
     Some(Change::SetUpdateStatus { service, if_version, status: Some(status) })
 }
 
-/// Returns whether this waiting task fits on a node now, or will fit after a stopping task of its
-/// slot has stopped.
+/// Returns whether this waiting task fits on a node, either now or once the slot's stopping task
+/// has ended.
 pub(super) fn will_get_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Task) -> bool {
     let stops = |old: &&Task| !old.desired.is_live() && old.holds_resources();
     let makes_room =
@@ -55,9 +55,8 @@ pub(super) fn will_get_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: 
     tasks.all.iter().copied().filter(stops).any(makes_room) || has_room(view, new)
 }
 
-/// Returns whether this waiting task fits on any node. If so, the task only waits for the
-/// scheduler, because there was no leader or because a commit took long. A task of a global service
-/// can run on one node only.
+/// Returns whether this waiting task fits on any node. If it does, the scheduler is just late,
+/// because of an election or a slow commit. A global task can run only on its own node.
 pub(super) fn has_room(view: &PlannerView<'_>, new: &Task) -> bool {
     let Some(wanted) = view.revision(new) else { return false };
     let suits =

@@ -55,8 +55,8 @@ async fn run_round(store: &Store, planner: &mut Planner, clock: &mut SteadyClock
     Ok(())
 }
 
-/// Plans one round. The state is locked again for each service, so writers wait for at most one
-/// plan.
+/// Plans one round. Locks the state separately for each service, so that writers wait for at most
+/// one plan.
 fn plan_round(store: &Store, planner: &mut Planner, clock: &mut SteadyClock) -> Vec<TransactionBatch> {
     let mut round = planner.begin_round(&store.read(), clock.now(), seed());
     let mut timer = StepTimer::start();

@@ -31,11 +31,10 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{drain, room, trial};
 use crate::store::Change;
 
-/// Additional waiting time after the stop grace period of an old task. After this time, the
-/// successor starts even if the node has not reported that the old task has stopped. The time is
-/// long enough for a lost heartbeat, the report, the commit, and a slow exit of the last process.
-/// If the old task still runs after that, the slot has two running tasks, which is better than
-/// none.
+/// Extra time to wait for an old task after its stop grace period. Then the successor starts, even
+/// if the node has not reported that the old task stopped. The margin covers a lost heartbeat, the
+/// report, the commit, and a slow process exit. If the old task still runs after that, the slot has
+/// two running tasks, which is better than none.
 pub const STOP_MARGIN: Duration = Duration::from_secs(10);
 
 /// A time so far in the future that it is never reached.
@@ -65,8 +64,8 @@ pub(super) enum SlotPhase {
         /// Whether one of these tasks is running.
         running: bool,
     },
-    /// A task with the current spec has ended and gets no successor. A task with an old spec still
-    /// runs.
+    /// The update is stuck in this slot: the new task has ended and is not restarted, while a task
+    /// with an old spec still runs.
     Stuck,
 }
 
@@ -95,8 +94,8 @@ pub(super) fn phase(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPhase 
     SlotPhase::Outdated { running: tasks.wanted().any(|task| task.status.state == TaskState::Running) }
 }
 
-/// Returns whether the task was created before the current update started. This happens if a user
-/// has resumed the update or started a new one. The update then tries the slot again.
+/// Returns whether the task belongs to an earlier update attempt, that is, it was created before a
+/// user resumed the update or started a new one. The update then retries the slot.
 fn is_from_earlier_attempt(view: &PlannerView<'_>, task: &Task) -> bool {
     under_way(view).is_some_and(|status| task.meta.created_at < status.started_at && status.started_at <= view.now)
 }
@@ -135,8 +134,8 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
 }
 
 /// Stops all tasks of the slot except `keeper`. Older tasks stay in the history. Newer tasks are
-/// deleted, because they are replacements for `keeper` that are no longer needed. But a newer task
-/// that failed with an outdated spec stays, so that users can read its logs.
+/// deleted, because they were created to replace `keeper` and are no longer needed. Exception: a
+/// newer task that failed with an outdated spec stays, so that users can read its logs.
 fn keep_only(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, keeper: &Task, draft: &mut PlanDraft) -> bool {
     let place = tasks.all.iter().position(|task| task.id == keeper.id).unwrap_or(0);
     let has_failed = |task: &Task| task.status.state.has_ended_by_itself() && view.is_outdated(task);
@@ -163,9 +162,9 @@ fn replace_when_due(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, 
     true
 }
 
-/// Marks an ended task as stopped and creates its successor in the same transaction. So exactly one
-/// of the two tasks should run at any time. If there is no successor, older tasks on lost nodes are
-/// marked as stopped too, because the ended task was their replacement.
+/// Marks an ended task as stopped and creates its successor. Both happen in one transaction, so
+/// exactly one of the two tasks is supposed to run at any time. If there is no successor, also
+/// stops the older tasks on lost nodes that the ended task was replacing.
 fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) {
     let mut changes: Vec<Change> = stop_task(head, DesiredState::Shutdown).into_iter().collect();
     if view.is_paused() && trial::has_failed(view, head) && roll_back(view, tasks, head, draft) {
@@ -214,10 +213,10 @@ fn roll_back(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: 
     true
 }
 
-/// Stops the older tasks of the slot that are no longer needed. An older task is not needed if it
-/// has ended, or if a newer task runs on a suitable node. A task on a lost or drained node is not
-/// needed if it is not running. A task on a drained node is also not needed if another task serves
-/// the slot: `head` on a drained node, or any task on a suitable node.
+/// Stops the slot's older tasks that are no longer needed. This applies to a task that has ended,
+/// or if a newer task runs on a suitable node. It also applies to a task on a lost or drained node
+/// that is not running. A task on a drained node also stops if another task is running: `head` on a
+/// drained node, or any task on a suitable node.
 fn stop_superseded(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let last = tasks.wanted().rfind(runs).map(|task| task.id);
@@ -297,8 +296,8 @@ fn unblock(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &m
     true
 }
 
-/// Starts a prepared task if its start delay is over and the earlier tasks of the slot have
-/// stopped.
+/// Starts a prepared task (desired state READY) once its start delay is over and the slot's earlier
+/// tasks have stopped.
 pub(super) fn start_prepared(
     view: &PlannerView<'_>,
     tasks: &SlotTasks<'_>,
@@ -320,8 +319,8 @@ pub(super) fn start_prepared(
     true
 }
 
-/// Returns the time when a prepared task may start at the latest. After this time, the task no
-/// longer waits for the stopping tasks of its slot.
+/// Returns the latest start time of a prepared task. After this time, the task no longer waits for
+/// the stopping tasks in its slot.
 fn start_at(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> Moment {
     let others = blockers(view, tasks).filter(|task| task.id != head.id);
     let stopped = others.map(|task| stop_deadline(view, task)).max();
@@ -347,9 +346,8 @@ pub(super) fn blockers<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> imp
     tasks.all.iter().copied().filter(blocks)
 }
 
-/// Returns the time at which a stopping task counts as stopped, even if its end is not reported.
-/// For a single-writer task, this time never comes, because only a report proves that such a task
-/// has stopped.
+/// Returns the time when a stopping task counts as stopped, even without a report. A single-writer
+/// task has no such deadline, because only a report proves that it has stopped.
 fn stop_deadline(view: &PlannerView<'_>, task: &Task) -> Moment {
     if view.service.is_single_writer(task) {
         return NEVER;

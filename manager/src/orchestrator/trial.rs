@@ -27,16 +27,16 @@ use super::restart;
 use super::update::under_way;
 use super::view::{NodeFit, PlannerView, SlotTasks};
 
-/// The task of a slot counts as failed when this many nodes have rejected it. The number is above
-/// two, because an image can be missing on two nodes and exist on a third one.
+/// A slot's task counts as failed once this many nodes have rejected it. Two would be too few,
+/// because an image can be missing on two nodes and exist on a third.
 const REFUSALS_MAX: usize = 3;
 
 /// Returns the time when the monitor time of a running task ends, or `None` if the monitor time is
 /// over.
 pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let since = task.status.running_since.unwrap_or(task.status.applied_at);
-    // If the start time is in the future, it was written by a leader with a fast clock. The monitor
-    // time then starts with the term of the current leader.
+    // A start time in the future comes from a leader with a fast clock. In that case, start the
+    // monitor time at the current leader's election.
     let since = if since > view.now { view.led_since } else { since.max(view.led_since) };
     let end = since + view.service.rollout().monitor;
     (end > view.now).then_some(end)
@@ -84,7 +84,7 @@ pub(super) fn deadline(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     if task.node.is_some() && !view.node_of(task).is_some_and(Node::accepts_tasks) {
         return None;
     }
-    // A time in the future was written by a leader with a fast clock, and is ignored.
+    // Ignore a time in the future, because it comes from a leader with a fast clock.
     let resumed_at = under_way(view).map(|status| status.started_at);
     let starts = resumed_at.into_iter().chain([task.meta.updated_at]).filter(|at| *at <= view.now);
     Some(starts.fold(view.led_since, Moment::max) + view.service.rollout().deadline)
@@ -123,8 +123,8 @@ pub(super) fn has_failed(view: &PlannerView<'_>, task: &Task) -> bool {
     }
 }
 
-/// Returns whether another node may accept the next task of the slot. A node can reject a task
-/// before the task starts, for example because the image is missing there.
+/// Returns whether the slot's next task may succeed on another node. A node can reject a task
+/// before it starts, for example because the image is missing there.
 fn another_node_may_accept(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> bool {
     if head.status.state != TaskState::Rejected || restart::is_finished(view, head) || tasks.is_global() {
         return false;
@@ -154,8 +154,8 @@ fn seconds(span: Duration) -> String {
     format!("{}.{}s", span.as_secs(), span.subsec_millis() / 100)
 }
 
-/// Returns the task whose spec the slot gets back if the update fails. This is the slot's newest
-/// outdated task that has run without a failure.
+/// Returns the slot's rollback target: the newest outdated task that ran without a failure. If the
+/// update fails, the slot returns to this task's spec.
 pub(super) fn fallback<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> Option<&'a Task> {
     let served = |task: &&Task| {
         let status = &task.status;

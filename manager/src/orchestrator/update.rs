@@ -4,21 +4,21 @@
 //! slot, so a new leader continues where the old leader stopped.
 //!
 //! **Places.** An update has `parallelism` places, which work like the permits of a semaphore. A
-//! slot takes a place when its old task is stopped. The slot releases the place when its new task
-//! has run for the monitor time ([`trial`]) and the update delay is over. The update status stores
-//! how many slots were running when the update started. If fewer slots are running now, each
-//! missing slot also takes a place. So if the new tasks do not run, the update stops at most
-//! `parallelism` old tasks. The exception is a slot whose task was stopped by a move or a lost
-//! node, not by the update. If the new task of such a slot fits on no node, the slot releases its
-//! place, and the update continues without the slot.
+//! slot takes a place when its old task is stopped. It releases the place when its new task has run
+//! for the monitor time ([`trial`]) and the update delay is over. The update status stores how many
+//! slots were running when the update started. If fewer are running now, each missing slot also
+//! takes a place. So if the new tasks do not run, the update stops at most `parallelism` old tasks.
+//! There is one exception: a slot that lost its task to a move or a node failure, not to the
+//! update. If its new task fits on no node, that slot releases its place, and the update continues
+//! without it.
 //!
 //! **Slots without a running task** get the new spec immediately. This stops no running task, and
 //! shows early whether the new spec works. While its new task starts, each of these slots takes a
 //! place.
 //!
-//! **Failed slots** take no place if the update continues despite failures ([`failure`]). The
-//! update then completes with a failure in its status. This failure is cleared as soon as all new
-//! tasks keep running.
+//! **Failed slots** do not count towards the parallelism if the update continues despite failures
+//! ([`failure`]). The update then completes with a failure in its status. This failure is cleared
+//! as soon as all new tasks keep running.
 
 use skep_proto::model::{DesiredState, Moment, Task, TaskFailure, TaskState, UpdateState, UpdateStatus};
 
@@ -32,7 +32,7 @@ use crate::store::Change;
 /// one transaction, which must fit into a proposal. The next plan updates more slots.
 const STOPS_MAX: usize = PROPOSED_MAX / 4;
 
-/// The slots of a service, grouped for the update.
+/// A service's slots, grouped by their progress in the update.
 #[derive(Debug, Default)]
 pub(super) struct Rollout<'a> {
     /// Slots with an old spec and a running task.
@@ -55,7 +55,7 @@ pub(super) struct Rollout<'a> {
     /// Number of slots in `unplaced` that lost their running task, but not because of the update
     /// ([`displaced`]).
     displaced: usize,
-    /// The next time at which the update may be able to continue with another slot.
+    /// The earliest time at which the update may be able to move on to the next slot.
     place_free_at: Option<Moment>,
     /// When the monitor time of the last new task ends.
     tried_until: Option<Moment>,
@@ -64,7 +64,7 @@ pub(super) struct Rollout<'a> {
     /// Number of slots that have failed in this update, and whose newest task has not run for the
     /// monitor time yet. These slots count as running, so that they do not block the update.
     failed: usize,
-    /// The failed slots whose new task has found no node before its deadline.
+    /// The failed slots whose new task was not scheduled before its deadline.
     overdue: Vec<&'a SlotTasks<'a>>,
     /// The failure of the first failed slot.
     failure: Option<TaskFailure>,
@@ -159,11 +159,12 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Checks the slots in `unplaced`. If a slot's new task fits on a node, the slot counts as
-    /// starting.
+    /// Checks the slots whose new task has no node yet. If that task fits on a node, its slot
+    /// counts as starting.
     fn check_unplaced(&mut self, view: &PlannerView<'_>) {
-        // A displaced slot that has missed its deadline must not count as running. Otherwise the
-        // update would stop one more task than its parallelism allows.
+        // A slot that is displaced (it lacks capacity even without the update) and has missed its
+        // deadline must not count as running. Otherwise the update would exceed its parallelism by
+        // one task.
         self.displaced = displaced::among(view, &self.overdue).len();
         self.running -= self.displaced;
         let waits = |tasks: &SlotTasks<'_>| tasks.head().is_some_and(|head| room::will_get_node(view, tasks, head));
@@ -186,8 +187,8 @@ impl<'a> Rollout<'a> {
         self.wake_by(until);
     }
 
-    /// Updates the next slots. All slots without a running task are updated. Slots with a running
-    /// task are updated as far as the update's parallelism allows.
+    /// Updates the next slots: all slots without a running task, and as many running slots as the
+    /// update's parallelism allows.
     pub(super) fn advance(mut self, view: &PlannerView<'_>, draft: &mut PlanDraft) {
         if draft.changes_update_status() {
             return draft.wake_at(view.now);
@@ -203,9 +204,9 @@ impl<'a> Rollout<'a> {
             }
             return;
         }
-        // A failed task does not pause an update that replaces no tasks, such as the start of a new
-        // service. But a lost node can return later with an outdated task. After a failure, replace
-        // that task only when all new tasks have run for the monitor time.
+        // When a new service starts, its update replaces no tasks, so a failed task does not pause
+        // it. But a lost node can return later with an outdated task. If there was a failure,
+        // replace that task only after all new tasks have run for the monitor time.
         let has_failed = status.is_some_and(|status| {
             status.state == UpdateState::Updating && !status.replaces && status.failure.is_some()
         });
@@ -245,18 +246,18 @@ impl<'a> Rollout<'a> {
         places.saturating_sub(self.taken_places + missing.max(self.starting + self.idle.len()))
     }
 
-    /// Returns how many slots the update must treat as normally running. This is the higher of two
-    /// numbers: the number in the update status, and the slots whose task now runs or is assigned.
-    /// Displaced slots do not count.
+    /// Returns how many slots are expected to run, as the baseline for the parallelism limit. This
+    /// is the count stored in the update status or, if higher, the number of slots with a running
+    /// or assigned task. Displaced slots do not count.
     fn expected(&self, view: &PlannerView<'_>) -> usize {
         let ran = under_way(view).map_or(0, |status| usize::try_from(status.running).unwrap_or(usize::MAX));
         ran.max(self.running + self.placed).min(self.slots - self.displaced)
     }
 
-    /// Returns the change that stores the start of the update and the number of running slots
-    /// ([`Self::expected`]). Returns `None` if both are already stored. The number must grow when
-    /// more slots run. Otherwise the update could stop all tasks of a service that was down at
-    /// first. The number must shrink when slots lose their node, because these slots may take the
+    /// Returns the change that records the update's start and the number of running slots
+    /// ([`Self::expected`]), or `None` if both are up to date. The number must grow when more slots
+    /// run. Otherwise the update could stop all tasks of a service that was down when the update
+    /// began. The number must shrink when slots lose their node, because these slots may take the
     /// capacity that the update frees.
     fn begin(&self, view: &PlannerView<'_>) -> Option<Change> {
         let running = u32::try_from(self.expected(view)).unwrap_or(u32::MAX);
@@ -318,7 +319,7 @@ fn has_failed(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, phase: SlotPhase) -
 }
 
 /// Returns the time when the update delay ends, or `None` if the delay is over. The delay begins
-/// when this task starts. A task that is older than the update causes no delay.
+/// when this task starts. A task that was created before the update causes no delay.
 fn delay_end(view: &PlannerView<'_>, task: &Task, since: Moment) -> Option<Moment> {
     let status = under_way(view)?;
     let until = since + view.service.rollout().delay;
@@ -327,8 +328,7 @@ fn delay_end(view: &PlannerView<'_>, task: &Task, since: Moment) -> Option<Momen
     (task.meta.created_at >= status.started_at && since <= view.now && until > view.now).then_some(until)
 }
 
-/// Returns the status of the update if the update is replacing tasks and is neither paused nor
-/// completed.
+/// Returns the update status if an update is replacing tasks and is neither paused nor completed.
 pub(super) fn under_way<'a>(view: &PlannerView<'a>) -> Option<&'a UpdateStatus> {
     view.service.update_status.as_ref().filter(|status| status.replaces && status.state == UpdateState::Updating)
 }

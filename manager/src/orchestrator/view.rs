@@ -1,5 +1,5 @@
-//! The data that the planners need about one service. It consists of the state, and of values that
-//! are computed once for all tasks.
+//! The planners' view of one service: the cluster state, plus values that are computed once for all
+//! of the service's tasks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -38,9 +38,9 @@ pub(super) struct PlannerView<'a> {
     pub(super) led_since: Moment,
     /// Whether any revision of the service has placement constraints.
     pub(super) is_constrained: bool,
-    /// For each spec version, whether another task fits on any node. [`super::room::has_room`]
-    /// searches the nodes only once for each version, because a service can have many waiting
-    /// tasks.
+    /// Caches, for each spec version, whether another task fits on any node. A service can have
+    /// many waiting tasks, and this lets [`super::room::has_room`] search the nodes only once per
+    /// version.
     pub(super) rooms: RefCell<BTreeMap<u64, bool>>,
     freshness: Freshness<'a>,
 }
@@ -89,12 +89,11 @@ impl<'a> PlannerView<'a> {
         Self { state, service, now, led_since, is_constrained, rooms, freshness }
     }
 
-    /// Returns the time when a pending task's time limit for finding a node ends. Returns `None` if the
-    /// limit is already over.
+    /// Returns the deadline by which a pending task must find a node, or `None` if it has passed.
     ///
-    /// A creation time far in the future was set by a leader with a fast clock. The waiting time
-    /// then counts from the election of this leader, so that the old task does not block the slot
-    /// for hours.
+    /// A creation time far in the future comes from a leader with a fast clock. In that case, the
+    /// wait counts from this leader's election, so that the old task does not block the slot for
+    /// hours.
     pub(super) fn placement_due(&self, task: &Task) -> Option<Moment> {
         let due = task.meta.created_at + PLACEMENT_TIME_MAX;
         let is_far = due > self.now + 2 * PLACEMENT_TIME_MAX;
@@ -139,9 +138,9 @@ impl<'a> PlannerView<'a> {
         if stays { task.spec_version } else { self.service.spec_version }
     }
 
-    /// Returns the spec version for a task in an empty slot, or `None` for the newest version. If a
-    /// failure has paused the update, returns the last version that worked, if some tasks still use
-    /// that version.
+    /// Returns the spec version for a task in an empty slot, or `None` for the newest version.
+    /// While a failure has paused the update, this is the last working version, provided that some
+    /// task still uses it.
     pub(super) fn fill_version(&self) -> Option<u64> {
         self.service.update_status.as_ref().filter(|status| self.is_paused() && status.failure.is_some())?;
         let good = self.service.past_spec(self.service.last_good_version()?)?;

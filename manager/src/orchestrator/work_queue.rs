@@ -7,9 +7,8 @@ use skep_proto::model::{ClusterSpec, FeatureLevel, Moment, ServiceId};
 
 use crate::store::{ChangedObjects, State};
 
-/// Time between two full scans, which plan all services even if nothing has changed. A full scan
-/// takes milliseconds. If a bug has lost the notification about a change, the service waits for the
-/// next full scan.
+/// Interval between full scans, which plan all services even if nothing has changed. A full scan
+/// takes milliseconds. It is a safety net in case a bug loses a change notification.
 pub const FULL_SCAN_EVERY: Duration = Duration::from_secs(30);
 
 /// If a plan has no changes, the service is not planned again during a cooldown. The cooldown is
@@ -22,8 +21,8 @@ pub const COOLDOWN_FACTOR: u32 = 8;
 /// cooldown can delay the orchestrator's reaction by this time.
 pub const COOLDOWN_MAX: Duration = Duration::from_secs(2);
 
-/// Minimum planning time that causes a cooldown. The cooldown after a shorter plan would be too
-/// short for a timer.
+/// Only a plan that takes at least this long causes a cooldown. For a faster plan, the cooldown
+/// would be below the timer resolution.
 pub const COOLDOWN_FROM: Duration = Duration::from_millis(1);
 
 /// The queue of services that must be planned. It also stores when the nodes must be checked.
@@ -34,8 +33,8 @@ pub(super) struct WorkQueue {
     /// The same entries as `later`, ordered by time.
     later_by_time: BTreeSet<(Moment, ServiceId)>,
     cooling_down: BTreeMap<ServiceId, Moment>,
-    /// The cooldowns of all services run one after another. This is the time at which the last one
-    /// would end if there were no [`COOLDOWN_MAX`].
+    /// The time at which the last cooldown would end, ignoring [`COOLDOWN_MAX`]. The cooldowns of
+    /// all services run one after another.
     cooldowns_end: Moment,
     nodes_at: Option<Moment>,
     scan_at: Moment,
@@ -47,7 +46,7 @@ impl WorkQueue {
     /// Adds the services that are affected by these changes. A new or changed node affects all
     /// global services, because they may need a task on this node.
     pub(super) fn add_changes(&mut self, state: &State, touched: &ChangedObjects, now: Moment) {
-        // Most changes of the cluster object affect no service, for example the use of a join token.
+        // Most changes to the cluster object, such as using a join token, affect no service.
         if touched.all || (touched.cluster && self.settings != settings(state)) {
             return self.add_everything(state, now);
         }
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn service_is_due_once_at_its_earliest_time() {
+    fn service_scheduled_many_times_is_planned_once_at_the_earliest_time() {
         let (mut queue, state, service) = (WorkQueue::default(), State::default(), ServiceId::new(1));
         queue.add_due(&state, Moment(0));
         assert!(queue.pop_nodes(Moment(0)));
@@ -184,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn time_between_two_plans_of_a_service_is_limited() {
+    fn cooldown_never_exceeds_its_maximum() {
         let (mut queue, now) = (WorkQueue::default(), Moment(1_000_000));
         (0..100).for_each(|id| queue.start_cooldown(ServiceId::new(id), Duration::from_millis(200), now));
         assert!(queue.cooling_down.values().all(|until| *until <= now + COOLDOWN_MAX));

@@ -22,7 +22,7 @@ use super::error::RaftError;
 use super::seal::{DataKeys, KEY_LEN};
 use crate::sys;
 
-/// The way in which a member starts.
+/// How a Raft member starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartMode {
     /// The member starts as the first member of a new cluster.
@@ -103,8 +103,8 @@ impl RaftDir {
         Ok(dir)
     }
 
-    /// Makes one file call for a new snapshot or for the cleanup after it. An error contains the
-    /// action and the path.
+    /// Runs one file operation for writing a snapshot or cleaning up after it. Adds `action` and
+    /// `path` to any error.
     fn call<T>(&self, action: &'static str, path: &Path, call: impl FnOnce() -> io::Result<T>) -> Result<T, RaftError> {
         #[cfg(all(test, feature = "trials"))]
         if let Some(FileCallHook(hook)) = &self.hook {
@@ -121,7 +121,7 @@ impl RaftDir {
         })
     }
 
-    /// Does the same as [`sync_dir`], as a [`Self::call`].
+    /// Like [`sync_dir`], but runs through [`Self::call`].
     fn sync(&self, dir: &Path) -> Result<(), RaftError> {
         self.call("sync", dir, || File::open(dir)?.sync_all())
     }

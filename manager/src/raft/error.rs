@@ -17,7 +17,7 @@ pub enum RaftError {
     /// A file operation failed.
     #[error("{action} {path}")]
     File {
-        /// A verb, for example `write`.
+        /// The operation that failed, for example `write`.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -62,7 +62,7 @@ pub enum RaftError {
         /// The raft directory.
         path: PathBuf,
     },
-    /// A log file is damaged, and the damage was not caused by an interrupted last write.
+    /// A log file is corrupt, and an interrupted last write cannot explain the damage.
     #[error(
         "read the log: {path} is damaged at byte {offset} and acknowledged writes follow, so nothing was changed; \
          restore the directory `manager` of the data directory from a backup, or remove this manager with `skep \
@@ -134,7 +134,7 @@ pub enum RaftError {
     /// The raft crate returned an error.
     #[error("{action} the raft state machine")]
     Machine {
-        /// A verb, for example `start`.
+        /// The operation that failed, for example `start`.
         action: &'static str,
         /// The error of the raft crate.
         #[source]
@@ -143,7 +143,8 @@ pub enum RaftError {
 }
 
 impl RaftError {
-    /// Returns whether this version of skep is too old for the cluster. A retry does not help then.
+    /// Returns whether this version of skep is too old for the cluster. Retrying cannot fix such an
+    /// error.
     pub(super) fn is_too_old(&self) -> bool {
         matches!(self, Self::Level(_) | Self::UnknownChange { .. })
     }

@@ -10,8 +10,8 @@ use raft::{Error, StorageError};
 
 use super::record::LogRecord;
 
-/// Maximum total size in bytes of the entries from before the last snapshot that stay in memory.
-/// Members that need older entries receive the snapshot.
+/// Maximum total size in bytes of the entries that stay in memory although the last snapshot covers
+/// them. Members that need older entries receive the snapshot.
 const TRAILING_BYTES_MAX: u64 = 8 << 20;
 
 /// The part of the Raft log that is kept in memory. All these entries are also on disk.
@@ -97,9 +97,9 @@ impl Log {
         entries.into_iter().all(|entry| self.push(entry))
     }
 
-    /// Appends one entry. Ignores entries that are already in the base snapshot. Also ignores
-    /// entries with a lower term than the base, because they belong to a log that was replaced by a
-    /// received snapshot.
+    /// Appends one entry. Ignores entries that the base snapshot already covers. Also ignores
+    /// entries with a lower term than that snapshot: they are left over from a log that a received
+    /// snapshot has replaced.
     fn push(&mut self, entry: Entry) -> bool {
         if entry.index <= self.base.0 || entry.term < self.base.1 {
             return true;
@@ -129,8 +129,8 @@ impl Log {
         metadata
     }
 
-    /// Stores the metadata of a new durable snapshot. At most `kept` of the entries that are in the
-    /// snapshot stay in memory.
+    /// Stores the metadata of a new durable snapshot and drops the entries that it covers, except
+    /// for at most `kept` of them.
     pub(super) fn compact(&mut self, snapshot: SnapshotMetadata, kept: u64) {
         let covered = self.entries.iter().take_while(|entry| entry.index <= snapshot.index);
         self.bytes_since_snapshot -= covered.filter(|entry| entry.index > self.snapshot.index).map(size).sum::<u64>();
@@ -230,9 +230,9 @@ impl Storage for Log {
     }
 }
 
-/// Index after which the log of a new cluster starts. No entry exists at this index, so every new
-/// member must first receive a snapshot. This is intended: only the snapshot lists the cluster's
-/// first manager as a member, because no log entry adds that manager to the group.
+/// The log of a new cluster starts after this index. No entry exists at this index, which forces
+/// every new member to receive a snapshot first. That is needed because no log entry adds the
+/// cluster's first manager to the group: only the snapshot lists it as a member.
 const FIRST_INDEX: u64 = 1;
 
 /// Returns the snapshot metadata with which the log of a new cluster starts. The cluster's first
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn new_snapshot_is_requested_if_the_last_one_is_too_old_to_send() {
+    fn outdated_snapshot_triggers_a_new_one_before_sending() {
         let mut log = Log::new(new_cluster_base(1));
         assert!(log.append(vec![entry(2, 1)]));
         assert!(log.snapshot(0, 1).is_err() && log.wants_snapshot());

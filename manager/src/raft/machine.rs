@@ -39,14 +39,14 @@ pub(super) struct RaftMachine {
     ticks: u64,
     /// For each other member, the tick at which its last message arrived.
     last_heard: BTreeMap<u64, u64>,
-    /// Value of the raft crate's election timer after the last input. If the timer is lower now,
-    /// the crate has reset the timer and chosen a random timeout. This module then replaces that
-    /// timeout with one that is derived from the seed.
+    /// The raft crate's election timer after the last input. A lower value now means that the crate
+    /// has reset the timer and chosen a random timeout. This module then replaces that timeout with
+    /// a deterministic one from the seed.
     last_elapsed: usize,
     /// Acknowledged entries that this member's disk has lost. This field stays set until the leader
     /// has sent these entries again.
     loss: Option<LogLoss>,
-    /// A newly found loss of entries that [`RaftMachine::take_loss`] has not returned yet.
+    /// A newly detected loss of log entries that [`RaftMachine::take_loss`] has not returned yet.
     unreported_loss: Option<LogLoss>,
 }
 
@@ -62,8 +62,8 @@ pub(super) struct MachineOutput {
     pub(super) install: Option<SnapshotMetadata>,
     /// Record to make durable, if any.
     pub(super) record: Option<LogRecord>,
-    /// Confirmed reads. Each pair has the number of a read round, and the log index that must be
-    /// applied before the reads of this round are answered.
+    /// Confirmed reads, as (read round, log index) pairs. The reads of a round can be answered once
+    /// that index is applied.
     pub(super) reads: Vec<(u64, u64)>,
 }
 
@@ -127,11 +127,11 @@ impl RaftMachine {
         self.refresh_election_timeout();
     }
 
-    /// Handles a message from another member. A message with the wrong receiver is dropped, which
-    /// is safe because Raft tolerates lost messages.
+    /// Handles a message from another member. Drops a message that is addressed to another member,
+    /// which is safe because Raft tolerates lost messages.
     pub(super) fn step(&mut self, message: Message) {
-        // Ignore proposals that were forwarded by other members. Only the member that received a
-        // proposal can answer the proposer, so that member must propose the change itself.
+        // Ignore proposals that other members have forwarded. Only the member that received a
+        // request can reply to its client, so that member must propose the change itself.
         if message.to != self.raw.raft.id || message.get_msg_type() == MessageType::MsgPropose {
             return;
         }
@@ -141,7 +141,7 @@ impl RaftMachine {
         }
         self.handle_lost_entries(&message);
         let (message, answer) = self.detect_loss(message);
-        // The only possible error is a response from a former member. It can be ignored.
+        // Ignore the error. `step` can fail here only for a response from a former member.
         drop(self.raw.step(message));
         self.raw.raft.msgs.extend(answer.filter(|answer| Some(answer.to) == self.leader()));
         self.refresh_election_timeout();
@@ -190,8 +190,8 @@ impl RaftMachine {
         Some((self.raw.raft.raft_log.last_index(), self.term()))
     }
 
-    /// Applies a committed change of the group. Returns `false` if the change is impossible. Every
-    /// member gets the same result.
+    /// Applies a committed membership change. Returns `false` if the change is invalid. The result
+    /// is the same on every member.
     pub(super) fn apply_change(&mut self, change: &ConfChange) -> bool {
         let Ok(members) = self.raw.apply_conf_change(change) else { return false };
         let has_vote = members.voters.contains(&self.raw.raft.id);
@@ -203,7 +203,7 @@ impl RaftMachine {
         true
     }
 
-    /// Gives up leadership after this member was removed. A removed member can win an election
+    /// Steps down as leader after this member was removed. A removed member can win an election
     /// before it learns of its removal. The raft crate would keep this member as leader, but refuse
     /// all proposals.
     fn step_down(&mut self) {
@@ -213,8 +213,8 @@ impl RaftMachine {
         self.raw.raft.become_follower(self.term(), raft::INVALID_ID);
     }
 
-    /// Asks the other members whether this member is still the leader. After they have confirmed
-    /// this, [`MachineOutput::reads`] contains `number`.
+    /// Asks the other members to confirm that this member is still the leader. Once they have,
+    /// [`MachineOutput::reads`] contains the read round `number`.
     pub(super) fn request_read(&mut self, number: u64) {
         self.raw.read_index(number.to_be_bytes().to_vec());
     }

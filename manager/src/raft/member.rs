@@ -34,7 +34,7 @@ pub(super) trait MemberIo {
     /// If it is uncertain whether the record is durable. The caller must then create a new member.
     fn save(&mut self, record: &LogRecord) -> Result<(), RaftError>;
 
-    /// Writes the snapshot from the last message durably to disk, and returns the state in that
+    /// Durably writes the snapshot that the last message delivered, and returns the state in that
     /// snapshot.
     ///
     /// # Errors
@@ -145,9 +145,9 @@ impl LocalMember {
         changes.filter_map(|change| change.missing_level(level)).max().map(|needed| Refusal::Level { needed, level })
     }
 
-    /// Registers a read. If `awaits_writes` is set, the read is answered when the last proposed
-    /// entry has been applied. Entries of earlier leaders need no such wait, because a new leader
-    /// has already applied them.
+    /// Registers a read. If `awaits_writes` is set, the read waits until the last proposed entry is
+    /// applied. It need not wait for entries from earlier leaders, because a new leader has already
+    /// applied them.
     fn read(&mut self, Proposal { awaits_writes, reply, .. }: Proposal) {
         if awaits_writes {
             self.append_batch();
@@ -172,7 +172,7 @@ impl LocalMember {
         }
     }
 
-    /// Starts a change of the group.
+    /// Starts a Raft membership change.
     pub(super) fn change_group(&mut self, change: MemberChange, reply: ChangeReply) {
         let proposed = if self.pending_change.is_some() { None } else { self.machine.propose_change(change) };
         match proposed {
@@ -263,7 +263,7 @@ impl LocalMember {
     /// Applies an entry that contains transactions. Every manager skips an entry that cannot be
     /// decoded. If the entry contains a kind of change that only a newer version of Skep knows,
     /// this method returns an error and applies nothing. If this member proposed the entry, `kept`
-    /// has the messages of the entry.
+    /// holds its original messages, so it need not be decoded.
     fn apply_data(
         &mut self,
         entry: &Entry,

@@ -90,8 +90,8 @@
 //! # Alternatives that were rejected
 //! - *An embedded database* writes 2 to 50 times as many bytes as a log file, and Raft only needs
 //!   to append.
-//! - *A timer that collects more proposals* only adds delay. Without a timer, the next batch
-//!   already collects proposals during the current sync.
+//! - *A batching timer for proposals* only adds delay. Even without a timer, proposals accumulate
+//!   for the next batch during the current sync.
 //! - *Async file I/O* has no advantage, because the thread has no other work while it waits for the
 //!   disk.
 //!

@@ -60,12 +60,12 @@ impl EntryBatch {
 /// Channel for the answer to a proposer.
 pub(super) type ProposalReply = oneshot::Sender<Result<Vec<TransactionResult>, ProposeError>>;
 
-/// A caller that waits for the results of its transactions in a log entry. The waiting callers are
-/// listed in the same order as their transactions in the entry.
+/// A caller that waits for the results of its transactions. Callers that share a log entry are
+/// stored in the same order as their transactions.
 #[derive(Debug)]
 pub(super) struct WaitingProposer {
     pub(super) transactions: usize,
-    /// The transactions as they were encoded. Empty after [`take_messages`].
+    /// The transactions as protobuf messages. Empty after [`take_messages`].
     pub(super) messages: Vec<pb::Transaction>,
     pub(super) reply: ProposalReply,
 }
@@ -78,8 +78,7 @@ struct PendingEntry {
 }
 
 /// Entries that this member has proposed but not applied yet, ordered by index. The list cannot
-/// grow for long: a leader that reaches no majority soon loses leadership, and the list is then
-/// cleared.
+/// grow without bound: a leader without a quorum soon steps down, which clears the list.
 #[derive(Debug, Default)]
 pub(super) struct PendingEntries {
     entries: VecDeque<PendingEntry>,
@@ -119,8 +118,8 @@ impl PendingEntries {
     }
 }
 
-/// Returns the messages from which an entry was encoded, or `None` if this member did not propose
-/// the entry.
+/// Takes the protobuf messages of an entry's transactions from the waiting proposers. Returns
+/// `None` if this member did not propose the entry.
 pub(super) fn take_messages(waiting: &mut [WaitingProposer]) -> Option<Vec<pb::Transaction>> {
     let mut messages = Vec::with_capacity(waiting.iter().map(|proposer| proposer.transactions).sum());
     waiting.iter_mut().for_each(|proposer| messages.append(&mut proposer.messages));
@@ -147,12 +146,12 @@ pub(super) fn answer(reply: ProposalReply, result: Result<Vec<TransactionResult>
     drop(reply.send(result));
 }
 
-/// Read requests that wait for an answer, grouped by their progress. Reads are confirmed in rounds.
-/// In each round, the other members confirm that this member is still the leader. Reads that arrive
-/// during a round are confirmed together in the next round.
+/// Pending read requests, grouped by stage. Reads are confirmed in rounds. In each round, the other
+/// members confirm that this member is still the leader. Reads that arrive during a round are
+/// confirmed together in the next round.
 #[derive(Debug, Default)]
 pub(super) struct PendingReads {
-    /// New read requests, for which no round was started yet.
+    /// New read requests that wait for the next round.
     new: Vec<ProposalReply>,
     /// Read requests whose round is not confirmed yet. The key is the number of the round.
     unconfirmed: BTreeMap<u64, Vec<ProposalReply>>,
@@ -229,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn kept_messages_have_the_same_transactions_as_the_entry() {
+    fn cached_transactions_match_the_encoded_entry() {
         let proposal = |levels: &[u32]| {
             let raise = |level: &u32| Change::RaiseFeatureLevel(FeatureLevel(*level));
             let transactions = levels.iter().map(|level| Transaction { changes: vec![raise(level)], at: Moment(1) });

@@ -3,8 +3,8 @@
 //! In a file, a record consists of a header, the encrypted body, and zeros up to the next multiple
 //! of eight bytes. One sync makes exactly one record durable, even if the record contains many
 //! proposals. So a starting manager can distinguish an interrupted write from real damage:
-//! - If a valid record follows a damaged one, the damaged record was acknowledged. The damage is
-//!   real.
+//! - If a valid record follows the damaged one, the damaged record was already synced and
+//!   acknowledged. So the file is really corrupt.
 //! - If the damaged record is the last one, a crash interrupted its write. The record was never
 //!   acknowledged.
 //!
@@ -63,8 +63,8 @@ fn read<M: Message>(bytes: &mut &[u8]) -> Option<M> {
     M::parse_from_bytes(message).ok()
 }
 
-/// Size of a record's header in bytes. The header contains the length and the checksum of the body,
-/// the record's ordinal, a checksum of these fields, and four zeros.
+/// Size of a record header in bytes. The header contains the body length, the body checksum, the
+/// ordinal (record number), a checksum of these fields, and four zero bytes.
 pub(super) const HEADER_LEN: usize = 24;
 
 /// The offset of every record in a file is a multiple of this number.
@@ -83,8 +83,8 @@ pub(super) enum RecordLookup {
         /// Offset of the next record.
         next: usize,
     },
-    /// There is no record with the expected ordinal. There are zeros or other data at the offset,
-    /// or the file ends there.
+    /// The expected record is missing. The offset points to zeros, other data, or the end of the
+    /// file.
     Nothing,
 }
 
@@ -105,7 +105,7 @@ impl RecordHeader {
     }
 }
 
-/// Encodes a record that has this ordinal and this body.
+/// Encodes a record from its ordinal (record number) and its body.
 pub(super) fn frame(ordinal: u64, body: &[u8]) -> Vec<u8> {
     let mut record = Vec::with_capacity(framed_len(body.len()));
     record.extend([0; HEADER_LEN]);
@@ -114,8 +114,8 @@ pub(super) fn frame(ordinal: u64, body: &[u8]) -> Vec<u8> {
     record
 }
 
-/// Adds the header and the zeros to a record. Before the call, `record` must contain [`HEADER_LEN`]
-/// unused bytes and then the body.
+/// Fills in the header and appends the zero padding. Before the call, `record` must contain
+/// [`HEADER_LEN`] unused bytes followed by the body.
 pub(super) fn finish(ordinal: u64, record: &mut Vec<u8>) {
     let (header, body) = record.split_at_mut(HEADER_LEN);
     let len = u32::try_from(body.len()).expect("a body is at most 64 MiB");
@@ -129,7 +129,7 @@ pub(super) fn finish(ordinal: u64, record: &mut Vec<u8>) {
     record.resize(len, 0);
 }
 
-/// Returns the size of a record whose body has this length.
+/// Returns the total size of a record with a body of `body` bytes.
 pub(super) fn framed_len(body: usize) -> usize {
     (HEADER_LEN + body).next_multiple_of(ALIGN)
 }

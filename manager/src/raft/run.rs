@@ -1,4 +1,4 @@
-//! The running Raft member: its public interface, and the start of its thread.
+//! The public interface of a running Raft member, and the code that starts the Raft thread.
 
 mod driver;
 mod io;
@@ -47,7 +47,7 @@ pub struct RaftHome {
 }
 
 impl From<&Path> for RaftHome {
-    /// Uses a directory whose data key is not encrypted.
+    /// Uses `dir` as the raft directory, with an unencrypted data key.
     fn from(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), node_key: None }
     }
@@ -130,7 +130,7 @@ pub(super) struct ReceivedSnapshot {
     pub(super) keys: Arc<DataKeys>,
 }
 
-/// Commands for the Raft thread. Proposals have their own queue.
+/// Commands for the Raft thread. Proposals use a separate queue.
 #[derive(Debug)]
 pub(super) enum RaftCommand {
     /// Stops the thread.
@@ -149,8 +149,8 @@ pub(super) enum RaftCommand {
     SnapshotWritten(Result<WrittenSnapshot, RaftError>),
     /// Changes the membership of the Raft group.
     ChangeGroup(MemberChange, ChangeReply),
-    /// If the flag is `true`, encrypts the data key with this node key. Otherwise stores the data
-    /// key unencrypted.
+    /// Stores the data key: encrypted with the given node key if the flag is `true`, otherwise
+    /// unencrypted.
     SetKeySealed(NodeKey, bool, oneshot::Sender<Result<(), RaftError>>),
     /// Transfers leadership to the member with this Raft id. `None` means the most up-to-date
     /// member.
@@ -222,7 +222,7 @@ impl Raft {
         self.handle.clone()
     }
 
-    /// Returns a receiver for the current leadership and all its changes.
+    /// Returns a watch receiver that reports leadership changes.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
@@ -261,8 +261,8 @@ impl Raft {
     /// Proposals that are still in the queue fail with `NotLeader`.
     pub async fn shutdown(self) {
         drop(self.handle.commands.send(RaftCommand::Shutdown).await);
-        // Ignore the result: it is never a panic, because a panic in this thread ends the whole
-        // process.
+        // The result can be ignored: a panic in the Raft thread ends the whole process, so `join`
+        // never returns an error.
         drop(tokio::task::spawn_blocking(move || self.thread.join()).await);
     }
 }

@@ -11,7 +11,7 @@ use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 /// Size in bytes of the data key and of a salt.
 pub(super) const KEY_LEN: usize = 32;
 
-/// Number of bytes by which the encryption makes a record longer.
+/// Size in bytes of the authentication tag that encryption adds to a record.
 pub(super) const TAG_LEN: usize = 16;
 
 /// The manager's data key, from which the keys of all files are derived.
@@ -38,8 +38,7 @@ impl std::fmt::Debug for FileKey {
 }
 
 impl DataKey {
-    /// Creates the key from bytes of the key file. The caller must then overwrite these bytes in
-    /// memory.
+    /// Creates the key from bytes of the key file. The caller must zeroize these bytes afterwards.
     pub(super) fn new(bytes: &[u8; KEY_LEN]) -> Self {
         Self(Salt::new(HKDF_SHA256, b"skep raft data key").extract(bytes))
     }

@@ -17,8 +17,8 @@ const MAGIC: &[u8; 8] = b"skepwal1";
 pub(super) struct SegmentHeader {
     /// Sequence number of the file. Each new file gets the next number.
     pub(super) sequence: u64,
-    /// Ordinal of the first record in this file. If an older file has records with this or a later
-    /// ordinal, those records were never acknowledged.
+    /// Ordinal (record number) of the first record in this file. Any records in older files with
+    /// the same or a higher ordinal were never acknowledged.
     pub(super) first: u64,
     /// Salt from which the file's key is derived.
     pub(super) salt: [u8; KEY_LEN],
@@ -47,8 +47,7 @@ impl SegmentHeader {
     }
 }
 
-/// Returns the file name for a log file's sequence number. Sorting the names also sorts the
-/// numbers.
+/// Returns the name of the log file with this sequence number. The names sort in numeric order.
 pub(super) fn name(sequence: u64) -> String {
     format!("{sequence:020}.wal")
 }
@@ -67,7 +66,7 @@ pub(super) struct Scan {
     pub(super) end: usize,
 }
 
-/// Damage in a log file that was not caused by an interrupted last write. Contains the offset of
+/// Real corruption in a log file, as opposed to an interrupted last write. Contains the offset of
 /// the damage.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct SegmentDamage {

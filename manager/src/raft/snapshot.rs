@@ -1,9 +1,8 @@
 //! Defines the format of a snapshot file, and decides when a new snapshot is due.
 //!
 //! A snapshot file consists of a header and encrypted frames: the metadata, the chunks of the
-//! state, and an end frame. A file without the end frame is incomplete. Skep itself leaves no such
-//! file. But if a person copies a snapshot file and the copy is interrupted, the copy has no end
-//! frame.
+//! state, and an end frame. A file without the end frame is incomplete. Skep never leaves such a
+//! file, but an interrupted manual copy can.
 
 use prost::Message as _;
 use protobuf::Message as _;
@@ -63,9 +62,9 @@ pub(super) struct LogSinceSnapshot {
 }
 
 impl LogSinceSnapshot {
-    /// Returns whether a new snapshot is due. The larger the state, the larger the log must be
-    /// before the next snapshot. So the bytes written for snapshots are at most a few times the
-    /// bytes written for the log. `interval` is the number of entries for a small state.
+    /// Returns whether a new snapshot is due. A small state gets a snapshot every `interval`
+    /// entries. A larger state waits until the log has grown more. So snapshots write at most a few
+    /// times as many bytes as the log.
     pub(super) fn is_due(&self, interval: u64) -> bool {
         let is_log_larger = self.bytes >= self.snapshot_bytes;
         self.entries > 0
@@ -125,7 +124,7 @@ impl Frame {
     }
 }
 
-/// Returns the file name for a snapshot's index. Sorting the names also sorts the indexes.
+/// Returns the name of the snapshot file with this index. The names sort in numeric order.
 pub(super) fn name(index: u64) -> String {
     format!("{index:020}.snap")
 }

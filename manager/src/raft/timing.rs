@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use raft::Config;
 
-/// Each voter has a different election timeout. The timeouts are `base timeout / VOTER_OFFSETS`
-/// apart. With a base timeout of one second, they are 80 ms apart, which is enough for a typical
-/// disk to store a vote. The last of seven voters starts its election after 1.5 seconds.
+/// Staggers the voters' election timeouts, so that they are `base timeout / VOTER_OFFSETS` apart.
+/// With a base timeout of one second, that is 80 ms, which is enough for a typical disk to store a
+/// vote. The last of seven voters starts its election after 1.5 seconds.
 const VOTER_OFFSETS: usize = 12;
 
 /// Returns the configuration of the raft crate. There are `heartbeat_tick` ticks between two
@@ -53,8 +53,8 @@ pub(super) fn election_timeout(election: usize, voters_before: usize, random: u1
 const SLOW_WRITE_SHARE: u32 = 4;
 
 /// The leader transfers leadership after this many slow writes in a row. A single slow write is
-/// normal on a busy machine. The next leader may use the same machine or disk, so a leader change
-/// after each slow write would do more harm than good.
+/// normal on a busy machine. A transfer after each slow write would do more harm than good, because
+/// the next leader may share the same machine or disk.
 const SLOW_WRITES_MAX: u32 = 3;
 
 /// Minimum time between two leadership transfers that are caused by a slow disk. If this member is

@@ -29,7 +29,7 @@ pub enum ManagerError {
     /// The first transaction failed.
     #[error("write the new cluster")]
     Write(#[source] ProposeError),
-    /// This version of Skep does not support the feature level of the existing managers.
+    /// This Skep version does not support the feature level of the cluster that it tries to join.
     #[error("join as a manager")]
     Levels(#[source] IncompatibleLevels),
     /// This version of Skep does not support the feature level of the backup.
@@ -56,8 +56,8 @@ impl ManagerError {
     }
 }
 
-/// Removes the words "failed to" from the other manager's error message, because the caller adds
-/// these words again.
+/// Strips "failed to" from another manager's error message, because the caller adds the same prefix
+/// again.
 fn message(status: &tonic::Status) -> &str {
     status.message().strip_prefix("failed to ").unwrap_or(status.message())
 }

@@ -11,9 +11,9 @@ use crate::group::{Group, Leadership};
 
 /// Publishes the leader and the reachable members until Raft stops.
 ///
-/// Publishes the leader and the reachable members. After losing its leader, a follower publishes an
-/// empty set for `election_time`, because only the answers to its vote requests show which members
-/// are reachable. A former leader need not wait, because it has contacted all members recently.
+/// A follower that loses its leader does not know which members are reachable until they answer its
+/// vote requests. So it publishes an empty set for `election_time`. A former leader need not wait,
+/// because it has contacted all members recently.
 pub(super) async fn watch_leader(
     (mut leadership, mut group): (watch::Receiver<Leadership>, watch::Receiver<Group>),
     leader_sender: watch::Sender<Option<u64>>,
@@ -72,8 +72,8 @@ mod tests {
         Leadership { leader, is_leader: leader == Some(1), ..Leadership::default() }
     }
 
-    /// Member 1 hears from member 2, and then loses its leader. Returns the members that member 1
-    /// then reports as reachable.
+    /// Simulates that member 1 hears from member 2 and then loses its leader. Returns the members
+    /// that member 1 then reports as reachable.
     async fn reachable_after(leader: u64, election_time: Duration) -> BTreeSet<u64> {
         let (lead_in, leadership) = watch::channel(led_by(Some(leader)));
         let (group_in, groups) = watch::channel(group(&[1, 2]));

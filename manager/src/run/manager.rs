@@ -1,4 +1,4 @@
-//! The manager, with the functions that the daemon uses.
+//! The [`Manager`] type, through which the daemon starts, queries and stops a manager.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -28,7 +28,7 @@ use crate::store::{Change, OutdatedRoot, Store, Transaction};
 use crate::sys;
 use crate::sys::Consensus as _;
 
-/// Time limit for a join or leave request. Several elections fit into this time.
+/// Timeout for a join or leave request. It is long enough for several elections.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Time limit for a new member to become a voter. Receiving the state of a large cluster takes a
@@ -47,7 +47,7 @@ const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Time limit for a manager to answer a probe.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Sends requests about this manager to the other managers.
+/// Client that this manager uses to join or leave the Raft group and to report its address.
 #[derive(Debug)]
 pub(super) struct ManagerClient {
     node: NodeId,
@@ -82,7 +82,7 @@ impl Manager {
     /// newer root certificate.
     pub async fn has_trust_mismatch(&self) -> bool {
         // Usually the Raft streams have already detected the mismatch. If not, ask the other
-        // managers, because a stream may have ended before the reason for the refusal arrived.
+        // managers, because a stream can break before it delivers the certificate error.
         self.store.has_trust_mismatch() || self.client().has_trust_mismatch().await
     }
 
@@ -107,16 +107,17 @@ impl Manager {
     pub async fn leave(&self, force: bool) -> Result<(), ManagerError> {
         let client = self.client();
         match client.request(&MembershipRequest::Leave(pb::RaftLeaveRequest { force })).await {
-            // This error means that the node is no longer a manager, so leaving has succeeded. It
-            // happens if this manager was the leader, and the next leader received the call.
+            // This error means that the node is no longer a manager, so it has left successfully.
+            // It happens when this manager was the leader and its successor handled the request.
             Err(ManagerError::Membership(status)) if status.code() == Code::PermissionDenied => Ok(()),
             left => left.map(drop),
         }
     }
 }
 
-/// Asks the known managers for the Raft options of the cluster, and returns the first answer. If no
-/// manager answers, returns the defaults. The join request then fails with a better message.
+/// Asks the known managers for the cluster's Raft options, and returns the first answer. If no
+/// manager answers, returns the defaults instead of an error, because the join request that follows
+/// will fail with a clearer message.
 ///
 /// # Errors
 /// If this node's identity cannot be used, or if the feature levels of this manager and of the
@@ -192,7 +193,8 @@ impl ManagerClient {
         addresses
     }
 
-    /// Sends the request to one manager after the other, until a manager gives a final answer.
+    /// Sends the request to each manager in turn, until it succeeds or fails with a permanent
+    /// error.
     async fn request(&self, request: &MembershipRequest) -> Result<pb::RaftJoinReply, ManagerError> {
         let deadline = Instant::now() + REQUEST_TIME_MAX;
         loop {
@@ -235,9 +237,9 @@ impl ManagerClient {
         }
     }
 
-    /// Calls each known address to find out which manager uses this address now. This is necessary
-    /// if all managers have new addresses, because the addresses in the cluster state are then
-    /// wrong. A manager that answers also learns this manager's address.
+    /// Probes each known address to find out which manager is there now. This is necessary if all
+    /// managers have new addresses, because the addresses in the cluster state are then stale. The
+    /// probe also tells each manager this manager's address.
     async fn probe_addresses(&self) {
         for address in self.addresses() {
             match tokio::time::timeout(PROBE_TIME_MAX, self.probe(&address)).await {
@@ -253,8 +255,8 @@ impl ManagerClient {
     }
 
     /// Returns whether another manager has a newer root certificate than this manager. Asks all
-    /// managers at the same time. Retries a request if the connection breaks before the reason for
-    /// the refusal arrives.
+    /// managers concurrently. Retries a request if the connection breaks before it delivers the
+    /// certificate error.
     pub(super) async fn has_trust_mismatch(&self) -> bool {
         let addresses = self.other_addresses();
         let results =
@@ -286,8 +288,8 @@ impl ManagerClient {
         channel.map_err(|error| Status::unavailable(format!("failed to {}", skep_proto::chain::chain(&error))))
     }
 
-    /// Reports this manager's address if the cluster state contains a different address. Returns
-    /// false if the report must be repeated.
+    /// Reports this manager's address if the cluster state contains a different one. Returns false
+    /// if the caller must retry.
     pub(super) async fn report_address(&self) -> bool {
         let Some(node) = self.node_with_new_address() else { return self.store.read().nodes().next().is_some() };
         let reported = if self.raft.group().borrow().leadership.is_leader {
@@ -321,8 +323,8 @@ impl ManagerClient {
     }
 }
 
-/// Returns whether the answer is final: another manager, or a later attempt, would give the same
-/// answer.
+/// Returns whether the error is permanent: a retry, even with another manager, would give the same
+/// result.
 fn is_final(status: &Status) -> bool {
     !matches!(
         status.code(),

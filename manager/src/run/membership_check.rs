@@ -1,7 +1,7 @@
-//! Finds out whether this manager was removed from the Raft group. Raft does not report a removal,
-//! because the remaining members no longer send messages to a removed member. So a manager asks the
-//! other managers if it has no leader or is not a voter. In the meantime, this manager's node may
-//! even have joined the group again with another Raft id.
+//! Detects whether this manager was removed from the Raft group. Raft does not tell a removed
+//! member, because the remaining members simply stop sending messages to it. So a manager that has
+//! no leader or is not a voter asks the other managers. The same node may even have rejoined the
+//! group with another Raft id in the meantime.
 
 use std::time::Duration;
 
@@ -20,9 +20,9 @@ use crate::limits::CLAIM_MANAGERS_MAX;
 use crate::store::EpochClaim;
 use crate::sys::Consensus as _;
 
-/// After this time without a leader or as a learner, this manager asks the other managers whether
-/// it is still a member. The time is enough for several elections. It doubles after each attempt,
-/// because the other managers may have no leader either.
+/// Time without a leader, or as a learner, after which this manager asks whether it is still a
+/// member. It is long enough for several elections. The delay doubles after each attempt, because
+/// the other managers may have no leader either.
 const LEADERLESS_TIME: Duration = Duration::from_secs(2);
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(24);
 
@@ -54,7 +54,7 @@ impl ManagerClient {
         false
     }
 
-    /// Checks the Raft membership of this manager repeatedly, until the manager was removed or Raft
+    /// Periodically checks this manager's Raft membership, until the manager is removed or Raft
     /// stops.
     pub(super) async fn check_membership(self) {
         let (mut group, own) = (self.raft().group(), self.raft().own_id());
@@ -70,8 +70,8 @@ impl ManagerClient {
         }
     }
 
-    /// Handles nodes that claim that the cluster has a later epoch. A claim is accepted only if a
-    /// manager of that epoch confirms it, because the node itself may be malicious.
+    /// Verifies reports from other nodes that the cluster has a later epoch. A node may be
+    /// malicious, so a manager of that epoch must confirm the report.
     pub(super) async fn check_epoch_claims(self) {
         let mut claims = self.store().watch_unproven_epoch();
         while claims.changed().await.is_ok() {
@@ -102,10 +102,10 @@ impl ManagerClient {
         Ok(EpochClaim { epoch, managers, proof: reply.proof })
     }
 
-    /// Asks the other managers whether this manager was removed, or belongs to an earlier epoch.
-    /// Returns true if any answer proves this, even if other answers say that this manager is still
-    /// a member. Answers without a proof are ignored, because a removed manager can still answer
-    /// with its old certificate.
+    /// Asks the other managers whether this manager was removed or belongs to an earlier epoch. One
+    /// answer that proves this is enough to return true, even if other answers disagree. Answers
+    /// without a proof are ignored, because they could come from a removed manager that still has
+    /// its old certificate.
     pub(super) async fn was_removed(&self) -> bool {
         let addresses = self.other_addresses();
         // Ask all managers at the same time, because some addresses may be outdated.
@@ -127,8 +127,8 @@ impl ManagerClient {
         false
     }
 
-    /// Retires this manager if the answer proves that this manager was removed or belongs to an
-    /// earlier epoch. Returns whether the manager was retired.
+    /// Stops this Raft member permanently if the reply proves that it was removed or belongs to an
+    /// earlier epoch. Returns whether the member was stopped.
     fn must_retire(&self, reply: &pb::RaftMembershipReply, address: &str) -> bool {
         let (store, proof) = (self.store(), reply.proof.clone());
         let is_proven = match interpret(store.epoch(), reply) {
@@ -151,9 +151,9 @@ impl ManagerClient {
     }
 }
 
-/// Returns whether this member would notice if it were removed. A voter that has a leader would
-/// notice, because the voter would lose its leader. A learner would not notice, because a learner
-/// never starts an election and so never forgets its last leader.
+/// Returns whether this member would notice its own removal. A voter with a leader notices, because
+/// it loses that leader. A learner does not notice: it never starts an election, so it never
+/// forgets its last leader.
 fn notices_removal(group: &Group, own: u64) -> bool {
     group.leadership.leader.is_some() && group.member(own).is_some_and(|member| member.is_voter)
 }
@@ -166,7 +166,7 @@ enum MembershipAnswer {
     Gone,
     /// The cluster has a later epoch.
     Later(ClusterEpoch),
-    /// The answer comes from an earlier epoch, so it means nothing.
+    /// The answer comes from an earlier epoch and is ignored.
     Unknown,
 }
 
@@ -186,7 +186,7 @@ mod tests {
     use crate::group::{Leadership, MemberView};
 
     #[test]
-    fn only_a_voter_that_knows_the_leader_can_detect_its_own_removal() {
+    fn only_a_voter_with_a_leader_notices_its_removal() {
         let member = |is_voter| MemberView { id: 1, is_voter, matched: 0, is_reachable: true, newest_level: None };
         let group = |leader, members| {
             let leadership = Leadership { leader, ..Leadership::default() };
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_manager_of_the_same_epoch_can_say_that_a_member_was_removed() {
+    fn removal_notice_from_an_older_epoch_is_ignored() {
         let reply =
             |is_removed, epoch| pb::RaftMembershipReply { is_removed, must_leave: false, epoch, proof: String::new() };
         for (ours, is_removed, theirs, expected) in [

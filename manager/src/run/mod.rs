@@ -13,9 +13,9 @@
 //!   the creation of the cluster was interrupted, the next attempt removes the incomplete files.
 //!
 //! Files: `manager` (the manager itself), `config` (its settings), `server` (the port and the
-//! leader's loops), `services` (which gRPC service a call is for), `manager_client` (calls to other
-//! managers, for example to join or leave), `membership_check` (whether this manager was removed),
-//! `recovery` (a new cluster from the state of one manager or from a backup), `leader_watch`
+//! leader's loops), `services` (routes calls to gRPC services), `manager_client` (calls to other
+//! managers, for example to join or leave), `membership_check` (detects this manager's removal),
+//! `recovery` (rebuilds a cluster from one manager's state or from a backup), `leader_watch`
 //! (publishes the leader and the reachable members).
 
 pub mod config;

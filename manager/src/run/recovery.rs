@@ -1,5 +1,5 @@
-//! Creates a cluster that has a single manager. The state comes either from a manager that has lost
-//! the other managers, or from a backup.
+//! Disaster recovery: creates a cluster with a single manager. The state comes either from a
+//! surviving manager that has lost its quorum, or from a backup.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -84,9 +84,9 @@ impl Manager {
         Ok((Self::open(config).await?, identity))
     }
 
-    /// Calls each manager that is listed in `state`, and returns the hostnames and addresses of the
-    /// managers that answer. A manager counts as answering even if its root certificate was
-    /// replaced after `state` was saved.
+    /// Calls each manager that is listed in `state`, and returns the hostnames and addresses of
+    /// those that are alive. This includes managers whose root certificate was rotated after
+    /// `state` was saved.
     ///
     /// # Errors
     /// If the state belongs to no cluster, or its keys are invalid.

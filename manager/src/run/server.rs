@@ -136,7 +136,8 @@ impl ManagerServer {
     }
 }
 
-/// Connects the API to the log broker, because these two components do not depend on each other.
+/// Returns an adapter through which the API reads from the log broker. The two components do not
+/// depend on each other directly.
 fn log_reader(logs: &LogBroker) -> ReadLogs {
     let logs = logs.clone();
     Arc::new(move |selection: LogSelection| {

@@ -1,7 +1,7 @@
 //! Routes each call to a gRPC service. The call's path begins with the name of that service.
 //!
-//! A general HTTP router would take longer for each call than the service itself. Such a router is
-//! not needed, because all paths have the same form and there are only a few services.
+//! A general-purpose HTTP router would cost more time per call than the service itself. It is not
+//! needed, because all paths have the same form and there are only a few services.
 
 use std::convert::Infallible;
 use std::pin::Pin;

@@ -1,5 +1,5 @@
-//! Limits a scheduling pass to the number of free addresses on the overlay networks. `apply`
-//! chooses the addresses later.
+//! Ensures that a scheduling pass places no more tasks than the overlay networks have free
+//! addresses. The addresses are assigned later, when the store applies the placements.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +16,7 @@ pub(super) struct AddressBudget {
 }
 
 impl AddressBudget {
-    /// Truncates `tasks`, so that every network of the revision has enough free addresses for the
-    /// remaining tasks.
+    /// Truncates `tasks` to the number for which every network of the revision has free addresses.
     pub(super) fn limit<'a>(
         &self,
         state: &State,

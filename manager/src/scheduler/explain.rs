@@ -10,8 +10,8 @@ use super::node_set::{NodeSet, Resource};
 /// are only counted.
 const NAMED_MAX: usize = 3;
 
-/// Three message parts for each filter: the words before the number of nodes, the words after that
-/// number, and what the user can do.
+/// The message texts for each filter: the text before the node count, the text after it, and a hint
+/// for the user.
 const FILTERS: [(&str, &str, &str); 7] = [
     ("", " not available for new tasks", "make a node available"),
     ("scheduling constraints not satisfied on ", "", "change the constraints or the labels of a node"),

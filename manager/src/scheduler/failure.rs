@@ -18,9 +18,9 @@ const HALF_LIFE: Duration = Duration::from_secs(60);
 /// Weight of a new failure. The weight decreases to zero within four minutes.
 const WEIGHT: u32 = 8;
 
-/// Adds a penalty for each node on which an earlier task of the same slot has failed. The scheduler
-/// calls this for tasks that replace other tasks. The earlier tasks are part of the state, so every
-/// leader computes the same penalties.
+/// Adds a penalty for each node on which an earlier task of the same slot has failed. Called for
+/// replacement tasks. The earlier tasks are in the replicated state, so every leader computes the
+/// same penalties.
 pub(super) fn add_penalties(
     state: &State,
     task: &Task,
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weight_of_a_task_failure_is_halved_every_minute() {
+    fn failure_penalty_halves_every_minute() {
         let table = [(0, 8), (59, 8), (60, 4), (120, 2), (180, 1), (240, 0), (86_400_000, 0)];
         for (seconds, expected) in table {
             assert_eq!(weight(Duration::from_secs(seconds)), expected, "{seconds} s");

@@ -19,13 +19,14 @@ pub(super) struct TaskRequirements<'a> {
     pub(super) priority: u32,
     pub(super) revision: &'a Revision,
     pub(super) placement: &'a Placement,
-    /// The affinities to other services. Each entry also has the nodes on which this pass has
-    /// placed tasks of the other service.
+    /// The affinities to other services. Each is paired with the nodes on which this pass has
+    /// placed tasks of that service.
     pub(super) neighbors: Vec<(Neighbor<'a>, BTreeSet<usize>)>,
 }
 
-/// The first reason why a node cannot run a task. The variants are in the order of the checks.
-/// Permanent reasons come before reasons that go away when other tasks end.
+/// The reason why a node cannot run a task. The variants are listed in the order of the checks, and
+/// the first failed check is reported. Permanent reasons come before those that go away when other
+/// tasks end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rejection<'a> {
     /// The node does not accept tasks.
@@ -44,7 +45,7 @@ pub(super) enum Rejection<'a> {
     Units(&'a GenericResource),
     /// A published port is already used on the node.
     Port,
-    /// The node already runs as many replicas of the service as the user allows on one node.
+    /// The node has reached the service's limit of replicas per node.
     Replicas(u32),
 }
 
@@ -76,7 +77,7 @@ impl<'a> TaskRequirements<'a> {
         Ok(room.min(self.room_for_replicas(nodes, index)?))
     }
 
-    /// Returns whether the node could run a task if it had enough free resources.
+    /// Returns whether the node meets all of the task's requirements, ignoring free resources.
     pub(super) fn lacks_only_resources(&self, nodes: &NodeSet<'_>, index: usize) -> bool {
         self.check_rules(nodes, index).is_ok() && self.room_for_replicas(nodes, index).is_ok()
     }

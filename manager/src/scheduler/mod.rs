@@ -1,8 +1,8 @@
 //! Chooses a node for each task that has no node yet.
 //!
-//! **Owns** the step of each task from PENDING to ASSIGNED, and the explanations why tasks wait.
-//! The scheduler reads tasks, nodes, and the resource usage that the store tracks for each node.
-//! Each pass proposes one change that contains all placements. The explanations stay in the
+//! **Owns** each task's transition from PENDING to ASSIGNED, and the explanations of why tasks
+//! wait. The scheduler reads tasks, nodes, and the resource usage that the store tracks for each
+//! node. Each pass proposes one change that contains all placements. The explanations stay in the
 //! leader's memory.
 //!
 //! **Algorithm.** All tasks of one service and spec version have the same requirements, so they are
@@ -25,12 +25,12 @@
 //! committed, a new leader plans them again. The new leader also creates new explanations, and
 //! finds earlier failures in the old tasks of each slot.
 //!
-//! **Why does the scheduler prefer nodes with few tasks, and not nodes with much free memory and
-//! CPU?** The failure of one node then affects as few tasks of a service as possible. Reservations
-//! only break ties between nodes with equally many tasks of the service.
+//! **Why prefer the node with the fewest tasks over the node with the most free memory and CPU?** A
+//! node failure then affects as few tasks of a service as possible. Reservations only break ties
+//! between nodes that run the same number of the service's tasks.
 //!
-//! **Why does the scheduler not wait for more tasks before a pass?** New tasks arrive anyway while
-//! the last proposal is being committed. The next pass places all of them together.
+//! **Why not delay a pass to collect more tasks?** Batching happens anyway: new tasks arrive while
+//! the last proposal is being committed, and the next pass places them together.
 //!
 //! **Read next**: `plan.rs`, then [`spread`].
 

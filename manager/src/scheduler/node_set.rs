@@ -57,8 +57,7 @@ pub(super) struct Candidate<'a> {
 pub(super) struct NodeSet<'a> {
     state: &'a State,
     candidates: Vec<Candidate<'a>>,
-    /// The selected service. `service_tasks` says how many tasks of this service should run on each
-    /// node.
+    /// The service that is currently being scheduled. `service_tasks` has its task count per node.
     service: Option<ServiceId>,
     service_tasks: Vec<u32>,
     /// Host ports and generic resources that this pass has assigned, by node.
@@ -75,9 +74,9 @@ impl<'a> NodeSet<'a> {
         Self { state, candidates, service: None, service_tasks, taken: BTreeMap::new(), placed: Vec::new() }
     }
 
-    /// Selects a service, and counts its live tasks on each node. If the service has more tasks
-    /// than there are nodes, uses the store's counters instead, which is faster. One selected
-    /// service is enough, because a pass handles the services one after another.
+    /// Selects the service to schedule next, and counts its live tasks on each node. If the service
+    /// has more tasks than there are nodes, reading the store's counters is faster. A pass handles
+    /// one service at a time, so only one set of counts is kept.
     pub(super) fn select_service(&mut self, service: ServiceId) {
         if self.service.replace(service) == Some(service) {
             return;
@@ -113,7 +112,7 @@ impl<'a> NodeSet<'a> {
         self.candidates.binary_search_by_key(&node, |candidate| candidate.node.id).ok()
     }
 
-    /// Returns how many tasks of the selected service should run on the node.
+    /// Returns how many of the selected service's tasks are on the node and meant to keep running.
     pub(super) fn service_tasks(&self, index: usize) -> u32 {
         self.service_tasks[index]
     }
@@ -149,7 +148,7 @@ impl<'a> NodeSet<'a> {
         }
     }
 
-    /// Counts another task of the selected service on the node.
+    /// Increments the node's task count for the selected service.
     pub(super) fn count_task(&mut self, index: usize) {
         self.candidates[index].active += 1;
         self.service_tasks[index] += 1;
@@ -179,8 +178,8 @@ impl<'a> Candidate<'a> {
         }
     }
 
-    /// Returns whether a task of the service should run on the node. Ignores the placements of this
-    /// pass.
+    /// Returns whether the node has a task of the service that is meant to keep running. Ignores
+    /// the placements of this pass.
     pub(super) fn has_task_of(&self, service: ServiceId) -> bool {
         self.usage.by_service.contains_key(&service)
     }

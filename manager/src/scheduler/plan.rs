@@ -15,9 +15,9 @@ use super::preempt::Preemption;
 use super::spread::Spread;
 use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction};
 
-/// Maximum number of tasks that are placed in one pass. All placements of a pass are in one
-/// proposal, and readers of the state wait for a few milliseconds while this proposal is applied.
-/// The next pass follows immediately and places the other tasks.
+/// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
+/// applying it blocks readers of the state for a few milliseconds. The next pass follows
+/// immediately and places the remaining tasks.
 pub const PLACED_MAX: usize = 4_096;
 
 /// A group of tasks that have the same service and the same spec version, and therefore the same
@@ -36,7 +36,8 @@ pub struct SchedulePlan {
     pub complete: bool,
     /// The changes that stop low-priority tasks.
     pub preempted: Vec<Change>,
-    /// The time at which another pass may be able to place more tasks, even if nothing changes.
+    /// When to run another pass even if the state does not change, because more tasks may fit by
+    /// then.
     pub wake_at: Option<Moment>,
 }
 
@@ -72,14 +73,14 @@ struct PassBuilder<'a> {
     plan: SchedulePlan,
 }
 
-/// The tasks of one group that have found no node.
+/// The tasks of one group that could not be placed.
 #[derive(Debug, Default)]
 struct Unplaced {
     /// Number of tasks that may run on any node.
     free: usize,
-    /// Index of the required node for each task that can run on only one node.
+    /// For each task that is bound to a specific node, the index of that node.
     bound: Vec<usize>,
-    /// Whether the required node of some task was removed.
+    /// Whether any task is bound to a node that was removed.
     has_removed_node: bool,
 }
 
@@ -119,12 +120,12 @@ impl<'a> PassBuilder<'a> {
         true
     }
 
-    /// Places the tasks of one group. Tasks that can run on one node only come first.
+    /// Places the tasks of one group. Tasks that are bound to a specific node are placed first.
     fn place_group(&mut self, service: &Service, need: &TaskRequirements<'_>, tasks: &BTreeSet<TaskId>) -> Unplaced {
         let (state, mut left, mut free) = (self.state, Unplaced::default(), Vec::new());
-        // A task with slot volumes can run on one node only, so it must be placed before the tasks
-        // that can run anywhere. Finding all such tasks is cheap, because the API limits the number
-        // of slots with volumes.
+        // A task with per-slot volumes is bound to the node that has them, so it must be placed
+        // before the tasks that can run anywhere. Finding these tasks is cheap, because the API
+        // limits the number of slots with volumes.
         let has_volumes = !service.placement_status.volume_nodes.is_empty() && need.revision.task.has_slot_volumes();
         for task in tasks.iter().filter_map(|id| state.task(*id)) {
             if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {
@@ -138,8 +139,7 @@ impl<'a> PassBuilder<'a> {
             match task.node.or(binding.map(|binding| binding.node)).map(|node| self.nodes.find(node)) {
                 None => free.push(task),
                 Some(Some(index)) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
-                // A task that only moves for rebalancing is optional, so it must not cause other
-                // tasks to stop.
+                // A move for rebalancing is optional, so it must not preempt other tasks.
                 Some(Some(_)) if task.is_move => {}
                 Some(Some(index)) => left.bound.push(index),
                 Some(None) => left.has_removed_node = true,
@@ -150,7 +150,8 @@ impl<'a> PassBuilder<'a> {
         left
     }
 
-    /// Places tasks on the best suitable nodes. Returns how many tasks got no node.
+    /// Places tasks on the best suitable nodes. Returns the number of tasks that could not be
+    /// placed.
     fn place_anywhere(&mut self, need: &TaskRequirements<'_>, tasks: &[&Task]) -> usize {
         if tasks.is_empty() {
             return 0;
@@ -168,15 +169,15 @@ impl<'a> PassBuilder<'a> {
         0
     }
 
-    /// Handles the tasks that got no node. If their priority allows it, stops other tasks to free
-    /// resources. Returns why the tasks wait, or `None` if all tasks got a node.
+    /// Handles the tasks that could not be placed. If their priority allows it, preempts other
+    /// tasks to free resources. Returns why the tasks wait, or `None` if all tasks were placed.
     fn handle_unplaced(&mut self, need: &TaskRequirements<'_>, mut left: Unplaced) -> Option<String> {
         if left.free == 0 && left.bound.is_empty() {
             return left.has_removed_node.then(|| "no suitable node (the only possible node was removed)".to_owned());
         }
         let all = self.nodes.len();
-        // Create the explanation first, because it must not count the resources that are reserved
-        // below.
+        // Create the explanation first, because the preemption below reserves resources and would
+        // distort it.
         let reason = match left.free {
             0 => explain(need, &self.nodes, left.bound.iter().copied().collect::<BTreeSet<_>>().into_iter()),
             _ => explain(need, &self.nodes, 0..all),

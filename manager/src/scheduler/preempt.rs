@@ -1,10 +1,10 @@
 //! Stops tasks that have a lower priority, to free resources for a task that fits on no node.
 //!
-//! A task releases its resources only when it has ended. So the waiting task is placed by a later
+//! A task releases its resources only when it has ended, so the waiting task is placed in a later
 //! pass. Until then, each pass counts the resources of stopping tasks as free and reserves them for
-//! the waiting task. So no further task is stopped, and tasks with a lower priority cannot take
-//! these resources. The scheduler stores nothing about a preemption, and a new leader continues in
-//! the same way.
+//! the waiting task. This prevents needless extra preemptions, and keeps lower-priority tasks from
+//! taking these resources. The scheduler stores nothing about a preemption: a new leader derives
+//! the same decisions from the state.
 //!
 //! The stopped tasks are called victims. The scheduler prefers the node whose victims have the
 //! lowest priority, and then the node with the fewest victims. The scheduler stops only as many
@@ -28,16 +28,16 @@ const VICTIMS_MAX: usize = 1_024;
 /// begins at a random node, so later passes examine other nodes.
 pub(super) const SEARCHED_TASKS_MAX: u32 = 20_000;
 
-/// Maximum total number of tasks that the scheduler reads for one group. This is higher than
-/// [`SEARCHED_TASKS_MAX`], because the tasks of a node are read again when victims are chosen
-/// there. At the limit, the next pass continues the work.
+/// Maximum total number of tasks that the scheduler reads for one group. It is higher than
+/// [`SEARCHED_TASKS_MAX`], because a node's tasks are read twice: to rank the node, and to choose
+/// the victims. If the limit is reached, the next pass continues the work.
 const READ_TASKS_MAX: u32 = 3 * SEARCHED_TASKS_MAX;
 
 type Amounts = BTreeMap<Resource, u64>;
 
-/// The rank of a node for a preemption. The smallest value is the best. The fields are: the highest
-/// priority among the victims, the number of victims, the number of tasks that the waiting service
-/// has on the node, and the index of the node.
+/// A node's rank as a target for preemption. Smaller is better. The fields are: the highest victim
+/// priority, the number of victims, the waiting service's task count on the node, and the node
+/// index.
 type Offer = Reverse<(Option<u32>, usize, u32, usize)>;
 
 /// The preemptions of one pass.
@@ -60,7 +60,7 @@ impl<'a> Preemption<'a> {
         Self { state, released: BTreeMap::new(), victims: BTreeSet::new(), spare: BTreeMap::new(), read: 0 }
     }
 
-    /// Begins the search for another group. All calls for one group share the limits of the search.
+    /// Resets the search budget for a new task group. All calls for one group share this budget.
     pub(super) fn begin_group(&mut self) {
         self.read = 0;
     }
@@ -85,8 +85,8 @@ impl<'a> Preemption<'a> {
         let mut found = 0;
         while found < count && self.victims.len() < VICTIMS_MAX {
             let Some(Reverse((.., index))) = offers.pop() else { break };
-            // Choose the victims again, because victims on other nodes may have brought a service
-            // down to its minimum.
+            // Recompute the victims. Preemptions on other nodes may have reduced a service to its
+            // minimum number of running tasks since this node was ranked.
             let Some(victims) = self.victims_on(nodes, need, index, READ_TASKS_MAX) else { continue };
             self.reserve(nodes, need, index, &victims);
             found += 1;
@@ -103,9 +103,9 @@ impl<'a> Preemption<'a> {
         Some(Reverse((highest, victims.len(), nodes.service_tasks(index), index)))
     }
 
-    /// Returns the tasks that must stop on a node so that the waiting task fits. Returns `None` if
-    /// stopping tasks cannot free enough resources there. Once `limit` tasks have been read for
-    /// this group, no further victims are chosen.
+    /// Returns the tasks that must be preempted on a node so that the waiting task fits. Returns
+    /// `None` if preemption cannot free enough resources there. Chooses no more victims once
+    /// `limit` tasks have been read for this group.
     fn victims_on(
         &mut self,
         nodes: &NodeSet<'_>,
@@ -114,8 +114,9 @@ impl<'a> Preemption<'a> {
         limit: u32,
     ) -> Option<Vec<&'a Task>> {
         let (state, candidate, may_read) = (self.state, nodes.get(index), self.read < limit);
-        // Check a node with stopping tasks even if the limit is reached. Otherwise this pass could
-        // stop more tasks although an earlier pass has already freed enough resources.
+        // Always check a node that has stopping tasks, even after the read limit is reached. An
+        // earlier pass may have freed enough resources there, so that no more tasks need to be
+        // preempted.
         if !(may_read || candidate.has_stopping_tasks()) || !need.lacks_only_resources(nodes, index) {
             return None;
         }
@@ -149,7 +150,7 @@ impl<'a> Preemption<'a> {
         if !covers(&freed) {
             return None;
         }
-        // A large victim can make earlier victims unnecessary. Remove the unnecessary victims from
+        // Preempting a large task may free so much that earlier victims can stay. Remove these from
         // the list, highest priority first.
         for place in (0..victims.len()).rev() {
             let task = victims.remove(place);

@@ -16,14 +16,15 @@ use crate::sys::{SteadyClock, StepTimer, seed};
 /// The kinds of changes that wake the loop.
 pub const TOPICS: Topics = Topics { scheduling: true, nodes: true, ..Topics::NONE };
 
-/// After a pass that places no task, the loop pauses for the time of this pass multiplied by this
-/// factor. While many tasks fit nowhere, each change would otherwise start a long pass at once.
+/// After a pass that places nothing, the loop pauses this many times as long as the pass took.
+/// Otherwise, with many unschedulable tasks, every change would immediately start another long
+/// pass.
 const PAUSE_FACTOR: u32 = 4;
 
-/// A shorter pass needs no pause.
+/// The loop does not pause after a pass that is shorter than this.
 const PAUSE_FROM: Duration = Duration::from_millis(1);
 
-/// The longest pause. A new task can wait this long for its node.
+/// Maximum pause between two passes. The pause can delay a new task by up to this time.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Places waiting tasks until this manager loses leadership or `stop` is cancelled.

@@ -11,10 +11,9 @@
 //! Between equal nodes, the choice is random. The strategy `binpack` skips rule 3 and reverses
 //! rules 4 and 5.
 //!
-//! The user's spread preferences are more important than these rules. The preferences divide the
-//! nodes into a tree, by the values of the nodes' labels. At each level of the tree, the next task
-//! goes to the branch with the fewest tasks of the service. Each choice takes logarithmic time in
-//! the number of nodes.
+//! The user's spread preferences take precedence over these rules. They divide the nodes into a
+//! tree by label value. At each level of the tree, the next task goes to the branch with the fewest
+//! tasks of the service. Each choice takes logarithmic time in the number of nodes.
 
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
@@ -51,8 +50,8 @@ impl Fill {
     fn of(nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, more: u32) -> Self {
         let (node, is_binpack) = (nodes.get(index), need.placement.strategy == Strategy::Binpack);
         let count = |tasks: u32| u64::from(tasks + more).min((1 << 24) - 1);
-        // Ignore the reserved share for tasks without reservations. Such tasks do not change that
-        // share, so all of them would otherwise go to the node with the fewest reservations.
+        // Ignore the reserved share for tasks without reservations. Placing such a task does not
+        // change the share, so the same node would win every time.
         let share = if is_binpack || need.nano_cpus > 0 || need.memory_bytes > 0 {
             let has = &node.node.description.resources;
             let left = |free: u64, each: u64| free.saturating_sub(each.saturating_mul(u64::from(more) + 1));
@@ -74,13 +73,13 @@ pub(super) struct Spread {
     root: Branch,
 }
 
-/// A branch of the node tree. The spread preferences divide the nodes into this tree. All nodes of
-/// a branch have the same label values for the preferences of the higher levels.
+/// A branch of the tree into which the spread preferences divide the nodes. Each tree level splits
+/// the nodes by the value of one label.
 #[derive(Debug)]
 enum Branch {
     Leaf(BinaryHeap<Reverse<RankedNode>>),
-    /// A branch that has sub-branches, which are stored in the vector. The heap has one pair for
-    /// each sub-branch: its number of tasks of the service, and its index in the vector.
+    /// A branch with sub-branches, which are stored in the vector. The heap has one pair per
+    /// sub-branch: the service's task count in that sub-branch, and its index in the vector.
     Fork(BinaryHeap<Reverse<(u64, usize)>>, Vec<Branch>),
 }
 
@@ -112,14 +111,14 @@ impl Spread {
     }
 }
 
-/// Returns a pseudorandom number that is different for each node and in each pass.
+/// Returns a pseudorandom tie-breaker that differs for each node and each pass.
 fn tie(index: usize, salt: u128) -> u32 {
     let mixed = (salt ^ u128::try_from(index).unwrap_or(0)).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
     u32::try_from(mixed >> 96).expect("32 bits are left")
 }
 
-/// Divides the nodes into branches by the first preference, and then divides each branch by the
-/// other preferences. The task count of a branch includes tasks on nodes that accept no more tasks.
+/// Groups the nodes by the first spread preference, and then recursively by the remaining ones. A
+/// branch's task count also includes tasks on nodes that cannot accept more tasks.
 fn build_tree(nodes: &NodeSet<'_>, keys: &[String], ranked_nodes: Vec<RankedNode>) -> Branch {
     let Some((key, deeper)) = keys.split_first() else { return build_leaf(nodes, ranked_nodes) };
     let mut values: BTreeMap<&str, Vec<RankedNode>> = BTreeMap::new();

@@ -33,8 +33,8 @@ enum UndoEntry {
 pub(super) struct Effects {
     /// Objects that changed.
     pub(super) changed: ChangedObjects,
-    /// Tasks that were removed or whose stored state advanced. The leader may still have an
-    /// outdated status of these tasks in memory.
+    /// Tasks that were removed or moved to a later state. The leader's in-memory status of these
+    /// tasks may now be stale.
     pub(super) advanced: Vec<TaskId>,
 }
 
@@ -47,9 +47,9 @@ pub(super) struct ApplyContext<'a> {
     /// Whether resources of a node became free. This matters only if a task is still waiting for
     /// the scheduler after the transaction.
     pub(super) freed: bool,
-    /// The services that this transaction will still update, if the transaction deploys a stack.
-    /// Other services may already take the ports of these services. This is safe, because the later
-    /// update is refused if it keeps such a port.
+    /// In a stack deployment, the services that this transaction has not updated yet. Their ports
+    /// count as free for other services. This is safe: if one of them keeps a port that was taken,
+    /// its own update is refused.
     pub(super) updated_later: BTreeSet<ServiceId>,
     /// The last service that was marked as changed. A batch often has many tasks of one service in
     /// a row. This field avoids marking that service again for each task.
@@ -119,8 +119,8 @@ impl<'a> ApplyContext<'a> {
         Ok(self.effects)
     }
 
-    /// Tries to apply each change, and continues after a refusal. Returns the index of each refused
-    /// change and the reason.
+    /// Tries every change, even after one is refused. Returns the index and the reason of each
+    /// refused change.
     pub(super) fn refusals(mut self, changes: &[Change]) -> Vec<(usize, Refusal)> {
         self.updated_later = updated_by_stack(changes);
         let results = changes.iter().map(|change| self.apply_change(change.clone()));

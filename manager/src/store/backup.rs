@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_with_a_wrong_sequence_of_parts_is_refused() {
+    fn backup_with_parts_out_of_sequence_is_refused() {
         for (parts, expected) in [
             (vec![], BackupError::Cut),
             (vec![header(), chunk()], BackupError::Cut),

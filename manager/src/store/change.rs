@@ -24,9 +24,9 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Returns whether a manager with a full disk may still accept the transaction. The transaction
-    /// then uses the disk space that is reserved for the Raft log. This is allowed for changes that
-    /// free resources, stop or move tasks, or report a state.
+    /// Returns whether a manager with a full disk may still accept the transaction, by using the
+    /// Raft log's reserved disk space. This is allowed for changes that free resources, stop or
+    /// move tasks, or report a state.
     #[must_use]
     pub fn may_use_reserve(&self, state: &State) -> bool {
         self.changes.iter().all(|change| change.may_use_reserve(state))
@@ -74,7 +74,7 @@ impl Change {
         }
     }
 
-    /// Returns whether the change creates a task that does not replace another task.
+    /// Returns whether the change creates an additional task, as opposed to a replacement.
     #[must_use]
     pub fn adds_task(&self) -> bool {
         matches!(self, Self::CreateTask(task) if task.replaces.is_none())
@@ -89,8 +89,7 @@ fn is_scaled_down(before: &ServiceSpec, after: &ServiceSpec) -> bool {
     replicas < had && *after == ServiceSpec { mode: after.mode, ..before.clone() }
 }
 
-/// Returns whether the new spec only reduces the duties of the node, by removing the manager role
-/// or by allowing fewer tasks.
+/// Returns whether the new spec only demotes the node or reduces its availability.
 fn is_given_up(before: &NodeSpec, after: &NodeSpec) -> bool {
     (&after.name, &after.labels) == (&before.name, &before.labels)
         && after.role <= before.role
@@ -113,7 +112,7 @@ pub enum Change {
     SetNodeSpec {
         /// The node.
         node: NodeId,
-        /// Version of the node from which the change was computed.
+        /// Expected version of the node.
         if_version: u64,
         /// The new spec.
         spec: NodeSpec,
@@ -132,7 +131,7 @@ pub enum Change {
     RemoveNode {
         /// The node.
         node: NodeId,
-        /// Version of the node from which the change was computed.
+        /// Expected version of the node.
         if_version: u64,
     },
     /// Creates a service. Refused if another service already uses the same name or one of the same
@@ -149,17 +148,18 @@ pub enum Change {
     UpdateService {
         /// The service.
         service: ServiceId,
-        /// Version of the service from which the change was computed.
+        /// Expected version of the service.
         if_version: u64,
         /// The new spec.
         spec: Box<ServiceSpec>,
     },
-    /// Starts a rollback. An earlier spec becomes a new version, as with [`Change::UpdateService`].
-    /// If that spec cannot be used any more and `cause` is set, the update is paused instead.
+    /// Starts a rollback: an earlier spec is stored as a new version, as with
+    /// [`Change::UpdateService`]. If that spec is no longer valid, an automatic rollback (`cause`
+    /// is set) pauses the update instead.
     RollbackService {
         /// The service.
         service: ServiceId,
-        /// Version of the service from which the change was computed.
+        /// Expected version of the service.
         if_version: u64,
         /// The spec version to copy.
         to: u64,
@@ -171,7 +171,7 @@ pub enum Change {
     ScaleService {
         /// The service.
         service: ServiceId,
-        /// Version of the service from which the change was computed.
+        /// Expected version of the service.
         if_version: u64,
         /// The new number of replicas.
         replicas: u32,
@@ -183,23 +183,23 @@ pub enum Change {
     RemoveService {
         /// The service.
         service: ServiceId,
-        /// Version of the service from which the change was computed.
+        /// Expected version of the service.
         if_version: u64,
     },
     /// Sets the ports that the allocator chose. Refused if another service uses one of the ports.
     SetServicePorts {
         /// The service.
         service: ServiceId,
-        /// Version of the service from which the change was computed.
+        /// Expected version of the service.
         if_version: u64,
         /// All ports of the service, with the chosen numbers.
         ports: Vec<PortConfig>,
     },
-    /// Sets the progress of the update of a service.
+    /// Sets the progress of a service update.
     SetUpdateStatus {
         /// The service.
         service: ServiceId,
-        /// Version of the service from which the change was computed.
+        /// Expected version of the service.
         if_version: u64,
         /// The progress, or `None` if there is no update.
         status: Option<UpdateStatus>,
@@ -208,12 +208,12 @@ pub enum Change {
     SetJobStatus {
         /// The service.
         service: ServiceId,
-        /// Version of the service from which the change was computed.
+        /// Expected version of the service.
         if_version: u64,
         /// The new status, with the job's runs.
         status: Box<JobStatus>,
     },
-    /// Records that a move of a task has begun or failed.
+    /// Records that moving a task to another node has started or failed.
     SetMoveStatus {
         /// The service.
         service: ServiceId,
@@ -227,16 +227,16 @@ pub enum Change {
     PreemptTask {
         /// The task.
         task: TaskId,
-        /// Version of the task from which the change was computed.
+        /// Expected version of the task.
         if_version: u64,
     },
     /// Creates a task of an existing service.
     CreateTask(Box<Task>),
-    /// Sets the desired state of a task. Refused if the new state is earlier than the current one.
+    /// Sets the desired state of a task. Refused if this would move the desired state backward.
     SetDesired {
         /// The task.
         task: TaskId,
-        /// Version of the task from which the change was computed.
+        /// Expected version of the task.
         if_version: u64,
         /// The new desired state.
         desired: DesiredState,
@@ -251,7 +251,7 @@ pub enum Change {
     RemoveTask {
         /// The task.
         task: TaskId,
-        /// Version of the task from which the change was computed.
+        /// Expected version of the task.
         if_version: u64,
     },
     /// Raises the feature level. Refused if the new level is not higher than the current one. A
@@ -279,7 +279,7 @@ pub enum Change {
     AddObjectVersion {
         /// The object.
         id: ObjectId,
-        /// Version of the object from which the change was computed.
+        /// Expected version of the object.
         if_version: u64,
         /// Contains the new data. The object keeps its template driver.
         content: skep_proto::model::FileContent,
@@ -288,16 +288,16 @@ pub enum Change {
     SetObjectLabels {
         /// The object.
         id: ObjectId,
-        /// Version of the object from which the change was computed.
+        /// Expected version of the object.
         if_version: u64,
         /// The new labels. They replace all old ones.
         labels: BTreeMap<String, String>,
     },
-    /// Changes the object of a stack. Creates the object if `if_version` is 0.
+    /// Changes the stored object that represents a stack. Creates it if `if_version` is 0.
     ChangeStack {
         /// The object.
         id: ObjectId,
-        /// Version of the object from which the change was computed.
+        /// Expected version of the object.
         if_version: u64,
         /// The new revisions, and the new state.
         change: Box<skep_proto::pb::StackChange>,
@@ -306,14 +306,14 @@ pub enum Change {
     RemoveObject {
         /// The object.
         id: ObjectId,
-        /// Version of the object from which the change was computed.
+        /// Expected version of the object.
         if_version: u64,
     },
 }
 
 impl Change {
-    /// Returns the lowest feature level at which this change may be proposed. From this level on,
-    /// all managers know the change.
+    /// Returns the lowest feature level at which this change may be proposed. At that level or
+    /// higher, every manager supports the change.
     #[must_use]
     pub fn first_level(&self) -> FeatureLevel {
         match self {
@@ -361,8 +361,8 @@ pub struct TaskPlacement {
 pub struct ObservedStatus {
     /// The task.
     pub task: TaskId,
-    /// The node that reported the status; it must be the node of the task. `None` if a manager
-    /// decided the status.
+    /// The node that reported the status. The task must be assigned to this node. `None` if a
+    /// manager set the status.
     pub node: Option<NodeId>,
     /// The observed status.
     pub status: TaskStatus,

@@ -11,15 +11,14 @@ use skep_proto::model::{NodeId, ObjectId, ObjectKind, ServiceId, TaskId};
 pub struct ChangedObjects {
     /// Services whose spec or tasks changed, or whose tasks run on a changed node.
     pub services: BTreeSet<ServiceId>,
-    /// Nodes whose agent must get a message, because the assignments or the role of the node
-    /// changed. A report from an agent does not add the agent's node, because the agent already
-    /// knows the reported state.
+    /// Nodes whose agent must be notified, because the node's assignments or role changed. An
+    /// agent's own report does not add its node, because the agent already knows what it reported.
     pub assignments: BTreeSet<NodeId>,
-    /// For each node, the tasks whose assignments have changed. Only a `Watch` of one node gets
-    /// this list; subscriptions do not.
+    /// For each node, the tasks whose assignments have changed. This list is delivered only to
+    /// per-node watchers (`Watch`), not to subscriptions.
     pub tasks: BTreeMap<NodeId, Vec<TaskId>>,
-    /// Nodes whose agent must be told about a change in the node's networks or in the ingress
-    /// ports. Such a change wakes only a `Watch` of one node.
+    /// Nodes whose agent must be notified of a change in the node's networks or in the ingress
+    /// ports. Such a change wakes only per-node watchers (`Watch`).
     pub traffic: BTreeSet<NodeId>,
     /// Nodes that were added, changed or removed.
     pub nodes: BTreeSet<NodeId>,

@@ -17,8 +17,8 @@ use super::state::State;
 /// can exceed the limit.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Number of task table positions that one chunk covers. A task takes about 200 bytes, so a chunk
-/// has about 100 kB, and the read lock is held only for a short time.
+/// Number of task table rows in one chunk. A task takes about 200 bytes, so a chunk has about 100
+/// kB, and the read lock is held only for a short time.
 pub(super) const CHUNK_POSITIONS: usize = 512;
 
 /// The reason why chunks cannot be converted to a state.
@@ -123,8 +123,8 @@ impl StateBuilder {
         for node in chunk.nodes {
             self.node(node.try_into()?)?;
         }
-        // The logins are in the same order as their services, and the versions are in the same
-        // order as their objects.
+        // Registry logins are stored in the same order as their services, and older object versions
+        // in the same order as their objects. So one pass can match them.
         let (mut logins, mut versions) = (chunk.logins.into_iter().peekable(), chunk.versions.into_iter().peekable());
         for service in chunk.services {
             let mut service = Service::try_from(service)?;

@@ -1,13 +1,13 @@
 //! Encodes and decodes the transactions in the Raft log.
 //!
-//! A transaction is first converted to a message, and the message is then written as bytes. Only
-//! the conversion can change a value. So even the leader applies transactions that it has converted
-//! back from their messages, and all managers get the same state. The leader keeps these messages
-//! and does not parse its own bytes.
+//! A transaction is first converted to a protobuf message, which is then serialized. Only the first
+//! step can alter a value. To get the same state as the followers, the leader also converts the
+//! messages back to transactions before it applies them. It caches the messages, so it need not
+//! parse the bytes.
 //!
-//! If a manager does not know the kind of a change, the change was written by a newer version of
-//! Skep. The manager must not skip the change, because its state would then differ from the state
-//! of the other managers. So the manager stops before it applies such an entry.
+//! An unknown kind of change means that a newer Skep version wrote the entry. A manager that
+//! skipped the change would diverge from the other managers. So the manager stops before it applies
+//! such an entry.
 
 use prost::Message;
 
@@ -51,7 +51,7 @@ pub fn has_messages(bytes: &[u8], messages: &[pb::Transaction]) -> bool {
     pb::Entry::decode(bytes).is_ok_and(|entry| entry.transactions == messages)
 }
 
-/// Does the same as [`decode`] for the messages of an entry.
+/// Like [`decode`], but takes the entry's protobuf messages instead of its bytes.
 #[must_use]
 pub fn read_messages(messages: Vec<pb::Transaction>) -> Vec<Result<Transaction, Refusal>> {
     let read = |transaction: pb::Transaction| {

@@ -1,8 +1,9 @@
-//! Finds the changes of a stack that `apply` would refuse, without a write.
+//! Dry run for a stack deployment: finds the changes that `apply` would refuse, without writing
+//! anything.
 //!
-//! The real rules run on a small copy of the state, so a plan needs no second set of rules. The
-//! copy contains no tasks. It contains only the changed services, and the services that could
-//! conflict with them.
+//! The dry run applies the real rules to a small copy of the state, so the validation logic is not
+//! duplicated. The copy contains no tasks. It contains only the changed services, and the services
+//! that could conflict with them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

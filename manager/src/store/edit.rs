@@ -144,9 +144,9 @@ impl State {
         removed
     }
 
-    /// Changes a task and returns its old and new `Footprint`. `edit` must not change the id,
-    /// service, slot, spec version or creation time of the task, because the indexes of these
-    /// fields are not updated.
+    /// Changes a task and returns its old and new `Footprint` (the properties that the indexes
+    /// track). `edit` must not change the task's id, service, slot, spec version or creation time,
+    /// because the indexes on these fields are not updated.
     pub(super) fn edit_task(&mut self, handle: Handle, edit: impl FnOnce(&mut Task)) -> (Footprint, Footprint) {
         self.preserve(handle);
         let task = self.tasks.get_mut(handle);
@@ -166,7 +166,7 @@ impl State {
         entry.update_job(&self.tasks, slot);
     }
 
-    /// Updates the indexes after the footprint of a task has changed.
+    /// Updates the indexes after a task's [`Footprint`] has changed.
     fn update_indexes(&mut self, handle: Handle, before: Footprint, after: Footprint) {
         if before.waits != after.waits {
             self.update_waiting(handle, after.waits);
@@ -187,7 +187,7 @@ impl State {
         }
     }
 
-    /// Updates the entry of one node after the footprint of a task has changed.
+    /// Updates one node's index entry after a task's [`Footprint`] has changed.
     fn update_node_entry(&mut self, handle: Handle, node: NodeId, before: Footprint, after: Footprint) {
         let entry = self.nodes.entry(node).or_default();
         match (before.node, after.node) {

@@ -5,9 +5,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 use skep_proto::model::{FeatureLevel, GrantError, NodeId, ObjectId, ObjectKind, Protocol, ServiceId, TaskId};
 
-/// Delay before a leader's loop repeats a proposal that failed with [`ProposeError::ReadOnly`].
-/// Proposals fail until an operator frees disk space, so a shorter delay would only cause useless
-/// retries.
+/// Delay before a leader loop retries a proposal that failed with [`ProposeError::ReadOnly`].
+/// Proposals fail until an operator frees disk space, so faster retries would be useless.
 pub const FULL_DISK_RETRY: Duration = Duration::from_millis(250);
 
 /// The reason why `apply` refused a transaction. The state is unchanged.
@@ -23,7 +22,7 @@ pub enum Refusal {
         what: String,
         /// Current version of the object.
         is: u64,
-        /// Version from which the change was computed.
+        /// Version that the change expected.
         was: u64,
     },
     /// The node does not exist.
@@ -45,8 +44,8 @@ pub enum Refusal {
     /// The task does not exist.
     #[error("find task {0}")]
     NoTask(TaskId),
-    /// The change is not possible for the cluster object. Either the cluster does not exist yet, or
-    /// it would be created twice, or its feature level would not rise.
+    /// Invalid change to the cluster object: the cluster does not exist yet, it already exists and
+    /// cannot be created again, or the new feature level is not higher.
     #[error("write the cluster: {0}")]
     Cluster(&'static str),
     /// The join token has expired, was used up or was replaced.
@@ -152,7 +151,7 @@ pub enum Refusal {
     UnknownKind,
 }
 
-/// The reason why a proposal has no result or was refused.
+/// The reason why a proposal failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// The change was refused.
@@ -165,9 +164,9 @@ pub enum ProposeError {
          made; check this before you try again"
     )]
     NotLeader,
-    /// The Raft log cannot be written, so the change was not applied. But the failed write may have
-    /// reached the disk. So if this manager is killed before it can write again, the change may be
-    /// applied after the restart.
+    /// The Raft log cannot be written, so the change was not applied. The failed write may still
+    /// have reached the disk. In that case, the change may be applied after a restart, if this
+    /// manager is killed before its next successful write.
     #[error("write the change: this manager is read-only: {0}; free space on its disk, and it accepts changes again")]
     ReadOnly(String),
     /// The change is larger than a log entry can be. Nothing was changed.
@@ -242,7 +241,7 @@ pub enum NetworkRefusal {
         /// The reason, and what the user can do.
         why: String,
     },
-    /// A container of a user is still connected to the network.
+    /// A standalone container is still connected to the network.
     #[error("remove network {name}: it is in use by container {container} on node {node}; stop or disconnect it")]
     HasContainer {
         /// Name of the network.

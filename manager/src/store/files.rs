@@ -24,8 +24,7 @@ pub enum FileError {
         /// The name in the reference.
         name: String,
     },
-    /// The reference contains an id and a name, but the object that has this id has a different
-    /// name.
+    /// The reference contains both an id and a name, and they do not match.
     #[error("use {kind} {name}: the given id belongs to {kind} {other}; give only the name")]
     OtherName {
         /// The kind of object.
@@ -65,7 +64,7 @@ pub enum FileError {
         kind: ObjectKind,
         /// The name of the object.
         name: String,
-        /// Names of some of the services.
+        /// Names of some services that use the object.
         users: String,
     },
     /// The object has the maximum number of versions, and none can be dropped because services
@@ -145,7 +144,8 @@ fn is_template(object: &Object) -> bool {
     matches!(&object.spec.content, ObjectContent::Config(file) | ObjectContent::Secret(file) if file.is_template)
 }
 
-/// Returns the secrets and configs that a revision or the previous spec of a service refers to.
+/// Returns the secrets and configs that a service uses in any of its revisions or in its previous
+/// spec.
 pub(super) fn referenced_files(service: &Service) -> impl Iterator<Item = ObjectId> {
     let previous = service.previous_spec.as_deref().map(|spec| &spec.task);
     let tasks = service.revisions.values().map(|revision| &revision.task).chain(previous);
@@ -153,9 +153,9 @@ pub(super) fn referenced_files(service: &Service) -> impl Iterator<Item = Object
 }
 
 impl State {
-    /// Completes a spec's references to secrets and configs, in the same way as `apply`. Each
-    /// reference gets the id of its object. A reference that has `OnChange::Roll` but no version
-    /// gets the newest version.
+    /// Resolves a spec's references to secrets and configs, in the same way as `apply`. Each
+    /// reference gets the id of its object. A reference with `OnChange::Roll` and no version gets
+    /// the newest version.
     ///
     /// # Errors
     /// If an object or a version does not exist, or if a template cannot be expanded.

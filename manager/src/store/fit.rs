@@ -22,7 +22,7 @@ pub struct Neighbor<'a> {
     pub is_soft: bool,
 }
 
-/// The node on which a task must run, because this node has the volumes of the task's slot.
+/// Binds a task to the node that stores the volumes of the task's slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeBinding {
     /// The node.
@@ -103,7 +103,8 @@ impl State {
         let Slot::Replica(number) = slot else { return None };
         let found = service.placement_status.volume_nodes.get(&number)?;
         let never_ran = |task: &Task| task.status.state == TaskState::Rejected && task.status.running_since.is_none();
-        // The next task can be assigned before the managers learn that the first task was rejected.
+        // Check the slot's other tasks too. One of them may have been assigned to this node before
+        // the managers learned that the first task was rejected.
         let may_have_run = |task: &Task| {
             let is_there = task.node == Some(found.node) && task.status.state >= TaskState::Assigned;
             is_there && Some(task.id) != ignored && !never_ran(task)
@@ -113,8 +114,8 @@ impl State {
         (!is_empty).then_some(found.node)
     }
 
-    /// Returns the node of the task that has used the volumes just before a waiting task. This is
-    /// not the recorded node if the slot began to move, and its old node returned in time.
+    /// Returns the node where the predecessor of a waiting task used the volumes. This differs from
+    /// the recorded volume node if the slot began to move, but its old node came back in time.
     fn previous_volume_node(&self, service: &Service, task: &Task) -> Option<NodeId> {
         let Slot::Replica(number) = task.slot else { return None };
         service.placement_status.volume_nodes.get(&number)?;

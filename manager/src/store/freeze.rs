@@ -1,5 +1,5 @@
-//! Freezes the state, so that a snapshot can read the state of one moment while the store continues
-//! to change. The state is not copied as a whole.
+//! Freezes the state, so that a snapshot gets a point-in-time view while the store continues to
+//! change. This does not copy the whole state.
 //!
 //! Nodes and services are reference-counted, so it is cheap to keep their old versions. The tasks
 //! are in one table, and the snapshot reads this table in sections. Before a task changes, its old
@@ -13,8 +13,8 @@ use skep_proto::model::{Cluster, Node, Object, Service, Task};
 use super::state::State;
 use super::task_table::Handle;
 
-/// Identifies one frozen state. The id stays unique even if an installed snapshot replaces the
-/// whole state. A counter in the state would not work, because a snapshot would reset it.
+/// Identifies one frozen state. Ids are compared by pointer, so they stay unique even if an
+/// installed snapshot replaces the whole state. A counter in the state would be reset in that case.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FrozenId(Arc<()>);
 

@@ -47,7 +47,7 @@ pub(super) static IDLE: NodeUsage = NodeUsage {
 #[derive(Clone, Debug, Default)]
 pub(super) struct NodeEntry {
     pub(super) node: Option<Arc<Node>>,
-    /// Whether the node exists and accepts new tasks. This copy saves a lookup of the node for each
+    /// Whether the node exists and accepts new tasks. Cached here to avoid a node lookup for each
     /// placement.
     pub(super) accepts_tasks: bool,
     pub(super) tasks: BTreeSet<Handle>,
@@ -102,7 +102,8 @@ pub(super) fn waits(task: &Task) -> bool {
 }
 
 /// Returns the host-mode ports that have a fixed number. Two tasks with the same host-mode port
-/// cannot run on the same node. A number with an IPv4 address and an IPv6 address counts once.
+/// cannot run on the same node. A port that is bound to both an IPv4 and an IPv6 address is
+/// returned once.
 pub(super) fn host_ports(ports: &[PortConfig]) -> impl Iterator<Item = (Protocol, u16)> {
     let is_second = move |port: &PortConfig| {
         port.bind_address.is_some_and(|address| address.is_ipv6()) && ports.iter().any(|other| other.pairs_with(port))

@@ -1,9 +1,8 @@
 //! An index of the slots of a replicated job. The orchestrator uses this index to skip the slots
 //! that have finished their work.
 //!
-//! A slot is *closed* if two conditions hold. First, all its tasks have ended and are marked as
-//! stopped. Second, every job run with a task in this slot also has a successful task there. Every
-//! other slot with tasks is *open*.
+//! A slot is *closed* if all its tasks have ended and are marked as stopped, and every job run that
+//! used the slot has succeeded in it. Every other slot with tasks is *open*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,7 +66,7 @@ impl JobIndex {
 /// A set of numbers, stored as ranges. A job fills its slots in order, so it needs few ranges.
 #[derive(Clone, Debug, Default)]
 struct NumberRanges {
-    /// The first and the last number of each range. Two ranges never touch.
+    /// The first and the last number of each range. Adjacent ranges are merged.
     ranges: BTreeMap<u32, u32>,
     count: u32,
 }
@@ -128,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn job_index_returns_all_slots_except_the_finished_ones(steps in prop::collection::vec((1_u32..12, any::<bool>()), 0..60)) {
+        fn job_index_skips_finished_slots(steps in prop::collection::vec((1_u32..12, any::<bool>()), 0..60)) {
             let success = ended(1, TaskState::Complete, DesiredState::Shutdown);
             let (mut index, mut remaining) = (JobIndex::default(), (1..=12).collect::<BTreeSet<u32>>());
             for (number, closes) in steps {

@@ -10,8 +10,8 @@ use skep_proto::model::{NodeId, ServiceId, Task, TaskId, TaskStatus};
 
 use super::state::State;
 
-/// The leader's state that is not in the Raft log. This state has at most one status for each task
-/// that is not yet RUNNING.
+/// The leader's in-memory state, which is not in the Raft log. It holds at most one status for each
+/// task that is not yet RUNNING.
 #[derive(Debug, Default)]
 pub struct LeaderState {
     statuses: BTreeMap<TaskId, TaskStatus>,
@@ -24,8 +24,8 @@ pub struct LeaderState {
 }
 
 impl LeaderState {
-    /// Returns the status of a task. The status comes from this leader state or from the Raft
-    /// state, whichever is more advanced.
+    /// Returns the status of a task: the in-memory status or the replicated one, whichever is
+    /// further along in the task's lifecycle.
     #[must_use]
     pub fn status<'a>(&'a self, task: &'a Task) -> &'a TaskStatus {
         self.statuses.get(&task.id).filter(|status| status.state > task.status.state).unwrap_or(&task.status)
@@ -56,8 +56,8 @@ impl LeaderState {
         self.renewals.contains(&node)
     }
 
-    /// Stores the credentials of a node. Returns whether they changed. Entries of removed nodes are
-    /// deleted when there are more entries than nodes.
+    /// Stores the credentials of a node. Returns whether they changed. Also prunes the entries of
+    /// removed nodes, once the map has more entries than the cluster has nodes.
     pub(super) fn set_credentials(&mut self, state: &State, node: NodeId, credentials: NodeCredentials) -> bool {
         let is_new = self.credentials.get(&node) != Some(&credentials);
         self.credentials.insert(node, credentials);
@@ -74,8 +74,8 @@ impl LeaderState {
         before.symmetric_difference(&self.renewals).copied().collect()
     }
 
-    /// Stores how far the clock of a node is ahead of the leader's clock. Entries of removed nodes
-    /// are deleted when there are more entries than nodes.
+    /// Stores how far a node's clock is ahead of the leader's clock. Also prunes the entries of
+    /// removed nodes, once the map has more entries than the cluster has nodes.
     pub(super) fn set_clock_ahead(&mut self, state: &State, node: NodeId, ahead_ms: i64) {
         self.clocks.insert(node, ahead_ms);
         if self.clocks.len() > state.nodes_max() {
@@ -99,8 +99,8 @@ impl LeaderState {
         Some(task.service)
     }
 
-    /// Removes the in-memory status of each task in `advanced`, unless this status is more advanced
-    /// than the status in the Raft state.
+    /// Drops the in-memory status of each task in `advanced` if the replicated status has caught up
+    /// with it.
     pub(super) fn drop_outdated(&mut self, state: &State, advanced: &[TaskId]) {
         let is_outdated =
             |id: &TaskId, status: &TaskStatus| state.task(*id).is_none_or(|t| t.status.state >= status.state);
@@ -133,7 +133,7 @@ pub struct NodeCredentials {
     pub lock: u64,
 }
 
-/// Progress of the replacement of the root certificate.
+/// Progress of a root certificate rotation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RotationProgress {
     /// Number of nodes that need a certificate signed by the new root.

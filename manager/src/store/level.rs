@@ -1,8 +1,8 @@
-//! Finds changes that an older manager would understand only in part.
+//! Detects changes with fields that an older manager does not know.
 //!
-//! An older manager skips the fields that it does not know, so its state would differ from the
-//! state of the newer managers. These functions are an allowlist of the fields that existed before
-//! the feature level [`feature::WORKLOADS`]. So any other field automatically needs that level.
+//! An older manager skips unknown fields, so its state would diverge from the newer managers. These
+//! functions form an allowlist of the fields that existed before the feature level
+//! [`feature::WORKLOADS`]. So any other field automatically needs that level.
 
 use skep_proto::model::{FeatureLevel, ObjectKind};
 use skep_proto::pb;
@@ -27,7 +27,8 @@ impl Change {
                 let spec = pb::ServiceSpec::from(&**spec);
                 spec != older_service(spec.clone())
             }
-            // A new cluster has no level yet, and its first change sets the level.
+            // Use the level in the change itself. A new cluster has no level in its state until
+            // this first change is applied.
             Self::PutCluster(cluster) if cluster.feature_level < feature::WORKLOADS => {
                 let spec = pb::ClusterSpec::from(&cluster.spec);
                 spec != older_cluster(&spec)
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn name_of_a_node_needs_the_new_feature_level() {
+    fn setting_a_node_name_needs_the_new_feature_level() {
         for (name, level) in [("", None), ("first", Some(feature::WORKLOADS))] {
             let spec = pb::NodeSpec { name: name.to_owned(), availability: 1, role: 1, ..Default::default() };
             let change = Change::SetNodeSpec { node: NodeId::new(1), if_version: 1, spec: spec.try_into().unwrap() };

@@ -1,12 +1,12 @@
 //! Indexes of the overlay networks and ingress ports. They show which addresses are taken, which
 //! nodes take part in a network, and what has changed recently.
 //!
-//! An address is taken exactly as long as a live task, a service or an attached container has it.
-//! So no address can leak, and there is no separate step that releases addresses.
+//! An address is in use exactly as long as a live task, a service or an attached container has it.
+//! So addresses cannot leak, and need no separate release step.
 //!
-//! All sessions of the dispatcher read the same journals. A session remembers only its position in
-//! the journals, and needs no copy of the data that it has sent. The journals are not part of the
-//! replicated state.
+//! All dispatcher sessions read the same journals (lists of recent changes). A session remembers
+//! only its position in them, and needs no copy of the data that it has sent. The journals are not
+//! part of the replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,8 +26,7 @@ pub enum NetworkMember {
     Service(ServiceId),
     /// A live task with an address on the network.
     Task(TaskId),
-    /// A container that a user has started. The values are the container's node and the container's
-    /// key.
+    /// A standalone container, identified by its node and its key.
     Container(NodeId, u128),
 }
 
@@ -71,7 +70,8 @@ impl TaskTraffic {
         Some(Self { task: task.id, service: task.service, node, addresses, is_ready: is_ready(task) })
     }
 
-    /// Returns each network once. The addresses of one network are next to each other.
+    /// Returns the task's networks without duplicates. This relies on the addresses being grouped
+    /// by network.
     fn networks(&self) -> impl Iterator<Item = ObjectId> {
         self.addresses.chunk_by(|a, b| a.network == b.network).map(|addresses| addresses[0].network)
     }
@@ -96,7 +96,7 @@ pub struct NetworkIndex {
     /// tasks on each node.
     ingress: BTreeMap<ServiceId, BTreeMap<NodeId, u32>>,
     shared: Journal<SharedFact>,
-    /// Number of all changes so far.
+    /// Total number of changes so far. It is the current position in the journals.
     position: u64,
     audience: Audience,
 }
@@ -110,7 +110,7 @@ struct Audience {
 }
 
 impl NetworkIndex {
-    /// Returns the number of all changes so far.
+    /// Returns the current position in the journals, which is the total number of changes so far.
     #[must_use]
     pub fn position(&self) -> u64 {
         self.position
@@ -135,7 +135,7 @@ impl NetworkIndex {
         self.networks.get(&network).into_iter().flat_map(|entry| &entry.members).copied()
     }
 
-    /// Returns the containers of users on a network.
+    /// Returns the standalone containers on a network.
     pub fn containers(&self, network: ObjectId) -> impl Iterator<Item = NetworkMember> {
         let first = NetworkMember::Container(NodeId::new(0), 0);
         self.networks.get(&network).into_iter().flat_map(move |entry| entry.members.range(first..)).copied()
@@ -219,7 +219,7 @@ impl NetworkIndex {
         self.ingress.keys().next().copied()
     }
 
-    /// Records that the ingress network was created or removed. This concerns all nodes.
+    /// Records that the ingress network was created or removed. All nodes must be notified.
     pub(super) fn record_ingress_network(&mut self) {
         self.position += 1;
         self.audience.is_everybody = true;
@@ -299,7 +299,7 @@ impl NetworkIndex {
         if before == after {
             return;
         }
-        // A task that only becomes ready or stops being ready keeps its entries in the indexes.
+        // If only the readiness of the task has changed, it keeps its index entries.
         let kept = before.zip(after).filter(|(old, new)| old.node == new.node && old.addresses == new.addresses);
         if let Some((_, new)) = kept {
             new.networks().for_each(|network| self.set_member(network, NetworkMember::Task(new.task), &[], true));

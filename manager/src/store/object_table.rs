@@ -24,7 +24,7 @@ impl ObjectTable {
         self.objects.get(&(kind, id))
     }
 
-    /// Returns one object for a change that keeps its name and its size.
+    /// Returns a mutable reference to an object. The caller must not change its name or size.
     pub(super) fn get_mut(&mut self, key: (ObjectKind, ObjectId)) -> Option<&mut Arc<Object>> {
         self.objects.get_mut(&key)
     }

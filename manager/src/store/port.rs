@@ -21,9 +21,9 @@ pub(super) fn ingress_ports(service: &Service) -> Vec<(Protocol, u16)> {
     numbers
 }
 
-/// Returns the service's host-mode ports that have a fixed number. Several services may use the
-/// same host-mode port. But no other service may use that number as an ingress port, because the
-/// port would then lead to the tasks of both services.
+/// Returns the service's host-mode ports that have a fixed number. Several services may share a
+/// host-mode port. But no other service may use that number as an ingress port, because the port
+/// would then route to the tasks of both services.
 pub(super) fn fixed_host_ports(service: &Service) -> Vec<(Protocol, u16)> {
     if service.removing {
         return Vec::new();
@@ -31,9 +31,9 @@ pub(super) fn fixed_host_ports(service: &Service) -> Vec<(Protocol, u16)> {
     host_ports(&service.spec.ports).collect()
 }
 
-/// Returns the ports of a new spec. An ingress port without a number gets its number from `before`.
-/// If `before` has no number for such a port, returns an empty list, and the allocator must choose
-/// the number.
+/// Returns the ports of a new spec. An ingress port without a published number reuses its number
+/// from the old ports in `before`. Returns an empty list if any port is still without a number,
+/// which the allocator must then choose.
 pub(super) fn resolve_ports(wanted: &[PortConfig], before: &[PortConfig]) -> Vec<PortConfig> {
     let named = |port: &PortConfig| wanted.iter().any(|w| (w.protocol, w.published) == (port.protocol, port.published));
     let mut left: Vec<PortConfig> = before.iter().filter(|port| !named(port)).copied().collect();
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn chosen_port_number_survives_an_update() {
+    fn allocated_port_survives_an_update() {
         use PublishMode::{Host, Ingress};
         let chosen = [port(80, 30_000, Ingress), port(80, 30_001, Ingress)];
         let cases = [

@@ -1,9 +1,8 @@
 //! A read guard that detects when one thread locks the same lock twice.
 //!
-//! A second read lock in the same thread causes a deadlock if another thread has started to wait
-//! for the write lock in between. All other readers then block too. This race is rare, so tests
-//! would seldom find it. For this reason, debug builds always panic if a thread takes the same read
-//! lock twice.
+//! Taking a read lock twice in one thread deadlocks if a writer starts to wait between the two
+//! calls. All other readers then block too. This race is rare, so tests would seldom find it. For
+//! this reason, debug builds always panic if a thread takes the same read lock twice.
 
 use std::ops::Deref;
 

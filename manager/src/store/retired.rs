@@ -12,18 +12,16 @@ pub enum RetiredReason {
         /// HOST:PORT of known managers in that epoch. May be empty.
         managers: Vec<String>,
     },
-    /// This manager was removed from the group of managers. Its Raft id can never be a member
-    /// again.
+    /// This manager was removed from the Raft group. Its Raft id can never be used again.
     Removed,
 }
 
 impl RetiredReason {
-    /// Returns `new` if it must replace the known reason `before`. Returns `None` otherwise.
+    /// Returns `new` if it should replace the stored reason `before`, or `None` otherwise.
     ///
-    /// Returns `new` if it should replace the stored reason `before`. `NewerEpoch` replaces
-    /// `Removed`, because an operator may then want to inspect the data of the old cluster. A
-    /// `NewerEpoch` with manager addresses replaces one without addresses, because this node needs
-    /// an address to join the cluster.
+    /// `NewerEpoch` replaces `Removed`, because an operator may then want to inspect the old
+    /// cluster's data. A `NewerEpoch` with manager addresses replaces one without addresses,
+    /// because this node needs an address to join the cluster.
     #[must_use]
     pub fn merge(before: Option<&Self>, new: Self) -> Option<Self> {
         let is_better = match (before, &new) {
@@ -42,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retired_manager_keeps_the_most_useful_reason_for_stopping() {
+    fn merge_keeps_the_most_useful_retirement_reason() {
         let with_managers =
             || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: vec!["10.0.0.9:2377".to_owned()] };
         let without_managers = || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: Vec::new() };

@@ -53,7 +53,8 @@ pub struct Proposal {
     /// applied. An empty list means a read request, which waits until the state contains all
     /// previously acknowledged changes.
     pub transactions: Vec<Transaction>,
-    /// Whether a read also waits for all earlier transactions that have no result yet.
+    /// For a read request: whether it also waits for all earlier transactions that are still
+    /// pending.
     pub awaits_writes: bool,
     /// The Raft term in which the transactions were computed. The transactions are refused in any
     /// other term. `None` means that they are valid in every term.
@@ -128,9 +129,9 @@ impl Store {
         (Self { inner: Arc::new(inner), term: None }, receiver)
     }
 
-    /// Returns a handle whose proposals are valid only in this term. The loops of a leader use such
-    /// a handle. So a loop from an earlier term cannot change anything, even if this manager
-    /// becomes the leader again.
+    /// Returns a handle whose proposals are valid only in the given Raft term. The leader's loops
+    /// use such a handle. So a loop from an earlier term cannot change anything, even if this
+    /// manager becomes the leader again.
     #[must_use]
     pub fn in_term(&self, term: u64) -> Self {
         Self { inner: Arc::clone(&self.inner), term: Some(term) }
@@ -217,30 +218,30 @@ impl Store {
         self.submit(Vec::new(), true).await.map(drop)
     }
 
-    /// Sets whether this manager is the only manager, is the leader, and has applied all earlier
-    /// entries. If so, [`Store::barrier`] needs no round trip. Called by `raft`, which must set
-    /// `false` before another manager can be elected. Otherwise a barrier could miss writes that
-    /// the new leader has acknowledged.
+    /// Sets whether [`Store::barrier`] may skip its round trip. This is safe if this manager is the
+    /// only manager, is the leader, and has applied all earlier entries. Called by `raft`, which
+    /// must set `false` before another manager can be elected. Otherwise a barrier could miss
+    /// writes that the new leader has acknowledged.
     pub fn set_sole_manager(&self, is_sole: bool) {
         self.inner.is_sole.store(is_sole, Ordering::Release);
     }
 
-    /// Subscribes to the changes of all stored objects. Changes of the leader state are not
-    /// reported, because there are thousands of them and no decision depends on them.
+    /// Subscribes to the changes of all stored objects. Changes to the in-memory [`LeaderState`]
+    /// are not reported, because there are thousands of them and no decision depends on them.
     #[must_use]
     pub fn subscribe(&self) -> Subscription {
         self.subscribe_to(Topics::ALL)
     }
 
-    /// Subscribes to the changes of some topics. Permanent loops use this function, so that changes
-    /// of other objects do not wake them.
+    /// Subscribes to the changes of the given topics. Long-running loops use this, so that
+    /// unrelated changes do not wake them.
     #[must_use]
     pub fn subscribe_to(&self, topics: Topics) -> Subscription {
         Subscribers::subscribe(&self.inner.subscribers, topics)
     }
 
-    /// Watches one service and its tasks. Changes of task states in the leader state are also
-    /// reported.
+    /// Watches one service and its tasks. Also reports task state changes that exist only in the
+    /// leader's memory.
     #[must_use]
     pub fn watch_service(&self, id: ServiceId) -> Watch {
         WatchRegistry::watch(&self.inner.services, id)
@@ -252,8 +253,8 @@ impl Store {
         WatchRegistry::watch(&self.inner.nodes, id)
     }
 
-    /// Stores observed states that are not in the Raft log. A state that is not later than the
-    /// known state of the task is ignored.
+    /// Stores observed task states in memory only, not in the Raft log. Ignores a state unless it
+    /// is later than the task's known state.
     pub fn update_statuses(&self, statuses: Vec<(TaskId, TaskStatus)>) {
         let state = self.read();
         let mut leader_state = self.inner.leader_state.write();
@@ -295,7 +296,7 @@ impl Store {
         self.inner.nodes.wake(&changed);
     }
 
-    /// Sets the progress of the replacement of the root certificate.
+    /// Sets the progress of the root certificate rotation.
     pub fn set_rotation_progress(&self, progress: Option<RotationProgress>) {
         self.inner.rotation.send_if_modified(|known| {
             let is_new = *known != progress;
@@ -304,8 +305,8 @@ impl Store {
         });
     }
 
-    /// Returns a receiver that shows the progress of the root certificate's replacement. The
-    /// progress is `None` if no replacement is running, or if this manager is not the leader.
+    /// Returns a receiver for the progress of the root certificate rotation. The value is `None` if
+    /// no rotation is running, or if this manager is not the leader.
     #[must_use]
     pub fn watch_rotation_progress(&self) -> watch::Receiver<Option<RotationProgress>> {
         self.inner.rotation.subscribe()

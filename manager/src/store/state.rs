@@ -16,9 +16,9 @@ use super::network_index::NetworkIndex;
 use super::object_table::ObjectTable;
 use super::task_table::{Handle, TaskTable};
 
-/// Maps the lower-case names of services to their ids. No code iterates over this map, so its order
-/// cannot influence a decision. A tree would be slower: if 100,000 names share a prefix, a tree
-/// compares dozens of characters at each step.
+/// Maps lower-case service names to ids. A hash map is safe here, because no code depends on its
+/// iteration order. A tree would be slower: if 100,000 names share a prefix, it compares dozens of
+/// characters at each step.
 #[expect(clippy::disallowed_types, reason = "no code iterates over it")]
 pub(super) type Names = std::collections::HashMap<String, ServiceId>;
 
@@ -35,8 +35,8 @@ pub struct State {
     pub(super) networks: NetworkIndex,
     /// Lower-case names of services that are not being removed.
     pub(super) names: Names,
-    /// Ingress ports of services that are not being removed. Two services have the same port only
-    /// within a transaction in which they swap their ports.
+    /// Ingress ports of services that are not being removed. A port has one service, except
+    /// temporarily inside a transaction in which two services swap ports.
     pub(super) ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// Host-mode ports that have a fixed number. Services that are being removed are not included.
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
@@ -44,7 +44,7 @@ pub struct State {
     pub(super) globals: BTreeSet<ServiceId>,
     /// The nodes that are managers.
     pub(super) managers: BTreeSet<NodeId>,
-    /// The lower-case name of the stack and the id of each service that belongs to a stack.
+    /// Pairs of lower-case stack name and service id, for each service that belongs to a stack.
     pub(super) stack_services: BTreeSet<(String, ServiceId)>,
     /// Hard anti-affinities. Each pair has the lower-case name of the avoided service, and the id
     /// of the service that has the rule.
@@ -111,8 +111,8 @@ impl State {
         self.nodes.values().filter_map(|entry| entry.node.as_ref())
     }
 
-    /// Returns the number of nodes, including removed nodes that still have tasks. This is faster
-    /// than an exact count of the existing nodes.
+    /// Returns an upper bound for the number of nodes: it includes removed nodes that still have
+    /// tasks. This is faster than an exact count.
     #[must_use]
     pub fn nodes_max(&self) -> usize {
         self.nodes.len()
@@ -243,15 +243,15 @@ impl State {
         users_of(&self.ports, protocol, port).next()
     }
 
-    /// Returns a service, other than `except`, that prevents the use of this ingress port. That
-    /// service uses the same number as an ingress port or as a host-mode port.
+    /// Returns a service other than `except` that already uses this port, either as an ingress port
+    /// or as a host-mode port.
     #[must_use]
     pub fn port_taken_by(&self, protocol: Protocol, port: u16, except: ServiceId) -> Option<ServiceId> {
         self.port_rivals(protocol, port, PublishMode::Ingress).find(|by| *by != except)
     }
 
-    /// Returns the services whose ports conflict with a port in this mode. Several services may
-    /// have the same host-mode port.
+    /// Returns the services that conflict with publishing this port in `mode`. Two host-mode ports
+    /// do not conflict.
     pub(super) fn port_rivals(
         &self,
         protocol: Protocol,

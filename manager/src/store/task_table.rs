@@ -1,5 +1,5 @@
-//! Stores all tasks in one dense table. An index refers to a task by a handle of four bytes, and a
-//! lookup takes one step.
+//! Stores all tasks in one dense table. The store's indexes refer to tasks by four-byte handles, so
+//! a lookup is a single array access.
 //!
 //! Tasks take most of a manager's memory, because there can be a million of them. Each task is
 //! stored once, as a record in a vector. An ordered map leads from a task id to the record, and
@@ -17,7 +17,7 @@ use skep_proto::model::{Task, TaskId};
 pub(super) struct Handle(u32);
 
 impl Handle {
-    /// A handle without a record. It marks the end of a linked list.
+    /// The null handle. It marks the end of a linked list.
     pub(super) const NONE: Self = Self(u32::MAX);
 
     /// Returns the position of the record in the table.
@@ -34,7 +34,7 @@ impl Handle {
 #[derive(Clone, Debug)]
 struct TaskRow {
     task: Task,
-    /// The next younger task of the same slot.
+    /// The next newer task in the same slot.
     younger: Handle,
 }
 
@@ -83,19 +83,19 @@ impl TaskTable {
         &mut self.record_mut(handle).task
     }
 
-    /// Returns the next younger task of the same slot, or [`Handle::NONE`].
+    /// Returns the next newer task in the same slot, or [`Handle::NONE`].
     pub(super) fn younger(&self, handle: Handle) -> Handle {
         self.record(handle).younger
     }
 
-    /// Returns the task of a handle, and all younger tasks of the same slot.
+    /// Returns the task at `oldest`, followed by all newer tasks in the same slot.
     pub(super) fn linked_from(&self, oldest: Handle) -> impl Iterator<Item = &Task> {
         let some = |handle: Handle| (handle != Handle::NONE).then_some(handle);
         let handles = std::iter::successors(some(oldest), move |&handle| some(self.younger(handle)));
         handles.map(|handle| self.get(handle))
     }
 
-    /// Sets the next younger task of the same slot.
+    /// Sets the link to the next newer task in the same slot.
     pub(super) fn set_younger(&mut self, handle: Handle, younger: Handle) {
         self.record_mut(handle).younger = younger;
     }

@@ -335,7 +335,8 @@ fn desired_state_of_a_task_never_goes_back() {
     assert_eq!(store.apply_refused(vec![store.set_desired(1, DesiredState::Running)]), Refusal::Backward(task_id(1)));
 }
 
-/// Changes the store so that a placement of task 2 is outdated, and returns this placement.
+/// A function that makes a placement of task 2 stale by changing the store, and returns that
+/// placement.
 type Prepare = fn(&mut TestStore) -> Change;
 
 #[test]
@@ -411,7 +412,7 @@ fn unaffected_objects_are_not_marked_as_changed() {
 }
 
 #[test]
-fn services_are_not_marked_as_changed_when_a_node_gets_a_new_address() {
+fn node_address_change_does_not_mark_services_as_changed() {
     let mut store = TestStore::with_running_task();
     let mut global = service(2, "global");
     global.spec = spec("global", Mode::Global);
@@ -432,7 +433,7 @@ fn services_are_not_marked_as_changed_when_a_node_gets_a_new_address() {
 }
 
 #[test]
-fn node_keeps_its_timestamp_if_the_same_state_is_stored_again() {
+fn node_state_timestamp_changes_only_when_the_state_changes() {
     let mut store = TestStore::with_running_task();
     let set = |status| Change::SetNodeStatus { node: node_id(1), status, description: None };
     store.apply(vec![set(status(NodeState::Down))]);

@@ -31,7 +31,8 @@ const RAFT_HEARTBEAT_MS_MAX: u64 = 10_000;
 /// Minimum number of heartbeats per election timeout. One or two lost heartbeats must not cause an
 /// election.
 const RAFT_HEARTBEATS_MIN: u64 = 5;
-/// Maximum election timeout. If the leader hangs, the swarm cannot decide anything for this time.
+/// Maximum election timeout. If the leader hangs, the swarm accepts no changes until this timeout
+/// expires.
 const RAFT_ELECTION_MS_MAX: u64 = 60_000;
 
 /// Checks the heartbeat interval and the election timeout of Raft. Zero means the default.

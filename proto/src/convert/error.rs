@@ -1,4 +1,4 @@
-//! Errors of messages that are not valid.
+//! Validation errors for protobuf messages.
 
 use super::fields::span_text;
 use crate::model::{NameError, ObjectError, ParseIdError, ScheduleError};
@@ -58,10 +58,10 @@ pub enum ConvertError {
         /// Description of the correct format.
         rule: &'static str,
     },
-    /// The bytes are not an unlock key.
+    /// The bytes are not a valid unlock key.
     #[error("read the unlock key: it must have 32 bytes")]
     UnlockKey,
-    /// The bytes are not an id.
+    /// The bytes are not a valid id.
     #[error(transparent)]
     Id(#[from] ParseIdError),
     /// The schedule is not valid.

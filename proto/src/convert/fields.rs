@@ -19,13 +19,13 @@ pub fn required<T>(part: Option<T>, message: &'static str, field: &'static str) 
     part.ok_or(ConvertError::Missing { message, field })
 }
 
-/// Reads a time. Zero means `None`.
+/// Converts Unix milliseconds to a timestamp. Zero means `None`.
 #[must_use]
 pub fn moment(ms: u64) -> Option<Moment> {
     (ms != 0).then_some(Moment(ms))
 }
 
-/// Writes a time. `None` becomes zero.
+/// Converts a timestamp to Unix milliseconds. `None` becomes zero.
 pub(super) fn moment_ms(moment: Option<Moment>) -> u64 {
     moment.map_or(0, |m| m.0)
 }
@@ -35,13 +35,13 @@ pub(super) fn span(ms: u64, field: &'static str) -> Result<Duration, ConvertErro
     span_in(ms, field, 0..=SPAN_MS_MAX)
 }
 
-/// Reads a duration that consists of milliseconds and a rest of less than a millisecond.
+/// Builds a duration from whole milliseconds and the remaining nanoseconds.
 pub(super) fn exact_span(ms: u64, rest_ns: u32, field: &'static str) -> Result<Duration, ConvertError> {
     let rest_ns = in_range(rest_ns.into(), "the nanoseconds of a delay", 0, 999_999)?;
     Ok(span(ms, field)? + Duration::from_nanos(rest_ns))
 }
 
-/// Returns the part of a duration that is less than a millisecond, in nanoseconds.
+/// Returns the sub-millisecond part of a duration, in nanoseconds.
 pub(super) fn span_rest_ns(span: Duration) -> u32 {
     span.subsec_nanos() % 1_000_000
 }

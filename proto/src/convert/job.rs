@@ -9,12 +9,12 @@ use crate::model::{
 };
 use crate::pb;
 
-/// Maximum number of runs in the history of a job. Each change of a run writes the whole history to
-/// the Raft log.
+/// Maximum number of runs in a job's history. The limit is needed because each change to a run
+/// writes the whole history to the Raft log.
 const HISTORY_MAX: u64 = 100;
 
-/// Bounds for the time until an ended job is removed. The minimum gives a waiting client some
-/// seconds to read the result.
+/// Allowed range for the delay before a finished job is removed. The minimum gives a waiting client
+/// a few seconds to read the result.
 const REMOVE_AFTER_MS: std::ops::RangeInclusive<u64> = 5_000..=366 * 24 * 3_600_000;
 
 impl TryFrom<pb::JobSettings> for JobSettings {

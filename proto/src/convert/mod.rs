@@ -1,5 +1,5 @@
-//! Converts received messages into validated values, and values into messages. This is the only
-//! place where untrusted input is converted into values for the decision code.
+//! Converts received messages into validated values, and values into messages. All untrusted input
+//! passes through this module before the business logic sees it.
 //!
 //! `TryFrom<pb::X> for model::X` checks everything that can be checked from the message alone:
 //! formats, ranges and known enum values. Checks that need the cluster's state, such as duplicate

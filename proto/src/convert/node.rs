@@ -108,8 +108,8 @@ impl From<&NodeStatus> for pb::NodeStatus {
     }
 }
 
-/// Maximum number of IPv6 addresses in the description of a node. Further addresses are ignored,
-/// because every other node has a rule for each address.
+/// Maximum number of IPv6 addresses in a node description. Further addresses are ignored, because
+/// each address needs a network rule on every other node.
 const IPV6_ADDRESSES_MAX: usize = 16;
 
 impl From<pb::NodeDescription> for NodeDescription {

@@ -19,12 +19,12 @@ use crate::pb;
 /// more resources than it reserves.
 const PERCENT_MAX: u64 = 100_000;
 
-/// Reads a duration for which zero means the default.
+/// Converts milliseconds to a duration. Zero means `default`.
 pub(super) fn span_or(ms: u64, field: &'static str, default: Duration) -> Result<Duration, ConvertError> {
     if ms == 0 { Ok(default) } else { span(ms, field) }
 }
 
-/// Writes a duration for which zero means the default.
+/// Converts a duration to milliseconds. Returns zero if the duration equals `default`.
 pub(super) fn span_ms_unless(span: Duration, default: Duration) -> u64 {
     if span == default { 0 } else { span_ms(span) }
 }

@@ -95,8 +95,8 @@ impl TryFrom<pb::UpdateStatus> for UpdateStatus {
                 pb::UpdateState::Unspecified if part.completed => UpdateState::Completed,
                 pb::UpdateState::Unspecified => UpdateState::Updating,
             },
-            // If the state is missing, an older version of Skep has stored this update. Older
-            // versions stored an update only if it replaced tasks. So `replaces` is true.
+            // A missing state means that an older Skep version stored this update. Those versions
+            // stored only updates that replace tasks, so `replaces` is true.
             replaces: part.replaces || state == pb::UpdateState::Unspecified,
             started_at: Moment(part.started_at),
             completed_at: moment(part.completed_at),

@@ -1,5 +1,5 @@
-//! An attempt of a machine to join a cluster. A secret identifies the attempt, and only this
-//! machine knows the secret.
+//! A machine's attempt to join a cluster. The attempt is identified by a secret that only this
+//! machine knows.
 //!
 //! The id of the new node is a digest of the secret. If the machine loses the connection before the
 //! answer arrives, the machine repeats the request with the same secret and gets the same node id.
@@ -15,7 +15,7 @@ use super::id::NodeId;
 /// Length of the secret in bytes.
 pub const ATTEMPT_LEN: usize = 32;
 
-/// Text that is hashed together with the secret for domain separation: the digest then differs from
+/// Domain separation string. It is hashed together with the secret, so that the digest differs from
 /// all other digests in Skep.
 const PURPOSE: &[u8] = b"skep join attempt";
 

@@ -14,11 +14,11 @@ pub struct Autoscale {
     pub min_replicas: u32,
     /// Maximum number of replicas.
     pub max_replicas: u32,
-    /// Target CPU use in percent. 100% is the task's CPU reservation. Without a reservation, 100%
-    /// is the task's CPU limit. Without a limit either, 100% is one CPU.
+    /// Target CPU usage, as a percentage of the task's CPU reservation. Falls back to the task's
+    /// CPU limit if there is no reservation, and then to one CPU.
     pub cpu_percent: Option<u32>,
-    /// Target memory use in percent. 100% is the task's memory reservation. Without a reservation,
-    /// 100% is the task's memory limit.
+    /// Target memory usage, as a percentage of the task's memory reservation. Falls back to the
+    /// task's memory limit if there is no reservation.
     pub memory_percent: Option<u32>,
     /// A custom metric that each task serves over HTTP.
     pub metric: Option<MetricTarget>,
@@ -41,11 +41,11 @@ pub struct MetricTarget {
     pub port: u16,
     /// Path of the request, with its leading slash.
     pub path: String,
-    /// The wanted value, in thousandths.
+    /// The target value, in thousandths.
     pub target_millis: u64,
 }
 
-/// A change of the number of replicas by the autoscaler.
+/// Records that the autoscaler changed the replica count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScaleEvent {
     /// Time of the change.

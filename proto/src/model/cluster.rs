@@ -15,9 +15,8 @@ use super::subnet::OverlaySettings;
 /// managers that missed a root rotation. A manager with an even older root is not recognized.
 pub const PAST_ROOTS_MAX: usize = 8;
 
-/// A certificate becomes valid this much earlier than its creation time. So a machine whose clock
-/// is behind still accepts the certificate. The lifetime of the certificate is counted from the
-/// creation time.
+/// A certificate's validity starts this long before its creation, so that a machine whose clock is
+/// behind still accepts it. The lifetime is still counted from the creation time.
 pub const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// The cluster object. The managers' state contains exactly one.
@@ -37,17 +36,16 @@ pub struct Cluster {
     pub worker_token: String,
     /// Join token for managers.
     pub manager_token: String,
-    /// Tokens that have limits or are no longer valid, oldest first. `worker_token` and
-    /// `manager_token` are valid forever, unless they have an entry here.
+    /// Tracks the expiry, use count and revocation of join tokens, oldest first. `worker_token` and
+    /// `manager_token` have no restrictions if they have no entry here.
     pub grants: Vec<Grant>,
-    /// The replacement of the root certificate, while it is in progress.
+    /// The root certificate rotation that is in progress, if any.
     pub rotation: Option<Box<Rotation>>,
     /// The autolock setting and the unlock keys.
     pub lock: Autolock,
     /// The current epoch.
     pub epoch: ClusterEpoch,
-    /// HOST:PORT of the former managers: they belonged to an earlier epoch, and have not connected
-    /// in the current epoch.
+    /// HOST:PORT of the managers from earlier epochs that have not connected in the current epoch.
     pub former_managers: Vec<String>,
     /// PEM of the replaced root certificates, newest first. A manager whose certificate was signed
     /// by one of these roots has missed a rotation.
@@ -75,7 +73,7 @@ impl std::fmt::Display for FeatureLevel {
 }
 
 /// The epoch of a cluster. A new epoch begins when an operator recreates the cluster from one
-/// manager or from a backup. Nodes of an earlier epoch must not act any more.
+/// manager or from a backup. Nodes must stop operating under an earlier epoch.
 ///
 /// The number is the time of the operator's command in Unix milliseconds. If necessary, the number
 /// is increased so that it is larger than the previous epoch. So the latest command creates the
@@ -84,7 +82,7 @@ impl std::fmt::Display for FeatureLevel {
 pub struct ClusterEpoch(pub u64);
 
 impl ClusterEpoch {
-    /// Returns the epoch that follows this one and begins now.
+    /// Returns the next epoch, which begins at `now`.
     #[must_use]
     pub fn next(self, now: Moment) -> Self {
         Self(now.0.max(self.0 + 1))
@@ -102,7 +100,7 @@ impl Cluster {
     }
 }
 
-/// The replacement of the root certificate. The new root already signs certificates. The old root
+/// A root certificate rotation in progress. The new root already signs certificates. The old root
 /// stays trusted until every node has a certificate from the new root.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Rotation {
@@ -112,7 +110,7 @@ pub struct Rotation {
     pub key: String,
     /// PEM of a certificate with the name and key of the new root, signed by the old root.
     pub cross_signed: String,
-    /// Time when the replacement began.
+    /// Time when the rotation began.
     pub started_at: Moment,
     /// The rotation does not wait for these nodes.
     pub abandoned: BTreeSet<NodeId>,
@@ -146,13 +144,13 @@ pub struct ClusterSpec {
     pub certificate_life: Duration,
     /// Whether a restarted manager stays locked until it receives the unlock key.
     pub autolock: bool,
-    /// Options that new containers of services must not use.
+    /// Dangerous options that new service containers must not use.
     pub denied: DeniedOptions,
     /// Timing of Raft.
     pub raft: RaftTiming,
     /// Settings of the overlay networks.
     pub overlay: OverlaySettings,
-    /// A client of Docker's API changes this number to ask for a new root certificate.
+    /// Docker API clients change this number to request a root certificate rotation.
     pub force_rotate: u64,
     /// Decides when managers write snapshots.
     pub snapshots: SnapshotSettings,
@@ -164,20 +162,21 @@ pub struct SnapshotSettings {
     /// A snapshot is due after this many log entries, if the log is at least as large as the last
     /// snapshot. Otherwise it is due after ten times as many entries.
     pub interval: u64,
-    /// Maximum number of entries from before the last snapshot that stay in memory. Managers that
-    /// are slightly behind receive these entries, because the whole state would cost more.
+    /// Maximum number of log entries from before the last snapshot that stay in memory. A manager
+    /// that is slightly behind can catch up from these entries, which is cheaper than a snapshot.
     pub kept_entries: u64,
 }
 
 impl Default for SnapshotSettings {
-    /// A starting manager needs a few hundred milliseconds to read 10,000 small entries.
+    /// The default interval keeps startup fast: a manager replays 10,000 small entries in a few
+    /// hundred milliseconds.
     fn default() -> Self {
         Self { interval: 10_000, kept_entries: 5_000 }
     }
 }
 
 impl SnapshotSettings {
-    /// Reads the settings from the numbers of a message, in which zero means the default.
+    /// Creates the settings from protobuf fields. Zero means the default.
     #[must_use]
     pub fn from_numbers(interval: u64, kept_entries: u64) -> Self {
         let (default, or) = (Self::default(), |number, default| if number == 0 { default } else { number });

@@ -1,5 +1,6 @@
-//! Reads placement constraints and checks them against nodes. The command line, Compose files and
-//! Docker's API use the same parser. The scheduler, the orchestrator and the API use the same check.
+//! Parses placement constraints and checks them against nodes. The command line, Compose files and
+//! Docker's API use the same parser. The scheduler, the orchestrator and the API use the same
+//! check.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -117,8 +118,8 @@ impl Constraint {
         attribute(&self.key) != Some(Attribute::Role) || is_listed == self.equal
     }
 
-    /// Returns whether a node with this platform can satisfy the constraint. An empty field of the
-    /// platform stands for any value.
+    /// Returns whether a node with this platform can satisfy the constraint. An empty platform
+    /// field matches any value.
     #[must_use]
     pub fn admits_platform(&self, platform: &Platform) -> bool {
         let own = match attribute(&self.key) {
@@ -159,7 +160,7 @@ impl FromStr for Constraint {
     }
 }
 
-/// Reads the part of a constraint after the key.
+/// Parses the operator and the operand that follow a constraint's key.
 fn read_condition(text: &str) -> Option<(bool, Operand)> {
     for (operator, equal) in [("==", true), ("!=", false)] {
         if let Some(value) = text.strip_prefix(operator) {
@@ -187,8 +188,7 @@ impl fmt::Display for Constraint {
 }
 
 /// Returns the node's value for a key such as `node.labels.zone`, or an empty string if there is no
-/// value.
-/// A key without a known prefix is the name of a node's label.
+/// value. A key without a known prefix is treated as a node label name.
 #[must_use]
 pub fn label_of<'a>(key: &str, node: &'a Node) -> &'a str {
     let labels = match attribute(key) {

@@ -80,19 +80,19 @@ pub struct ContainerSpec {
     pub domainname: String,
     /// Cgroup settings that the scheduler does not use.
     pub cgroup: CgroupSettings,
-    /// The place to which the output is written.
+    /// The log driver, which receives the container's output.
     pub log_driver: LogDriver,
     /// Commands that run after the program has started. The task fails if one of them fails.
     pub post_start: Vec<Hook>,
     /// Commands that run before the stop signal, within the stop grace period.
     pub pre_stop: Vec<Hook>,
-    /// Programs that run one after the other before the program starts. The task fails if one of
-    /// them fails.
+    /// Programs that run in order before the main program starts. The task fails if one of them
+    /// fails.
     pub pre_start: Vec<PreStartStep>,
 }
 
-/// Maximum number of pre-start steps of a task. Each step has a container while the task is
-/// prepared. A spec with more steps is refused.
+/// Maximum number of pre-start steps in a task spec. The limit is needed because each step gets its
+/// own container while the task is prepared.
 pub const PRE_START_STEPS_MAX: usize = 16;
 
 /// Docker's default stop grace period.
@@ -155,9 +155,9 @@ impl ContainerSpec {
         secrets.chain(self.configs.iter_mut().map(|file| (ObjectKind::Config, file)))
     }
 
-    /// Returns the container of a pre-start step. It has the files, the variables and the isolation
-    /// of this container, but not its labels, hooks and health check. *Source:* Compose
-    /// Specification.
+    /// Returns the container spec for a pre-start step. It inherits this container's files,
+    /// environment and isolation settings, but not its labels, hooks or health check. *Source:*
+    /// Compose Specification.
     #[must_use]
     pub fn of_step(&self, PreStartStep { image, hook }: &PreStartStep) -> Self {
         let mut step = Self {
@@ -174,7 +174,7 @@ impl ContainerSpec {
             ..self.clone()
         };
         if !image.is_empty() {
-            // The other image may not know the user and the groups of this container.
+            // The step uses its own image, in which this container's user and groups may not exist.
             (step.image_digest, step.user, step.groups) = Default::default();
             step.image.clone_from(image);
         }
@@ -210,7 +210,7 @@ pub struct HealthCheck {
 /// The command of a health check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum HealthTest {
-    /// The command of the image.
+    /// Uses the image's health check command.
     #[default]
     Inherit,
     /// No check, even if the image has one.
@@ -221,7 +221,7 @@ pub enum HealthTest {
     Shell(String),
 }
 
-/// A limit for each process of a container. -1 means unlimited.
+/// A resource limit (ulimit) for each process in a container. -1 means unlimited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ulimit {
     /// Name of the limit, for example `nofile`.
@@ -296,7 +296,7 @@ pub struct CgroupSettings {
     pub oom_kill_disable: bool,
     /// CPU time in microseconds that the container can use in each period.
     pub cpu_quota_us: u64,
-    /// Length of this period in microseconds.
+    /// Length in microseconds of the period to which `cpu_quota_us` applies.
     pub cpu_period_us: u64,
     /// Disk I/O weights, from 10 to 1000. The key is the path of the disk device on the node.
     pub device_weights: BTreeMap<String, u64>,
@@ -310,7 +310,8 @@ pub struct CgroupSettings {
     pub device_write_iops: BTreeMap<String, u64>,
 }
 
-/// The place to which a container's output is written. Names and options are the same as in Docker.
+/// The log driver, which receives a container's output. Names and options are the same as in
+/// Docker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogDriver {
     /// Name of the driver. Empty for `json-file`.
@@ -334,7 +335,7 @@ pub struct Hook {
     pub privileged: bool,
 }
 
-/// A program that runs to its end in a container of its own, before the program of a task starts.
+/// A program that runs to completion in a separate container before the task's main program starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PreStartStep {
     /// Image reference. Empty for the image of the task.

@@ -24,7 +24,7 @@ pub enum DangerousOption {
 }
 
 impl DangerousOption {
-    /// All groups.
+    /// All option groups.
     pub const ALL: [Self; 5] =
         [Self::Privileged, Self::Capabilities, Self::Devices, Self::HostNamespaces, Self::BindMounts];
 

@@ -40,8 +40,8 @@
 //! contains all decisions of earlier leaders. The new leader applies these decisions before it
 //! acknowledges a heartbeat.
 //!
-//! *Decisions during the disconnection.* Assume that the managers decide that a task has stopped.
-//! First they write this decision to the Raft log. Then the node becomes ready again, and gets the
+//! *Decisions during the disconnection.* Suppose that the managers declare a task stopped. First
+//! they write this decision to the Raft log. Then the node becomes ready again, and gets the
 //! command to remove the task. Only then does the leader acknowledge the node's heartbeats. The
 //! node cannot start a task without such an acknowledgement. So the task cannot start after the
 //! decision.
@@ -98,9 +98,9 @@ impl OnDisconnect {
         }
     }
 
-    /// Returns how long the managers must wait after the last contact with a node until the task
-    /// has certainly stopped. `stop_grace` is the stop grace period of the task. Returns `None` if
-    /// the node never stops the task by itself.
+    /// Returns how long after the last contact with a node the managers can be sure that its task
+    /// has stopped. `stop_grace` is the task's stop grace period. Returns `None` if the node never
+    /// stops the task by itself.
     #[must_use]
     pub fn fence(self, stop_grace: Duration) -> Option<Duration> {
         let gone = self.stops_after()? + WATCHDOG_DELAY + stop_grace + KILL_TIME;
@@ -118,8 +118,8 @@ mod tests {
             let policy = OnDisconnect::StopAfter(Duration::from_millis(after));
             let waited = policy.fence(Duration::from_millis(grace)).unwrap();
             let gone = after + grace + millis(WATCHDOG_DELAY) + millis(KILL_TIME);
-            // Both values are real time in milliseconds. The factors are integers to avoid floating
-            // point.
+            // Convert both durations to real time, assuming the worst clock error of 1%. The values
+            // are scaled to avoid floating point.
             let slowest_stop = u128::from(gone) * 10_000 / 99;
             let quickest_wait = u128::from(millis(waited)) * 10_000 / 101;
             assert!(quickest_wait > slowest_stop, "{after} {grace}");
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn task_that_keeps_running_on_a_disconnected_node_has_no_fence_time() {
+    fn keep_policy_needs_no_wait_before_a_replacement() {
         assert_eq!(OnDisconnect::Keep.fence(Duration::ZERO), None);
     }
 }

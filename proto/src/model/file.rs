@@ -11,7 +11,7 @@ pub const FILE_MODE_DEFAULT: u32 = 0o444;
 /// A secret or config that appears as a file in a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileReference {
-    /// Id of the object. `None` only in a request: the managers then look up the name.
+    /// Id of the object. A request may omit it, and the managers then look up the object by name.
     pub id: Option<ObjectId>,
     /// Name of the object.
     pub name: String,
@@ -35,8 +35,7 @@ pub enum OnChange {
     /// The tasks keep the content with which they have started.
     #[default]
     Nothing,
-    /// The files of the tasks get the new content. Then the programs of the tasks get a signal. The
-    /// string is the name of the signal.
+    /// Updates the files in the running tasks, and then sends the named signal to each task.
     Signal(String),
     /// A rolling update replaces the tasks. The managers set [`FileReference::version`] in the spec
     /// to the newest version, so a rollback also restores the earlier content.
@@ -59,8 +58,8 @@ impl FileReference {
         }
     }
 
-    /// Returns the absolute path of the file in the container. A relative target starts at
-    /// `/run/secrets` for a secret, and at `/` for a config.
+    /// Returns the absolute path of the file in the container. A relative target is resolved
+    /// against `/run/secrets` for a secret, and against `/` for a config.
     #[must_use]
     pub fn path(&self, kind: ObjectKind) -> String {
         if kind == ObjectKind::Secret && !self.target.starts_with('/') {

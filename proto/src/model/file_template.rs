@@ -29,7 +29,7 @@ pub enum FileTemplateError {
     /// An action (`{{…}}`) is not closed.
     #[error("the {{{{ in line {line} has no }}}}")]
     Unclosed {
-        /// Number of the line, from 1.
+        /// Line number, starting at 1.
         line: usize,
     },
     /// An action is unknown.
@@ -38,7 +38,7 @@ pub enum FileTemplateError {
          such as .Task.Slot"
     )]
     Unsupported {
-        /// Number of the line, from 1.
+        /// Line number, starting at 1.
         line: usize,
     },
     /// The template refers to a file that the container does not have.
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_an_invalid_template_does_not_contain_the_content() {
+    fn template_error_does_not_reveal_the_file_content() {
         assert_eq!(expand("a\n{{ if hunter2 }}"), Err(FileTemplateError::Unsupported { line: 2 }));
         assert_eq!(expand("{{ .Task.Slot"), Err(FileTemplateError::Unclosed { line: 1 }));
         assert!(matches!(expand("{{config \"key\"}}"), Err(FileTemplateError::NoFile { .. })));

@@ -9,7 +9,8 @@ use std::time::Duration;
 /// messages, so they are deleted first.
 pub const GRANTS_MAX: usize = 64;
 
-/// A join token that has limits or is no longer valid.
+/// The limits of one join token (expiry time and number of uses), and whether the token was
+/// rotated.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Grant {
     /// The whole token.
@@ -77,7 +78,7 @@ impl Grant {
 }
 
 /// Frees space for a new grant by deleting the oldest grants of invalid tokens. Returns `false` if
-/// there are too many valid tokens.
+/// too many tokens are still valid.
 #[must_use]
 pub fn make_room(grants: &mut Vec<Grant>, now: Moment) -> bool {
     while grants.len() >= GRANTS_MAX {
@@ -123,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_of_a_token_has_its_own_error_message() {
+    fn each_token_limit_has_its_own_error_message() {
         let timed = grant(Some(NOW), None);
         assert_eq!(timed.check(Moment(NOW.0 - 1)), Ok(()));
         let late = timed.check(NOW + Duration::from_secs(7_300)).unwrap_err().to_string();
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn only_invalid_tokens_are_deleted_from_a_full_token_list() {
+    fn full_token_list_evicts_only_invalid_tokens() {
         let mut grants = vec![grant(None, Some(1)); GRANTS_MAX];
         assert!(!make_room(&mut grants, NOW));
         assert_eq!(grants.len(), GRANTS_MAX);

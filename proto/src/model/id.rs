@@ -1,10 +1,10 @@
-//! Ids of 128 random bits. Their text form always has 25 characters of base 36. So sorting ids as
-//! text gives the same order as sorting them as numbers.
+//! Ids of 128 random bits. Their text form is always 25 digits in base 36. So sorting ids as text
+//! gives the same order as sorting them as numbers.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// Length of an id in its text form. 25 digits of base 36 are the minimum for 128 bits.
+/// Length of an id in its text form. 128 bits need 25 digits in base 36.
 pub const ID_TEXT_LEN: usize = 25;
 
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
@@ -21,8 +21,8 @@ pub struct ParseIdError {
 #[must_use]
 pub fn to_text(mut number: u128) -> String {
     let mut text = [b'0'; ID_TEXT_LEN];
-    // Dividing a 128-bit number is slow. So each division produces 12 digits at once, which is the
-    // most that fits into 64 bits.
+    // Dividing a 128-bit number is slow, so each division produces 12 digits at once. More digits
+    // would not fit into 64 bits.
     const CHUNK_DIGITS: usize = 12;
     const CHUNK_BASE: u128 = 36u128.pow(12);
     for chunk in text.rchunks_mut(CHUNK_DIGITS) {
@@ -184,12 +184,12 @@ mod tests {
         }
 
         #[test]
-        fn text_order_of_ids_matches_their_numeric_order(a: u128, b: u128) {
+        fn ids_sort_the_same_as_text_and_as_numbers(a: u128, b: u128) {
             prop_assert_eq!(to_text(a).cmp(&to_text(b)), a.cmp(&b));
         }
 
         #[test]
-        fn range_for_an_id_prefix_contains_only_matching_ids(bits: u128, other: u128, length in 1usize..=25) {
+        fn prefix_range_contains_only_ids_with_that_prefix(bits: u128, other: u128, length in 1usize..=25) {
             let prefix = to_text(bits)[..length].to_owned();
             let (low, high) = prefix_range(&prefix).unwrap();
             prop_assert!((low..=high).contains(&bits));

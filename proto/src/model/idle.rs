@@ -1,4 +1,4 @@
-//! Finds the settings of a service that have no effect, because of the rest of its spec.
+//! Finds service settings that have no effect in combination with the rest of the spec.
 //!
 //! `skep service` refuses such a setting. The managers only warn, because Docker accepts most of
 //! these settings, and programs that use Docker's API must keep working.
@@ -26,8 +26,8 @@ impl ServiceSpec {
         idle.map(|idle| format!("{} has no effect on service {}: {}", idle.setting, self.name, idle.reason)).collect()
     }
 
-    /// Returns the settings that have no effect, and that have neither their default value nor
-    /// their value in `before`.
+    /// Returns the settings that have no effect. Skips a setting if it has its default value, or
+    /// the same value as in the previous spec `before`.
     #[must_use]
     pub fn idle_settings(&self, before: Option<&Self>) -> Vec<IdleSetting> {
         let (is_job, is_global) = (self.mode.is_job(), self.mode.is_global());
@@ -84,7 +84,8 @@ impl ServiceSpec {
         idle.map(|(_, setting, reason)| IdleSetting { setting, reason }).collect()
     }
 
-    /// Returns whether a field differs from its default and from its value in `before`.
+    /// Returns whether a field differs both from its default and from its value in the previous
+    /// spec.
     fn sets<T: PartialEq>(&self, before: Option<&Self>, default: &T, field: fn(&Self) -> &T) -> bool {
         field(self) != default && before.is_none_or(|before| field(before) != field(self))
     }

@@ -21,7 +21,7 @@ pub struct JobSettings {
     pub backoff_limit: Option<u32>,
     /// A run fails if it takes longer than this. `None`: no limit.
     pub time_limit: Option<Duration>,
-    /// Time between the end of the last run and the automatic removal of the service. `None`: the
+    /// Delay after the last run ends until the service is removed automatically. `None`: the
     /// service is never removed.
     pub remove_after: Option<Duration>,
     /// Number of runs in the job's history. The tasks of these runs are kept too. `None`:
@@ -52,8 +52,8 @@ pub struct JobStatus {
     pub runs: Vec<JobRun>,
     /// Time of the next scheduled run. `None` until the orchestrator has checked the schedule.
     pub next_run_at: Option<Moment>,
-    /// Number of scheduled runs that were skipped. If several runs were missed during one outage,
-    /// they are counted only once.
+    /// Number of scheduled runs that were skipped. All runs that were missed during one outage
+    /// count as a single skipped run.
     pub skipped: u64,
     /// The last run that was skipped: its scheduled time, and why it was skipped.
     pub last_skip: Option<(Moment, String)>,
@@ -62,7 +62,7 @@ pub struct JobStatus {
 /// One execution of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobRun {
-    /// Number of the run, from 1.
+    /// Sequence number of the run, starting at 1.
     pub iteration: u64,
     /// Spec version of the service when the run started.
     pub spec_version: u64,
@@ -70,11 +70,11 @@ pub struct JobRun {
     pub cause: RunCause,
     /// State of the run.
     pub state: RunState,
-    /// Time of the start.
+    /// Start time.
     pub started_at: Moment,
-    /// Time at which the run fails if it has not ended.
+    /// The run fails if it is still active at this time.
     pub deadline: Option<Moment>,
-    /// Time of the end.
+    /// End time.
     pub ended_at: Option<Moment>,
     /// Number of tasks that must succeed. For a global job, it is set when the run ends.
     pub total: u32,
@@ -192,8 +192,7 @@ impl JobStatus {
         self.runs.binary_search_by_key(&iteration, |run| run.iteration).ok().map(|index| &self.runs[index])
     }
 
-    /// Checks whether a new run can start now. Returns `None` if it can, and otherwise an
-    /// explanation.
+    /// Returns the reason why a new run cannot start now, or `None` if it can start.
     #[must_use]
     pub fn obstacle(&self, policy: ConcurrencyPolicy) -> Option<String> {
         let active: Vec<&JobRun> = self.runs.iter().filter(|run| run.is_active()).collect();
@@ -207,7 +206,7 @@ impl JobStatus {
     }
 
     /// Starts a run with this spec and spec version. The caller must check [`JobStatus::obstacle`]
-    /// first, unless the spec has changed.
+    /// first. A run after a spec change does not need this check.
     pub fn begin_run(&mut self, (spec, spec_version): (&ServiceSpec, u64), cause: RunCause, now: Moment) {
         let iteration = self.runs.last().map_or(0, |run| run.iteration) + 1;
         if cause == RunCause::Change || spec.job.concurrency == ConcurrencyPolicy::Replace {

@@ -18,8 +18,8 @@ pub const UNLOCK_PREFIX: &str = "SWMKEY-1-";
 pub const UNLOCK_KEY_LEN: usize = 32;
 
 /// Maximum number of previous unlock keys that the swarm stores. A manager that was offline during
-/// a key rotation needs the previous key. If that key is no longer stored, the operator must have
-/// kept a copy. Otherwise, the manager must join again.
+/// a key rotation needs the previous key. If the swarm no longer has that key and the operator has
+/// no copy, the manager must join again.
 const PREVIOUS_KEYS_MAX: usize = 8;
 
 /// The key that unlocks managers. The key is erased from memory on drop. `Debug` prints only the
@@ -34,7 +34,7 @@ pub struct KeyId([u8; 4]);
 /// The autolock setting of a cluster and its unlock keys.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Autolock {
-    /// A counter that grows with every change of the key. When a manager replays old Raft log
+    /// A counter that is incremented on every key change. When a manager replays old Raft log
     /// entries, it uses this counter to ignore stale settings.
     pub version: u64,
     /// The current key. `None` if autolock is off.
@@ -170,8 +170,8 @@ impl Autolock {
         }
     }
 
-    /// Returns the setting for a new epoch of the cluster. The new version is higher than any
-    /// version that is possible in the former epoch.
+    /// Returns a copy of this setting for a new cluster epoch. Its version is higher than every
+    /// version from the previous epoch.
     #[must_use]
     pub fn in_epoch(&self, epoch: ClusterEpoch) -> Self {
         Self { version: epoch.0.max(self.version + 1), ..self.clone() }
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_of_the_unlock_key_increments_the_version() {
+    fn changing_the_unlock_key_increments_the_version() {
         let key = |number| UnlockKey::new([number; 32]);
         let off = Autolock::default();
         assert_eq!(off.with_enabled(false, key(1)), off);

@@ -6,8 +6,8 @@
 //! - [`moment`]: time and random seeds as values. [`time`]: a clock that never goes back.
 //! - [`spec`]: what a user requests. [`service`]: the service object that contains it.
 //!   [`idle`]: settings of a spec that have no effect.
-//! - [`rollout`]: failed updates, rollbacks and earlier specs. [`autoscale`]: replicas that follow
-//!   the load.
+//! - [`rollout`]: failed updates, rollbacks and earlier specs. [`autoscale`]: scaling the replica
+//!   count with the load.
 //! - [`task`]: one run of one container on one node. [`disconnect`]: what happens to a task when
 //!   its node loses contact with the managers.
 //! - [`container`]: the container of a task. [`mount`]: the container's mounts. [`mod@file`]: the
@@ -22,7 +22,7 @@
 //! - [`stack`]: groups of services that are deployed together.
 //! - [`text`]: length limits for the strings that agents send.
 //! - [`token`]: join tokens. [`grant`]: limits of join tokens. [`attempt`]: identifies a join that
-//!   was not completed yet.
+//!   is still in progress.
 //! - [`lock`]: the keys that unlock managers after a restart.
 
 pub mod attempt;
@@ -101,7 +101,7 @@ pub struct Meta {
     /// Raft index of the last write. An update contains the version that it is based on. The update
     /// is refused if the object has changed since that version.
     pub version: u64,
-    /// Time when the object was created, by the clock of the leader at that time.
+    /// Creation time, by the clock of the leader that created the object.
     pub created_at: Moment,
     /// Time of the last write, by the clock of the leader that proposed the write.
     pub updated_at: Moment,

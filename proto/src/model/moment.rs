@@ -45,8 +45,8 @@ pub fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// 128 random bits for one plan. The plan derives its ids and random choices from the seed, so the
-/// same seed gives the same plan.
+/// A random 128-bit seed for one planning step. The step derives its ids and random choices from
+/// the seed, so the same seed gives the same plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed(u128);
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 /// One mount of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mount {
-    /// The kind of the source, with the options for this kind.
+    /// The mount type and its options.
     pub kind: MountKind,
     /// Name of the volume or image, or path on the node. It can contain placeholders. Empty for a
     /// tmpfs or an anonymous volume.
@@ -14,11 +14,11 @@ pub struct Mount {
     pub target: String,
     /// Whether the mount is read-only.
     pub read_only: bool,
-    /// The part of a volume or image that is mounted. Empty for the whole source.
+    /// Path within the volume or image that is mounted. Empty: the whole source is mounted.
     pub subpath: String,
 }
 
-/// The kind of a mount's source.
+/// The type of a mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MountKind {
     /// A volume of the node. The node creates a missing volume.
@@ -38,7 +38,7 @@ impl Default for MountKind {
 }
 
 impl MountKind {
-    /// Returns Docker's name of the kind.
+    /// Returns Docker's name for this mount type.
     #[must_use]
     pub fn word(&self) -> &'static str {
         match self {
@@ -68,14 +68,14 @@ pub struct VolumeOptions {
 pub struct BindOptions {
     /// One of [`PROPAGATIONS`]. Empty for `rprivate`.
     pub propagation: String,
-    /// Whether the mounts below the source are left out.
+    /// Whether submounts of the source are excluded.
     pub non_recursive: bool,
     /// Whether the node creates a missing source directory. If `false`, a missing source causes the
     /// node to reject the task.
     pub create_source: bool,
-    /// Whether the mounts below a read-only source stay writable.
+    /// Whether submounts of a read-only source stay writable.
     pub read_only_non_recursive: bool,
-    /// Whether the task fails if the kernel cannot make the mounts below the source read-only.
+    /// Whether the task fails if the kernel cannot make the submounts read-only.
     pub read_only_force_recursive: bool,
 }
 

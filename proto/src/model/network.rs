@@ -1,4 +1,4 @@
-//! Overlay networks, and the way in which services and tasks are connected to them.
+//! Overlay networks, and how services and tasks attach to them.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use super::id::{NodeId, ObjectId};
 use super::subnet::{Subnet, overlap};
 
-/// Name of the ingress network that a new swarm has.
+/// Name of the ingress network that is created with a new swarm.
 pub const INGRESS_NAME: &str = "ingress";
 /// VXLAN network identifier of the ingress traffic. All other networks have larger identifiers.
 pub const INGRESS_VNI: u32 = 4096;
@@ -31,15 +31,15 @@ pub const NODE_SUBNETS: [IpNet; 2] = [
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(172, 30, 0, 0), 16)),
 ];
 
-/// A network across all nodes.
+/// The settings of an overlay network, which spans all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkContent {
-    /// Whether containers that are not tasks may connect to the network.
+    /// Whether standalone containers may connect to the network.
     pub is_attachable: bool,
-    /// Whether the network gives its containers no route to the outside.
+    /// Whether the network is isolated: it gives its containers no route to external networks.
     pub is_internal: bool,
-    /// Whether this network carries the traffic of ingress ports. Each node has one address in its
-    /// subnet. Without a subnet, the nodes use a reserved range.
+    /// Whether this network carries the traffic of ingress ports. Each node has one address in the
+    /// network's subnet. If the network has no subnet, the nodes use a reserved range.
     pub is_ingress: bool,
     /// Whether tasks get an IPv6 address in addition to their IPv4 address.
     pub has_ipv6: bool,
@@ -94,7 +94,7 @@ impl NetworkContent {
         self.options.iter().try_for_each(|(name, value)| self.check_option(name, value))
     }
 
-    /// Returns the first setting that an ingress network cannot have.
+    /// Returns the first setting that is not allowed for an ingress network.
     fn unusable_for_ingress(&self) -> Option<&'static str> {
         Some(match () {
             () if self.is_attachable => "--attachable",
@@ -151,10 +151,11 @@ fn check_subnet(subnet: &Subnet) -> Result<(), NetworkProblem> {
     if cidr.contains(&subnet.gateway) { Ok(()) } else { outside("gateway", subnet.gateway.to_string()) }
 }
 
-/// The reason why a network is not valid. The text follows "failed to create network NAME: ".
+/// The reason why a network is invalid. The message appears after "failed to create network NAME:
+/// ".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkProblem {
-    /// An ingress network has a setting that only other networks can have.
+    /// A setting is not allowed for an ingress network.
     #[error("an ingress network cannot have {flag}; give only an IPv4 subnet, a gateway and an MTU")]
     Ingress {
         /// The setting.
@@ -166,10 +167,10 @@ pub enum NetworkProblem {
     /// The network has two subnets of the same address family.
     #[error("an overlay network has at most one IPv4 subnet and one IPv6 subnet; use one larger subnet")]
     SeveralSubnets,
-    /// The network has an IPv6 subnet, but IPv6 is off.
+    /// The network has an IPv6 subnet, but IPv6 is disabled.
     #[error("it has an IPv6 subnet, but IPv6 is off; add --ipv6")]
     Ipv6Off,
-    /// The address of the subnet has host bits that are not zero.
+    /// The subnet address has non-zero host bits.
     #[error("{cidr} is not the beginning of a subnet; use {}", cidr.trunc())]
     HostBits {
         /// The given subnet.
@@ -213,7 +214,7 @@ pub enum NetworkProblem {
     Mtu {
         /// The given value.
         value: String,
-        /// The smallest MTU for the address families of the network.
+        /// The minimum MTU for the network's address families.
         min: u32,
     },
     /// The option is unknown.
@@ -230,7 +231,7 @@ pub struct NetworkAttachment {
     /// Id of an overlay network as text, or `host`, `none` or `bridge`. A request may also contain
     /// the name of a network. The API replaces the name with the id.
     pub network: String,
-    /// Further DNS names of the service on this network.
+    /// Additional DNS names of the service on this network.
     pub aliases: Vec<String>,
     /// Options for Docker's network drivers.
     pub driver_options: BTreeMap<String, String>,
@@ -243,8 +244,7 @@ impl NetworkAttachment {
         self.network.parse().ok()
     }
 
-    /// Returns whether the network is local, which means that each node has its own network with
-    /// this name.
+    /// Returns whether the network is node-local: each node has its own network with this name.
     #[must_use]
     pub fn is_local(&self) -> bool {
         ["host", "none", "bridge"].contains(&self.network.as_str())
@@ -259,7 +259,7 @@ pub fn overlays(attachments: &[NetworkAttachment]) -> impl Iterator<Item = Objec
 /// Decides what the DNS name of a service resolves to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EndpointMode {
-    /// One virtual address, which spreads connections over the ready tasks.
+    /// One virtual IP address, which balances connections across the ready tasks.
     #[default]
     Vip,
     /// The addresses of the ready tasks.
@@ -275,14 +275,14 @@ pub struct NetworkAddress {
     pub address: IpNet,
 }
 
-/// A container of a user on an attachable network.
+/// A standalone container that is connected to an attachable network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttachedContainer {
     /// Id of the container on its node.
     pub id: String,
     /// The network.
     pub network: ObjectId,
-    /// DNS names, the container's own name first.
+    /// DNS names. The first entry is the container name.
     pub names: Vec<String>,
     /// One address in each subnet of the network.
     pub addresses: Vec<NetworkAddress>,
@@ -291,8 +291,8 @@ pub struct AttachedContainer {
 }
 
 impl AttachedContainer {
-    /// Returns a key that identifies the container. The key is used in place of a task id. The key
-    /// is a digest, so a node cannot make it equal to a real task id.
+    /// Returns a key that identifies the container wherever a task id is expected. The key is a
+    /// hash, so a node cannot forge the id of a real task.
     #[must_use]
     pub fn key(&self, node: NodeId) -> u128 {
         let digest = Sha256::new().chain_update(node.to_bytes()).chain_update(&self.id).finalize();

@@ -27,14 +27,14 @@ pub struct Node {
     pub description: NodeDescription,
     /// Whether the node is connected.
     pub status: NodeStatus,
-    /// Role in the node's certificate. `spec.role` is the wanted role.
+    /// Role in the node's certificate. `spec.role` is the desired role.
     pub role: NodeRole,
     /// Raft membership of the node. `None` for a worker.
     pub manager: Option<ManagerStatus>,
-    /// PEM of the certificate that was issued last.
+    /// The most recently issued certificate, in PEM format.
     pub certificate: String,
-    /// Fingerprint of the key with which the node authenticated its last certificate request. If
-    /// the new certificate never arrived, the node still uses this key.
+    /// Fingerprint of the key that authenticated the node's last certificate request. The node
+    /// still uses this key if it never received the new certificate.
     pub proven_key: Option<KeyFingerprint>,
 }
 
@@ -94,7 +94,7 @@ pub struct NodeSpec {
     pub labels: BTreeMap<String, String>,
     /// Whether tasks may run on the node.
     pub availability: Availability,
-    /// The wanted role.
+    /// The desired role.
     pub role: NodeRole,
 }
 
@@ -135,7 +135,7 @@ pub struct NodeDescription {
     pub engine_labels: BTreeMap<String, String>,
     /// The reason why the node accepts no new tasks, such as a full disk. Empty if there is none.
     pub trouble: String,
-    /// The address that the operator has chosen for the traffic of containers between nodes.
+    /// The address that the operator has chosen for container traffic between nodes.
     pub data_path_address: Option<IpAddr>,
     /// The node's public key for encrypted networks.
     pub data_path_key: Option<[u8; 32]>,
@@ -174,12 +174,12 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// The reason in a few words.
     pub message: String,
-    /// Address from which the node connected last.
+    /// Address from which the node last connected.
     pub address: String,
     /// Time of the last state change, by the leader's clock. The store sets this field, and ignores
     /// the value that a transaction supplies.
     pub since: Moment,
-    /// Identifies the node in the traffic of ingress ports. 0: the node has no number. The store
+    /// A number that identifies the node in ingress traffic, or 0 if none is assigned. The store
     /// sets this field, and ignores the value that a transaction supplies.
     pub number: u16,
     /// The node's standalone containers that are connected to overlay networks. The store ignores
@@ -188,8 +188,8 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Creates a status whose time is not set yet. The store sets the time when the status is
-    /// written.
+    /// Creates a status without a timestamp. The store sets the timestamp when it writes the
+    /// status.
     #[must_use]
     pub fn new(state: NodeState, message: &str, address: &str) -> Self {
         Self {

@@ -1,6 +1,6 @@
 //! Named objects that users store in the cluster: configs, secrets and networks. Objects of every
-//! kind have an id, a version, times, a name and labels. So the managers need only one table, one
-//! name index and one set of calls for all kinds.
+//! kind have an id, a version, timestamps, a name and labels. So the managers need only one table,
+//! one name index and one set of API calls for all kinds.
 //!
 //! To add a kind, add a variant to [`ObjectKind`] and [`ObjectContent`], its message in
 //! `objects.proto`, and its rules in [`ObjectContent::check`].
@@ -21,7 +21,7 @@ pub const OBJECT_NAME_LEN_MAX: usize = 64;
 /// Maximum size of a config in bytes, as in Docker.
 pub const CONFIG_BYTES_MAX: usize = 1_000 << 10;
 
-/// Limit for the size of a secret in bytes, as in Docker. A secret must be smaller than this limit.
+/// Size limit for a secret in bytes, as in Docker. A secret must be smaller than this limit.
 pub const SECRET_BYTES_MAX: usize = 500 << 10;
 
 /// Maximum size of all labels of an object in bytes. The limit exists because the reply to a list
@@ -32,7 +32,7 @@ pub const OBJECT_LABELS_BYTES_MAX: usize = 32 << 10;
 /// config or secret.
 pub const TEMPLATE_DRIVER: &str = "golang";
 
-/// A kind of named objects. Two objects of the same kind cannot have the same name.
+/// The kind of a named object. Names are unique within each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ObjectKind {
     /// A file for containers. Its content is not secret.
@@ -80,10 +80,10 @@ pub struct Object {
     pub versions: ContentVersions,
 }
 
-/// The versions of the content of a secret or config. The first one has the number 1.
+/// The content versions of a secret or config. Version numbers start at 1.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ContentVersions {
-    /// Number of versions after the first one.
+    /// Number of content updates since the object was created.
     pub updates: u32,
     /// The data of the older versions that are still kept.
     pub older: BTreeMap<u32, Zeroizing<Vec<u8>>>,
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn config_and_secret_names_follow_the_rules_of_docker() {
+    fn config_and_secret_names_follow_docker_rules() {
         for good in ["a", "db-password", "site.conf", "A_1", &"x".repeat(64)] {
             assert_eq!(spec(good, ObjectContent::Config(file(1))).check(), Ok(()), "{good}");
         }
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn configs_and_secrets_have_the_size_limits_of_docker() {
+    fn config_and_secret_size_limits_match_docker() {
         let config = |bytes| spec("a", ObjectContent::Config(file(bytes))).check();
         let secret = |bytes| spec("a", ObjectContent::Secret(file(bytes))).check();
         assert!(config(1_024_000).is_ok() && secret(511_999).is_ok());

@@ -17,7 +17,7 @@ use super::template::{Piece, Placeholder, pieces};
 /// The filesystem types that store their data outside the node.
 const REMOTE_FILESYSTEMS: [&str; 5] = ["nfs", "nfs4", "cifs", "smb3", "ceph"];
 
-/// Rules for the choice of nodes.
+/// Rules that decide on which nodes tasks are placed.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Placement {
     /// Constraints that a node must satisfy.
@@ -39,8 +39,8 @@ pub struct Placement {
     /// Priority of the tasks. If a task fits on no node, it can preempt tasks with a lower
     /// priority.
     pub priority: u32,
-    /// How long a slot waits for an unavailable node that has the slot's volumes. After this time,
-    /// the task starts on another node, with empty volumes. `None`: the slot waits forever.
+    /// How long a slot waits if the node with its volumes is unavailable. After this timeout, the
+    /// task starts on another node, with empty volumes. `None`: the slot waits forever.
     pub volume_move_after: Option<Duration>,
     /// Minimum time between two automatic rebalancing moves. `None`: tasks are not moved
     /// automatically.
@@ -82,12 +82,12 @@ pub struct GenericResource {
     pub names: Vec<String>,
 }
 
-/// Placement decisions that stay stored in the service, even after the affected tasks are deleted.
+/// Placement decisions of a service. They are kept even after the affected tasks are deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlacementStatus {
     /// The node that has the volumes of each slot, by slot number.
     pub volume_nodes: BTreeMap<u32, VolumeNode>,
-    /// The last move of a task for rebalancing.
+    /// The most recent rebalancing move.
     pub last_move: Option<MoveStatus>,
 }
 
@@ -96,12 +96,12 @@ pub struct PlacementStatus {
 pub struct VolumeNode {
     /// The node.
     pub node: NodeId,
-    /// The first task of the slot on this node. If the node has rejected this task, the volumes
-    /// contain no data yet.
+    /// The slot's first task on this node. If the node rejected this task, the volumes are still
+    /// empty.
     pub first_task: TaskId,
 }
 
-/// A move of a task to another node, made to spread the tasks of a service more evenly.
+/// A rebalancing move: a task is moved to another node to spread its service more evenly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveStatus {
     /// Time when the move began or failed.
@@ -162,8 +162,7 @@ fn is_slot_volume(mount: &Mount) -> bool {
 }
 
 impl Platform {
-    /// Returns whether `other` matches this platform. An empty field of this platform matches
-    /// everything.
+    /// Returns whether `other` matches this platform. An empty field in `self` is a wildcard.
     fn includes(&self, other: &Self) -> bool {
         let same = |wanted: &str, is: &str| wanted.is_empty() || wanted.eq_ignore_ascii_case(is);
         same(&self.os, &other.os) && same(architecture(&self.architecture), architecture(&other.architecture))
@@ -173,7 +172,7 @@ impl Platform {
 impl FromStr for Platform {
     type Err = PlatformError;
 
-    /// Reads `OS`, `OS/ARCHITECTURE` or `OS/ARCHITECTURE/VARIANT`. The variant is dropped, because
+    /// Parses `OS`, `OS/ARCHITECTURE` or `OS/ARCHITECTURE/VARIANT`. The variant is dropped, because
     /// nodes do not report a variant.
     fn from_str(text: &str) -> Result<Self, PlatformError> {
         let parts: Vec<&str> = text.split('/').collect();
@@ -225,7 +224,7 @@ mod tests {
 
     /// Swarm rule 51.
     #[test]
-    fn different_names_of_one_cpu_architecture_are_equivalent() {
+    fn cpu_architecture_aliases_are_equivalent() {
         let node = Platform { os: "linux".into(), architecture: "x86_64".into() };
         let table = [
             ("linux", true),

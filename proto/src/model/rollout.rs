@@ -8,15 +8,15 @@ use super::moment::Moment;
 use super::service::{Service, TaskFailure, UpdateState};
 use super::spec::{RestartPolicy, ServiceSpec, UpdateConfig};
 
-/// Default time in which a new task must start to run. It is long enough to pull a large image.
+/// Default timeout for a new task to start running. It is long enough to pull a large image.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(600);
 
-/// Default limit of the restart delay. Example: a program keeps crashing while its database is
-/// down. With this limit, the program restarts at most one minute after the database is available
+/// Default maximum for the restart delay. Example: a program keeps crashing while its database is
+/// down. With this maximum, the program restarts at most one minute after the database is available
 /// again.
 pub const RESTART_MAX_DELAY_DEFAULT: Duration = Duration::from_secs(60);
 
-/// When a task has run for this time, the restart delay of its slot is reset.
+/// The restart backoff of a slot is reset after a task has run for this long.
 pub const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// Minimum base for the exponential backoff. Without this minimum, a restart delay of zero would
@@ -74,14 +74,14 @@ pub struct Rollback {
     pub cause: Option<TaskFailure>,
 }
 
-/// Records how the earlier tasks of a slot have failed. Only tasks with the same spec version
-/// count. Each task passes this value on to its successor.
+/// The failure history of a slot. Only tasks with the same spec version count. A replacement task
+/// inherits this value from the task that it replaces.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotFailures {
-    /// Number of tasks that failed one after the other, each after a short run.
+    /// Number of consecutive tasks that failed soon after they started.
     pub in_a_row: u32,
-    /// Start time of the update in which a task of the slot failed. The time is only used to
-    /// identify the update. Zero: no task has failed in an update.
+    /// Identifies the update in which a task of this slot failed. The value is the start time of
+    /// that update. Zero: no task has failed in an update.
     pub in_update: Moment,
 }
 
@@ -104,7 +104,7 @@ pub struct SpecRecord {
     pub spec_version: u64,
     /// The spec.
     pub spec: ServiceSpec,
-    /// Time at which the spec was stored. `None` if an older version of Skep has stored it.
+    /// Time at which the spec was stored. `None` if the spec was stored by an older Skep version.
     pub created_at: Option<Moment>,
     /// If this spec is the result of a rollback: the spec version that was copied.
     pub restores: Option<u64>,
@@ -117,9 +117,9 @@ pub struct SpecRecord {
 pub enum SpecOutcome {
     /// The update has not ended.
     Unfinished,
-    /// Every task has run for the monitor time.
+    /// Every task has run for the whole monitoring period.
     Completed,
-    /// A new task did not keep running.
+    /// A new task failed to start or to keep running.
     Failed,
     /// A user has paused the update.
     Paused,
@@ -145,8 +145,8 @@ impl Service {
         self.update_status.as_ref()?.rollback.as_ref()
     }
 
-    /// Returns the settings that currently apply to the replacement of tasks. These are the
-    /// rollback settings if the current spec is the result of a rollback.
+    /// Returns the update settings that currently apply: the rollback settings if the current spec
+    /// comes from a rollback, and the normal settings otherwise.
     #[must_use]
     pub fn rollout(&self) -> &UpdateConfig {
         if self.rollback().is_some() { &self.spec.rollback } else { &self.spec.update }
@@ -178,10 +178,10 @@ impl Service {
         record.map(|record| &record.spec).or(previous)
     }
 
-    /// Returns the spec version to restore if an update fails. First finds the last spec whose
-    /// update was completed. Then returns the newest past version that has the same task spec and
-    /// ports, and has not failed. So a rollback does not undo a recent change of the replica count.
-    /// If no update was completed, returns the previous version.
+    /// Returns the spec version to restore if an update fails. The last completed update defines
+    /// the good task spec and ports. The result is the newest past version that has these values
+    /// and has not failed. So a rollback keeps a recent change of the replica count. If no update
+    /// has ever completed, returns the previous version.
     #[must_use]
     pub fn last_good_version(&self) -> Option<u64> {
         let newest_first = || self.history.past.iter().rev();

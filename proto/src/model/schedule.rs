@@ -20,11 +20,11 @@ use super::moment::Moment;
 /// weekday, even February 29.
 const SEARCHED_DAYS: usize = 41 * 366;
 
-/// Maximum number of hours by which clocks are moved, for example for daylight saving time.
+/// Maximum size of a clock change in hours, for example for daylight saving time.
 const SHIFT_HOURS_MAX: i8 = 3;
 
-/// Maximum length of a cron expression or a time zone rule in bytes. The limit is large enough even
-/// for a list of all 60 minutes.
+/// Maximum length of a cron expression or a time zone rule in bytes. This is enough even for an
+/// expression that lists all 60 minutes.
 const TEXT_BYTES_MAX: usize = 512;
 
 const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
@@ -52,7 +52,7 @@ pub enum MissedRuns {
     Skip,
 }
 
-/// A cron expression that fires at least once.
+/// A parsed cron expression. It is guaranteed to match at least one time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cron {
     text: String,
@@ -74,8 +74,8 @@ struct Calendar {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Whether it is enough for a date to match either `days` or `weekdays`. As in cron, this is
-    /// the case if neither field begins with `*`.
+    /// If `true`, a date must match `days` or `weekdays`. If `false`, it must match both. As in
+    /// cron, the value is `true` if neither field begins with `*`.
     is_either_day: bool,
 }
 
@@ -106,8 +106,8 @@ impl Schedule {
     /// supported range of dates.
     ///
     /// Daylight saving time can skip or repeat an hour. A run in a skipped hour is delayed by the
-    /// skipped time. A run in a repeated hour starts only once, in the first of the two hours. But
-    /// a job that runs every hour starts in both.
+    /// length of the gap. A run in a repeated hour starts only at the first occurrence of that
+    /// hour. A job that runs every hour starts at both occurrences.
     #[must_use]
     pub fn next_after(&self, after: Moment) -> Option<Moment> {
         match self.cron.times {
@@ -143,7 +143,7 @@ impl Calendar {
         })
     }
 
-    /// Converts one local time into the instants at which the job runs.
+    /// Converts a local time to the timestamps at which the job runs. A repeated hour can give two.
     fn instants(&self, local: DateTime, zone: &TimeZone) -> [Option<Timestamp>; 2] {
         let found = zone.to_ambiguous_timestamp(local);
         let is_repeated = matches!(found.offset(), AmbiguousOffset::Fold { .. }) && self.hours == ALL_HOURS;
@@ -216,8 +216,8 @@ fn read_calendar([minutes, hours, days, months, weekdays]: [&str; 5]) -> Result<
     })
 }
 
-/// Reads one field of a cron expression: a list of numbers, ranges and step values. The first entry
-/// of `names` stands for the number `min`.
+/// Parses one field of a cron expression: a list of numbers, ranges and step values. The first
+/// entry of `names` stands for the number `min`.
 fn read_field(text: &str, field: &str, (min, max): (usize, usize), names: &[&str]) -> Result<u64, String> {
     let number = |word: &str| {
         let named = names.iter().position(|name| *name == word).map(|index| index + min);
@@ -267,7 +267,7 @@ impl Zone {
         Ok(Self { name: name.to_owned(), rule: rule.to_owned() })
     }
 
-    /// Reads the rule from the last line of a file of the time zone database.
+    /// Reads the zone's rule from the last line of a time zone database file.
     ///
     /// # Errors
     /// If the file has no rule that is correct for the year after `now`.

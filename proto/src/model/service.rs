@@ -31,7 +31,7 @@ pub struct Service {
     pub previous_spec: Option<Box<ServiceSpec>>,
     /// Earlier specs, for rollbacks.
     pub history: SpecHistory,
-    /// The last change of the replicas by the autoscaler.
+    /// The autoscaler's last change to the replica count.
     pub last_scale: Option<ScaleEvent>,
     /// The registry logins that nodes use to pull the images of the service.
     pub logins: RegistryLogins,
@@ -47,7 +47,7 @@ pub struct Service {
     pub removing: bool,
     /// The runs of a job. `None` for other services.
     pub job_status: Option<JobStatus>,
-    /// The node that has the volumes of each slot, and the last move of a task for rebalancing.
+    /// The node that holds each slot's volumes, and the most recent rebalancing move.
     pub placement_status: PlacementStatus,
     /// Progress of the update to the newest spec. `None` until the orchestrator has checked this
     /// spec.
@@ -63,7 +63,7 @@ pub struct Revision {
     pub ports: Vec<PortConfig>,
 }
 
-/// Decides which tasks of a service are up to date. Compares the revisions only once, and reuses
+/// Checks whether the tasks of a service are up to date. Compares the revisions once, and caches
 /// the result for all tasks.
 #[derive(Clone, Debug)]
 pub struct Freshness<'a> {
@@ -89,17 +89,18 @@ enum Difference {
 pub struct UpdateStatus {
     /// State of the update.
     pub state: UpdateState,
-    /// Whether tasks of an older spec had to be replaced. Docker's API reports only such updates.
+    /// Whether the update had to replace older tasks. Docker's API reports an update only in this
+    /// case.
     pub replaces: bool,
     /// Time when the first slot was changed.
     pub started_at: Moment,
-    /// Time when the last new task completed its monitor time.
+    /// Time when the monitoring period of the last new task ended.
     pub completed_at: Option<Moment>,
     /// Description of the state in one sentence.
     pub message: String,
     /// Number of slots with a running task when the update began.
     pub running: u32,
-    /// The first task of the newest spec that did not keep running.
+    /// The first task of the newest spec that failed to start or to keep running.
     pub failure: Option<TaskFailure>,
     /// Whether the update stopped an old task before it started the new task, although the spec
     /// says `start-first`. This happens if the new task cannot start while the old task is running.
@@ -111,18 +112,18 @@ pub struct UpdateStatus {
 /// State of an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpdateState {
-    /// New tasks are starting, or have not run for the monitor time yet.
+    /// New tasks are starting, or are still in their monitoring period.
     Updating,
     /// New tasks have failed, or a user has paused the update. No further task is replaced until a
     /// user resumes the update or changes the task spec. If a failure caused the pause, any new
     /// service spec ends the pause.
     Paused,
-    /// Every slot has a task with the newest spec. If the status has no failure, each of these
-    /// tasks has also run for the monitor time.
+    /// Every slot has a task with the newest spec. If no failure is recorded, these tasks have also
+    /// run for the whole monitoring period.
     Completed,
 }
 
-/// A new task that did not keep running.
+/// A new task that failed to start or to keep running during an update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskFailure {
     /// Id of the task.

@@ -25,18 +25,18 @@ pub struct ServiceSpec {
     pub labels: BTreeMap<String, String>,
     /// Specification of the service's tasks.
     pub task: SharedTaskSpec,
-    /// The mode, which decides the number of tasks. An update can change the numbers in the mode,
-    /// but not the kind of mode.
+    /// The mode, which determines the number of tasks. An update can change the task counts, but
+    /// cannot switch to another mode.
     pub mode: Mode,
-    /// Limits and schedule of a job. Other services have the default.
+    /// Limits and schedule of a job. If the service is not a job, this field has its default value.
     pub job: JobSettings,
     /// Published ports.
     pub ports: Vec<PortConfig>,
     /// Decides which addresses DNS returns for the service's name on overlay networks.
     pub endpoint_mode: EndpointMode,
-    /// Settings for the replacement of tasks after a change of the spec.
+    /// How tasks are replaced after a spec change.
     pub update: UpdateConfig,
-    /// Settings for the replacement of tasks when the service returns to this spec.
+    /// How tasks are replaced when the service is rolled back to this spec.
     pub rollback: UpdateConfig,
     /// Settings of the autoscaler, which chooses the number of replicas.
     pub autoscale: Option<Autoscale>,
@@ -76,7 +76,7 @@ impl MinAvailable {
     }
 }
 
-/// Number of tasks of a service.
+/// The service mode, which determines the number of tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// A fixed number of tasks, on any suitable nodes.
@@ -131,17 +131,16 @@ impl TaskSpec {
         self.on_disconnect != OnDisconnect::Keep
     }
 
-    /// Returns how long the managers must wait after the last contact with a node until the task
-    /// has certainly stopped. Returns `None` if the task keeps running on a disconnected node.
+    /// Returns the fencing delay: this long after the last contact with its node, the task has
+    /// certainly stopped. Returns `None` if the task keeps running on a disconnected node.
     #[must_use]
     pub fn fence(&self) -> Option<Duration> {
         self.on_disconnect.fence(self.container.stop_grace)
     }
 }
 
-/// A [`TaskSpec`] that is cheap to move and to clone. A task spec has more than a kilobyte, and the
-/// specs and revisions of a service often have the same one. Clones share their memory until one
-/// of them is changed.
+/// A [`TaskSpec`] that is cheap to move and to clone (copy-on-write). A task spec is larger than a
+/// kilobyte, and it is often identical in the specs and revisions of a service.
 #[derive(Clone, Default)]
 pub struct SharedTaskSpec(Arc<TaskSpec>);
 
@@ -192,11 +191,11 @@ pub struct Resources {
 /// Whether and when an ended task is replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestartPolicy {
-    /// Decides which kinds of exit cause a restart.
+    /// Which kinds of exit cause a restart.
     pub condition: RestartCondition,
     /// Delay before the replacement starts. The delay doubles with each consecutive failure.
     pub delay: Duration,
-    /// Limit for the doubled delay.
+    /// Upper limit for the growing restart delay.
     pub max_delay: Duration,
     /// Maximum number of restarts of a slot under one spec version. `None`: no limit.
     pub max_attempts: Option<u32>,
@@ -227,7 +226,7 @@ pub enum RestartCondition {
     None,
     /// Restart after a non-zero exit code or a failed start.
     OnFailure,
-    /// Restart after every exit, also with code 0.
+    /// Restart after every exit, even with exit code 0.
     Any,
 }
 
@@ -236,10 +235,10 @@ pub enum RestartCondition {
 pub struct PortConfig {
     /// Transport protocol.
     pub protocol: Protocol,
-    /// Port in the container, from 1.
+    /// Port in the container. Never 0.
     pub target: u16,
-    /// Port outside the container. Zero in a spec: the allocator chooses the port in ingress mode,
-    /// and the node chooses it in host mode.
+    /// Port outside the container. Zero in a spec means that the port is chosen automatically: by
+    /// the allocator in ingress mode, and by the node in host mode.
     pub published: u16,
     /// Nodes that accept connections to the port.
     pub mode: PublishMode,
@@ -257,8 +256,8 @@ impl PortConfig {
         Self { protocol, target, published, mode, bind_address: None, local_only: false }
     }
 
-    /// Returns whether both values publish the same number in the same way, one on an IPv4 address
-    /// and the other on an IPv6 address. Only such a pair can share a number.
+    /// Returns whether the two ports are identical except that one binds an IPv4 address and the
+    /// other an IPv6 address. Only such a pair may share a published port number.
     #[must_use]
     pub fn pairs_with(&self, other: &Self) -> bool {
         let addresses = self.bind_address.zip(other.bind_address);
@@ -268,7 +267,7 @@ impl PortConfig {
     }
 }
 
-/// Transport of a port.
+/// Transport protocol of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
     /// TCP.
@@ -299,14 +298,14 @@ pub enum PublishMode {
     Host,
 }
 
-/// Settings for the replacement of tasks after a change of the spec.
+/// How tasks are replaced after a spec change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UpdateConfig {
     /// Maximum number of slots that are updated at the same time. Zero: all slots.
     pub parallelism: u32,
     /// Delay after the update of a slot, before the next slot is updated.
     pub delay: Duration,
-    /// Time that a new task must run before it counts as updated.
+    /// The monitoring period: how long a new task must run before it counts as updated.
     pub monitor: Duration,
     /// Whether the new task starts before the old one stops.
     pub start_first: bool,
@@ -318,7 +317,7 @@ pub struct UpdateConfig {
     pub deadline: Duration,
 }
 
-/// Docker's default monitor time.
+/// Docker's default monitoring period for new tasks.
 pub const MONITOR_DEFAULT: Duration = Duration::from_secs(5);
 
 impl Default for UpdateConfig {
@@ -340,7 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn change_of_a_shared_task_spec_does_not_reach_its_clones() {
+    fn editing_a_task_spec_leaves_its_clones_unchanged() {
         let first = SharedTaskSpec::default();
         let mut second = first.clone();
         assert!(std::ptr::eq(&*first, &*second));
@@ -351,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn minimum_percentage_of_running_tasks_is_rounded_up() {
+    fn min_available_percentage_is_rounded_up() {
         let cases = [
             (MinAvailable::Percent(50), 3, 2),
             (MinAvailable::Percent(100), 7, 7),

@@ -13,8 +13,8 @@ pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 /// The service label that contains the image name as written in the Compose file. *Source:* Docker.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 
-/// The label of a job that runs a `pre_start` step once for another service. The value is the name
-/// of that service.
+/// The label that marks a job as the `pre_start` step of a service. The job runs once. The label
+/// value is the service name.
 pub const PRE_START_LABEL: &str = "skep.stack.pre-start-of";
 
 /// Maximum number of revisions in the history of a stack. Older ones are dropped.
@@ -30,12 +30,13 @@ pub fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(NAMESPACE_LABEL).map(String::as_str)
 }
 
-/// Returns whether `written` and `stored` name the same image. `written` comes from a Compose file, and
-/// `stored` from the service that has these `labels`. The names can differ, because the `docker`
+/// Returns whether two names refer to the same image. `written` is the name in the Compose file.
+/// `stored` and `labels` come from the existing service. The names can differ, because the `docker`
 /// command adds the default tag and a digest.
 #[must_use]
 pub fn is_same_image_name(labels: &BTreeMap<String, String>, stored: &str, written: &str) -> bool {
-    // Without the label, the digest can come from an earlier version of the file.
+    // Ignore the digest only if the label matches `written`. Otherwise, the digest may come from an
+    // earlier version of the Compose file.
     let was_written = labels.get(IMAGE_LABEL).is_some_and(|label| label == written);
     let name = stored.split_once('@').filter(|_| was_written).map_or(stored, |(name, _)| name);
     stored == written || name == written || name.strip_suffix(":latest") == Some(written)
@@ -88,8 +89,7 @@ impl StackContent {
         self.rollout.waiting.iter().find(|waiting| waiting.id == id).map(|waiting| &waiting.dependencies[..])
     }
 
-    /// Returns the pre-start jobs of a service, if the update of the service is still waiting for
-    /// them.
+    /// Returns the pre-start jobs that a service's update is still waiting for.
     #[must_use]
     pub fn jobs_before_update_of(&self, service: ServiceId) -> Option<&[pb::Dependency]> {
         let id = service.to_bytes();
@@ -106,7 +106,7 @@ impl StackContent {
         }
     }
 
-    /// Returns the content that is sent to clients. It omits the specs of the revisions.
+    /// Returns the content that is sent to clients, without the specs stored in each revision.
     #[must_use]
     pub fn without_snapshots(&self) -> pb::StackContent {
         let mut content = pb::StackContent::from(self);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn rollback_target_is_never_dropped_from_the_stack_history() {
+    fn trimming_the_stack_history_keeps_the_rollback_target() {
         let revision = |number| {
             let state = if number <= 2 { pb::StackState::Completed } else { pb::StackState::Replaced };
             let outcome = Some(pb::StackOutcome { state: state.into(), message: String::new() });

@@ -21,7 +21,8 @@ const POOL_DEFAULT: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8)
 pub struct Subnet {
     /// All addresses of the subnet.
     pub cidr: IpNet,
-    /// An address that no task gets. Docker's clients expect that each subnet has a gateway.
+    /// The gateway address, which is never assigned to a task. It exists because Docker's clients
+    /// expect each subnet to have a gateway.
     pub gateway: IpAddr,
     /// The part of the subnet from which addresses are allocated. `None`: the whole subnet.
     pub range: Option<IpNet>,
@@ -49,8 +50,8 @@ impl Subnet {
         size - reserved.len() as u128
     }
 
-    /// Returns how many addresses can still be allocated. Addresses in `taken` that are outside
-    /// `range` do not reduce the result. Such addresses exist if users have chosen them by hand.
+    /// Returns how many addresses can still be allocated. Ignores addresses in `taken` that are
+    /// outside `range`. Users can assign such addresses manually.
     #[must_use]
     pub fn free(&self, taken: &BTreeSet<IpAddr>) -> u128 {
         let (first, size) = self.span();
@@ -111,7 +112,7 @@ pub fn overlap(a: IpNet, b: IpNet) -> bool {
     a.contains(&b) || b.contains(&a)
 }
 
-/// The settings that all overlay networks share. They are constant after the cluster was created.
+/// The settings that all overlay networks share. They cannot change after the cluster is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OverlaySettings {
     /// The pools that the user has chosen. If there are none, the pool is 10.0.0.0/8.
@@ -129,7 +130,7 @@ impl Default for OverlaySettings {
 }
 
 impl OverlaySettings {
-    /// Returns the pools in the order of their use.
+    /// Returns the pools in allocation order.
     pub fn pools(&self) -> impl Iterator<Item = Ipv4Net> {
         let default = self.pools[0].is_none().then_some(POOL_DEFAULT);
         self.pools.into_iter().flatten().chain(default)
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_addresses_of_a_subnet_are_never_allocated() {
+    fn reserved_addresses_are_never_allocated() {
         let mut subnet = Subnet::new(net("10.0.0.0/29"));
         subnet.reserved.insert("printer".into(), "10.0.0.4".parse().unwrap());
         assert_eq!(give_all(subnet), ["10.0.0.2", "10.0.0.3", "10.0.0.5", "10.0.0.6"]);
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn second_address_pool_is_used_when_the_first_pool_is_full() {
+    fn second_address_pool_is_used_when_the_first_is_full() {
         let mut settings = OverlaySettings::default();
         settings.pools[..2].copy_from_slice(&["10.9.0.0/24", "10.1.0.0/16"].map(|pool| pool.parse().ok()));
         assert_eq!(settings.free_ipv4(&[net("10.9.0.0/24")]), Some(net("10.1.0.0/24")));

@@ -10,8 +10,8 @@ use super::network::NetworkAddress;
 use super::rollout::SlotFailures;
 use super::spec::PortConfig;
 
-/// The state of a task. The variants are in the order of a task's life. A task never returns to an
-/// earlier observed state.
+/// The state of a task. The variants are in lifecycle order. A task never returns to an earlier
+/// observed state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u16)]
 pub enum TaskState {
@@ -45,7 +45,7 @@ pub enum TaskState {
 }
 
 impl TaskState {
-    /// All states, in the order of a task's life.
+    /// All states, in lifecycle order.
     pub const ALL: [Self; 13] = [
         Self::New,
         Self::Pending,
@@ -109,8 +109,8 @@ impl TaskState {
     }
 }
 
-/// The state that the managers want for a task. The desired state never returns to an earlier
-/// value, so an agent ignores such a value.
+/// The state that the managers want for a task. The desired state only moves forward, so an agent
+/// ignores a change to an earlier state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DesiredState {
     /// The task is prepared but not started.
@@ -146,7 +146,7 @@ impl DesiredState {
 /// has the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Slot {
-    /// Slot number in a replicated service, from 1.
+    /// Slot number in a replicated service, starting at 1.
     Replica(u32),
     /// The node, in a global service.
     Node(NodeId),
@@ -157,8 +157,8 @@ pub enum Slot {
 pub struct Task {
     /// Id of the task.
     pub id: TaskId,
-    /// Version, time of creation, and time of the last change. The version is also the generation
-    /// of the assignment.
+    /// Version, creation time, and time of the last change. The version also serves as the
+    /// generation number of the task's assignment to its node.
     pub meta: Meta,
     /// The service of the task.
     pub service: ServiceId,
@@ -166,7 +166,7 @@ pub struct Task {
     pub slot: Slot,
     /// The spec version of the task's revision.
     pub spec_version: u64,
-    /// The run of the job to which the task belongs. Zero for other services.
+    /// The number of the job run to which the task belongs. Zero if the service is not a job.
     pub job_iteration: u64,
     /// Whether the task replaces a running task in order to rebalance the service. Such a task is
     /// created for a specific node.
@@ -184,13 +184,13 @@ pub struct Task {
     pub desired: DesiredState,
     /// The last stored status.
     pub status: TaskStatus,
-    /// While `desired` is `Ready`: the task must not run before this time.
+    /// Earliest time at which the task may start. Applies only while `desired` is `Ready`.
     pub start_after: Option<Moment>,
     /// The predecessor of this task. While `desired` is `Ready`, this task must not run before its
     /// predecessor has stopped.
     pub replaces: Option<TaskId>,
-    /// Times of the slot's restarts under this spec version, oldest first. Only restarts within the
-    /// window of the restart policy are kept.
+    /// Restart times of this slot with this spec version, oldest first. Only restarts within the
+    /// restart policy's window are kept.
     pub restarts: Vec<Moment>,
     /// The failures of the slot's earlier tasks under this spec version.
     pub failures: SlotFailures,

@@ -1,5 +1,5 @@
-//! Reads Docker's placeholders in environment variables and hostnames, such as `{{.Task.Slot}}`.
-//! Managers check the placeholders, and agents replace them with values.
+//! Parses Docker's placeholders in environment variables and hostnames, such as `{{.Task.Slot}}`.
+//! Managers validate the placeholders, and agents replace them with values.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +14,14 @@ pub enum Piece {
     Value(Placeholder),
 }
 
-/// The value by which a placeholder is replaced.
+/// The value that a placeholder refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Placeholder {
     /// The service's id.
     ServiceId,
     /// The service's name.
     ServiceName,
-    /// The value of a label of the service. Empty if the service has no such label.
+    /// The value of a service label. Empty if the service has no such label.
     ServiceLabel(String),
     /// The node's id.
     NodeId,
@@ -37,7 +37,7 @@ pub enum Placeholder {
     TaskName,
     /// The task's slot: a number, or the node's id for a global service.
     TaskSlot,
-    /// The number of the task's slot minus one. Zero for a global service.
+    /// The task's slot number minus one. Zero for a global service.
     TaskIndex,
 }
 
@@ -142,7 +142,7 @@ pub(super) fn action_end(text: &str) -> Option<usize> {
     None
 }
 
-/// Reads a quoted Go string. Text in backquotes is taken literally. Text in double quotes can
+/// Parses a quoted Go string. Text in backquotes is taken literally. Text in double quotes can
 /// contain escapes.
 pub(super) fn quoted(text: &str) -> Option<String> {
     if let Some(inner) = text.strip_prefix('`').and_then(|rest| rest.strip_suffix('`')) {
@@ -182,7 +182,7 @@ pub(super) fn placeholder(name: &str) -> Option<Placeholder> {
     })
 }
 
-/// Reads `.Service.Labels.NAME`, or `index .Service.Labels "NAME"` for names with dots.
+/// Parses `.Service.Labels.NAME`, or `index .Service.Labels "NAME"` for names with dots.
 fn label(name: &str) -> Option<String> {
     let plain =
         name.strip_prefix(".Service.Labels.").filter(|key| !key.is_empty() && !key.contains([' ', '"', '`', '|']));

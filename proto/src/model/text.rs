@@ -12,11 +12,11 @@ use std::borrow::Cow;
 pub const REASON_BYTES_MAX: usize = 2 * 1024;
 
 /// Maximum length of a name in bytes: hostname, address, container id or version. A DNS name has up
-/// to 253 bytes, and a container id of Docker has 64.
+/// to 253 bytes, and a Docker container id has 64.
 pub const NAME_BYTES_MAX: usize = 255;
 
-/// Maximum size in bytes of all labels of one engine, keys and values together. Every list of nodes
-/// and every join request contains these labels.
+/// Maximum total size of a node's engine labels in bytes, including keys and values. Every node
+/// list and every join request contains these labels.
 pub const ENGINE_LABELS_BYTES_MAX: usize = 16 * 1024;
 
 /// The marker that is inserted where a part of a string was removed.

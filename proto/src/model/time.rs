@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::moment::Moment;
 
-/// [`SteadyTime`] jumps forward if the wall clock is ahead by at least this time. Smaller
-/// differences are ignored. A jump is needed because the wall clock can move by years when it is
-/// first synchronized after the boot.
+/// [`SteadyTime`] jumps forward if the wall clock is ahead by at least this much. Smaller
+/// differences are ignored. Jumps are needed because the first clock synchronization after boot can
+/// move the wall clock by years.
 const STEP_MIN: Duration = Duration::from_secs(1);
 
 /// A clock that follows the machine's wall clock forward, but not back. If the wall clock is set
@@ -43,16 +43,16 @@ pub struct ClockOffset {
     /// How far our clock is ahead of the peer's clock, in milliseconds. Negative if our clock is
     /// behind.
     pub ahead_ms: i64,
-    /// Time that a message takes from one machine to the other: half of the round trip.
+    /// One-way message delay: half of the round-trip time.
     pub delay: Duration,
 }
 
 /// Compares our clock with a peer's clock, using one request and its answer. Returns `None` if the
 /// peer does not know the time.
 ///
-/// `sent` is when we sent the request, and `round` is how long we waited for the answer. Both come
-/// from our clock. `received` is when the peer got the request, and `answered` is when the peer
-/// sent the answer. Both come from the peer's clock.
+/// `sent` is when we sent the request, and `round` is the round-trip time. Both come from our
+/// clock. `received` is when the peer got the request, and `answered` is when the peer replied.
+/// Both come from the peer's clock.
 ///
 /// *Source*: RFC 5905, section 8.
 #[must_use]

@@ -13,13 +13,13 @@ use super::id::{self, ID_TEXT_LEN};
 /// Prefix of every token. The number is the version of the format.
 pub const TOKEN_PREFIX: &str = "SWMTKN-1";
 
-/// Length of a digest in its text form. 50 digits of base 36 are the minimum for 256 bits.
+/// Length of a digest in its text form. 256 bits need 50 digits in base 36.
 pub const DIGEST_TEXT_LEN: usize = 50;
 
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
-/// SHA-256 of the DER form of a root certificate. The PEM form is not suitable, because one
-/// certificate can be written in PEM in several ways.
+/// SHA-256 of a root certificate in DER format. PEM is not suitable, because one certificate can
+/// have several PEM encodings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RootDigest([u8; 32]);
 

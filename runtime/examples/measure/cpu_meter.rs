@@ -1,8 +1,8 @@
 //! Measures the CPU time of this process, of its child processes, and of their containers. Unlike
 //! wall-clock time, CPU time does not include other work on the machine.
 //!
-//! The measurement uses a cgroup. The statistics of a process would not be enough, because they
-//! include a child only after the process has waited for that child.
+//! The measurement uses a cgroup. Per-process statistics are not enough, because they include a
+//! child process only after it was reaped.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -8,8 +8,8 @@
 //! - `parallel`: creates and starts COUNT containers at once. Prints the time until all of them
 //!   run.
 //! - `exec`: executes the program `true` COUNT times in one running container, one after the other.
-//! - `versus`: compares the time for the whole life of a container in Skep, crun and runc. All
-//!   three use the same root filesystem. See [`oci_runtime`].
+//! - `versus`: compares the time for a full container lifecycle in Skep, crun and runc. All three
+//!   use the same root filesystem. See [`oci_runtime`].
 //! - `memory`: prints the proportional set size of the shims of COUNT running containers.
 #![expect(clippy::disallowed_methods, clippy::print_stdout, reason = "a measuring tool: owns a clock and prints")]
 
@@ -172,7 +172,7 @@ async fn versus(runtime: &Arc<Runtime>, root: &Path, count: usize, rest: Duratio
     print_versus(&runs, rest);
 }
 
-/// The time for the whole life of one container, from its creation to its removal.
+/// The duration of a full container lifecycle, from creation to removal.
 struct RunTimes {
     wall: Duration,
     processor: Duration,
@@ -201,7 +201,7 @@ fn print_versus(runs: &[Vec<RunTimes>; 3], rest: Duration) {
     }
 }
 
-/// Creates and starts a container, waits for its end, and removes it.
+/// Creates and starts a container, waits for it to exit, and removes it.
 async fn run_container(runtime: &Arc<Runtime>, id: &ContainerId) {
     runtime.create(id.clone(), spec(&["true"])).await.expect("the container is created");
     runtime.start(id).await.expect("the container starts");

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use skep_runtime::security::CapabilitySet;
 use skep_runtime::security::syscalls::{FilterAction, actions_by_number, call_rules};
 
-/// Kernel headers with the names of the system calls. They are needed because an OCI bundle
-/// contains names, but our table contains numbers.
+/// Kernel headers that map system call numbers to names. An OCI bundle needs the names, but our
+/// seccomp table contains only numbers.
 const NAMES: [&str; 2] = ["/usr/include/x86_64-linux-gnu/asm/unistd_64.h", "/usr/include/asm-generic/unistd.h"];
 
 /// Docker's default capabilities.
@@ -54,8 +54,7 @@ impl OciRuntime {
         Self { name, bundle, state }
     }
 
-    /// Runs one container with a single command: creates it, starts it, waits for its end and
-    /// deletes it.
+    /// Runs one container with a single command that creates, starts, waits for and deletes it.
     pub(crate) fn run(&self, id: &str) {
         let mut command = Command::new(self.name);
         command.arg("--root").arg(&self.state).args(["run", "--bundle"]).arg(&self.bundle).arg(id);

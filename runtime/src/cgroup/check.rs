@@ -8,7 +8,7 @@ use crate::container::{BlockLimitKind, Resources};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidLimit {
-    /// The CPU limit is given twice: as a number of CPUs, and as a quota or period.
+    /// The CPU limit is specified in two ways: as a number of CPUs, and as a quota or period.
     #[error("set either a number of CPUs or a CPU quota and period, not both")]
     TwoCpuLimits,
     /// The CPU period is out of range.
@@ -23,7 +23,7 @@ pub enum InvalidLimit {
         /// The quota in microseconds.
         us: u64,
     },
-    /// A list of CPUs or memory nodes has a wrong format.
+    /// A list of CPUs or memory nodes is malformed.
     #[error("use the list {text:?} of {kind}: it must have a form such as 0-2,5")]
     List {
         /// `CPUs` or `memory nodes`.
@@ -64,8 +64,8 @@ pub enum InvalidLimit {
     },
 }
 
-/// Returns a controller that is needed for one of the limits, but is missing on this machine. For
-/// example, the kernel may have been booted without this controller.
+/// Returns a cgroup controller that one of the limits needs but this machine lacks. For example,
+/// the kernel may have been booted without this controller.
 #[must_use]
 pub fn missing_controller(hierarchies: &[Hierarchy], resources: &Resources) -> Option<&'static str> {
     let Resources { nano_cpus, cpu_quota_us, cpu_period_us, cpu_shares, .. } = resources;
@@ -77,7 +77,7 @@ pub fn missing_controller(hierarchies: &[Hierarchy], resources: &Resources) -> O
         ("pids", resources.pids > 0),
         ("io", resources.block_weight > 0 || !resources.block_limits.is_empty()),
     ];
-    // Cgroup v1 has another name for the controller `io`.
+    // In cgroup v1, the `io` controller is called `blkio`.
     let exists = |name: &str| hierarchies.iter().any(|h| h.has(name) || (name == "io" && h.has("blkio")));
     needed.into_iter().find(|(name, is_needed)| *is_needed && !exists(name)).map(|(name, _)| name)
 }
@@ -148,7 +148,7 @@ fn check_list(kind: &'static str, text: &str, available: impl FnOnce() -> String
 /// text is not such a list.
 fn ranges(text: &str) -> Option<Vec<(u32, u32)>> {
     let range = |part: &str| {
-        // Check the characters, because the standard library also accepts a plus sign.
+        // Allow only digits and `-`, because `parse` would also accept a plus sign.
         let is_plain = part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (first, last) = (first.parse().ok()?, last.parse().ok()?);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn limit_that_needs_a_missing_cgroup_controller_is_detected() {
+    fn missing_cgroup_controller_for_a_limit_is_detected() {
         let tree =
             |version, name: &str| Hierarchy { version, controllers: vec![name.to_owned()], mount: PathBuf::new() };
         let trees = [tree(Version::V1, "cpu"), tree(Version::V1, "blkio"), tree(Version::V2, "pids")];

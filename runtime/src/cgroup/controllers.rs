@@ -43,7 +43,7 @@ pub fn freeze_request_file(version: Version) -> &'static str {
     }
 }
 
-/// Returns whether somebody has asked the kernel to suspend the group. `text` is the content of
+/// Returns whether a freeze of the group was requested. `text` is the content of
 /// [`freeze_request_file`].
 #[must_use]
 pub fn is_freeze_requested(text: &str) -> bool {
@@ -66,9 +66,9 @@ pub fn is_frozen(text: &str) -> bool {
     text.lines().any(|line| line == "FROZEN" || line == "frozen 1")
 }
 
-/// Returns the v1 setting that makes the kernel copy the cpuset of the parent group to each new
-/// child group. A v1 cpuset without CPUs and memory nodes accepts no process. So the runtime first
-/// copies [`CPUSET_FILES`] from the root group to the parent group.
+/// Returns the v1 setting that makes each new child group inherit the parent's cpuset. Processes
+/// cannot join a v1 group whose cpuset is empty. So the runtime first copies [`CPUSET_FILES`] from
+/// the root group to the parent group.
 #[must_use]
 pub fn cpuset_inheritance() -> Vec<Setting> {
     vec![Setting::required("cgroup.clone_children", 1)]

@@ -23,7 +23,8 @@ pub enum DeviceAccess {
     All,
 }
 
-/// Parses the kinds of access in a device rule, for example `rw`. An empty text means all kinds.
+/// Parses the permissions in a device rule, for example `rw`. An empty string means all
+/// permissions.
 #[must_use]
 pub fn parse_access(text: &str) -> Option<u32> {
     if text.is_empty() {
@@ -72,8 +73,8 @@ pub fn all_rules(more: &[DeviceRule]) -> Vec<DeviceRule> {
     rules
 }
 
-/// Changes the path of a container's v1 `devices` group, so that its parent is the group without
-/// device rules. Does nothing if the machine uses cgroup v2 for device rules.
+/// Moves a container's v1 `devices` group below the unrestricted parent group, by changing its
+/// path. Does nothing if the machine uses cgroup v2 for device rules.
 pub fn use_own_rules(groups: &mut [ControlGroup]) {
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
         if let Some((parent, id)) = group.dir.parent().zip(group.dir.file_name()) {
@@ -82,8 +83,8 @@ pub fn use_own_rules(groups: &mut [ControlGroup]) {
     }
 }
 
-/// Adds the device rules to the settings of the v1 `devices` group. The kernel may refuse a
-/// standard rule if the daemon itself runs in a container. This error is ignored.
+/// Adds the device rules to the settings of the v1 `devices` group. Errors for the standard rules
+/// are ignored, because the kernel may refuse these rules if the daemon runs in a container.
 pub fn add_settings(groups: &mut [ControlGroup], access: &DeviceAccess) {
     let DeviceAccess::Rules(rules) = access else { return };
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
@@ -94,9 +95,8 @@ pub fn add_settings(groups: &mut [ControlGroup], access: &DeviceAccess) {
     }
 }
 
-/// Returns the second parent group, which is for containers that can use more than the standard
-/// devices. Also returns the index of its hierarchy in `parents`. Returns `None` if the machine
-/// uses cgroup v2 for device rules.
+/// Returns the unrestricted parent group for containers that need extra devices, and the index of
+/// its hierarchy in `parents`. Returns `None` if the machine uses cgroup v2 for device rules.
 #[must_use]
 pub fn own_rules_parent(parents: &[ControlGroup]) -> Option<(usize, ControlGroup)> {
     let (position, parent) = parents.iter().enumerate().find(|(_, group)| has_rule_file(group))?;

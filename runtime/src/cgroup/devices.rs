@@ -14,7 +14,7 @@ pub const WRITE: u32 = 4;
 /// Bits for all kinds of access.
 pub const ALL: u32 = CREATE | READ | WRITE;
 
-/// A rule that allows access to some devices. An access is denied unless a rule allows it.
+/// A rule that allows access to some devices. Access is denied by default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceRule {
     /// Whether the rule is for block devices. Otherwise it is for character devices.
@@ -63,10 +63,9 @@ impl DeviceRule {
     }
 }
 
-/// Returns the settings with the device rules for the v1 parent group. The groups of the containers
-/// inherit these rules. The kernel refuses a rule if the group above the parent group does not
-/// allow the device. This error is ignored, because it is safe: containers then cannot use this
-/// device.
+/// Returns the device rule settings for the v1 parent group. The container groups inherit these
+/// rules. The kernel refuses a rule if a higher group denies the device. Ignoring this error is
+/// safe: containers then simply cannot use the device.
 #[must_use]
 pub fn parent_rules() -> Vec<Setting> {
     let deny = Setting::required("devices.deny", "a");
@@ -76,7 +75,7 @@ pub fn parent_rules() -> Vec<Setting> {
 /// The file that lists the device rules of a v1 group.
 pub const LIST_FILE: &str = "devices.list";
 
-/// Returns whether a v1 group allows no access beyond [`ALLOWED`]. `list` is the content of its
+/// Returns whether a v1 group is limited to the rules in [`ALLOWED`]. `list` is the content of its
 /// [`LIST_FILE`].
 #[must_use]
 pub fn is_restricted(list: &str) -> bool {
@@ -95,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn device_rules_have_the_format_of_the_kernel() {
+    fn device_rules_use_the_kernel_format() {
         let values: Vec<String> = parent_rules().into_iter().map(|s| s.value).collect();
         for text in ["c *:* m", "b *:* m", "c 1:3 rwm", "c 136:* rwm"] {
             assert!(values.iter().any(|v| v == text), "{text}");

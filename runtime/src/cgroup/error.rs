@@ -36,7 +36,7 @@ pub enum CgroupError {
         #[source]
         source: io::Error,
     },
-    /// A limit for a disk contains a path that is not a block device.
+    /// The path in a block I/O limit is not a block device.
     #[error("limit the disk {}: this path is not a block device", path.display())]
     NoBlockDevice {
         /// The path.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Hierarchy, Version, controllers, devices};
 
-/// One value for one file of a group.
+/// A value to write to one cgroup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {
     /// Name of the file in the group's directory.
@@ -111,14 +111,14 @@ pub fn device_control(groups: &[ControlGroup]) -> Option<DeviceControl<'_>> {
     groups.iter().find(|g| g.version == Version::V2).map(DeviceControl::Program)
 }
 
-/// Returns the directory of the v2 group that contains a process of a container. `group` is the
+/// Returns the directory of the v2 group in which a container process runs. `group` is the
 /// container's group, and `memberships` is the text of `/proc/PID/cgroup`. Returns `None` if the
-/// process is not in a group below the container's group.
+/// process is outside the container's group and its subgroups.
 #[must_use]
 pub fn nested_dir(group: &ControlGroup, memberships: &str) -> Option<PathBuf> {
     let path = Path::new(memberships.lines().find_map(|line| line.strip_prefix("0::/"))?);
-    // `path` begins at the root of the hierarchy. The mount point of the hierarchy is one of the
-    // directories above the container's group.
+    // `path` is relative to the root of the hierarchy. That root is mounted at an ancestor
+    // directory of the container's group, so try each ancestor.
     let mounts = group.dir.ancestors().skip(1);
     let below = mounts.filter_map(|mount| path.strip_prefix(group.dir.strip_prefix(mount).ok()?).ok()).last()?;
     Some(group.dir.join(below))
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn freezer_of_cgroup_v1_is_preferred() {
+    fn cgroup_v1_freezer_is_preferred() {
         let (v2, v1) = (tree(Version::V2, &[], "/c/unified"), tree(Version::V1, &["freezer"], "/c/freezer"));
         let memory = tree(Version::V1, &["memory"], "/c/memory");
         let label = |trees: &[Hierarchy]| freezer(&groups(trees, "skep", "web")).map(|group| group.label.clone());

@@ -35,7 +35,7 @@ pub fn hidden_hierarchies(found: &[Hierarchy], memberships: &str) -> Vec<HiddenH
     if guards && !NEEDED_CONTROLLERS.iter().any(lacks) {
         return Vec::new();
     }
-    // Cgroup v2 is not needed if v1 has the device rules and nothing uses v2.
+    // Skip cgroup v2 if v1 has the devices controller and nothing uses v2.
     let new = (unified || !is_old("devices")).then(|| HiddenHierarchy {
         version: Version::V2,
         name: if old.is_empty() { String::new() } else { "unified".to_owned() },

@@ -26,8 +26,7 @@ pub struct Limits<'a> {
     pub devices: &'a [(u32, u32)],
 }
 
-/// Returns the content of a file in the directory of the group, or an empty string if the file does
-/// not exist.
+/// Reads a file in the group's directory. Returns an empty string if the file does not exist.
 pub type ReadFile<'a> = &'a dyn Fn(&str) -> String;
 
 /// The setting for one limit. If the container does not have this limit, the setting contains the
@@ -108,8 +107,8 @@ fn cpu(version: Version, resources: &Resources) -> Vec<LimitSetting> {
     match version {
         Version::V1 => vec![
             LimitSetting::new("cpu.shares", shares, 1024),
-            // Remove the old quota first. Together with the new period, the old quota could exceed
-            // the limit of the parent group, and the kernel would refuse the new period.
+            // Remove the old quota first. The old quota combined with the new period could exceed
+            // the parent group's limit, and the kernel would then refuse the new period.
             LimitSetting::unlimited("cpu.cfs_quota_us", -1),
             LimitSetting::new("cpu.cfs_period_us", period, CPU_PERIOD_US),
             LimitSetting::new("cpu.cfs_quota_us", quota, -1),
@@ -138,12 +137,12 @@ fn cpu(version: Version, resources: &Resources) -> Vec<LimitSetting> {
 fn cpu_weight(shares: u64) -> u64 {
     let magnitude = (shares.clamp(2, 262_144) as f64).log2();
     let exponent = magnitude.mul_add(magnitude, 125.0 * magnitude) / 612.0 - 7.0 / 34.0;
-    // Without this tolerance, a rounding error could raise an exact result to the next number.
+    // Subtract a small tolerance, so that a floating-point error cannot round an exact integer up.
     (10_f64.powf(exponent) - 1e-6).ceil() as u64
 }
 
-/// Returns the settings for the CPUs and memory nodes. Without a limit, a v1 group needs a copy of
-/// the parent's value, and a v2 group needs an empty line.
+/// Returns the settings for the CPUs and memory nodes. To remove the limit, v1 needs the parent's
+/// value and v2 needs an empty line.
 fn cpuset(version: Version, resources: &Resources, read: ReadFile<'_>) -> [LimitSetting; 2] {
     [("cpuset.cpus", &resources.cpuset_cpus), ("cpuset.mems", &resources.cpuset_mems)].map(|(file, list)| {
         let unlimited = match version {
@@ -237,8 +236,7 @@ fn old_block_limits(file: &str, content: &str) -> Vec<LimitSetting> {
     devices.map(|device| LimitSetting::unlimited(file, format!("{device} {unlimited}"))).collect()
 }
 
-/// Returns the files to which one disk limit must be written, each with the value in the format of
-/// that file.
+/// Returns the cgroup files and the values to write for one block I/O limit.
 fn block_values(version: Version, kind: BlockLimitKind, value: u64) -> Vec<(&'static str, String)> {
     let (old_file, key) = match kind {
         BlockLimitKind::Weight => {
@@ -269,8 +267,7 @@ fn io_weight(weight: u64) -> u64 {
 }
 
 /// Returns the names of the limits that would have no effect on this machine. The callback `exists`
-/// must return true if a parent group has the given file and the kernel uses the value in that
-/// file.
+/// must return whether a parent group has the given file and the kernel enforces its value.
 #[must_use]
 pub fn unsupported(
     parents: &[ControlGroup],
@@ -339,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_shares_are_converted_to_the_same_weights_as_in_runc() {
+    fn cpu_share_conversion_matches_runc() {
         let cases =
             [(1, 1), (2, 1), (100, 17), (512, 59), (1024, 100), (2048, 174), (262_144, 10_000), (u64::MAX, 10_000)];
         for (shares, weight) in cases {
@@ -390,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_that_are_missing_in_an_update_return_to_their_defaults() {
+    fn update_resets_omitted_limits_to_their_defaults() {
         let files = |file: &str| match file {
             "../cpuset.cpus" => "0-3\n",
             "../cpuset.mems" => "0\n",

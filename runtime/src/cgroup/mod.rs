@@ -2,7 +2,7 @@
 //!
 //! **Groups.** This component owns one group for each container in every hierarchy of this machine:
 //! `MOUNT/PARENT/ID`. All these groups are below one parent group. The runtime creates the parent
-//! group with the first container, and again if somebody has deleted it. [`remove_parent`] removes
+//! group with the first container, and recreates it if it was deleted. [`remove_parent`] removes
 //! it. From the kernel's mount table and [`crate::Resources`], the component computes a list of
 //! [`ControlGroup`] values. The shim creates these groups before it clones the init process.
 //!
@@ -43,9 +43,9 @@
 //! own mount namespace ([`hidden`]). If nothing can restrict access to the machine's devices, the
 //! runtime creates no containers.
 //!
-//! **After a crash,** the groups still exist, because they do not depend on a process. When the
-//! runtime opens, it kills and removes all groups below the parent group that belong to no adopted
-//! container.
+//! **After a crash,** the groups still exist, because they do not depend on a process. At startup,
+//! the runtime keeps the groups of adopted containers. It kills and removes all other groups below
+//! the parent group.
 //!
 //! To learn more, read [`group`] first, then [`limits`] and [`sys`].
 

@@ -9,7 +9,7 @@ use super::devices::DeviceRule;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Instruction {
-    /// Code of the operation.
+    /// The opcode.
     pub code: u8,
     /// Target register in the lower four bits, source register in the upper four.
     pub registers: u8,
@@ -84,7 +84,7 @@ fn rule_instructions(rule: DeviceRule) -> Vec<Instruction> {
 enum Condition {
     /// The register has this value.
     Equal(u8, i32),
-    /// The requested access contains no other bits than these.
+    /// The requested access is a subset of these bits.
     Within(i32),
 }
 

@@ -27,12 +27,12 @@ pub use end::end_all;
 pub use entry::{nested_group, open_dir};
 pub use mounted::{ensure_mounted, mounted};
 
-/// How often [`remove`] tries to remove a group that still contains processes. With
+/// Maximum number of attempts to [`remove`] a group that still contains processes. With
 /// [`REMOVE_PAUSE`] between the attempts, this takes two seconds in total. After that the caller
-/// gets the error, and the runtime tries again at the next start of the daemon.
+/// gets the error, and the runtime retries at the next daemon start.
 const REMOVE_TRIES: u32 = 400;
 
-/// Pause between two attempts to remove a group. The kernel needs about this much time to end one
+/// Interval between attempts to remove a group. The kernel needs about this long to end one
 /// process.
 const REMOVE_PAUSE: Duration = Duration::from_millis(5);
 
@@ -64,8 +64,7 @@ fn write(dir: &Path, setting: &Setting) -> Result<(), CgroupError> {
     }
 }
 
-/// Returns whether the error means that the kernel does not have a setting, or that a disk does not
-/// support it.
+/// Returns whether the error means that the kernel or the disk does not support a setting.
 fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EOPNOTSUPP))
 }
@@ -94,8 +93,7 @@ fn ensure(group: &ControlGroup, mount: &Path) -> Result<(), CgroupError> {
     for (above, dir) in ancestors_below(mount, &group.dir) {
         fs::create_dir_all(&dir).map_err(|source| CgroupError::Create { dir: dir.clone(), source })?;
         match group.version {
-            // A group has a controller only if all groups above the group have enabled that
-            // controller.
+            // A controller is available in a group only if all its ancestors have enabled it.
             Version::V2 => enable_controllers(&above, &group.settings)?,
             Version::V1 if group.has("cpuset") => copy_cpuset(&above, &dir)?,
             Version::V1 => {}
@@ -104,9 +102,9 @@ fn ensure(group: &ControlGroup, mount: &Path) -> Result<(), CgroupError> {
     if group.version == Version::V2 {
         return enable_controllers(&group.dir, &group.settings);
     }
-    // Write the rules only if the group does not have them yet, because the kernel refuses a deny
-    // rule for a group with children. The rules can be missing even in an existing group: an
-    // earlier daemon may have been killed right after it created the group.
+    // Write the rules only if they are missing, because the kernel refuses a deny rule for a group
+    // with children. Even an existing group can lack the rules: an earlier daemon may have been
+    // killed right after it created the group.
     if group.has("devices") {
         let path = group.dir.join(devices::LIST_FILE);
         let list = fs::read_to_string(&path).map_err(|source| CgroupError::Open { path, source })?;
@@ -126,9 +124,9 @@ const HOST_GROUP: &str = "skep.host";
 /// the controllers. Containers that need these controllers then cannot be created.
 const MOVES_MAX: u32 = 100;
 
-/// Enables controllers for the children of a v2 group. The kernel requires that the group contains
-/// no processes, unless it is the root group. But the group does contain processes if the daemon
-/// runs in a container, or if the group belongs to the daemon's service unit.
+/// Enables controllers for the children of a v2 group. For this, the kernel requires every group
+/// except the root to be free of processes. But the group does contain processes if the daemon runs
+/// in a container, or if the group belongs to the daemon's service unit.
 ///
 /// So this function first moves these processes to [`HOST_GROUP`]. Otherwise the kernel would
 /// accept some controllers and turn the group into a threaded group, which no process can leave.
@@ -275,8 +273,7 @@ fn remove_tree(group: &ControlGroup) -> io::Result<()> {
     last
 }
 
-/// Removes a directory and its subdirectories. The files of cgroupfs disappear with their
-/// directory.
+/// Removes a directory and its subdirectories. In cgroupfs, this also removes their files.
 fn remove_dirs(dir: &Path) -> io::Result<()> {
     match fs::remove_dir(dir) {
         Ok(()) => return Ok(()),
@@ -302,9 +299,9 @@ pub fn children(parents: &[ControlGroup]) -> Vec<String> {
     names
 }
 
-/// Removes the parent groups. If the name of a parent group is a path such as `a/b`, also removes
-/// the empty groups above that group. A parent group is kept if it directly contains processes.
-/// These processes are not killed, because they belong to other programs, such as this daemon.
+/// Removes the parent groups. If a parent group has a nested name such as `a/b`, also removes its
+/// empty ancestors. Keeps a parent group that directly contains processes. These processes are not
+/// killed, because they belong to other programs, such as this daemon.
 ///
 /// # Errors
 /// Returns the same errors as [`remove`].
@@ -317,8 +314,8 @@ pub fn remove_parent(parents: &[ControlGroup], mounts: &[PathBuf]) -> Result<(),
         for (above, _) in ancestors_below(mount, &group.dir).iter().rev() {
             disable_controllers(above, &group.settings);
             if above != mount {
-                // Ignore errors. A group that is not empty cannot be removed, and must stay because
-                // something else uses it.
+                // Ignore errors. Removal fails if the group is not empty, which means that it is
+                // still in use.
                 let _ = fs::remove_dir(above);
             }
         }
@@ -347,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn controllers_are_enabled_in_all_parent_cgroups_of_the_containers() {
+    fn controllers_are_enabled_in_all_ancestor_cgroups() {
         let root = tempfile::tempdir().unwrap();
         for level in ["", "a", "a/b"] {
             fs::create_dir_all(root.path().join(level)).unwrap();
@@ -370,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn oom_kill_is_detected_in_the_memory_cgroup_of_a_container() {
+    fn oom_kill_is_detected_in_the_memory_cgroup() {
         let root = tempfile::tempdir().unwrap();
         let group = group(root.path(), Vec::new());
         assert!(!oom_killed(std::slice::from_ref(&group)));
@@ -383,7 +380,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("unit");
         fs::create_dir(&dir).unwrap();
-        // No process can have this id. So a wrong attempt to kill this process would do no harm.
+        // No process can have this id, so nothing is harmed if the code tries to kill it by
+        // mistake.
         fs::write(dir.join("cgroup.procs"), "4999999\n").unwrap();
         remove_parent(&[group(&dir, Vec::new())], &[root.path().to_owned()]).unwrap();
         assert!(dir.join("cgroup.procs").exists());

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_is_read_from_the_files_of_cgroup_v1() {
+    fn usage_is_read_from_cgroup_v1_files() {
         let files = [
             ("cpuacct.usage_percpu", "3000 4000 \n"),
             ("cpuacct.stat", "user 2\nsystem 3\n"),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_is_read_from_the_files_of_cgroup_v2() {
+    fn usage_is_read_from_cgroup_v2_files() {
         let times =
             "usage_usec 7\nuser_usec 20000\nsystem_usec 30000\nnr_periods 5\nnr_throttled 2\nthrottled_usec 9\n";
         let files = [

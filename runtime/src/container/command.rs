@@ -1,5 +1,5 @@
 //! Computes the command, the environment and the working directory of a container. The values come
-//! from the spec of the container and from the defaults of the image.
+//! from the container spec and the image defaults.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use crate::image::ImageConfig;
 /// Default value of `PATH`. *Source:* Docker.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Environment variable with the type of the terminal, for programs that run in a terminal.
-/// *Source:* Docker.
+/// Environment variable that sets the terminal type, for programs that run in a terminal. *Source:*
+/// Docker.
 pub const TERM: &str = "TERM=xterm";
 
-/// Returns the program and its arguments. If the spec has an entrypoint, both the entrypoint and
-/// the command of the image are ignored, as in Docker. If the entrypoint of the spec is a single
-/// empty string, the arguments of the spec are the whole command.
+/// Returns the program and its arguments. If the spec has an entrypoint, the image's entrypoint and
+/// command are both ignored, as in Docker. If the spec's entrypoint is a single empty string, the
+/// spec's arguments are the whole command.
 #[must_use]
 pub fn command(spec: &ContainerSpec, image: &ImageConfig) -> Vec<String> {
     if spec.entrypoint == [""] {
@@ -41,8 +41,8 @@ pub fn environment(spec: &ContainerSpec, image: &ImageConfig, hostname: &str) ->
     merge_variables(defaults.iter().chain(&image.env).chain(&spec.env))
 }
 
-/// Returns the last value of each variable in a list. `NAME=value` sets a variable, and a name
-/// without `=` removes the variable.
+/// Merges a list of variables, where later entries override earlier ones. `NAME=value` sets a
+/// variable, and a name without `=` removes the variable.
 #[must_use]
 pub fn merge_variables<'a>(entries: impl Iterator<Item = &'a String>) -> Vec<String> {
     // The variables by name, each with its position in the result. A variable that is set again
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn entrypoint_of_the_spec_replaces_the_command_of_the_image() {
+    fn spec_entrypoint_overrides_the_image_command() {
         let cases: [(&[&str], &[&str], &[&str]); 6] = [
             (&[""], &["x", "y"], &["x", "y"]),
             (&[""], &[], &[]),
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn spec_can_override_environment_variables_of_the_image() {
+    fn spec_can_override_image_environment_variables() {
         let spec = ContainerSpec { env: own(&["B=mine", "A", "C=new=er", "NONE"]), ..ContainerSpec::default() };
         let env = environment(&spec, &image(), "web");
         assert_eq!(env[1..], own(&["HOSTNAME=web", "B=mine", "C=new=er"]));

@@ -127,7 +127,7 @@ pub enum RuntimeError {
     /// An operation on the mesh network, which connects the machines, failed.
     #[error(transparent)]
     Mesh(#[from] MeshError),
-    /// The DNS server cannot answer in the network namespace of the container.
+    /// The DNS server could not be started in the container's network namespace.
     #[error("start the name server of container {id}")]
     NameServer {
         /// Id of the container.

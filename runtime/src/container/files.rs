@@ -6,8 +6,8 @@ use super::ContainerSpec;
 use crate::dns::DNS_ADDRESS;
 use crate::network::{Endpoint, GATEWAY_NETWORK};
 
-/// Returns the text of `/etc/hosts` for a container: the loopback names, the additional lines of
-/// the spec, and the container's own name.
+/// Returns the text of `/etc/hosts` for a container: the loopback names, the extra hosts from the
+/// spec, and the container's own name.
 #[must_use]
 pub fn hosts(hostname: &str, addresses: &[IpAddr], spec: &ContainerSpec) -> String {
     let loopback = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\nff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
@@ -21,16 +21,15 @@ pub fn own_lines(hostname: &str, addresses: impl Iterator<Item = IpAddr>, spec: 
     addresses.map(|address| format!("{address}\t{names}\n")).collect()
 }
 
-/// Returns the addresses of an endpoint that must be listed in `/etc/hosts`. An address on the
-/// gateway network is omitted. Other containers cannot reach such an address, so the container's
-/// name must not resolve to it. The same applies to an IPv6 address on the default network.
+/// Returns the endpoint addresses to list in `/etc/hosts`. Omits addresses on the gateway network
+/// and IPv6 addresses on the default network. Other containers cannot reach these addresses, so the
+/// container's name must not resolve to them.
 pub fn named_addresses(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
     let (network, has_names) = (endpoint.network(), endpoint.network().has_names());
     endpoint.addresses().filter(move |address| has_names || (network.id != GATEWAY_NETWORK && address.is_ipv4()))
 }
 
-/// Removes the lines for the addresses of `endpoint` from `text`, and returns the remaining lines.
-/// `text` is the content of `/etc/hosts`.
+/// Returns the `/etc/hosts` content `text` without the lines for the addresses of `endpoint`.
 #[must_use]
 pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
     let is_kept = |line: &&str| {
@@ -55,19 +54,19 @@ pub fn resolv_conf_with_names(spec: &ContainerSpec, machine: &str) -> String {
     if spec.dns_options.iter().any(|option| option.starts_with("ndots:")) { text } else { text + "options ndots:0\n" }
 }
 
-/// Returns the text of `/etc/resolv.conf` for a container on the default network. The name server of
-/// the daemon comes first. The servers of the machine follow, so the container can also resolve names
-/// while the daemon does not run. If the spec lists servers, the text contains only these, as in
-/// Docker. [`resolv_conf`] describes `machine`.
+/// Returns the text of `/etc/resolv.conf` for a container on the default network. The daemon's name
+/// server comes first. The machine's servers follow, so the container can still resolve names while
+/// the daemon is down. If the spec lists servers, only those are used, as in Docker. See
+/// [`resolv_conf`] for the `machine` parameter.
 #[must_use]
 pub fn resolv_conf_with_fallback(spec: &ContainerSpec, machine: [&str; 2]) -> String {
     let text = resolv_conf(spec, machine);
     if spec.dns.is_empty() { format!("nameserver {DNS_ADDRESS}\n{text}") } else { text }
 }
 
-/// Returns whether the machine has a name server to which the daemon can pass queries.
-/// [`resolv_conf`] describes the two texts. `is_listening` says whether a server runs on a loopback
-/// address.
+/// Returns whether the machine has a name server to which the daemon can forward queries. `own` and
+/// `upstream` are the contents of the two files described at [`resolv_conf`]. `is_listening` checks
+/// whether a server runs on a loopback address.
 #[must_use]
 pub fn has_name_server([own, upstream]: [&str; 2], is_listening: impl Fn(IpAddr) -> bool) -> bool {
     const SYSTEMD_RESOLVED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
@@ -76,7 +75,7 @@ pub fn has_name_server([own, upstream]: [&str; 2], is_listening: impl Fn(IpAddr)
         _ => !server.is_loopback() || is_listening(server),
     };
     let mut servers = name_servers(own).filter_map(|server| server.parse::<IpAddr>().ok()).peekable();
-    // A file without servers means the local machine. *Source:* resolv.conf(5).
+    // If the file lists no servers, the default is localhost. *Source:* resolv.conf(5).
     if servers.peek().is_none() { works(Ipv4Addr::LOCALHOST.into()) } else { servers.any(works) }
 }
 
@@ -95,8 +94,8 @@ pub fn inherited_hosts(text: &str, spec: &ContainerSpec) -> String {
     text
 }
 
-/// Returns the names of the container itself. If the full name contains a dot, such as `web.lan`,
-/// the part before the first dot is a second name. *Source:* Docker.
+/// Returns the container's own host names. If the full name contains a dot, such as `web.lan`, the
+/// part before the first dot is added as an alias. *Source:* Docker.
 fn own_names(hostname: &str, domainname: &str) -> String {
     let full = if domainname.is_empty() { hostname.to_owned() } else { format!("{hostname}.{domainname}") };
     match full.split_once('.') {
@@ -105,9 +104,9 @@ fn own_names(hostname: &str, domainname: &str) -> String {
     }
 }
 
-/// Returns the text of `/etc/resolv.conf` for a container with its own network. `machine` contains
-/// the texts of two files of the machine: `/etc/resolv.conf`, and the file in which
-/// systemd-resolved lists its upstream servers.
+/// Returns the text of `/etc/resolv.conf` for a container with its own network. `machine` holds the
+/// contents of two host files: `/etc/resolv.conf`, and the upstream server list of
+/// systemd-resolved.
 ///
 /// The name servers, search domains and options of the spec take precedence. If the spec does not
 /// have one of these settings, the setting is copied from `machine`. The name servers are copied
@@ -197,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn resolv_conf_lists_only_the_name_server_of_the_daemon() {
+    fn resolv_conf_lists_only_the_daemons_name_server() {
         let machine = "nameserver 10.1.1.1\nsearch lan\n";
         let text = resolv_conf_with_names(&with_server("9.9.9.9"), machine);
         assert_eq!(text, "nameserver 127.0.0.11\nsearch lan\noptions ndots:0\n");
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn default_network_has_the_servers_of_the_machine_as_fallback() {
+    fn default_network_falls_back_to_the_host_name_servers() {
         let (plain, machine) = (ContainerSpec::default(), "nameserver 10.1.1.1\nsearch lan\n");
         assert_eq!(resolv_conf_with_fallback(&plain, [machine, ""]), format!("nameserver 127.0.0.11\n{machine}"));
         assert_eq!(resolv_conf_with_fallback(&plain, ["nameserver 127.0.0.1\n", ""]), "nameserver 127.0.0.11\n");
@@ -215,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn local_resolver_counts_only_if_it_can_answer() {
+    fn local_resolver_is_ignored_if_it_cannot_answer() {
         let stub = "nameserver 127.0.0.53\n";
         let cases = [
             (["nameserver 2001:db8::1\n", ""], false, true),
@@ -250,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn dns_settings_of_the_spec_override_the_machine_settings() {
+    fn spec_dns_settings_override_the_host_settings() {
         let machine = "nameserver 10.1.1.1\ndomain old\nsearch lan\noptions ndots:5\nsortlist 10.0.0.0\n";
         let with = |search: &[&str], options: &[&str]| {
             let spec = ContainerSpec { dns_search: own(search), dns_options: own(options), ..ContainerSpec::default() };

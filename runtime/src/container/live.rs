@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use super::options::TerminalSize;
 
-/// The streams of a program to which a client wants to connect.
+/// The standard streams to which a client wants to attach.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamSelection {
     /// Standard input.
@@ -18,10 +18,9 @@ pub struct StreamSelection {
     pub stderr: bool,
 }
 
-/// The descriptors through which the caller uses the standard streams of a program. All descriptors
-/// are pipes, with one exception: if the program runs in a terminal, `stdin` is this terminal. The
-/// pipes are in blocking mode. The terminal is in non-blocking mode, because all clients share its
-/// mode.
+/// The caller's descriptors for the standard streams of a program. All descriptors are pipes, with
+/// one exception: if the program runs in a terminal, `stdin` is this terminal. The pipes are in
+/// blocking mode. The terminal is in non-blocking mode, because all clients share its mode.
 ///
 /// If the caller reads the output too slowly, the program waits, as with a pipe in a shell. If the
 /// caller drops an output stream, the program continues to run.
@@ -60,8 +59,7 @@ pub struct ExecSpec {
     pub detach_keys: String,
 }
 
-/// A program that [`crate::Runtime::exec`] has started. If this value is dropped, the program
-/// continues.
+/// A program started by [`crate::Runtime::exec`]. Dropping this value does not stop the program.
 #[derive(Debug)]
 pub struct RunningExec {
     /// Process id on the machine.
@@ -95,7 +93,7 @@ pub struct ProcessInfo {
     pub cpu_ms: u64,
     /// Size of the virtual memory in bytes.
     pub virtual_bytes: u64,
-    /// Size of the memory in RAM in bytes.
+    /// Resident memory size in bytes.
     pub resident_bytes: u64,
     /// The command line, or the process name in brackets if the process has no command line.
     pub command: String,

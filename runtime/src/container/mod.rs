@@ -17,11 +17,11 @@
 //!   id and start time, and then opens a pidfd for it.
 //! - If the shim has ended, the file `exit` contains the exit code. If this file is missing, the
 //!   shim was killed. The runtime then kills the program, and the exit code is 137.
-//! - A data directory or a cgroup without a run directory belongs to no container, for example
-//!   after a reboot. It is removed.
+//! - A data directory or a cgroup without a run directory is orphaned, for example after a reboot.
+//!   It is removed.
 //!
-//! **Locks.** Operations on different containers can run at the same time. Each operation runs on
-//! its own thread, and the lock of the registry is held only while a container is looked up.
+//! **Locks.** Operations on different containers can run concurrently. Each operation runs on its
+//! own thread, and the registry lock is held only while a container is looked up.
 //!
 //! To learn more, read [`ContainerSpec`] first, then [`command`] and [`run`].
 

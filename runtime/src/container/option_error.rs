@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use super::ContainerId;
 
-/// An option of a container is not valid or not possible on this machine. The error text completes
-/// the phrase "failed to …". After this error, the runtime has changed nothing.
+/// A container option is invalid or not supported on this machine. The error text completes the
+/// phrase "failed to …". The runtime has made no changes when it returns this error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OptionError {
@@ -25,7 +25,7 @@ pub enum OptionError {
         /// Why the namespace cannot be shared.
         reason: String,
     },
-    /// The container shares the namespace of a container that does not exist or does not run.
+    /// The container whose namespace should be shared does not exist or is not running.
     #[error("share the {kind} namespace of container {id}: this container does not run")]
     NotRunning {
         /// Kind of the namespace, for example `network`.
@@ -41,7 +41,7 @@ pub enum OptionError {
         /// Why the parameter cannot be set.
         reason: &'static str,
     },
-    /// A limit for processes is not valid.
+    /// A ulimit is not valid.
     #[error("set the limit {name:?} for processes: {reason}")]
     Limit {
         /// Name of the limit.

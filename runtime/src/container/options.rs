@@ -17,7 +17,7 @@ pub struct Mount {
     /// Whether the container can write to the mount.
     #[serde(default)]
     pub access: MountAccess,
-    /// Whether a new mount inside this directory appears both on the machine and in the container.
+    /// Mount propagation: whether new submounts appear both on the machine and in the container.
     #[serde(default)]
     pub propagation: Propagation,
 }
@@ -26,7 +26,7 @@ pub struct Mount {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MountSource {
-    /// A file or directory of this machine. Volumes are mounted like this, too.
+    /// A file or directory on this machine (a bind mount). This variant is also used for volumes.
     Path {
         /// Path on the machine, which must exist.
         path: PathBuf,
@@ -69,8 +69,8 @@ pub enum MountAccess {
     ReadOnlyStrict,
 }
 
-/// Whether a new mount inside a mounted directory appears both on the machine and in the container.
-/// The variants have the same names as in mount(8). The prefix `R` (recursive) makes no difference,
+/// Mount propagation: whether new submounts appear both on the machine and in the container. The
+/// variants have the same names as in mount(8). The prefix `R` (recursive) makes no difference,
 /// because the propagation is always set recursively.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -130,7 +130,7 @@ pub enum NetworkMode {
     /// A new network namespace with an interface on each of the container's networks.
     #[default]
     Bridge,
-    /// A new network namespace that has a loopback interface and no other interface.
+    /// A new network namespace with only a loopback interface.
     None,
     /// The network of the machine.
     Host,
@@ -148,8 +148,7 @@ pub enum StdinMode {
     /// A pipe that stays open when a client detaches.
     Open,
     /// A pipe for the first client that attaches to standard input. The pipe is closed when this
-    /// client detaches. Other clients have no standard input, unless the program runs in a
-    /// terminal.
+    /// client detaches. Later clients can write input only if the program runs in a terminal.
     Once,
 }
 
@@ -194,7 +193,7 @@ pub enum SeccompProfile {
 pub enum LogTarget {
     /// Log files of the container, which [`crate::Runtime::logs`] reads.
     Files {
-        /// Size in bytes after which a new file begins.
+        /// Size in bytes at which the log file is rotated.
         file_bytes: u64,
         /// Number of files that are kept.
         files: u64,
@@ -202,20 +201,20 @@ pub enum LogTarget {
     /// The output is not stored.
     None,
     /// A syslog server. The output is also stored in log files with the default limits, so that
-    /// [`crate::Runtime::logs`] can read it. If the server cannot be reached, the container
-    /// continues, and the server does not get all lines. The fields have the same format as
-    /// Docker's options for the log driver `syslog`.
+    /// [`crate::Runtime::logs`] can read it. If the server is unreachable, the container keeps
+    /// running, and the server misses some lines. The fields have the same format as the options of
+    /// Docker's `syslog` log driver.
     Syslog {
         /// `udp://HOST[:PORT]`, `tcp://HOST[:PORT]` or `unix://PATH`. Empty for the server of this
         /// machine. If HOST is a name, it is resolved when the container is created.
         address: String,
         /// Name or number of the facility. Empty for `daemon`.
         facility: String,
-        /// `rfc3164`, `rfc5424` or `rfc5424micro`. Empty for the format that syslog servers on the
-        /// same machine expect.
+        /// `rfc3164`, `rfc5424` or `rfc5424micro`. If empty, the format for local syslog servers is
+        /// used.
         format: String,
-        /// Tag that is added to each line. It can contain templates such as `{{.Name}}`. Empty for
-        /// the first 12 characters of the container id.
+        /// Tag that is added to each line. It can contain templates such as `{{.Name}}`. If empty,
+        /// the tag is the first 12 characters of the container id.
         tag: String,
     },
     /// The journal of this machine. The output is also stored in log files, as for

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_time_and_memory_of_the_machine_are_read_from_proc_files() {
+    fn host_cpu_time_and_memory_are_read_from_proc_files() {
         let text = "cpu  1 1 1 1 1 1 1 9 9 9\ncpu0 1 1 1 1 1 1 1 9 9 9\ncpu1 0 0 0 0 0 0 0 0 0 0\nintr 5\n";
         assert_eq!(machine_cpu(text), MachineCpu { time_ns: 70_000_000, cpus: 2 });
         assert_eq!(machine_memory("MemTotal:        1024 kB\nMemFree: 1 kB\n"), Some(1 << 20));

@@ -43,8 +43,8 @@ pub struct RuntimeConfig {
 }
 
 /// Returns the default hostname of a container: the first 12 characters of its id, as in Docker. If
-/// these are all digits, the name continues to the first letter, because resolvers read a name of
-/// only digits as an IP address.
+/// these are all digits, the name is extended up to the first letter. Otherwise resolvers would
+/// parse the name as an IP address.
 #[must_use]
 pub fn default_hostname(id: &str) -> &str {
     const USUAL_LENGTH: usize = 12;
@@ -134,7 +134,7 @@ pub struct ContainerSpec {
     pub resources: Resources,
     /// Ports of this machine that are forwarded to the container.
     pub ports: Vec<PublishedPort>,
-    /// Stops the container if the daemon no longer refreshes this watchdog.
+    /// An optional watchdog. It stops the container if the daemon stops refreshing it.
     #[serde(rename = "lifeline")]
     pub watchdog: Option<Watchdog>,
     /// Whether the program runs in a terminal. Its standard error is then part of its standard
@@ -142,8 +142,8 @@ pub struct ContainerSpec {
     pub terminal: bool,
     /// The standard input of the program.
     pub stdin: StdinMode,
-    /// Whether the program runs below a small init process, which forwards signals and reaps
-    /// orphans.
+    /// Whether the program runs as a child of a small init process, which forwards signals and
+    /// reaps orphans.
     pub init: bool,
     /// Files, directories and filesystems that are mounted into the container.
     pub mounts: Vec<Mount>,
@@ -159,14 +159,14 @@ pub struct ContainerSpec {
     pub no_new_privileges: bool,
     /// The system call filter.
     pub seccomp: SeccompProfile,
-    /// Name of an AppArmor profile that is loaded in the kernel, or `unconfined` for no profile.
-    /// Empty: the default profile, unless the container is privileged.
+    /// Name of an AppArmor profile that is loaded in the kernel, or `unconfined` for no profile. If
+    /// empty, unprivileged containers get the default profile.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub apparmor: String,
-    /// Changes of the SELinux labels, for example `type:spc_t` or `disable`.
+    /// Overrides for the SELinux labels, for example `type:spc_t` or `disable`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub selinux: Vec<String>,
-    /// The mounts whose sources get an SELinux label for containers, by their normalized targets.
+    /// The mounts whose sources are relabeled for SELinux. The key is the normalized mount target.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub relabel: BTreeMap<String, Relabel>,
     /// Whether the container can access the paths in `/proc` and `/sys` that Docker normally hides
@@ -177,8 +177,7 @@ pub struct ContainerSpec {
     /// Additional rules that allow access to devices, in the format of cgroup v1, for example `c
     /// 10:200 rwm`.
     pub device_rules: Vec<String>,
-    /// Kernel parameters of the container's own namespaces, by name, for example
-    /// `net.core.somaxconn`.
+    /// Namespaced kernel parameters by name, for example `net.core.somaxconn`.
     pub sysctls: BTreeMap<String, String>,
     /// Limits for each process of the container (ulimits). Limits that are not in this list have a
     /// fixed default.
@@ -291,8 +290,8 @@ pub enum Protocol {
     Sctp,
 }
 
-/// A port of the machine that is forwarded to a port of a container. If several containers publish
-/// the same port on the same address, new connections are distributed among these containers.
+/// A host port that is forwarded to a container port. If several containers publish the same port
+/// on the same address, new connections are distributed among these containers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PublishedPort {
     /// Port of the machine. 0 means any free port.
@@ -309,8 +308,8 @@ pub struct PublishedPort {
     /// of a service, because these tasks share their ports.
     #[serde(default)]
     pub is_exclusive: bool,
-    /// If this number is above `published`, the runtime chooses the first free port from `published`
-    /// to this number, each time that it starts the container.
+    /// The end of a port range that begins at `published`. On each container start, the runtime
+    /// chooses the first free port in the range. Ignored if it is not above `published`.
     #[serde(default)]
     pub last_choice: u16,
 }
@@ -370,8 +369,8 @@ pub struct ContainerInfo {
     pub created_ms: u64,
     /// Start time of the program in Unix milliseconds. `None` if it was not started.
     pub started_ms: Option<u64>,
-    /// Published ports, in the order of the spec. If the spec contains 0 for a port, this list
-    /// contains the port number that the runtime chose when it started the container.
+    /// Published ports, in the same order as in the spec. A port 0 in the spec is replaced by the
+    /// port that the runtime assigned when it started the container.
     pub ports: Vec<PublishedPort>,
     /// The result of the program. `None` if the program has not ended.
     pub exit: Option<ContainerExit>,

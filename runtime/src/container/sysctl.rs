@@ -37,9 +37,9 @@ pub fn parameters(
     wanted.iter().map(parameter).collect()
 }
 
-/// Returns the path of a kernel parameter. If the first separator in the name is a dot, dots and
-/// slashes are swapped. In such a name, the interface `eth0.5` must be written as `eth0/5`.
-/// *Source:* sysctl(8).
+/// Converts a sysctl name to a path. If the first separator in the name is a dot, dots and slashes
+/// are swapped. In such a name, the interface `eth0.5` must be written as `eth0/5`. *Source:*
+/// sysctl(8).
 fn path(name: &str) -> Option<String> {
     let exchanged = |c| match c {
         '.' => '/',
@@ -48,7 +48,7 @@ fn path(name: &str) -> Option<String> {
     };
     let has_slashes = name.find(['.', '/']).is_some_and(|at| name[at..].starts_with('/'));
     let path: String = if has_slashes { name.to_owned() } else { name.chars().map(exchanged).collect() };
-    // `..` would lead to the parameters of the machine.
+    // Reject `..`, because it would give access to the host's parameters.
     let is_valid = !path.contains('\0') && path.split('/').all(|part| !matches!(part, "" | "." | ".."));
     is_valid.then_some(path)
 }

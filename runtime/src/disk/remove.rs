@@ -6,9 +6,8 @@
 //! later.
 //!
 //! A removal never enters another mount, and never removes a mount point. Otherwise it could delete
-//! the files of a disk or a server that somebody has mounted inside the tree. The kernel protects
-//! the mount points in the caller's own mount namespace, but not the mount points in the mount
-//! namespace of a container.
+//! files on a disk or file server that is mounted inside the tree. The kernel protects only the
+//! mount points in the caller's own mount namespace, not those in a container's namespace.
 
 use std::ffi::CStr;
 use std::io;

@@ -21,8 +21,8 @@ const SECTION_ENTRIES_MAX: u16 = 8;
 /// Maximum size of a UDP answer for a client without EDNS, in bytes.
 const UDP_BYTES_PLAIN: u16 = 512;
 
-/// Maximum size of a UDP message in bytes. A longer answer is truncated, and the client then uses
-/// TCP.
+/// Maximum size of a UDP message in bytes. A longer answer is truncated, and the client then
+/// retries over TCP.
 pub(super) const UDP_BYTES_MAX: u16 = 4096;
 
 /// The bit that marks a message as an answer. The bit is in the third byte of the header.
@@ -31,9 +31,9 @@ const IS_ANSWER: u8 = 0x80;
 /// The protocol over which a query has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueryTransport {
-    /// A datagram. The size of the answer is limited.
+    /// UDP. The size of the answer is limited.
     Udp,
-    /// A connection.
+    /// TCP.
     Tcp,
 }
 
@@ -45,12 +45,12 @@ pub(super) enum ErrorCode {
     NotImplemented = 4,
 }
 
-/// The way in which the server handles a query.
+/// How the server handles a query.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Resolution {
     /// The server sends this message to the client.
     Answer(Vec<u8>),
-    /// The server asks an upstream server.
+    /// The server forwards the query to an upstream server.
     Forward,
     /// The message is not a query, and the server ignores it.
     Ignore,
@@ -163,8 +163,8 @@ fn encode(query: &Packet<'_>, data: Vec<RData<'static>>, transport: QueryTranspo
     answer.build_bytes_vec_compressed()
 }
 
-/// Returns the maximum size of a record in bytes. Assumes that the name in the record is
-/// compressed, so that it is only a pointer to the name in the question.
+/// Returns the maximum size of a record in bytes. Assumes name compression: the record's name is
+/// only a pointer to the name in the question section.
 fn record_bytes(data: &RData<'_>) -> usize {
     const FIXED: usize = 12;
     match data {
@@ -290,7 +290,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn random_message_never_gets_an_invalid_answer(message in any_message()) {
+        fn random_messages_never_produce_a_malformed_answer(message in any_message()) {
             for (transport, limit) in [(QueryTransport::Udp, UDP_BYTES_MAX), (QueryTransport::Tcp, u16::MAX)] {
                 if let Resolution::Answer(answer) = ask(&message, transport, 0) {
                     prop_assert!(is_answer_to(&message, &answer) && answer.len() <= usize::from(limit));
@@ -299,7 +299,7 @@ pub(super) mod tests {
         }
 
         #[test]
-        fn corrupt_query_never_gets_an_invalid_answer(
+        fn corrupt_queries_never_produce_a_malformed_answer(
             changes in prop::collection::vec((0..40_usize, any::<u8>()), 0..6),
             tail in prop::collection::vec(any::<u8>(), 0..60),
         ) {

@@ -14,19 +14,19 @@
 //! - A query for a known name never leaves the machine, even if the name has no address of the
 //!   requested type.
 //! - Each container has its own limits for connections and forwarded queries. So a slow or dead
-//!   upstream server delays neither known names nor other containers.
+//!   upstream server does not delay queries for known names, or queries from other containers.
 //! - There is also a total limit for the forwarded queries of all containers. Each container has a
 //!   small reserve outside this limit, so other containers cannot block all its queries.
 //! - A container can use port 53 itself. The server's sockets use another port, and two firewall
 //!   rules in the namespace redirect the queries to that port (`network/port_alias.rs`).
 //!
-//! **Crash and restart.** The sockets close with the daemon. A container on a network with names then
-//! gets no error for a UDP query, so it waits and repeats the query. Other containers get an error,
-//! so they ask the next server in their `resolv.conf` immediately. The next daemon opens the sockets
-//! again, and the owners set their records again.
+//! **Crash and restart.** The sockets close when the daemon exits. On networks with DNS names, UDP
+//! queries are then dropped silently, so the client times out and retries. Other containers get an
+//! error, so they immediately try the next server in their `resolv.conf`. The next daemon reopens
+//! the sockets, and the owners set their records again.
 //!
-//! **Why not `/etc/hosts`?** A change of one name would have to write a file in every container of
-//! the network, and many programs read this file only once.
+//! **Why not `/etc/hosts`?** Each name change would require a file write in every container on the
+//! network, and many programs read this file only once.
 
 mod answer;
 mod records;

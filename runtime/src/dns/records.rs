@@ -36,9 +36,9 @@ pub struct Records {
 #[derive(Debug, Default)]
 struct NetworkRecords {
     by_owner: BTreeMap<String, Vec<NameRecord>>,
-    /// Pairs of a name and one of its owners.
+    /// Index of (name, owner) pairs.
     names: BTreeSet<(String, String)>,
-    /// An address, its owner, and the name for reverse lookups.
+    /// Index of (address, owner, name) for reverse lookups.
     reverse: BTreeSet<(IpAddr, String, String)>,
 }
 

@@ -23,7 +23,7 @@ use crate::network::{add_port_alias, in_namespace};
 /// The address of the name server in each container, as in Docker.
 pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-/// The port of name servers.
+/// The standard DNS port.
 const DNS_PORT: u16 = 53;
 
 /// The port to which the sockets are actually bound. It is above the kernel's range of ephemeral
@@ -38,9 +38,9 @@ const FORWARDED_MAX: usize = 256;
 /// container can still resolve names when other containers have reached the shared limit.
 const FORWARDED_RESERVED: usize = 4;
 
-/// Shared limit for the in-flight queries of all containers to upstream servers, in addition to the
-/// reserved queries. Each query needs a socket in the daemon. At the limit, queries for unknown
-/// names fail immediately.
+/// Limit for in-flight upstream queries, shared by all containers. Reserved queries do not count.
+/// Each query needs a socket in the daemon. At the limit, queries for unknown names fail
+/// immediately.
 const FORWARDED_SHARED_MAX: usize = 1_024;
 
 /// Maximum number of TCP connections of one container. Further connections are closed at once.
@@ -52,7 +52,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a socket error, so that a persistent error does not cause a busy loop.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 
-/// The names that one container can resolve.
+/// The DNS configuration of one container: the networks it can see, and its upstream servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsView {
     /// The networks of the container. A name is resolved on the first network that has the name.
@@ -127,8 +127,8 @@ impl NameServer {
         self.records.write().remove_network(network_id);
     }
 
-    /// Starts to answer queries at [`DNS_ADDRESS`] in a network namespace. The loopback interface
-    /// of the namespace must be up.
+    /// Starts answering queries at [`DNS_ADDRESS`] in a network namespace. The namespace's loopback
+    /// interface must be up.
     ///
     /// # Errors
     /// If the sockets or their firewall rules cannot be created.
@@ -158,8 +158,8 @@ impl DnsListener {
 
 impl Resolver {
     fn resolve(&self, query: &[u8], transport: QueryTransport) -> Resolution {
-        // The counter is hashed. With a plain counter, a client that sends a fixed number of
-        // queries for each lookup could always get the same address first.
+        // Hash the counter before using it to rotate the addresses. Otherwise, a client that sends
+        // a fixed number of queries per lookup could always get the same address first.
         static QUERIES: AtomicUsize = AtomicUsize::new(0);
         let rotation = QUERIES.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9) >> 13;
         resolve(query, transport, &self.records.read(), &self.view.read().networks, rotation)
@@ -176,9 +176,9 @@ impl Resolver {
     }
 }
 
-/// Opens the sockets in the thread's network namespace. `has_names` says whether the container is
-/// on a network with names. Such a container has no other server, so its queries must not be refused
-/// while the daemon restarts.
+/// Opens the sockets in the thread's network namespace. `has_names` is true if the container is on
+/// a network with DNS names. Such a container has no fallback name server, so its queries must not
+/// be refused while the daemon restarts.
 fn open_sockets(has_names: bool) -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
     let address = SocketAddr::from((DNS_ADDRESS, SOCKET_PORT));
     let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
@@ -188,7 +188,7 @@ fn open_sockets(has_names: bool) -> io::Result<(std::net::UdpSocket, std::net::T
     Ok((udp, tcp))
 }
 
-/// Answers UDP queries. Send errors are ignored, because the client repeats its query.
+/// Answers UDP queries. Send errors are ignored, because the client retries.
 async fn serve_udp(resolver: Arc<Resolver>, socket: Arc<UdpSocket>) {
     let mut forwarded = JoinSet::new();
     loop {

@@ -60,7 +60,7 @@ pub(super) struct MountPoints {
 }
 
 impl MountPoints {
-    /// `targets` are paths in the container.
+    /// Creates the set from the mount targets, which are paths in the container.
     pub(super) fn new<'a>(targets: impl Iterator<Item = &'a str>) -> Self {
         Self { points: targets.chain(FILES).map(relative).collect() }
     }

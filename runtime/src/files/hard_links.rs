@@ -3,17 +3,17 @@
 
 use std::collections::BTreeMap;
 
-/// Maximum total size in bytes of the remembered names. After this limit is reached, no more files
-/// are remembered, and their hard links become separate copies.
+/// Maximum total size of the stored names in bytes. Above this limit, new files are not tracked, so
+/// their hard links become separate copies.
 const NAMES_BYTES_MAX: usize = 64 << 20;
 
 /// Memory overhead of each remembered file, in bytes.
 const FILE_OVERHEAD: usize = 80;
 
-/// Identifies a file: the numbers of its device and its inode.
+/// Identifies a file by its device number and inode number.
 pub(super) type FileNumbers = (u64, u64);
 
-/// The first name of each file that has several names.
+/// Maps each hard-linked file to the first name under which it was seen.
 #[derive(Debug, Default)]
 pub(super) struct HardLinks {
     files: BTreeMap<FileNumbers, KnownFile>,

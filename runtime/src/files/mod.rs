@@ -5,25 +5,25 @@
 //! archives, changes and sizes. The component has no state of its own, and leaves no mounts or
 //! temporary files on the machine.
 //!
-//! **Views.** A running container is read through the root of its first process, so callers see its
-//! volumes and its tmpfs mounts. For a stopped container, the layers and the volumes are mounted in
-//! a private mount namespace of this process. `export`, `diff` and `commit` do not include volumes,
-//! as in Docker.
+//! **Views.** A running container is read through the root directory of its init process, so
+//! callers see its volumes and its tmpfs mounts. For a stopped container, the layers and the
+//! volumes are mounted in a private mount namespace of this process. `export`, `diff` and `commit`
+//! do not include volumes, as in Docker.
 //!
-//! **Containers are hostile.** A program can replace any file by a link while this component works
-//! with it. Therefore:
+//! **Containers are untrusted.** A program can replace any file with a link while this component is
+//! using the file. Therefore:
 //! - The kernel resolves paths within the root of the container (`RESOLVE_IN_ROOT`).
 //! - After a file is found, it is used through its descriptor, and never opened again by name.
 //! - Existing files are never opened for writing. New files replace them.
 //! - No program of the container is executed, not even to decompress an archive.
-//! - The number of nested directories and the memory for names have limits.
+//! - The directory depth and the memory for file names are limited.
 //!
 //! **The base layer** contains `/.dockerenv` and the usual mount points, and is not part of any
 //! image. So exported archives and new image layers do not contain the files of the base layer.
 //! They also do not contain the mount points that the engine has created.
 //!
-//! **Crash**: if the process ends, the kernel removes all its mounts. Incomplete files that were
-//! being written to a container stay there, as in Docker.
+//! **Crash**: if the process ends, the kernel removes all its mounts. Partly written files stay in
+//! the container, as in Docker.
 //!
 //! Read next: `run.rs` for the public functions, and `disk/view.rs` for the views.
 

@@ -16,13 +16,13 @@ pub struct ContainerFiles {
     pub home: PathBuf,
     /// Volumes and other mounts. A mount comes before the mounts that are nested in it.
     pub mounts: Vec<Mount>,
-    /// The working directory of a container that was never started. Only the start creates this
-    /// directory, but users can copy files into it before, as in Docker.
+    /// The working directory, set if the container was never started. The directory is created at
+    /// the first start, but users can copy files into it earlier, as in Docker.
     pub workdir: Option<String>,
     /// Whether the root filesystem is read-only.
     pub is_read_only: bool,
-    /// Process id of the container's first process. `None` if the container does not run. In this
-    /// case, the container must not start before the operation has ended.
+    /// Process id of the container's init process. `None` if the container is not running. The
+    /// caller must then keep the container stopped until the operation has finished.
     pub pid: Option<u32>,
 }
 
@@ -37,7 +37,7 @@ pub struct PathStat {
     pub mode: u32,
     /// Time of the last change in Unix nanoseconds.
     pub modified_ns: i64,
-    /// The final target of a symbolic link, after all further links are followed. The target may
+    /// The final target of a symbolic link, after all further links are followed. The target might
     /// not exist. Empty if the file is not a symbolic link.
     pub link_target: String,
 }

@@ -182,8 +182,8 @@ impl ContainerFiles {
     }
 }
 
-/// Returns true if `layer` hides the base layer's file at `path`. This is the case if `layer`
-/// contains `path`, or has a link or a file in place of a parent directory of `path`.
+/// Returns whether `layer` hides the base layer's file at `path`. This happens if `layer` contains
+/// `path`, or if `layer` replaces one of its parent directories with a link or a file.
 fn has(layer: BorrowedFd<'_>, path: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let found = openat2(layer, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH);

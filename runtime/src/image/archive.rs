@@ -1,4 +1,4 @@
-//! Checks untrusted archives. The rules for paths keep all files of an archive inside its
+//! Validates untrusted archives. The path rules keep all unpacked files inside the target
 //! directory. The limits ensure that an archive cannot fill the disk or the memory.
 
 use std::fmt;
@@ -24,7 +24,7 @@ pub enum ArchiveRefusal {
     /// The path leads through too many symbolic links.
     #[error("its path leads through more than {0} symbolic links")]
     TooManyLinks(usize),
-    /// A part of the path is a file and not a directory.
+    /// A parent component of the path is a file instead of a directory.
     #[error("its path leads through a file")]
     ParentNotDirectory,
     /// The member is a device that containers are not allowed to use.
@@ -78,12 +78,12 @@ pub(crate) struct ArchiveLimits {
     pub(crate) layer_bytes: u64,
     /// Maximum number of unpacked bytes of all layers of one archive.
     pub(crate) image_bytes: u64,
-    /// Maximum number of members of all layers. A directory is also counted if it has no member of
-    /// its own and only appears in the path of another member.
+    /// Maximum total number of archive members in all layers. This includes implied directories,
+    /// which appear only in the paths of other members.
     pub(crate) members: u64,
-    /// Maximum size of the metadata in memory, in bytes. While a layer is unpacked, the metadata is
-    /// the paths and attributes of its directories. For the archive of a saved image, the metadata
-    /// is the paths and links in the archive.
+    /// Maximum size of the metadata in memory, in bytes. For a layer, this counts the paths and
+    /// attributes of its directories. For the archive of a saved image, this counts the paths and
+    /// links.
     pub(crate) metadata_bytes: u64,
     /// Maximum ratio of unpacked to compressed bytes. This limit applies only to archives with more
     /// than `bomb_free_bytes` unpacked bytes.
@@ -132,8 +132,8 @@ pub(crate) struct Spending {
 }
 
 impl Spending {
-    /// Adds the bytes and members of one layer. `before` and `after` are the totals before and
-    /// after that layer was unpacked.
+    /// Adds the bytes and members of one layer. `before` is the total before that layer was
+    /// unpacked, and `after` is the total afterwards.
     pub(crate) fn add(&mut self, before: Self, after: Self) {
         self.image_bytes += after.image_bytes.saturating_sub(before.image_bytes);
         self.members += after.members.saturating_sub(before.members);
@@ -154,7 +154,7 @@ impl Spending {
     }
 }
 
-/// The part of the [`ArchiveLimits`] that is still unused during an import, a load or a pull.
+/// The remaining [`ArchiveLimits`] during an import, a load or a pull.
 #[derive(Debug)]
 pub(crate) struct Budget<'a> {
     pub(crate) limits: &'a ArchiveLimits,
@@ -168,7 +168,7 @@ impl<'a> Budget<'a> {
         Self::after(limits, Spending::default())
     }
 
-    /// Creates a budget from `limits`, minus the amounts in `spent`.
+    /// Creates a budget from `limits`, minus the amounts that were already used (`spent`).
     pub(crate) fn after(limits: &'a ArchiveLimits, spent: Spending) -> Self {
         Self {
             limits,
@@ -178,7 +178,7 @@ impl<'a> Budget<'a> {
         }
     }
 
-    /// Returns the used part of the limits.
+    /// Returns how much of the budget has been used.
     pub(crate) fn spent(&self) -> Spending {
         Spending {
             image_bytes: self.limits.image_bytes - self.image_bytes_left,
@@ -272,9 +272,8 @@ impl MemberPath {
         Some(slash.map_or((&b""[..], &self.joined[..]), |at| (&self.joined[..at], &self.joined[at + 1..])))
     }
 
-    /// Returns the range that contains all paths below this path. For the path `a`, these are all
-    /// paths from `a/` to `a0` in sort order, because the character `0` follows `/`. This path must
-    /// not be the root.
+    /// Returns the sorted range of all paths below this path. For `a`, the range is `a/` to `a0`,
+    /// because `0` follows `/` in ASCII. Must not be called on the root path.
     pub(crate) fn descendants(&self) -> Range<Self> {
         let end = |byte| Self { joined: [&self.joined[..], &[byte]].concat() };
         end(b'/')..end(b'/' + 1)
@@ -297,9 +296,9 @@ impl fmt::Debug for MemberPath {
     }
 }
 
-/// Checks that the target of a symbolic link is not empty or too long, and has no zero byte. Any
-/// other target is safe: inside a container, a link cannot lead out of the container's root, and
-/// programs outside of containers do not follow the links of an image.
+/// Rejects a symbolic link target that is empty, is too long, or contains a zero byte. Any other
+/// target is safe: inside a container, a link cannot escape from the container's root, and programs
+/// outside of containers do not follow the links of an image.
 pub(crate) fn check_symlink(target: &[u8]) -> Result<(), ArchiveRefusal> {
     let is_target = !target.is_empty() && target.len() < PATH_BYTES_MAX && !target.contains(&0);
     if is_target { Ok(()) } else { Err(ArchiveRefusal::BadPath) }

@@ -63,8 +63,8 @@ impl From<StoredSize> for LayerSize {
     }
 }
 
-/// Version of the index format. The version is always 1. An index with another version cannot be
-/// read.
+/// Version of the index format. The version is always 1, and an index with any other version is
+/// rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub(crate) struct IndexVersion;
@@ -99,9 +99,9 @@ pub(crate) struct Builtin {
     pub(crate) stamp: ExecutableStamp,
 }
 
-/// Identifies the executable of the built-in image by its file attributes. The content is not read.
-/// The image is never synced to disk, so a power loss can damage the image. The stamp therefore
-/// includes the boot id, so that the image is rebuilt after each boot.
+/// Identifies the executable of the built-in image by its file attributes, without reading its
+/// content. The stamp also includes the boot id, so the image is rebuilt after each boot. This is
+/// needed because the image is never synced to disk, and a power loss can damage it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ExecutableStamp {
     pub(crate) size_bytes: u64,
@@ -111,8 +111,8 @@ pub(crate) struct ExecutableStamp {
     pub(crate) boot: String,
 }
 
-/// The index in memory, with the configuration of each image. A change is applied to a copy, which
-/// then replaces the catalogue.
+/// The in-memory index, with the configuration of each image. Updates modify a copy, which then
+/// replaces the original.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Catalogue {
     pub(super) images: BTreeMap<Digest, CatalogueEntry>,
@@ -152,7 +152,7 @@ impl Catalogue {
     }
 
     /// Gives an image a name. If another image has this name, the name is removed from that image.
-    /// `now_s` is the time in Unix seconds, or 0 if [`ImageRecord::tagged_s`] should not change.
+    /// `now_s` is the time in Unix seconds. Pass 0 to leave [`ImageRecord::tagged_s`] unchanged.
     pub(crate) fn tag(&mut self, name: String, id: &Digest, now_s: u64) {
         self.untag(&name);
         if let Some(entry) = self.images.get_mut(id) {
@@ -210,7 +210,7 @@ impl Catalogue {
             }
             self.names.retain(|_, owner| owner != id);
             // A registry index can list several images, one for each platform. If the store has
-            // another image from the same index, the digest of the index now refers to that image.
+            // another image from the same index, point the index digest to that image.
             self.manifests.retain(|_, owner| owner != id);
             for (id, entry) in &self.images {
                 for manifest in &entry.record.manifests {
@@ -400,7 +400,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layer_that_occurs_twice_in_an_image_is_used_once() {
+    fn duplicate_layer_in_an_image_is_used_only_once() {
         let [a, b, c] = [b"a", b"b", b"c"].map(|bytes| Digest::of(bytes));
         let diff_ids = [a.clone(), b.clone(), a.clone(), c.clone(), b.clone()];
         assert_eq!(distinct_layers(&diff_ids), [&a, &c, &b]);

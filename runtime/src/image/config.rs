@@ -61,16 +61,16 @@ pub struct ImageHealthCheck {
     /// `["CMD", PROGRAM, ARGUMENT…]`, `["CMD-SHELL", COMMAND]`, or `["NONE"]` for no check.
     #[serde(deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
     pub test: Vec<String>,
-    /// Time between two checks.
+    /// Interval between checks.
     #[serde(with = "nanoseconds", skip_serializing_if = "Duration::is_zero")]
     pub interval: Duration,
     /// Time after which a check counts as failed.
     #[serde(with = "nanoseconds", skip_serializing_if = "Duration::is_zero")]
     pub timeout: Duration,
-    /// The time after the start of the container during which failed checks are ignored.
+    /// Grace period after the container starts. Failed checks are ignored during this period.
     #[serde(with = "nanoseconds", skip_serializing_if = "Duration::is_zero")]
     pub start_period: Duration,
-    /// Time between two checks during `start_period`.
+    /// Interval between checks during `start_period`.
     #[serde(with = "nanoseconds", skip_serializing_if = "Duration::is_zero")]
     pub start_interval: Duration,
     /// Number of failures in a row after which a container is unhealthy.
@@ -255,9 +255,9 @@ impl OciConfig {
         }
     }
 
-    /// Returns `None` if the image can run on the platform `wanted`. Otherwise, returns the
-    /// platform of the image. An image without a platform can run everywhere. The processor variant
-    /// is ignored, because it is not reliable in image configurations.
+    /// Returns the image's platform if the image cannot run on the platform `wanted`, and `None`
+    /// otherwise. An image without a platform can run everywhere. The processor variant is ignored,
+    /// because it is not reliable in image configurations.
     pub(crate) fn other_platform(&self, wanted: &Platform) -> Option<Platform> {
         let or_wanted = |said: &String, wanted: &String| if said.is_empty() { wanted.clone() } else { said.clone() };
         let platform = Platform {
@@ -291,8 +291,8 @@ impl From<ImageConfig> for ContainerDefaults {
     }
 }
 
-/// Returns the architecture of this machine, for example `amd64`. Image platforms use the names of
-/// the Go compiler.
+/// Returns the architecture of this machine, for example `amd64`. Image platforms use Go's
+/// architecture names (`GOARCH`).
 pub(crate) fn machine_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn image_configuration_keeps_the_fields_that_only_docker_uses() {
+    fn image_configuration_keeps_docker_specific_fields() {
         let text = r#"{"config":{"Healthcheck":{"Test":["CMD-SHELL","true"],"Interval":2000000000,"Timeout":-1,"Retries":null},
             "OnBuild":["RUN x"],"Shell":["/bin/bash","-c"],"ArgsEscaped":true,"Tty":false,"x":[1]},
             "rootfs":{"type":"layers"}}"#;

@@ -1,6 +1,5 @@
-//! The complete configuration of an image, including the author, the comment and the history.
-//! Containers do not need these three parts, so the catalogue keeps only the smaller [`OciConfig`]
-//! in memory.
+//! The complete image configuration, including the author, the comment and the history. Containers
+//! do not need these three fields, so the catalogue keeps only the smaller [`OciConfig`] in memory.
 
 use std::collections::BTreeMap;
 

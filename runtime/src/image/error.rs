@@ -38,13 +38,13 @@ pub enum ImageError {
     /// A container uses the image.
     #[error("remove image {image}: conflict: container {user} uses it; remove the container first{}", hint(image, id, *is_running))]
     InUse {
-        /// The name that should be removed, or the short id if the whole image should be removed.
+        /// The image name to remove, or the short image id if the whole image is being removed.
         image: String,
         /// Short id of the image.
         id: String,
         /// Id of the container.
         user: String,
-        /// Whether the container runs.
+        /// Whether the container is running.
         is_running: bool,
     },
     /// The image is the parent of other images on this machine.
@@ -90,7 +90,7 @@ pub enum ImageError {
         /// Why the member was refused.
         refusal: ArchiveRefusal,
     },
-    /// An archive was refused as a whole, and not because of one member.
+    /// The whole archive was refused for a reason that is not specific to one member.
     #[error("read the archive: {refusal}")]
     Archive {
         /// Why the archive was refused.
@@ -252,8 +252,7 @@ impl ImageError {
         }
     }
 
-    /// Creates the error for an image reference that is invalid, or is not allowed in the current
-    /// operation.
+    /// Creates the error for an image reference that is invalid or not allowed in this operation.
     pub(crate) fn reference(text: &str, InvalidReference(why): InvalidReference) -> Self {
         Self::BadReference { reference: text.chars().take(SHOWN_CHARS).collect(), why }
     }
@@ -264,8 +263,8 @@ impl ImageError {
         Self::Member { member, refusal }
     }
 
-    /// Returns whether the error was caused by this machine and not by the archive. After such an
-    /// error, the store cannot unpack the rest of the archive either.
+    /// Returns whether this is a local disk error rather than a problem in the archive. After a
+    /// disk error, there is no point in unpacking the rest of the archive.
     pub(crate) fn is_local(&self) -> bool {
         matches!(self, Self::Disk { .. } | Self::NoSpace { .. })
     }

@@ -1,11 +1,11 @@
-//! Parses the description of one member of a tar archive: the 512-byte header (POSIX ustar and
-//! GNU), and the extended headers before it.
+//! Parses the metadata of one tar archive member: the 512-byte header (POSIX ustar and GNU), and
+//! the extended headers before it.
 
 use tar::Header;
 
 use super::archive::{ArchiveRefusal, MemberPath, check_symlink, keeps_xattr};
 
-/// The description of a member of a tar archive. All paths in the description are already checked.
+/// The metadata of a tar archive member. All its paths are already validated.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct TarMember {
     pub(crate) path: MemberPath,
@@ -173,13 +173,12 @@ impl Extensions {
         self.size.unwrap_or(header)
     }
 
-    /// Returns the path of the member. The path was not checked yet.
+    /// Returns the member's path, which is not validated yet.
     pub(crate) fn name(&self, block: &[u8; 512]) -> Vec<u8> {
         self.path.clone().unwrap_or_else(|| Header::from_byte_slice(block).path_bytes().into_owned())
     }
 
-    /// Creates and checks the description of an archive member, using its header and its extended
-    /// headers.
+    /// Builds and validates a [`TarMember`] from its header and its extended headers.
     pub(crate) fn member(self, block: &[u8; 512], size: u64) -> Result<TarMember, ArchiveRefusal> {
         let header = Header::from_byte_slice(block);
         let name = self.name(block);
@@ -213,8 +212,8 @@ fn or_blank<T: Default>(field: &[u8], number: std::io::Result<T>) -> Result<T, A
     if is_blank { Ok(T::default()) } else { number.map_err(|_| ArchiveRefusal::BadHeader) }
 }
 
-/// Checks a user or group id. The highest 32-bit number is refused. For the kernel, this number
-/// means "do not change the owner", so the file would belong to root.
+/// Validates a user or group id. Rejects `u32::MAX`, because the kernel reads it as "do not change
+/// the owner", so the file would belong to root.
 fn owner_id(number: u64) -> Result<u32, ArchiveRefusal> {
     u32::try_from(number).ok().filter(|id| *id != u32::MAX).ok_or(ArchiveRefusal::OutOfRange)
 }
@@ -241,8 +240,8 @@ fn symlink(target: Vec<u8>) -> Result<MemberKind, ArchiveRefusal> {
     Ok(MemberKind::Symlink(target))
 }
 
-/// Converts the error `AboveRoot` to `LinkOutOfRoot`. The message of `AboveRoot` describes the path
-/// of an archive member, so it would be wrong for the target of a hard link.
+/// Converts the error `AboveRoot` to `LinkOutOfRoot`. The `AboveRoot` message talks about a member
+/// path, so it would be misleading for a hard link target.
 fn link_refusal(refusal: ArchiveRefusal) -> ArchiveRefusal {
     match refusal {
         ArchiveRefusal::AboveRoot => ArchiveRefusal::LinkOutOfRoot,
@@ -385,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn hard_link_cannot_lead_outside_the_archive() {
+    fn hard_link_cannot_point_outside_the_archive() {
         let mut extensions = Extensions::default();
         extensions.set_link(b"../x\0");
         assert_eq!(extensions.member(&block(b'1', "a"), 0).unwrap_err(), ArchiveRefusal::LinkOutOfRoot);

@@ -50,8 +50,8 @@ impl Blob {
         Self { path, digest: Some(digest.clone()) }
     }
 
-    /// Returns a reference to the file at a path from `manifest.json`. If the file is a
-    /// configuration or a blob of an OCI layout, the expected digest is read from the file name.
+    /// Creates a [`Blob`] for a path from `manifest.json`. For an image configuration or an OCI
+    /// layout blob, the expected digest is taken from the file name.
     fn from_path(path: &str, is_config: bool) -> Result<Self, ImageError> {
         let refused = |refusal: ArchiveRefusal| ImageError::member(path.as_bytes(), refusal);
         let path = MemberPath::parse(path.as_bytes()).map_err(refused)?;
@@ -118,9 +118,8 @@ impl OciManifest {
     }
 }
 
-/// Resolves a symbolic link in the archive of a saved image, and returns the path of its target in
-/// the archive. `target` is relative to the directory of the link. A target outside the archive is
-/// refused.
+/// Resolves a symbolic link inside an image archive, and returns the target's path in the archive.
+/// `target` is relative to the link's directory. A target outside the archive is refused.
 pub(crate) fn link_target(link: &MemberPath, target: &[u8]) -> Result<MemberPath, ArchiveRefusal> {
     let mut names: Vec<&[u8]> =
         link.parent_and_name().map(|(parents, _)| components(parents).collect()).unwrap_or_default();
@@ -144,7 +143,7 @@ mod tests {
     const HEX: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn digest_is_read_from_the_name_of_an_archive_member() {
+    fn digest_is_parsed_from_the_blob_file_name() {
         let digest = |path: &str, is_config| Blob::from_path(path, is_config).unwrap().digest.is_some();
         assert!(digest(&format!("{HEX}.json"), true) && digest(&format!("blobs/sha256/{HEX}"), true));
         assert!(digest(&format!("blobs/sha256/{HEX}"), false));

@@ -3,8 +3,8 @@
 //! The store owns the directory `DATA-DIR/images`, which contains:
 //! - unpacked layers. The name of each layer is the digest of its tar archive.
 //! - image configurations. The name of each configuration is its digest.
-//! - manifests and compressed layers from registries. They are stored unchanged, so that their
-//!   digests are the same in a later push.
+//! - manifests and compressed layers from registries. They are stored unchanged, so that a later
+//!   push keeps their digests.
 //! - an index of the image names.
 //!
 //! The store creates images from archives (`docker save`, OCI layouts, root filesystems), from the
@@ -16,11 +16,11 @@
 //! Invariants:
 //! - Content that is stored under a digest was checked against this digest.
 //! - Images share their layers. A layer is removed with the last image that uses it.
-//! - All content that is listed in the index is complete and synced to the disk. The exception is
-//!   the image `skep/hello`, which is made again after each boot. Files that are not listed in the
-//!   index can be removed.
-//! - The exact tar archive of each layer can be read again: from the compressed layer, or from the
-//!   unpacked files and a skeleton (`disk/skeleton.rs`).
+//! - All content in the index is complete and synced to disk. The exception is the image
+//!   `skep/hello`, which is rebuilt after each boot. Files that are not in the index can be
+//!   removed.
+//! - The exact tar archive of each layer can be rebuilt: from the compressed layer, or from the
+//!   unpacked files and the stored tar headers (the skeleton, see `disk/skeleton.rs`).
 //! - The layers of an image are not removed while a container needs them, even if this container is
 //!   stopped.
 //! - A refused archive does not change the store.

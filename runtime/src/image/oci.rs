@@ -18,7 +18,7 @@ pub(crate) const CONFIG_TYPES: [&str; 2] =
 /// Prefixes of the media types of layers.
 const LAYER_TYPES: [&str; 2] = ["application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs."];
 
-/// Media types of the parts of an image in Docker's manifests.
+/// Docker's media types for the parts of an image.
 const DOCKER_MANIFEST: &str = MANIFEST_TYPES[1];
 const DOCKER_CONFIG: &str = CONFIG_TYPES[1];
 const DOCKER_LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
@@ -155,8 +155,8 @@ impl Document {
         &self.bytes
     }
 
-    /// Returns the media type of a manifest or an index. If the document contains no known media
-    /// type, returns the type of an OCI manifest, because OCI manifests may omit their media type.
+    /// Returns the media type of a manifest or an index. If the document has no known media type,
+    /// defaults to the OCI manifest type, because OCI manifests may omit this field.
     #[must_use]
     pub fn manifest_type(&self) -> &'static str {
         #[derive(Default, Deserialize)]
@@ -178,8 +178,8 @@ impl Document {
         serde_json::from_slice(&self.bytes).map_err(invalid)
     }
 
-    /// Reads the platform from an image configuration. Returns `None` if the image runs on
-    /// `wanted`, and otherwise the image's platform.
+    /// Checks the platform in an image configuration. Returns the image's platform if the image
+    /// cannot run on `wanted`, and `None` if it can.
     ///
     /// # Errors
     /// If the document is not an image configuration.
@@ -200,7 +200,7 @@ pub struct Platform {
     pub variant: String,
 }
 
-/// The error for a text that is not a valid platform.
+/// The error for an invalid platform string.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("read the platform {text:?}: write OS/ARCHITECTURE or OS/ARCHITECTURE/VARIANT, for example linux/arm64")]
 pub struct InvalidPlatform {
@@ -250,8 +250,8 @@ impl Platform {
         }
     }
 
-    /// Returns Go's name for the architecture, and the variant. If the platform has no variant, the
-    /// default variant of the architecture is returned.
+    /// Returns the normalized architecture (its Go name) and variant. A missing variant is replaced
+    /// with the architecture's default.
     fn normal(&self) -> (&str, &str) {
         let named = match self.architecture.as_str() {
             "x86_64" | "x86-64" => "amd64",
@@ -276,7 +276,8 @@ fn version(variant: &str) -> Option<u32> {
     variant.strip_prefix('v').unwrap_or(variant).parse().ok()
 }
 
-/// Shortens the text and replaces control characters, because the platform can come from an image.
+/// Truncates the text and replaces control characters, because the platform can come from an
+/// untrusted image.
 impl fmt::Display for Platform {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [&self.os, &self.architecture, &self.variant].map(String::as_str);

@@ -13,8 +13,8 @@ use super::error::ImageError;
 pub enum RemovedImage {
     /// A name was removed, for example `web:latest` or `web@sha256:…`.
     Untagged(String),
-    /// An image or a layer was removed. For a layer, the text is one digest that identifies the
-    /// layer together with all layers below it, as in Docker.
+    /// An image or a layer was removed. For a layer, the value is its chain id, as in Docker: a
+    /// digest that covers the layer and all layers below it.
     Deleted(String),
 }
 
@@ -28,14 +28,14 @@ impl std::fmt::Display for RemovedImage {
     }
 }
 
-/// The containers that use each image. Each container id maps to true if the container runs.
+/// The containers that use each image. Each container id maps to true if the container is running.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ImageUsers {
     pub(crate) by_image: BTreeMap<Digest, BTreeMap<String, bool>>,
 }
 
 impl ImageUsers {
-    /// Returns a container that uses the image, and whether this container runs. Prefers a running
+    /// Returns a container that uses the image, and whether it is running. Prefers a running
     /// container.
     pub(crate) fn first(&self, id: &Digest) -> Option<(&str, bool)> {
         let users = self.by_image.get(id)?.iter().map(|(user, is_running)| (user.as_str(), *is_running));
@@ -96,9 +96,8 @@ impl Catalogue {
         }
     }
 
-    /// Returns the untagged images. If `all` is true, also returns the tagged images. An untagged
-    /// image that has child images is omitted, because such an image is removed together with its
-    /// last child.
+    /// Returns the untagged images, and also the tagged images if `all` is true. Skips untagged
+    /// images that have children, because they are removed with their last child.
     pub(crate) fn prunable(&self, all: bool) -> Vec<Digest> {
         let is_prunable = |id: &&Digest| (all && !self.names_of(id).is_empty()) || self.is_dangling(id);
         self.images.keys().filter(is_prunable).cloned().collect()
@@ -123,7 +122,7 @@ impl Catalogue {
         self.names_of(id).is_empty() && !self.has_children(id)
     }
 
-    /// Drops the entries of removed images that are no longer needed by any container.
+    /// Forgets the removed images that no container uses any more.
     pub(crate) fn drop_removed(&mut self, users: &ImageUsers) {
         self.removed.retain(|id, _| users.contains(id));
     }
@@ -190,9 +189,8 @@ impl Catalogue {
         }
     }
 
-    /// Removes an image with all its names. Then also removes its parent image, if the parent has
-    /// no name, no other child image and no container. The same applies to the parent of the
-    /// parent.
+    /// Removes an image with all its names. Then recursively removes its parent image, if the
+    /// parent has no name, no other child and no container.
     fn delete(&mut self, id: &Digest, users: &ImageUsers, removed: &mut Vec<RemovedImage>) {
         let mut next = Some(id.clone());
         while let Some(id) = next {
@@ -209,9 +207,8 @@ impl Catalogue {
         }
     }
 
-    /// Adds the deleted `layers` to `removed`, which is a list of images. Each layer is inserted
-    /// after the first deleted image that contained the layer. `self` must be the catalogue as it
-    /// was before the images were removed.
+    /// Inserts the deleted `layers` into the image list `removed`. Each layer comes after the first
+    /// deleted image that contained it. `self` must be the catalogue from before the removal.
     pub(crate) fn with_layers(&self, removed: Vec<RemovedImage>, layers: &[Digest]) -> Vec<RemovedImage> {
         let mut left: BTreeSet<&Digest> = layers.iter().collect();
         let mut result = Vec::new();
@@ -265,8 +262,8 @@ mod tests {
         Digest::of(name.as_bytes())
     }
 
-    /// Builds a catalogue. Each tuple describes one image: a string from which the image id is
-    /// computed, the parent image, and the image's names.
+    /// Builds a catalogue. Each tuple describes one image: a seed for the image id, the parent
+    /// image, and the image's names.
     fn catalogue(images: &[(&str, Option<&str>, &[&str])]) -> Catalogue {
         let mut catalogue = Catalogue::default();
         for (id, parent, references) in images {

@@ -1,5 +1,5 @@
-//! Plans the contents of an archive of saved images. The documents in the archive are the same as
-//! in an archive from dockerd 28.
+//! Plans the contents of a `docker save` archive. Its JSON documents are the same as those that
+//! dockerd 28 writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use super::oci::{CONFIG_TYPES, Document, INDEX_TYPES, MANIFEST_TYPES};
 /// Media type of an uncompressed layer.
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 
-/// The images to save, each with the names that the image gets in the archive.
+/// The images to save, each with its names in the archive.
 pub(crate) type SelectedImages = BTreeMap<Digest, BTreeSet<String>>;
 
 /// The contents of an archive of saved images.
@@ -29,7 +29,7 @@ pub(crate) struct SavedLayout {
     pub(crate) files: Vec<(&'static str, Vec<u8>)>,
 }
 
-// The fields of these types have the same order as in the documents of dockerd.
+// These types list their fields in the same order as dockerd's JSON output.
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]

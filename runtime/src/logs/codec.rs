@@ -163,15 +163,14 @@ impl Default for FileLimits {
 }
 
 impl FileLimits {
-    /// Returns whether a log file of `size` bytes is too full for `adding` more bytes. An empty
-    /// file accepts any number of bytes.
+    /// Returns whether `adding` more bytes would push a log file of `size` bytes over its limit. An
+    /// empty file accepts any number of bytes.
     #[must_use]
     pub fn is_file_full(&self, size: u64, adding: u64) -> bool {
         size > 0 && size.saturating_add(adding) > self.file_bytes
     }
 
-    /// Returns whether the log file `number` must be removed when the writer begins the log file
-    /// `newest`.
+    /// Returns whether log file `number` must be deleted when the writer rotates to file `newest`.
     #[must_use]
     pub fn is_expired(&self, number: u64, newest: u64) -> bool {
         number.saturating_add(self.files.max(1)) <= newest
@@ -184,8 +183,7 @@ pub fn file_name(number: u64) -> String {
     format!("{number:08}.log")
 }
 
-/// Converts the name of a log file to its number. Returns `None` if the name is not the name of a
-/// log file.
+/// Parses the number from a log file name. Returns `None` for other file names.
 #[must_use]
 pub fn file_number(name: &str) -> Option<u64> {
     name.strip_suffix(".log")?.parse().ok()
@@ -248,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn number_of_a_log_file_is_read_from_its_name() {
+    fn log_file_number_is_parsed_from_the_file_name() {
         assert_eq!(file_number(&file_name(7)), Some(7));
         assert_eq!(file_number("other"), None);
     }
@@ -273,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn time_of_old_log_records_is_read_as_milliseconds() {
+    fn old_log_record_timestamps_are_read_as_milliseconds() {
         let mut record = Vec::new();
         encode(&mut record, 1_700_000_000_123_456_789, Stream::Stderr, b"x", false);
         let Decoded::Record(line, _) = decode(&record) else { panic!("this is a record") };

@@ -1,4 +1,4 @@
-//! Defines where the shim of a container sends the output.
+//! Defines where the shim sends a container's output.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -44,8 +44,8 @@ pub struct SyslogConfig {
     pub hostname: String,
 }
 
-/// The address of a syslog server. If there are several addresses, the shim uses the first address
-/// that answers.
+/// The address of a syslog server. If there are several addresses, the shim uses the first one that
+/// is reachable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyslogServer {
     /// Sockets on this machine, for datagrams or streams.

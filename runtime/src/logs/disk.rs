@@ -183,9 +183,9 @@ fn log_end(dir: &Path, numbers: &[u64]) -> (u64, u64) {
 /// long line count as one line.
 fn tail_start(dir: &Path, numbers: &[u64], query: &LogQuery, newest: (u64, u64)) -> Option<(u64, u64)> {
     let (mut start, mut missing) = (None, query.tail?);
-    // Has one flag for stdout and one for stderr. A flag is set when the loop has read a record of
-    // that stream. The loop reads backwards, so after that, each partial record belongs to a line
-    // that was already counted.
+    // One flag each for stdout and stderr, set once the loop has seen a record of that stream. The
+    // loop reads backwards, so any partial record that it sees afterwards belongs to a line that
+    // was already counted.
     let mut is_continued = [false; 2];
     for number in numbers.iter().rev() {
         let mut bytes = fs::read(dir.join(codec::file_name(*number))).unwrap_or_default();
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn log_reader_ignores_new_lines_by_default() {
+    fn log_reader_does_not_follow_by_default() {
         let (dir, mut writer) = written(2);
         let mut reader = LogReader::open(dir.path(), LogQuery::default());
         writer.append(&record("later", 9, Stream::Stdout)).unwrap();

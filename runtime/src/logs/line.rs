@@ -38,7 +38,7 @@ impl LogLine {
 pub enum LogItem {
     /// A line.
     Line(LogLine),
-    /// All existing lines were sent. Only readers that wait for new lines get this item.
+    /// All existing lines were sent. Only readers in follow mode get this item.
     CaughtUp,
 }
 

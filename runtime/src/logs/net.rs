@@ -25,7 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// tries again with the next line.
 const ABSENCE: Duration = Duration::from_secs(5);
 
-/// Maximum time for which the start of a container waits for one address of a syslog server.
+/// Connect timeout for each syslog server address during a container start.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Socket of the journal. *Source:* "Native Journal Protocol" of systemd.
@@ -42,11 +42,11 @@ pub struct LogReceiver {
     socket: Option<OwnedFd>,
     /// Whether the receiver has accepted data on this socket.
     is_proven: bool,
-    /// Number of failures so far. This number selects the address for the next connection.
+    /// Number of failures so far. Used to rotate through the server addresses when reconnecting.
     failures: usize,
     /// Messages that the receiver has not accepted, oldest first.
     queue: VecDeque<Vec<u8>>,
-    /// Number of bytes of the oldest message that were sent already.
+    /// How many bytes of the oldest message were already sent.
     sent: usize,
     /// If the receiver accepts no data before this time, it is treated as unavailable. `None` if
     /// the receiver is not blocked.
@@ -87,8 +87,8 @@ impl LogReceiver {
         self.socket.as_ref().filter(|_| self.is_busy()).map(|socket| PollFd::new(socket, PollFlags::OUT))
     }
 
-    /// Returns the time until [`Self::flush`] must be called, even if the socket is not ready by
-    /// then.
+    /// Returns the poll timeout. When it expires, [`Self::flush`] must be called even if the socket
+    /// is not ready.
     #[must_use]
     pub fn time_left(&self) -> Option<Duration> {
         self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
@@ -174,7 +174,7 @@ impl LogReceiver {
     }
 }
 
-/// Checks that the receiver accepts a connection. A missing UDP server is not noticed.
+/// Checks that the receiver accepts a connection. This cannot detect a missing UDP server.
 ///
 /// # Errors
 /// If no address of the receiver works.
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn log_lines_for_an_absent_receiver_are_dropped() {
+    fn log_lines_for_an_unreachable_receiver_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let mut absent = receiver(SyslogServer::Unix(vec![dir.path().join("none")]));
         absent.push(&records(&["lost"]));

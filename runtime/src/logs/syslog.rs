@@ -96,9 +96,9 @@ pub fn field(text: &str) -> String {
     text.chars().map(|c| if c.is_whitespace() || c.is_control() { '_' } else { c }).collect()
 }
 
-/// Returns the syslog message for a log line. `at` is the time of the line in the time zone of this
-/// machine. `pid` is the process id that appears in the message. The message ends with a newline,
-/// which separates messages on a stream.
+/// Formats a log line as a syslog message. `at` is the line's timestamp in local time. `pid` is the
+/// process id that appears in the message. The message ends with a newline, which separates
+/// messages on a stream.
 #[must_use]
 pub fn message(config: &SyslogConfig, line: &LogLine, at: &Zoned, pid: u32) -> Vec<u8> {
     let severity = match line.stream {

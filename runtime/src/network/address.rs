@@ -51,7 +51,7 @@ impl AddressPool {
         self.used.insert(address)
     }
 
-    /// Marks an address as leased. This is for leases from before a restart of the daemon.
+    /// Marks an address as leased. Used to restore leases after a daemon restart.
     pub(crate) fn restore(&mut self, address: IpAddr) {
         self.used.insert(address);
         self.next = self.next.max(number(address).saturating_add(1));
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn special_addresses_of_a_subnet_are_never_leased() {
+    fn special_subnet_addresses_are_never_leased() {
         assert_eq!(rest(&mut pool("10.9.0.1/29")), [2, 3, 4, 5, 6]);
         assert_eq!(rest(&mut pool("fd00::1/126")), [2, 3]);
     }

@@ -28,7 +28,7 @@ pub(crate) const GROUP: u32 = 0x736b_6570;
 /// 7348.
 const VXLAN_BYTES: u32 = 50;
 
-/// The address family of IPv6, as the first byte of a message.
+/// The IPv6 address family (`AF_INET6`), as stored in the first byte of a netlink message.
 pub(crate) const FAMILY_IPV6: u8 = 10;
 
 /// A suffix in the alias of a bridge. The suffix means that Skep has enabled IPv6 forwarding for
@@ -94,8 +94,8 @@ impl Bridge {
         self.addresses().any(|address| address.addr().is_ipv6())
     }
 
-    /// Returns the MTU of the bridge and of its interface pairs. `outside` is the MTU of the machine's
-    /// default route. `current` replaces the MTU with which an overlay was created.
+    /// Returns the MTU of the bridge and its veth pairs. `outside` is the MTU of the machine's
+    /// default route. `current`, if set, overrides the MTU that an overlay was created with.
     pub(crate) fn mtu(&self, outside: u32, current: Option<u32>) -> u32 {
         let default = if self.is_overlay { outside.saturating_sub(VXLAN_BYTES) } else { outside };
         let mtu = current.or(self.chosen_mtu).unwrap_or(default);
@@ -148,9 +148,10 @@ pub(crate) fn next_change(
     mtu: u32,
 ) -> Option<BridgeChange> {
     let Some(have) = have else {
-        // A bridge takes the smallest MTU of its ports, or 1500 without ports, until a request
-        // changes its MTU. The VXLAN device of an overlay copies the MTU of its bridge, so that MTU
-        // must stay fixed. The first value is wrong on purpose, and a later step changes it.
+        // A bridge follows the smallest MTU of its ports (1500 without ports) until a request
+        // changes the MTU. An overlay needs a fixed MTU, because its VXLAN device copies the value.
+        // So create the bridge with a wrong MTU on purpose: the step that corrects the MTU also
+        // stops the automatic changes.
         let first_mtu = mtu.saturating_add(want.is_overlay.into());
         return Some(BridgeChange { action: "create", message: create(want, first_mtu) });
     };
@@ -165,8 +166,8 @@ pub(crate) fn next_change(
     if want.is_overlay && have.mtu != mtu {
         return Some(BridgeChange { action: "set the MTU of", message: link::set_mtu(have.index, mtu) });
     }
-    // Add the addresses before the state changes to "up", so that a bridge in this state is always
-    // complete.
+    // Add the addresses before bringing the bridge up, so that a bridge that is up is always fully
+    // configured.
     if let Some(missing) = want.addresses().find(|address| !addresses.contains(&(have.index, address.addr()))) {
         return Some(BridgeChange { action: "add the address of", message: add_any_address(have.index, missing) });
     }
@@ -249,9 +250,9 @@ pub(crate) fn list_routes() -> Message {
     Message::new(RTM_GETROUTE, 0, &[0; 12], &Attributes::new())
 }
 
-/// Parses the body of a route message, and returns its destination. Ignores routes whose prefix has
-/// fewer than 8 bits, because VPN programs use such routes in place of a default route. The kernel
-/// has a local route for each address of the machine, so these addresses are destinations, too.
+/// Parses the body of a route message, and returns its destination. Ignores prefixes shorter than 8
+/// bits, because VPN programs use them in place of a default route. The machine's own addresses are
+/// also returned, because the kernel has a local route for each of them.
 pub(crate) fn parse_destination(body: &[u8]) -> Option<IpNet> {
     let (head, list) = body.split_at_checked(12)?;
     let net = IpNet::new(from_octets(attribute(list, RTA_DST)?)?, head[1]).ok()?;
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_the_machine_count_as_destinations() {
+    fn local_addresses_are_parsed_as_route_destinations() {
         const RTN_BROADCAST: u8 = 3;
         let destination = |kind: u8| {
             let head = [AF_INET, 32, 0, 0, 0, 0, 0, kind, 0, 0, 0, 0];

@@ -1,7 +1,7 @@
-//! Finds the interfaces that the kernel's notifications are about.
+//! Finds out from kernel notifications which interfaces have changed.
 //!
-//! Each new container causes notifications. Listing all interfaces after them would take 50 ms on a
-//! machine with a thousand containers. So only the interfaces that were named are read.
+//! Each new container causes notifications. Listing all interfaces each time would take 50 ms on a
+//! machine with a thousand containers. So only the interfaces in the notifications are read.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +15,10 @@ const RTM_NEWNETCONF: u16 = 80;
 const RTM_DELNETCONF: u16 = 81;
 const NETCONFA_IFINDEX: u16 = 1;
 
-/// The indexes of the interfaces that notifications have named.
+/// The indexes of the interfaces that the kernel reported as changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ChangedLinks {
-    /// Interfaces that were up after each of their changes.
+    /// Interfaces that every notification reported as up.
     pub(super) up: BTreeSet<u32>,
     /// Interfaces that were down or removed, or whose routes or settings have changed.
     pub(super) others: BTreeSet<u32>,
@@ -36,7 +36,7 @@ impl ChangedLinks {
             RTM_NEWNETCONF | RTM_DELNETCONF => index_in(4, NETCONFA_IFINDEX).map(|index| (index, false)),
             _ => None,
         };
-        // The settings `all` and `default` have negative indexes.
+        // The pseudo-interfaces `all` and `default` have negative indexes.
         match found.filter(|(index, _)| index.cast_signed() > 0) {
             Some((index, true)) => drop(self.up.insert(index)),
             Some((index, false)) => drop(self.others.insert(index)),
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn notifications_name_their_interfaces() {
+    fn changed_interfaces_are_collected_from_notifications() {
         let mut changed = ChangedLinks::default();
         changed.add(RTM_NEWLINK, &link::header(2, true));
         changed.add(RTM_NEWLINK, &link::header(3, false));
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_routes_addresses_and_settings_require_a_full_comparison() {
+    fn global_or_address_change_forces_a_full_comparison() {
         for (kind, body) in [(RTM_NEWNETCONF, setting_of(-1)), (RTM_NEWROUTE, vec![0; 12]), (RTM_NEWADDR, vec![0; 8])] {
             let mut changed = ChangedLinks::default();
             changed.add(kind, &body);

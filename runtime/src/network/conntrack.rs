@@ -6,8 +6,8 @@
 //! before the port was published would never reach a container. So such connections are deleted.
 //! TCP connections are kept, because they end by themselves.
 //!
-//! A connection is also stale if a container began it while the NAT rules were missing. All its
-//! packets would leave with the container's address, and get no answer. This affects TCP, too.
+//! A connection is also stale if a container opened it while the NAT rules were missing. All its
+//! packets would keep the container's source address, and get no reply. This affects TCP, too.
 
 use std::net::IpAddr;
 
@@ -47,11 +47,12 @@ pub(crate) struct StaleConnections {
     /// The backends that were removed, each with its published port. UDP connections from such a
     /// port to its removed backend are stale.
     pub(crate) removed_backends: Vec<(PortKey, PortBackend)>,
-    /// Ports that were just published. UDP connections that began before the publication are stale,
-    /// because they do not lead to a container.
+    /// Ports that were just published. Older UDP connections to these ports are stale, because they
+    /// are not forwarded to a container.
     pub(crate) new_ports: Vec<PortKey>,
     /// Subnets whose NAT rules were just restored. A connection from such a subnet is stale if it
-    /// has neither an answer nor a translation. Its next packet then starts a new connection.
+    /// got no reply and NAT was not applied to it. After the deletion, its next packet starts a new
+    /// connection.
     pub(crate) repaired_subnets: Vec<IpNet>,
 }
 
@@ -77,7 +78,8 @@ impl StaleConnections {
         let (IpAddr::V4(called), IpAddr::V4(address)) = (call.destination.0, answer.source.0) else { return false };
         let is_called = |key: &PortKey| key.includes(Protocol::Udp, (called, call.destination.1));
         let by = PortBackend { address, port: answer.source.1 };
-        // A connection with a translated source comes from a container and leaves the machine.
+        // Also compare the client address: source NAT marks an outgoing connection from a
+        // container, which must be kept.
         let is_untranslated = answer.source == call.destination && answer.destination == call.source;
         self.removed_backends.iter().any(|(key, backend)| *backend == by && is_called(key))
             || (is_untranslated && self.new_ports.iter().any(is_called))
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn repair_deletes_only_connections_without_answer_and_translation() {
+    fn repair_deletes_only_unreplied_connections_without_nat() {
         let is_deleted = |subnet: &str, protocol, status: u32| {
             let stale = StaleConnections { repaired_subnets: vec![subnet.parse().unwrap()], ..Default::default() };
             let status = Attributes::new().bytes(CTA_STATUS, &status.to_be_bytes());
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn repair_deletes_untranslated_ipv6_connections() {
+    fn repair_deletes_ipv6_connections_without_nat() {
         let one_way = |from: &str, to: &str| {
             let [from, to] = [from, to].map(|text| text.parse::<Ipv6Addr>().unwrap().octets());
             let ip = Attributes::new().bytes(CTA_IP_V6_SRC, &from).bytes(CTA_IP_V6_DST, &to);

@@ -23,10 +23,9 @@ fn setting_path(family: &str, interface: &str, name: &str) -> PathBuf {
     Path::new("/proc/sys/net").join(family).join("conf").join(interface).join(name)
 }
 
-/// Settings for the new network namespace of a container. The settings are written before the
-/// namespace has interfaces, so that new interfaces inherit the settings. Changing each interface
-/// later would take a global kernel lock. IPv4 redirects are ignored only if they are disabled in
-/// both `default` and `all`.
+/// Settings for a container's new network namespace. They are written before any interface exists,
+/// so that new interfaces inherit them. Changing each interface later would take a global kernel
+/// lock. IPv4 redirects must be disabled in both `default` and `all`.
 const NAMESPACE_SETTINGS: [(&str, &str, &str, &str); 3] = [
     ("ipv6", "default", "disable_ipv6", "1"),
     ("ipv4", "default", "accept_redirects", "0"),
@@ -62,15 +61,15 @@ pub(super) fn configure_bridge(bridge: &Bridge) -> Result<(), NetworkError> {
     }
 }
 
-/// The open files of a bridge's settings, each with its first byte. The files stay open, because the
-/// kernel compares their paths with those of every network namespace. With a thousand containers,
-/// opening one file takes a millisecond.
+/// The open sysctl files of a bridge, each with the first byte of its last known value. The files
+/// stay open, because opening is slow: the kernel compares the path with the entries of every
+/// network namespace. With a thousand containers, this takes a millisecond per file.
 #[derive(Debug, Default)]
 pub(super) struct WatchedSettings(Vec<(Option<u8>, File)>);
 
 impl WatchedSettings {
-    /// Reads the settings of a bridge, and then applies them. Because of this order, a change in
-    /// between is never mistaken for the correct value.
+    /// Records the current settings of a bridge, and then writes the correct values. Reading first
+    /// ensures that a concurrent change by another program is never recorded as the correct value.
     pub(super) fn apply(bridge: &Bridge) -> Result<Self, NetworkError> {
         let common = INTERFACE_SETTINGS.iter().map(|(family, name, _)| (*family, *name));
         let names = common.chain([("ipv6", "disable_ipv6"), ("ipv4", "route_localnet")]);
@@ -79,7 +78,7 @@ impl WatchedSettings {
         configure_bridge(bridge).map(|()| Self(watched))
     }
 
-    /// Returns whether a setting has changed, or no setting is known.
+    /// Returns true if a setting has changed, or if no settings were recorded yet.
     pub(super) fn have_changed(&self) -> bool {
         self.0.is_empty() || self.0.iter().any(|(value, file)| first_byte(file) != *value)
     }
@@ -161,7 +160,7 @@ fn write_setting(path: PathBuf, wanted: &str) -> Result<(), NetworkError> {
     result.map_err(|source| NetworkError::Setting { path, source })
 }
 
-/// The programs of legacy iptables, each with the file that lists its active tables.
+/// The legacy iptables commands, each with the file that lists its active tables.
 const LEGACY_PROGRAMS: [(&str, &str); 2] =
     [("iptables-legacy", "ip_tables_names"), ("ip6tables-legacy", "ip6_tables_names")];
 
@@ -188,8 +187,8 @@ pub(super) fn remove_legacy(bridge: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the programs of legacy iptables that are in use in the thread's network namespace. Reads
-/// the `/proc` files of this thread, because other threads can be in another namespace.
+/// Returns the legacy iptables commands whose tables are active in the thread's network namespace.
+/// Reads this thread's `/proc` files, because other threads can be in another namespace.
 fn used_legacy_programs() -> impl Iterator<Item = &'static str> {
     LEGACY_PROGRAMS.into_iter().filter_map(|(program, file)| {
         let names = fs::read_to_string(format!("/proc/thread-self/net/{file}")).ok()?;
@@ -197,8 +196,8 @@ fn used_legacy_programs() -> impl Iterator<Item = &'static str> {
     })
 }
 
-/// Runs a program of legacy iptables and returns whether it succeeded. Also returns `true` if the
-/// program is not installed, because then there is no way to change the rules.
+/// Runs a legacy iptables command and returns whether it succeeded. Also returns `true` if the
+/// command is not installed, because then there is no way to change the rules.
 fn run_legacy(program: &str, arguments: &[String]) -> io::Result<bool> {
     let status =
         Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();

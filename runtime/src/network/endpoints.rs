@@ -95,9 +95,9 @@ impl EndpointTable {
         self.containers.iter().flat_map(|(id, endpoints)| endpoints.iter().map(move |endpoint| (id, endpoint)))
     }
 
-    /// Adds an endpoint to a container, and chooses the addresses and the interface name of the
-    /// endpoint. `later` contains the endpoints that will be added next. Their interface names are
-    /// not chosen. After an error, nothing is leased.
+    /// Adds an endpoint to a container, and chooses its addresses and interface name. `later` lists
+    /// the endpoints that will be added next, so that the interface names they request stay free.
+    /// After an error, nothing is leased.
     pub(crate) fn lease(
         &mut self,
         id: &ContainerId,
@@ -225,8 +225,9 @@ fn take<const N: usize, A: From<[u8; N]>>(
     bytes.map(A::from).ok_or_else(|| NetworkError::Exhausted { network: network() })
 }
 
-/// Explains why a container on network `old` cannot also be on network `new`, if their subnets
-/// overlap. The managers choose the subnets of overlays, and do not know the networks of a node.
+/// Returns an error message if the subnets of `new` and `old` overlap, so that a container cannot
+/// join both. This can happen because the managers choose overlay subnets without knowing a node's
+/// local networks.
 fn overlap(new: &NetworkSpec, old: &NetworkSpec) -> Option<String> {
     let mut pairs = new.subnets().flat_map(|own| old.subnets().map(move |other| (own.net, other.net)));
     let (own, other) = pairs.find(|(own, other)| own.contains(other) || other.contains(own))?;
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn generated_interface_name_never_conflicts_with_a_requested_name() {
+    fn generated_interface_name_avoids_requested_names() {
         let mut table = EndpointTable::default();
         let named = EndpointSpec { interface: Some("eth0".into()), ..on("b", "10.2.0.1/24") };
         let specs = [on("a", "10.1.0.1/24"), named, on("c", "10.3.0.1/24")];
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn built_in_network_gives_ipv6_only_to_endpoints_that_ask_for_it() {
+    fn built_in_network_assigns_ipv6_only_on_request() {
         let plain = on("bridge", "10.9.0.1/24");
         let dual = EndpointSpec { network: plain.network.clone().with_own_ipv6(), ..plain.clone() };
         let [mut table, mut restarted] = [(); 2].map(|()| EndpointTable::with_kept(&plain.network));

@@ -77,7 +77,7 @@ pub enum NetworkError {
         /// The requested port.
         port: u16,
     },
-    /// The port could not be reserved, although no other process uses it.
+    /// The port could not be reserved, for a reason other than "address in use".
     #[error("reserve port {}", PortText(*address, *port, *protocol))]
     Reserve {
         /// The requested address.
@@ -188,7 +188,7 @@ pub(crate) const fn protocol_name(protocol: Protocol) -> &'static str {
     }
 }
 
-/// Formats a port in the notation of users, for example `8080/tcp` or `127.0.0.1:8080/tcp`.
+/// Formats a port the way users write it, for example `8080/tcp` or `127.0.0.1:8080/tcp`.
 struct PortText(IpAddr, u16, Protocol);
 
 impl fmt::Display for PortText {

@@ -85,12 +85,12 @@ fn insert(rule: &Rule, tag: &str, after: Option<u64>) -> Message {
 }
 
 /// Returns whether legacy iptables (the variant without nf_tables) is active in this namespace.
-/// `ip_tables_names` is the list of the tables of legacy iptables.
+/// `ip_tables_names` lists the loaded legacy tables.
 pub(crate) fn is_legacy_active(ip_tables_names: &str) -> bool {
     ip_tables_names.lines().any(|line| line == TABLE)
 }
 
-/// Returns the arguments of `iptables-legacy` to check (`-C`), insert (`-I`) or delete (`-D`) our
+/// Returns the `iptables-legacy` arguments that check (`-C`), insert (`-I`) or delete (`-D`) our
 /// two rules.
 pub(crate) fn legacy_rules(verb: &'static str, bridge: &str) -> [Vec<String>; 2] {
     ["-i", "-o"].map(|side| {
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn firewall_rules_of_the_administrator_stay_first() {
+    fn administrator_firewall_rules_stay_first() {
         let rules = [rule(7, "", "DOCKER-USER"), rule(8, "", "DOCKER")];
         let after = |handle| insert(&Rule::AcceptFrom { bridge: "br0".into() }, "skep br0", handle);
         assert_eq!(repair(&rules, "br0")[0], after(Some(7)));

@@ -1,12 +1,12 @@
-//! Decides which interfaces must be added to a zone of firewalld.
+//! Decides which interfaces must be added to a firewalld zone.
 //!
 //! firewalld rejects forwarded packets in its own nftables table, even between two containers on
 //! one bridge. Since version 2.2, other programs cannot change this table. So Skep asks firewalld
 //! to put the interfaces into the zone `trusted`. Skep's own tables still separate the networks.
 //!
-//! Skep reads the result from the kernel, because a call of `firewall-cmd` takes about a second.
-//! Two wildcards cover almost all interfaces, so a new network needs no call. A name that the
-//! administrator has put into another zone stays there.
+//! Skep checks the result in the kernel, because running `firewall-cmd` takes about a second. Two
+//! wildcard names cover almost all interfaces, so a new network needs no `firewall-cmd` call. Skep
+//! does not move an interface that the administrator has put into another zone.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use super::nftables::snapshot::list_rules;
 use super::nftables::wire::{NFTA_DATA_VALUE, NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE};
 use super::spec::BRIDGE_PREFIX;
 
-/// The table of firewalld, and its family `inet`.
+/// The name and the family (`inet`) of firewalld's nftables table.
 const TABLE: &str = "firewalld";
 const FAMILY: u8 = 1;
 
@@ -51,21 +51,22 @@ fn field<'a>(expression: &'a [u8], name: &str, kind: u16) -> Option<&'a [u8]> {
     attribute(attribute(expression, NFTA_EXPR_DATA)?, kind)
 }
 
-/// Returns the names under which firewalld must know these interfaces. The names of the devices
-/// between nodes start with the name of the main bridge.
+/// Returns the names and wildcards to add to the firewalld zone for these interfaces. The wildcard
+/// for the main bridge also covers the devices that connect nodes, which share its name prefix.
 pub(crate) fn zone_names(main_bridge: &str, interfaces: &BTreeSet<String>) -> BTreeSet<String> {
     if interfaces.is_empty() {
         return BTreeSet::new();
     }
     let prefixes = [main_bridge, BRIDGE_PREFIX];
     let is_covered = |name: &str| prefixes.iter().any(|prefix| name.starts_with(*prefix));
-    // A bridge name with a wildcard could match an interface of the machine.
+    // Skip bridge names that contain a wildcard, because they could match unrelated interfaces.
     let others = interfaces.iter().filter(|name| !is_covered(name) && !name.contains([WILDCARD, '*']));
     others.cloned().chain(prefixes.map(|prefix| format!("{prefix}{WILDCARD}"))).collect()
 }
 
-/// Returns the arguments for each necessary call of `firewall-cmd`. `found` contains the interfaces
-/// in the rules of firewalld. It is empty if firewalld does not run, and otherwise contains `lo`.
+/// Returns the arguments for each necessary `firewall-cmd` call. `found` lists the interfaces in
+/// firewalld's rules. It is empty only if firewalld is not running, because a running firewalld
+/// always has a rule for `lo`.
 pub(crate) fn calls(
     found: &BTreeSet<String>,
     wanted: &BTreeSet<String>,
@@ -103,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn input_interfaces_are_read_from_the_rules_of_firewalld() {
+    fn input_interfaces_are_parsed_from_firewalld_rules() {
         assert_eq!(parse(TABLE, NFT_META_IIFNAME, b"lo\0\0\0\0").as_deref(), Some("lo"));
         assert_eq!(parse(TABLE, NFT_META_IIFNAME, b"sk-").as_deref(), Some("sk-+"));
         assert_eq!(parse(TABLE, NFT_META_IIFNAME + 1, b"sk-"), None);
@@ -111,13 +112,13 @@ mod tests {
     }
 
     #[test]
-    fn only_bridges_with_chosen_names_need_their_own_zone_entry() {
+    fn only_custom_bridge_names_need_their_own_zone_entry() {
         assert_eq!(zone_names("skep0", &set("skep0 skep0-gw sk-abc lan eth+")), set("skep0+ sk-+ lan"));
         assert_eq!(zone_names("skep0", &set("")), set(""));
     }
 
     #[test]
-    fn firewalld_is_called_only_for_differences() {
+    fn firewalld_is_called_only_if_the_zone_must_change() {
         let cases = [
             ("", "a", "b", vec![]),
             ("lo a", "a", "a b", vec![]),

@@ -34,7 +34,7 @@ pub(crate) struct ForeignTraffic {
 /// Prefix of the alias text of a bridge.
 const PREFIX: &str = "skep switched forwarding on; before:";
 
-/// Maximum length of an alias text in the kernel, less the room for [`IPV6_MARK`].
+/// The kernel's maximum alias length, minus the space for [`IPV6_MARK`].
 const TEXT_MAX: usize = 255 - IPV6_MARK.len();
 
 /// A wildcard for all interfaces. The wildcard is stored if the list of names is too long for the

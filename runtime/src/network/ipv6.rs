@@ -1,8 +1,7 @@
 //! Computes the IPv6 addresses of the built-in networks and of the ingress network.
 //!
-//! These addresses are unique local addresses (RFC 4193), and contain the IPv4 addresses of the
-//! same interfaces. So they need no configuration, and an address always has the same hardware
-//! address.
+//! These are unique local addresses (RFC 4193) that embed the interface's IPv4 address. So they
+//! need no configuration, and each address always maps to the same hardware address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -19,13 +18,14 @@ pub(crate) const PREFIX_LEN: u8 = 64;
 /// The range that contains all subnets.
 pub(crate) const OWN_RANGE: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd73, 0x6b65, 0, 0, 0, 0, 0, 0), 32);
 
-/// Returns the address `host` in the IPv6 subnet that belongs to the IPv4 network `network`.
+/// Returns the IPv6 address with host part `host`, in the subnet that is derived from the IPv4
+/// network `network`.
 pub(crate) fn own_address(network: Ipv4Addr, host: u32) -> Ipv6Addr {
     Ipv6Addr::from_bits(OWN_RANGE.addr().to_bits() | (u128::from(network.to_bits()) << 64) | u128::from(host))
 }
 
-/// Returns whether other machines can use this address beyond one link. Skep's own addresses do not
-/// count.
+/// Returns whether the address is routable: not loopback, not link-local, and not in Skep's own
+/// range.
 pub(crate) fn is_routable(address: Ipv6Addr) -> bool {
     !address.is_loopback() && !address.is_unicast_link_local() && !OWN_RANGE.contains(&address)
 }
@@ -41,7 +41,7 @@ impl NetworkSpec {
         Self { ipv6: Some(Subnet { gateway: Some(gateway.into()), ..Subnet::new(net) }), ..self }
     }
 
-    /// Returns the IPv6 address that belongs to an IPv4 address of a built-in network. Returns
+    /// Returns the IPv6 address that is derived from an IPv4 address on a built-in network. Returns
     /// `None` for all other networks.
     pub(crate) fn own_ipv6(&self, address: Ipv4Addr) -> Option<Ipv6Addr> {
         let IpNet::V4(net) = self.ipv4.net else { return None };
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn local_and_own_addresses_do_not_count_as_ipv6_of_the_machine() {
+    fn loopback_link_local_and_skep_addresses_are_not_routable() {
         let all = ["::1", "fe80::1", "fd73:6b65:ac1e::1", "fd00::1", "2001:db8::1"];
         assert_eq!(all.map(|text| is_routable(text.parse().unwrap())), [false, false, false, true, true]);
     }

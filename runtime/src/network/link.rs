@@ -60,8 +60,7 @@ pub(crate) fn header(index: u32, up: bool) -> [u8; 16] {
     bytes[4..8].copy_from_slice(&index.to_ne_bytes());
     let flags = if up { IFF_UP } else { 0 };
     bytes[8..12].copy_from_slice(&flags.to_ne_bytes());
-    // This field selects the flags to change. It contains only the flag `IFF_UP`, so that other
-    // flags do not change.
+    // The change mask contains only `IFF_UP`, so that other flags stay unchanged.
     bytes[12..16].copy_from_slice(&flags.to_ne_bytes());
     bytes
 }
@@ -94,7 +93,7 @@ pub(crate) fn set_mtu(index: u32, mtu: u32) -> Message {
     Message::new(RTM_NEWLINK, 0, &header(index, false), &Attributes::new().u32(IFLA_MTU, mtu))
 }
 
-/// Creates a request that changes the state of an interface to "up".
+/// Creates a request that brings an interface up.
 pub(crate) fn switch_on(index: u32) -> Message {
     Message::new(RTM_NEWLINK, 0, &header(index, true), &Attributes::new())
 }

@@ -55,9 +55,9 @@
 //! the tables. Otherwise, the ports of containers that were not restored yet would be removed. The
 //! new daemon recognises bridges and interface pairs by their alias text, and rules by their comments.
 //!
-//! **Regular checks are fast.** A socket receives changes of links and addresses, and the kernel
-//! counts the changes of tables. While nothing changes, a reconcile needs only four short system
-//! calls and reads a few settings. After a change of containers, it reads only their interfaces.
+//! **Periodic checks are fast.** A socket receives link and address changes, and the kernel counts
+//! table changes. While nothing changes, a reconcile needs only four short system calls and reads a
+//! few settings. When containers change, it reads only their interfaces.
 //!
 //! **Published ports are reserved** by a socket that is bound but does not listen. Users of Docker
 //! expect this: a server that is started later on the same port gets "address already in use".
@@ -70,9 +70,9 @@
 //! the kernel cannot translate between IPv4 and IPv6. So the daemon itself accepts the IPv6
 //! connections and copies their data (`run/relay.rs`). These connections end when the daemon stops.
 //!
-//! **IPv6 on the built-in networks** is turned on at the first use ([`Network::use_ipv6`]), and
-//! stays on until the daemon ends. Only the endpoints that ask for it get an IPv6 address. So other
-//! containers start as fast as before, and a machine without IPv6 never forwards IPv6 packets.
+//! **IPv6 on the built-in networks** is enabled on first use ([`Network::use_ipv6`]), and stays on
+//! until the daemon stops. Only endpoints that request an IPv6 address get one. So IPv6 does not
+//! slow down the start of other containers, and a machine without IPv6 never forwards IPv6 packets.
 //!
 //! **Firewalls that drop by default.** With `bridge-nf-call-iptables`, even frames between two
 //! ports of the bridge pass the machine's FORWARD chain. If this chain drops packets, no other

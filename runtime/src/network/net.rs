@@ -134,9 +134,9 @@ pub(crate) fn switch_on_loopback() -> io::Result<()> {
     Socket::open(Family::Route)?.request(&link::switch_on(veth::LOOPBACK))
 }
 
-/// Makes `port` on a loopback address also reachable under the port number `alias`, in the network
-/// namespace of this thread. Does nothing if the namespace already has such an alias. If
-/// `is_silent` is true, a UDP client gets no error while no socket has the port.
+/// Makes `port` on a loopback address also reachable as port `alias`, in this thread's network
+/// namespace. Does nothing if the alias already exists. If `is_silent` is true, UDP clients get no
+/// "connection refused" error while nothing listens on the port.
 pub(crate) fn add_port_alias(address: std::net::Ipv4Addr, alias: u16, port: u16, is_silent: bool) -> io::Result<()> {
     let messages: Vec<_> =
         super::port_alias::messages(address, alias, port, is_silent).into_iter().enumerate().collect();
@@ -152,8 +152,8 @@ pub(super) fn is_missing(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT))
 }
 
-/// Returns whether the error means that the kernel does not support tables of the bridge family. In
-/// many distributions, such tables need a separate kernel module.
+/// Returns whether the error means that the kernel does not support the nftables `bridge` family.
+/// In many distributions, this family needs a separate kernel module.
 pub(super) fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT | libc::ENOENT | libc::EPROTONOSUPPORT))
 }

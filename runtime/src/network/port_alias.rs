@@ -36,7 +36,7 @@ const LAST: u32 = 500;
 type HeaderField = (u32, u32);
 const PROTOCOL: HeaderField = (1, 9);
 const ICMP_TYPE: HeaderField = (2, 0);
-/// The destination port of the packet that an ICMP error quotes.
+/// The destination port of the original packet that is embedded in an ICMP error.
 const QUOTED_PORT: HeaderField = (2, 30);
 const SOURCE: (HeaderField, HeaderField) = ((1, 12), (2, 0));
 const DESTINATION: (HeaderField, HeaderField) = ((1, 16), (2, 2));
@@ -45,8 +45,9 @@ const DESTINATION: (HeaderField, HeaderField) = ((1, 16), (2, 2));
 /// from `linux/netfilter/nf_tables.h`.
 const REGISTER: u32 = 1;
 
-/// Returns the messages that create the table. The kernel refuses the messages if the table already
-/// exists. If `is_silent` is true, a UDP client gets no error while no socket has the port.
+/// Returns the messages that create the table. The kernel rejects them if the table already exists.
+/// If `is_silent` is true, UDP clients get no "connection refused" error while nothing listens on
+/// the port.
 pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16, is_silent: bool) -> Vec<Message> {
     let table = message(NFT_MSG_NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, &Attributes::new().text(NFTA_TABLE_NAME, TABLE));
     let hook = Attributes::new().be32(NFTA_HOOK_HOOKNUM, NF_INET_LOCAL_OUT).be32(NFTA_HOOK_PRIORITY, LAST);
@@ -60,7 +61,7 @@ pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16, is_silent: bool
     [table, message(NFT_MSG_NEWCHAIN, NLM_F_CREATE, &chain)].into_iter().chain(rules).collect()
 }
 
-/// Returns the rule that ends the chain for packets without ports.
+/// Returns the rule that accepts packets other than TCP and UDP, which have no ports to rewrite.
 fn accept_other_protocols() -> Message {
     let (tcp, udp, verdict_register, differs) = (6, 17, 0, 1);
     let loaded = add(Attributes::new(), "payload", &place(PROTOCOL, 1).be32(1, REGISTER));
@@ -83,9 +84,9 @@ fn change_port(
     rule(&add(list, "payload", &place(port_field, 2).be32(5, REGISTER)))
 }
 
-/// Returns the rule that changes the port in the ICMP messages "destination unreachable" from `old`
-/// to `new`. Such a message quotes the refused packet with its changed port. Without this rule, the
-/// kernel finds no socket for the message, so the client gets no error.
+/// Returns the rule that rewrites the port in ICMP "destination unreachable" messages from `old` to
+/// `new`. Such a message embeds the refused packet, whose port was rewritten. Without this rule,
+/// the kernel cannot match the message to a socket, so the client gets no error.
 fn report_refusals(address: Ipv4Addr, (old, new): (u16, u16)) -> Message {
     let (icmp, unreachable, internet_checksum, checksum_offset) = (1, 3, 1, 2);
     let list = require(Attributes::new(), SOURCE.0, 4, &address.octets());

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn port_matches_only_packets_to_its_own_address() {
+    fn published_port_matches_only_packets_to_its_address() {
         let (here, there) = (Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2));
         let bound = PortKey { address: here.into(), ..WEB };
         assert!(bound.includes(Protocol::Tcp, (here, 80)) && !bound.includes(Protocol::Tcp, (there, 80)));

@@ -14,7 +14,7 @@ pub const DEFAULT_NETWORK: &str = "bridge";
 /// Id and name of the network that gives external access to containers on overlay networks.
 pub const GATEWAY_NETWORK: &str = "gateway";
 
-/// The start of the name of a bridge, unless the user has chosen the name.
+/// Prefix of generated bridge names.
 pub(super) const BRIDGE_PREFIX: &str = "sk-";
 
 /// Maximum length of an interface name in bytes. *Source:* `IFNAMSIZ` in `linux/if.h`.
@@ -28,8 +28,7 @@ const MTU_MAX: u32 = 65_535;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkSpec {
-    /// Id of the network. The name of the network's bridge contains the first 12 characters of this
-    /// id.
+    /// Id of the network. The generated bridge name contains its first 12 characters.
     pub id: String,
     /// Name that users see.
     pub name: String,
@@ -51,7 +50,7 @@ pub struct NetworkSpec {
     pub keeps_source_address: bool,
     /// Name of the bridge. If this is `None`, the name is derived from the id.
     pub bridge_name: Option<String>,
-    /// The address of the machine for published ports that name no address. `None` means all
+    /// The default host address for ports that are published without an address. `None` means all
     /// addresses.
     pub host_address: Option<Ipv4Addr>,
 }
@@ -219,8 +218,8 @@ impl Subnet {
         Self { net: net.trunc(), ..Self::default() }
     }
 
-    /// Returns whether an interface can have this address. The first address of a subnet and the
-    /// IPv4 broadcast address have other purposes.
+    /// Returns whether this address can be assigned to an interface. The subnet's first address and
+    /// the IPv4 broadcast address are reserved.
     #[must_use]
     pub fn has_host(&self, address: IpAddr) -> bool {
         let is_broadcast = address.is_ipv4() && address == self.net.broadcast();
@@ -310,8 +309,7 @@ pub fn port_address(endpoints: &[Endpoint]) -> Option<Ipv4Addr> {
     way_out(endpoints, |network| network.driver == NetworkDriver::Bridge).map(|endpoint| endpoint.ipv4)
 }
 
-/// Returns whether a container with endpoints on these networks needs one more endpoint on the
-/// gateway network.
+/// Returns whether a container on these networks also needs an endpoint on the gateway network.
 pub(crate) fn needs_gateway<'a>(networks: impl Iterator<Item = &'a NetworkSpec> + Clone, has_ports: bool) -> bool {
     let mut overlays = networks.clone().filter(|network| network.driver == NetworkDriver::Overlay);
     let mut others = networks;
@@ -385,7 +383,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn serialized_network_spec_can_be_read_again() {
+    fn network_spec_survives_a_serialization_round_trip() {
         let mut spec = network("a", "10.1.0.1/24");
         spec.ipv4.range = "10.1.0.128/25".parse().ok();
         assert_eq!(serde_json::from_str::<NetworkSpec>(&serde_json::to_string(&spec).unwrap()).unwrap(), spec);

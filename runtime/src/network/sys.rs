@@ -30,12 +30,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// quarter of this size. The kernel refuses a larger batch with the error "message too long".
 const SEND_BUFFER: usize = 16 << 20;
 
-/// Maximum size of the waiting notifications in bytes, which is enough for about a hundred new
-/// containers. After an overflow, the reader must compare everything.
+/// Receive buffer size for notifications in bytes, enough for about a hundred new containers. After
+/// an overflow, the reader must compare the whole state with the kernel.
 const NOTIFICATION_BUFFER: usize = 4 << 20;
 
-/// Maximum number of pending connections to an IPv6 port, which the relay has not accepted yet. The
-/// kernel limits this number to `net.core.somaxconn`.
+/// Listen backlog of the relay's IPv6 ports. The kernel caps it at `net.core.somaxconn`.
 const BACKLOG: i32 = 4096;
 
 /// The part of the kernel that handles a netlink socket's requests.
@@ -129,7 +128,7 @@ impl Drop for HomeNamespace {
 pub(super) fn listen(groups: u32) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let fd = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
-    // Without the permission, the queue is only smaller.
+    // Ignore a permission error. The socket still works, with a smaller buffer.
     let _ = set_socket_recv_buffer_size_force(&fd, NOTIFICATION_BUFFER);
     rustix::net::bind(&fd, &SocketAddrNetlink::new(0, groups))?;
     Ok(fd)
@@ -150,7 +149,7 @@ pub(super) fn receive(fd: &OwnedFd, buffer: &mut [u8], wait: bool) -> io::Result
 }
 
 /// Binds a socket to a port, so that no other program can use the port. Port 0 means any free port.
-/// Only a TCP socket for IPv6 also listens, because the relay serves these connections.
+/// IPv6 TCP sockets also listen, because the relay accepts their connections. Other sockets do not.
 pub(super) fn reserve(protocol: Protocol, address: SocketAddr) -> io::Result<OwnedFd> {
     let (kind, number) = match protocol {
         Protocol::Tcp => (SocketType::STREAM, None),
@@ -202,7 +201,7 @@ pub(super) struct DatagramPath {
     local: Ipv6Addr,
 }
 
-/// Receives a datagram from a non-blocking IPv6 socket of [`reserve`].
+/// Receives a datagram from a non-blocking IPv6 socket that [`reserve`] has created.
 pub(super) fn receive_datagram(fd: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, DatagramPath)> {
     let mut control = nix::cmsg_space!(libc::in6_pktinfo);
     let mut slices = [IoSliceMut::new(buffer)];

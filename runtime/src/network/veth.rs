@@ -30,8 +30,8 @@ pub(crate) const NAME_ATTEMPTS: u8 = 8;
 /// takes 15 ms in total. Removing the interfaces one by one would take 15 ms for each interface.
 pub(crate) const REMOVAL_GROUP: u32 = 0x736b;
 
-/// Returns a name for the host end: `sk` and a hash of the container id, the network and the number
-/// of the attempt. The name has 13 bytes, and the kernel allows at most 15.
+/// Returns a name for the host end: `sk` followed by a hash of the container id, the network and
+/// the attempt number. The name has 13 bytes, and the kernel allows at most 15.
 pub(crate) fn host_name(id: &ContainerId, network: &str, attempt: u8) -> String {
     format!("sk{}", &Digest::of(format!("{id} {network} {attempt}").as_bytes()).hex()[..11])
 }
@@ -52,7 +52,7 @@ pub(crate) fn owner(link: &Link) -> Option<(&str, ContainerId)> {
 /// the container's namespace, because moving it there later would take 16 ms. Both ends are down at
 /// first, because the driver cannot bring one end up before the other end exists.
 pub(crate) fn create(name: &str, netns: BorrowedFd<'_>, endpoint: &Endpoint, mtu: u32) -> Message {
-    // By default, the kernel creates one queue for each processor, and then removes all but one.
+    // Request one queue. By default, the kernel creates one per CPU and then removes all but one.
     let end = |name| {
         Attributes::new()
             .text(IFLA_IFNAME, name)
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn host_end_of_a_veth_pair_is_recognised_by_its_alias() {
+    fn veth_host_end_is_recognised_by_its_alias() {
         let id = ContainerId::new("a").unwrap();
         let port = Link { alias: alias("br0", &id), kind: "veth".into(), ..Link::default() };
         assert_eq!(owner(&port), Some(("br0", id)));

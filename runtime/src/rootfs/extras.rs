@@ -22,8 +22,8 @@ pub struct RootExtras {
     pub has_shared_network: bool,
     /// Whether the container can write to `/sys` and to its cgroups.
     pub is_system_writable: bool,
-    /// Whether the protection of sensitive paths in `/proc` and `/sys` is disabled. Normally, these
-    /// paths are hidden or read-only.
+    /// Whether sensitive paths in `/proc` and `/sys` are left unprotected. Normally, they are
+    /// hidden or read-only.
     pub shows_system_paths: bool,
     /// The SELinux label of the root filesystem and of the memory filesystems.
     #[serde(skip_serializing_if = "Option::is_none")]

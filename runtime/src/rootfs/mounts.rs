@@ -153,8 +153,8 @@ impl fmt::Display for RootStep {
     }
 }
 
-/// Files that the runtime generates for each container. All lists of the contents or descriptors of
-/// these files use the same order.
+/// Files that the runtime generates for each container. Lists of their contents or descriptors
+/// always use this order.
 pub const FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 
 /// Directories of the root filesystem that are mount points or contain mount points.
@@ -251,11 +251,12 @@ fn add_label(steps: &mut Vec<RootStep>, label: &str) {
             *options = selinux::mount_options(options, Some(label));
         }
     }
-    // The kernel has created this filesystem with the IPC namespace, so a mount cannot label it.
+    // The kernel creates this filesystem together with the IPC namespace, so a mount option cannot
+    // set its label.
     steps.push(RootStep::Label { at: "/dev/mqueue", label: label.to_owned() });
 }
 
-/// Returns the steps that protect sensitive paths, each with its path.
+/// Returns each sensitive path with the step that protects it.
 pub(super) fn protection() -> Vec<(&'static str, RootStep)> {
     let read_only = READONLY_PATHS.iter().map(|at| (*at, RootStep::ReadonlyPath { at }));
     read_only.chain(MASKED_PATHS.iter().map(|at| (*at, RootStep::Mask { at }))).collect()
@@ -297,8 +298,8 @@ fn cgroups(groups: &[ControlGroup], is_writable: bool) -> Vec<RootStep> {
     if v1.peek().is_none() {
         return groups.iter().take(1).map(|_| mount("cgroup2", "/sys/fs/cgroup", "", restrict)).collect();
     }
-    // This mount becomes read-only only after its directories were created. The delay is safe,
-    // because the container's init process is the only process until then.
+    // Mount this writable at first, so that its directories can be created. This is safe, because
+    // only the container's init process runs until the mount becomes read-only.
     let mut steps = vec![mount("tmpfs", "/sys/fs/cgroup", "mode=755,size=64k", NO_EXEC_NO_DEV)];
     for group in v1 {
         let at = format!("/sys/fs/cgroup/{}", group.label);
@@ -371,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_parameters_are_written_before_becoming_read_only() {
+    fn sysctls_are_set_before_proc_sys_becomes_read_only() {
         let steps = root_steps(&PLAIN);
         let last = steps.iter().rposition(|s| matches!(s, RootStep::Parameter { .. })).unwrap();
         assert!(last < position(&steps, |s| matches!(s, RootStep::ReadonlyPath { at: "/proc/sys" })));

@@ -101,7 +101,7 @@ pub fn run_step(step: &RootStep, files: &[OwnedFd]) -> io::Result<()> {
         RootStep::Mount { kind, at, options, restrict } => mount_filesystem(kind, at, options, *restrict),
         RootStep::Device { at, numbers } => make_device(at, *numbers),
         RootStep::Node(node) => devices::make_node(node),
-        // Some kernels do not have `/proc/kcore`. The targets of all other links always exist.
+        // Skip this link if the kernel has no `/proc/kcore`. All other link targets always exist.
         RootStep::Link { to, .. } if to == "/proc/kcore" && !Path::new(to).exists() => Ok(()),
         RootStep::Link { at, to } => Ok(symlink(to, at)?),
         RootStep::Parameter { at, value } => set_parameter(at, value),
@@ -214,10 +214,9 @@ pub fn enter_workdir(path: &str, may_create: bool) -> io::Result<()> {
     }
 }
 
-/// Creates the directory of a volume if the image lacks this directory. If the root filesystem is
-/// read-only, the directory also becomes a separate, writable mount. Directories on other
-/// filesystems are not mounted again. For example, a second mount of `/proc` would undo its
-/// protection.
+/// Creates a volume's directory if the image lacks it. If the root filesystem is read-only, also
+/// mounts the directory separately as writable. This is skipped for directories on other
+/// filesystems: for example, a second mount of `/proc` would undo its protection.
 ///
 /// # Errors
 /// If a system call fails, for example because the path is a file.
@@ -236,8 +235,8 @@ pub fn make_volume(path: &str, read_only_root: bool) -> io::Result<()> {
     Ok(move_mount(tree.as_fd(), "", dir.as_fd(), "", flags)?)
 }
 
-/// Reads a file with users or groups from the container's root filesystem. Returns an empty string
-/// if the file is missing or is not a regular file.
+/// Reads the passwd or group file from the container's root filesystem. Returns an empty string if
+/// the file is missing or is not a regular file.
 ///
 /// # Errors
 /// If the file has more than `bound` bytes. A truncated file could give the wrong user id.
@@ -251,9 +250,9 @@ pub fn read_text(path: &str, bound: u64) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Opens a regular file of the image. This process still has all privileges, so files on other
-/// filesystems are refused. Otherwise, a link could lead to the kernel log, for example. The call
-/// does not block, even if the path is a pipe.
+/// Opens a regular file in the image. Refuses files on other filesystems, because this process is
+/// still privileged and a symbolic link could point to the kernel log, for example. Never blocks,
+/// even if the path is a pipe.
 fn open_regular_file(path: &str) -> Option<fs::File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let resolve = ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;

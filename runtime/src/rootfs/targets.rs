@@ -25,8 +25,8 @@ const REPLACEABLE: [&str; 11] = [
     "/proc/uptime",
 ];
 
-/// Normalizes a path: removes `.`, `..` and repeated slashes. `..` removes the preceding part, even
-/// if this part is a link in the image. *Source:* Docker.
+/// Normalizes a path: removes `.`, `..` and repeated slashes. `..` removes the preceding component,
+/// even if that component is a symlink in the image. *Source:* Docker.
 #[must_use]
 pub fn clean(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
@@ -114,8 +114,8 @@ pub fn refusal(target: &str, real: &str, is_proc: bool) -> Option<String> {
     })
 }
 
-/// Returns the steps that protect the sensitive paths at or below the path `real`. If a user's
-/// mount covers `real`, these steps must run again.
+/// Returns the steps that protect the sensitive paths at or below `real`. These steps must run
+/// again after a user's mount is attached at `real`.
 #[must_use]
 pub fn protection_of(real: &str) -> Vec<super::RootStep> {
     mounts::protection().into_iter().filter(|(at, _)| Path::new(at).starts_with(real)).map(|(_, step)| step).collect()

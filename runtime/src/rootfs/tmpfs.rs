@@ -1,8 +1,8 @@
-//! Parses the options of a memory filesystem in a container.
+//! Parses the options of a tmpfs mount in a container.
 
 use rustix::mount::MountFlags;
 
-/// Options of a memory filesystem.
+/// Options of a tmpfs mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TmpfsOptions {
     /// Flags of the mount.
@@ -13,8 +13,7 @@ pub struct TmpfsOptions {
     pub has_mode: bool,
 }
 
-/// Default mount flags of a memory filesystem. Mount options can remove these flags. *Source:*
-/// Docker.
+/// Default flags of a tmpfs mount. Mount options can remove these flags. *Source:* Docker.
 const DEFAULT: MountFlags = MountFlags::NOEXEC.union(MountFlags::NOSUID).union(MountFlags::NODEV);
 
 /// Names of the options that need a value. *Source:* tmpfs(5), Docker.
@@ -47,7 +46,7 @@ pub fn parse(text: &str) -> Result<TmpfsOptions, String> {
 /// clears this flag. Returns `None` for options that change no flag.
 fn flag(option: &str) -> Option<(MountFlags, bool)> {
     Some(match option {
-        // The propagation of a memory filesystem is always private.
+        // A tmpfs mount always has private propagation.
         "defaults" | "private" | "rprivate" => (MountFlags::empty(), true),
         "ro" => (MountFlags::RDONLY, true),
         "rw" => (MountFlags::RDONLY, false),

@@ -1,11 +1,11 @@
 //! Defines the default AppArmor profiles. `default.apparmor` has their rules.
 
-/// The profile of a container that does not choose one.
+/// The profile for containers that do not specify a profile.
 pub const DEFAULT_PROFILE: &str = "skep-default";
 
-/// The default profile of a container with an init process. The init process executes no program,
-/// so it gets no profile, but the container must be able to send it signals. The permission is
-/// safe, because such a container has its own pid namespace.
+/// The default profile for containers with an init process. AppArmor applies a profile at `execve`,
+/// which the init process never calls. So this profile lets the container send signals to processes
+/// without a profile. This is safe, because such a container has its own pid namespace.
 pub const INIT_PROFILE: &str = "skep-default-init";
 
 /// Returns the default profiles in the language of `apparmor_parser`. *Source:* apparmor.d(5).

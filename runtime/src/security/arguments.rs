@@ -1,4 +1,4 @@
-//! Compiles a filter's conditions on the arguments of a system call.
+//! Compiles conditions on system call arguments to seccomp filter instructions.
 
 use super::seccomp::{
     AND, AT_ARGUMENT, FilterInstruction, JUMP_AT_LEAST, JUMP_EQUAL, LOAD, RETURN, branch, instruction,
@@ -32,7 +32,7 @@ pub enum Comparison {
     AtLeast(u64),
 }
 
-/// The place where the program continues after a jump.
+/// The target of a jump instruction.
 #[derive(Clone, Copy)]
 enum Target {
     Next,

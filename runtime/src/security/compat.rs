@@ -56,7 +56,7 @@ const NAMES: &str = "\
     set_mempolicy_home_node cachestat fchmodat2 map_shadow_stack futex_wake futex_wait futex_requeue statmount \
     listmount lsm_get_self_attr lsm_set_self_attr lsm_list_modules mseal";
 
-/// Allowed system calls that exist under this name only for 32-bit programs. *Source:* Docker's
+/// Additional allowed system calls, whose names exist only for 32-bit programs. *Source:* Docker's
 /// default profile.
 const ALLOWED: &str = "\
     _llseek _newselect chown32 clock_adjtime64 clock_getres_time64 clock_gettime64 clock_nanosleep_time64 \
@@ -67,8 +67,7 @@ const ALLOWED: &str = "\
     setresgid32 setresuid32 setreuid32 setuid32 sigprocmask sigreturn stat64 statfs64 timer_gettime64 timer_settime64 \
     timerfd_gettime64 timerfd_settime64 truncate64 ugetrlimit utimensat_time64 waitpid";
 
-/// The value of the first argument with which `socketcall` creates a socket. *Source:*
-/// `linux/net.h`.
+/// The `socketcall` operation (its first argument) that creates a socket. *Source:* `linux/net.h`.
 const SOCKET: u32 = 1;
 
 /// Returns a map from the names of the system calls to their numbers.
@@ -80,9 +79,9 @@ pub fn call_numbers() -> BTreeMap<&'static str, u32> {
 /// Returns the actions for the calls of 32-bit programs, in ascending order of the call numbers.
 /// Also returns the highest call number that this list contains.
 ///
-/// `socketcall` is not allowed to create sockets, because some address families must stay blocked.
-/// The filter cannot check the family, because this argument is in memory. Programs can use
-/// `socket` instead since Linux 4.3. *Source:* CVE-2026-31431.
+/// `socketcall` may not create sockets, because some address families must stay blocked.
+/// `socketcall` passes the family through a pointer, which the filter cannot follow. Since Linux
+/// 4.3, programs can use `socket` instead. *Source:* CVE-2026-31431.
 #[must_use]
 pub fn actions_by_number(rules: &[(SystemCall, FilterAction)]) -> (Vec<(u32, FilterAction)>, u32) {
     let own = ALLOWED.split_whitespace().map(|name| (name, FilterAction::Allow));

@@ -19,15 +19,15 @@ use super::selinux::{self, SelinuxPolicy};
 /// The extended attribute that contains the SELinux label of a file.
 pub(crate) const LABEL_ATTRIBUTE: &str = "security.selinux";
 
-/// The SELinux type of a container runtime. The policy lets containers use the pipes and mounts of
-/// this type, but not those of other daemons.
+/// The SELinux type that the daemon must have. The policy lets containers use the pipes and mounts
+/// of a daemon only if the daemon has this type.
 const RUNTIME_TYPE: &str = "container_runtime_t";
 
-/// Directories that never get a new label, because the machine would stop working.
+/// Directories that are never relabeled, because that would break the machine.
 const SYSTEM_DIRS: &str = "/ /bin /boot /dev /etc /home /lib /lib64 /media /mnt /opt /proc /root /run /sbin /srv /sys \
                            /tmp /usr /usr/bin /usr/lib /usr/lib64 /usr/local /usr/sbin /usr/share /var /var/lib /var/log";
 
-/// Maximum depth of a directory whose files get a new label. Deeper files keep their labels.
+/// Maximum directory depth for relabeling. Deeper files keep their labels.
 const DEPTH_MAX: usize = 200;
 
 /// Whether containers can get SELinux labels on this machine.
@@ -44,7 +44,7 @@ pub(crate) enum SelinuxSupport {
 /// The security modules of the machine's kernel.
 #[derive(Debug)]
 pub(crate) struct SecurityModules {
-    /// The root of all paths. Only tests use another directory than `/`.
+    /// The prefix for all paths. It is `/`, except in tests.
     root: PathBuf,
     pub(crate) has_apparmor: bool,
     pub(crate) selinux: SelinuxSupport,
@@ -96,7 +96,8 @@ impl SecurityModules {
         let mut command = Command::new(self.parser().ok_or_else(|| io::Error::other(NO_PARSER))?);
         command.args(["--replace", "--skip-cache"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut parser = command.spawn()?;
-        // The text fits into the pipe. If the parser ends early, its own message is the better one.
+        // The write cannot block, because the profiles fit into the pipe. Ignore write errors: if
+        // the parser exits early, its own error message is more useful.
         let _ = parser.stdin.take().map(|mut input| input.write_all(apparmor::default_profiles().as_bytes()));
         let output = parser.wait_with_output()?;
         if output.status.success() {
@@ -175,8 +176,8 @@ fn descriptor_path(file: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
-/// Sets an extended attribute on a tree, unless its top already has the value. The top gets the
-/// value last, so an interrupted call is repeated.
+/// Sets an extended attribute recursively. Does nothing if `top` already has the value. `top` gets
+/// the value last, so if this call is interrupted, the next call starts again.
 fn set_on_tree(top: &OwnedFd, attribute: (&str, &str)) -> Result<(), Errno> {
     let mut value = [0; 1024];
     let length = getxattr(descriptor_path(top), attribute.0, &mut value[..]).unwrap_or(0);
@@ -187,8 +188,9 @@ fn set_on_tree(top: &OwnedFd, attribute: (&str, &str)) -> Result<(), Errno> {
     set_below(top, attribute, 0)
 }
 
-/// Another container can change the tree at the same time. So each file is opened once, without
-/// following links or entering other mounts, and is then used through its descriptor.
+/// Sets the attribute recursively. Another container can change the tree at the same time. So each
+/// file is opened once, without following links or entering other mounts, and is then accessed
+/// through its descriptor.
 fn set_below(file: &OwnedFd, attribute: (&str, &str), depth: usize) -> Result<(), Errno> {
     if depth < DEPTH_MAX && FileType::from_raw_mode(fstat(file)?.st_mode) == FileType::Directory {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_need_a_policy_for_containers_and_a_daemon_of_the_right_type() {
+    fn selinux_needs_a_container_policy_and_the_right_daemon_type() {
         let dir = tempfile::tempdir().unwrap();
         let (root, warning) = (dir.path(), || SecurityModules::detect(dir.path()).warning());
         put(root, "sys/fs/selinux/enforce", "1");
@@ -247,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn new_label_does_not_follow_links() {
+    fn relabeling_does_not_follow_symlinks() {
         if !rustix::process::geteuid().is_root() {
             assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs root");
             return println!("SKIP: needs root");
@@ -266,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn system_directory_is_recognized_behind_a_link() {
+    fn relabeling_refuses_a_symlink_to_a_system_directory() {
         let dir = tempfile::tempdir().unwrap();
         symlink("/proc", dir.path().join("link")).unwrap();
         let error = relabel(&dir.path().join("link"), "", "label").unwrap_err().to_string();

@@ -28,16 +28,16 @@ const INSTRUCTIONS_MAX: usize = 4096;
 const LOG: u32 = 0x7ffc_0000;
 const ENOSYS: u32 = 38;
 
-/// The two names of this architecture in profiles. `architectures` and `archMap` contain the first
-/// name, and `arches` contains the second name.
+/// The two names that profiles use for this architecture. The first is used in `architectures` and
+/// `archMap`, the second in `arches`.
 #[cfg(target_arch = "x86_64")]
 const ARCHITECTURE: (&str, &str) = ("SCMP_ARCH_X86_64", "amd64");
-/// The two names of this architecture in profiles. `architectures` and `archMap` contain the first
-/// name, and `arches` contains the second name.
+/// The two names that profiles use for this architecture. The first is used in `architectures` and
+/// `archMap`, the second in `arches`.
 #[cfg(not(target_arch = "x86_64"))]
 const ARCHITECTURE: (&str, &str) = ("SCMP_ARCH_AARCH64", "arm64");
 
-/// Name of the architecture of 32-bit programs in profiles.
+/// The name that profiles use for the 32-bit architecture.
 #[cfg(target_arch = "x86_64")]
 const COMPAT_ARCHITECTURE: &str = "SCMP_ARCH_X86";
 
@@ -233,7 +233,7 @@ fn applies(rule: &ProfileRule, capabilities: CapabilitySet, kernel: &str) -> boo
     is_included && !is_excluded
 }
 
-/// Returns the first two numbers of a kernel release.
+/// Returns the major and minor version of a kernel release.
 fn version(release: &str) -> (u32, u32) {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|n| n.parse().ok());
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))

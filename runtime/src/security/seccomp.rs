@@ -70,9 +70,9 @@ pub(super) struct CallTable<A> {
     pub(super) actions: Vec<(u32, A)>,
     /// Highest system call number that is known to the rules.
     pub(super) newest: u32,
-    /// Action for the other calls up to `newest`.
+    /// Action for calls up to `newest` that are not in `actions`.
     pub(super) refused: A,
-    /// Action for calls after `newest`.
+    /// Action for calls with a number above `newest`.
     pub(super) unknown: A,
 }
 
@@ -93,12 +93,11 @@ pub fn filter(capabilities: CapabilitySet) -> Vec<FilterInstruction> {
     share_returns(&for_architectures(&number_filter(&native, &action_code), &other_architecture(&rules)))
 }
 
-/// Returns an equivalent program in which the jumps share a few return instructions. The kernel
-/// compiles the filter at each start of a container, and the time grows with the number of
-/// instructions.
+/// Returns an equivalent, shorter program in which jumps share their return instructions. The
+/// kernel compiles the filter at each container start, and a shorter filter compiles faster.
 fn share_returns(program: &[FilterInstruction]) -> Vec<FilterInstruction> {
-    // Stores the highest position to which each instruction can be moved. At a higher position, the
-    // instruction would be too far away from an instruction that leads to it.
+    // `reach[i]` is the highest position to which instruction `i` can move. Any higher position is
+    // out of range for the instructions that jump or fall through to it.
     let mut reach = vec![usize::MAX; program.len()];
     for (at, i) in program.iter().enumerate() {
         let (skips, skip_max) = match i.code {

@@ -1,7 +1,7 @@
 //! Computes the SELinux labels of a container.
 //!
-//! A label has the form `user:role:type:level`. The types come from the policy of the machine, and
-//! separate containers from the machine. The level contains categories (MCS), which separate the
+//! A label has the form `user:role:type:level`. The types come from the machine's policy and
+//! isolate containers from the machine. The level contains categories (MCS), which isolate
 //! containers from each other. *Source:* lxc_contexts(5), container_selinux(8).
 
 use std::collections::BTreeSet;
@@ -11,18 +11,18 @@ use serde::{Deserialize, Serialize};
 /// The option that turns the labels of a container off.
 pub const DISABLE: &str = "disable";
 
-/// Number of categories in the policies of the distributions.
+/// Number of MCS categories in the SELinux policies of Linux distributions.
 const CATEGORIES: u16 = 1024;
 
-/// Number of categories of one container. They are computed from the container's id, so they need
-/// no allocator and are the same in each run. With the usual two categories, two of 1,000
-/// containers would probably have the same level. With four, the probability is 0.001 %.
+/// Number of categories per container. They are derived from the container id, so they need no
+/// allocator and are the same in each run. With the usual two categories, a collision among 1,000
+/// containers would be likely. With four, its probability is 0.001 %.
 const CATEGORIES_PER_CONTAINER: usize = 4;
 
 /// The level without categories. All containers can use files with this level.
 const SHARED_LEVEL: &str = "s0";
 
-/// Which containers can use the source of a mount after it has got a new label.
+/// Selects which containers can use a mount source after it is relabeled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Relabel {
@@ -106,8 +106,8 @@ impl SelinuxPolicy {
     }
 }
 
-/// Returns whether the text is a valid value of `--security-opt label=`. A valid value cannot add
-/// options to a mount.
+/// Returns whether the text is a valid value of `--security-opt label=`. A valid value cannot
+/// inject mount options.
 #[must_use]
 pub fn is_option(option: &str) -> bool {
     let Some((name, value)) = option.split_once(':') else { return option == DISABLE };
@@ -128,7 +128,8 @@ pub fn setting<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 pub fn mount_options(options: &str, label: Option<&str>) -> String {
     match label {
         None => options.to_owned(),
-        // The quotation marks protect the commas between the categories.
+        // Quote the label, because its commas would otherwise be read as separators of mount
+        // options.
         Some(label) if options.is_empty() => format!("context=\"{label}\""),
         Some(label) => format!("{options},context=\"{label}\""),
     }
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn each_container_has_its_own_categories_in_every_run() {
+    fn each_container_gets_unique_and_stable_categories() {
         let all: BTreeSet<String> = (0..2000).map(|number| labels(&number.to_string(), &[]).process).collect();
         assert_eq!(all.len(), 2000);
         assert!(all.iter().all(|label| label.starts_with("u:r:container_t:s0:c") && label.split(',').count() == 4));
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn option_cannot_add_options_to_a_mount() {
+    fn label_option_cannot_inject_mount_options() {
         assert!(["disable", "type:spc_t", "level:s0-s0:c0.c5,c9"].into_iter().all(is_option));
         for option in ["", "type", "type:", "kind:a", "type:a:b", "user:a,b", "level:s0\",upperdir=/"] {
             assert!(!is_option(option), "{option}");

@@ -7,9 +7,8 @@ pub struct UserIds {
     pub uid: u32,
     /// Group id.
     pub gid: u32,
-    /// Supplementary groups. The list also contains the main group. Otherwise, a program could
-    /// leave its main group, and then open files that are forbidden for the members of this group.
-    /// *Source:* CVE-2022-36109.
+    /// Supplementary groups, including the main group. Otherwise, a program could drop its main
+    /// group and then open files that deny access to this group. *Source:* CVE-2022-36109.
     pub groups: Vec<u32>,
     /// Home directory, for the variable `HOME`.
     pub home: String,
@@ -60,7 +59,7 @@ struct GroupLine<'a> {
 /// Finds the ids for `wanted`, which has the form `user[:group]` with names or numbers. An empty
 /// user name means root.
 ///
-/// A number is always an id, and the files do not have to contain this id. If `/etc/passwd` has no
+/// A number is always treated as an id, even if the files do not list it. If `/etc/passwd` has no
 /// line for the user, the group is 0 and the home directory is `/`. If `wanted` contains a group,
 /// the user's supplementary groups are ignored. *Source:* Docker's `--user`.
 ///

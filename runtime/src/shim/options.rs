@@ -1,5 +1,5 @@
-//! Defines the container options that are applied by the shim. A plain container uses none of these
-//! options.
+//! Defines the container options that the shim applies. A container that uses none of these options
+//! is called a plain container.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,8 @@ use crate::security::ProcessLimit;
 use crate::security::seccomp::FilterInstruction;
 use crate::security::selinux::SelinuxLabels;
 
-/// Options that a plain container does not have. The default value describes a plain container.
+/// Rarely used container options. The default value describes a plain container, which uses none of
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ShimOptions {
@@ -115,7 +116,7 @@ impl Default for SharedNamespaces {
 }
 
 impl ShimOptions {
-    /// The options of a plain container.
+    /// The default options, which a plain container has.
     pub const PLAIN: Self = Self {
         root: RootExtras::NONE,
         namespaces: SharedNamespaces::NONE,

@@ -78,13 +78,13 @@ pub struct ShimConfig {
     /// shims of earlier versions use this name.
     #[serde(default, rename = "tether")]
     pub watchdog: Option<WatchdogConfig>,
-    /// Options that a plain container does not have. `None` for a plain container.
+    /// Rarely used options. `None` if the container uses none of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub options: Option<Box<ShimOptions>>,
 }
 
 impl ShimConfig {
-    /// Returns the options of the container. For a plain container, returns the default options.
+    /// Returns the container's options, or the default options if it has none.
     #[must_use]
     pub fn options(&self) -> &ShimOptions {
         static PLAIN: ShimOptions = ShimOptions::PLAIN;
@@ -156,8 +156,8 @@ pub struct ShimState {
 /// An error of the shim or the init process. The error text is shown to users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// Text that completes "failed to ...". If the program could not be executed, the text is a
-    /// complete message instead.
+    /// The rest of an error message that starts with "failed to". If the program could not be
+    /// executed, the text is a complete message instead.
     pub text: String,
     /// Exit code of the container if the program could not be executed. A shell would return the
     /// same code. `None` for other errors.
@@ -238,7 +238,8 @@ pub const PIECE_MAX: usize = 32 * 1024 - 1;
 /// MiB of arguments and environment. *Source:* execve(2).
 pub const SPEC_MAX: usize = 8 << 20;
 
-/// The datagram that follows the configuration of a container, as soon as its directories exist.
+/// The datagram that tells the shim that the container's directories exist. The daemon sends it
+/// after the configuration.
 pub const DIRECTORIES_READY: [u8; 1] = *b"R";
 
 /// Splits the serialized configuration into datagrams. The last datagram begins with `L`. All other

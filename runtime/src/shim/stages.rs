@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn execve_errors_get_the_exit_codes_of_a_shell() {
+    fn execve_errors_give_the_same_exit_codes_as_in_a_shell() {
         let interpreter = "exec: \"/run\": its interpreter or loader, which it names itself, is not in the image";
         assert_eq!(exec_failure("/run", libc::ENOENT, true), (interpreter.to_owned(), 126));
         let cases = [

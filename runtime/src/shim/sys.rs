@@ -1,4 +1,4 @@
-//! Wraps the system calls that the shim needs and for which no library has a safe wrapper.
+//! Wraps the system calls that the shim needs and that have no safe wrapper in a library.
 #![expect(unsafe_code, reason = "clone3, signal dispositions and pidfd signals have no safe wrapper")]
 
 use std::io;
@@ -86,8 +86,8 @@ fn clone(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
 }
 
 /// Reaps one ended child process, and returns its id and its exit code. If a signal ended the
-/// child, the code is 128 plus the signal number. Returns `None` and reaps nothing if no child has
-/// ended, or if the ended child has the id `kept`.
+/// child, the code is 128 plus the signal number. Never reaps the child with the id `kept`. Returns
+/// `None` if the ended child is `kept`, or if no child has ended.
 ///
 /// This function uses libc, because the safe wrappers cannot return the id of a child that was
 /// killed by a real-time signal.
@@ -169,8 +169,8 @@ pub fn reset_signals() {
 }
 
 /// Sets the disposition of a signal. Calls the kernel directly, because libc reserves two signals
-/// for itself and refuses to change them. The daemon may ignore these two signals, and a container
-/// must not inherit that setting.
+/// for itself and refuses to change them. These two signals might be ignored in the daemon, and a
+/// container must not inherit that setting.
 fn set_disposition(number: i32, disposition: libc::sighandler_t) {
     // The kernel's `sigaction`: handler, flags, restorer and mask. Only the handler is set.
     let action: [libc::sighandler_t; 4] = [disposition, 0, 0, 0];
@@ -194,7 +194,8 @@ pub fn close_all_except(kept: &OwnedFd) {
     let kept = kept.as_fd().as_raw_fd().cast_unsigned();
     for (first, last) in [(3, kept.saturating_sub(1)), (kept + 1, libc::c_uint::MAX)] {
         if first <= last {
-            // SAFETY: the caller guarantees that nothing owns one of these descriptors.
+            // SAFETY: the caller guarantees that no `File` or `OwnedFd` owns any of these
+            // descriptors.
             unsafe { libc::close_range(first, last, 0) };
         }
     }
@@ -204,7 +205,7 @@ pub fn close_all_except(kept: &OwnedFd) {
 /// parent cannot leak into a container. A process must call this function before it opens anything.
 /// *Source:* CVE-2024-21626.
 pub fn close_inherited(first: u32) {
-    // SAFETY: nothing in this process owns one of these descriptors yet. A kernel without this
+    // SAFETY: nothing in this process owns any of these descriptors yet. A kernel without this
     // system call leaves them open.
     unsafe { libc::close_range(first, libc::c_uint::MAX, 0) };
 }

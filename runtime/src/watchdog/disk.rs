@@ -27,9 +27,8 @@ pub fn write(path: &Path, refresh: &WatchdogRefresh) -> io::Result<()> {
     replace(path, refresh.encode().as_bytes())
 }
 
-/// Returns the time of the last refresh, as a duration since the boot of the machine. `boot_id` is
-/// the id of the current boot. Returns `None` if there was no refresh since this boot, or if the
-/// file is damaged.
+/// Returns the time of the last refresh, as a duration since boot. `boot_id` is the id of the
+/// current boot. Returns `None` if there was no refresh in this boot, or if the file is corrupt.
 #[must_use]
 pub fn read(path: &Path, boot_id: &str) -> Option<Duration> {
     WatchdogRefresh::decode(&fs::read_to_string(path).ok()?)?.in_boot(boot_id)
@@ -57,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_of_the_last_watchdog_refresh_is_stored() {
+    fn last_watchdog_refresh_time_is_stored() {
         let dir = tempfile::tempdir().unwrap();
         let path = file_path(dir.path());
         assert_eq!(read(&path, "b"), None);

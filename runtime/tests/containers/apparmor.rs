@@ -16,10 +16,10 @@ pub(crate) const TESTS: &[Test] = &[
     ("default_apparmor_profile_protects_the_kernel", default_apparmor_profile_protects_the_kernel),
 ];
 
-/// The directory through which profiles are loaded and removed.
+/// The kernel directory for loading and removing profiles.
 const CONTROL: &str = "/sys/kernel/security/apparmor";
 
-/// The command that prints its own profile.
+/// A command that prints the AppArmor profile under which it runs.
 const SHOW: [&str; 2] = ["cat", "/proc/self/attr/current"];
 
 /// Returns a compiled AppArmor profile, so that the test needs no `apparmor_parser`. The profile is
@@ -66,11 +66,12 @@ fn apparmor_profile_is_applied_or_refused() {
     });
 }
 
-/// On a machine without the default profile, checks that containers run without it.
+/// If the machine does not have the default profile, the test only checks that containers still
+/// run.
 fn default_apparmor_profile_protects_the_kernel() {
     with_env(async |env| {
         let runtime = env.open().await;
-        // Without AppArmor, this container can do all three things.
+        // Without AppArmor, all three commands in this script succeed.
         let script =
             "echo 1 > /proc/sys/kernel/domainname; echo $?; mount -t tmpfs x /tmp; echo $?; kill -0 1; echo $?";
         let script = format!("({script}) 2>/dev/null");

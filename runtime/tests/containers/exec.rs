@@ -244,8 +244,8 @@ fn exec_program_inherits_no_file_descriptors_of_the_shim() {
         let _other = runtime.exec(&id("a"), command(&["cat"]), ALL).await.unwrap();
         let (_, text) = exec(&runtime, command(&["ls", "-l", "/proc/self/fd"])).await;
         let links: Vec<&str> = text.lines().filter_map(|line| line.split(" -> ").nth(1)).collect();
-        // The fourth descriptor belongs to the directory that `ls` reads. `ls` closes this
-        // descriptor before reading its link.
+        // The fourth descriptor is the directory that `ls` reads. It has no link target in the
+        // output, because `ls` closes it before reading the links.
         assert!(links.len() == 3 && links[0] == "/dev/null" && text.matches(":").count() >= 4, "{text}");
         assert!(links[1].starts_with("pipe:") && links[2].starts_with("pipe:"), "{text}");
         let terminal = ExecSpec { terminal: true, ..command(&["ls", "-l", "/proc/self/fd"]) };

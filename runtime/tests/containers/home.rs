@@ -1,5 +1,5 @@
-//! Tests containers that have a home directory. The files in this directory stay when the container
-//! is removed.
+//! Tests containers with a `home` directory, which keeps their files after the container is
+//! removed.
 
 use skep_runtime::ContainerSpec;
 use skep_runtime::logs::LogQuery;
@@ -25,7 +25,7 @@ fn new_container_reuses_the_files_in_its_home_directory() {
             "echo first >> /file; busybox chmod 700 /; busybox rm /etc/noexec; busybox mv /tmp /moved; sync; echo one";
         let (exit, _) = run(&runtime, "a", with(script)).await;
         assert_eq!(exit.code, 0);
-        // If the directory `incompat` existed, the kernel would refuse to mount the files after a
+        // If the `incompat` directory existed, the kernel would refuse to mount the overlay after a
         // crash.
         assert!(!home.join("work/work/incompat").exists() && home.join("work/work").exists());
         runtime.remove(&id("a")).await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests the life of a container, from its creation to its removal.
+//! Tests the container lifecycle, from creation to removal.
 
 use std::time::{Duration, Instant};
 

@@ -227,8 +227,8 @@ fn container_cannot_open_devices_of_the_machine() {
     });
 }
 
-/// This test also runs on machines where the runtime uses cgroup v1 for device rules, because the
-/// eBPF program also works on these machines.
+/// The eBPF program does not depend on the cgroup version that the runtime uses. So this test also
+/// runs on machines that use cgroup v1 for device rules.
 fn ebpf_program_denies_access_to_devices() {
     let trees = cgroup::mounted().unwrap();
     let Some(tree) = trees.iter().find(|h| h.version == Version::V2) else {

@@ -61,7 +61,7 @@ fn directory(env: &TestEnv, name: &str) -> PathBuf {
     dir
 }
 
-/// A memory filesystem on the machine. The filesystem is unmounted when this value is dropped.
+/// A tmpfs mount on the host. It is unmounted on drop.
 struct MachineMount(PathBuf);
 
 impl MachineMount {
@@ -330,8 +330,8 @@ fn system_directory_stays_protected_under_a_user_mount() {
     });
 }
 
-/// Simulates another container that uses the same volume. That container repeatedly exchanges a
-/// directory with a link, while the runtime uses this directory as a mount point. *Source:*
+/// Simulates another container that uses the same volume. That container repeatedly swaps a
+/// directory with a symlink, while the runtime uses this directory as a mount point. *Source:*
 /// CVE-2021-30465.
 fn another_container_cannot_move_a_mount_point() {
     with_env(async |env| {

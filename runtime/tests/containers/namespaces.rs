@@ -88,7 +88,7 @@ fn containers_can_share_a_network_namespace() {
         let script = "readlink /proc/self/ns/net; hostname; grep -c late /etc/hosts; cat /proc/sys/net/ipv4/ip_unprivileged_port_start";
         let (_, output) = run(&runtime, "b", with_namespaces(shared.clone(), script)).await;
         assert_eq!(output, format!("{}\nfirst\n1\n0\n", link(&pid, "net")));
-        // A shared network namespace still exists after its first container has ended.
+        // A shared network namespace still exists after the container that created it has ended.
         runtime
             .create(id("c"), with_namespaces(shared, "busybox ping -c 1 -W 30 127.0.0.1 > /dev/null && echo up"))
             .await

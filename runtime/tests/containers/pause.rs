@@ -40,7 +40,7 @@ fn paused_container_does_not_run() {
             cpu_ns(&runtime).await
         };
         // The kernel may report the processes as suspended a moment before they really stop. So the
-        // first readings do not count.
+        // test ignores the first readings.
         let (before, paused) = (read_often().await, read_often().await);
         assert!(paused - before < 500_000, "the program has run for {} ns", paused - before);
         runtime.unpause(&id("a")).await.unwrap();
@@ -103,8 +103,8 @@ fn only_a_running_container_can_be_paused() {
     });
 }
 
-/// This test also runs on machines where the runtime uses cgroup v1 to suspend containers, because
-/// every v2 group can suspend its processes.
+/// Every v2 cgroup can suspend its processes. So this test also runs on machines where the runtime
+/// uses cgroup v1 to suspend containers.
 fn cgroup_v2_can_suspend_its_processes() {
     let trees = cgroup::mounted().unwrap();
     let Some(tree) = trees.iter().find(|tree| tree.version == Version::V2) else {

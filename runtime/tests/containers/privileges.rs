@@ -41,7 +41,7 @@ fn privileged_container_has_all_privileges() {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let all = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap();
         assert_eq!(output, format!("CapEff:{all}\nSeccomp:\t0\nkmsg\nproc\nmount\ngroup\nptmx\n"));
-        // The usual device rules still apply to another container.
+        // The default device rules still apply to an unprivileged container.
         let (_, output) = run(&runtime, "b", shell("mknod /kmsg c 1 11 && head -c 1 /kmsg")).await;
         assert!(output.contains("peration not permitted"), "{output}");
     });
@@ -95,8 +95,8 @@ fn container_can_use_requested_devices() {
     });
 }
 
-/// This test also runs on machines where the runtime uses cgroup v1 for device rules, because the
-/// eBPF program also works on these machines.
+/// The eBPF program does not depend on the cgroup version that the runtime uses. So this test also
+/// runs on machines that use cgroup v1 for device rules.
 fn ebpf_program_allows_access_to_requested_devices() {
     let trees = cgroup::mounted().unwrap();
     let Some(tree) = trees.iter().find(|h| h.version == Version::V2) else {
@@ -242,7 +242,7 @@ fn user_of_a_container_gets_the_requested_groups() {
 fn init_process_reaps_orphaned_processes() {
     with_env(async |env| {
         let runtime = env.open().await;
-        // An ended process stays in `/proc` until the init process has removed it.
+        // An ended process stays in `/proc` until the init process has reaped it.
         let script = "trap 'exit 9' USR2; test $$ != 1 || exit; orphan=$(sleep 0.1 >/dev/null & echo $!); \
                       while test -e /proc/$orphan; do sleep 0.05; done; \
                       grep -c '^State:.Z' /proc/[0-9]*/status | grep -v ':0$'; echo ready; while true; do sleep 0.05; done";

@@ -121,8 +121,8 @@ fn wait_until_blocked(env: &TestEnv) {
         unchanged = if logged() == before { unchanged + 1 } else { 0 };
         before = logged();
         std::thread::sleep(Duration::from_millis(20));
-        // The program can block only after it has filled the client's pipe (64 KiB). With less
-        // output, the program is only slow.
+        // The program can block only after it has filled the client's pipe (64 KiB). Before that, a
+        // lack of progress just means that the program is slow.
         unchanged > 10 && before > 64 << 10
     });
 }
@@ -415,7 +415,8 @@ fn program_continues_if_the_syslog_server_does_not_answer() {
             RuntimeError::Log { source: skep_runtime::logs::LogOptionError::Unreachable { .. }, .. }
         ));
         let _stuck = UnixDatagram::bind(&path).unwrap();
-        // If the shim waited for the server at each line, this run would reach its time limit.
+        // The server never reads. If the shim waited for it after each line, this run would time
+        // out.
         let stuck = ContainerSpec { log: syslog(&path), ..spec(&["seq", "1", &scaled(30_000).to_string()]) };
         let (exit, stored) = run(&runtime, "b", stuck).await;
         assert_eq!((exit.code, stored.lines().count()), (0, scaled(30_000)));

@@ -19,7 +19,7 @@ const APPLETS: [&str; 27] = [
     "head", "kill", "readlink", "stat", "mkdir", "unshare", "env", "seq", "mknod", "stty", "ln", "rm", "sort",
 ];
 
-/// Time limit for anything that must happen. It is long, because the machine may be busy or emulated.
+/// Timeout for events that a test expects. It is long, because the machine may be busy or emulated.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 static COUNTER: AtomicU32 = AtomicU32::new(0);

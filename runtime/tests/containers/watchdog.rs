@@ -20,7 +20,7 @@ pub(crate) const TESTS: &[Test] = &[
     ),
 ];
 
-/// Refresh interval of a working daemon in these tests.
+/// Interval at which a healthy daemon refreshes the watchdog in these tests.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Timeout of the watchdog. A program must be able to start within this time on a busy machine.
@@ -33,7 +33,7 @@ fn with_watchdog(script: &str, after: Duration, grace: Duration) -> ContainerSpe
 fn container_with_expired_watchdog_is_not_started() {
     with_env(async |env| {
         let runtime = env.open().await;
-        // The timeout must be shorter than the uptime, also in a new virtual machine.
+        // The timeout must be shorter than the uptime, even in a freshly booted virtual machine.
         let after = Duration::from_secs(1);
         runtime.create(id("a"), with_watchdog("true", after, SHORT)).await.unwrap();
         let refused = runtime.start(&id("a")).await.unwrap_err().to_string();

@@ -28,7 +28,7 @@ fn is_answered(client: &Container) -> bool {
     ask_udp(&client.namespace.inside(udp_socket), SERVER, 80).is_some()
 }
 
-/// Receives all frames that pass the switch.
+/// Captures all Ethernet frames that pass through the simulated switch.
 struct Capture(OwnedFd);
 
 impl Capture {

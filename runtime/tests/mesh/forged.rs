@@ -49,8 +49,8 @@ fn forged_vxlan_packets_cannot_enter_an_overlay() {
         b.namespace.inside(|| bind(600)),
     ];
     let mut arrived = Vec::new();
-    // Send the packets several times. So if a forged packet is not blocked, it has enough time to
-    // arrive.
+    // Send the packets several times. This gives a forged packet enough time to arrive if it is not
+    // blocked.
     wait_for("the genuine packets", || {
         (0..).zip(&senders).for_each(|(byte, socket)| send(byte, socket, ipv4(2)));
         arrived.extend(std::iter::from_fn(|| received(&server)));

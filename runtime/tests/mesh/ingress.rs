@@ -67,7 +67,7 @@ fn ingress_preserves_the_address_of_an_ipv6_client() {
         echo(&open(ipv6(2), 8080).unwrap().1);
         wait_for_udp(&socket, ipv6(2), 8080, answer);
     };
-    // A backend without IPv6 gets the clients from the relay of its own machine.
+    // A backend without IPv6 receives IPv6 clients through the relay on the backend's machine.
     for address in [Some(ipv6(2)), None] {
         for (backend, answer) in [(&plain, "12 sees 10.98.255.1"), (&dual, "11 sees fd92::63")] {
             publish(&both, &[backend], &IngressPort { address, ..IngressPort::default() });
@@ -111,11 +111,11 @@ fn ingress_port_is_reachable_for_every_kind_of_client() {
 }
 
 #[test]
-fn ingress_port_can_have_one_address_of_each_ip_version() {
+fn ingress_port_can_have_an_ipv4_and_an_ipv6_address() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, both) = (one.start(11), [&one, &two]);
     let IpAddr::V6(second) = ipv6(1) else { unreachable!() };
-    // Each address belongs to another machine.
+    // The two addresses belong to different machines.
     let port = IngressPort { address: Some(ipv4(2)), ipv6_address: Some(second), ..IngressPort::default() };
     publish(&both, &[&a], &port);
     assert!(ask(ipv4(2), 8080).is_ok() && ask(ipv6(1), 8080).is_ok());
@@ -182,7 +182,7 @@ fn udp_flow_moves_to_the_new_backend() {
 }
 
 #[test]
-fn deleted_parts_of_the_ingress_are_repaired() {
+fn ingress_is_repaired_after_its_kernel_objects_are_deleted() {
     let Some([one, two]) = machines(ipv4) else { return };
     let a = one.start(11);
     publish(&[&one, &two], &[&a], &IngressPort::default());
@@ -196,7 +196,7 @@ fn deleted_parts_of_the_ingress_are_repaired() {
         (&two, "ip link del sk0-in"),
     ] {
         machine.namespace.run(damage);
-        // A connected socket ignores answers that do not return through the second machine.
+        // Connect the socket, so that it accepts only replies that come from the second machine.
         let socket = udp_socket();
         socket.connect((entry, 8080)).unwrap();
         wait_for(damage, || ask_udp(&socket, entry, 8080).is_some());
@@ -206,7 +206,7 @@ fn deleted_parts_of_the_ingress_are_repaired() {
 }
 
 #[test]
-fn ingress_moves_to_another_subnet_and_mtu() {
+fn ingress_subnet_and_mtu_can_change() {
     let Some([one, two]) = machines(ipv4) else { return };
     let a = one.start(11);
     publish(&[&one, &two], &[&a], &IngressPort::default());

@@ -15,7 +15,7 @@ use skep_runtime::network::{EndpointSpec, Network, NetworkConfig, NetworkDriver,
 use skep_runtime::{ContainerId, network::hardware_address};
 use tempfile::TempDir;
 
-/// Maximum time to wait for something that must happen.
+/// Timeout for events that a test expects.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Maximum time to wait for one UDP answer.
@@ -121,7 +121,7 @@ pub(crate) struct Machine {
     pub(crate) namespace: Namespace,
     pub(crate) mesh: Mesh,
     network: Arc<Network>,
-    /// Contains the key of the mesh.
+    /// Temporary directory that stores the mesh key.
     directory: TempDir,
     /// The addresses of all machines.
     addresses: Vec<IpAddr>,
@@ -173,7 +173,7 @@ impl Machine {
         });
     }
 
-    /// Replaces the mesh with a new, empty one, as a restart of the daemon does.
+    /// Simulates a daemon restart: replaces the mesh with a new, empty one.
     pub(crate) fn restart(&mut self) {
         self.mesh = Mesh::new(Arc::clone(&self.network), self.directory.path().join("key"));
     }
@@ -249,7 +249,8 @@ impl Container {
     }
 }
 
-/// Starts servers that answer "`name` sees CLIENT". After that, the TCP server echoes all data.
+/// Starts servers that reply with "`name` sees CLIENT", where CLIENT is the client's address. After
+/// that, the TCP server echoes all data.
 fn serve(name: u8) {
     let answer = move |client: SocketAddr| format!("{name} sees {}\n", client.ip().to_canonical());
     let (listener, socket) = (TcpListener::bind("[::]:80").unwrap(), UdpSocket::bind("[::]:80").unwrap());

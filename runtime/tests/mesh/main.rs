@@ -35,7 +35,7 @@ fn balance(machine: &Machine, host: u8, backends: &[u8]) {
     machine.change(|mesh| mesh.set_balancers(OVERLAY, &host.to_string(), balancers.into()));
 }
 
-/// Examines a machine, and checks that the kernel has all desired objects.
+/// Runs the mesh diagnostics on a machine, and asserts that the kernel has all desired objects.
 fn examine(machine: &Machine) -> MeshReport {
     let report = machine.namespace.inside(|| machine.mesh.examine()).unwrap();
     assert!(report.parts.iter().all(|part| part.problem.is_none() && part.wanted == part.found), "{report:#?}");
@@ -58,7 +58,7 @@ fn overlay_works_over_both_ip_versions() {
 }
 
 #[test]
-fn overlay_has_ipv6_on_a_machine_that_disables_ipv6() {
+fn overlay_supports_ipv6_even_if_the_host_disables_ipv6() {
     let Some([one, two]) = machines(ipv4) else { return };
     one.namespace.run("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6");
     let (a, _b) = pair(&one, &two);
@@ -76,7 +76,7 @@ fn single_machine_needs_no_vxlan_device_for_load_balancing() {
 }
 
 #[test]
-fn virtual_address_leads_only_to_its_current_backends() {
+fn virtual_address_routes_only_to_its_current_backends() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
     for (client, balancer) in overlay_addresses(11).into_iter().zip(overlay_addresses(2)) {
@@ -94,7 +94,7 @@ fn virtual_address_leads_only_to_its_current_backends() {
 }
 
 #[test]
-fn many_containers_get_the_changes_of_a_virtual_address_in_the_background() {
+fn backend_changes_eventually_reach_many_containers() {
     let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
     let containers: Vec<Container> = (11..=30).map(|host| alone.start(host)).collect();
     balance(&alone, 2, &[]);
@@ -108,12 +108,12 @@ fn many_containers_get_the_changes_of_a_virtual_address_in_the_background() {
 }
 
 #[test]
-fn connections_survive_when_the_table_of_a_container_grows() {
+fn connections_survive_when_the_load_balancer_table_grows() {
     let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
     let (a, _b) = pair(&alone, &alone);
     balance(&alone, 2, &[12]);
     let (_, stream) = a.namespace.inside(|| open([10, 5, 0, 2], 80)).unwrap();
-    // The first sets have room for 96 elements.
+    // The nftables sets initially hold 96 elements, so 200 more addresses force them to grow.
     (20..220).for_each(|host| balance(&alone, host, &[12]));
     echo(&stream);
     for host in [2, 20, 219] {
@@ -171,7 +171,7 @@ fn damaged_vxlan_device_is_repaired() {
 }
 
 #[test]
-fn overlay_keeps_its_mtu_when_a_port_of_its_bridge_changes() {
+fn changed_mtu_of_the_vxlan_device_is_repaired() {
     let Some([one, two]) = machines(ipv4) else { return };
     let _containers = pair(&one, &two);
     one.namespace.run("ip link set sk0-v1001 mtu 1000");
@@ -179,7 +179,7 @@ fn overlay_keeps_its_mtu_when_a_port_of_its_bridge_changes() {
 }
 
 #[test]
-fn overlay_keeps_working_while_a_restarted_daemon_removes_old_devices() {
+fn overlay_keeps_working_during_the_cleanup_after_a_restart() {
     let Some([mut one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     balance(&one, 2, &[12]);
@@ -195,7 +195,7 @@ fn overlay_keeps_working_while_a_restarted_daemon_removes_old_devices() {
         one.mesh.set_endpoints(OVERLAY, "all", vec![b.endpoint.clone()]);
         one.mesh.set_complete();
     });
-    // The thread of the old mesh can still own the tables for a moment.
+    // The background thread of the old mesh may still own the nftables tables for a moment.
     one.wait_until_idle();
     echo(&stream);
     assert_eq!(one.namespace.run("ip -o link show sk0-v1001 | cut -d: -f1"), device);

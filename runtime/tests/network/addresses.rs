@@ -144,8 +144,7 @@ fn published_ports_answer_over_ipv6() {
         assert_eq!(count_answers(address, 8080, 10), [5, 5], "{address}");
     }
     assert_eq!(neighbour.inside(|| count_answers(HOST6, 8080, 10)), [5, 5]);
-    // A UDP client ignores an answer unless the answer comes from the address to which the client
-    // sent its request.
+    // A UDP client accepts a reply only from the address to which it sent the request.
     neighbour.inside(|| {
         for address in [HOST6, SECOND6] {
             let client = UdpSocket::bind("[::]:0").unwrap();

@@ -38,8 +38,8 @@ fn arp_reply(hardware: [u8; 6], address: Ipv4Addr) -> Vec<u8> {
     [&BRIDGE[..], &hardware, &[8, 6], &kind, &hardware, &address.octets(), &BRIDGE, &GATEWAY.octets()].concat()
 }
 
-/// Returns a frame that offers a default route to all neighbours. The route leads through the
-/// sender of the frame. *Source:* RFC 4861, 4.2.
+/// Returns an IPv6 router advertisement, which offers the sender as the default gateway to all
+/// neighbours. *Source:* RFC 4861, 4.2.
 fn router_advertisement() -> Vec<u8> {
     let (source, all) =
         ("fe80::1".parse::<Ipv6Addr>().unwrap().octets(), "ff02::1".parse::<Ipv6Addr>().unwrap().octets());
@@ -59,7 +59,7 @@ fn router_advertisements_of_containers_are_ignored() {
     // packets.
     run("echo 2 > /proc/sys/net/ipv6/conf/default/accept_ra");
     let neighbour = Netns::outside();
-    // The kernel activates a new link in the background, and drops earlier frames.
+    // Retry, because the kernel brings up a new link asynchronously and drops frames until then.
     wait_for("a route from a neighbour", || {
         neighbour.inside(|| send_frame(&router_advertisement()));
         run("ip -6 route show default").contains("out77")
@@ -142,10 +142,10 @@ fn container_cannot_use_the_address_of_another_container() {
     network.remove_all().unwrap();
 }
 
-/// The kernel deletes the interface pair of a container that ends. A reconcile can notice this
-/// before the container is released.
+/// The kernel deletes a container's veth pair when the container ends. Reconciliation can notice
+/// this before the container is released.
 #[test]
-fn addresses_of_a_deleted_interface_are_removed_from_the_table() {
+fn deleted_interface_has_its_addresses_removed_from_the_firewall() {
     if !enter_test_machine() {
         return;
     }
@@ -227,7 +227,7 @@ fn virtual_machines_on_another_bridge_reach_each_other() {
 }
 
 #[test]
-fn machine_that_was_a_router_continues_to_forward_packets() {
+fn existing_router_keeps_forwarding_packets() {
     for switch in ["ip_forward", "conf/out77/forwarding"] {
         if !enter_test_machine() {
             return;

@@ -79,7 +79,7 @@ fn releasing_a_container_closes_its_published_port() {
 }
 
 #[test]
-fn default_drop_policy_of_the_firewall_does_not_block_containers() {
+fn firewall_drop_policy_does_not_block_containers() {
     for iptables in ["iptables", "iptables-legacy"] {
         if !enter_test_machine() {
             return;
@@ -204,8 +204,8 @@ fn damaged_network_configuration_is_repaired() {
     ] {
         run(damage);
         network.reconcile().unwrap();
-        // If the address of the bridge was removed, the kernel deletes the masqueraded connections
-        // of this address in the background. So the first new connections may fail.
+        // If the bridge's address was removed, the kernel asynchronously deletes the connections
+        // that were masqueraded with this address. So the first new connections may fail.
         wait_for(damage, || count_answers(LOCALHOST, 8080, 10) == [5, 5]);
         assert_eq!(run("cat /proc/sys/net/ipv4/conf/sktest0/forwarding"), "1\n");
     }
@@ -213,7 +213,7 @@ fn damaged_network_configuration_is_repaired() {
 }
 
 #[test]
-fn connection_that_began_without_nat_rules_works_after_the_repair() {
+fn udp_flow_recovers_after_the_nat_rules_are_repaired() {
     if !enter_test_machine() {
         return;
     }
@@ -221,7 +221,7 @@ fn connection_that_began_without_nat_rules_works_after_the_repair() {
     outside.inside(|| support::serve("outside"));
     let container = Container::start(&network, "a");
     network.reconcile().unwrap();
-    // The other table keeps the connection tracking active, as the tables of the mesh do.
+    // The table `other` keeps connection tracking active, as the mesh's tables would.
     run(
         "nft 'flush ruleset; table ip other { chain c { type filter hook forward priority 0; ct state new accept; }; }'",
     );

@@ -206,7 +206,7 @@ fn ipv6_traffic_follows_the_same_rules_as_ipv4() {
 }
 
 #[test]
-fn ports_without_an_address_get_the_host_address_of_their_network() {
+fn published_port_defaults_to_the_host_address_of_its_network() {
     if !enter_test_machine() {
         return;
     }
@@ -224,7 +224,7 @@ fn ports_without_an_address_get_the_host_address_of_their_network() {
 }
 
 #[test]
-fn changed_mtu_of_a_host_end_is_repaired() {
+fn changed_mtu_of_the_host_side_veth_is_repaired() {
     if !enter_test_machine() {
         return;
     }
@@ -233,9 +233,11 @@ fn changed_mtu_of_a_host_end_is_repaired() {
     let a = Member::start(&network, "a", &[on(&spec)]);
     let name = run("ip link show master sk-n1").split([' ', '@']).nth(1).unwrap().to_owned();
     let host_end = || run(&format!("ip link show {name}"));
-    // With a second port, the bridge keeps its MTU. So only the host end shows the damage.
+    // Add a second bridge port, so that the bridge keeps its MTU. Then only the host-side veth has
+    // a wrong MTU.
     let _b = Member::start(&network, "b", &[on(&spec)]);
-    // These reconciles read the notifications of the setup, which would cause a full comparison.
+    // Consume the kernel notifications from the setup. Otherwise, they would make the next
+    // reconcile compare the whole configuration.
     (0..3).for_each(|_| network.reconcile().unwrap());
     run(&format!("ip link set {name} mtu 1400"));
     network.reconcile().unwrap();
@@ -247,7 +249,7 @@ fn changed_mtu_of_a_host_end_is_repaired() {
 }
 
 #[test]
-fn running_container_follows_the_mtu_of_the_default_route() {
+fn running_container_adopts_the_mtu_of_the_default_route() {
     if !enter_test_machine() {
         return;
     }

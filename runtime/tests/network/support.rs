@@ -215,8 +215,8 @@ pub(crate) fn read_name(stream: &mut TcpStream) -> Option<String> {
     Some(String::from_utf8_lossy(&buffer[..count]).into_owned())
 }
 
-/// Sends a datagram from `socket` and returns the name of the server that replies. Use it if a reply
-/// is expected, because it waits for a long time.
+/// Sends a datagram from `socket` and returns the name of the server that replies. The timeout is
+/// long, so use this function when a reply is expected.
 pub(crate) fn call_udp(socket: &UdpSocket, address: impl Into<IpAddr>, port: u16) -> Option<String> {
     call_udp_within(socket, address.into(), port, Duration::from_secs(30))
 }

@@ -65,8 +65,8 @@ impl AtomicFile {
         match renameat_with(CWD, &self.temporary, CWD, &self.path, RenameFlags::NOREPLACE) {
             Ok(()) => Ok(()),
             Err(Errno::EXIST) => bail!("{}", already_exists(&self.path)),
-            // Not every file system supports NOREPLACE. A normal rename is acceptable, because the
-            // name was free when the temporary file was created.
+            // Some file systems do not support NOREPLACE. A normal rename is acceptable, because
+            // the destination did not exist when the temporary file was created.
             Err(Errno::INVAL | Errno::NOSYS) => fs::rename(&self.temporary, &self.path).with_context(writing),
             Err(error) => Err(error).with_context(writing),
         }
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_does_not_overwrite_a_file_that_was_created_in_the_meantime() {
+    fn backup_does_not_overwrite_a_concurrently_created_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         let file = AtomicFile::create(&path, false).unwrap();

@@ -1,7 +1,7 @@
 //! The format of a backup file: a header, then encrypted frames.
 //!
-//! The header contains the format version, the parameters of the key derivation and a check value
-//! of the key. The check value distinguishes a wrong key from a damaged file.
+//! The header contains the format version, the key derivation parameters and a key check value. The
+//! check value distinguishes a wrong key from a corrupt file.
 //!
 //! Each frame is encrypted with AES-256-GCM. Each file has its own key. The nonce is the number of
 //! the frame, and the header is authenticated with each frame. A flag marks the last frame. So the
@@ -62,7 +62,7 @@ pub(super) struct FileHeader {
     pub(super) rounds: u32,
     /// Salt of the key derivation.
     pub(super) salt: [u8; SALT_LEN],
-    /// Check value of the key. It shows whether the user has given the correct key.
+    /// Key check value, which shows whether the user has given the correct key.
     pub(super) check: [u8; 16],
 }
 

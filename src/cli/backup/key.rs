@@ -22,7 +22,7 @@ const ROUNDS: u32 = 600_000;
 /// 160 random bits.
 const ROUNDS_GENERATED: u32 = 1_000;
 
-/// Beginning of every generated key.
+/// Prefix of every generated key.
 const PREFIX: &str = "skepbak";
 
 /// Characters of a generated key. The letters i, l, o and u are missing, because people easily
@@ -46,7 +46,7 @@ pub(super) struct Secret(Zeroizing<String>);
 pub(super) struct DerivedKey {
     /// Encryption key.
     pub(super) key: Zeroizing<[u8; 32]>,
-    /// Check value of the key. It is stored in the header of the file.
+    /// Key check value, which is stored in the file header to detect a wrong key.
     pub(super) check: [u8; 16],
 }
 
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn similar_looking_characters_are_equal_in_a_backup_key() {
+    fn backup_key_treats_lookalike_characters_as_equal() {
         let (secret, text) = Secret::generate();
         assert_eq!(text.len(), PREFIX.len() + 4 * 9);
         let by_hand = text.to_uppercase().replace('-', " ").replace('0', "O").replace('1', "l");

@@ -78,7 +78,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result
 }
 
 /// Reads the whole backup file and sends its parts to the daemon. Returns `Ok` even if the daemon
-/// stops receiving, because the daemon then reports the error in its answer.
+/// stops receiving, because the daemon then reports the error in its response.
 fn send(
     mut reader: FrameReader<BufReader<File>>,
     out: &mpsc::Sender<pb::SwarmRestoreRequest>,
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn output_of_a_restore_explains_how_nodes_join_again() {
+    fn restore_output_explains_how_nodes_rejoin() {
         let reply = pb::SwarmInitReply {
             worker_token: "TOKEN".into(),
             advertise_addr: "10.0.0.9:2377".into(),

@@ -1,26 +1,27 @@
-//! Finds the possible words at the cursor of an unfinished command line. This file does no I/O.
+//! Finds the completions for the word at the cursor of an unfinished command line. This file does
+//! no I/O.
 
 use clap::builder::PossibleValue;
 use clap::{Arg, ArgAction, Command};
 use skep_proto::model::ObjectKind;
 
-/// The possible words at the cursor.
+/// The completion candidates for the word at the cursor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Completions {
     /// Commands, flags, or fixed values of a flag.
     pub(super) words: Vec<String>,
-    /// If set, the names of objects of this kind are also possible. The caller must get these names
-    /// from the daemon.
+    /// If set, the names of all objects of this kind are also candidates. The caller must fetch
+    /// these names from the daemon.
     pub(super) names: Option<LookupKind>,
     /// Whether the word at the cursor can be the name of a file.
     pub(super) is_file: bool,
-    /// Text that the caller must add before each possible word, such as `--type=`.
+    /// Prefix that the caller must add to each candidate, such as `--type=`.
     pub(super) prefix: String,
     /// Address of the daemon, if the command line contains it.
     pub(super) host: Option<String>,
 }
 
-/// Kinds of objects whose names the daemon knows.
+/// Kinds of objects whose names can be fetched from the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LookupKind {
     Services,
@@ -126,9 +127,8 @@ impl<'a> ParserState<'a> {
         Completions { words, ..Completions::default() }
     }
 
-    /// Returns the positional argument to which the word at the cursor belongs. Returns `None`
-    /// after the image of `service create`, because the words after the image are the command line
-    /// of the container.
+    /// Returns the positional argument at the cursor. Returns `None` after the image argument of
+    /// `service create`, because the remaining words are the container's command line.
     fn positional(&self) -> Option<&'a Arg> {
         let all: Vec<&Arg> = self.command.get_positionals().collect();
         let is_repeated = |arg: &&Arg| matches!(arg.get_action(), ArgAction::Append) && !arg.is_trailing_var_arg_set();
@@ -140,9 +140,9 @@ fn takes_next(flag: &Arg) -> bool {
     flag.get_action().takes_values() && !flag.is_require_equals_set()
 }
 
-/// Returns the possible values of an argument. These are either fixed values, or names of objects
-/// that the daemon must look up. The placeholder in the help, such as `SERVICE`, decides the kind
-/// of object.
+/// Returns the possible values of an argument: fixed values, or object names to fetch from the
+/// daemon. The argument's placeholder in the help text, such as `SERVICE`, determines the kind of
+/// object.
 fn values(arg: &Arg) -> Completions {
     let words: Vec<String> = arg.get_possible_values().iter().map(PossibleValue::get_name).map(str::to_owned).collect();
     let name = arg.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());

@@ -26,7 +26,7 @@ const ARCHIVE: &str = "/containers/{}/archive";
 /// Response header that contains the description of a file.
 const PATH_HEADER: &str = "x-docker-container-path-stat";
 
-/// Bits of a file mode. The daemon sends file modes with the bits that the Go language defines.
+/// File mode bits, as defined by Go's `os.FileMode`. The daemon sends file modes in this format.
 const MODE_DIR: u32 = 1 << 31;
 const MODE_SYMLINK: u32 = 1 << 27;
 
@@ -51,7 +51,8 @@ pub(crate) struct CopyFlags {
 }
 
 impl CopyFlags {
-    /// Returns the argument that should contain a container name.
+    /// Returns the argument that names the container: the source if it is `CONTAINER:PATH`,
+    /// otherwise the destination.
     pub(super) fn container_argument(&mut self) -> &mut String {
         if matches!(CopyEnd::read(&self.source), CopyEnd::Container(..)) {
             &mut self.source
@@ -127,7 +128,7 @@ pub(super) async fn run(client: &DockerClient, flags: &CopyFlags) -> anyhow::Res
 async fn stat(client: &DockerClient, container: &str, path: &str) -> anyhow::Result<Option<PathStat>> {
     let answer = match client.send(ApiRequest::new(Method::HEAD, ARCHIVE, container).with("path", path)).await {
         Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => {
-            // The answer to a HEAD request does not say whether the file or the container is
+            // The response to a HEAD request does not say whether the file or the container is
             // missing. If the container is missing, this second request returns the error.
             client.call(ApiRequest::get("/containers/{}/json", container)).await?;
             return Ok(None);

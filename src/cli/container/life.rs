@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn update_keeps_limits_that_are_not_given() {
+    fn update_leaves_unspecified_limits_unchanged() {
         let body = |line: &[&str]| {
             let flags = TestCommand::try_parse_from([&["update"], line].concat()).unwrap().flags;
             flags.body().map(|body| serde_json::to_value(body).unwrap())

@@ -18,7 +18,7 @@ use crate::cli::error::{self, CommandError, usage};
 use crate::cli::output::print;
 use crate::exit::Exit;
 
-/// Path of the call that changes the size of a container's terminal.
+/// API path for resizing a container's terminal.
 const RESIZE: &str = "/containers/{}/resize";
 
 /// Time limit for the daemon to remove a container that could not be started.

@@ -42,7 +42,7 @@ pub(crate) struct TopFlags {
 pub(crate) struct ContainerLogsFlags {
     #[command(flatten)]
     log: LogFlags,
-    /// Show logs before a time, which has the same forms as for --since
+    /// Show logs before a time (same formats as --since)
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
     /// Show extra details provided to logs
@@ -143,7 +143,7 @@ pub(super) async fn logs(client: &DockerClient, flags: &ContainerLogsFlags) -> a
     Ok(Exit::Done)
 }
 
-/// Converts a time in milliseconds to seconds with a fraction, as the API expects it.
+/// Converts milliseconds to fractional seconds, the format that the API expects.
 pub(crate) fn seconds(ms: u64) -> String {
     format!("{}.{:03}000000", ms / 1000, ms % 1000)
 }
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_command_has_the_flag_until() {
+    fn logs_command_accepts_the_until_flag() {
         let command = ContainerLogsFlags::augment_args(clap::Command::new("logs"));
         let matches = command.try_get_matches_from(["logs", "--until", "5m", "web"]).unwrap();
         assert_eq!(matches.get_one::<String>("until").unwrap(), "5m");

@@ -25,7 +25,7 @@ const SHOW_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of samples that are received but not yet displayed.
 const SAMPLES_MAX: usize = 256;
 
-/// Text that clears the terminal and moves the cursor to the top left corner.
+/// ANSI escape sequence that clears the terminal and moves the cursor to the top left corner.
 const CLEAR: &str = "\x1b[H\x1b[J";
 
 /// Flags of `stats`.

@@ -31,12 +31,13 @@ pub(super) async fn redirect(
     }
     match client.call(ApiRequest::get("/containers/{}/json", name)).await {
         Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => {}
-        // Either the name belongs to a local container, or the call has failed. The command will
-        // report such a failure later.
+        // The name belongs to a local container, or the request has failed. In both cases, run the
+        // command locally; it reports any failure itself.
         _ => return Ok(None),
     }
     let length = name.len();
-    // A worker cannot ask the managers, but it finds the containers of its own tasks.
+    // Look for the task's container on this node first. This also works on a worker, which cannot
+    // query the managers.
     if let Ok(id) = name.parse::<TaskId>().map(TaskId::container_id)
         && client.call(ApiRequest::get("/containers/{}/json", &id)).await.is_ok()
     {

@@ -48,8 +48,8 @@ pub(super) fn archive_body(
         let mut writer = ChunkWriter { sender: sender.clone(), chunk: Vec::with_capacity(CHUNK_BYTES), size: 0 };
         let packed = pack(&mut writer).and_then(|()| writer.flush());
         if let Err(error) = &packed {
-            // Sending fails only if the request has already ended. Then the request does not need
-            // the error.
+            // Sending fails only if the request has already ended. In that case, there is no
+            // request left to abort.
             let _ = sender.blocking_send(Err(io::Error::new(error.kind(), error.to_string())));
         }
         packed.map(|()| writer.size)
@@ -86,8 +86,8 @@ impl Write for ChunkWriter {
     }
 }
 
-/// Passes the body of an answer to `unpack`, which runs on another thread. Returns the size of the
-/// body in bytes.
+/// Passes a response body to `unpack`, which runs on another thread. Returns the body size in
+/// bytes.
 ///
 /// # Errors
 /// If the connection breaks, or if `unpack` fails.
@@ -148,8 +148,8 @@ pub(crate) fn check_output(path: Option<&Path>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes the body of an answer to a file or to standard output. Returns the size of the body in
-/// bytes. After an error, an existing file is unchanged, and no incomplete file remains.
+/// Writes a response body to a file or to standard output. Returns the body size in bytes. After an
+/// error, an existing file is unchanged, and no incomplete file remains.
 ///
 /// # Errors
 /// If the connection breaks, or if the file cannot be written.

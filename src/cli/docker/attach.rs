@@ -117,9 +117,9 @@ async fn follow_size(client: &DockerClient, settings: &AttachSettings) -> Infall
     }
 }
 
-/// The last keys that the user has pressed. The daemon closes the connection when it reads the
-/// detach keys. The client must recognize these keys too. Otherwise, a detach would look like the
-/// end of the program.
+/// The most recent keys that the user has pressed. The daemon closes the connection when it reads
+/// the detach keys. The client checks for these keys too, to distinguish a detach from a program
+/// exit.
 #[derive(Debug)]
 struct LastKeys {
     detach: Vec<u8>,

@@ -65,8 +65,7 @@ impl DockerClient {
         &self.socket
     }
 
-    /// Sends a call and returns the answer. Does not wait until the whole body of the answer has
-    /// arrived.
+    /// Sends a request and returns the response, without waiting for the whole response body.
     ///
     /// # Errors
     /// If no daemon answers, or if it returns an error.
@@ -86,7 +85,7 @@ impl DockerClient {
         Err(DockerError::new(status, &document(answer).await?).into())
     }
 
-    /// Sends a call and waits for the end of its answer. Ignores the body of the answer.
+    /// Sends a request and waits until the response is complete. Discards the response body.
     ///
     /// # Errors
     /// Same as [`DockerClient::send`].
@@ -94,7 +93,7 @@ impl DockerClient {
         document(self.send(request).await?).await.map(drop)
     }
 
-    /// Sends a call and reads the JSON document in its answer.
+    /// Sends a request and parses the response body as JSON.
     ///
     /// # Errors
     /// Same as [`DockerClient::send`], or if the document has an unexpected form.
@@ -103,7 +102,7 @@ impl DockerClient {
         serde_json::from_slice(&document).context("read the daemon's answer")
     }
 
-    /// Sends a call whose answer is a stream of JSON objects.
+    /// Sends a request whose response is a stream of JSON objects.
     ///
     /// # Errors
     /// Same as [`DockerClient::send`].
@@ -127,7 +126,7 @@ impl DockerClient {
     }
 }
 
-/// Reads the whole body of an answer.
+/// Reads the whole response body.
 async fn document(answer: Response<Incoming>) -> anyhow::Result<bytes::Bytes> {
     let body = Limited::new(answer.into_body(), DOCUMENT_BYTES_MAX).collect().await;
     Ok(body.map_err(|error| anyhow!(error)).context("read the daemon's answer")?.to_bytes())
@@ -138,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn docker_socket_is_in_the_directory_of_the_main_socket() {
+    fn docker_socket_is_next_to_the_main_socket() {
         let client = DockerClient::beside(Path::new("/run/skep/nodes/node-2/skep.sock"));
         assert_eq!(client.socket(), Path::new("/run/skep/nodes/node-2/docker.sock"));
     }

@@ -3,11 +3,12 @@
 use hyper::StatusCode;
 use serde::Deserialize;
 
-/// An error that the daemon returned. Its text is a complete sentence, without "failed to".
+/// An error that the daemon returned. Its text is a complete sentence, so it needs no "failed to"
+/// prefix.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct DockerError {
-    /// Status of the answer.
+    /// HTTP status of the response.
     pub(crate) status: StatusCode,
     /// Message of the daemon as one sentence in lower case, like all error messages of this
     /// program.
@@ -15,7 +16,7 @@ pub(crate) struct DockerError {
 }
 
 impl DockerError {
-    /// Creates the error from the status and the body of the daemon's answer.
+    /// Creates the error from the HTTP status and the body of the daemon's response.
     pub(crate) fn new(status: StatusCode, body: &[u8]) -> Self {
         #[derive(Deserialize)]
         struct ErrorBody {
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn message_of_the_daemon_becomes_one_sentence_in_lower_case() {
+    fn daemon_message_becomes_one_lowercase_sentence() {
         let message = |body: &str| DockerError::new(StatusCode::CONFLICT, body.as_bytes()).message;
         assert_eq!(message(r#"{"message":"No such container: Web"}"#), "no such container: Web");
         let conflict =

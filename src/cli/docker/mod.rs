@@ -31,7 +31,7 @@ pub(crate) use request::ApiRequest;
 
 use serde::{Deserialize, Deserializer};
 
-/// Reads a field that can be null. Go clients and servers send null for an empty list.
+/// Deserializes null as the default value. Go clients and servers send null for an empty list.
 pub(crate) fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {

@@ -12,11 +12,11 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::cli::output::{Sink, write};
 
-/// Content type of an answer that consists of frames.
+/// Content type of a multiplexed response, which consists of frames.
 const MULTIPLEXED: &str = "application/vnd.docker.multiplexed-stream";
 
-/// Length of the header of a frame. The header contains the number of the output stream, three
-/// zeros, and the length of the data.
+/// Length of a frame header. The header contains the stream number, three zero bytes, and the data
+/// length.
 const HEADER_BYTES: usize = 8;
 
 /// Maximum number of bytes in one read.
@@ -29,7 +29,7 @@ pub(crate) struct ProgramStream {
     pub(super) has_frames: bool,
 }
 
-/// Returns whether an answer consists of frames.
+/// Returns whether a response is multiplexed into frames.
 pub(super) fn has_frames(headers: &HeaderMap) -> bool {
     headers.get(CONTENT_TYPE).is_some_and(|kind| kind == MULTIPLEXED)
 }
@@ -50,7 +50,7 @@ pub(super) async fn print_stream(reader: &mut (impl AsyncRead + Unpin), has_fram
     }
 }
 
-/// Prints a container log from the body of an answer.
+/// Prints a container log from a response body.
 ///
 /// # Errors
 /// Same as [`print_stream`].

@@ -13,7 +13,7 @@ use crate::cli::output::{Sink, progress_output_on, write};
 /// first lines off the screen.
 const LAYER_LINES_MAX: usize = 20;
 
-/// A message of the daemon about a running pull or push.
+/// A progress message from the daemon during a pull or push.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct ProgressMessage {

@@ -36,8 +36,8 @@ pub(crate) struct ApiRequest {
 }
 
 impl ApiRequest {
-    /// Creates a call without a body. `path` begins with a slash and has no version. `{}` in the
-    /// path stands for `name`.
+    /// Creates a request without a body. `path` begins with a slash and has no API version prefix.
+    /// `{}` in the path is replaced by `name`.
     pub(crate) fn new(method: Method, path: &str, name: &str) -> Self {
         let path = path.replace("{}", &utf8_percent_encode(name, PATH).to_string());
         let body = Empty::new().map_err(|never| match never {}).boxed_unsync();

@@ -46,7 +46,7 @@ impl TaskTunnel {
         }
     }
 
-    /// Returns the name under which the tunnel leads to the task's container.
+    /// Returns the container name to use in requests through the tunnel. This name is the task id.
     pub(crate) fn container(&self) -> String {
         self.task.to_string()
     }
@@ -58,7 +58,8 @@ impl TaskTunnel {
         let inbound = self.managers.clone().open_tunnel(parts).await?.into_inner();
         let (near, mut far) = UnixStream::pair().context("create a socket")?;
         let broken = Arc::clone(&self.broken);
-        // `broken` is set before the socket closes. So a reader that sees EOF also sees the flag.
+        // `broken` is set before the socket closes. So if the connection broke, the flag is already
+        // set when the reader sees EOF.
         tokio::spawn(async move { relay(&mut far, out, inbound).await.inspect_err(|_| *broken.get_or_init(|| ())) });
         Ok(near)
     }

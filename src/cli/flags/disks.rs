@@ -1,10 +1,10 @@
-//! Flags that limit the use of single disks. Containers and services share these flags.
+//! Flags for per-disk I/O limits. Containers and services share these flags.
 
 use clap::Args;
 
 use crate::cli::format::units::parse_size;
 
-/// The limits for single disks. Each value contains the path of a disk and a number.
+/// Per-disk I/O limits. Each value is a pair of a device path and a limit or weight.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct DiskFlags {
     /// Block IO weight for one disk (0: no weight)

@@ -1,10 +1,10 @@
-//! Reads the values of `--secret` and `--config`.
+//! Parses the values of `--secret` and `--config`.
 
 use skep_proto::model::{FileReference, OnChange};
 
 use crate::cli::error::usage;
 
-/// Reads `NAME[@VERSION]`, or options such as `source=NAME,target=PATH,uid=0,gid=0,mode=0400`.
+/// Parses `NAME[@VERSION]`, or options such as `source=NAME,target=PATH,uid=0,gid=0,mode=0400`.
 ///
 /// # Errors
 /// If an option is unknown or has an invalid value.

@@ -1,4 +1,4 @@
-//! Reads labels, written as `KEY=VALUE`.
+//! Parses labels of the form `KEY=VALUE`.
 
 use std::collections::BTreeMap;
 

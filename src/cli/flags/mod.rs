@@ -1,4 +1,4 @@
-//! Parsers for the values of single flags. These files do no I/O.
+//! Parsers for individual flag values. These files do no I/O.
 
 pub(crate) mod disks;
 pub(crate) mod env;

@@ -9,7 +9,7 @@ use crate::cli::error::usage;
 /// Prefix of every placement preference. Docker has no other kind of preference.
 const SPREAD: &str = "spread=";
 
-/// Reads a constraint, such as `node.role==worker`.
+/// Parses a constraint, such as `node.role==worker`.
 ///
 /// # Errors
 /// If the text is not a constraint.
@@ -17,7 +17,7 @@ pub(crate) fn constraint(text: &str) -> anyhow::Result<Constraint> {
     text.parse().map_err(|error| usage(format!("failed to {error}")))
 }
 
-/// Reads a preference such as `spread=node.labels.zone` and returns the label.
+/// Parses a preference such as `spread=node.labels.zone` and returns the label.
 ///
 /// # Errors
 /// If the text is not a placement preference.

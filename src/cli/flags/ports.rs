@@ -1,4 +1,4 @@
-//! Reads published ports in Docker's short and long notation.
+//! Parses published ports in Docker's short and long notation.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -7,7 +7,7 @@ use skep_proto::model::{PortConfig, Protocol, PublishMode};
 
 use crate::cli::error::usage;
 
-/// Reads `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]` or
+/// Parses `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]` or
 /// `published=8080,target=80,protocol=tcp,mode=ingress,address=10.0.0.1,scope=cluster`. Both ports
 /// can be ranges of the same length.
 ///
@@ -54,7 +54,7 @@ impl PortRemoval {
     }
 
     /// Returns the error message for a value that matches no published port. If the user probably
-    /// confused two port numbers, the message suggests the correct value.
+    /// gave the published port instead of the target port, the message suggests the correct value.
     pub(crate) fn not_found_message(&self, there: &[PortConfig]) -> String {
         let meant = there
             .iter()

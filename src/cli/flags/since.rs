@@ -8,7 +8,7 @@ use skep_proto::model::Moment;
 use crate::cli::error::usage;
 use crate::cli::format::units::parse_duration;
 
-/// Long names of time units, each with the short name that [`parse_duration`] can read.
+/// Maps long time unit names to the short names that [`parse_duration`] accepts.
 const UNIT_WORDS: [(&str, &str); 12] = [
     ("sec", "s"),
     ("second", "s"),
@@ -24,8 +24,8 @@ const UNIT_WORDS: [(&str, &str); 12] = [
     ("weeks", "w"),
 ];
 
-/// Reads the value of `--since`. The value can be a duration before `now` such as `42m`, `1d` or `2
-/// days ago`, or a Unix time in seconds. It can also be `today`, `yesterday`, or a time such as
+/// Parses the value of `--since`. The value can be a duration before `now` such as `42m`, `1d` or
+/// `2 days ago`, or a Unix time in seconds. It can also be `today`, `yesterday`, or a time such as
 /// `2026-01-02T13:23:37`, `2026-01-02` or `13:23`. If the value does not contain a time zone,
 /// `zone` is used.
 ///
@@ -73,7 +73,7 @@ fn point(text: &str, now: Moment, zone: &TimeZone) -> Option<Moment> {
     u64::try_from(read.as_millisecond()).ok().map(Moment)
 }
 
-/// Reads a time without a time zone.
+/// Parses a time without a time zone.
 fn local(text: &str, now: Moment, zone: &TimeZone) -> Option<DateTime> {
     let now = Timestamp::from_millisecond(i64::try_from(now.0).ok()?).ok()?.to_zoned(zone.clone());
     let midnight = |date: Date| date.to_datetime(Time::midnight());

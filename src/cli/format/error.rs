@@ -1,6 +1,6 @@
 //! Errors for invalid user input, and for output that cannot be formatted.
 
-/// A flag has an invalid value, or a template does not match the objects.
+/// A flag has an invalid value, or a template cannot be evaluated for the given objects.
 ///
 /// Each of these errors is a mistake of the user. The caller prints the message with its cause and
 /// exits with code 2.
@@ -17,7 +17,7 @@ pub(crate) enum FormatError {
         #[source]
         problem: SyntaxProblem,
     },
-    /// The template is valid but does not match the value.
+    /// The template has valid syntax, but its evaluation failed.
     #[error("evaluate <{at}> of the template at {line}:{column}")]
     Evaluate {
         /// Part of the template that failed.
@@ -137,7 +137,7 @@ pub(crate) enum SyntaxProblem {
     TooDeep(usize),
 }
 
-/// Reason why a valid template does not match a value.
+/// The reason why the evaluation of a template failed.
 #[derive(Debug, thiserror::Error, PartialEq)]
 pub(crate) enum ValueProblem {
     /// The template uses a field that the object does not have.

@@ -1,4 +1,4 @@
-//! Reads the `--filter name=value` flags of a command.
+//! Parses the `--filter name=value` flags of a command.
 //!
 //! An object must match every filter. If the same filter is given several times, one matching value
 //! is enough. Labels are an exception, as in Docker: the object must have all given labels.
@@ -6,7 +6,7 @@
 use super::error::FormatError;
 use std::collections::BTreeMap;
 
-/// The values of all `--filter` flags of a command, by the name of the filter.
+/// The values of a command's `--filter` flags, grouped by filter name.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Filters {
     values: BTreeMap<String, Vec<String>>,
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_an_unknown_filter_contains_the_known_filters() {
+    fn unknown_filter_error_lists_the_known_filters() {
         let error = Filters::parse(&["color=red"], &KNOWN).unwrap_err();
         assert_eq!(error.to_string(), "filter by \"color\": the filters of this command are id, label, mode, name");
         let error = Filters::parse(&["name"], &KNOWN).unwrap_err();

@@ -18,7 +18,7 @@ pub(crate) enum InspectFormat {
 }
 
 impl InspectFormat {
-    /// Reads the value of `--format`. As in Docker, `\n` in a template becomes a line break in
+    /// Parses the value of `--format`. As in Docker, `\n` in a template becomes a line break in
     /// listings, but stays unchanged in `inspect`.
     ///
     /// # Errors

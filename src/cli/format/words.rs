@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn port_shows_the_address_on_which_it_is_open() {
+    fn port_column_shows_the_bind_address() {
         let port = |address: &str, published| PortWords {
             protocol: "tcp".to_owned(),
             address: address.parse().ok(),

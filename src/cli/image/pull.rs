@@ -87,7 +87,7 @@ async fn pull_all_tags(client: &DockerClient, name: &ImageReference, flags: &Pul
     Ok(Exit::Done)
 }
 
-/// Returns whether the user wrote a tag or a digest in this name.
+/// Returns whether the image name, as the user typed it, contains a tag or a digest.
 pub(super) fn has_version(written: &str) -> bool {
     written.rsplit('/').next().is_some_and(|last| last.contains([':', '@']))
 }

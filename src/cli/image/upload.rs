@@ -75,8 +75,8 @@ pub(super) async fn send(
     }
 }
 
-/// An error from reading the archive. It also holds the sender of the channel, to keep the channel
-/// open. A closed channel would tell the daemon that the archive is complete.
+/// An error from reading the archive. The struct also holds the channel's sender to keep the
+/// channel open. If the channel closed, the daemon would treat the archive as complete.
 struct ReadFailure {
     error: io::Error,
     _sender: Sender<pb::ImageUpload>,
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn upload_header_is_sent_before_the_chunks_of_the_archive() {
+    async fn upload_sends_the_header_before_the_archive_chunks() {
         let call = async |upload: Upload| {
             assert_eq!(chunk_sizes(upload).await, [0, CHUNK_BYTES, CHUNK_BYTES, 7]);
             Ok(Response::new(pb::ImageUploadReply::default()))

@@ -39,7 +39,7 @@ pub(crate) struct NetworkCreateFlags {
     /// Allocate container addresses from this part of a subnet
     #[arg(long, value_delimiter = ',', value_name = "CIDR")]
     ip_range: Vec<IpNet>,
-    /// Address that no container gets
+    /// Reserve an address, so that it is not assigned to a container
     #[arg(long, value_name = "NAME=IP")]
     aux_address: Vec<String>,
     /// IP address management driver

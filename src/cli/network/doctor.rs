@@ -35,7 +35,7 @@ pub(crate) struct DoctorFlags {
     nodes: Vec<String>,
 }
 
-/// The hostname of a node, with its report or the reason why there is none.
+/// A node's hostname, and either its report or an error message.
 type NodeReport = (String, Result<pb::NetworkReport, String>);
 
 /// Prints the report of this node, or the reports of the chosen nodes.
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn network_report_shows_on_which_node_each_fault_was_found() {
+    fn network_report_names_the_node_for_each_fault() {
         let reports = [("a", Ok(report(&[1450]))), ("b", Ok(report(&[0]))), ("c", Err("it is down".to_owned()))];
         let (text, objects, faults) = summary(&reports.map(|(node, report)| (node.to_owned(), report)), Moment(0));
         assert!(text.starts_with("Node a:\nPART") && text.ends_with("Node c:\nThere is no report.\n"), "{text}");

@@ -125,8 +125,8 @@ async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<
     Ok(was_manager)
 }
 
-/// Replaces the word `self` by the node id of the connected daemon. Returns every other word
-/// unchanged.
+/// Replaces the keyword `self` with the node id of the connected daemon. Returns any other name or
+/// id unchanged.
 ///
 /// # Errors
 /// If the word is `self` and this machine is not part of a swarm.

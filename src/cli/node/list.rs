@@ -75,7 +75,8 @@ fn fits(node: &pb::Node, filters: &Filters) -> bool {
     let engine = node.description.clone().unwrap_or_default();
     filters.fits(&meta_id(node.meta.as_ref()), hostname(node), &engine.engine_labels)
         && filters.is_exact("role", role_word(node.role))
-        // All listed nodes have the membership `accepted`.
+        // Every listed node has the membership `accepted`, so compare the filter with this
+        // constant.
         && filters.is_exact("membership", "accepted")
         && filters.has_labels("node.label", &spec.labels)
 }
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_table_shows_a_star_at_the_local_node() {
+    fn local_node_is_marked_with_a_star_only_in_table_output() {
         let table = listing(&entries(), &Filters::default(), true).render(&Format::Table, false).unwrap();
         let wanted = "ID                            HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION\n\
                       0000000000000000000000001 *   node-2     Ready     Active         Leader           0.1.0\n\
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_column_is_shown_if_the_clock_of_a_node_is_wrong() {
+    fn clock_column_is_shown_if_a_node_has_clock_skew() {
         let mut entries = entries();
         entries[0].clock_ahead_ms = Some(-600_049);
         let table = listing(&entries, &Filters::default(), false).render(&Format::Table, false).unwrap();

@@ -1,5 +1,5 @@
-//! Interprets the progress after the availability of a node was changed. Decides what to display,
-//! and explains why tasks have not moved or started. This file does no I/O.
+//! Interprets the progress of tasks after a node's availability has changed. Decides what to
+//! display, and explains why tasks have not moved or started. This file does no I/O.
 
 use std::collections::BTreeMap;
 

@@ -20,8 +20,8 @@ use crate::cli::output::{print, print_to_stderr};
 use crate::cli::wait::{WaitFlags, retry_after_delay};
 use crate::exit::Exit;
 
-/// Interval between two checks of the node's role. Polling is good enough, because a role change is
-/// rare and takes only a few hundred milliseconds.
+/// Interval for polling the node's role. Polling is good enough, because a role change is rare and
+/// takes only a few hundred milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Flags of `node promote` and `node demote`.
@@ -94,14 +94,14 @@ async fn change_and_wait(
 
 /// Changes the desired role. Returns the node's id and its previous desired role.
 ///
-/// The leader's answer is lost if the leader stops during the change, for example because it
-/// demotes itself. So each retry reads the node again, to find out whether the change was made.
+/// The reply is lost if the leader steps down or stops during the change, for example because it
+/// demotes itself. So each retry fetches the node again to see whether the change was applied.
 async fn change(daemon: &Daemon, word: &str, role: pb::NodeRole) -> anyhow::Result<(String, pb::NodeRole)> {
     let (mut tries, mut lost, mut before, mut asked) = (1, 0, None, None);
     loop {
         let node = match (get(daemon, word).await, asked.take()) {
             (Ok(entry), _) => entry.node.unwrap_or_default(),
-            // The connected manager has demoted itself, but the answer to the first attempt was
+            // The connected manager has demoted itself, but the reply to the first attempt was
             // lost. The node is now a worker, so it refuses the retry.
             (Err(error), Some(asked)) if role == pb::NodeRole::Worker && is_not_a_manager_error(&error) => {
                 return Ok(asked);

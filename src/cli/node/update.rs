@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn node_update_keeps_settings_that_are_not_given() {
+    fn node_update_leaves_unspecified_settings_unchanged() {
         let spec = edited("--availability drain --label-rm a --label-add b=2").unwrap();
         assert_eq!(
             spec,
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_node_label_cannot_be_removed() {
+    fn removing_a_missing_node_label_fails() {
         assert!(edited("--label-rm z").is_err());
     }
 }

@@ -55,8 +55,8 @@ pub(crate) fn help_for(kind: ObjectKind) -> impl Fn(Command) -> Command {
     }
 }
 
-/// Returns the placeholder that the help shows for the name of an existing object. Shell completion
-/// uses this placeholder to recognize such arguments.
+/// Returns the help placeholder for arguments that name an existing config or secret. Shell
+/// completion recognizes such arguments by this placeholder.
 fn value_name(kind: ObjectKind) -> &'static str {
     match kind {
         ObjectKind::Config => "CONFIG",

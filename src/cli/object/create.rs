@@ -76,8 +76,8 @@ pub(super) async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> any
     }
     let file = file.filter(|path| path.as_os_str() != "-");
     let source = file.as_ref().map_or_else(|| "standard input".to_owned(), |path| path.display().to_string());
-    // A person may type for a long time. So another thread reads the input, and this thread keeps
-    // the connection to the daemon alive.
+    // Typing the input can take a long time. So another thread reads the input, while this thread
+    // keeps the connection to the daemon alive.
     let reading = spawn_blocking(move || match file {
         Some(path) => read(kind, File::open(path)?),
         None => read(kind, io::stdin()),
@@ -86,8 +86,8 @@ pub(super) async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> any
     reading.await.with_context(context)?.with_context(context)
 }
 
-/// Reads the content, but at most one byte more than the size limit of the managers. So endless
-/// input cannot block this function, and the managers still see that the content is too large.
+/// Reads the content, but stops one byte after the managers' size limit. So endless input cannot
+/// block this function, and the managers still see that the content is too large.
 fn read(kind: ObjectKind, from: impl Read) -> io::Result<Vec<u8>> {
     let max = match kind {
         ObjectKind::Config | ObjectKind::Network | ObjectKind::Stack => CONFIG_BYTES_MAX,

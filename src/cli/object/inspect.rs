@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn pretty_output_of_a_secret_does_not_contain_its_data() {
+    fn pretty_output_omits_secret_data() {
         let wanted = "ID:              0000000000000000000000000\nName:              site.conf\nDriver:            \n\
                       Created at:        2026-11-23 17:34:52.991 +0000 utc\n\
                       Updated at:        2026-11-23 17:34:53 +0000 utc\n";

@@ -17,13 +17,13 @@ pub(super) struct AutoscaleSettings {
     /// Maximum number of tasks for autoscaling; 0 turns autoscaling off
     #[arg(long, value_name = "NUMBER")]
     replicas_max: Option<u32>,
-    /// Scale to keep the average CPU use at this share of the reservation, the limit or one CPU (0: off)
+    /// Target for average CPU use, in percent of the reservation, the limit or one CPU (0: off)
     #[arg(long, value_name = "PERCENT%", value_parser = parse_percent)]
     scale_cpu: Option<u32>,
-    /// Scale to keep the average memory use at this share of the reservation or the limit (0: off)
+    /// Target for average memory use, in percent of the reservation or the limit (0: off)
     #[arg(long, value_name = "PERCENT%", value_parser = parse_percent)]
     scale_memory: Option<u32>,
-    /// Scale to keep a number that each task serves over HTTP at this average, such as 8080/queue=30
+    /// Target average for a metric that each task serves over HTTP, such as 8080/queue=30
     #[arg(long, value_name = "PORT/PATH=TARGET|none", value_parser = parse_metric)]
     scale_metric: Option<MetricArg>,
     /// Time for which the load must stay low before tasks are removed (default: 5m)
@@ -31,7 +31,7 @@ pub(super) struct AutoscaleSettings {
     scale_quiet_period: Option<Duration>,
 }
 
-/// The value of `--scale-metric`. `None` removes the target.
+/// The value of `--scale-metric`. `None` turns off scaling by a custom metric.
 #[derive(Clone, Debug, PartialEq)]
 struct MetricArg(Option<MetricTarget>);
 

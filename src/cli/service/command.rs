@@ -36,7 +36,7 @@ pub(crate) enum ServiceCommand {
     Ls(list::ServicesFlags),
     /// List the tasks of one or more services
     Ps(tasks::ServiceTasksFlags),
-    /// Move tasks to emptier nodes, each before its old task stops
+    /// Move tasks to nodes with fewer tasks; each new task starts before the old one stops
     Rebalance(rebalance::RebalanceFlags),
     /// Remove one or more services
     #[command(visible_alias = "remove")]
@@ -154,7 +154,7 @@ pub(crate) fn required(reply: pb::ServiceReply) -> anyhow::Result<pb::Service> {
     )
 }
 
-/// Builds the new service from the reply and the spec that was sent.
+/// Builds the newly created service from the id in the reply and the spec from the request.
 ///
 /// # Errors
 /// If the reply contains no id.

@@ -29,8 +29,8 @@ const SETS: &[&str] = &[
 ];
 
 /// Finds a conflict between `mine` and `theirs`, which are both edited copies of `before`. Returns
-/// the name of a field that was changed to a different value in each copy. Returns `None` if there
-/// is no such field.
+/// the name of a field that both copies changed to different values, or `None` if there is no such
+/// field.
 pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs: &ServiceSpec) -> Option<String> {
     let [before, mine, theirs] = [before, mine, theirs].map(fields);
     let all: BTreeSet<&String> = before.keys().chain(mine.keys()).chain(theirs.keys()).collect();
@@ -42,8 +42,8 @@ pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs
 }
 
 /// Checks that `current` still contains each change from `before` to `mine`. Returns the name of
-/// the first field whose change was lost. Ignores the field `ForceUpdate`, because a later
-/// `--force` also replaces the tasks.
+/// the first field whose change was lost. Ignores `ForceUpdate`, because a later `--force`
+/// overwrites this counter but still replaces the tasks.
 pub(crate) fn overwritten_field(before: &ServiceSpec, mine: &ServiceSpec, current: &ServiceSpec) -> Option<String> {
     let current = fields(current);
     let is_lost =

@@ -1,8 +1,8 @@
 //! Applies the flags of `service update` to a spec. This file does no I/O.
 //!
 //! Old elements are removed from a list before new elements are added. So one command can replace
-//! an element. Removing an element that does not exist is not an error, as in Docker. The user gets
-//! a warning, because it may be a typing error.
+//! an element. As in Docker, removing a missing element is not an error. The user gets a warning,
+//! because it may be a typo.
 
 use std::collections::BTreeMap;
 
@@ -86,11 +86,11 @@ impl ListEdits {
         Ok(missing)
     }
 
-    /// Removes and adds published ports. A new port replaces an existing port that has the same
-    /// published number and protocol. If the two ports have different addresses, the function fails
-    /// instead, because the user probably wants both. A new port without a published number
-    /// replaces only an identical port. A port that only adds an address of the other IP version
-    /// replaces nothing.
+    /// Removes and adds published ports. A new port replaces an existing port with the same
+    /// published number and protocol. If their addresses differ, the function fails instead,
+    /// because the user probably wants both. Exception: an IPv4 port and an otherwise identical
+    /// IPv6 port are both kept. A new port without a published number replaces only an identical
+    /// port.
     fn edit_ports(&self, current: &mut Vec<PortConfig>) -> anyhow::Result<()> {
         let gone = read(&self.publish_rm, PortRemoval::read)?;
         current.retain(|port| !gone.iter().any(|gone| gone.covers(port)));
@@ -148,7 +148,7 @@ fn host_entries(text: &str, hosts: &[String]) -> anyhow::Result<Vec<String>> {
     Ok(hosts.iter().filter(is_selected).cloned().collect())
 }
 
-/// Returns the flag values that have no matching element in the list `there`.
+/// Returns the flag values that match no element of the existing list `there`.
 fn absent<'a, T: PartialEq>(
     texts: &'a [String],
     one: impl Fn(&str) -> anyhow::Result<T>,
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn service_update_keeps_fields_that_are_not_given() {
+    fn service_update_leaves_unspecified_fields_unchanged() {
         let spec = edited("--image busybox:2 --replicas 5 --force --limit-memory 1m --args x");
         assert_eq!(spec.task.container.image, "busybox:2");
         assert_eq!(spec.mode, Mode::Replicated { replicas: 5 });

@@ -72,7 +72,7 @@ pub(super) async fn run_history(daemon: &Daemon, flags: &ServiceHistoryFlags) ->
 pub(super) async fn run_diff(daemon: &Daemon, flags: &ServiceDiffFlags) -> anyhow::Result<Exit> {
     let (mut records, names) = (records(daemon, &flags.service).await?, network_names(daemon).await?);
     for attachment in records.iter_mut().flat_map(|record| &mut record.spec.task.networks) {
-        // A network that was removed has only its id.
+        // Show network names instead of ids. A removed network has no name, so it keeps its id.
         if let Some(name) = names.get(&attachment.network) {
             attachment.network.clone_from(name);
         }
@@ -141,7 +141,7 @@ fn diff(records: &[SpecRecord], flags: &ServiceDiffFlags) -> anyhow::Result<Stri
     let from = flags.from.map_or_else(|| before.with_context(|| missing("earlier version".to_owned())), find)?;
     let mut text = format!("--- version {}\n+++ version {}\n", from.spec_version, to.spec_version);
     for change in changes(&from.spec, &to.spec) {
-        // The short form omits ids, which can be the only difference.
+        // The short form omits ids. If the values differ only in their ids, show the full values.
         let needs_ids = change.old.as_ref().map(short_text) == change.new.as_ref().map(short_text);
         let show = |value: &serde_json::Value| if needs_ids { value.to_string() } else { short_text(value) };
         for (sign, value) in [('-', &change.old), ('+', &change.new)] {

@@ -14,13 +14,12 @@ use crate::cli::log::{LineAssembler, LogFlags, Tail, formatted_line, sink};
 use crate::cli::output::{Sink, now, print_to_stderr, write, zone};
 use crate::exit::Exit;
 
-/// Maximum number of consecutive attempts to restart a lost stream of log lines. In each attempt,
-/// the daemon itself waits some seconds for a leader. After the last attempt, the user gets the
-/// daemon's error.
+/// Maximum number of consecutive attempts to reconnect a log stream. In each attempt, the daemon
+/// waits a few seconds for a leader. After the last attempt, the user gets the daemon's error.
 const RETRIES_MAX: u32 = 10;
-/// Buffered lines are printed if nothing arrives for this time. With `--tail`, the command buffers
-/// lines until the manager reports that all existing lines were sent. Older managers never report
-/// this.
+/// Idle timeout after which buffered lines are printed. With `--tail`, the command buffers lines
+/// until the manager reports that all existing lines were sent. The timeout is needed because older
+/// managers never report this.
 const HOLD_MAX: Duration = Duration::from_secs(10);
 /// Delay between two attempts to restart a stream.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -189,8 +188,8 @@ async fn existing(daemon: &Daemon, words: &[String]) -> anyhow::Result<Vec<Strin
     Ok(existing)
 }
 
-/// Returns how many digits the highest slot number of the services has. Returns 0 if `words`
-/// contains no replicated service, because the log prefixes then need no padding.
+/// Returns the number of digits in the highest slot number of the services in `words`. Returns 0 if
+/// none of them is replicated, because the log prefixes then need no padding.
 async fn slot_width(daemon: &Daemon, words: &[String]) -> anyhow::Result<usize> {
     let mut widest = 0;
     for word in words {

@@ -15,7 +15,7 @@ enum EndpointModeArg {
     Dnsrr,
 }
 
-/// The flag that both `service create` and `service update` have.
+/// The `--endpoint-mode` flag, shared by `service create` and `service update`.
 #[derive(Args, Clone, Debug, Default)]
 struct EndpointModeFlag {
     /// What the service's name resolves to: a virtual address, or the addresses of its tasks
@@ -68,8 +68,8 @@ pub(super) struct ServiceNetworkEdits {
     mode: EndpointModeFlag,
 }
 
-/// The network flags of `service update`, with the ids of the networks. A stored spec contains
-/// only ids.
+/// The network flags of `service update`, with network names resolved to ids. A stored spec
+/// contains only ids.
 #[derive(Debug, Default)]
 pub(super) struct ResolvedNetworkEdits {
     added: Vec<NetworkAttachment>,
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn refusal_of_a_gateway_priority_gives_the_reason() {
+    fn gateway_priority_is_refused_with_a_reason() {
         let error = attachment("name=back,gw-priority=1").unwrap_err().to_string();
         assert!(error.contains("an overlay network has no gateway"), "{error}");
     }

@@ -178,7 +178,7 @@ impl OptionEdits {
     }
 }
 
-/// Messages about list elements that could not be removed.
+/// Warnings about attempts to remove list elements that do not exist.
 #[derive(Default)]
 struct Missing(Vec<String>);
 

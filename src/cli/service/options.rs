@@ -186,7 +186,8 @@ impl ContainerOptionFlags {
     }
 }
 
-/// Converts command lines to hooks. Returns `None` if the user did not give the flag.
+/// Parses the command lines of `--post-start` or `--pre-stop`. Returns `None` if the user did not
+/// give the flag.
 fn hooks(lines: &[String]) -> anyhow::Result<Option<Vec<Hook>>> {
     let hook = |line: &String| Ok(Hook { command: words(line)?, ..Hook::default() });
     let hooks = lines.iter().filter(|line| !line.is_empty()).map(hook).collect::<anyhow::Result<_>>()?;
@@ -212,7 +213,8 @@ impl PrivilegeFlags {
     }
 }
 
-/// Applies a value of `--security-opt label=`. It replaces an earlier value for the same part.
+/// Applies a value of `--security-opt label=`. The value replaces an earlier value for the same
+/// label part, such as `type` or `level`.
 fn set_selinux_option(privileges: &mut Privileges, option: String) {
     privileges.selinux_disabled = option == "disable";
     if matches!(option.as_str(), "disable" | "default") {

@@ -18,12 +18,12 @@ use crate::cli::output::{print, print_to_stderr, progress_output};
 use crate::cli::wait::{WaitFlags, WatchError, converge_until, interrupted, retry_after_delay, watch_once};
 use crate::exit::Exit;
 
-/// The state of a paused service after a change of its replicas.
+/// The scaling progress of a service whose update is paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ScaleStep {
     /// Tasks must still start or stop.
     Scaling,
-    /// The requested number of tasks runs.
+    /// The requested number of tasks is running.
     Scaled,
     /// The update is no longer paused.
     PauseEnded,
@@ -43,8 +43,8 @@ pub(super) fn is_paused(service: &pb::Service) -> bool {
     matches!(state, Some(pb::UpdateState::Paused | pb::UpdateState::RollbackPaused))
 }
 
-/// Waits until the service has its number of tasks. If the pause ends in the meantime, waits until
-/// the service has converged.
+/// Waits until the requested number of tasks is running. If the pause ends in the meantime, waits
+/// until the service has converged.
 ///
 /// # Errors
 /// If a task does not keep running, if the deadline passes, or if the daemon stops answering.
@@ -90,7 +90,7 @@ impl PausedWait {
         }
     }
 
-    /// Watches the service until its step differs from `current`.
+    /// Watches the service until its [`ScaleStep`] differs from `current`.
     async fn step_after(&mut self, daemon: &Daemon, current: ScaleStep) -> anyhow::Result<ScaleStep> {
         let (id, mut step, mut tries) = (self.target.id.clone(), current, 0);
         loop {
@@ -111,7 +111,7 @@ impl PausedWait {
         }
     }
 
-    /// Draws the progress, in which the tasks of all versions count as running.
+    /// Draws the progress display. Running tasks are counted regardless of their spec version.
     fn show(&mut self, progress: pb::ServiceProgress) -> anyhow::Result<()> {
         let Some(paused) = &progress.paused else { return Ok(()) };
         let (running, leftover) = (paused.serving, paused.stopping);
@@ -124,7 +124,7 @@ impl PausedWait {
     }
 }
 
-/// Returns the step that the progress shows.
+/// Derives the [`ScaleStep`] from a progress message.
 ///
 /// # Errors
 /// If a task did not keep running.
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn paused_service_is_scaled_when_exactly_the_requested_tasks_run() {
+    fn scaling_is_done_when_running_tasks_match_the_replica_count() {
         for (serving, stopping) in [(2, 0), (4, 0), (3, 1)] {
             assert_eq!(step(serving, stopping, None).unwrap(), ScaleStep::Scaling);
         }

@@ -1,5 +1,5 @@
-//! Continues `service logs` after the connection to the leader was lost. Decides which lines the
-//! command requests again, and which of these lines were already printed. This file does no I/O.
+//! Resumes `service logs` after the connection to the leader was lost. Decides which lines to
+//! request again, and filters out duplicates. This file does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +20,7 @@ struct Position {
     at: u64,
     /// Number of printed lines whose time is `at`.
     count: u32,
-    /// Number of lines with the time `at` that have arrived a second time since the last
-    /// interruption.
+    /// Number of duplicate lines with the timestamp `at` received since the last interruption.
     repeated: u32,
 }
 
@@ -29,10 +28,9 @@ struct Position {
 #[derive(Debug)]
 pub(super) struct PrintedLines {
     options: pb::LogOptions,
-    /// Time when the command started, in Unix milliseconds. After an interruption, the command
-    /// requests the lines again without `--tail`, and gets too many old lines. If the user gave
-    /// `--tail`, lines from before this time are dropped for each task that has no printed line
-    /// yet.
+    /// Start time of the command, in Unix milliseconds. The request after an interruption omits
+    /// `--tail`, so it returns old lines that `--tail` should hide. If the user gave `--tail` and a
+    /// task has no printed line yet, the task's lines from before this time are dropped.
     started_at: u64,
     newest: u64,
     positions: BTreeMap<SourceKey, Position>,

@@ -21,7 +21,7 @@ pub(super) struct RolloutSettings {
     /// Time that a new task must run before it counts as updated (default: 5s)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     update_monitor: Option<Duration>,
-    /// Time after which a task of the update that does not run counts as failed (default: 10m)
+    /// Time limit for a new task to start running; after that, it counts as failed (default: 10m)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     update_deadline: Option<Duration>,
     /// Whether the update stops the old task or starts the new task first (default: stop-first)
@@ -42,7 +42,7 @@ pub(super) struct RolloutSettings {
     /// Time that a new task must run before it counts as rolled back (default: 5s)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     rollback_monitor: Option<Duration>,
-    /// Time after which a task of the rollback that does not run counts as failed (default: 10m)
+    /// Time limit for a new task to start running; after that, it counts as failed (default: 10m)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     rollback_deadline: Option<Duration>,
     /// Whether the rollback stops the old task or starts the new task first (default: stop-first)
@@ -120,7 +120,7 @@ impl RolloutSettings {
     }
 }
 
-/// The values that the user has given for updates or for rollbacks.
+/// The values of either the `--update-*` flags or the `--rollback-*` flags.
 struct GivenConfig {
     parallelism: Option<u32>,
     delay: Option<Duration>,

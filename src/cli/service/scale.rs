@@ -59,7 +59,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &ScaleFlags) -> anyhow::Result<E
 async fn scale(daemon: &Daemon, word: &str, replicas: u32) -> anyhow::Result<pb::Service> {
     let current = get(daemon, word).await?;
     let mode = ServiceSpec::try_from(current.spec.clone().unwrap_or_default())?.mode;
-    // An update with an unchanged spec would start a failed update again.
+    // Skip the write if nothing changes. Writing the same spec would restart the failed update.
     let service = if paused_scale::is_paused(&current) && mode == (Mode::Replicated { replicas }) {
         current
     } else {

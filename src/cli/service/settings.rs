@@ -43,8 +43,8 @@ pub(crate) struct ServiceSettings {
     /// or 50% (default: 0)
     #[arg(long, value_name = "NUMBER|PERCENT%", value_parser = parse_min_available)]
     min_available: Option<MinAvailable>,
-    /// Behavior of a task when its node loses the connection to the managers: keep running, or stop
-    /// after a time, so that it never runs at the same time as its replacement (default: keep)
+    /// Whether a task keeps running or stops after a timeout when its node loses contact with the
+    /// managers; stopping prevents an overlap with its replacement (default: keep)
     #[arg(long, value_name = "keep|stop-after=DURATION", value_parser = parse_on_disconnect)]
     on_disconnect: Option<OnDisconnect>,
 }
@@ -163,8 +163,8 @@ impl ServiceSettings {
     }
 }
 
-/// Checks that the command adds no setting without effect. `before` is the spec of an existing
-/// service.
+/// Rejects newly added settings that would have no effect. `before` is the previous spec if the
+/// service already exists.
 ///
 /// # Errors
 /// If the command adds such a setting.
@@ -177,7 +177,7 @@ pub(super) fn refuse_idle(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> a
     }
 }
 
-/// Reads a number or percentage of tasks.
+/// Parses a number or percentage of tasks.
 fn parse_min_available(text: &str) -> Result<MinAvailable, String> {
     let number = |digits: &str| digits.parse::<u32>().ok();
     let read = match text.strip_suffix('%') {
@@ -187,7 +187,7 @@ fn parse_min_available(text: &str) -> Result<MinAvailable, String> {
     read.ok_or_else(|| "the value must be a number of tasks, or a percentage from 0% to 100%".to_owned())
 }
 
-/// Reads `keep` or a value such as `stop-after=30s`.
+/// Parses `keep` or a value such as `stop-after=30s`.
 fn parse_on_disconnect(text: &str) -> Result<OnDisconnect, String> {
     if text == "keep" {
         return Ok(OnDisconnect::Keep);
@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn availability_minimum_can_be_a_number_or_a_percentage() {
+    fn min_available_accepts_a_number_or_a_percentage() {
         assert_eq!(parse_min_available("2"), Ok(MinAvailable::Tasks(2)));
         assert_eq!(parse_min_available("50%"), Ok(MinAvailable::Percent(50)));
         for bad in ["", "%", "-1", "101%", "two", "5 %", "1.5"] {

@@ -155,8 +155,8 @@ impl ServiceUpdateFlags {
     /// new tasks. Such a command can succeed while an update is paused.
     fn is_only_about_the_service(&self, before: &ServiceSpec, after: &ServiceSpec) -> bool {
         let has_same_tasks = |a: &ServiceSpec, b: &ServiceSpec| a.task == b.task && a.ports == b.ports;
-        // A flag that repeats a value of the paused update changes nothing, but it asks for new
-        // tasks. An empty spec reveals such a flag.
+        // A task flag such as `--image` asks for new tasks, even if the paused spec already has the
+        // same value. To detect such flags, apply all flags to an empty spec.
         let empty = ServiceSpec { task: TaskSpec::default().into(), ports: Vec::new(), ..before.clone() };
         let mut edited = empty.clone();
         (self.settings.has_replicas() || before != after)
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_command_that_needs_no_new_tasks_can_succeed_during_a_pause() {
+    fn paused_update_allows_only_changes_that_need_no_new_tasks() {
         let mut task = TaskSpec::default();
         (task.container.image, task.container.env) = ("box".to_owned(), vec!["A=1".to_owned()]);
         let (task, mode) = (Some((&task).into()), Some(Mode::Replicated(pb::Replicated { replicas: 2 })));

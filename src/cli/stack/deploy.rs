@@ -30,7 +30,7 @@ struct RequestFlags {
     /// Remove the services that are no longer in the files
     #[arg(long)]
     prune: bool,
-    /// Ask the registry which content the name of an image has now
+    /// Query the registry to resolve image names to digests
     #[arg(long, value_enum, default_value = "always")]
     resolve_image: ResolveImage,
 }

@@ -87,7 +87,8 @@ impl FileFlags {
 
     /// Reads the stack, and prints its notices.
     pub(super) fn stack(&self, name: Option<&str>) -> anyhow::Result<Stack> {
-        // The managers report the invalid services, together with the problems that only they know.
+        // Ignore invalid services here. The managers report them, together with the problems that
+        // the client cannot detect.
         let (stack, _) = convert(&self.project(name, false)?)?;
         Ok(stack)
     }
@@ -101,7 +102,8 @@ fn convert(project: &Project) -> anyhow::Result<(Stack, Vec<Remark>)> {
     Ok((stack, problems))
 }
 
-/// Fails with one line for each remark, such as a missing file or variable.
+/// Fails if there are any remarks, such as a missing file or variable. The error has one line per
+/// remark.
 pub(super) fn refuse_remarks(remarks: &[Remark]) -> anyhow::Result<()> {
     error::all(remarks.iter().map(|remark| anyhow::anyhow!("read {remark}")).collect())
 }

@@ -32,8 +32,8 @@ pub(super) fn applied(name: &str, plan: &pb::StackPlan) -> String {
     plan.steps.iter().filter_map(line).collect()
 }
 
-/// Replaces the ids of networks by their names. `names` contains the existing networks by their ids.
-/// A new network gets its real id only in the deploy, so its name comes from the request.
+/// Replaces network ids with network names. `names` maps the ids of existing networks to their
+/// names. A new network has no real id until it is deployed, so its name comes from the request.
 pub(super) fn name_networks(plan: &mut pb::StackPlan, request: &pb::StackSpec, names: &BTreeMap<String, String>) {
     for step in &mut plan.steps {
         let requested = request.services.iter().find(|service| service.name() == step.name);
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plan_shows_where_each_port_is_open() {
+    fn plan_shows_the_address_and_mode_of_each_port() {
         let port = |published, mode| PortConfig::new(Protocol::Tcp, 80, published, mode);
         let local = PortConfig { bind_address: "::1".parse().ok(), ..port(81, PublishMode::Ingress) };
         assert_eq!(

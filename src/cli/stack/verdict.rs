@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn result_of_a_deploy_depends_on_the_state_of_the_deployed_revision() {
+    fn deploy_result_depends_on_the_revision_state() {
         use StackState::{Completed, Deploying, Failed, Replaced, RolledBack};
         let failed = |text: &str| Verdict::Failed(text.to_owned());
         let cases: [(&[StackState], bool, Verdict); 10] = [

@@ -28,7 +28,7 @@ const NAMES_MAX: usize = 5;
 /// Flags of `swarm ca`.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct CaFlags {
-    /// Replace the root certificate; this cancels a replacement that still runs
+    /// Replace the root certificate; this cancels any rotation in progress
     #[arg(long)]
     rotate: bool,
     /// File with the new root certificate in PEM (default: a generated certificate)

@@ -37,7 +37,7 @@ pub(crate) struct JoinTokenFlags {
     role: RoleArg,
 }
 
-/// A join token, with the address of a manager and a text about the limits of the token.
+/// A join token, with a manager address and a description of its expiry and remaining uses.
 #[derive(Debug, PartialEq)]
 struct JoinTokenInfo {
     token: String,

@@ -143,9 +143,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns the manager settings for this node, and the latest known epoch. The node must join
-    /// the managers of this epoch. So the function fails if no manager of this epoch has been found
-    /// yet.
+    /// Returns the manager settings for this node, and the latest known epoch. Fails if no manager
+    /// of that epoch is known yet, because the node must join the managers of the latest epoch.
     async fn manager_settings(
         &self,
         swarm: SwarmFile,

@@ -3,8 +3,8 @@
 //!
 //! The keys are the node's TLS key, the key of the Raft log, and the key of the agent's task list.
 //! The vault (`skep_agent::vault`) contains the key that encrypts them. Whenever the cluster object
-//! changes, a manager reconciles its key files with the autolock setting. So a start, a change of
-//! leader and a long absence need no special code.
+//! changes, a manager reconciles its key files with the autolock setting. So startup, leader
+//! changes and long downtimes need no special handling.
 //!
 //! A locked node runs neither the manager nor the agent, because it cannot authenticate without its
 //! TLS key. The containers continue to run. Their shims write the logs and the exit codes to files.

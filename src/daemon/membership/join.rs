@@ -21,7 +21,7 @@ use crate::daemon::disk::{self, SWARM_FORMAT, SwarmFile};
 /// but the machine can be busy.
 const SESSION_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Interval between two checks of the node's own state.
+/// Interval for polling the node's own state.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Membership {

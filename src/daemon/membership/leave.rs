@@ -28,7 +28,7 @@ const DEMOTION_TIME_MAX: Duration = Duration::from_secs(15);
 /// connection, the other managers learn that the node is gone only when its heartbeats stop.
 const SESSION_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Interval between two checks whether the manager has become a worker.
+/// Polling interval while waiting for the manager to become a worker.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Membership {

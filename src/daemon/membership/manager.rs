@@ -19,7 +19,7 @@ use super::super::disk::{self, SwarmFile};
 use super::super::run::candidates;
 use super::Membership;
 
-/// Maximum number of managers whose addresses are stored. The newest addresses are kept.
+/// Maximum number of stored manager addresses. The newest addresses are kept.
 const STORED_MANAGERS_MAX: usize = 16;
 
 impl Membership {
@@ -119,7 +119,7 @@ pub(super) fn listen_address(swarm: &SwarmFile) -> anyhow::Result<SocketAddr> {
     address::listen(&swarm.listen)
 }
 
-/// Converts the agent's identity into the manager's type.
+/// Converts the agent's [`Identity`] to the [`NodeIdentity`] that the manager uses.
 pub(super) fn node_identity(identity: &Identity) -> NodeIdentity {
     NodeIdentity {
         node: identity.node,
@@ -145,7 +145,7 @@ pub(super) fn renew_if_expiring(vault: &Vault, manager: &Manager, identity: Iden
     Ok(identity)
 }
 
-/// Calls [`renew_if_expiring`] at the start of a node.
+/// Calls [`renew_if_expiring`] during node startup.
 ///
 /// # Errors
 /// If the new certificate cannot be issued, stored or used. After an error, the manager is stopped.
@@ -194,8 +194,8 @@ pub(super) async fn stop_manager(manager: Option<Manager>) {
 /// and a few writes. The limit is short, because the user waits for the result.
 const VOTE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Time between two checks whether the other managers can still decide. This manager needs a moment
-/// to notice that they are gone.
+/// Interval between checks for a lost quorum. This manager needs a moment to notice that the other
+/// managers are gone.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a manager that has left is still a Raft voter.
@@ -205,7 +205,7 @@ pub(super) enum Vote {
     OnlyVoter,
     /// The other managers have removed this manager from the voters.
     Removed,
-    /// This manager is still a voter, although it will not come back.
+    /// This manager has left permanently, but still counts as a voter.
     Kept,
 }
 
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_says_how_many_managers_would_remain_after_leaving() {
+    fn leave_error_shows_the_number_of_remaining_managers() {
         let group = |count| {
             let member = |id| MemberView { id, is_voter: true, matched: 0, is_reachable: true, newest_level: None };
             Group { members: (1..=count).map(member).collect(), ..Group::default() }

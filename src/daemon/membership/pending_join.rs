@@ -27,8 +27,8 @@ use tokio::time::timeout;
 use super::{Membership, MembershipState};
 use crate::daemon::address::NodeAddresses;
 
-/// Time limit for withdrawing a failed join. The limit is short, because the user waits for the
-/// result. If the withdrawal fails, the managers remove the new node later.
+/// Timeout for asking the managers to undo a failed join. It is short, because the user waits for
+/// the result. If the request fails, the managers remove the new node later.
 const WITHDRAWAL_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Content of `join.json`.
@@ -57,7 +57,7 @@ enum StoredAvailability {
     Drain,
 }
 
-/// Stores an unfinished join in the two files.
+/// Stores an unfinished join in `join.json` and `join-token`.
 #[derive(Debug)]
 pub(super) struct JoinStore {
     file: PathBuf,
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn error_message_for_a_damaged_join_file_says_what_to_do() {
+    fn damaged_join_file_error_explains_the_fix() {
         let (data, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let store = JoinStore::new(data.path(), run.path());
         fs::write(data.path().join("join.json"), "{").unwrap();

@@ -1,6 +1,6 @@
-//! Recovery after the loss of the other managers. There are two cases. Either this manager becomes
-//! the only manager of its swarm, or another manager has done so and this manager must join it. In
-//! both cases, the agent and its containers continue without an interruption.
+//! Recovery after the loss of the other managers. Either this manager becomes the only manager of
+//! its swarm, or it must join another manager that became the only one. In both cases, the agent
+//! and its containers keep running.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,13 +30,13 @@ const LEADER_LOSS_TIME: Duration = Duration::from_secs(5);
 /// lost.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Lower bounds for [`LEADER_LOSS_TIME`] and [`ELECTION_TIME_MAX`], as numbers of election
-/// timeouts. The bounds matter only if the election timeout is long. A leader can need two timeouts
-/// to notice that it has lost its followers.
+/// Minimum waits, counted in election timeouts. They extend [`LEADER_LOSS_TIME`] and
+/// [`ELECTION_TIME_MAX`] if the election timeout is long. A leader can need two timeouts to notice
+/// that it has lost its followers.
 const LEADER_LOSS_TIMEOUTS: u32 = 3;
 const ELECTION_TIMEOUTS_MAX: u32 = 6;
 
-/// Interval between two checks of the managers.
+/// Interval between checks for a quorum.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Error messages for cluster calls while the manager restarts.
@@ -46,7 +46,7 @@ const JOINING_NEW_EPOCH: &str = "another manager has forced a new cluster, and t
 const JOINING_AFTER_REMOVAL: &str = "this node was removed from the managers while it was away, and joins them again if \
                                      it must be one; try again in a moment, or ask another manager";
 
-/// New addresses of this machine. An empty text means no change.
+/// New addresses of this machine. An empty string means no change.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AddressChange {
     /// New listen address, `IP[:PORT]`.
@@ -258,9 +258,9 @@ impl Membership {
         active.swarm.managers = merge_managers(&managers, &active.swarm);
     }
 
-    /// Returns why this manager no longer belongs to the managers of the swarm, or `None` if it
-    /// still belongs to them. The agent can learn of a later epoch before the manager does. So this
-    /// function also passes the agent's epoch to the store.
+    /// Returns why this manager is no longer a Raft member, or `None` if it is still a member. Also
+    /// passes the agent's epoch to the store, because the agent can learn of a newer epoch before
+    /// the manager does.
     pub(super) async fn retired_reason(&self) -> Option<RetiredReason> {
         let state = self.state.lock().await;
         let MembershipState::Active(active) = &*state else { return None };
@@ -288,7 +288,7 @@ impl Membership {
     }
 }
 
-/// Result of a check whether the managers still have a quorum.
+/// Result of a check for a quorum.
 enum QuorumCheck {
     /// The quorum is lost, because too many managers do not answer.
     Lost,
@@ -365,7 +365,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wait_for_the_loss_of_a_leader_grows_with_the_election_timeout() {
+    fn leader_loss_time_grows_with_the_election_timeout() {
         let waits = [0, 1, 4, 20].map(|seconds| leader_loss_time(Duration::from_secs(seconds)).as_secs());
         assert_eq!(waits, [5, 5, 12, 60]);
     }

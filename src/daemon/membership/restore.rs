@@ -22,11 +22,11 @@ pub(crate) struct RestoreOptions {
     pub advertise: SocketAddr,
     /// Whether tasks may run on this node.
     pub availability: Availability,
-    /// Whether to restore even if managers of the swarm answer.
+    /// Whether to restore even if managers of the original swarm are still reachable.
     pub force: bool,
 }
 
-/// Returns the error message for a restore while managers of the swarm still answer.
+/// Returns the error message that refuses a restore because old managers are still reachable.
 fn living_managers_refusal(managers: usize, living: &[String]) -> String {
     format!(
         "restore the swarm: {} of the {managers} managers in the backup answer ({}), and they would follow this one within \

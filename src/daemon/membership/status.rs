@@ -23,7 +23,7 @@ pub(crate) enum SwarmStatus {
         summary: Option<Box<ClusterSummary>>,
         /// The reason why this manager is read-only. `None` if it accepts writes.
         read_only: Option<String>,
-        /// Warning if the managers have lost their quorum, or if no manager serves this node.
+        /// Warning if the managers have lost their quorum, or if this node cannot reach a manager.
         warning: Option<String>,
         /// Reason why the node accepts no tasks. Empty if it accepts tasks.
         trouble: String,
@@ -102,7 +102,8 @@ const TRUST_MISMATCH: &str = "managers answer, but do not accept this node's cer
                               swarm's root certificate was replaced; its tasks continue to run; to bring it back, \
                               leave with `skep swarm leave` here and join again with a new token";
 
-/// Returns a warning if the managers have lost their quorum, or if no manager serves this worker.
+/// Returns a warning if the managers have lost their quorum, or if this worker is not connected to
+/// a manager.
 fn quorum_warning(active: &Active) -> Option<String> {
     match &active.manager {
         Some(manager) => manager.quorum_status().map(|status| status.explain()),

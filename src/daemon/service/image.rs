@@ -1,5 +1,5 @@
-//! Lists, imports, loads and removes images. An uploaded archive is read piece by piece, so it is
-//! never in memory as a whole.
+//! Lists, imports, loads and removes images. Uploaded archives are streamed, so they are never held
+//! in memory as a whole.
 
 use std::io::{self, Read};
 use std::pin::Pin;
@@ -34,7 +34,7 @@ pub(crate) async fn inspect(images: &ImageStore, reference: String) -> Result<pb
     blocking(move || images.get(&reference)).await.map(|image| image_message(&image))
 }
 
-/// Removes a name of an image, or the image itself.
+/// Removes an image name, or the image itself.
 pub(crate) async fn remove(
     images: &ImageStore,
     request: pb::RemoveImageRequest,
@@ -87,7 +87,7 @@ async fn header(upload: &mut Streaming<pb::ImageUpload>) -> Result<pb::ImageUplo
     }
 }
 
-/// Runs a call of the image store on a thread for blocking work.
+/// Runs an image store operation on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     call: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
 ) -> Result<T, Status> {
@@ -116,7 +116,7 @@ async fn with_archive<T: Send + 'static>(
     done
 }
 
-/// Reads the data of an upload from blocking code.
+/// A blocking reader for uploaded data.
 struct UploadReader {
     pieces: mpsc::Receiver<io::Result<pb::ImageUpload>>,
     rest: bytes::Bytes,

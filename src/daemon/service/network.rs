@@ -35,15 +35,15 @@ pub(crate) async fn examine(mesh: Mesh) -> Result<pb::NetworkReport, Status> {
     })
 }
 
-/// Sends the report of this machine through a tunnel to a manager. A failure becomes a part of the
-/// report.
+/// Sends this machine's network report to a manager through a tunnel. If the network check fails,
+/// the report contains the error.
 pub(crate) async fn send_report(mut tunnel: UnixStream, mesh: Mesh) {
     let report = examine(mesh).await.unwrap_or_else(|status| {
         let (name, problem) = ("test packets".to_owned(), status.message().to_owned());
         let parts = vec![pb::NetworkPart { name, problem, ..pb::NetworkPart::default() }];
         pb::NetworkReport { is_complete: true, parts, ..pb::NetworkReport::default() }
     });
-    // The write fails only if the tunnel has broken. The manager then reports that.
+    // Ignore errors: the write fails only if the tunnel is broken, which the manager reports.
     let _ = tunnel.write_all(&report.encode_to_vec()).await;
 }
 

@@ -42,8 +42,8 @@ pub(crate) fn pull(
     Ok(Box::pin(ReceiverStream::new(stream)))
 }
 
-/// Sends progress messages during a pull, and the result at the end. Errors of `send` do not
-/// matter, because the pull ends if the client closes the channel.
+/// Sends progress messages during a pull, and the result at the end. Ignores `send` errors, because
+/// the pull is cancelled anyway when the client closes the channel.
 async fn report(pull: RunningPull, replies: &mpsc::Sender<Result<pb::PullImageReply, Status>>) {
     let mut progress = pull.progress();
     let last = progress.clone();

@@ -33,7 +33,7 @@ pub(crate) fn invalid(error: &(dyn Error + 'static)) -> Status {
     with_code(Code::InvalidArgument, error)
 }
 
-/// Returns the status for a call about the cluster that the daemon cannot answer now.
+/// Returns the gRPC status for a cluster call while the cluster API is unavailable.
 pub(crate) fn closed(reason: &str) -> Status {
     Status::failed_precondition(reason)
 }
@@ -43,7 +43,7 @@ pub(crate) fn not_a_manager(reason: &str) -> Status {
     Reason::NotAManager.add_to(Status::failed_precondition(reason))
 }
 
-/// Returns the status for an error of the image store.
+/// Converts an image store error to a gRPC status.
 pub(crate) fn image_status(error: &ImageError) -> Status {
     let code = match error {
         ImageError::NotFound { .. } => Code::NotFound,
@@ -52,17 +52,17 @@ pub(crate) fn image_status(error: &ImageError) -> Status {
     with_code(code, error)
 }
 
-/// Returns the status for an error of the connections to other nodes.
+/// Converts an error of the network between the nodes to a gRPC status.
 pub(crate) fn mesh_status(error: &MeshError) -> Status {
     with_code(Code::Internal, error)
 }
 
-/// Returns the status for an error of a registry.
+/// Converts a registry error to a gRPC status.
 pub(crate) fn registry_status(error: &RegistryError) -> Status {
     with_code(if error.is_not_found() { Code::NotFound } else { Code::FailedPrecondition }, error)
 }
 
-/// Returns the status for an error of a swarm operation.
+/// Converts an error from a swarm operation to a gRPC status.
 pub(crate) fn membership_status(error: &anyhow::Error) -> Status {
     let texts: Vec<String> = error.chain().map(message).collect();
     let mut sentence = texts.join(": ");
@@ -82,14 +82,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_that_is_already_in_a_swarm_returns_a_special_error_code() {
+    fn already_a_member_error_has_its_own_reason_code() {
         let reason = |error: anyhow::Error| Reason::of(&membership_status(&error));
         assert_eq!(reason(AlreadyAMember.into()), Some(Reason::AlreadyAMember));
         assert_eq!(reason(anyhow::anyhow!("find the swarm again")), None);
     }
 
     #[test]
-    fn long_message_is_shortened_without_breaking_a_character() {
+    fn long_message_is_truncated_at_a_character_boundary() {
         assert_eq!(truncate("short"), "short");
         let long = "ä".repeat(MESSAGE_LEN_MAX + 1);
         assert_eq!(truncate(&long).chars().count(), MESSAGE_LEN_MAX + 1);

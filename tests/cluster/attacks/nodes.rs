@@ -88,8 +88,8 @@ pub(super) async fn huge_texts(target: Target, identity: &Identity) {
     }
 }
 
-/// Tells every manager that the cluster is in a much later epoch, and gives a false address of a
-/// manager in this epoch.
+/// Sends every manager a forged, much higher cluster epoch, together with a false manager address
+/// for that epoch.
 pub(super) async fn absurd_epoch(target: Target, identity: &Identity) {
     let connect = TlsConnect::new(identity).unwrap();
     let request = pb::RaftProbeRequest {
@@ -119,8 +119,8 @@ const UNFINISHED: usize = 1_000;
 /// each manager's limit for partly read requests.
 const CONNECTIONS: usize = 18;
 
-/// Sends request headers without a body. The attack is at full strength when every manager also
-/// delays the complete requests of this node.
+/// Sends many request headers without a body. Also sends complete requests as a probe. The attack
+/// has reached full load when these probes time out on every manager.
 pub(super) async fn unfinished_requests(target: Target, identity: &Identity) {
     let config = tls::client_config(&identity.certificate, &identity.key, &identity.root).unwrap();
     let (mut held, mut waiting) = (VecDeque::new(), 0);
@@ -169,7 +169,7 @@ pub(super) async fn changing_descriptions(target: Target, identity: &Identity) {
 }
 
 /// Connects containers to the network `open` and disconnects them, with 16 parallel calls. The
-/// attack is at full strength when the leader refuses a call because of the rate limit.
+/// attack has reached full load when the leader starts to rate-limit the calls.
 pub(super) async fn changing_attachments(target: Target, identity: &Identity) {
     let connect = TlsConnect::new(identity).unwrap();
     for manager in target.managers.iter().cycle() {

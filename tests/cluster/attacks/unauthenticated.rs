@@ -34,12 +34,13 @@ pub(super) async fn silent_connections(target: Target) {
 
 /// Opens connections as fast as possible, completes the TLS handshake, and sends nothing more.
 pub(super) async fn silent_tls_connections(target: Target) {
-    // With its low limit on files, each manager keeps about 14 of these connections open.
+    // Because of its low file descriptor limit, each manager keeps only about 14 of these
+    // connections open.
     hold(target, 150, connect).await;
 }
 
-/// Opens connections in an endless loop, and keeps the newest connections open. The attack reaches
-/// its full strength after `flood` connections.
+/// Opens connections in an endless loop, and keeps the newest ones open. The attack has reached
+/// full load after `flood` connections.
 async fn hold<C>(target: Target, flood: usize, open: impl AsyncFn(SocketAddr) -> io::Result<C>) {
     let (mut held, mut tried) = (VecDeque::new(), 0);
     for manager in target.managers.iter().cycle() {

@@ -64,7 +64,7 @@ impl Wire {
         self.next - 2
     }
 
-    /// Makes a call and waits for the end of its answer.
+    /// Makes a call and waits for the complete response.
     pub(super) async fn call(&mut self, path: &str, message: &[u8]) -> io::Result<()> {
         let stream = self.stream();
         let length = u32::try_from(message.len()).unwrap().to_be_bytes();
@@ -74,7 +74,7 @@ impl Wire {
         self.finish(stream).await
     }
 
-    /// Waits for the end of the answer on this stream.
+    /// Waits for the complete response on this stream.
     pub(super) async fn finish(&mut self, stream: u32) -> io::Result<()> {
         loop {
             let (kind, flags, of) = self.receive().await?;

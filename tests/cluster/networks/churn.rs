@@ -17,11 +17,11 @@ use super::lab::{ALL, Lab, check_service, of_service};
 use super::probe::eventually;
 use crate::support::{Machine, SKEP};
 
-/// Number of tasks that fill a /24 completely, together with the virtual address of their service.
+/// Number of tasks that fill a /24 subnet. The service's virtual address takes one more address.
 const FULL: usize = 252;
 
-/// A task looks up names as its first action. In other orchestrators, its names are missing at this
-/// moment. The command fails if the job fails.
+/// A job's task resolves DNS names right after its start. In other orchestrators, its own DNS
+/// records do not exist yet at that point. `service create` fails if a lookup fails.
 pub(super) fn new_task_resolves_its_own_names_immediately(lab: &mut Lab) {
     let script = "busybox nslookup -type=a own. && busybox nslookup -type=a web. && hostname -i";
     lab.create("--name own --mode replicated-job --replicas 3 --backoff-limit 0 --network plain", script);
@@ -29,13 +29,14 @@ pub(super) fn new_task_resolves_its_own_names_immediately(lab: &mut Lab) {
 }
 
 /// A script deploys and removes a stack without waiting. In other orchestrators, a deploy fails
-/// because the old network still exists, or the name of one service leads to another service.
+/// because the old network still exists, or a service name resolves to the wrong service.
 pub(super) fn stack_can_be_deployed_and_removed_a_hundred_times(lab: &mut Lab) {
     let common = format!(
         "image: box, command: [/skep, hello], volumes: ['{SKEP}:/skep:ro'], networks: [shop], \
          deploy: {{replicas: 2, update_config: {{monitor: 1ms}}}}"
     );
-    // A task keeps its address until it has stopped. So the subnet has room for all rounds.
+    // A task keeps its address until it has stopped. So use a subnet that is large enough for the
+    // tasks of all rounds.
     let file = format!(
         "services: {{front: {{{common}, ports: ['8090:80']}}, api: {{{common}}}}}\n\
          networks: {{shop: {{name: shop, ipam: {{config: [{{subnet: 10.3.0.0/23}}]}}}}}}\n"
@@ -74,8 +75,8 @@ fn count_interfaces(machine: &Machine) -> usize {
     String::from_utf8_lossy(&machine.run(&["ip", "-br", "link"]).stdout).lines().count()
 }
 
-/// Ten thousand tasks pass through one /24. In other orchestrators, some addresses are never
-/// released. Here, each generation of tasks needs every address, so a single leak blocks it.
+/// Runs ten thousand tasks in one /24 subnet, in batches. In other orchestrators, some addresses
+/// are never released. Each batch needs every address, so a single leak fails the test.
 ///
 /// The tasks run on two further nodes. Their agents are real, but their containers are simulated.
 pub(super) fn ten_thousand_tasks_leak_no_address(lab: &mut Lab) {

@@ -11,7 +11,8 @@ use super::lab::{ALL, HTTP_PORT, Lab, PLAIN, check_balancer, of_service, virtual
 use super::probe::{echo_megabyte, eventually};
 use crate::support::Machine;
 
-/// Shell commands that damage a node. `delete KIND` deletes all interfaces of Skep of one kind.
+/// Shell commands that break a node's network. `delete KIND` deletes all Skep interfaces of that
+/// type.
 const DAMAGES: [&str; 9] = [
     "delete vxlan",
     "delete bridge",
@@ -58,8 +59,8 @@ pub(super) fn disconnected_node_causes_no_duplicate_task_or_address(lab: &mut La
     lab.wait_until_current(ALL);
 }
 
-/// Another program deletes objects on two nodes: one with a task of `web`, and one without. In
-/// other orchestrators, the node stays unreachable until its daemon restarts.
+/// Another program deletes kernel network objects on two nodes, of which only one runs a `web`
+/// task. In other orchestrators, such a node stays unreachable until its daemon restarts.
 pub(super) fn deleted_kernel_objects_are_restored(lab: &mut Lab) {
     let tasks = lab.wait_until_current(ALL);
     for damage in DAMAGES {
@@ -90,8 +91,8 @@ pub(super) fn traffic_continues_while_all_daemons_hang(lab: &mut Lab) {
     assert_eq!(lab.wait_until_current(ALL), tasks, "no task may restart");
 }
 
-/// Tasks end in three ways. In other orchestrators, dead tasks stay in names and virtual addresses,
-/// and living tasks drop out of them.
+/// Ends tasks by a drain, a kill and a reboot. In other orchestrators, dead tasks stay in DNS and
+/// in the load balancer, while running tasks disappear from them.
 pub(super) fn records_forget_drained_killed_and_rebooted_tasks(lab: &mut Lab) {
     lab.skep("node update --availability drain m5");
     lab.wait_until_current(0..4);

@@ -1,4 +1,4 @@
-//! The swarm of the scenarios, and the checks that names and traffic lead to the right tasks.
+//! The swarm that all scenarios share, and checks that DNS and traffic reach the right tasks.
 //!
 //! The service `client` runs on every node. The service `web` has three tasks, but none on m1 and
 //! m2. Both services are on a plain and on an encrypted network. Each network has only three spare
@@ -23,18 +23,18 @@ pub(super) type Overlay = (&'static str, u8);
 pub(super) const PLAIN: Overlay = ("plain", 1);
 pub(super) const ENCRYPTED: Overlay = ("encrypted", 2);
 
-/// Ports of `web`, as the published and the target number. The slow port answers with the name of
-/// the task when the client has sent a whole line. The tests provide the servers for the UDP port.
+/// Ports of `web`, each as (published, target). The slow port replies with the task name after the
+/// client has sent a whole line. For the UDP port, the tests run their own servers.
 pub(super) const HTTP_PORT: (u16, u16) = (8080, 80);
 pub(super) const SLOW_PORT: (u16, u16) = (8081, 81);
 pub(super) const UDP_PORT: (u16, u16) = (8082, 82);
 
-/// The script of `web`. The slow port opens last, because the first open port makes the task ready.
-/// It does not handle the stop signal, so its requests depend on the node's draining.
+/// The script of `web`. The slow port opens last, because the task counts as ready once any port is
+/// open. Its server has no graceful shutdown, so its requests rely on connection draining.
 const WEB: &str = "(until busybox netstat -tln | busybox grep -q ':80 '; do sleep 0.1; done; \
     exec nc -ll -p 81 -e sh -c 'while read line; do echo $SKEP_TASK; done') & exec /skep hello";
 
-/// Maximum number of connections until a virtual address must have reached each task.
+/// A virtual address must reach every task within this number of connections.
 const CONNECTIONS_MAX: usize = 100;
 
 /// A running container of a service.
@@ -135,8 +135,8 @@ impl Lab {
         nodes.flat_map(on_node).collect()
     }
 
-    /// Waits until these machines run exactly the tasks that the managers want, and until all names
-    /// and addresses lead to exactly these tasks.
+    /// Waits until these machines run exactly the desired tasks, and until DNS and load balancing
+    /// point to exactly these tasks.
     #[track_caller]
     pub(super) fn wait_until_current(&self, nodes: Range<usize>) -> LabTasks {
         eventually("names and traffic that match the running tasks", || {
@@ -161,7 +161,7 @@ impl Lab {
         self.check_ingress(&nodes, HTTP_PORT.0, &tasks.web)
     }
 
-    /// Checks that a published port of these nodes leads only to `tasks`.
+    /// Checks that only `tasks` answer on a published port of these nodes.
     pub(super) fn check_ingress(&self, nodes: &[Ipv4Addr], port: u16, tasks: &[RunningTask]) -> Result<()> {
         self.outside(|| {
             for node in nodes.iter().cycle().take(nodes.len() * (tasks.len() + 1)) {
@@ -185,7 +185,8 @@ pub(super) fn virtual_address(client: &RunningTask, service: &str, (network, _):
     Ok(address)
 }
 
-/// Checks that the names and addresses of a service lead `client` to exactly these tasks.
+/// Checks from `client` that the DNS records and the virtual address of a service point to exactly
+/// these tasks.
 pub(super) fn check_service(
     client: &RunningTask,
     service: &str,
@@ -205,7 +206,7 @@ pub(super) fn check_service(
     check_balancer(client, virtual_address(client, service, network)?, tasks)
 }
 
-/// Checks that a virtual address leads `client` to each of these tasks, and to no other one.
+/// Checks that connections from `client` to a virtual address reach all of `tasks` and no others.
 pub(super) fn check_balancer(client: &RunningTask, address: Ipv4Addr, tasks: &[RunningTask]) -> Result<()> {
     client.inside(|| {
         let mut seen = BTreeSet::new();

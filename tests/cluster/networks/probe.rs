@@ -14,12 +14,12 @@ use nix::sched::{CloneFlags, setns};
 
 use crate::support::{SOON, repeat_until};
 
-/// Time limit for a step of a check that is repeated. The limit is short, so that a lost packet
-/// does not delay the next attempt.
+/// Timeout for one attempt of a retried check. It is short, so that a lost packet does not delay
+/// the next attempt.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_millis(300);
 
-/// Time limit for a connection that must work. In this time, TCP sends a lost first packet twice
-/// more. A new connection instead could reach another task, and so hide a route to a dead task.
+/// Timeout for a connection that must succeed. It lets TCP resend a lost SYN twice. Retrying with a
+/// new connection could reach another task, and so hide a route to a dead task.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// Repeats a check until it succeeds. A failure message shows the last error.
@@ -91,7 +91,7 @@ pub(super) fn resolve(name: &str) -> Result<BTreeSet<Ipv4Addr>> {
     socket.set_read_timeout(Some(ATTEMPT_TIME_MAX))?;
     socket.send_to(&query, "127.0.0.11:53")?;
     let length = socket.recv(&mut answer).with_context(|| format!("resolve {name}"))?;
-    // Each record has 16 bytes: a pointer to the name in the question, ten bytes, and the address.
+    // Each record has 16 bytes: a name pointer (2), fixed fields (10), and the address (4).
     let records = answer[query.len()..length].chunks_exact(16).take(usize::from(answer[7]));
     Ok(records.map(|record| Ipv4Addr::new(record[12], record[13], record[14], record[15])).collect())
 }

@@ -46,7 +46,8 @@ impl LongRequest {
     }
 }
 
-/// Begins a long request from `client` to each task, on a busy connection of the encrypted network.
+/// Starts a long request from `client` to each task over the encrypted network. Each connection
+/// first carries 100 short requests.
 fn occupy(client: &RunningTask, tasks: &[RunningTask]) -> Vec<LongRequest> {
     let begin = |task: &RunningTask| {
         let target = (task.address(ENCRYPTED)?, SLOW_PORT.1);
@@ -108,8 +109,8 @@ pub(super) fn rolling_update_loses_no_request_and_moves_udp_flows(lab: &mut Lab)
     expect_udp_answers(flows, &new.web, b"new");
 }
 
-/// Waits until an old task has left the names. Keeps the requests open for a long time after that,
-/// and then finishes them.
+/// Waits until an old task has been removed from DNS. Keeps the requests open for a long time after
+/// that, and then finishes them.
 fn hold(requests: Vec<LongRequest>, old: &LabTasks) {
     eventually("an old task to leave the names", || {
         let resolved = old.clients[0].inside(|| resolve("tasks.web.plain"))?;
@@ -118,15 +119,15 @@ fn hold(requests: Vec<LongRequest>, old: &LabTasks) {
         Ok(())
     });
     let seconds = std::env::var("SKEP_TEST_REQUEST_SECONDS").map_or(REQUEST_SECONDS, |text| text.parse().unwrap());
-    // This time is the input of the test: the length of the requests. No condition is awaited, and
-    // a slow machine only makes the requests longer.
+    // This sleep sets the duration of the requests, and does not wait for a condition. A slow
+    // machine only makes the requests longer.
     thread::sleep(Duration::from_secs(seconds));
     eprintln!("  {} requests were open for more than {seconds} seconds", requests.len());
     requests.into_iter().for_each(|request| request.finish(&old.web));
 }
 
 /// Sends requests until `keep` is disconnected, and returns their number. In each round, each
-/// target gets one request over a kept connection, and one over a new connection.
+/// target gets one request over a keep-alive connection, and one over a new connection.
 fn send_load(targets: &[(Ipv4Addr, u16)], flows: &[UdpSocket], keep: &Receiver<()>) -> Result<usize> {
     let (mut kept, mut count) = (Vec::from_iter(targets.iter().map(|_| None)), 0);
     while keep.recv_timeout(LOAD_PAUSE) == Err(RecvTimeoutError::Timeout) {
@@ -135,20 +136,21 @@ fn send_load(targets: &[(Ipv4Addr, u16)], flows: &[UdpSocket], keep: &Receiver<(
             request_again(*target, None).with_context(|| format!("new connection to {target:?}"))?;
             count += 2;
         }
-        // A send reports the error of an earlier packet that has found no server.
+        // Ignore errors: `send` can fail because an earlier packet reached no server.
         flows.iter().for_each(|flow| drop(flow.send(b"load")));
     }
     Ok(count)
 }
 
-/// Sends a request over the kept connection, or else over a new one. Returns the connection and the
-/// start of this request, unless the server closes the connection.
+/// Sends a request over the keep-alive connection `kept`, or over a new one. Returns the connection
+/// and the request's start time, or `None` if the server closes the connection.
 fn request_again(target: (Ipv4Addr, u16), kept: Option<(TcpStream, Instant)>) -> Result<Option<(TcpStream, Instant)>> {
     let (begun, used) = (Instant::now(), kept.as_ref().map(|(_, used)| *used));
     let stream = kept.map_or_else(|| connect(target, SOON), |(stream, _)| Ok(stream))?;
     match request(&stream) {
         Ok(page) => Ok((!page.is_last).then_some((stream, begun))),
-        // The client has paused on a busy machine, so the server was allowed to close the connection.
+        // A busy machine delayed the client past the idle timeout, so the server was allowed to
+        // close the connection.
         Err(error) if error.kind() != ErrorKind::WouldBlock && used.is_some_and(|at| at.elapsed() > IDLE_TIME_MAX) => {
             request_again(target, None)
         }
@@ -164,7 +166,7 @@ fn flow(target: (Ipv4Addr, u16)) -> Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Runs an echo server in each task, until each flow has got `token` back.
+/// Runs a UDP echo server in each task until every socket in `flows` has received `token` back.
 fn expect_udp_answers(flows: &[UdpSocket], tasks: &[RunningTask], token: &[u8]) {
     let bind = || -> Result<UdpSocket> {
         let server = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, UDP_PORT.1))?;

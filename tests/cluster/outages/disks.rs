@@ -24,7 +24,7 @@ fn with_disk(make: impl FnOnce(&Machine) -> Option<Disk>) -> Option<Swarm> {
     Some(swarm)
 }
 
-/// Waits until the first manager votes again. It may also have become the leader again.
+/// Waits until the first manager is a voter again. It may also have become the leader again.
 fn wait_until_first_votes(swarm: &Swarm) {
     swarm.wait_until("m1 to vote", |lines| voters(lines) == 3 && lines.iter().any(|line| line.starts_with("m1 Ready")));
 }
@@ -128,7 +128,7 @@ fn service_that_filled_the_disk_can_be_removed() {
 /// A program fills the disk and crashes. The space must become free without any command, and the
 /// log of the task must stay.
 #[test]
-fn files_of_a_crashed_task_are_deleted_when_the_disk_is_full() {
+fn full_disk_triggers_cleanup_of_a_crashed_task() {
     if !can_run() {
         return;
     }
@@ -252,8 +252,8 @@ fn manager_with_an_old_log_gets_the_missing_entries() {
     fs::remove_dir_all(&state).unwrap();
     copy_directory(&copy, &state);
     swarm.machines[victim].start();
-    // The victim detects its lost entries only from a heartbeat of the old leader. If a write or an
-    // election adds an entry first, the victim just catches up and prints no warning.
+    // The manager with the old log (the victim) detects the loss only through a heartbeat from the
+    // old leader. If a write or an election adds an entry first, it catches up without a warning.
     wait_for("the victim to detect the loss, or a new entry", SOON, || {
         let has_detected = swarm.machines[victim].log().contains("lost acknowledged log entries");
         (has_detected || swarm.machines[leader].applied_index() > index).then_some(())

@@ -107,8 +107,8 @@ fn in_swarm(swarm: &Swarm, place: usize) -> bool {
     swarm.machines[place].skep(&["info", "--format", "{{.Swarm.LocalNodeState}}"]).ok().trim() == "active"
 }
 
-/// Managers are replaced one after the other, as auto-scaling groups of a cloud do. In other
-/// orchestrators, dead managers remain until they are the majority.
+/// Managers are replaced one by one, as in a cloud auto-scaling group. In other orchestrators, dead
+/// managers remain members until they are the majority.
 #[test]
 fn managers_can_be_replaced_one_by_one() {
     if !can_run() {
@@ -140,8 +140,8 @@ fn whole_swarm_can_restart_in_any_order() {
         return;
     }
     let mut swarm = Swarm::new(3, 2);
-    // A stopped node counts as down after a few seconds. Fill all nodes, so that no task can move
-    // to another node.
+    // A stopped node counts as down after a few seconds. Run the maximum number of replicas on
+    // every node, so that its tasks cannot move elsewhere.
     let full = ["--replicas", "10", "--replicas-max-per-node", "2", "skep/hello"];
     swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();
     // With a long heartbeat period, no node is reported as lost while the machines start.

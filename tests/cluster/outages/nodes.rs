@@ -121,8 +121,8 @@ fn swarm_still_works_after_all_machines_get_new_addresses() {
         return;
     }
     let mut swarm = Swarm::new(3, 1);
-    // A stopped node counts as down after a few seconds. Fill all nodes, so that no task can move
-    // to another node.
+    // A stopped node counts as down after a few seconds. Run the maximum number of replicas on
+    // every node, so that its tasks cannot move elsewhere.
     let full = ["--replicas", "4", "--replicas-max-per-node", "1", "skep/hello"];
     swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();
     // With a long heartbeat period, no node is reported as lost while the machines start.

@@ -33,7 +33,7 @@ pub(crate) struct InvariantChecker {
     pub(super) tasks: BTreeMap<TaskId, tasks::SeenTask>,
     pub(super) service_tasks: BTreeMap<ServiceId, BTreeSet<TaskId>>,
     pub(super) removed_tasks: BTreeSet<TaskId>,
-    /// Tasks that may run although their slot has another task.
+    /// Tasks that are allowed to run at the same time as another task of their slot.
     pub(super) allowed_extras: BTreeSet<TaskId>,
     /// When each node was last seen down, drained or removed.
     pub(super) unavailable_at: BTreeMap<NodeId, Micros>,

@@ -2,8 +2,8 @@
 //!
 //! A history of calls is linearizable if the calls could have taken effect one after the other,
 //! each between its start and its answer. The search for such an order uses the algorithm of Wing
-//! and Gong, with Lowe's cache of visited states. Each object is checked separately. This is
-//! sufficient, because linearizable histories of all objects form a linearizable history.
+//! and Gong, with Lowe's cache of visited states. Each object is checked separately, because the
+//! whole history is linearizable if the history of every object is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_that_an_unanswered_call_was_applied_twice() {
+    fn unanswered_call_applied_twice_is_detected() {
         assert!(holds([label(1, Some(2), "a"), label(1, None, "b"), read(30, 31, "a"), read(40, 41, "b")]));
         assert!(holds([label(1, Some(2), "a"), label(1, None, "b"), read(30, 31, "a")]));
         let repeated = [label(1, None, "b"), read(2, 3, "b"), label(4, Some(5), "a"), read(6, 7, "a"), read(8, 9, "b")];
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_that_the_api_wrongly_refused_to_remove_a_node() {
+    fn wrongly_refused_node_removal_is_detected() {
         let refused = |started_at, ended| ApiCall {
             request: ApiRequest::RemoveNode(NODE),
             started_at,

@@ -33,8 +33,8 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Records a power cut. The agent may not remember the tasks that it has just started, and may
-    /// start them again. A start lasts until the first health check has passed.
+    /// Records a power cut. The agent may forget the tasks that it has just started, and start them
+    /// again. A task counts as starting until it has passed its first health check.
     pub(crate) fn record_power_cut(&mut self, agent: &SimAgent) {
         for (task, start) in self.starts.iter_mut().filter(|(_, start)| start.node == agent.node) {
             let healthy_at = agent.executor.healthy.get(task);
@@ -108,8 +108,8 @@ pub(crate) fn invariant_acknowledged_reports_are_stored(
     Ok(())
 }
 
-/// Updates, names and `depends_on` wait until a task is RUNNING. So an agent must not report this
-/// state before the health check has passed, not even after its own restart.
+/// Updates, DNS records and `depends_on` wait until a task is RUNNING. So an agent must not report
+/// this state before the health check has passed, not even after an agent restart.
 pub(crate) fn invariant_task_runs_only_after_its_health_check(
     healthy: &BTreeMap<TaskId, Micros>,
     reported: &[(TaskId, TaskState)],

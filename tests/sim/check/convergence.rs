@@ -244,8 +244,8 @@ pub(super) fn has_room_on<'a>(
     nodes.any(|node| fits(state, (service, revision), node, |_| false))
 }
 
-/// Returns the only node on which a waiting task may run, or else all nodes. A task with volumes
-/// counts as bound to their node, even if its spec allows a move after some time.
+/// Returns the candidate nodes for a pending task: the node that it is bound to, or else all nodes.
+/// Volumes bind a task to their node, even if the spec allows a move after some time.
 pub(super) fn possible_nodes<'a>(
     state: &'a State,
     service: &Service,
@@ -255,8 +255,7 @@ pub(super) fn possible_nodes<'a>(
     state.nodes().map(|node| &**node).filter(move |node| only.is_none_or(|only| only == node.id))
 }
 
-/// Returns whether a task fits on a node, after the tasks that `may_stop` selects have released
-/// their resources.
+/// Returns whether a task would fit on a node if all tasks that match `may_stop` were stopped.
 pub(super) fn fits(
     state: &State,
     (service, revision): (&Service, &Revision),
@@ -377,8 +376,8 @@ fn invariant_history_is_limited(state: &State) -> Verdict {
             let kept =
                 tasks.len() - tasks.iter().filter(|task| task.desired == DesiredState::Remove).filter(off).count();
             // A slot may keep an extra task for three reasons. A finished slot keeps its last task.
-            // During an update, a slot keeps its old task, which is needed if the update fails.
-            // While a slot with volumes waits for a node, its last task can show where they are.
+            // During an update, a slot keeps its old task, in case the update fails. While a slot
+            // with volumes waits for a node, its last task records which node has the volumes.
             let is_open = service.update_status.as_ref().is_some_and(|status| status.state != UpdateState::Completed);
             let is_finished = newest_task(&tasks).is_some_and(|last| !last.desired.is_live());
             let waits_for_volumes = state.volume_node(service, slot).is_some()

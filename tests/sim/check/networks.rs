@@ -17,8 +17,8 @@ use super::super::agent::SimAgent;
 use super::super::executor::STEADY;
 use super::{Verdict, violated};
 
-/// All networks that have existed, and all services and nodes that were ever connected to them.
-/// An agent can get a message long after the state has changed.
+/// All networks that have existed, and all services and nodes that were ever connected to them. The
+/// history is needed because an agent can get a message long after the state has changed.
 #[derive(Debug, Default)]
 pub(crate) struct NetworkChecker {
     networks: BTreeMap<ObjectId, NetworkContent>,
@@ -39,9 +39,8 @@ impl NetworkChecker {
         }
     }
 
-    /// The kernel tells networks apart only by their VXLAN identifiers and their subnets. An
-    /// identifier must not even be used again, because a disconnected node can keep a removed
-    /// network.
+    /// The kernel distinguishes networks only by VXLAN id and subnet, so both must be unique. An id
+    /// must never be reused, because a disconnected node can still have the removed network.
     pub(super) fn invariant_networks_share_no_identifier_or_subnet(&mut self, state: &State) -> Verdict {
         self.networks.extend(networks(state).map(|(id, network)| (id, network.clone())));
         for (id, network) in networks(state) {
@@ -57,9 +56,9 @@ impl NetworkChecker {
         Ok(())
     }
 
-    /// A node programs its kernel and its name server from the changes that it gets. So it must
-    /// learn only about the networks of its own tasks, each with its own identifier. A network must
-    /// lead only to services that are connected to it, and only to addresses of its own subnet.
+    /// A node configures its kernel and its DNS server from network updates. So an update must
+    /// contain only networks that the node's tasks use, each with the correct VXLAN id. A network
+    /// must contain only services that are connected to it, and only addresses from its subnet.
     pub(crate) fn invariant_networks_never_reach_each_other(&self, node: NodeId, page: &pb::NetworkUpdate) -> Verdict {
         let is_right = |change: &Change| match change {
             Change::Network(object) => Object::try_from(object.clone()).is_ok_and(|object| {
@@ -92,8 +91,8 @@ impl NetworkChecker {
     }
 }
 
-/// After convergence, a node must know exactly the networks of its tasks, and no ended task. A
-/// later task can get the address of an ended task, and would then get its packets.
+/// After convergence, a node must know exactly the networks of its tasks, and must have forgotten
+/// all ended tasks. Otherwise, a new task that reuses an address would get the old task's packets.
 pub(super) fn invariant_node_keeps_only_its_own_networks(agent: &SimAgent, state: &State) -> Verdict {
     const NAME: &str = "node_keeps_only_its_own_networks";
     let Some(daemon) = &agent.daemon else { return Ok(()) };

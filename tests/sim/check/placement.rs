@@ -49,8 +49,8 @@ pub(super) fn services_on(state: &State, node: NodeId) -> Vec<ServiceId> {
     state.tasks_on(node).filter(|task| task.holds_resources() && task.is_live()).map(|task| task.service).collect()
 }
 
-/// Returns whether a task may join the tasks of these services on a node. This depends on the limit
-/// of replicas, and on the anti-affinities of both sides.
+/// Returns whether a task may run on a node that already has tasks of the services `others`. Checks
+/// the replica limit per node, and the anti-affinities in both directions.
 pub(super) fn accepts_neighbors(
     state: &State,
     (service, revision): (&Service, &Revision),
@@ -81,7 +81,7 @@ fn invariant_placement_follows_the_rules(
     violated("placement_follows_the_rules", details)
 }
 
-/// Returns the node on which the earlier tasks of a waiting task's slot have written their data.
+/// Returns the node that holds the volume data of a pending task's slot.
 fn data_node(state: &State, task: &Task) -> Option<NodeId> {
     let slot = || state.slot(task.service, task.slot).filter(|other| other.status.state >= TaskState::Assigned);
     let last = match task.replaces {
@@ -92,8 +92,8 @@ fn data_node(state: &State, task: &Task) -> Option<NodeId> {
     slot().any(|other| other.node == Some(node) && other.status.running_since.is_some()).then_some(node)
 }
 
-/// On another node, a task starts with empty volumes. This is allowed only if the node with the
-/// data is away, and the task has waited as long as its spec says.
+/// A task that moves to another node starts with empty volumes. This is allowed only if the node
+/// with the data is unavailable, and the task has waited as long as its spec requires.
 fn invariant_task_leaves_its_volumes_only_if_allowed(
     state: &State,
     task: &Task,
@@ -171,7 +171,7 @@ pub(super) fn check_converged(state: &State, now: Moment) -> Verdict {
     Ok(())
 }
 
-/// A task must not wait if tasks with a lower priority can stop and free enough resources.
+/// A task must not stay pending if preempting lower-priority tasks would free enough resources.
 fn invariant_task_waits_for_no_lower_priority(state: &State, spec: (&Service, &Revision), task: &Task) -> Verdict {
     let own = priority(state, task.service);
     if own == 0 || task.is_move {
@@ -190,7 +190,8 @@ fn invariant_task_waits_for_no_lower_priority(state: &State, spec: (&Service, &R
     }
 }
 
-/// If the user allows a slot to leave its volumes, the slot must not wait longer than necessary.
+/// If the spec allows a slot to move without its volumes, the slot must move once its waiting time
+/// is over.
 fn invariant_slot_moves_after_its_waiting_time(state: &State, service: &Service, task: &Task, now: Moment) -> Verdict {
     let is_free = state.volume_binding(service, task).is_some_and(|binding| !binding.holds(now));
     if is_free && has_room_on(state, service, task, state.nodes().map(|node| &**node)) {
@@ -199,8 +200,8 @@ fn invariant_slot_moves_after_its_waiting_time(state: &State, service: &Service,
     Ok(())
 }
 
-/// If the labels of an active node change, its tasks must leave it. A single writer is the
-/// exception, because `min_available` can forbid its stop.
+/// A task must leave an active node that no longer satisfies its constraints after a label change.
+/// Single-writer tasks are exempt, because `min_available` can forbid stopping them.
 fn invariant_task_leaves_a_node_that_violates_its_constraints(
     state: &State,
     (service, revision): (&Service, &Revision),

@@ -1,8 +1,8 @@
 //! Checks the plans of the orchestrator and of the autoscaler.
 //!
-//! These invariants are about times and orders. They compare each plan with the state and the clock
-//! from which the plan was made. A check of the committed state would not know the clock of the
-//! leader, or which reports were committed between the plan and its commit.
+//! These invariants concern timing and ordering. They compare each plan with the state and the
+//! clock from which the plan was made. Checking only the committed state is not enough: it shows
+//! neither the leader's clock, nor the reports committed between planning and commit.
 
 use std::time::Duration;
 
@@ -86,8 +86,8 @@ impl<'a> PlannedStep<'a> {
         self.state.slot(self.service.id, slot).filter(|task| task.is_live() && task.status.state == TaskState::Running)
     }
 
-    /// Returns whether the new task repeats a program that has ended. In a paused update, a new
-    /// task can instead return its slot to an earlier spec.
+    /// Returns whether the new task restarts a program that has exited. Returns false during a
+    /// paused update, because there the new task may revert its slot to an earlier spec.
     fn is_restart(&self, old: &Task, new: &Task) -> bool {
         let has_exited = matches!(old.status.state, TaskState::Complete | TaskState::Failed);
         has_exited && old.spec_version == new.spec_version && self.stops(old) && !is_paused(self.service)
@@ -111,8 +111,8 @@ impl<'a> PlannedStep<'a> {
         !was_complete && self.changes.iter().any(completes)
     }
 
-    /// Returns whether a task has run for less than `span`. A start in the future comes from a
-    /// leader with a fast clock, and proves nothing.
+    /// Returns whether a task has run for less than `span`. Returns false if the start time is in
+    /// the future, because such a time comes from a leader whose clock was ahead.
     fn is_younger(&self, task: &Task, span: Duration) -> bool {
         task.status.running_since.is_some_and(|since| since <= self.now && self.now < since + span)
     }
@@ -136,8 +136,8 @@ impl<'a> PlannedStep<'a> {
         violated("restart_follows_the_policy", format!("{old:?} is restarted as {new:?} with {policy:?}"))
     }
 
-    /// A program that fails again and again must not load its node. So each early failure makes the
-    /// delay longer. A success resets the delay.
+    /// A crash loop must not overload its node. So each failure shortly after the start increases
+    /// the restart delay. A success resets the delay.
     fn invariant_restart_waits_for_its_backoff(&self, old: &Task, new: &Task) -> Verdict {
         let Some(policy) = self.service.revision_of(old).map(|revision| revision.task.restart) else { return Ok(()) };
         let failures = match old.status.state {
@@ -163,7 +163,7 @@ impl<'a> PlannedStep<'a> {
             let is_delayed = status.is_some_and(|status| task.meta.created_at >= status.started_at);
             let span = if is_delayed { config.monitor.max(config.delay) } else { config.monitor };
             let suits = |node: &Node| node.accepts_tasks() && service.current().task.placement.allows(node);
-            // A slot that has failed before does not hold up the update.
+            // A slot that has already failed does not block the update.
             let has_failed = task.failures.in_update != SlotFailures::default().in_update;
             let runs = (task.desired, task.status.state) == (DesiredState::Running, TaskState::Running);
             let is_new = runs && self.is_younger(task, span) && is_current(self.state, service, task);
@@ -189,8 +189,8 @@ impl<'a> PlannedStep<'a> {
         }
     }
 
-    /// Commands return 0 when an update is completed. So each slot must then run the requested
-    /// spec, and its task must have run for the monitor time.
+    /// Commands exit with code 0 when an update is marked completed. By then, each slot must run
+    /// the requested spec, and its task must have run for the monitor time.
     fn invariant_update_completes_only_when_its_tasks_are_proven(&self) -> Verdict {
         let slots = self.state.slots(self.service.id).filter(|(slot, _)| matches!(slot, Slot::Replica(_)));
         let mut heads = slots.filter_map(|(_, tasks)| tasks.into_iter().rfind(|task| task.desired.is_live()));
@@ -206,8 +206,8 @@ impl<'a> PlannedStep<'a> {
         }
     }
 
-    /// A move for rebalancing is optional. So it must not stop a task first, and it must respect
-    /// the interval and the parallelism of its service.
+    /// Rebalancing is optional, so it must start the new task before it stops the old one. It must
+    /// also respect the rebalance interval and the update parallelism of the service.
     fn invariant_rebalancing_starts_first_and_keeps_its_rate(&self) -> Verdict {
         let (spec, moves) = (&self.service.spec, self.new_tasks().count());
         let last = self.service.placement_status.last_move.as_ref().map(|last| last.at).filter(|at| *at <= self.now);
@@ -224,8 +224,8 @@ impl<'a> PlannedStep<'a> {
     }
 }
 
-/// A reboot, a lost node or a drain is no failure of the program. If it used an attempt, a healthy
-/// service could reach its restart limit.
+/// A reboot, a lost node or a drain is not a program failure. If it counted as a restart attempt, a
+/// healthy service could reach its restart limit.
 fn invariant_move_uses_no_restart_attempt(old: &Task, new: &Task) -> Verdict {
     if new.restarts.len() <= old.restarts.len() && new.failures.in_a_row <= old.failures.in_a_row {
         return Ok(());
@@ -233,8 +233,8 @@ fn invariant_move_uses_no_restart_attempt(old: &Task, new: &Task) -> Verdict {
     violated("move_uses_no_restart_attempt", format!("{old:?} is replaced by {new:?}"))
 }
 
-/// The autoscaler must not remove replicas before it has watched the current number for the quiet
-/// period. Otherwise a short pause of the load, or a new leader, would cause an overload.
+/// The autoscaler must observe the current replica count for the whole quiet period before it
+/// scales down. Otherwise a short drop in load, or a leader change, would overload the service.
 pub(crate) fn invariant_autoscaler_scales_down_only_after_the_quiet_period(
     service: &Service,
     replicas: u32,

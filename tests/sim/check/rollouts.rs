@@ -17,8 +17,8 @@ pub(crate) struct RolloutChecker {
     /// The spec of each service version seen so far. The flag is true if a rollback created the
     /// version.
     specs: BTreeMap<(ServiceId, u64), (ServiceSpec, bool)>,
-    /// The specs that were stored since the last check by rollbacks, by the autoscaler, or for new
-    /// versions of secrets.
+    /// Automatic spec changes since the last check. They come from rollbacks, the autoscaler, and
+    /// new secret versions.
     pub(crate) spec_changes: Vec<(ServiceId, ServiceSpec)>,
     pub(crate) rollbacks: u64,
     pub(crate) scale_steps: u64,

@@ -10,8 +10,8 @@ use super::super::secrets::content;
 use super::super::stacks::KEY_VARIABLE;
 use super::{Verdict, violated};
 
-/// A node can read all files that it gets. So it must get them only for a task that is assigned to
-/// it, should run, and has not ended.
+/// A node can read every secret and config that it receives. So it must receive them only for its
+/// own tasks that should run and have not ended.
 pub(crate) fn invariant_files_reach_only_the_node_of_a_living_task(state: &State, node: NodeId, id: TaskId) -> Verdict {
     match state.task(id) {
         Some(task) if task.node == Some(node) && task.holds_resources() && task.is_live() => Ok(()),
@@ -46,7 +46,7 @@ fn expected(state: &State, spec: &TaskSpec, (kind, file): (ObjectKind, &FileRefe
     Some(content(&file.name, file.version.unwrap_or(newest)))
 }
 
-/// A task that asks for a signal must in the end have the newest version of its file.
+/// A task with `OnChange::Signal` must eventually get the newest version of its secret or config.
 pub(super) fn invariant_following_task_gets_the_newest_version(agent: &SimAgent, state: &State) -> Verdict {
     for (id, container) in agent.executor.containers.iter().filter(|(_, it)| it.phase == Phase::Running) {
         let revision = state.task(*id).and_then(|task| state.service(task.service)?.revision_of(task));
@@ -62,8 +62,8 @@ pub(super) fn invariant_following_task_gets_the_newest_version(agent: &SimAgent,
     Ok(())
 }
 
-/// The transaction that adds a version must also update exactly the services that ask for a rolling
-/// update. With two transactions, a change of the leader could lose the update.
+/// A new secret or config version must update exactly the services with `OnChange::Roll`, in the
+/// same transaction. With two transactions, a leader change could lose the update.
 pub(crate) fn invariant_new_version_rolls_the_services_that_ask_for_it(
     state: &State,
     object: &Object,

@@ -66,8 +66,8 @@ impl StackChecker {
     }
 }
 
-/// The plan of a deploy must be accepted as it is. After it, each service of the file has the
-/// settings from the file. The other services are removed exactly if the user has asked for it.
+/// The store must accept a deploy plan unchanged. Afterwards, each service in the Compose file must
+/// have the settings from that file. Other services are removed if and only if `prune` is set.
 pub(crate) fn invariant_deploy_applies_its_file(
     before: &State,
     request: &pb::DeployStackRequest,
@@ -94,8 +94,8 @@ pub(crate) fn invariant_deploy_applies_its_file(
     violated("deploy_applies_its_file", format!("{results:?}: {:?} instead of {expected:?}", stored(&after)))
 }
 
-/// The services must always be those of the newest revision, so that the stack is never a mixture
-/// of two files. The exception is a service that its own failure action has rolled back.
+/// The services must always match the newest revision, so that the stack never mixes two versions
+/// of its Compose file. The exception is a service that was rolled back by its own failure action.
 fn invariant_stack_changes_as_a_whole(state: &State, stack: &StackContent) -> Verdict {
     let newest = stack.revisions.last().filter(|_| stack.undone_deploy().is_none());
     let specs = newest.map(specs_in).unwrap_or_default();
@@ -112,7 +112,7 @@ fn invariant_stack_changes_as_a_whole(state: &State, stack: &StackContent) -> Ve
     violated("stack_changes_as_a_whole", format!("the services are {live:?} instead of {specs:?}"))
 }
 
-/// A rollback must return to services that have worked.
+/// A rollback must restore a revision that was deployed successfully.
 pub(super) fn invariant_stack_rollback_restores_a_completed_revision(stack: &StackContent) -> Verdict {
     let Some(newest) = stack.revisions.last().filter(|it| it.origin() == StackOrigin::Rollback) else { return Ok(()) };
     match stack.revisions.iter().find(|revision| revision.number == newest.restores) {
@@ -125,8 +125,8 @@ pub(super) fn invariant_stack_rollback_restores_a_completed_revision(stack: &Sta
     }
 }
 
-/// A deploy may stay failed only if no rollback is wanted or possible. In the last case, the
-/// message must say why.
+/// A failed deploy must be rolled back, unless rollbacks are disabled or impossible. If the
+/// rollback itself fails, the message must say so.
 pub(super) fn invariant_failed_deploy_is_rolled_back(stack: &StackContent) -> Verdict {
     let failed = stack.revisions.last().filter(|newest| newest.state() == StackState::Failed);
     let failed = failed.filter(|_| stack.rollout.rolls_back && stack.rollback_target().is_some());
@@ -206,9 +206,9 @@ fn invariant_service_is_released_only_when_its_dependencies_run(
     Ok(())
 }
 
-/// A deploy or a removal must end although its leader has changed. It may wait only for an
-/// operator: if a task finds no node, if an update is paused, or if the last tasks are on lost
-/// nodes.
+/// A deploy or a removal must finish even after a leader change. It may stay blocked only if an
+/// operator must act: a task cannot be scheduled, an update is paused, or the last tasks are on
+/// lost nodes.
 pub(super) fn invariant_deploy_and_removal_end(state: &State) -> Verdict {
     let Some((_, stack)) = state.stack(STACK) else { return Ok(()) };
     let is_blocked = |service: &Service| {

@@ -132,9 +132,9 @@ impl InvariantChecker {
         Ok(ends && is_reported_by_node(task))
     }
 
-    /// Returns whether the task may run although its slot has another task. This is allowed if the
-    /// update order is `start-first`, if the task moves for rebalancing, or if the other task's
-    /// node is unavailable. If such an extra task is replaced, its successor may run, too.
+    /// Returns whether the task may run at the same time as another task of its slot. This is
+    /// allowed with `start-first`, during rebalancing, or if the other task's node is unavailable.
+    /// The replacement of such an extra task is allowed, too.
     fn may_be_extra(&self, state: &State, task: &Task) -> bool {
         let recent = |at: Option<&Micros>| at.is_some_and(|at| self.now - at <= PLAN_AGE_MAX);
         let starts_first = recent(self.start_first_at.get(&task.service));
@@ -206,7 +206,7 @@ fn invariant_slot_has_one_task_being_prepared(tasks: &[&Task]) -> Verdict {
     }
 }
 
-/// The observed state of a task must never go back. Otherwise an ended task would seem to run
+/// The observed state of a task must only move forward. Otherwise an ended task would seem to run
 /// again.
 fn invariant_observed_states_never_go_back(task: &Task, before: SeenTask) -> Verdict {
     let (was, is) = (before.state, task.status.state);
@@ -216,8 +216,8 @@ fn invariant_observed_states_never_go_back(task: &Task, before: SeenTask) -> Ver
     }
 }
 
-/// The desired state of a task must never go back, for example from SHUTDOWN to RUNNING. The agent
-/// may have stopped the task already.
+/// The desired state of a task must only move forward. For example, after SHUTDOWN it must not
+/// return to RUNNING, because the agent may have stopped the task already.
 fn invariant_desired_states_never_go_back(task: &Task, before: SeenTask) -> Verdict {
     let (was, is) = (before.desired, task.desired);
     match is >= was {

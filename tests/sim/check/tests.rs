@@ -1,5 +1,5 @@
-//! Shows that invariants can fail. Each test builds a small state, and gives an invariant a wrong
-//! plan or a wrong result. The runs of the simulator show that right ones are accepted.
+//! Tests that the invariants detect violations. Each test builds a small state, and gives an
+//! invariant a wrong plan or result. The simulator runs show that correct ones are accepted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -202,7 +202,7 @@ fn with_volumes(spec: &mut ServiceSpec) {
     spec.task.container.mounts = vec![Mount { source: "data-{{.Task.Slot}}".into(), ..Mount::default() }];
 }
 
-/// Returns a simulation whose first agent runs on the first node and knows nothing yet.
+/// Returns a simulation whose first agent runs on the first node and has an empty state.
 fn with_agent() -> Simulation {
     let config = SimulationConfig {
         managers: 1,
@@ -218,7 +218,7 @@ fn with_agent() -> Simulation {
 }
 
 #[test]
-fn restart_against_the_policy_is_detected() {
+fn restart_that_violates_the_restart_policy_is_detected() {
     let policies = [(RestartCondition::None, None), (RestartCondition::Any, Some(3))];
     for (condition, max_attempts) in policies {
         let (mut cluster, old) = TestCluster::with_task(|spec| {
@@ -243,7 +243,7 @@ fn restart_without_a_delay_is_detected() {
 }
 
 #[test]
-fn move_that_counts_as_a_restart_is_detected() {
+fn task_move_counted_as_a_restart_attempt_is_detected() {
     let (cluster, old) = TestCluster::with_task(|_| {});
     let new = Task { restarts: vec![NOW], ..cluster.successor(&old) };
     assert_violates(cluster.check_plan(&[create(new)]), "move_uses_no_restart_attempt");
@@ -267,14 +267,14 @@ fn early_stop_in_a_start_first_update_is_detected() {
 }
 
 #[test]
-fn completion_during_the_monitor_time_is_detected() {
+fn update_completed_before_the_monitor_time_ends_is_detected() {
     let (cluster, _) = TestCluster::with_task(|_| {});
     let verdict = cluster.check_plan(&[set_status(UpdateState::Completed)]);
     assert_violates(verdict, "update_completes_only_when_its_tasks_are_proven");
 }
 
 #[test]
-fn rebalancing_that_stops_first_is_detected() {
+fn rebalancing_that_stops_the_old_task_first_is_detected() {
     let (cluster, old) =
         TestCluster::with_task(|spec| spec.task.placement.rebalance_every = Some(Duration::from_secs(1)));
     let plan = [stop(&old), create(Task { is_move: true, ..cluster.successor(&old) })];
@@ -299,7 +299,7 @@ fn early_scaling_down_is_detected() {
 }
 
 #[test]
-fn report_before_the_health_check_is_detected() {
+fn running_state_reported_before_the_health_check_is_detected() {
     let reported = [(TaskId::new(1), TaskState::Running)];
     let verdict = containers::invariant_task_runs_only_after_its_health_check(&BTreeMap::new(), &reported);
     assert_violates(verdict, "task_runs_only_after_its_health_check");
@@ -315,7 +315,7 @@ fn job_that_exceeds_its_time_limit_is_detected() {
 }
 
 #[test]
-fn placement_against_a_rule_is_detected() {
+fn placement_rule_violation_is_detected() {
     let rules: [fn(&mut ServiceSpec); 3] = [
         |spec| spec.task.placement.constraints.extend(zone_constraint(Some("a"))),
         |spec| spec.task.placement.max_replicas_per_node = Some(1),
@@ -330,7 +330,7 @@ fn placement_against_a_rule_is_detected() {
 }
 
 #[test]
-fn task_that_stays_against_its_constraints_is_detected() {
+fn task_on_a_node_that_violates_its_constraints_is_detected() {
     let (cluster, _) =
         TestCluster::with_task(|spec| spec.task.placement.constraints.extend(zone_constraint(Some("a"))));
     assert_violates(placement::check_converged(&cluster.0, NOW), "task_leaves_a_node_that_violates_its_constraints");
@@ -357,7 +357,7 @@ fn missing_preemption_is_detected() {
 }
 
 #[test]
-fn task_that_leaves_its_volumes_is_detected() {
+fn task_moved_away_from_its_volumes_is_detected() {
     let (mut cluster, old) = TestCluster::with_task(with_volumes);
     let new = cluster.add(cluster.successor(&old));
     assert_violates(cluster.check_schedule(assign(&new, NODES[1])), "task_leaves_its_volumes_only_if_allowed");
@@ -380,7 +380,7 @@ fn slot_that_waits_too_long_for_its_volumes_is_detected() {
 }
 
 #[test]
-fn files_for_another_node_or_an_ended_task_are_detected() {
+fn secrets_sent_to_the_wrong_node_or_an_ended_task_are_detected() {
     let (mut cluster, task) = TestCluster::with_file(OnChange::Nothing);
     let check = |cluster: &TestCluster, node| {
         secrets::invariant_files_reach_only_the_node_of_a_living_task(&cluster.0, node, task.id)
@@ -391,7 +391,7 @@ fn files_for_another_node_or_an_ended_task_are_detected() {
 }
 
 #[test]
-fn wrong_version_of_a_file_is_detected() {
+fn wrong_secret_version_is_detected() {
     let (cluster, task) = TestCluster::with_file(OnChange::Signal("SIGHUP".to_owned()));
     let files = vec![pb::TaskFile { data: content("o1", 0), ..Default::default() }];
     let verdict = secrets::invariant_task_gets_the_version_that_its_spec_names(&cluster.0, task.id, &files);
@@ -403,7 +403,7 @@ fn wrong_version_of_a_file_is_detected() {
 }
 
 #[test]
-fn new_version_without_its_update_is_detected() {
+fn missing_rolling_update_after_a_new_secret_version_is_detected() {
     let (cluster, _) = TestCluster::with_file(OnChange::Roll);
     let object = cluster.0.object(cluster.file_kind(), FILE).unwrap();
     let verdict = secrets::invariant_new_version_rolls_the_services_that_ask_for_it(&cluster.0, object, &[]);
@@ -411,7 +411,7 @@ fn new_version_without_its_update_is_detected() {
 }
 
 #[test]
-fn removal_of_a_used_file_is_detected() {
+fn removal_of_a_secret_in_use_is_detected() {
     let (cluster, _) = TestCluster::with_file(OnChange::Nothing);
     let verdict = secrets::invariant_used_file_is_never_removed(&State::default(), cluster.service(WEB));
     assert_violates(verdict, "used_file_is_never_removed");
@@ -427,7 +427,7 @@ fn deploy_that_omits_a_change_is_detected() {
 }
 
 #[test]
-fn mixture_of_two_files_is_detected() {
+fn service_that_differs_from_its_stack_revision_is_detected() {
     let (mut cluster, _) = TestCluster::with_stack();
     let service = cluster.0.service_by_name("shop_db").unwrap().clone();
     let spec = Box::new(ServiceSpec { mode: Mode::Replicated { replicas: 9 }, ..service.spec.clone() });
@@ -436,7 +436,7 @@ fn mixture_of_two_files_is_detected() {
 }
 
 #[test]
-fn start_before_a_dependency_is_detected() {
+fn service_started_before_its_dependency_is_detected() {
     let (mut cluster, _) = TestCluster::with_stack();
     let release = cluster.change_stack(pb::StackChange { rollout: Some(Default::default()), ..Default::default() });
     let verdict = check_stack_step(&cluster.0, &[release], &mut Scenarios::default());
@@ -448,7 +448,7 @@ fn start_before_a_dependency_is_detected() {
 }
 
 #[test]
-fn deploy_that_ends_too_early_or_never_is_detected() {
+fn stuck_or_prematurely_completed_deploy_is_detected() {
     let (cluster, _) = TestCluster::with_stack();
     let outcome = Some(pb::StackOutcome { state: StackState::Completed.into(), message: String::new() });
     let complete = cluster.change_stack(pb::StackChange { outcome, ..Default::default() });

@@ -12,11 +12,10 @@ use super::{InvariantChecker, Verdict, violated};
 /// The slots of a service that an update has stopped.
 #[derive(Debug, Default)]
 pub(super) struct StoppedSlots {
-    /// The slots in which the update has stopped the old task, and no new task has run yet. The
-    /// value is the node and the revision of the old task.
+    /// The slots whose old task was stopped by the update, and whose new task has not run yet. Each
+    /// value holds the node and the revision of the old task.
     down: BTreeMap<Slot, (NodeId, Arc<Revision>)>,
-    /// Other slots that started a task with the newest spec while the slots in `down` had no
-    /// running task.
+    /// Slots outside `down` that started a task with the newest spec while `down` was not empty.
     gained: BTreeSet<Slot>,
 }
 
@@ -40,8 +39,8 @@ impl InvariantChecker {
         if left.is_none() && !slots.down.is_empty() && is_gain {
             slots.gained.insert(task.slot);
         }
-        // If a stopped slot continues on the node of another stopped slot, the two have exchanged
-        // their nodes. The other slot now depends on the node that this slot has left.
+        // If this slot now runs on the node of another stopped slot, the two slots have swapped
+        // nodes. So assign this slot's previous node to the other slot.
         if let Some(left) = left.filter(|(node, _)| task.node != Some(*node)) {
             let other = slots.down.values_mut().find(|(node, _)| task.node == Some(*node));
             other.into_iter().for_each(|other| *other = left.clone());
@@ -147,8 +146,8 @@ impl StoppedSlots {
         self.down.contains_key(&slot)
     }
 
-    /// Removes a slot from `down` if its new task waits for resources that were taken by a slot in
-    /// `gained`.
+    /// Removes a slot from `down` if its new task is pending because a slot in `gained` took the
+    /// resources.
     fn settle(&mut self, state: &State, service: &Service) {
         if self.gained.is_empty() {
             return;

@@ -23,8 +23,8 @@ use super::super::time::{MS, Micros, SECOND, timer_time};
 use super::term::DispatcherState;
 use super::{ManagerDaemon, SimManager};
 
-/// Maximum number of writes that wait for the next proposal. It is small, so that sessions
-/// sometimes must wait.
+/// Maximum number of writes queued for the next proposal. It is small, so that sessions sometimes
+/// hit the limit.
 const WRITES_MAX: usize = 8;
 
 /// Maximum number of messages in flight to an agent. At the limit, the agent's session creates no
@@ -111,7 +111,7 @@ impl SimManager {
         self.apply_monitor_effects(ctx, effects);
     }
 
-    /// Lets the node monitor handle state changes and silent nodes.
+    /// Runs the node monitor, which handles state changes and missed heartbeats.
     pub(super) fn run_node_monitor(&mut self, ctx: &mut SimContext) {
         let Some(daemon) = &mut self.daemon else { return };
         let steady = daemon.steady(ctx.now);

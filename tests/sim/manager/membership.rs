@@ -14,7 +14,7 @@ use super::super::raft_thread::RaftInput;
 use super::super::time::{MS, Micros, SECOND};
 use super::SimManager;
 
-/// Delay after a change of the Raft group has failed.
+/// Retry delay after a failed Raft membership change.
 const RETRY: Micros = 100 * MS;
 
 /// Maximum time between two checks.
@@ -71,8 +71,8 @@ impl SimManager {
             return;
         }
         let Some(level) = next_level(&daemon.store.read(), &daemon.raft.group()) else {
-            // The product's loop also wakes up after each change of the group, so the check may run
-            // at any time.
+            // The real loop also wakes up after each membership change, so run the check at a
+            // random time.
             let at = ctx.now + ctx.rng.between(MS, CHECK_INTERVAL);
             return term.schedule(ctx, LeaderLoop::FeatureLevel, at);
         };

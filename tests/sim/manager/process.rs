@@ -43,7 +43,7 @@ pub(crate) struct SimManager {
     pub(crate) write_failure: Option<CrashPoint>,
     /// Whether the manager becomes read-only after the failed write instead of crashing.
     pub(crate) survives_write_failure: bool,
-    /// The process does nothing before this time.
+    /// The simulated process is frozen until this time.
     pub(crate) frozen_until: Micros,
     /// Until this time, all writes to the Raft log are slow.
     pub(crate) slow_until: Micros,
@@ -139,7 +139,7 @@ impl SimManager {
     }
 
     /// Makes the manager read-only after a failed write, until its disk has space again. Returns
-    /// the results of all waiting proposals, or `None` if the manager must crash instead.
+    /// the results of all pending proposals, or `None` if the manager must crash instead.
     pub(crate) fn enter_read_only(
         &mut self,
         ctx: &mut SimContext,
@@ -199,8 +199,8 @@ impl SimManager {
         }
     }
 
-    /// Proposes transactions if this manager leads. Proposals of the leader's loops are valid only
-    /// in the current term.
+    /// Proposes transactions if this manager is the leader. Proposals from the leader's loops are
+    /// valid only in the current term.
     pub(crate) fn propose(&mut self, ctx: &mut SimContext, owner: ProposalOwner, transactions: Vec<Transaction>) {
         let Some(daemon) = &mut self.daemon else { return };
         let Some(term_id) = daemon.term.as_ref().map(|term| term.id) else { return };
@@ -222,7 +222,7 @@ impl SimManager {
         group.is_some_and(|group| !votes(&group) || group.leadership.leader.is_none())
     }
 
-    /// Returns the leadership as the Raft member knows it.
+    /// Returns the Raft member's view of who the leader is.
     pub(crate) fn leadership(&self) -> Option<Leadership> {
         self.daemon.as_ref().map(|daemon| daemon.raft.leadership())
     }
@@ -239,8 +239,8 @@ impl SimManager {
         self.daemon.as_mut().is_some_and(|daemon| !std::mem::replace(&mut daemon.is_notification_pending, true))
     }
 
-    /// Handles a change of the leadership: starts or ends the leader's loops, and continues with
-    /// the streams that waited for a leader.
+    /// Handles a leadership change: starts or stops the leader's loops, and resumes the streams
+    /// that were waiting for a leader.
     pub(crate) fn update_leadership(&mut self, ctx: &mut SimContext) {
         let Some(daemon) = &mut self.daemon else { return };
         let now = daemon.raft.leadership();
@@ -282,7 +282,7 @@ impl SimManager {
             ProposalOwner::Membership => self.handle_membership_result(ctx, &result),
             ProposalOwner::FeatureLevel => self.handle_level_result(ctx, &result),
             ProposalOwner::Admission(conn) => self.handle_admission(ctx, conn, &result),
-            // The next round of the autoscaler repeats a change that has failed.
+            // The autoscaler retries a failed change in its next round.
             ProposalOwner::Autoscaler
             | ProposalOwner::UserChange(_)
             | ProposalOwner::UserRead(_)
@@ -330,9 +330,9 @@ impl SimManager {
 }
 
 impl ManagerDaemon {
-    /// Tells the Raft thread which feature level another manager supports. The level comes from the
-    /// open streams of that manager. After that manager has restarted, a stale stream of its old
-    /// process can still be open. In that case, the lower level is used, as in the product.
+    /// Tells the Raft thread which feature level the manager `sender` supports, based on its open
+    /// streams. After `sender` restarts, a stale stream from its old process can still be open. In
+    /// that case, the lower level is used, as in the real manager.
     pub(crate) fn update_newest_level(&mut self, sender: usize) {
         let levels = self.streams.range((sender, 0)..=(sender, u32::MAX)).map(|(_, level)| *level);
         let newest = levels.min();

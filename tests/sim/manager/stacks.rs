@@ -52,7 +52,8 @@ impl SimManager {
         self.propose_stack_step(ctx);
     }
 
-    /// Proposes the cleanup first, and the other changes after its result.
+    /// Proposes the next part of the current step: first the cleanup, and then, in a later call,
+    /// the other changes.
     fn propose_stack_step(&mut self, ctx: &mut SimContext) {
         let at = self.wall(ctx);
         let Some(term) = self.daemon.as_mut().and_then(|daemon| daemon.term.as_mut()) else { return };

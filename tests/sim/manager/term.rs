@@ -17,7 +17,7 @@ use super::super::time::{MS, Micros, SECOND};
 use super::dispatch::SimSession;
 use super::stacks::StackLoopState;
 
-/// A period in which a manager leads.
+/// Identifies a period in which one manager is the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TermId {
     pub(crate) manager: usize,
@@ -43,8 +43,8 @@ pub(super) struct SchedulerState {
     pub(super) scheduler: scheduler::Scheduler,
     pub(super) subscription: Subscription,
     pub(super) due: Micros,
-    /// Maximum time between the current proposal and the next pass. `None` if no proposal is in
-    /// progress.
+    /// While a proposal is in progress, the maximum delay until the next scheduler pass. Otherwise
+    /// `None`.
     pub(super) proposed: Option<Micros>,
     /// The placements in the current proposal.
     pub(super) placements: Vec<TaskPlacement>,
@@ -85,7 +85,7 @@ pub(crate) struct Term {
     pub(super) scheduler: SchedulerState,
     pub(super) allocator: AllocatorState,
     pub(super) autoscaler: skep_manager::autoscaler::Autoscaler,
-    /// The number of replicas of each autoscaled service, and since when this leader has seen it.
+    /// The replica count of each autoscaled service, and when this leader first saw that count.
     pub(super) replicas_seen: BTreeMap<ServiceId, (Mode, Micros)>,
     pub(super) stacks: StackLoopState,
     pub(super) dispatcher: DispatcherState,

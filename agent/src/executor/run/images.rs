@@ -47,8 +47,8 @@ impl RuntimeExecutor {
         copied.map_err(|copy| MissingImage::Nodes { copy: Box::new(copy), source })
     }
 
-    /// Pulls an image with the newest registry login of the task's service. Without a session,
-    /// first tries an anonymous pull, so that a public image needs no manager.
+    /// Pulls an image with the newest registry login of the task's service. If no manager is
+    /// connected, first tries an anonymous pull, so that public images work without a manager.
     async fn pull(&self, task: TaskId, name: ImageReference) -> Result<(), RegistryError> {
         let manager = &self.supervisor.manager;
         let pull = |credentials| self.registries.pull(PullRequest { name: name.clone(), platform: None, credentials });
@@ -60,9 +60,8 @@ impl RuntimeExecutor {
     }
 }
 
-/// Returns the name of the image to pull for a container. If the specification has a digest, the
-/// node needs exactly that image. Without a digest, returns `None` if the node already has an image
-/// with the right name (`has_name`).
+/// Returns the image to pull for a container. If the spec has a digest, the node needs exactly that
+/// image. Otherwise, returns `None` if an image with this name already exists locally (`has_name`).
 fn image_to_pull(container: &ContainerSpec, has_name: bool) -> Option<Result<ImageReference, ImageError>> {
     let from_registry = ImageReference::parse(&container.image_digest).ok().filter(|name| name.digest().is_some());
     match from_registry {

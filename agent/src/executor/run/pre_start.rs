@@ -1,9 +1,9 @@
 //! Runs the pre-start steps of a task.
 //!
-//! Each step has a container, which shares the network and the mounts of the task's container. All
-//! these containers are created when the task is prepared, because the secrets are mounted only
-//! then. Their states are the only record of the progress. So a restarted daemon continues with the
-//! right step, and runs no step twice.
+//! Each step runs in its own container, which shares the network and mounts of the task's
+//! container. All step containers are created when the task is prepared, because the secrets are
+//! mounted only at that time. The container states are the only record of progress. So a restarted
+//! daemon continues with the right step, and never runs a step twice.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,16 +26,16 @@ use crate::executor::template::expand;
 use crate::order::{FaultKind, TaskOrder};
 use crate::sys::ExecError;
 
-/// The label of a task's container that contains the number of its steps. With this number, a lost
-/// container of a step fails the task instead of being skipped.
+/// Label on the task's container that holds the number of pre-start steps. The executor uses it to
+/// detect a missing step container, and then fails the task instead of skipping the step.
 const COUNT_LABEL: &str = "skep.pre-start-steps";
 
-/// Returns the id of a step's container.
+/// Returns the container id of a pre-start step.
 fn step_id(task: TaskId, number: usize) -> ContainerId {
     ContainerId::new(format!("pre-{number}-{task}")).expect("the text is short, and has only a-z, 0-9 and '-'")
 }
 
-/// Returns the task to which the container of a step belongs.
+/// Returns the task that owns a pre-start container.
 fn task_of_step(id: &ContainerId) -> Option<TaskId> {
     id.as_str().strip_prefix("pre-")?.split_once('-')?.1.parse().ok()
 }
@@ -44,7 +44,8 @@ fn step_count(info: &ContainerInfo) -> usize {
     info.spec.labels.get(COUNT_LABEL).and_then(|text| text.parse().ok()).unwrap_or(0).min(PRE_START_STEPS_MAX)
 }
 
-/// Returns the containers of a task's steps, and records their number in `own`, the task's container.
+/// Returns one container for each pre-start step of a task. Also stores the number of steps in a
+/// label on `own`, the task's main container.
 pub(super) fn containers(
     order: &TaskOrder,
     own: &mut ContainerConfig,
@@ -84,12 +85,12 @@ fn container(
     for variable in &step.hook.env {
         spec.env.push(expand(variable, order, hostname)?);
     }
-    // A proxy that reads the labels of containers must not send requests to the step.
+    // Drop the user's labels, so that a label-based proxy does not route requests to the step.
     spec.labels.retain(|key, _| key.starts_with("com.docker."));
-    // The step gets all these settings with the network of the task's container.
+    // The step inherits these settings by sharing the network of the task's container.
     (spec.endpoints, spec.ports, spec.hosts) = Default::default();
     (spec.dns, spec.dns_search, spec.dns_options) = Default::default();
-    // With the IPC namespace, the step also gets the SELinux labels that the task's files have.
+    // By sharing the IPC namespace, the step also gets the SELinux labels of the task's files.
     (spec.sysctls, spec.relabel) = Default::default();
     if spec.namespaces.ipc == NamespaceMode::Own {
         spec.namespaces.ipc = NamespaceMode::Container(main.clone());
@@ -100,13 +101,13 @@ fn container(
 }
 
 impl RuntimeExecutor {
-    /// Returns the ids of the existing containers of a task's steps, in the order of the steps.
+    /// Returns the ids of a task's existing pre-start containers, in step order.
     pub(super) fn steps(&self, task: TaskId) -> Vec<ContainerId> {
         let ids = (1..=PRE_START_STEPS_MAX).map(|number| step_id(task, number));
         ids.filter(|id| self.runtime.inspect(id).is_ok()).collect()
     }
 
-    /// Creates the containers of the steps. After an error, the task has no container at all.
+    /// Creates the pre-start containers. On error, removes all containers of the task.
     pub(super) async fn create_steps(&self, task: TaskId, steps: Vec<NewContainer>) -> Result<(), ExecError> {
         for (step, number) in steps.into_iter().zip(1_usize..) {
             if let Err(error) = self.containers.create(step).await {
@@ -155,9 +156,9 @@ impl RuntimeExecutor {
         }
     }
 
-    /// Stops the step that runs, if the task's program has not started. Removes the containers that
-    /// will never start, because they hold the secrets and the addresses of the task. The other
-    /// steps stay for their logs.
+    /// Stops the running pre-start step. Does nothing if the task's program has already started.
+    /// Removes the containers that will never start, because they hold the task's secrets and
+    /// addresses. Containers that have run are kept for their logs.
     pub(super) async fn stop_steps(&self, task: TaskId, grace: Duration) -> Result<(), ExecError> {
         let main = container_id(&self.runtime, task);
         if self.runtime.inspect(&main).is_ok_and(|info| info.started_ms.is_some() || step_count(&info) == 0) {
@@ -176,7 +177,7 @@ impl RuntimeExecutor {
         self.remove_container(&main).await
     }
 
-    /// Removes the containers of a task's steps, and then the task's own container.
+    /// Removes a task's pre-start containers, and then its main container.
     pub(super) async fn remove_containers(&self, task: TaskId) -> Result<(), ExecError> {
         for id in self.steps(task) {
             self.remove_container(&id).await?;
@@ -184,8 +185,8 @@ impl RuntimeExecutor {
         self.remove_container(&container_id(&self.runtime, task)).await
     }
 
-    /// Removes the steps of tasks that have no container. After a restart of the daemon, the agent
-    /// may no longer know these tasks.
+    /// Removes pre-start containers whose main container is gone. After a daemon restart, the agent
+    /// may no longer know their tasks.
     pub(super) async fn remove_abandoned_steps(&self) {
         let is_abandoned = |task| self.runtime.inspect(&container_id(&self.runtime, task)).is_err();
         for info in self.runtime.list() {
@@ -198,8 +199,8 @@ impl RuntimeExecutor {
     }
 }
 
-/// Joins the logs of containers that run one after the other. Returns the existing lines of all
-/// logs, then one [`LogItem::CaughtUp`] if a log is followed, and then the new lines.
+/// Concatenates the logs of containers that run in sequence. Yields the existing lines of all logs.
+/// When following the logs, then yields one [`LogItem::CaughtUp`] and the new lines.
 pub(super) fn joined_logs(logs: VecDeque<Receiver<LogItem>>) -> impl Stream<Item = LogItem> + Send {
     stream::unfold((logs, VecDeque::<Receiver<LogItem>>::new()), |(mut behind, mut followed)| async move {
         while let Some(mut log) = behind.pop_front() {
@@ -229,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn container_of_a_step_is_recognized_by_its_id() {
+    fn pre_start_container_is_recognized_by_its_id() {
         let task = TaskId::new(7);
         let own = ContainerId::new(task.container_id()).unwrap();
         assert_eq!([step_id(task, 12), own].each_ref().map(task_of_step), [Some(task), None]);

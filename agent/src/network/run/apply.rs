@@ -21,8 +21,8 @@ use crate::network::NetworkView;
 use crate::network::journal::{JournalWrite, ViewJournal, read_view};
 use crate::network::settings::{GivenSettings, LocalTasks, TrafficSetting};
 
-/// After a change, the view is written to its file with this delay. One write then covers all
-/// changes made during the delay.
+/// Delay between a change to the view and the file write. All changes during the delay are batched
+/// into one write.
 const STORE_DELAY: Duration = Duration::from_millis(200);
 
 /// Delay before the next attempt to create a network.
@@ -38,7 +38,7 @@ pub(super) struct SharedNetworks {
     /// The file with the stored view. This lock is held during each write of the file.
     path: Mutex<PathBuf>,
     pub(super) wanted: Mutex<WantedTraffic>,
-    /// This lock is held during all calls of the runtime. Lock order: this mutex, `path`, `wanted`.
+    /// Held during every call to the runtime. Lock order: this mutex, `path`, `wanted`.
     applied: Mutex<AppliedTraffic>,
     pub(super) attachments: ContainerAttachments,
 }
@@ -49,8 +49,8 @@ pub(super) struct WantedTraffic {
     pub(super) view: NetworkView,
     pub(super) local: LocalTasks,
     journal: ViewJournal,
-    /// Whether this daemon or an earlier one has received the networks from the managers. Until
-    /// then, the kernel's configuration is not changed.
+    /// Whether the managers have sent the networks, to this daemon or before a restart. Until then,
+    /// the kernel configuration is left unchanged.
     is_known: bool,
     is_apply_scheduled: bool,
     is_retry_scheduled: bool,
@@ -158,12 +158,12 @@ impl NodeNetworks {
         self.blocking(|shared| shared.runtime.mesh().public_key()).await
     }
 
-    /// Returns the IPv6 addresses that the other nodes must know.
+    /// Returns this node's IPv6 addresses, which are advertised to the other nodes.
     pub(crate) async fn ipv6_addresses(&self) -> Vec<Ipv6Addr> {
         self.blocking(|shared| shared.runtime.mesh().ipv6_addresses()).await
     }
 
-    /// Runs a function that may wait for the kernel or for the lock of the mesh.
+    /// Runs a function that may block on the kernel or on the mesh lock.
     pub(super) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&SharedNetworks) -> T + Send + 'static,
@@ -197,7 +197,7 @@ impl SharedNetworks {
         if !wanted.is_known {
             return true;
         }
-        // The agent's loop locks `wanted`, too. So the lock is released before any call that waits.
+        // The agent's loop also locks `wanted`, so release the lock before any blocking call.
         let WantedTraffic { view, local, .. } = &mut *wanted;
         let settings = applied.settings.catch_up(view, local);
         drop(wanted);
@@ -250,8 +250,8 @@ impl SharedNetworks {
         Ok(())
     }
 
-    /// Sets the MTU of a network to the largest value that the path between the nodes allows. An MTU
-    /// that the user has set is an upper limit.
+    /// Sets a network's MTU to the largest value that fits the path between the nodes. A
+    /// user-defined MTU is the upper limit.
     pub(super) fn with_mtu(&self, spec: NetworkSpec, is_encrypted: bool) -> NetworkSpec {
         let largest = self.runtime.mesh().overlay_mtu(is_encrypted);
         NetworkSpec { mtu: Some(spec.mtu.map_or(largest, |chosen| chosen.min(largest))), ..spec }

@@ -28,10 +28,10 @@ use crate::executor::container::task_id;
 /// Timeout for attaching a container to a network. The timeout is long enough for a leader
 /// election. After a timeout, the container does not start.
 const ATTACH_TIME_MAX: Duration = Duration::from_secs(15);
-/// Delay before a call is repeated after the leader was lost.
+/// Delay before a call is retried after the connection to the leader was lost.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Interval at which the node searches for unused attachments. The node also searches after each
-/// exit of a container, so this interval matters only after a failed call.
+/// Interval between checks for unused attachments. The node also checks whenever a container exits,
+/// so this interval matters only after a failed call.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Length of a short container id. The short id is one of the DNS names of the container.
 const SHORT_ID_LEN: usize = 12;

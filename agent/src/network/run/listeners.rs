@@ -1,8 +1,9 @@
 //! Finds the ports on which a task listens over IPv6.
 //!
-//! The kernel can pass an IPv6 client only to a program that listens on IPv6. Many programs listen
-//! only on 0.0.0.0, and their IPv6 clients need the relay. The kernel does not report new sockets,
-//! so the agent reads the sockets regularly. Until it finds a socket, the relay serves the clients.
+//! The kernel can forward an IPv6 client only to a program that listens on IPv6. Many programs
+//! listen only on 0.0.0.0, so the daemon must relay their IPv6 clients over IPv4. The kernel does
+//! not report new sockets, so the agent polls for them. The daemon relays all IPv6 clients until
+//! the agent finds an IPv6 socket.
 #![expect(clippy::disallowed_methods, reason = "driver: each loop ends when its task gets no more connections")]
 
 use std::collections::BTreeSet;
@@ -14,7 +15,8 @@ use super::apply::NodeNetworks;
 use super::probe::SocketProbe;
 use crate::network::routes::LocalTask;
 
-/// The first and the longest pause between two reads. Programs open most sockets at their start.
+/// Initial and maximum polling interval. The interval grows, because programs open most sockets at
+/// startup.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 

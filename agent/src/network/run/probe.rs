@@ -24,8 +24,8 @@ pub(super) struct SocketProbe {
 }
 
 impl SocketProbe {
-    /// Opens a probe in the namespace of a process. Returns `None` if the process has ended, or if
-    /// the kernel cannot describe sockets.
+    /// Opens a probe in the network namespace of a process. Returns `None` if the process has
+    /// ended, or if the kernel does not support socket diagnostics.
     pub(super) async fn open(pid: u32) -> Option<Self> {
         // A socket stays in the namespace in which it was created. So a short-lived thread enters
         // the container's namespace only to create the socket.
@@ -49,14 +49,14 @@ impl SocketProbe {
     }
 
     /// Returns the TCP sockets. Returns `None` if the process has ended, or if the kernel does not
-    /// describe them.
+    /// report its sockets.
     pub(super) async fn sockets(&self) -> Option<Vec<TcpSocket>> {
         let probe = self.clone();
         tokio::task::spawn_blocking(move || probe.read_sockets(&FAMILIES.map(sockets::request))).await.ok()?
     }
 
-    /// Returns the `ports` on which a socket accepts clients at every IPv6 address. A port is missing
-    /// if the kernel does not describe its sockets.
+    /// Returns the subset of `ports` on which a socket listens at the IPv6 wildcard address (`::`).
+    /// A port is omitted if the kernel cannot report its sockets.
     pub(super) async fn ipv6_ports(&self, mut ports: BTreeSet<(Protocol, u16)>) -> BTreeSet<(Protocol, u16)> {
         let probe = self.clone();
         let read = move || {

@@ -30,13 +30,13 @@ const QUIET_TIME: Duration = Duration::from_millis(500);
 /// Maximum time to wait until no more connections arrive, as in Docker. A limit is needed, because
 /// health checks and clients that use the task's own address never stop connecting.
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Maximum delay between two reads of the sockets of a task.
+/// Maximum interval for polling a task's sockets.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason why a task cannot be connected.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectTaskError {
-    /// The managers have not described the network yet.
+    /// The managers have not sent the network's configuration yet.
     #[error("find the task's address on network {0}: the managers have not sent it to this node")]
     NoAddress(ObjectId),
     /// The packets of a network are too large for the interface between the nodes.
@@ -68,8 +68,8 @@ impl NodeNetworks {
             Some("none") => spec.namespaces.network = NetworkMode::None,
             _ => {}
         }
-        // Managers below feature level 3 send no data path, so there is no mesh. In that case, the
-        // task's own node publishes the ingress ports.
+        // Managers below feature level 3 send no data path settings, so the node has no routing
+        // mesh. In that case, the task's own node publishes the ingress ports.
         let has_mesh = self.0.wanted.lock().view.data_path.is_some();
         let (ingress, own): (Vec<PortConfig>, _) =
             ports.iter().copied().partition(|port| has_mesh && port.mode == PublishMode::Ingress);
@@ -95,8 +95,8 @@ impl NodeNetworks {
         Ok(())
     }
 
-    /// Adds the interface at which a task gets the connections of its ingress ports. The interface
-    /// has an IPv6 address if the node has IPv6.
+    /// Adds the network interface on which a task receives ingress connections. The interface has
+    /// an IPv6 address if the node has IPv6.
     async fn add_port_endpoint(&self, spec: &mut ContainerSpec) {
         if spec.namespaces.network != NetworkMode::Bridge {
             return;
@@ -215,8 +215,8 @@ impl SharedNetworks {
         Ok(EndpointSpec { network: self.with_mtu(spec.network, is_encrypted), ..spec })
     }
 
-    /// Refuses a task if another program uses the task's ingress port. A task from an older version
-    /// of Skep may use the port, because the new task must be able to replace that old task.
+    /// Fails if another program uses the task's ingress port. A task from an older Skep version is
+    /// not a conflict, because the new task must be able to replace it.
     fn check_port(&self, port: &PortConfig) -> Result<(), ConnectTaskError> {
         let Some(problem) = self.runtime.mesh().port_problem(runtime_protocol(port.protocol), port.published) else {
             return Ok(());

@@ -27,8 +27,8 @@ impl TaskMachine {
         (TaskState::Starting..=TaskState::Running).contains(&self.state)
     }
 
-    /// Returns whether the task needs a timer for its disconnect limit. This is the case if the
-    /// program may be running, and the task is not yet being stopped because of a disconnection.
+    /// Returns whether the task needs a timer for its disconnect timeout. It does while the program
+    /// may be running, until a disconnection causes the task to stop.
     #[must_use]
     pub fn needs_stop_timer(&self) -> bool {
         self.may_run() && self.disconnected.is_none()

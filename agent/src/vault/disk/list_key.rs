@@ -14,11 +14,11 @@ use super::{Vault, VaultGuard, random};
 use crate::disk::{read_bounded, replace_and_wipe};
 use crate::vault::VaultError;
 
-/// The purpose string that is passed to the encryption with the node key. Decryption needs the same
+/// Identifies the purpose of the data that the node key encrypts. Decryption must use the same
 /// string.
 const PURPOSE: &str = "skep task list key";
 
-/// The key of the task list. The key is erased from memory on drop.
+/// The encryption key for the task list. It is erased from memory on drop.
 pub(crate) type ListKey = Zeroizing<[u8; KEY_LEN]>;
 
 fn path(vault: &Vault) -> PathBuf {
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_of_the_task_list_survives_a_change_of_autolock() {
+    fn task_list_key_survives_an_autolock_change() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("agent")).unwrap();
         let vault = Vault::at(dir.path());

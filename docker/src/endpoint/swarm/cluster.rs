@@ -1,4 +1,4 @@
-//! The calls of `docker swarm`.
+//! API endpoints for `docker swarm`.
 
 use http::StatusCode;
 use serde_json::json;
@@ -60,8 +60,8 @@ async fn init(mut call: Call) -> Answer {
     Ok(Reply::json(&id_text(&reply.node_id)))
 }
 
-/// Joins a swarm. Tries the managers in the order in which the request lists them. A node may join
-/// its own swarm again, to learn the address of a manager.
+/// Joins a swarm. Tries the managers in the order given in the request. A node that is already in
+/// this swarm may join again, which gives the node a new manager address.
 async fn join(mut call: Call) -> Answer {
     let requests = call.json::<JoinBody>().await?.into_requests()?;
     let daemon = DaemonConnection::open(&call).await?;

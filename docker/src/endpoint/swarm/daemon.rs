@@ -1,4 +1,4 @@
-//! The connection to the daemon's gRPC services, and the parts that all calls for the swarm share.
+//! The connection to the daemon's gRPC services, and helpers that all swarm endpoints share.
 
 use serde_json::Value;
 use skep_proto::chain::chain;
@@ -19,7 +19,7 @@ use crate::server::{Call, Reply};
 /// largest message is a service with two specs.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// Size in bytes of the pieces in which a list is sent.
+/// Chunk size in bytes for streaming a list.
 const LIST_PIECE_BYTES: usize = 64 << 10;
 
 /// A connection to the gRPC services of this daemon.
@@ -64,12 +64,12 @@ impl DaemonConnection {
     }
 }
 
-/// Returns whether this node can answer calls about the swarm.
+/// Returns whether this node can serve swarm requests.
 pub(super) fn is_manager(call: &Call) -> bool {
     call.api.config.node.swarm().is_manager
 }
 
-/// Returns the error for a call about the swarm on a node that is not a working manager.
+/// Returns the HTTP error for a swarm request to a node that is not an active manager.
 pub(super) fn refusal(call: &Call) -> HttpError {
     let swarm = call.api.config.node.swarm();
     HttpError::unavailable(match swarm.state {
@@ -113,14 +113,14 @@ pub(super) async fn collect<T>(mut entries: Streaming<T>) -> Result<Vec<T>, Http
     Ok(all)
 }
 
-/// Returns an answer whose body is one JSON object.
+/// Returns a response whose body is one JSON object.
 pub(super) fn object_reply(object: Value) -> Answer {
     Ok(Reply::json(&without_nulls(object)))
 }
 
-/// Converts each entry with `convert`, and answers with a JSON array of the results. Skips an entry
-/// if the result is `None`. The array is streamed, because a million tasks do not fit into memory
-/// as JSON.
+/// Converts each entry with `convert`, and responds with a JSON array of the results. Skips an
+/// entry if the result is `None`. The array is streamed, because the JSON for a million tasks does
+/// not fit into memory.
 ///
 /// # Errors
 /// If the managers fail before the first piece is sent. A later error truncates the array.
@@ -139,7 +139,7 @@ pub(super) async fn list_reply<T: Send + 'static>(
                 return Ok(());
             }
         }
-        // This fails only if the client has disconnected.
+        // Ignore send errors: they only mean that the client has disconnected.
         let _ = sender.send(piece + "]\n").await;
         Ok(())
     })

@@ -1,4 +1,4 @@
-//! The calls for the swarm.
+//! API endpoints for the swarm.
 //!
 //! Each function translates a request into gRPC calls on the daemon's own socket. The `skep`
 //! command makes the same calls. So the managers' rules are not duplicated here, and a follower

@@ -1,5 +1,5 @@
-//! Handles the networks of the swarm for the `/networks` calls. A worker knows only the networks
-//! that it uses. The routes are in `endpoint/network.rs`, which calls this file.
+//! Handles swarm networks for the `/networks` endpoints. A worker knows only the networks that it
+//! uses. The routes are in `endpoint/network.rs`, which calls this module.
 
 use std::collections::BTreeSet;
 
@@ -46,9 +46,9 @@ fn not_found(call: &Call) -> HttpError {
     HttpError::not_found(format!("network {} not found", call.name))
 }
 
-/// Returns the networks of the swarm that pass the filters. Errors of the managers are ignored, so
-/// that local networks can be listed while the swarm has no leader. But if the client explicitly
-/// filters for swarm networks by scope or driver, the error is returned.
+/// Returns the swarm networks that match the filters. Errors from the managers are ignored, so that
+/// local networks can be listed while the swarm has no leader. But if the client explicitly filters
+/// for swarm networks by scope or driver, the error is returned.
 pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<Vec<Value>, HttpError> {
     if !wants_overlays(filters) {
         return Ok(Vec::new());
@@ -67,7 +67,7 @@ pub(in crate::endpoint) async fn list(call: &Call, filters: &Filters) -> Result<
     }
 }
 
-/// Returns whether this node knows a network of the swarm with this name.
+/// Returns whether this node knows a swarm network with this name.
 pub(in crate::endpoint) async fn exists(call: &Call, name: &str) -> Result<bool, HttpError> {
     if !is_manager(call) {
         let used = call.api.config.node.used_networks();

@@ -1,4 +1,4 @@
-//! The calls of `docker node`.
+//! API endpoints for `docker node`.
 
 use http::StatusCode;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! The calls of `docker secret` and `docker config`.
+//! API endpoints for `docker secret` and `docker config`.
 
 use http::StatusCode;
 use serde_json::json;
@@ -31,7 +31,7 @@ routes! {
     POST "/configs/{}/update" => update::<CONFIG>,
 }
 
-/// Returns the kind of object (secret or config), and the word for this kind in messages.
+/// Returns the object kind (secret or config), and its name for use in messages.
 fn kind(is_secret: bool) -> (pb::ObjectKind, &'static str) {
     if is_secret { (pb::ObjectKind::Secret, "secret") } else { (pb::ObjectKind::Config, "config") }
 }

@@ -1,5 +1,4 @@
-//! Lists the ready tasks of a service, for programs that balance connections themselves. Docker has
-//! no such call.
+//! Lists the ready tasks of a service, for external load balancers. Docker has no such endpoint.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;

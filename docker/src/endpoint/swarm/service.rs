@@ -1,4 +1,4 @@
-//! The calls of `docker service`.
+//! API endpoints for `docker service`.
 
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -18,9 +18,8 @@ use crate::request::ApiVersion;
 use crate::server::{Call, Reply, now_ns};
 use crate::status::{lookup_error, out_of_sequence};
 
-/// Maximum number of attempts to write a spec. An attempt fails if the managers write the status of
-/// the service at the same time. After the last attempt, the client gets the error for an outdated
-/// version.
+/// Maximum number of attempts to write a spec. An attempt fails if the managers update the service
+/// status concurrently. After the last attempt, the client gets a version conflict error.
 const TRIES_MAX: u32 = 20;
 
 routes! {
@@ -64,7 +63,8 @@ async fn inspect(call: Call) -> Answer {
 }
 
 async fn create(mut call: Call) -> Answer {
-    // A generated name ends with a number, so it is very unlikely to be in use.
+    // Start with a generated name, in case the request has none. Its numeric suffix makes a
+    // collision very unlikely.
     let mut spec = pb::ServiceSpec { name: generated_name(now_ns(), u32::MAX), ..Default::default() };
     call.json::<ServiceBody>().await?.apply(&mut spec)?;
     let name = spec.name.clone();

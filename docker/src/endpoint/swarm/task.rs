@@ -1,4 +1,4 @@
-//! The calls for tasks, and for the logs of services and tasks.
+//! API endpoints for tasks, and for service and task logs.
 
 use std::time::Duration;
 
@@ -75,7 +75,7 @@ async fn logs(call: &Call, daemon: &DaemonConnection, id: String, mut format: Se
             rest.extend(format.error(&problem));
         }
         if !rest.is_empty() {
-            // This fails only if the client has disconnected.
+            // Ignore send errors: they only mean that the client has disconnected.
             let _ = sender.send(rest).await;
         }
     }))

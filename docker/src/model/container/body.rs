@@ -1,5 +1,5 @@
-//! The request body of `POST /containers/create`, and the short answers of other calls for
-//! containers.
+//! The request body of `POST /containers/create`, and the small response bodies of other container
+//! endpoints.
 
 use std::collections::BTreeMap;
 
@@ -107,7 +107,7 @@ pub(crate) fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option
     }))
 }
 
-/// The answer of `POST /containers/create`.
+/// The response body of `POST /containers/create`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ContainerCreated {
@@ -115,14 +115,14 @@ pub(crate) struct ContainerCreated {
     pub(crate) warnings: Vec<String>,
 }
 
-/// The answer of `/containers/{id}/update`.
+/// The response body of `/containers/{id}/update`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Updated {
     pub(crate) warnings: Option<Vec<String>>,
 }
 
-/// The answer of `/containers/prune`.
+/// The response body of `/containers/prune`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ContainersPruned {
@@ -130,7 +130,7 @@ pub(crate) struct ContainersPruned {
     pub(crate) space_reclaimed: u64,
 }
 
-/// The answer of `/containers/{id}/wait`.
+/// The response body of `/containers/{id}/wait`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Waited {

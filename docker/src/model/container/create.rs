@@ -30,7 +30,7 @@ pub(crate) struct CreateContext<'a> {
     pub(crate) container_id: &'a dyn Fn(&str) -> Result<ContainerId, HttpError>,
     /// Finds the layers of an image.
     pub(crate) image_layers: &'a dyn Fn(&str) -> Result<Vec<PathBuf>, HttpError>,
-    /// Returns whether a path of the machine exists.
+    /// Returns whether a path exists on the host.
     pub(crate) path_exists: &'a dyn Fn(&Path) -> bool,
 }
 
@@ -294,7 +294,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn request_of_docker_run_is_translated_for_the_engine() {
+    fn docker_run_request_is_translated_for_the_engine() {
         let config = translate(
             r#"{"Hostname":"","AttachStdout":true,"Tty":false,"OpenStdin":true,"StdinOnce":true,"Env":null,
             "Cmd":"true","Image":"busybox","Volumes":{},"WorkingDir":"","Entrypoint":null,"Labels":{"a":"b"},
@@ -314,7 +314,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_empty_entrypoint_keeps_the_command_of_the_image() {
+    fn empty_entrypoint_keeps_the_image_command() {
         let spec = translate(r#"{"Entrypoint":[]}"#).unwrap().spec;
         assert_eq!((spec.entrypoint, spec.args), (vec![String::new()], vec!["sh".to_owned()]));
     }

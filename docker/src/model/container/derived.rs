@@ -1,5 +1,5 @@
-//! Describes a container that was not created through this API, such as the container of a task, in
-//! the form of a request.
+//! Reconstructs the create request of a container that was not created through this API, such as a
+//! task's container.
 
 use skep_engine::container::{ContainerConfig, RestartPolicy};
 use skep_runtime::ContainerSpec;
@@ -95,7 +95,7 @@ pub(super) fn host_config_of(config: &ContainerConfig) -> HostConfig {
     host
 }
 
-/// Returns settings that contain only the limits of the container.
+/// Returns a `HostConfig` in which only the container's resource limits are set.
 fn limits_of(spec: &ContainerSpec) -> HostConfig {
     let resources = &spec.resources;
     let limits = |kind| {

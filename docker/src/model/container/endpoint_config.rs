@@ -1,4 +1,4 @@
-//! Translates the networks in a request into the requests for the engine.
+//! Translates the network settings of a create request for the engine.
 
 use std::str::FromStr;
 
@@ -69,7 +69,7 @@ impl EndpointConfig {
     }
 }
 
-/// Parses a value. An empty text means no value.
+/// Parses an optional value. Returns `None` for an empty string.
 pub(crate) fn optional<T: FromStr>(what: &str, text: &str) -> Result<Option<T>, HttpError> {
     let parse = || text.parse().map_err(|_| HttpError::invalid(format!("invalid {what}: {text}")));
     (!text.is_empty()).then(parse).transpose()
@@ -82,7 +82,7 @@ fn mac(text: &str) -> Result<Option<[u8; 6]>, HttpError> {
     (!text.is_empty()).then(|| parse().ok_or_else(invalid)).transpose()
 }
 
-/// Returns a hardware address as Docker writes it.
+/// Formats a MAC address as Docker does.
 pub(crate) fn mac_text(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }

@@ -36,7 +36,7 @@ const HEALTH_STATES: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
 /// The label that marks the containers of swarm tasks.
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
-/// The filters of a request, which select containers.
+/// The parsed container filters of a request.
 #[derive(Debug)]
 pub(crate) struct ContainerFilter {
     filters: Filters,

@@ -139,7 +139,7 @@ pub(crate) struct DeviceMapping {
     pub(crate) cgroup_permissions: String,
 }
 
-/// A request for devices that a driver chooses, for example graphics processors.
+/// A request for devices that a driver chooses, for example GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct DeviceRequest {

@@ -13,7 +13,7 @@ use super::{ContainerBody, HostConfig, StoredRequest};
 use crate::node::DaemonSettings;
 use crate::request::rfc3339_ns;
 
-/// The answer of `GET /containers/{id}/json`.
+/// The response body of `GET /containers/{id}/json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ContainerInspect {
@@ -207,8 +207,8 @@ fn health(health: &HealthState) -> Health {
     Health { status: health.status.name(), failing_streak: health.failing_streak, log: log.collect() }
 }
 
-/// Returns the network settings. The fields of the network `bridge` are repeated outside `networks`
-/// for old clients.
+/// Returns the network settings. For old clients, the fields of the `bridge` network are also
+/// copied to the top level.
 fn network_settings(container: &ContainerDetails, settings: &DaemonSettings) -> NetworkSettings {
     let networks = endpoints(container, settings);
     let bridge = networks.get("bridge").cloned().unwrap_or_default();

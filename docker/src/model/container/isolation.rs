@@ -7,7 +7,7 @@ use skep_runtime::security::selinux;
 use super::{ContainerBody, CreateContext, HostConfig};
 use crate::error::HttpError;
 
-/// The settings that separate a container from its machine.
+/// The settings that isolate a container from the host.
 #[derive(Debug, Default)]
 pub(super) struct Isolation {
     pub(super) namespaces: Namespaces,
@@ -99,8 +99,8 @@ fn namespaces(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Names
     Ok(Namespaces { network, pid, ipc, uts, cgroup })
 }
 
-/// Returns the network of a container. As in Docker, an unknown network makes the start fail, not
-/// the creation. Clients would interpret a status 404 from the create call as a missing image.
+/// Returns the network of a container. As in Docker, an unknown network is reported only when the
+/// container starts. Clients would interpret a 404 from the create request as a missing image.
 fn network(body: &ContainerBody, shared: Option<ContainerId>) -> Result<NetworkMode, HttpError> {
     let host = &body.host_config;
     if let Some(id) = shared {

@@ -11,7 +11,7 @@ use crate::error::HttpError;
 /// Minimum memory limit in bytes. *Source:* Docker.
 const MEMORY_BYTES_MIN: i64 = 6 << 20;
 
-/// One CPU in Docker's unit for CPU limits, which is a billionth of a CPU.
+/// Number of nano-CPUs in one CPU. Docker expresses CPU limits in nano-CPUs.
 const NANOS_PER_CPU: i64 = 1_000_000_000;
 
 /// Translates all resource limits of a request. `cpus` is the number of CPUs of this machine.
@@ -96,7 +96,7 @@ pub(super) fn ulimits(host: &HostConfig) -> Vec<Ulimit> {
     limits.map(|limit| Ulimit { name: limit.name.to_ascii_lowercase(), soft: limit.soft, hard: limit.hard }).collect()
 }
 
-/// Translates the list of the machine's devices that a container can use.
+/// Translates the list of host devices that a container can use.
 pub(super) fn devices(host: &HostConfig) -> Vec<Device> {
     let default = |text: &str, default: &str| if text.is_empty() { default.to_owned() } else { text.to_owned() };
     let devices = host.devices.iter().flatten().map(|device| Device {

@@ -1,4 +1,4 @@
-//! Containers: the body of `create`, its translation for the engine, and the answers about
+//! Containers: the create request, its translation for the engine, and the responses about
 //! containers.
 //!
 //! **Create.** `body.rs` and `host_config.rs` have the fields of the request. `create.rs`
@@ -11,7 +11,7 @@
 //! created through this API, such as those of swarm tasks, have no stored request. For them,
 //! `derived.rs` computes one from the engine's configuration.
 //!
-//! **Answers**: `summary.rs` for `ps`, `inspect.rs`, `top.rs` and `stats.rs`.
+//! **Responses**: `summary.rs` for `ps`, `inspect.rs`, `top.rs` and `stats.rs`.
 
 mod body;
 mod create;

@@ -17,7 +17,7 @@ use crate::error::HttpError;
 pub(super) struct Mounts {
     pub(super) volumes: Vec<VolumeMount>,
     pub(super) others: Vec<Mount>,
-    /// The targets of the mounts with the mode `z` or `Z`.
+    /// The targets of the mounts that request SELinux relabeling (mode `z` or `Z`).
     pub(super) relabel: BTreeMap<String, Relabel>,
 }
 
@@ -231,7 +231,7 @@ fn tmpfs(target: &str, options: String, access: MountAccess) -> Mount {
     Mount { target: target.to_owned(), source, access, propagation: Propagation::default() }
 }
 
-/// Returns the options of a tmpfs mount as one text, as in `docker run --tmpfs`.
+/// Formats the options of a tmpfs mount as one string, as in `docker run --tmpfs`.
 fn tmpfs_options(options: &TmpfsOptions) -> String {
     let size = (options.size_bytes > 0).then(|| format!("size={}", options.size_bytes));
     let mode = (options.mode != 0).then(|| format!("mode={:o}", options.mode));

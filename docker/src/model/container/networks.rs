@@ -108,7 +108,7 @@ impl Endpoint {
     }
 }
 
-/// Returns a value as text, or an empty text if there is no value.
+/// Formats an optional value. Returns an empty string for `None`.
 fn text(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }

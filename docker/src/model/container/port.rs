@@ -50,8 +50,8 @@ pub(super) fn protocol_name(protocol: Protocol) -> &'static str {
     }
 }
 
-/// Returns the addresses of the machine on which a published port can be reached. If the request
-/// has no address, these are all IPv4 and IPv6 addresses.
+/// Returns the host addresses on which a published port listens. If the request has no address, the
+/// port listens on all IPv4 and IPv6 addresses.
 pub(super) fn addresses(port: &PublishedPort) -> Vec<String> {
     port.address.map_or_else(|| vec!["0.0.0.0".to_owned(), "::".to_owned()], |address| vec![address.to_string()])
 }
@@ -100,8 +100,8 @@ pub(super) fn published(body: &ContainerBody, image_ports: &[String]) -> Result<
     Ok(published)
 }
 
-/// Refuses a port of the machine that leads to two ports of the container. The runtime would
-/// distribute the connections between these ports.
+/// Rejects a host port that is mapped to two container ports. The runtime would otherwise
+/// load-balance connections between them.
 fn check_unique(ports: &[PublishedPort]) -> Result<(), HttpError> {
     let mut targets = BTreeMap::new();
     for port in ports.iter().filter(|port| port.published != 0 && port.last_choice == 0) {
@@ -127,7 +127,7 @@ fn host_address(binding: &PortBinding) -> Result<Option<IpAddr>, HttpError> {
     Ok(Some(address))
 }
 
-/// Returns the ports of the machine from which the runtime may choose. The port 0 means any port.
+/// Returns the range of host ports from which the runtime may choose. Port 0 means any port.
 fn host_ports(binding: &PortBinding) -> Result<RangeInclusive<u16>, HttpError> {
     match binding.host_port.as_str() {
         "" | "0" => Ok(0..=0),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn host_port_cannot_lead_to_two_container_ports() {
+    fn host_port_cannot_map_to_two_container_ports() {
         let text = r#"{"ExposedPorts":{"80-81/tcp":{}},"HostConfig":{"PortBindings":{
             "80/tcp":[{"HostPort":"7001"}],"81/tcp":[{"HostIp":"","HostPort":"7001"}]}}}"#;
         assert!(ports(text).unwrap_err().contains("both port 80 and port 81"));

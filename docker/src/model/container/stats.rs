@@ -15,7 +15,7 @@ pub(crate) struct Sample {
     pub(crate) machine: MachineCpu,
 }
 
-/// The answer of `/containers/{id}/stats`.
+/// The response body of `/containers/{id}/stats`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Stats {
     name: String,

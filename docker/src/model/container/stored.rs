@@ -1,4 +1,4 @@
-//! The request that has created a container, in the form that `docker inspect` shows.
+//! A container's create request, in the form that `docker inspect` shows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -34,7 +34,7 @@ const MASKED_PATHS: [&str; 12] = [
 /// Paths that Docker makes read-only in unprivileged containers.
 const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// A request to create a container, completed with the default values of Docker and of the image.
+/// A container's create request, with Docker's and the image's defaults filled in.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct StoredRequest {
@@ -71,7 +71,7 @@ impl StoredRequest {
         request
     }
 
-    /// Returns the request as the text that the engine stores with the container.
+    /// Serializes the request, so that the engine can store it with the container.
     pub(crate) fn text(&self) -> String {
         serde_json::to_string(self).expect("the models have only text keys")
     }
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn container_without_a_stored_request_is_described_by_its_configuration() {
+    fn missing_stored_request_is_derived_from_the_container_config() {
         let port = PublishedPort { published: 8080, target: 80, ..PublishedPort::default() };
         let spec = ContainerSpec { image: "web".to_owned(), ports: vec![port], ..ContainerSpec::default() };
         let restart = RestartPolicy::OnFailure { tries: 3 };
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn container_update_keeps_settings_that_are_not_given() {
+    fn container_update_keeps_omitted_settings() {
         let mut request = StoredRequest::default();
         request.host_config.nano_cpus = 5;
         request.host_config.restart_policy.name = "always".to_owned();

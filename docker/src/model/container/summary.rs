@@ -11,7 +11,7 @@ use super::state::status_text;
 use crate::node::DaemonSettings;
 use crate::request::ApiVersion;
 
-/// A container in the answer of `GET /containers/json`.
+/// A container in the response to `GET /containers/json`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ContainerSummary {
@@ -120,8 +120,9 @@ impl ContainerSummary {
         }
     }
 
-    /// Replaces the name of the image by its id, if the name now means another image or none.
-    /// `id_of` returns the current id for a name. A name with a digest never changes its meaning.
+    /// Replaces the image name with the image id if the name was removed or now refers to another
+    /// image. `id_of` returns the current id for a name. A name with a digest always refers to the
+    /// same image.
     pub(crate) fn with_current_image(mut self, id_of: impl FnOnce(&str) -> Option<String>) -> Self {
         if !self.image.contains('@') && id_of(&self.image).as_ref() != Some(&self.image_id) {
             self.image.clone_from(&self.image_id);
@@ -137,7 +138,7 @@ impl ContainerSummary {
     }
 }
 
-/// Returns the program and its arguments as one text. Arguments that contain a space are quoted.
+/// Joins the program and its arguments into one string. Arguments that contain a space are quoted.
 fn command_text(command: &[String]) -> String {
     let quoted = |word: &String| if word.contains(' ') { format!("'{word}'") } else { word.clone() };
     let arguments = command.iter().skip(1).map(quoted);

@@ -10,7 +10,7 @@ use skep_runtime::container::ProcessInfo;
 
 use crate::error::HttpError;
 
-/// The answer of `/containers/{id}/top`.
+/// The response body of `/containers/{id}/top`.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ProcessTable {
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn common_options_of_ps_are_supported() {
+    fn common_ps_options_are_supported() {
         let full = table("").unwrap();
         assert_eq!(full.titles, ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD"]);
         assert_eq!(full.processes[0], ["root", "7", "1", "50", "01:00", "?", "00:00:03", "/bin/sleep 10"]);
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_options_of_ps_are_refused() {
+    fn unknown_ps_options_are_refused() {
         assert_eq!(table("-o user").unwrap_err(), "Couldn't find PID field in ps output");
         for arguments in ["-o pid,nope", "-o", "--forest", "-Z", "-u 0"] {
             assert!(table(arguments).is_err(), "{arguments}");

@@ -1,4 +1,4 @@
-//! The description of the swarm in the answers of `/info` and `/swarm`.
+//! The swarm description in the responses to `/info` and `/swarm`.
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -114,8 +114,8 @@ fn cluster_spec(spec: &pb::ClusterSpec) -> Value {
     })
 }
 
-/// Returns the election timeout in ticks, Docker's unit for the times of Raft. Here, one tick is
-/// the time between two heartbeats of the leader.
+/// Returns the election timeout in ticks, Docker's unit for Raft timing. In Skep, one tick is the
+/// leader's heartbeat interval.
 pub(super) fn election_ticks(spec: &pb::ClusterSpec) -> u64 {
     let default = RaftTiming::default();
     let or = |ms: u64, default| if ms == 0 { millis(default) } else { ms };

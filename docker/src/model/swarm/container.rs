@@ -1,4 +1,4 @@
-//! Converts the container in the spec of a service to the JSON of Docker's API.
+//! Converts a service's container spec to Docker API JSON.
 
 use serde_json::{Value, json};
 use skep_proto::pb;
@@ -58,7 +58,7 @@ fn surroundings(spec: &pb::ContainerSpec) -> Value {
     })
 }
 
-/// Returns the settings that Docker's services do not have.
+/// Returns the Skep-specific settings, which Docker services do not have.
 fn extensions(spec: &pb::ContainerSpec) -> Value {
     json!({
         "ImageDigest": text_or_null(&spec.image_digest),

@@ -1,4 +1,4 @@
-//! The filters for the lists of the swarm's objects.
+//! The filters for listing swarm objects.
 
 use std::collections::BTreeMap;
 
@@ -90,8 +90,8 @@ pub(crate) fn wants_service(filters: &Filters, service: &pb::Service) -> bool {
         && filters.allows("runtime", "container")
 }
 
-/// Returns whether a client with these filters wants the node. The filter `label` means the labels
-/// of the daemon.
+/// Returns whether the node matches the filters. The `label` filter matches daemon labels, not node
+/// labels.
 pub(crate) fn wants_node(filters: &Filters, node: &pb::Node) -> bool {
     let (Some(spec), Some(description)) = (&node.spec, &node.description) else { return false };
     filters.allows_prefix_of("id", &meta_id(node.meta.as_ref()))
@@ -102,8 +102,8 @@ pub(crate) fn wants_node(filters: &Filters, node: &pb::Node) -> bool {
         && allows_word(filters, "membership", "accepted")
 }
 
-/// Returns the request for the tasks that a client wants. The managers apply the filters that
-/// select services and nodes, so that they need not send all tasks.
+/// Returns the request that lists the tasks. It includes the service and node filters, so that the
+/// managers do not have to send all tasks.
 pub(crate) fn task_request(filters: &Filters) -> pb::ListTasksRequest {
     let values = |name| filters.values(name).map(str::to_owned).collect();
     pb::ListTasksRequest {
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_values_of_filters_are_refused() {
+    fn unknown_filter_values_are_refused() {
         assert_eq!(node_filters(&query(r#"{"role":["boss"]}"#)).unwrap_err().message, "Invalid role filter: 'boss'");
         assert!(task_filters(&query(r#"{"desired-state":["up"]}"#)).is_err());
     }

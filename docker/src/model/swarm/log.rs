@@ -9,8 +9,8 @@ use crate::error::HttpError;
 use crate::model::{OutputStream, frame_header};
 use crate::request::{Query, parse_event_time, rfc3339_fixed};
 
-/// Maximum size of all unfinished lines of one request, in bytes. Above this limit, a line is sent
-/// in several parts.
+/// Maximum total size in bytes of the incomplete lines that one request may buffer. Above this
+/// limit, a line is sent in several parts.
 const UNFINISHED_BYTES_MAX: usize = 1 << 20;
 
 /// The log lines that a client wants, and their format.
@@ -25,8 +25,8 @@ pub(crate) struct ServiceLogFormat {
     has_timestamps: bool,
     has_details: bool,
     service_id: String,
-    /// The text of the lines whose last part is still missing. The key is the task, and whether the
-    /// line belongs to standard error.
+    /// Buffered lines whose last part has not arrived yet. The key is the task id and whether the
+    /// line is from stderr.
     unfinished: BTreeMap<(Vec<u8>, bool), Vec<u8>>,
 }
 
@@ -77,7 +77,7 @@ impl ServiceLogFormat {
         bytes
     }
 
-    /// Formats the lines whose last part has never arrived.
+    /// Formats the buffered lines that were never completed.
     pub(crate) fn finish(&mut self) -> Vec<u8> {
         let lines = std::mem::take(&mut self.unfinished).into_iter();
         lines.flat_map(|((_, stderr), text)| self.frame(stream_of(stderr), &[&text[..], b"\n"].concat())).collect()

@@ -74,7 +74,7 @@ pub(crate) fn find<'a>(networks: &'a [pb::Object], text: &str) -> Option<&'a pb:
     named.or_else(|| by_id.next().filter(|_| by_id.next().is_none()))
 }
 
-/// Returns whether the filters can select any network of the swarm.
+/// Returns whether the filters can match any swarm network.
 pub(crate) fn wants_overlays(filters: &Filters) -> bool {
     filters.allows("driver", "overlay") && filters.allows("scope", "swarm") && filters.allows("type", "custom")
 }

@@ -79,7 +79,7 @@ pub fn role_word(role: i32) -> &'static str {
     }
 }
 
-/// Returns the name of an availability.
+/// Returns the name of a node availability, such as `drain`.
 pub fn availability_word(availability: i32) -> &'static str {
     match pb::Availability::try_from(availability) {
         Ok(pb::Availability::Active) => "active",
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clock_skew_is_printed_like_a_duration_in_go() {
+    fn clock_skew_is_formatted_like_a_go_duration() {
         let shown = [-20, 250, 12_340, -600_000, 3_661_000].map(clock_skew);
         assert_eq!(shown, ["+0s", "+300ms", "+12.3s", "-10m0s", "+1h1m1s"]);
     }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use skep_proto::model::id::to_text;
 use skep_proto::pb;
 
-/// Go's text for a time that is not set.
+/// Go's zero time, which means "not set".
 const NO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// Converts bytes to base64, because Docker's JSON contains bytes in this form.
@@ -17,7 +17,7 @@ pub fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-/// Returns the text of an id, or an empty text if the id is not set.
+/// Formats an id. Returns an empty string if the id is not set.
 pub fn id_text(bytes: &[u8]) -> String {
     <[u8; 16]>::try_from(bytes).map(|bytes| to_text(u128::from_be_bytes(bytes))).unwrap_or_default()
 }
@@ -44,12 +44,12 @@ pub fn number_or_null(number: u64) -> Value {
     if number == 0 { Value::Null } else { number.into() }
 }
 
-/// Returns the text of an object's id.
+/// Returns an object's id as a string.
 pub fn meta_id(meta: Option<&pb::Meta>) -> String {
     meta.map(|meta| id_text(&meta.id)).unwrap_or_default()
 }
 
-/// Returns true, or null instead of false.
+/// Returns JSON `true` if the flag is set, and `null` otherwise.
 pub(super) fn true_or_null(is_set: bool) -> Value {
     if is_set { Value::Bool(true) } else { Value::Null }
 }

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn version_of_a_service_is_the_version_of_its_spec() {
+    fn reported_service_version_is_the_spec_version() {
         let shown = shown(Mode::Global(pb::Global {}));
         assert_eq!(shown["Version"]["Index"], 3);
         assert_eq!((&shown["CreatedAt"], &shown["Spec"]["Name"]), (&json!("2026-11-23T17:34:52.991Z"), &json!("s2")));

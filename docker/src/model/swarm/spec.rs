@@ -83,8 +83,8 @@ pub(super) fn task_spec(spec: &pb::TaskSpec) -> Value {
     })
 }
 
-/// An unset amount is null. `inspect` omits null fields, so it shows `{}` if no amount is set, as
-/// Docker does.
+/// Converts resource amounts to JSON. An unset amount is null. `inspect` omits null fields, so like
+/// Docker it shows `{}` if no amount is set.
 fn resources(part: pb::Resources) -> Value {
     json!({
         "NanoCPUs": number_or_null(part.nano_cpus),

@@ -10,7 +10,7 @@ use super::network::subnet;
 use super::parts::{each_or_null, id_text, merged, number_or_null, text_or_null, time, true_or_null, with_meta};
 use super::spec::{port_list, task_spec};
 
-/// The networks of the swarm, by the bytes of their ids.
+/// The swarm networks, keyed by binary id.
 pub(crate) type NetworksById = BTreeMap<Vec<u8>, pb::Object>;
 
 /// Returns a task as `inspect` shows it.
@@ -32,12 +32,13 @@ pub fn task(entry: &pb::TaskEntry) -> Value {
     with_meta(task.meta.as_ref(), fields)
 }
 
-/// Returns a task for Docker's clients. It differs from [`task`] in four points:
+/// Returns a task for Docker clients. The result differs from [`task`] in four ways:
 /// - A task on a lost node keeps its last reported state, because some clients reject a task list
 ///   that contains the state `unknown`. Only the task's error message says that the node is lost.
-/// - The slots of a job count from 0, and its tasks have the desired state `complete`.
-/// - The networks have their names and settings.
-/// - An ended task has no addresses, because monitoring programs connect to each listed address.
+/// - Job slots are numbered from 0, and job tasks have the desired state `complete`.
+/// - Each network includes its name and settings.
+/// - An ended task has no addresses, because monitoring tools would otherwise try to connect to
+///   them.
 pub(crate) fn task_for_docker(entry: &pb::TaskEntry, networks: &NetworksById) -> Value {
     let mut shown = task(entry);
     let Some(task) = &entry.task else { return shown };

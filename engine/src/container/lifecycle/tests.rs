@@ -65,7 +65,7 @@ fn container_state_depends_on_why_the_program_exited() {
 }
 
 #[test]
-fn latest_request_decides_whether_a_container_starts_again() {
+fn last_stop_or_restart_request_wins() {
     use EndReason::{Kill, Restart, Stop};
     let table = [
         ([Stop, Restart], NextStep::StartByCall),

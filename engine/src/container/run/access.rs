@@ -17,8 +17,8 @@ use crate::container::{ContainerError, ContainerState};
 /// The locations of a container's files. While this value exists, a stopped container cannot start.
 #[derive(Debug)]
 pub struct FoundFiles {
-    /// Process id of the container's first process, as the machine sees it. `/proc/PID/root` shows
-    /// the files of the container with all mounts. `None` if the container has no process.
+    /// Host PID of the container's first process. `/proc/PID/root` shows the container's files with
+    /// all mounts. `None` if the container has no process.
     pub pid: Option<u32>,
     /// Directory that contains the writable layer.
     pub home: PathBuf,
@@ -26,7 +26,7 @@ pub struct FoundFiles {
     pub layers: Vec<PathBuf>,
     /// Volumes and other mounts. A mount at `/srv` comes before a mount at `/srv/data`.
     pub mounts: Vec<Mount>,
-    /// The working directory, if the container was never started.
+    /// The container's working directory. Set only if the container was never started.
     pub workdir: Option<String>,
     /// Whether the root filesystem is read-only.
     pub is_read_only: bool,

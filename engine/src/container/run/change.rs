@@ -17,7 +17,7 @@ pub struct UpdateRequest {
     pub resources: Option<Resources>,
     /// The new restart policy.
     pub restart: Option<RestartPolicy>,
-    /// The alias of a link that the next run must not have.
+    /// The alias of a link to remove. The removal takes effect at the next start.
     pub removed_link: Option<String>,
     /// The new value of `ContainerConfig::api_data`.
     pub api_data: Option<String>,

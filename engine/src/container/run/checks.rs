@@ -66,8 +66,7 @@ impl Engine {
         }
     }
 
-    /// Stores the health of a running container, so that the health is still known after a restart
-    /// of the daemon.
+    /// Stores the health status of a running container, so that it survives a daemon restart.
     async fn save_health(&self, container: &Container) {
         let _change = container.change.lock().await;
         let (record, state, is_running) = {
@@ -119,8 +118,8 @@ pub(super) fn exec_action(action: &str, command: &[String]) -> String {
     format!("{action}: {program} {}", arguments.join(" "))
 }
 
-/// Waits for the end of a health check. Returns its exit code and the beginning of its output.
-/// After the time limit, kills the health check and returns `None` as its exit code.
+/// Waits for a health check to finish. Returns its exit code and the start of its output. On
+/// timeout, kills the check and returns `None` as the exit code.
 pub(super) async fn finish(running: RunningExec, limit: Duration) -> (Option<i32>, String) {
     let RunningExec { pid, streams, mut exit, .. } = running;
     let pidfd = pidfd(pid);

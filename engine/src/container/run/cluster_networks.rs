@@ -23,8 +23,8 @@ pub trait ClusterNetworks: Debug + Send + Sync {
     /// A message that says why the container cannot use the network, and what the user can do.
     async fn attach(&self, id: &str, name: &str, request: &NetworkRequest) -> Result<Option<EndpointSpec>, String>;
 
-    /// Frees the addresses of a container on a network. Must not wait for the managers, because
-    /// clients are told of the container's exit only after this call.
+    /// Frees a container's addresses on a network. Must not wait for the managers, because that
+    /// would delay the exit notification to clients.
     async fn detach(&self, id: &str, network_id: &str);
 }
 
@@ -36,7 +36,7 @@ impl Containers {
     }
 }
 
-/// The networks of the cluster on which containers have addresses.
+/// Tracks the cluster networks on which each container has addresses.
 #[derive(Debug, Default)]
 pub(super) struct Attachments {
     cluster: Mutex<Option<Arc<dyn ClusterNetworks>>>,
@@ -44,8 +44,8 @@ pub(super) struct Attachments {
 }
 
 impl Attachments {
-    /// Returns the endpoint of a container on a network of the cluster. The caller must call
-    /// [`Self::detach`] later, even after an error.
+    /// Returns a container's endpoint on a cluster network. The caller must call [`Self::detach`]
+    /// later, even after an error.
     pub(super) async fn attach(
         &self,
         id: &str,
@@ -61,13 +61,13 @@ impl Attachments {
         Ok(request.endpoint(given.network, given.names)?)
     }
 
-    /// Replaces the DNS names of a container on the network in `request`. Does nothing if the
-    /// container has no addresses on this network of the cluster.
+    /// Replaces a container's DNS names on the cluster network in `request`. Does nothing if the
+    /// container has no addresses on that network.
     pub(super) async fn rename(&self, id: &str, name: &str, request: &NetworkRequest) -> Result<(), String> {
         let cluster = self.cluster.lock().clone();
         let (Some(cluster), Some(network_id)) = (cluster, self.network_id(id, request)) else { return Ok(()) };
         let renamed = cluster.attach(id, name, request).await;
-        // If the container has ended meanwhile, the call has reserved its addresses again.
+        // If the container exited meanwhile, `attach` has reserved its addresses again. Free them.
         if self.network_id(id, request).is_none() {
             cluster.detach(id, &network_id).await;
         }
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_name_is_sent_only_for_attached_networks() {
+    async fn rename_updates_only_attached_cluster_networks() {
         let (attachments, cluster) = (Attachments::default(), Arc::new(FakeCluster::default()));
         let shared: Arc<dyn ClusterNetworks> = Arc::<FakeCluster>::clone(&cluster);
         *attachments.cluster.lock() = Some(shared);

@@ -30,7 +30,7 @@ pub(super) struct Container {
     current: Mutex<CurrentState>,
 }
 
-/// Everything about a container that can change.
+/// The mutable state of a container.
 #[derive(Debug, Default)]
 pub(super) struct CurrentState {
     pub(super) record: Record,
@@ -49,8 +49,8 @@ pub(super) struct CurrentState {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Run {
     pub(super) stage: RunStage,
-    /// Number of times that this daemon has started the container. A background task compares this
-    /// number to detect a new start of the container.
+    /// How many times this daemon has started the container. Background tasks use this counter to
+    /// detect that a newer run has started.
     pub(super) number: u64,
     pub(super) pid: u32,
     pub(super) address: Option<Ipv4Addr>,
@@ -85,7 +85,7 @@ pub(super) enum Awaited {
     Removal,
 }
 
-/// A client that waits to be attached at the next start of the container.
+/// A client that will be attached when the container next starts.
 #[derive(Debug)]
 pub(super) struct WaitingClient {
     pub(super) streams: StreamSelection,
@@ -143,9 +143,8 @@ impl CurrentState {
         StoredState { lifecycle: self.lifecycle.clone(), health: self.health.clone() }
     }
 
-    /// Returns a receiver that gets a value when the event `awaited` happens. The list of waiting
-    /// clients needs no limit, because each client needs an open connection, and connections are
-    /// limited.
+    /// Returns a receiver that fires when the event `awaited` happens. The waiter list is bounded,
+    /// because each waiter needs an open connection and connections are limited.
     pub(super) fn wait_for(&mut self, awaited: Awaited) -> oneshot::Receiver<WaitedExit> {
         self.waiting.retain(|(_, client)| !client.is_closed());
         let (client, receiver) = oneshot::channel();

@@ -67,7 +67,7 @@ pub struct RemoveRequest {
 /// The condition that a client waits for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WaitCondition {
-    /// Wait until the container is not running. A stopped container needs no wait.
+    /// Wait until the container is not running. Returns immediately for a stopped container.
     #[default]
     NotRunning,
     /// Wait for the next exit of the program. Earlier exits are ignored.
@@ -185,7 +185,7 @@ impl Containers {
         self.engine.complete(self.engine().pause(container)).await
     }
 
-    /// Continues all processes of a paused container.
+    /// Resumes all processes of a paused container.
     ///
     /// # Errors
     /// If the container is not paused.

@@ -20,11 +20,11 @@ use crate::container::{
 /// is used as its name.
 const NAMES_MAX: u32 = 10;
 
-/// Length of the short form of an id. *Source:* Docker.
+/// Length of a short id. *Source:* Docker.
 const SHORT_ID: usize = 12;
 
 impl Engine {
-    /// Creates a container. After an error, no part of the container is left.
+    /// Creates a container. On error, leaves nothing behind.
     pub(super) async fn create(self: Arc<Self>, request: NewContainer) -> Result<ContainerDetails, ContainerError> {
         let id = container_id(request.id.as_deref())?;
         if !self.index.lock().reserve_id(id.as_str()) {

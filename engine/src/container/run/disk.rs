@@ -54,7 +54,7 @@ pub(super) struct FoundRecords {
     /// Transient containers that still have files on disk, but no record. Each entry has the id of
     /// the container and the names of its anonymous volumes.
     pub(super) leftovers: Vec<(String, Vec<String>)>,
-    /// Whether this is the first daemon since the machine has booted.
+    /// Whether this is the first daemon start since boot.
     pub(super) is_first: bool,
 }
 
@@ -79,8 +79,8 @@ impl RecordStore {
         Ok(store)
     }
 
-    /// Creates the directory for transient containers. A reboot removes this directory. So if a
-    /// later daemon finds the directory, that daemon knows that the machine has not rebooted.
+    /// Creates the directory for transient containers. A reboot removes this directory, so its
+    /// presence tells a later daemon that the machine has not rebooted.
     pub(super) fn mark_opened(&self) -> Result<(), ContainerError> {
         make_private_dir(&self.run)
     }
@@ -90,12 +90,12 @@ impl RecordStore {
         self.durable.join(id)
     }
 
-    /// Returns the directory with the parts of a transient container that a reboot does not remove.
+    /// Returns the directory for those files of a transient container that survive a reboot.
     pub(super) fn transient_dir(&self, id: &str) -> PathBuf {
         self.transient.join(id)
     }
 
-    /// Returns the home directory of a transient container after its second start.
+    /// Returns the home directory that a transient container uses from its second start on.
     pub(super) fn transient_home(&self, id: &str) -> PathBuf {
         self.transient_dir(id).join("files")
     }
@@ -125,8 +125,8 @@ impl RecordStore {
         write_json(&self.durable_home(id).join(STATE_FILE), state, is_synced)
     }
 
-    /// Stores the names of a transient container's anonymous volumes. So the next daemon can remove
-    /// these volumes even after a restart of the machine.
+    /// Stores the names of a transient container's anonymous volumes, so that the next daemon can
+    /// remove them even after a reboot.
     pub(super) fn save_volumes(&self, id: &str, names: &[String]) -> Result<(), ContainerError> {
         let dir = self.transient_dir(id);
         fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;

@@ -70,7 +70,7 @@ impl Engine {
         self.machine.now_ns()
     }
 
-    /// Finds a container by id, name or prefix of its id.
+    /// Finds a container by id, name or id prefix.
     pub(super) fn find(&self, reference: &str) -> Result<Arc<Container>, ContainerError> {
         self.index.lock().find(reference)
     }

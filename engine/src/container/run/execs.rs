@@ -22,7 +22,7 @@ const KILLED: i32 = 137;
 /// Exit code of an exec program that could not be started, for example because its user is unknown.
 const NOT_STARTED: i32 = 126;
 
-/// A program that a client runs in a container in addition to the container's own program.
+/// An extra program that a client runs in a container with `docker exec`.
 #[derive(Debug)]
 pub(super) struct Exec {
     pub(super) container: Arc<Container>,
@@ -31,7 +31,7 @@ pub(super) struct Exec {
     pub(super) current: Mutex<ExecState>,
 }
 
-/// The part of an [`Exec`] that changes.
+/// The mutable state of an [`Exec`].
 #[derive(Debug, Default)]
 pub(super) struct ExecState {
     pid: u32,

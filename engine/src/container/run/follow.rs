@@ -1,4 +1,4 @@
-//! Waits for the exit of each run, and starts containers again if their restart policy demands it.
+//! Waits for each run to exit, and restarts containers according to their restart policy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +21,7 @@ impl Engine {
     async fn await_exit(self: &Arc<Self>, container: &Arc<Container>) {
         let number = container.current().run.number;
         let Some(exit) = self.stop.run_until_cancelled(self.machine.wait(&container.id)).await else { return };
-        // An error means that the runtime does not know the run any more, because another part of
-        // the daemon has removed it.
+        // An error means that another part of the daemon has removed the run from the runtime.
         let is_lost = exit.is_err();
         let lost = || ContainerExit {
             code: EXIT_CODE_UNKNOWN,

@@ -22,8 +22,8 @@ use crate::volume::{NewVolume, Volume, VolumeError, Volumes};
 /// Label of anonymous volumes. *Source:* Docker.
 const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
-/// Everything that the engine needs from the machine to run containers. The functions from `list`
-/// to `processes` do the same as the functions of [`Runtime`] with these names.
+/// The host operations that the engine needs to run containers. The methods from `list` to
+/// `processes` mirror the [`Runtime`] methods with the same names.
 #[async_trait]
 pub(super) trait Machine: Debug + Send + Sync {
     /// Returns the current time in Unix nanoseconds.

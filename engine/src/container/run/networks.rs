@@ -56,7 +56,7 @@ impl Engine {
         }
     }
 
-    /// Checks a request and adds the network's name and id, if this machine has the network.
+    /// Validates a request. If the network exists on this machine, fills in its name and id.
     fn complete_request(&self, request: &mut NetworkRequest) -> Result<(), NetworksError> {
         let network = match self.networks.resolve(&request.network, None) {
             Err(NetworksError::NotFound { .. }) => return Ok(()),
@@ -101,8 +101,8 @@ impl Engine {
         Ok(request.endpoint(network, dns_names(&record.name, &record.id, &record.config, request))?)
     }
 
-    /// Releases the container's reservation of the network in `request`, or of all networks if
-    /// `request` is `None`.
+    /// Releases the network in `request` that the container has reserved. Releases all its networks
+    /// if `request` is `None`.
     pub(super) async fn release_networks(&self, id: &str, request: Option<&NetworkRequest>) {
         self.networks.release(id, request.map(|request| request.network.as_str()));
         self.attachments.detach(id, request).await;
@@ -127,7 +127,7 @@ impl Engine {
         }
         requests.push(request.clone());
         let connected = async {
-            // A stopped container needs no endpoint now, but the request must be valid.
+            // Build the endpoint even for a stopped container, because this validates the request.
             let endpoint = self.endpoint(&old, &request).await?;
             // Store the record before the network is connected. So the container does not lose a
             // connected network if the daemon crashes.
@@ -233,8 +233,8 @@ impl Engine {
     }
 }
 
-/// Returns the request for a network of the cluster. The managers do not know the hostname of the
-/// container, so the request contains it as an alias.
+/// Returns `request` with the container's hostname added as an alias. Cluster networks need this,
+/// because the managers do not know the hostname.
 fn with_hostname(record: &Record, request: &NetworkRequest) -> NetworkRequest {
     let mut request = request.clone();
     let is_new = |name: &String| !name.is_empty() && *name != record.name && !request.aliases.contains(name);
@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hostname_is_an_alias_on_networks_of_the_cluster() {
+    fn hostname_is_an_alias_on_cluster_networks() {
         let aliases = |hostname: &str| {
             let spec = ContainerSpec { hostname: Some(hostname.to_owned()), ..ContainerSpec::default() };
             let config = ContainerConfig { spec, ..ContainerConfig::default() };

@@ -1,4 +1,4 @@
-//! Continues to manage the containers of the previous daemon after a restart.
+//! Recovers the existing containers after a daemon restart.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,8 +19,8 @@ use crate::container::{ContainerConfig, ContainerError, HealthStatus, RestartPol
 const ADOPTIONS_MAX: usize = 16;
 
 impl Engine {
-    /// Reads the records of all containers, and continues to manage the runs of the previous
-    /// daemon. Starts containers if their restart policy demands it.
+    /// Reads all container records, and adopts the runs of the previous daemon. Starts containers
+    /// according to their restart policies.
     pub(super) async fn recover(self: &Arc<Self>) -> Result<(), ContainerError> {
         let records = self.records.clone();
         let FoundRecords { containers, removing, leftovers, is_first } = blocking(move || records.load()).await?;
@@ -163,8 +163,8 @@ impl Engine {
         }
     }
 
-    /// Stores the lifecycle of a durable container if it differs from `before`. Removes the
-    /// remaining parts of the container's last run.
+    /// Stores the lifecycle of a durable container if it differs from `before`. Cleans up leftovers
+    /// from the container's last run.
     async fn tidy_up(&self, container: &Container, before: &Lifecycle) {
         let (lifecycle, has_old_run) = {
             let current = container.current();

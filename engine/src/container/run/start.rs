@@ -9,8 +9,8 @@ use super::engine::Engine;
 use crate::container::record::Record;
 use crate::container::{ContainerError, ContainerState, HealthState};
 
-/// Exit code of a container that cannot start although its program is not at fault. For example, a
-/// volume cannot be mounted. *Source:* Docker.
+/// Exit code for a start failure that is not caused by the program, such as a volume that cannot be
+/// mounted. *Source:* Docker.
 const NOT_STARTED: i32 = 128;
 
 impl Engine {
@@ -135,7 +135,7 @@ impl Engine {
         }
     }
 
-    /// Removes the parts of the last run, but keeps the files of the container.
+    /// Cleans up the last run, but keeps the container's files.
     async fn remove_ended_run(&self, container: &Container) -> Result<(), ContainerError> {
         let home = container.current().home.clone();
         if home == self.machine.temporary_home(&container.id) {

@@ -58,7 +58,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Asks the program to end, and kills it after the time limit.
+    /// Sends the stop signal to the program, and kills it after the timeout.
     async fn end_run(
         &self,
         container: &Container,
@@ -114,7 +114,7 @@ impl Engine {
         if still_runs && !self.stop.is_cancelled() { self.kill_program(container).await } else { Ok(()) }
     }
 
-    /// Waits until the exit of the program was recorded.
+    /// Waits until the program's exit is recorded.
     pub(super) async fn until_ended(
         &self,
         container: &Container,

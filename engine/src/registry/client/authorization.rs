@@ -18,14 +18,14 @@ use crate::registry::error::RegistryError;
 use crate::registry::token::{self, TokenCache, TokenKey, TokenReply};
 use crate::registry::url::resolve;
 
-/// Maximum size of an answer of a token service in bytes. Tokens have a few kilobytes.
+/// Maximum size of a token service response in bytes. Tokens have a few kilobytes.
 const TOKEN_REPLY_BYTES_MAX: usize = 256 << 10;
 
 /// How long the client keeps sending the password after the registry has demanded it. After this
 /// time, the client waits for a new challenge before it sends the password again.
 const BASIC_LIFETIME: Duration = Duration::from_secs(300);
 
-/// The stored tokens, which all pulls share.
+/// The token cache that all pulls share.
 #[derive(Clone, Debug)]
 pub(in crate::registry) struct SharedTokens {
     cache: Arc<Mutex<TokenCache>>,
@@ -59,7 +59,7 @@ impl RegistrySession {
     }
 
     /// Builds the `Authorization` header, and caches it for later requests. `refused` is the
-    /// response in which the registry asked for an authentication method.
+    /// response that contains the registry's authentication challenge.
     pub(super) async fn authorize(&self, url: &Uri, refused: Response<Incoming>) -> Result<String, RegistryError> {
         let headers = refused.headers().get_all(WWW_AUTHENTICATE);
         let challenges = challenge::parse(headers.iter().filter_map(|header| header.to_str().ok()));

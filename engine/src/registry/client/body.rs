@@ -1,4 +1,4 @@
-//! The bodies of requests. A request can be repeated, so each attempt gets a new body.
+//! Request bodies. A request can be retried, so each attempt gets a new body.
 
 use std::io::{self, SeekFrom};
 use std::path::Path;
@@ -18,8 +18,8 @@ use tokio::time::timeout;
 /// Number of bytes that are read from a file at once.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// Factor by which the response timeout grows after a whole file was sent. The registry needs the
-/// extra time to check the digest, and perhaps to copy the file to another storage.
+/// Multiplier for the response timeout after a whole file was sent. The registry needs the extra
+/// time to verify the digest, and perhaps to copy the file to other storage.
 const SLOW_ANSWER: u32 = 10;
 
 pub(super) type RegistryBody = UnsyncBoxBody<Bytes, io::Error>;
@@ -105,8 +105,8 @@ pub(super) struct FileProgress {
 }
 
 impl FileProgress {
-    /// Waits for the answer to the request. Returns `None` if the server neither reads data nor
-    /// answers for too long.
+    /// Waits for the response. Returns `None` on timeout, when the server has stopped reading the
+    /// upload and does not respond.
     pub(super) async fn wait<T>(mut self, answer: impl Future<Output = T>, silence_max: Duration) -> Option<T> {
         tokio::pin!(answer);
         loop {

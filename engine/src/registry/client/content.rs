@@ -156,9 +156,9 @@ struct Transfer<'a, F> {
 }
 
 impl<F: Fn(u64)> Transfer<'_, F> {
-    /// Sends a piece to the receiver, which unpacks the layer. Waits if the disk is slower than the
-    /// network. Returns false if the receiver no longer exists. The receiver refuses a layer that
-    /// is too long.
+    /// Sends a chunk to the receiver, which unpacks the layer. Waits if the disk is slower than the
+    /// network. Returns false if the receiver is gone. The receiver is responsible for rejecting an
+    /// oversized layer.
     async fn accept(&mut self, piece: Bytes) -> bool {
         self.offset += piece.len() as u64;
         (self.arrived)(self.offset.min(self.size_bytes));

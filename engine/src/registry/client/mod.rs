@@ -1,7 +1,7 @@
 //! Requests to registries, as the OCI distribution specification describes them.
 //!
-//! [`session`] sends requests, follows redirects, and repeats requests after temporary failures.
-//! [`authorization`] gets the tokens for these requests, and [`body`] has the contents of requests.
+//! [`session`] sends requests, follows redirects, and retries after temporary failures.
+//! [`authorization`] gets the tokens for these requests, and [`body`] builds their bodies.
 //! [`content`] reads manifests and downloads layers. [`upload`] uploads layers and manifests.
 
 mod authorization;

@@ -28,7 +28,7 @@ use crate::registry::url::{resolve, same_server};
 /// delivery network.
 const REDIRECTS_MAX: usize = 5;
 
-/// Maximum size of the content of an error answer in bytes.
+/// Maximum size of an error response body in bytes.
 const ERROR_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum time to read the body of an HTTP error response. After this time, the error is returned
@@ -64,7 +64,7 @@ pub(in crate::registry) struct RegistrySession {
     pub(in crate::registry) credentials: Option<Credentials>,
     pub(super) http: HttpClient,
     pub(super) tokens: SharedTokens,
-    /// The rights that a token must give, in the format of the token service.
+    /// The permission scopes to request from the token service.
     pub(super) scopes: Vec<String>,
     /// The scheme that works for this server: `https` or `http`. It is empty before the first
     /// successful request.
@@ -86,15 +86,15 @@ impl RegistryRequest {
     }
 }
 
-/// A successful answer.
+/// A successful response.
 #[derive(Debug)]
 pub(super) struct RegistryAnswer {
-    /// The URL that has answered, after all redirects.
+    /// The final URL, after all redirects.
     pub(super) url: Uri,
     pub(super) response: Response<Incoming>,
 }
 
-/// The error document of a registry.
+/// The body of a registry's error response.
 #[derive(Deserialize)]
 struct ErrorReply {
     errors: Vec<RegistryErrorDetail>,
@@ -151,7 +151,7 @@ impl RegistrySession {
         }
     }
 
-    /// Runs `call`, and repeats it after temporary failures.
+    /// Runs `call`, and retries it after temporary failures.
     pub(super) async fn retried<T, F>(&self, call: impl Fn() -> F) -> Result<T, RegistryError>
     where
         F: Future<Output = Result<T, RegistryError>>,
@@ -168,21 +168,21 @@ impl RegistrySession {
         }
     }
 
-    /// Sends a GET request for a path of the server, as [`Self::call`] does.
+    /// Sends a GET request for `path` with [`Self::call`].
     pub(super) async fn get(&self, path: &str, headers: &HeaderMap) -> Result<Response<Incoming>, RegistryError> {
         let call = RegistryRequest { headers: headers.clone(), ..RegistryRequest::new(Method::GET) };
         Ok(self.call(path, &call).await?.response)
     }
 
-    /// Sends a request for a path of the server. Authenticates if the server demands it, and
-    /// follows redirects. An answer with an error status is returned as an error.
+    /// Sends a request for `path`. Authenticates if the server requires it, and follows redirects.
+    /// An HTTP error status is returned as an error.
     pub(super) async fn call(&self, path: &str, call: &RegistryRequest) -> Result<RegistryAnswer, RegistryError> {
         let (url, response) = self.first_answer(path, call).await?;
         self.complete(url, call, response).await
     }
 
-    /// Sends a request to a URL from an earlier answer of the registry. Does the same as
-    /// [`Self::call`], but sends no credentials if the URL belongs to another server.
+    /// Like [`Self::call`], but for a URL that the registry returned earlier. Sends no credentials
+    /// if the URL belongs to another server.
     pub(super) async fn call_url(&self, url: &Uri, call: &RegistryRequest) -> Result<RegistryAnswer, RegistryError> {
         let registry = self.url(self.scheme.get().copied().unwrap_or("https"), "/v2/")?;
         let is_registry = same_server(&registry, url);
@@ -279,8 +279,8 @@ impl RegistrySession {
         self.exchange(request, authorization, sent).await
     }
 
-    /// Sends a request and waits for the answer. `sent` is the progress if the request contains a
-    /// file.
+    /// Sends a request and waits for the response. `sent` tracks the upload progress if the body is
+    /// a file.
     pub(super) async fn exchange(
         &self,
         mut request: Request<RegistryBody>,
@@ -307,7 +307,7 @@ impl RegistrySession {
         }
     }
 
-    /// Reads the whole content of an answer.
+    /// Reads the whole response body.
     pub(super) async fn read(&self, response: Response<Incoming>, bytes_max: usize) -> Result<Bytes, RegistryError> {
         let server = || self.endpoint.server.clone();
         let collected = timeout(self.http.silence_max, Limited::new(response.into_body(), bytes_max).collect()).await;
@@ -379,7 +379,7 @@ pub(super) fn innermost(error: &(dyn Error + 'static)) -> String {
     causes.last().map(ToString::to_string).unwrap_or_default()
 }
 
-/// Returns a random number for the delay before the next attempt.
+/// Returns a random number for the retry jitter.
 pub(super) fn chance() -> u8 {
     let mut byte = [0];
     // Ignore an error. Without random numbers, the retry delay only loses its jitter.

@@ -10,7 +10,7 @@ use super::session::{RegistryRequest, RegistrySession};
 use crate::registry::error::RegistryError;
 use crate::registry::url::resolve;
 
-/// Maximum size in bytes of all pages of a list together. A larger list is refused.
+/// Maximum total size of all pages in bytes. A larger tag list is refused.
 const LIST_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum number of pages of a list. A longer list is refused.

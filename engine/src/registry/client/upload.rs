@@ -36,7 +36,7 @@ pub(in crate::registry) struct UploadSource<'a> {
     pub(in crate::registry) report: &'a (dyn Fn(u64) + Sync),
 }
 
-/// The place from which the content is read.
+/// The source of the uploaded content.
 #[derive(Clone, Debug)]
 pub(in crate::registry) enum UploadContent {
     Memory(Bytes),
@@ -117,8 +117,8 @@ impl RegistrySession {
 
     async fn send_content(&self, source: &UploadSource<'_>, begun: Option<BlobUpload>) -> Result<(), RegistryError> {
         let (mut next, mut backoff, mut part_bytes) = (begun, Backoff::default(), u64::MAX);
-        // Only bytes beyond this offset count as progress. Otherwise the loop would never end if the
-        // registry always loses the upload at the same place.
+        // The highest offset reached so far. Only bytes beyond it count as progress. Otherwise the
+        // loop would never end if the registry always loses the upload at the same offset.
         let mut furthest = 0;
         loop {
             let mut upload = match next {
@@ -149,14 +149,14 @@ impl RegistrySession {
                 furthest = offset;
                 backoff.reset();
             } else if matches!(error, RegistryError::Interrupted { .. }) {
-                // A proxy that refuses a large request can reset the connection before its answer
-                // 413 arrives. So try smaller parts.
+                // A proxy that refuses a large request can reset the connection before its 413
+                // response arrives. So try smaller parts.
                 part_bytes = self.http.part_bytes;
             }
             let Some(delay) = backoff.next(error.retry_after(), chance()) else { return Err(error) };
             tracing::debug!(blob = %source.digest, %error, offset, "an upload was interrupted; continuing");
             tokio::time::sleep(delay).await;
-            // Perhaps the upload was complete, and only the last answer was lost.
+            // The upload may have completed, with only the final response lost.
             if next.is_none() && self.has_blob(source.digest).await? {
                 return Ok(());
             }
@@ -190,7 +190,7 @@ impl RegistrySession {
         Ok(())
     }
 
-    /// Sends the bytes between the offset of the upload and `end`.
+    /// Sends the bytes from the current upload offset up to `end`.
     async fn send_part(
         &self,
         source: &UploadSource<'_>,

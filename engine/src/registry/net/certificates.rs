@@ -1,5 +1,5 @@
-//! Chooses the certificates that a connection accepts. This is the only file of the crate that
-//! chooses the cryptography library for TLS.
+//! Decides which certificates a connection trusts. The TLS crypto library for this crate is
+//! selected only here.
 #![expect(clippy::disallowed_methods, reason = "driver: reads certificates")]
 
 use std::collections::BTreeMap;
@@ -84,8 +84,8 @@ fn machine_roots() -> RootCertStore {
     roots
 }
 
-/// Returns the files `*.crt` of a folder. A missing folder is no error, because most registries
-/// have no folder.
+/// Returns the `*.crt` files in a folder. A missing folder is not an error, because most registries
+/// have none.
 fn certificate_files(folder: &Path) -> Vec<PathBuf> {
     let files = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     files.filter(|path| path.extension().is_some_and(|extension| extension == "crt")).collect()

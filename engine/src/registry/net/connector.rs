@@ -43,13 +43,13 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// An error from connecting to a server. In error messages, its text follows "reach SERVER: ".
+/// An error from connecting to a server. Its text is shown after the prefix "reach SERVER: ".
 #[derive(Debug, thiserror::Error)]
 pub(in crate::registry) enum RegistryConnectError {
     /// The name has no address.
     #[error("its name has no address; check the name and the name servers of this machine")]
     Lookup(#[source] io::Error),
-    /// The name servers do not answer.
+    /// The DNS lookup timed out.
     #[error("the name servers of this machine do not answer")]
     LookupTime,
     /// The connection would not be encrypted, and the settings do not allow this.

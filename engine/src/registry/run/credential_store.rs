@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 
 use crate::registry::credentials::{Credentials, DockerConfig, HelperEntry, server_key};
 
-/// Maximum size of an answer of a credential helper in bytes. Tokens have a few kilobytes.
+/// Maximum size of a credential helper's output in bytes. Tokens have a few kilobytes.
 const ANSWER_BYTES_MAX: u64 = 256 << 10;
 
 /// The user's credentials cannot be read or written.
@@ -161,7 +161,7 @@ impl CredentialStore {
             fs::rename(&temporary, &target)
         });
         written.map_err(|error| {
-            // Ignore an error of the removal, because only the first error is reported.
+            // Ignore a cleanup error, so that the original error is reported.
             let _ = fs::remove_file(&temporary);
             self.failed("write", error)
         })

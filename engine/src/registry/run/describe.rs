@@ -13,7 +13,7 @@ use crate::registry::error::{RegistryError, SearchError};
 /// An index entry with this operating system name is an attestation, not an image.
 const UNKNOWN: &str = "unknown";
 
-/// The document that an image name refers to in its registry.
+/// The manifest or index that an image name refers to in its registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteImage {
     /// Digest of the document.
@@ -57,8 +57,8 @@ impl Registries {
         describe(registry, name).await
     }
 
-    /// Returns a name for each tag that the repository of `name` has in its registry. Mirrors are
-    /// not asked, because a mirror may know only some of the tags.
+    /// Returns one image name for each tag in the repository of `name`. Mirrors are skipped,
+    /// because a mirror may know only some of the tags.
     ///
     /// # Errors
     /// If the registry has no such repository, denies access or cannot be reached.
@@ -72,7 +72,7 @@ impl Registries {
     ) -> Result<Vec<ImageReference>, RegistryError> {
         let registry = self.sessions(name, credentials).pop().expect("the registry itself comes last");
         let repository = name.repository();
-        // A hostile registry could send a tag that turns the name into that of another repository.
+        // A malicious registry could send a tag that makes the name point to another repository.
         let with_tag =
             |tag: &String| ImageReference::parse(&format!("{repository}:{tag}")).ok().filter(|name| name.tag() == tag);
         Ok(registry.tags().await?.iter().filter_map(with_tag).collect())

@@ -16,9 +16,9 @@ use crate::registry::error::RegistryError;
 use crate::registry::progress::{LayerProgress, LayerState, PullProgress};
 use crate::registry::search::{ManifestSearch, SearchStep};
 
-/// Maximum number of downloaded pieces of one layer that are queued for the disk. The download
-/// pauses while the queue is full. A piece has at most 400 KiB, so a layer needs only a few
-/// megabytes of memory.
+/// Maximum number of downloaded chunks per layer that are queued for the disk. The download pauses
+/// while the queue is full. A chunk has at most 400 KiB, so a layer needs only a few megabytes of
+/// memory.
 const WAITING_PIECES_MAX: usize = 8;
 
 /// The documents of the chosen image.
@@ -157,7 +157,7 @@ impl LayerFetch<'_> {
     }
 }
 
-/// Runs a call of the image store on a thread for blocking work.
+/// Runs a blocking image store call on the blocking thread pool.
 pub(super) async fn blocking<T: Send + 'static>(
     call: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
 ) -> Result<T, RegistryError> {

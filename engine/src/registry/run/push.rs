@@ -144,7 +144,7 @@ impl LayerPush<'_> {
         let _permit = self.registries.layers.acquire().await.expect("the semaphore is never closed");
         self.set_state(LayerState::Preparing);
         let layer = self.outgoing.layers()[self.index].clone();
-        // The token contains no rights for repositories that are not in `sources`.
+        // The token grants access only to the repositories in `sources`.
         let other = source(self.name, &layer).filter(|other| self.sources.contains(other));
         let outgoing = Arc::clone(self.outgoing);
         let packed = blocking(move || outgoing.pack(&layer)).await?;

@@ -21,9 +21,9 @@ use crate::registry::error::RegistryError;
 use crate::registry::progress::PullProgress;
 use crate::registry::settings::{RegistrySettings, registry_endpoint};
 
-/// Maximum number of layers that this machine downloads and unpacks at the same time, for all pulls
-/// together. Parallel layers are faster, because one layer uses only one processor and rarely the
-/// whole bandwidth. More than four layers would only compete for the disk.
+/// Maximum number of layers that are downloaded and unpacked in parallel, across all pulls.
+/// Parallelism helps because one layer uses only one CPU and rarely the full bandwidth. More than
+/// four layers would only compete for the disk.
 const LAYERS_MAX: usize = 4;
 
 /// Pulls images from registries. All clones share the running pulls, the tokens and the limits.
@@ -134,8 +134,8 @@ impl Registries {
         }
     }
 
-    /// Publishes an event to `events` after each future pull. This applies to all clones of this
-    /// value. Only the first call has an effect.
+    /// Enables pull events: each later pull publishes an event to `events`. This applies to all
+    /// clones. Only the first call has an effect.
     pub(crate) fn publish_pulls(&self, events: &Events) {
         // An error only means that an earlier call has already enabled the events. So ignore it.
         let _ = self.events.set(events.clone());

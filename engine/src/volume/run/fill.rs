@@ -72,8 +72,8 @@ impl Volumes {
         Ok(if self.existing(name)?.is_plain() { self.inner.dir.volume(name) } else { data.to_owned() })
     }
 
-    /// Completes the work of [`Self::fill`] after a crash of the daemon. Volumes with mount options
-    /// are completed later, by [`Self::mount`].
+    /// Finishes the [`Self::fill`] calls that a daemon crash interrupted. For volumes with mount
+    /// options, [`Self::mount`] does this later.
     pub(super) fn complete_fillings(&self) {
         for name in self.names(StoredVolume::is_plain) {
             if let Err(error) = self.complete_filling(&name, &self.inner.dir.data(&name)) {

@@ -68,7 +68,7 @@ fn tmpfs(name: &str) -> NewVolume {
 }
 
 #[test]
-fn volumes_survive_a_restart_of_the_daemon() {
+fn volumes_survive_a_daemon_restart() {
     let machine = Machine::new();
     let volumes = machine.open();
     let labels = BTreeMap::from([("a".to_owned(), "b".to_owned())]);
@@ -97,8 +97,8 @@ fn incomplete_volume_is_removed_only_if_empty() {
     assert!(volumes_dir.join("full/_data/files").exists());
 }
 
-/// A volume can look empty although it has files, for example if they are on a server that is not
-/// mounted.
+/// A volume can look empty although it has files, for example on a file server that is not mounted
+/// right now.
 #[test]
 fn empty_volume_from_a_newer_skep_version_is_not_deleted() {
     let machine = Machine::new();
@@ -211,7 +211,7 @@ fn restarted_daemon_unmounts_only_unused_volumes() {
 }
 
 #[test]
-fn mounted_directory_is_kept_when_its_bind_volume_is_removed() {
+fn removing_a_bind_volume_keeps_its_source_directory() {
     needs_root!();
     let machine = Machine::new();
     let volumes = machine.open();

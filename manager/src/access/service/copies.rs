@@ -15,7 +15,8 @@ use crate::access::images::{CopyLimits, permit, sources};
 use crate::limits::IMAGE_COPY_TIME_MAX;
 use crate::sys;
 
-/// A copy to a node. It is counted until this value is dropped.
+/// A guard for an image transfer to a node. The transfer counts toward [`CopyLimits`] until the
+/// guard is dropped.
 struct RunningCopy(Arc<Mutex<CopyLimits>>, NodeId);
 
 impl Drop for RunningCopy {

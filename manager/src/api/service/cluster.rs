@@ -19,7 +19,7 @@ use crate::limits::BACKUP_TIME_MAX;
 use crate::store::{Change, LeaderState, State, Store};
 use crate::sys;
 
-/// Maximum number of parts that wait to be sent to the client. Each part has a few hundred
+/// Maximum number of backup parts that are queued for the client. Each part has a few hundred
 /// kilobytes.
 const BACKUP_PARTS_MAX: usize = 4;
 
@@ -68,7 +68,7 @@ pub(super) async fn rotate_token(store: &Store, request: &pb::TokenRequest) -> R
     write_tokens(store, request, TokenOptions::rotate).await
 }
 
-/// Creates an additional join token that has limits.
+/// Creates an additional join token with a time limit or a usage limit.
 pub(super) async fn create_token(store: &Store, request: &pb::TokenRequest) -> Result<pb::TokenReply, ApiError> {
     write_tokens(store, request, TokenOptions::create).await
 }
@@ -142,8 +142,8 @@ fn rotated(lock: &Autolock, key: UnlockKey) -> Result<Autolock, ApiError> {
     Ok(lock.with_key(Some(key)))
 }
 
-/// Returns the managers that have not yet applied the newest change of autolock or of the unlock
-/// key. This includes managers that have not reported which version they use.
+/// Returns the managers that have not yet applied the latest autolock setting or unlock key. This
+/// includes managers that have not reported their lock version.
 pub(super) fn pending_locks(state: &State, leader_state: &LeaderState) -> Vec<pb::PendingLock> {
     let version = state.cluster().map_or(0, |cluster| cluster.lock.version);
     let is_current =
@@ -159,8 +159,8 @@ fn unlock_key_reply(key: &UnlockKey) -> pb::UnlockKeyReply {
     pb::UnlockKeyReply { key: key.to_string() }
 }
 
-/// Sends all parts of the backup. Returns `None` if a part could not be sent. The client then does
-/// not get the part that marks the end.
+/// Sends all parts of the backup. Returns `None` if a part could not be sent. The client then gets
+/// no end marker.
 fn write_backup(store: &Store, out: &BackupSender, deadline: Instant) -> Option<()> {
     let send = |part| {
         let sending = out.send(Ok(pb::BackupPart { part: Some(part) }));
@@ -171,8 +171,8 @@ fn write_backup(store: &Store, out: &BackupSender, deadline: Instant) -> Option<
     send(Part::Header(pb::BackupHeader { cluster_id, index: snapshot.index() }))?;
     let mut end = pb::BackupEnd::default();
     for chunk in snapshot {
-        // If a chunk fails, the part that marks the end is not sent. So the client knows that the
-        // backup is incomplete.
+        // If a chunk fails, the end marker is not sent, so the client knows that the backup is
+        // incomplete.
         let chunk = chunk.ok()?;
         end.nodes += chunk.nodes.len() as u64;
         end.services += chunk.services.len() as u64;

@@ -18,13 +18,12 @@ use crate::limits::BACKUPS_MAX;
 use crate::store::{Change, LeaderState, ProposeError, Refusal, State, Store, Transaction};
 use crate::sys;
 
-/// Maximum number of attempts to write a change. An attempt is repeated only if another client
-/// changed the object first. After the last attempt, the call fails, and the client should read the
-/// object again.
+/// Maximum number of attempts to write a change. Only version conflicts with another client are
+/// retried. After the last attempt, the call fails, and the client should read the object again.
 pub(super) const TRIES_MAX: u32 = 8;
 
-/// Maximum number of list entries that are created under one read lock of the state. This takes a
-/// fraction of a millisecond.
+/// Maximum number of list entries that are built while holding the state's read lock once. This
+/// takes a fraction of a millisecond.
 pub(super) const PAGE_MAX: usize = 256;
 
 /// Selects the tasks whose logs a user wants to read. Also holds the options of the request.
@@ -58,7 +57,7 @@ pub struct ControlService {
 pub struct PeerStatus {
     /// Raft id of the leader, or `None` if no leader is known.
     pub leader: watch::Receiver<Option<u64>>,
-    /// Raft ids of the managers that answer.
+    /// Raft ids of the reachable managers.
     pub reachable: Reachability,
     /// The members of the Raft group.
     pub group: watch::Receiver<Group>,
@@ -89,7 +88,7 @@ impl ControlService {
     /// date.
     fn authorize<T>(&self, request: Request<T>) -> Result<T, ApiError> {
         let caller = Caller::of(request.extensions());
-        // A local caller has all rights, so it does not wait for the lock of the state.
+        // A local caller has all permissions, so skip the check and avoid the state lock.
         if caller != Caller::Local {
             caller.require_manager(&self.store.read())?;
         }
@@ -125,8 +124,8 @@ pub(super) async fn propose_newest(
     }
 }
 
-/// Returns a stream with one entry for each id. The stream creates `page` entries at a time under
-/// one read lock of the state. It skips objects that were removed since the call began.
+/// Returns a stream with one entry for each id. The stream builds `page` entries each time it takes
+/// the state's read lock. It skips objects that were removed since the call began.
 pub(super) fn stream_entries<I, T>(
     store: Store,
     ids: &[I],

@@ -16,7 +16,7 @@ use crate::api::{ApiError, lookup, validate};
 use crate::store::{Change, LeaderState, State, Store};
 use crate::sys;
 
-/// Maximum time between two checks of a node while a client is watching the node's progress.
+/// Maximum interval between progress checks while a client watches a node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn list(
@@ -70,8 +70,8 @@ pub(super) async fn update(
     get(store, peers, &node.to_string(), connected)
 }
 
-/// Checks that the remaining managers keep a majority if this node is demoted. The node stops
-/// being a voter only later, and the majority is then checked again.
+/// Checks that the cluster keeps its quorum if this node is demoted. The node loses its Raft vote
+/// later, and the quorum is checked again then.
 fn check_demotion(store: &Store, peers: &PeerStatus, node: NodeId) -> Result<(), ApiError> {
     let state = store.read();
     let Some(manager) = state.node(node).and_then(|node| node.manager.as_ref()) else { return Ok(()) };
@@ -89,8 +89,8 @@ pub(super) async fn remove(store: &Store, peers: &PeerStatus, request: pb::Remov
     propose_newest(store, change).await.map(|_| ())
 }
 
-/// Checks that the remaining managers keep a majority without this node. When a manager's node
-/// is removed, the manager also stops being a voter.
+/// Checks that the cluster keeps its quorum without this node. Removing a manager node also removes
+/// it as a Raft voter.
 ///
 /// # Errors
 /// If this node still answers the other managers, or if the remaining managers would have no
@@ -136,7 +136,8 @@ async fn send_progress(store: Store, id: NodeId, out: mpsc::Sender<Result<pb::No
             return;
         }
         pause_after(sys::thread_time().saturating_sub(begun)).await;
-        // Use a timeout, because changes of the leader state do not wake this subscription.
+        // Use a timeout, because changes to the leader's in-memory state do not wake this
+        // subscription.
         let _ = tokio::time::timeout(CHECK_INTERVAL, subscription.changed()).await;
     }
 }

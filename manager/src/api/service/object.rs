@@ -17,8 +17,8 @@ use crate::api::{ApiError, lookup};
 use crate::store::{Change, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
-/// Maximum number of objects that are converted under one read lock of the state. A config can be
-/// one megabyte in size.
+/// Maximum number of objects that are converted while holding the state's read lock once. A config
+/// can be one megabyte in size.
 const PAGE_MAX: usize = 16;
 
 /// Maximum number of changes that are queued for a slow client. While the queue is full, further

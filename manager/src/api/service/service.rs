@@ -19,14 +19,14 @@ use crate::balance::{self, Move};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
 use crate::sys;
 
-/// Number of services whose tasks are counted under one read lock of the state. One service can
-/// have 100,000 tasks.
+/// Number of services whose tasks are counted while holding the state's read lock once. One service
+/// can have 100,000 tasks.
 const SERVICES_PAGE_MAX: usize = 1;
 /// Maximum number of progress messages that are queued for a slow client. Progress is computed only
 /// when the queue is not full, so a slow client gets fewer messages instead of stale messages.
 pub(super) const PROGRESS_MAX: usize = 1;
-/// The pause after a progress report is the processor time of the report, multiplied by this
-/// factor. The pause limits the load from clients that watch very large services.
+/// After each progress report, the sender pauses for the report's CPU time multiplied by this
+/// factor. This limits the load from clients that watch very large services.
 const PAUSE_FACTOR: u32 = 10;
 
 pub(super) async fn create(
@@ -41,7 +41,8 @@ pub(super) async fn create(
     let changes = [Change::CreateService { service, spec }].into_iter().chain(login).collect();
     let version = store.propose(Transaction { changes, at }).await?;
     let meta = pb::Meta { id: service.to_bytes(), version, created_at: at.0, updated_at: at.0 };
-    // Only the warnings of global services need the state. Other services must not wait for the lock.
+    // Only global services need the state to compute warnings. Avoid the lock for all other
+    // services.
     let state = is_global.then(|| store.read());
     let warnings = state.and_then(|state| Some(warnings(&state, state.service(service)?))).unwrap_or_default();
     Ok(pb::CreateServiceReply { meta: Some(meta), warnings: [idle, warnings].concat() })

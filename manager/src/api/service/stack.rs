@@ -19,9 +19,9 @@ use crate::sys;
 /// fails.
 const TRIES_MAX: u32 = 16;
 
-/// Maximum time between two progress reports. A report explains why tasks wait. These explanations
-/// are not in the replicated state, so no subscriber wakes up when they change. Therefore a timer
-/// is needed.
+/// Maximum interval between progress reports. A timer is needed because a report includes the
+/// reasons why tasks wait. These reasons are not in the replicated state, so their changes wake no
+/// subscriber.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) fn plan(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
@@ -71,8 +71,9 @@ async fn propose_stack(
     }
 }
 
-/// Returns whether the state has changed since the plan. The plan has found all its objects. But the
-/// leader can remove them at any moment, to finish an earlier removal of the stack.
+/// Returns whether a refusal means that the plan is stale. This includes missing objects: they
+/// existed during planning, but the leader can delete them at any moment to finish an earlier stack
+/// removal.
 fn is_outdated(refusal: &Refusal) -> bool {
     matches!(
         refusal,
@@ -107,7 +108,7 @@ async fn send_progress(store: Store, name: String, out: mpsc::Sender<Result<pb::
         }
         let pause = pause_after_check(&store.read(), begun.elapsed());
         if !pause.is_zero() {
-            // A check holds the lock of the state. The pause leaves time for the writers.
+            // A progress check holds the state lock, so pause to let writers in.
             tokio::time::sleep(pause).await;
         }
         drop(tokio::time::timeout(PROGRESS_PERIOD, subscription.changed()).await);

@@ -79,9 +79,9 @@ fn has_labels(service: &Service, wanted: &[String]) -> bool {
     })
 }
 
-/// Returns `None` for an ended task of a removed service. `docker stack rm --detach=false` counts
-/// the lists that contain an ended task, and waits forever if this count exceeds the number of
-/// remaining tasks.
+/// Returns a task's list entry, or `None` for an ended task of a removed service. Such tasks can
+/// make `docker stack rm --detach=false` hang: it counts the list responses that contain an ended
+/// task, and never finishes if this count exceeds the number of remaining tasks.
 fn listed_entry_with_spec(state: &State, leader_state: &LeaderState, id: TaskId) -> Option<pb::TaskEntry> {
     let task = state.task(id)?;
     let is_removed = state.service(task.service).is_none_or(|service| service.removing);
@@ -142,7 +142,7 @@ mod tests {
     use crate::fixture::{World, replicated};
 
     #[test]
-    fn ended_tasks_of_a_removed_service_are_not_listed_for_docker() {
+    fn docker_task_list_hides_ended_tasks_of_removed_services() {
         let mut world = World::new(1);
         let service = world.create(replicated(2));
         let tasks = [1, 2].map(|slot| world.task(service, Slot::Replica(slot)));

@@ -6,7 +6,8 @@ use skep_proto::pb;
 
 use super::{ServiceProgressBuilder, has_contact, is_on_lost_node, to_u32};
 
-/// A slot has failed after this many rejected tasks. Before that, another node may accept a task.
+/// A slot counts as failed after this many rejected tasks. Until then, another node may still
+/// accept the slot's task.
 const REJECTIONS_MAX: usize = 3;
 
 /// Returns the progress, or `None` if the service is not replicated or its update is not paused.
@@ -42,8 +43,9 @@ fn final_task<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
     last.filter(|_| tasks.iter().all(|task| !task.desired.is_live()))
 }
 
-/// Returns a task of the slot that has ended since the last change of the service, or that is not
-/// restarted. The failure that has paused the update is earlier than that change.
+/// Returns the task that makes this slot count as failed: one that ended after the last service
+/// change, or one that will not be restarted. The failure that paused the update happened before
+/// that change.
 fn failed_task<'a>(service: &Service, tasks: &[&'a Task]) -> Option<&'a Task> {
     let cause = service.update_status.as_ref().and_then(|status| status.failure.as_ref()).map(|failure| failure.task);
     let is_recent = |task: &&Task| {

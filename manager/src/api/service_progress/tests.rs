@@ -99,7 +99,7 @@ fn updated_service_converges_after_all_old_tasks_have_stopped() {
 }
 
 #[test]
-fn service_stays_converged_after_a_change_of_its_labels() {
+fn service_stays_converged_after_a_label_change() {
     let mut world = World::new(2);
     let (service, _) = running(&mut world, 2);
     world.update(service, |spec| drop(spec.labels.insert("a".into(), "b".into())));
@@ -204,7 +204,7 @@ fn service_that_does_not_exist_is_reported_as_removed() {
 }
 
 #[test]
-fn number_of_slots_in_the_service_progress_is_limited() {
+fn service_progress_lists_a_limited_number_of_slots() {
     let mut world = World::new(1);
     let (service, _) = running(&mut world, 100);
     let progress = progress_of(&world, service);
@@ -232,7 +232,7 @@ fn starting_task_shows_the_error_of_the_previous_task() {
     assert_eq!(progress_of(&world, service).slots[0].error, "", "errors of an older revision are not shown");
 }
 
-/// Changes the image of a service, and stores that a failure has paused this update.
+/// Changes the image of a service, and marks this update as paused by a failure.
 fn pause_after_failure(world: &mut World, service: ServiceId, task: TaskId) {
     world.update(service, |spec| spec.task.container.image = "bad".to_owned());
     let failure = Some(TaskFailure { task, slot: Slot::Replica(1), node: None, reason: "crash".into() });
@@ -242,7 +242,7 @@ fn pause_after_failure(world: &mut World, service: ServiceId, task: TaskId) {
 }
 
 #[test]
-fn progress_of_a_paused_update_counts_the_tasks_of_all_versions() {
+fn paused_update_progress_counts_tasks_of_all_versions() {
     let mut world = World::new(1);
     let (service, tasks) = running(&mut world, 2);
     let paused = |world: &World| service_progress(&world.state, &LeaderState::default(), service).paused;
@@ -256,7 +256,7 @@ fn progress_of_a_paused_update_counts_the_tasks_of_all_versions() {
 }
 
 #[test]
-fn only_a_change_of_replicas_keeps_the_pause_after_a_failure() {
+fn failed_update_stays_paused_if_only_the_replica_count_changes() {
     let mut world = World::new(1);
     let (service, tasks) = running(&mut world, 2);
     world.create_cluster(5);

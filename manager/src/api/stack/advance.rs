@@ -86,8 +86,8 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     }
     let is_waiting = !rollout.waiting.is_empty() || !rollout.deferred.is_empty();
     let has_converged = failed.is_none() && !is_waiting && watched.iter().all(|(_, progress)| progress.converged);
-    // A failed revision counts as completed only if the services now work with the specs of this
-    // revision. It does not count if a later `service update` has repaired the services.
+    // A failed revision becomes completed only if the services converge with that revision's own
+    // specs. A repair by a later `service update` does not count.
     let has_own_specs = || {
         let live = StackDraft::new(state, name, seed).live_revision(now);
         stack.revisions.last().is_some_and(|newest| newest.snapshot == live.snapshot)
@@ -121,16 +121,16 @@ fn handle_failure(
     }
 }
 
-/// Returns whether the stack had no services before its newest revision. A rollback must not remove
-/// older services, because they may be in use even if their deploy was never completed.
+/// Returns whether the newest revision is the stack's first deploy, with no older services. A
+/// rollback must not remove older services: they may be in use even if their deploy never
+/// completed.
 fn is_first_deploy(draft: &StackDraft<'_>, stack: &StackContent) -> bool {
     let [only] = &stack.revisions[..] else { return false };
     draft.live.values().all(|service| service.meta.created_at.0 >= only.created_at)
 }
 
-/// Returns the change that marks a deploy as failed. Call this function if the store has refused
-/// the rollback of the deploy. Returns `None` if the stack no longer has the version in the
-/// argument `was`.
+/// Returns the change that marks a deploy as failed, for use when the store has refused its
+/// rollback. Returns `None` if the stack's version is no longer `was`.
 #[must_use]
 pub fn give_up(state: &State, (name, was): (&str, u64), failure: &str, refusal: &str) -> Option<Change> {
     let (object, stack) = state.stack(name).filter(|(object, _)| object.meta.version == was)?;

@@ -56,8 +56,8 @@ pub fn deploy(
     Ok(draft.finish(pb::StackRevision { created_at: now.0, ..Default::default() }, None))
 }
 
-/// Returns the first problem that a deploy would find in a service without the state of the
-/// cluster. The text is written to follow "failed to".
+/// Validates a service spec without the cluster state, and returns the first problem that a deploy
+/// would report. The text is meant to be shown after "failed to".
 #[must_use]
 pub fn service_problem(spec: &ServiceSpec) -> Option<String> {
     let mut spec = spec.clone();
@@ -89,9 +89,8 @@ fn check(spec: &pb::StackSpec) -> Result<(), String> {
 }
 
 impl StackDraft<'_> {
-    /// Refuses a name that differs only in upper and lower case from the name of an existing stack.
-    /// The names of volumes are case-sensitive, so such a deploy would give the services empty
-    /// volumes.
+    /// Refuses a stack name that differs from an existing one only in case. Volume names are
+    /// case-sensitive, so such a deploy would give the services new, empty volumes.
     fn check_spelling(&self) -> Result<(), String> {
         let names: BTreeSet<&str> = self.live.values().filter_map(|service| stack_of(&service.spec.labels)).collect();
         match names.first().filter(|_| !names.contains(self.name)) {
@@ -151,8 +150,8 @@ impl StackDraft<'_> {
 fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     spec.task.force_update = live.task.force_update;
     let (before, container) = (&live.task.container, &mut spec.task.container);
-    // The `docker` command adds the default tag and the digest to the name of the image. These
-    // differences alone must not cause a replacement of the tasks.
+    // The `docker` command adds the default tag and the digest to the image name. These differences
+    // alone must not replace the tasks.
     if is_same_image_name(&live.labels, &before.image, &container.image) {
         match before.image.split_once('@') {
             None => container.image.clone_from(&before.image),

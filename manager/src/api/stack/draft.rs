@@ -53,7 +53,7 @@ pub(super) struct StackDraft<'a> {
     pub(super) wanted: BTreeMap<String, (ServiceId, ServiceSpec)>,
     pub(super) rollout: pb::StackRollout,
     pub(super) changes: Vec<(Stage, Change)>,
-    /// The updates that the stack loop makes later. The plan only checks them.
+    /// Updates that the stack loop applies later. The plan only validates them.
     pub(super) deferred: Vec<(Stage, Change)>,
     plan: pb::StackPlan,
 }
@@ -67,8 +67,8 @@ pub(super) fn belongs_to(labels: &BTreeMap<String, String>, name: &str) -> bool 
     stack_of(labels).is_some_and(|stack| stack.eq_ignore_ascii_case(name))
 }
 
-/// Returns a change of a stack's object. The store refuses this change if the object was modified
-/// in the meantime.
+/// Returns a change to the stack object. The store refuses it if the object was modified in the
+/// meantime.
 pub(super) fn change_of(object: &Object, change: pb::StackChange) -> Change {
     let change = Box::new(pb::StackChange { name: object.spec.name.clone(), ..change });
     Change::ChangeStack { id: object.id, if_version: object.meta.version, change }
@@ -102,7 +102,7 @@ impl<'a> StackDraft<'a> {
         self.plan.steps.push(pb::StackStep { kind, name, action: action.into(), ..Default::default() });
     }
 
-    /// Records a problem. `message` must fit after the words "failed to".
+    /// Records a problem. `message` is shown after the words "failed to".
     pub(super) fn problem(&mut self, subject: &str, message: String, missing: bool) {
         self.plan.problems.push(pb::StackProblem {
             subject: subject.to_owned(),
@@ -188,7 +188,7 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Reports the changes that the store would refuse, so that a plan shows them too.
+    /// Dry-runs the changes, and adds the store's refusals to the plan as problems.
     fn check_changes(&mut self, changes: &[Change], now: Moment) {
         for (position, refusal) in self.state.dry_run(changes, now) {
             let subject = match &changes[position] {
@@ -202,8 +202,7 @@ impl<'a> StackDraft<'a> {
                     | Refusal::File(FileError::Missing { .. })
                     | Refusal::Network(NetworkRefusal::Missing(_))
             );
-            // Do not report a missing object. The plan already contains the problem that caused it
-            // to be missing.
+            // Skip missing-object errors: the plan already reports their root cause.
             let is_known = |problem: &pb::StackProblem| is_missing || (problem.subject == subject && !problem.missing);
             if !self.plan.problems.iter().any(is_known) {
                 self.refuse(subject, &refusal);
@@ -290,7 +289,7 @@ impl<'a> StackDraft<'a> {
         self.object_change(change)
     }
 
-    /// Returns a change of the stack's object. The change creates the object if necessary.
+    /// Returns a change to the stack object. The change creates the object if necessary.
     pub(super) fn object_change(&mut self, change: pb::StackChange) -> Change {
         match self.state.stack(self.name) {
             Some((object, _)) => change_of(object, change),
@@ -300,8 +299,8 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Returns a revision that describes the services as they are now, so that a rollback can
-    /// restore them. Returns `None` if the history needs no such revision.
+    /// Returns a revision of the services as they are now, so that a rollback can restore changes
+    /// made outside a deploy. Returns `None` if the history needs no such revision.
     pub(super) fn found(&self, now: Moment) -> Option<pb::StackRevision> {
         let newest = self.history().and_then(|stack| stack.revisions.last());
         let found = self.live_revision(now);

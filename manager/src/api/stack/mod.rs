@@ -3,8 +3,8 @@
 //! - **Owns** one object for each stack, with the stack's history and the state of its newest
 //!   deploy. A service belongs to a stack only through Docker's stack label. So stacks from `docker
 //!   stack deploy` work in the same way, although they have no such object.
-//! - **Input and output.** [`deploy`] compares a wanted stack with the state, and [`rollback`] does
-//!   the same for an earlier revision. Both return one transaction and its description. `stack
+//! - **Input and output.** [`deploy`] compares the requested stack with the state, and [`rollback`]
+//!   does the same for an earlier revision. Both return one transaction and its description. `stack
 //!   plan` shows this description, so the plan and the deploy cannot differ. A dry run finds the
 //!   changes that the store would refuse, and adds them to the description.
 //! - **Invariants.** A deploy changes everything or nothing. An unchanged stack causes no write.
@@ -17,11 +17,11 @@
 //!   It releases the waiting services, records the result, and starts a rollback if needed. So a
 //!   deploy continues without its client.
 //! - **Why is this part of the API?** The loop plans a rollback with the same code as a user's
-//!   request. It also judges services by the same progress reports that users see.
+//!   request. It also evaluates services with the same progress reports that users see.
 //!
 //! [`draft`] collects the changes, [`objects`] matches networks, secrets and configs, [`progress`]
-//! judges the services, [`pre_start`] orders the pre-start jobs, and [`advance`] makes the
-//! decisions of the loop.
+//! finds failed and waiting services, [`pre_start`] orders the pre-start jobs, and [`advance`]
+//! decides the loop's next step.
 
 pub mod advance;
 pub mod deploy;

@@ -135,7 +135,8 @@ impl StackDraft<'_> {
         for (kind, file) in spec.task.container.files_mut() {
             let (id, name) = self.resolve(kind, &file.name, (&service, names));
             (file.id, file.name) = (Some(id), name);
-            // The store adds this version, too. Without it, the spec would always seem to differ.
+            // Fill in the file version as the store does. Otherwise the spec would always differ
+            // from the stored one.
             if file.on_change == OnChange::Roll {
                 file.version.get_or_insert(self.state.object(kind, id).map_or(1, |object| object.versions.newest()));
             }

@@ -1,9 +1,9 @@
 //! Runs the pre-start jobs of a service before the service gets a new spec.
 //!
-//! A pre-start job is a job of the stack with the label [`PRE_START_LABEL`]. Its service depends on
-//! it, so a new service waits like any other. The update of an existing service is deferred: the
-//! deploy stores the new spec only in its revision, and the stack loop applies it later. So the old
-//! tasks are restarted and moved as usual while the job runs.
+//! A pre-start job is a stack job with the label [`PRE_START_LABEL`]. Its service depends on the
+//! job, so a new service waits for it as for any other dependency. For an existing service, the
+//! update is deferred: the deploy stores the new spec only in the stack revision, and the stack
+//! loop applies it later. So the old tasks are restarted and moved as usual while the job runs.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,13 @@ use super::draft::{StackDraft, keep_scaled_replicas};
 use super::progress::is_satisfied;
 use crate::store::{Change, State};
 
-/// The label of a pre-start job that contains a hash of its service's tasks. So the job changes,
-/// and runs again, whenever a deploy replaces these tasks.
+/// A label on a pre-start job that holds a hash of its service's task spec. When a deploy changes
+/// that task spec, the label changes too, so the job runs again.
 const HASH_LABEL: &str = "skep.stack.pre-start-hash";
 
 impl StackDraft<'_> {
-    /// Changes the specs of the pre-start jobs that must run again: those whose service gets new
-    /// tasks, and those whose last run has failed.
+    /// Modifies the specs of pre-start jobs to make them run again. A job must run again if its
+    /// service gets new tasks, or if its last run has failed.
     pub(super) fn renew_pre_start_jobs(&self, specs: &mut [ServiceSpec]) {
         let positions: BTreeMap<String, usize> = specs.iter().map(|spec| spec.name.to_string()).zip(0..).collect();
         for position in 0..specs.len() {
@@ -52,7 +52,8 @@ impl StackDraft<'_> {
 
 fn task_hash(spec: &ServiceSpec) -> String {
     let mut task = pb::ServiceSpec::from(spec).task.unwrap_or_default();
-    // `service update --force` changes this counter outside of a deploy.
+    // Exclude this counter from the hash, because `service update --force` changes it outside of a
+    // deploy.
     task.force_update = 0;
     let hash = digest(&SHA256, &task.encode_to_vec());
     format!("{:016x}", hash.as_ref().iter().take(8).fold(0_u64, |all, byte| (all << 8) | u64::from(*byte)))

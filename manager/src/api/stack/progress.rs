@@ -10,15 +10,15 @@ use super::draft::services_of;
 use crate::api::service_progress::service_progress;
 use crate::store::{LeaderState, State};
 
-/// The pause after a check of a stack is the time of this check, multiplied by this factor. The pause
-/// limits the load during a very large deploy, because a check reads all tasks of the stack.
+/// After each stack check, the caller pauses for the check's duration multiplied by this factor.
+/// This limits the load during a very large deploy, because a check reads all tasks of the stack.
 const PAUSE_FACTOR: u32 = 10;
 
 /// Upper limit for the time that a check needs for one service or task.
 const ITEM_COST_MAX: Duration = Duration::from_micros(5);
 
-/// Returns the pause after a check that took `cost`. On a busy machine, most of this time can be a
-/// wait for the processor. So the size of the cluster limits the pause, too.
+/// Returns the pause after a check that took `cost`. On a busy machine, `cost` can be mostly time
+/// spent waiting for a CPU. So it is capped according to the number of tasks and services.
 #[must_use]
 pub fn pause_after_check(state: &State, cost: Duration) -> Duration {
     let items = u32::try_from(state.task_count() + state.service_count()).unwrap_or(u32::MAX);
@@ -35,7 +35,7 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
         progress.slots.retain(|slot| !slot.error.is_empty());
         progress.slots.truncate(1);
         let jobs = stack.and_then(|stack| stack.jobs_before_update_of(service.id));
-        // The service still has its old spec, so its state says nothing about the deploy.
+        // A service with a deferred update still runs its old spec, so it has not converged yet.
         progress.converged &= jobs.is_none();
         let dependencies = jobs.or_else(|| stack?.dependencies_of(service.id)).unwrap_or_default();
         let unmet = dependencies.iter().filter(|dependency| !is_satisfied(state, dependency));
@@ -104,9 +104,10 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
     is_met || (dependency.optional && failure(&progress, false).is_some())
 }
 
-/// Says what a deploy does with an update that a failure has paused, if `spec` has the same tasks
-/// as this update. Any change of the service starts the update again, even if it only undoes a
-/// `service scale`. The deploy cannot succeed otherwise, and the user must not be surprised by it.
+/// Returns a notice if a failure has paused the service's update and `spec` has the same task spec.
+/// The notice says whether the deploy restarts that update, so that the user is not surprised. Any
+/// service change restarts it, even undoing a `service scale`, because the deploy cannot succeed
+/// while the update is paused.
 pub(super) fn pause_notice(live: &Service, spec: &ServiceSpec) -> Option<String> {
     let (name, update) = (&spec.name, live.update_status.as_ref()?);
     let has_failed = update.replaces && update.state == model::UpdateState::Paused && update.failure.is_some();

@@ -38,7 +38,8 @@ pub fn rollback(
     Ok(restore(draft, target, now, None))
 }
 
-/// Plans to restore the services of a revision. `ended` is the outcome of the current revision.
+/// Plans the changes that restore the services of the revision `target`. If `ended` is set, it is
+/// recorded as the outcome of the revision that is being replaced.
 pub(super) fn restore(
     mut draft: StackDraft<'_>,
     target: &pb::StackRevision,

@@ -14,7 +14,7 @@ use super::progress::pause_after_check;
 use crate::store::{Change, ChangedObjects, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
-/// Time between two checks of all stacks.
+/// Interval between full checks of all stacks.
 const CHECK_PERIOD: Duration = Duration::from_secs(30);
 
 /// Delay after a proposal that has failed.
@@ -30,8 +30,8 @@ async fn advance_stacks(store: &Store) {
     let mut subscription = store.subscribe_to(topics);
     let mut next_check = Instant::now();
     loop {
-        // Changes of services matter only while a stack exists. A new subscription can miss a change,
-        // so all stacks are checked after it.
+        // Subscribe to service changes only while a stack exists. Resubscribing can miss a change,
+        // so check all stacks afterwards.
         if topics.services != has_stacks(&store.read()) {
             topics.services = !topics.services;
             (subscription, next_check) = (store.subscribe_to(topics), Instant::now());

@@ -154,14 +154,14 @@ fn unchanged_stack_causes_no_write() {
 }
 
 #[test]
-fn image_without_a_tag_equals_the_image_with_the_default_tag() {
+fn omitted_image_tag_equals_the_default_tag() {
     let mut world = world();
     world.deploy(&request(vec![service("web", "web:latest")]));
     assert_eq!(world.stack_plan(&request(vec![service("web", "web")])).changes, []);
 }
 
 #[test]
-fn digest_that_docker_has_added_to_an_image_is_no_change() {
+fn deploy_ignores_an_image_digest_added_by_docker() {
     let [old, new] = ["a", "b"].map(|digit| format!("sha256:{}", digit.repeat(64)));
     let web = |written: &str, image: &str, digest: &str| {
         request(vec![edited(service("web", image), |spec| {
@@ -180,7 +180,7 @@ fn digest_that_docker_has_added_to_an_image_is_no_change() {
 }
 
 #[test]
-fn another_order_of_aliases_is_no_change() {
+fn deploy_ignores_the_order_of_aliases() {
     let with_aliases = |aliases: [&str; 2]| {
         let mut request = with_secret("one", "v1");
         let web = request.spec.as_mut().unwrap().services[0].spec.as_mut().unwrap();
@@ -194,7 +194,7 @@ fn another_order_of_aliases_is_no_change() {
 }
 
 #[test]
-fn deploy_with_another_spelling_of_the_stack_name_is_refused() {
+fn stack_name_that_differs_only_in_case_is_refused() {
     let (mut world, mut request) = (world(), request(vec![service("web", "v1")]));
     world.deploy(&request);
     request.spec.as_mut().unwrap().name = "Shop".to_owned();
@@ -255,7 +255,7 @@ fn one_deploy_can_move_a_port_between_services() {
 }
 
 #[test]
-fn problem_of_a_port_names_the_port() {
+fn port_error_includes_the_port_number() {
     let taken = request(vec![with_port(service("a", "v1"), 81), with_port(service("b", "v1"), 81)]);
     let unreachable = edited(with_port(service("a", "v1"), 82), |spec| {
         let none = pb::NetworkAttachment { network: "none".to_owned(), ..Default::default() };
@@ -268,7 +268,7 @@ fn problem_of_a_port_names_the_port() {
 }
 
 #[test]
-fn invalid_alias_is_found_without_the_state() {
+fn offline_validation_finds_an_invalid_alias() {
     let mut spec = replicated(1);
     let (network, aliases) = ("back".to_owned(), vec!["a b".to_owned()]);
     spec.task.networks = vec![skep_proto::model::NetworkAttachment { network, aliases, ..Default::default() }];
@@ -356,7 +356,7 @@ fn with_pre_start_job(image: &str) -> pb::DeployStackRequest {
 }
 
 #[test]
-fn service_keeps_its_old_tasks_until_its_pre_start_job_has_succeeded() {
+fn service_update_waits_for_its_pre_start_job() {
     let end_job = |world: &mut World, state| {
         world.report(world.running(world.named("step").id)[0].id, state);
         world.run_stack(20);
@@ -378,7 +378,7 @@ fn service_keeps_its_old_tasks_until_its_pre_start_job_has_succeeded() {
 }
 
 #[test]
-fn plan_names_the_settings_that_have_no_effect() {
+fn plan_warns_about_settings_that_have_no_effect() {
     let mut spec = replicated(1);
     spec.task.container.image = "v1".to_owned();
     spec.task.placement.max_replicas_per_node = Some(1);
@@ -392,7 +392,7 @@ fn plan_names_the_settings_that_have_no_effect() {
 }
 
 #[test]
-fn plan_says_what_happens_to_a_failed_update() {
+fn plan_says_whether_a_failed_update_will_restart() {
     let mut world = world();
     let deploy = |web| pb::DeployStackRequest { no_rollback: true, ..request(vec![web]) };
     world.deploy(&deploy(service("web", "v1")));
@@ -405,7 +405,7 @@ fn plan_says_what_happens_to_a_failed_update() {
 }
 
 #[test]
-fn secret_that_rolls_its_service_is_no_change_of_the_stack() {
+fn redeploy_with_an_unchanged_rolling_secret_changes_nothing() {
     let (mut world, mut request) = (world(), with_secret("one", "v1"));
     let web = request.spec.as_mut().unwrap().services[0].spec.as_mut().unwrap();
     web.task.as_mut().unwrap().container.as_mut().unwrap().secrets[0].roll = true;
@@ -424,7 +424,7 @@ fn all_services_are_rolled_back_if_one_service_fails() {
 }
 
 #[test]
-fn secret_from_before_the_first_deploy_survives_a_rollback() {
+fn rollback_of_the_first_deploy_keeps_existing_secrets() {
     let mut world = world();
     let mut older = with_secret("older", "v1").spec.unwrap().objects.remove(0);
     older.name = "older".to_owned();
@@ -447,7 +447,7 @@ fn secret_from_before_the_first_deploy_survives_a_rollback() {
 }
 
 #[test]
-fn failed_deploy_is_not_always_rolled_back() {
+fn rollback_is_skipped_if_disabled_or_without_a_completed_revision() {
     let mut world = world();
     let failing = request(vec![service("a", "v1"), service("b", "bad")]);
     world.deploy(&pb::DeployStackRequest { no_rollback: true, ..failing });

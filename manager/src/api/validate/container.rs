@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn case_and_prefix_of_capability_names_do_not_matter() {
+    fn capability_names_ignore_case_and_the_cap_prefix() {
         let check = |text: &str| with(|spec| spec.cap_drop = vec![text.into()]);
         for good in ["CAP_NET_ADMIN", "net_admin", "ALL", "BPF"] {
             assert_eq!(check(good), Ok(()), "{good}");

@@ -201,7 +201,7 @@ fn shown(text: &str) -> String {
     }
 }
 
-/// Formats a time span in the way in which a user would write it.
+/// Formats a duration as a user would write it.
 fn span(ms: u64) -> String {
     if ms.is_multiple_of(1_000) { format!("{}s", ms / 1_000) } else { format!("{ms}ms") }
 }

@@ -40,8 +40,8 @@ pub(super) fn lengths(spec: &ServiceSpec) -> Result<(), Invalid> {
     within("the hostname", &container.hostname, longest(&container.hostname, spec, 0)?, HOSTNAME_MAX)
 }
 
-/// Checks a container hostname that includes the hostname of the node. The container hostname must
-/// not be too long on any node that satisfies the constraints of the service.
+/// Checks a container hostname template that includes the node's hostname. The expanded name must
+/// fit the length limit on every node that satisfies the service's constraints.
 ///
 /// # Errors
 /// If the container hostname is too long on a node. The error says which node.

@@ -11,7 +11,7 @@ use super::container::{container, no_zero, refuse, user};
 use super::invalid::Invalid;
 use crate::limits::{DISKS_MAX, HOOKS_MAX};
 
-/// Names of the limits of a process. *Source:* getrlimit(2).
+/// Names of the process resource limits (ulimits). *Source:* getrlimit(2).
 const ULIMITS: &str =
     "as core cpu data fsize locks memlock msgqueue nice nofile nproc rss rtprio rttime sigpending stack";
 
@@ -211,7 +211,7 @@ fn is_size(text: &str) -> bool {
     let text = text.trim().to_ascii_lowercase();
     let text = text.strip_suffix("ib").or_else(|| text.strip_suffix('b')).unwrap_or(&text);
     let number = text.strip_suffix(['k', 'm', 'g']).unwrap_or(text);
-    // The nodes read three decimal places, and need at least one byte.
+    // Nodes parse at most three decimal places, and the size must be at least one byte.
     let smallest = if number == text { 1.0 } else { 0.001 };
     let number = number.trim();
     number.starts_with(|first: char| first.is_ascii_digit())
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn usual_options_are_accepted() {
+    fn common_options_are_accepted() {
         let usual: Edit = |spec| {
             spec.sysctls = [("net.core.somaxconn".into(), "1".into()), ("kernel.shmmax".into(), "1".into())].into();
             spec.ulimits = vec![Ulimit { name: "memlock".into(), soft: 5, hard: -1 }];

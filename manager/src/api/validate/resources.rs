@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn error_messages_about_resources_contain_units() {
+    fn resource_errors_include_units() {
         let message = |refused: Result<(), Invalid>| refused.unwrap_err().to_string();
         let cpu = "use 0.0001 CPUs as a CPU limit or reservation: it must be between 0.001 and 1000000 CPUs";
         assert_eq!(message(all(100_000, 0, 0)), cpu);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn resource_reservation_above_the_resource_limit_is_refused() {
+    fn reservation_above_the_limit_is_refused() {
         let memory = |memory_bytes| Resources { memory_bytes, ..Resources::default() };
         let cpu = |nano_cpus| Resources { nano_cpus, ..Resources::default() };
         let message = within(&memory(64 << 20), &memory(32 << 20)).unwrap_err().to_string();

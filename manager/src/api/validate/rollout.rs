@@ -41,7 +41,7 @@ mod tests {
     type Mistake = fn(&mut ServiceSpec, &mut Autoscale);
 
     #[test]
-    fn failure_action_of_a_rollback_cannot_be_another_rollback() {
+    fn rollback_failure_action_cannot_be_rollback() {
         let mut spec = replicated(1);
         spec.rollback.failure_action = FailureAction::Rollback;
         assert!(check(&spec).unwrap_err().to_string().contains("use pause or continue"));

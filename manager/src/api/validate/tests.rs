@@ -77,7 +77,7 @@ fn duplicate_published_port_is_refused() {
 }
 
 #[test]
-fn port_can_have_one_address_of_each_ip_version() {
+fn port_can_bind_one_ipv4_and_one_ipv6_address() {
     let on = |address: &str| PortConfig { bind_address: address.parse().ok(), ..port(80, PublishMode::Ingress) };
     let is_valid = |ports: &[PortConfig]| with(|spec| spec.ports = ports.to_vec()).is_ok();
     assert!(is_valid(&[on("127.0.0.1"), on("::1")]) && is_valid(&[on("::"), on("0.0.0.0")]));

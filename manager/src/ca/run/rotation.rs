@@ -12,7 +12,7 @@ use super::generate_token;
 use crate::store::{Change, Store, Topics, Transaction};
 use crate::sys;
 
-/// Status message of a node that the rotation has abandoned.
+/// Status message for a node that did not get a new certificate before the rotation ended.
 const LEFT_BEHIND: &str = "left behind when the swarm's root certificate was replaced; it must leave and join again";
 
 /// The loop wakes up when a node or the cluster object changes. The cluster object contains the
@@ -42,7 +42,7 @@ async fn rotate(store: &Store) {
     }
 }
 
-/// Delay before a failed step is repeated. No other event would wake the loop.
+/// Delay before a failed step is retried. A timer is needed, because no event would wake the loop.
 const RETRY: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// Maximum time between two steps of the loop, even if nothing changes. If a notification is lost,
@@ -82,7 +82,7 @@ fn goal(cluster: &Cluster) -> Option<RotationGoal> {
 }
 
 /// Removes the old root from the cluster, which ends the rotation. Returns `false` if the caller
-/// must try again, for example because another change of the cluster was written first.
+/// must retry, for example after a conflicting write to the cluster object.
 async fn finish(store: &Store, left: &std::collections::BTreeSet<NodeId>) -> bool {
     let changes = {
         let state = store.read();

@@ -1,5 +1,5 @@
-//! Lets a machine join the cluster. If a machine repeats its join request, it gets the same node
-//! again. If the machine cancels the join, the node is removed.
+//! Lets a machine join the cluster. Joining is idempotent: a repeated request returns the same
+//! node. If the machine cancels the join, the node is removed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,9 +16,8 @@ use super::{CaService, reply};
 use crate::store::{Change, ProposeError, Refusal};
 use crate::sys;
 
-/// Maximum number of attempts to write a join or its cancellation. An attempt fails if it races
-/// with another change, such as an earlier request of the same join or another use of the same
-/// token.
+/// Maximum number of attempts to commit a join or its cancellation. An attempt fails if it races
+/// with another change, such as a duplicate join request or another use of the same token.
 const TRIES: u32 = 4;
 
 impl CaService {
@@ -39,8 +38,8 @@ impl CaService {
                     tracing::info!(node.id = %id, ?role, "node joined");
                     return Ok(reply);
                 }
-                // Try again. An earlier request of the same join attempt may have created the node
-                // in the meantime. That request may also have used up the token.
+                // Retry. An earlier copy of this join request may have created the node in the
+                // meantime, and may also have used up the token.
                 Err(error) if tries < TRIES && self.is_retryable(&error, attempt) => {}
                 Err(error) => return Err(error),
             }
@@ -77,9 +76,9 @@ impl CaService {
         Ok((joining_node(cluster, request, id, role)?, vec![Change::UseToken(token)]))
     }
 
-    /// Waits until all pending changes are applied, because one of them may create the node of this
-    /// join attempt. Then removes that node, unless its machine has already connected. Returns
-    /// whether a node was removed.
+    /// Cancels a join: removes the node that the join created, unless its machine has already
+    /// connected. First waits until all pending changes are applied, because one of them may create
+    /// that node. Returns whether a node was removed.
     pub(super) async fn withdraw_join(&self, request: &pb::WithdrawRequest) -> Result<bool, CaError> {
         let attempt = attempt_of(&request.attempt)?.ok_or(CaError::Attempt)?;
         self.store.wait_for_writes().await.map_err(CaError::Write)?;
@@ -111,8 +110,8 @@ fn attempt_of(bytes: &[u8]) -> Result<Option<JoinAttempt>, CaError> {
     }
 }
 
-/// Returns the node that an earlier request created. The description and the key of the node are
-/// taken from the current request.
+/// Returns the node that an earlier join request created, updated with the description and the key
+/// from the current request.
 fn existing_node(
     cluster: &Cluster,
     request: &pb::JoinRequest,

@@ -1,5 +1,5 @@
-//! RPCs for the rotation of the root certificate. They start the rotation, watch its progress, and
-//! abandon nodes.
+//! RPCs that start a root certificate rotation, watch its progress, and abandon nodes (stop waiting
+//! for them).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -84,8 +84,8 @@ impl CaService {
         let states = stream::unfold((service, watch, WatchPhase::First), |(service, mut watch, phase)| async move {
             match phase {
                 WatchPhase::First => {}
-                // Wait with a timeout. The end of the rotation is visible only in the state, and
-                // the state can change without a message from the rotation loop.
+                // Wait with a timeout. Only the cluster state shows that the rotation has ended,
+                // and the rotation loop does not send a notification for every state change.
                 WatchPhase::Next => drop(tokio::time::timeout(REFRESH, watch.changed()).await),
                 WatchPhase::Over => return None,
             }
@@ -149,7 +149,7 @@ impl Authority for CaService {
     }
 }
 
-/// Returns the message that describes the progress.
+/// Builds the reply that reports the rotation progress.
 fn progress_reply(state: &State, cluster: &Cluster, known: &RotationProgress) -> pb::RotationProgress {
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let wait = |(id, down): &(NodeId, bool)| {
@@ -168,7 +168,7 @@ fn progress_reply(state: &State, cluster: &Cluster, known: &RotationProgress) ->
     }
 }
 
-/// Adds a final newline if there is none, because PEM texts are concatenated.
+/// Adds a final newline if there is none, so that PEM texts can be concatenated safely.
 fn with_final_newline(pem: String) -> String {
     if pem.ends_with('\n') { pem } else { pem + "\n" }
 }
@@ -205,8 +205,8 @@ fn is_signed_by(node: &Node, root: &str) -> bool {
     ous.any(|ou| leads_to_as(ou, &node.certificate, root, then))
 }
 
-/// Checks that a node may be abandoned. A connected node gets its new certificate soon, so the
-/// rotation must wait for such a node.
+/// Checks that the rotation may stop waiting for a node. A connected node must not be abandoned,
+/// because it will get its new certificate soon.
 fn check_abandon(state: &State, node: NodeId) -> Result<(), CaError> {
     let votes = state.node(node).is_some_and(|node| node.manager.is_some());
     let why = match state.node(node).map(|node| node.status.state) {

@@ -42,7 +42,7 @@ fn refresh(sent: &mut SentAssignments, agent: &mut Agent, world: &World) -> usiz
     pages.len()
 }
 
-/// Creates a world with one node and one service. The node has the given number of tasks.
+/// Creates a test cluster with one node and one service. The node has the given number of tasks.
 fn world(tasks: u32) -> (World, Vec<TaskId>) {
     let mut world = World::new(1);
     let service = world.create(replicated(tasks));
@@ -64,7 +64,7 @@ fn only_the_last_page_of_assignments_has_the_end_marker() {
 }
 
 #[test]
-fn large_specs_are_distributed_over_several_messages() {
+fn large_specs_are_split_across_several_messages() {
     let mut world = World::new(1);
     for number in 0..8 {
         let mut spec = replicated(1);

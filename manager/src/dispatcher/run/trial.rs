@@ -1,4 +1,4 @@
-//! Interrupts the loops of the dispatcher at every step (see [`crate::fixture::run::trial`]).
+//! Tests that interrupt the dispatcher's loops at every step (see [`crate::fixture::run::trial`]).
 
 use parking_lot::Mutex;
 use skep_proto::model::{NodeState, SessionId, Slot, TaskId, TaskState, TaskStatus};
@@ -53,7 +53,7 @@ impl Agent {
 }
 
 #[test]
-fn acknowledged_reports_survive_any_interruption_of_the_dispatcher() {
+fn acknowledged_reports_survive_any_dispatcher_interruption() {
     let agent = Arc::new(Mutex::new(None::<Agent>));
     let (begun, acting, asked) = (Arc::clone(&agent), Arc::clone(&agent), agent);
     let start = move |bed: &TestBed| {

@@ -27,7 +27,7 @@ use crate::limits::REFUSAL_PRICE;
 use crate::store::{ChangedTasks, Watch};
 use crate::sys::{self, Clock};
 
-/// Time limit for sending the last message.
+/// Timeout for sending the session's final message.
 const END_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Queues messages about everything that has changed for the node.
@@ -68,7 +68,8 @@ pub(super) struct OpenSession {
     inbound: Streaming<pb::AgentMessage>,
     out: Outgoing,
     watch: Watch,
-    // A stream stays registered between two events, so a heartbeat does not touch these channels.
+    // Unlike a future, a `WatchStream` stays subscribed between events. So handling a heartbeat
+    // does not need to subscribe to these channels again.
     commits: WatchStream<u64>,
     confirmations: WatchStream<u64>,
     settings: WatchStream<SessionSettings>,
@@ -116,8 +117,8 @@ impl OpenSession {
 
     pub(super) async fn run(mut self) -> SessionEnd {
         self.check_clock(self.clock_ms, 0, self.opened_at);
-        // This future lives as long as the session. A new one for each event would have to register
-        // in a list that all sessions share.
+        // Create this future once per session, not once per event. Each new future must register in
+        // a waiter list that all sessions share.
         let (handle, stop, dispatcher) =
             (Arc::clone(&self.handle), self.channels.stop.clone(), self.dispatcher.clone());
         let mut closed =
@@ -132,7 +133,8 @@ impl OpenSession {
         }
     }
 
-    /// Waits for the next event and handles it. `closed` returns when the session must end.
+    /// Waits for the next event and handles it. The future `closed` completes when the session must
+    /// end.
     async fn handle_next_event(&mut self, closed: impl Future<Output = pb::EndSession>) -> Result<(), SessionEnd> {
         let (idle, can_read) = (self.queue.is_idle(), self.queue.can_read());
         let message = tokio::select! {
@@ -186,7 +188,7 @@ impl OpenSession {
         }
     }
 
-    /// Resumes measuring the node's silence if the session can read from the node again.
+    /// Resumes the node's heartbeat timeout if the session can read from the node again.
     fn resume_reading(&self) {
         if self.queue.can_read() && self.paused_until.is_none() {
             self.handle.record_message(self.dispatcher.clock.now());
@@ -212,7 +214,7 @@ impl OpenSession {
     async fn handle_message(&mut self, message: pb::AgentMessage) -> Result<(), SessionEnd> {
         self.charge(price(&message));
         if let Some(FromAgent::Heartbeat(beat)) = message.message {
-            // Nearly all messages are heartbeats. They need neither a lookup nor a lock.
+            // Fast path without a lookup or a lock, because nearly all messages are heartbeats.
             self.queue.acknowledge_heartbeat();
             self.check_clock(beat.clock_ms, beat.delay_ms, sys::now());
             if beat.seq == 0 {

@@ -2,7 +2,7 @@ use super::*;
 use crate::fixture::{World, node_id, replicated};
 use skep_proto::model::Slot;
 
-/// Creates a world in which node 1 has one task.
+/// Creates a test cluster in which node 1 has one task.
 fn world() -> (World, TaskId) {
     let mut world = World::new(1);
     let service = world.create(replicated(1));
@@ -59,7 +59,7 @@ fn already_stored_task_state_is_not_committed_again() {
 }
 
 #[test]
-fn report_about_a_task_of_another_node_is_refused() {
+fn report_for_another_nodes_task_is_refused() {
     let (world, task) = world();
     let mut session = NodeSession::new(node_id(2));
     let effects = session.handle_message(report(1, task, TaskState::Failed), &world.state).unwrap();
@@ -105,7 +105,7 @@ fn beat(seq: u64) -> pb::AgentMessage {
 }
 
 #[test]
-fn leader_confirms_only_heartbeats_of_ready_nodes() {
+fn leader_confirms_heartbeats_only_for_ready_nodes() {
     let (mut world, task) = world();
     let mut session = NodeSession::new(node_id(1));
     session.refresh(&world.state);

@@ -4,7 +4,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::*;
 
-/// Creates a body, and a channel through which the test sends the content of the body.
+/// Creates a body, and a channel through which the test sends the body's content.
 fn channel_body() -> (mpsc::Sender<Result<Frame<Bytes>, Status>>, Body) {
     let (feed, frames) = mpsc::channel(64);
     (feed, Body::new(StreamBody::new(ReceiverStream::new(frames))))
@@ -55,7 +55,7 @@ async fn oversized_request_body_is_sent_only_once() {
 }
 
 #[tokio::test]
-async fn request_body_is_not_stored_after_the_response_has_begun() {
+async fn request_body_is_not_buffered_after_the_response_starts() {
     let (feed, body) = channel_body();
     let replay = ReplayBody::new(body);
     let mut only = replay.attempt().unwrap();
@@ -86,7 +86,7 @@ async fn response_ends_with_an_error_when_leadership_is_lost() {
 }
 
 #[tokio::test]
-async fn request_body_is_complete_after_a_failed_forwarding_attempt() {
+async fn failed_forwarding_attempt_leaves_the_request_body_intact() {
     for attempts in 0..2 {
         let (feed, body) = channel_body();
         let replay = ReplayBody::new(body);

@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use crate::limits::{WORKER_REQUESTS_MAX, WORKER_REQUESTS_PER_NODE_MAX};
 
-/// The permits of all nodes.
+/// Limits concurrent request reads, both per node and in total.
 #[derive(Debug)]
 pub struct RequestLimiter {
     shared: Semaphore,

@@ -1,4 +1,4 @@
-//! Tells a reader of logs about changes of its services.
+//! Notifies a log reader when the selected services change.
 
 use crate::logs::progress::ReadProgress;
 use crate::store::{Store, Subscription, Watch};

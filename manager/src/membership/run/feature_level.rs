@@ -11,7 +11,7 @@ use crate::store::{Change, ProposeError, Store, Topics, Transaction};
 use crate::sys;
 use crate::sys::Consensus;
 
-/// Delay before a failed proposal is repeated.
+/// Delay before a failed proposal is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Raises the feature level whenever this is possible. Ends when `stop` is cancelled.
@@ -25,8 +25,8 @@ async fn raise(store: &Store, consensus: &dyn Consensus) {
     loop {
         let levels = store.levels();
         if levels.current == Some(levels.newest) {
-            // This version supports no higher level, and the level never falls. So the loop has
-            // nothing more to do.
+            // The loop has nothing more to do: this version supports no higher level, and the level
+            // is never lowered.
             std::future::pending::<()>().await;
         }
         let next = next_level(&store.read(), &group.borrow_and_update());

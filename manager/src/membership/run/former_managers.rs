@@ -1,5 +1,5 @@
 //! The leader's loop that sends the current epoch to managers of earlier epochs. Without this loop,
-//! a former manager that meets no other node would continue with its old state.
+//! a former manager that has no contact with other nodes would keep using its stale state.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ use crate::sys;
 /// Maximum time to wait for the answer of a former manager.
 const CALL_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Time between two checks of the state while the list of former managers is empty. If the
-/// notification about a former manager is lost, the first call is late by at most this time.
+/// Interval between state checks while the list of former managers is empty. If a change
+/// notification is lost, the first call to a former manager is late by at most this interval.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 
 /// Exchanges epochs with a former manager. The request contains the epoch of this manager, and the

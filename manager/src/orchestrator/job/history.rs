@@ -13,7 +13,7 @@ pub(super) fn clean_up(view: &PlannerView<'_>, status: &JobStatus, slots: &[Slot
         let goal = move |(index, task)| stop_task(task, desired_end(view, status, tasks, index)?);
         tasks.all.iter().copied().enumerate().filter_map(goal)
     });
-    // Take one more change than the plan can hold. The draft then notices the overflow and
+    // Take one more change than the plan can hold, so that `draft` detects the overflow and
     // schedules another plan.
     let changes = changes.take(draft.changes_left() + 1).collect();
     draft.add_independent(changes, || "the job no longer needs some tasks".to_owned());

@@ -9,12 +9,13 @@
 //! - A slot that has succeeded in a run gets no further task in this run. The successful task is
 //!   the only record of the success. So this task is kept as long as the run is stored, regardless
 //!   of the task history limit.
-//! - In each run, at most `max_concurrent` slots have a task that should be running. The
-//!   store can refuse any transaction of a plan, so a new task never relies on a stop in another
-//!   transaction.
+//! - In each run, at most `max_concurrent` slots have a task that should be running. The store can
+//!   refuse any single transaction of a plan. So creating a task never depends on another
+//!   transaction that stops a task.
 //! - Each failure is counted once: one transaction increases the counter of the run and marks the
 //!   failed task as stopped. A task that had to leave its node is not a failure.
-//! - A scheduled time starts at most one run: one change adds the run and stores the next time.
+//! - Each scheduled time starts at most one run, because a single change both adds the run and
+//!   stores the next scheduled time.
 //!
 //! **Cost.** During a large run, a plan skips the slots that have succeeded
 //! ([`crate::store::JobIndex`]). So the planning time does not grow with the number of completed

@@ -1,4 +1,4 @@
-//! Reconciles the tasks in one slot that belong to one run of a job.
+//! Reconciles one slot's tasks for one job run.
 
 use skep_proto::model::{DesiredState, Slot, Task, TaskState};
 
@@ -23,7 +23,8 @@ pub(super) struct RunSlot<'a> {
 pub(super) enum RunSlotState<'a> {
     /// The slot needs a task.
     Vacant,
-    /// The managers want this task to run. The task may already have ended without success.
+    /// The slot has a task that should be running. That task may already have ended without
+    /// success.
     Active(&'a Task),
     /// The slot needs another task after its last task has stopped.
     Stopping,
@@ -57,9 +58,9 @@ impl<'a> RunSlot<'a> {
         matches!(self.state, RunSlotState::Active(_)) || self.own().any(|task| task.is_live() || may_run(view, task))
     }
 
-    /// Returns a failed task whose failure was not counted yet. If a task was rejected before its
-    /// start time, the failure is counted only when that time has come. Otherwise, successors would
-    /// be created without any delay.
+    /// Returns a failed task whose failure was not counted yet. If a task was rejected during its
+    /// start delay, the failure counts only when the delay ends. Otherwise, successors would be
+    /// created in a tight loop.
     pub(super) fn new_failure(&self, view: &PlannerView<'_>) -> Option<&'a Task> {
         let RunSlotState::Active(head) = self.state else { return None };
         let is_early = head.desired == DesiredState::Ready && slot::delay_end(view, head).is_some();
@@ -82,7 +83,8 @@ impl<'a> RunSlot<'a> {
         self.own().filter_map(|task| stop_task(task, DesiredState::Shutdown))
     }
 
-    /// Plans the next step for the task that should run. The caller handles failures.
+    /// Plans the next step for `head`, the slot's task that should be running. The caller handles
+    /// failures.
     pub(super) fn reconcile(&self, view: &PlannerView<'_>, head: &Task, draft: &mut PlanDraft) {
         let has_ended = head.status.state.is_terminal();
         let must_leave = matches!(head.slot, Slot::Replica(_)) && view.node_fit(head) != NodeFit::Suitable;

@@ -19,16 +19,17 @@ use crate::store::{Change, JobIndex};
 /// transaction, which must fit into a proposal. The next plan counts the remaining failures.
 const FAILURES_MAX: usize = 128;
 
-/// A job run with at most this many slots is small. For small runs, each plan reads all slots.
+/// For a job run with at most this many slots, each plan reads all slots. For a larger run, a plan
+/// skips the finished slots.
 const SMALL_RUN_MAX: u32 = 64;
 
 /// A scheduled start counts as missed if no leader has handled it within this time. An election
 /// takes much less time.
 const MISSED_AFTER: Duration = Duration::from_secs(60);
 
-/// Largest expected difference between the clocks of two leaders. If a new leader has a slow clock,
-/// the stored time of the next run seems too late. The leader recomputes that time only if the
-/// error exceeds this limit, so that no run is repeated.
+/// Largest expected clock skew between two leaders. To a new leader with a slow clock, the stored
+/// time of the next run seems too late. The leader recomputes that time only if the difference
+/// exceeds this limit, because recomputing could repeat a run.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 /// Plans a job.
@@ -43,8 +44,8 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
     let nothing = JobIndex::default();
     let skipped = skipped.unwrap_or(&nothing);
     history::clean_up(view, stored, &slots, draft);
-    // First stop the remaining tasks of finished job runs. Otherwise a new task would not wait for
-    // them, because it waits only for tasks that were told to stop.
+    // First stop the tasks that are left over from finished job runs. A new task waits only for
+    // tasks that were told to stop, so it would otherwise overlap with them.
     let must_stop = |task: &&Task| task.is_live() && !stored.run(task.job_iteration).is_some_and(JobRun::is_active);
     if slots.iter().any(|tasks| tasks.all.iter().any(must_stop)) {
         return;
@@ -67,8 +68,8 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
 }
 
 /// Returns the slots that a plan must read, in order. During a large job run, skips the finished
-/// slots and also returns the [`JobIndex`]. Skips no slot while tasks of a deleted run exist,
-/// because the plan must delete these tasks.
+/// slots and also returns the [`JobIndex`]. While a deleted run still has tasks, returns all slots,
+/// because the plan must delete those tasks.
 pub(in super::super) fn read_slots<'a>(
     view: &PlannerView<'a>,
     status: &JobStatus,
@@ -89,7 +90,7 @@ fn read_slot<'a>(view: &PlannerView<'a>, slot: Slot) -> SlotTasks<'a> {
     SlotTasks { slot, all: view.state.slot(view.service.id, slot).collect() }
 }
 
-/// Returns whether a complete run is reopened when another node becomes suitable. As in Docker, a
+/// Returns whether a completed run resumes when another node becomes eligible. As in Docker, a
 /// global job also runs on nodes that join later. If the job has a schedule, such nodes wait for
 /// the next run instead.
 fn waits_for_new_nodes(view: &PlannerView<'_>, run: &JobRun) -> bool {
@@ -138,8 +139,8 @@ impl<'a> RunPlanner<'a> {
         changed
     }
 
-    /// Returns the job run with the state `Running` again if a node needs a task, or if a task has
-    /// succeeded after the run ended. Otherwise returns `None`.
+    /// Reopens an ended job run: returns it in the state `Running` if a node needs a task, or if a
+    /// task has succeeded after the run ended. Otherwise returns `None`.
     fn reopened(&self) -> Option<JobRun> {
         if self.vacant().next().is_none() && self.completed() <= self.run.completed {
             return None;
@@ -162,7 +163,8 @@ impl<'a> RunPlanner<'a> {
                 self.end(RunState::Failed, format!("{what}; the back-off limit of {limit} allows no further attempt"))
             }
             None => {
-                // The store refuses a task for a removed node, and with it the whole transaction.
+                // Skip removed nodes, because a task for such a node makes the store refuse the
+                // whole transaction.
                 let eligible =
                     failed.iter().filter(|(slot, _)| self.eligibility(slot.tasks.slot) != Eligibility::Ineligible);
                 changes.extend(eligible.filter_map(|(slot, task)| slot.successor(self.view, task, draft)));
@@ -184,8 +186,8 @@ impl<'a> RunPlanner<'a> {
                     self.end(RunState::Failed, format!("{what}; the restart policy allows no further attempt")),
                 );
             }
-            // A global job that has not run on any node has not done its work. The job waits for a
-            // node.
+            // A global job is not complete until it has run on at least one node. So it keeps
+            // waiting for a node.
             if self.completed() > 0 || !self.view.service.spec.mode.is_global() {
                 return Some(self.end(RunState::Complete, self.unfinished_nodes()));
             }
@@ -212,7 +214,7 @@ impl<'a> RunPlanner<'a> {
         to_u32(done.count()) + self.skipped.successes(self.run.iteration)
     }
 
-    /// Returns a message about the unavailable nodes on which a global job has not completed. The
+    /// Returns a message that lists the unavailable nodes where a global job has not completed. The
     /// message is empty if there are no such nodes.
     fn unfinished_nodes(&self) -> String {
         let view = self.view;
@@ -291,7 +293,7 @@ impl<'a> RunPlanner<'a> {
         draft.add_independent(stops, || format!("some slots of run {} need no task", self.run.iteration));
     }
 
-    /// Creates tasks in vacant slots, as far as the limit of concurrent tasks allows.
+    /// Creates tasks in vacant slots, up to the job's concurrency limit.
     fn fill(&self, draft: &mut PlanDraft) {
         let free = match self.view.service.spec.mode {
             Mode::ReplicatedJob { max_concurrent: max @ 1.., .. } => {
@@ -300,7 +302,7 @@ impl<'a> RunPlanner<'a> {
             }
             _ => usize::MAX,
         };
-        // Take one more change than the plan can hold. The draft then notices the overflow and
+        // Take one more change than the plan can hold, so that `draft` detects the overflow and
         // schedules another plan.
         let count = free.min(draft.changes_left() + 1);
         let new = |vacant| slot::fill(self.view, vacant, Some(&read_slot(self.view, vacant)), draft);

@@ -66,7 +66,7 @@ fn restart_limit_is_reached_despite_growing_delays() {
 }
 
 #[test]
-fn waiting_successor_shows_its_start_time() {
+fn task_waiting_for_restart_shows_its_start_time() {
     let (mut world, service) = World::up_at_newest_level(1, replicated(1));
     crash(&mut world, service);
     let task = world.head(service, 1).id;

@@ -95,7 +95,7 @@ fn drain_waits_for_a_slow_scheduler() {
 }
 
 #[test]
-fn drain_moves_a_task_during_an_update_in_start_first_order() {
+fn drain_moves_a_task_during_a_start_first_update() {
     let mut spec = with_minimum(1, MinAvailable::Tasks(1));
     spec.update = UpdateConfig { start_first: true, ..UpdateConfig::default() };
     let (mut world, service) = World::up(2, spec);
@@ -124,7 +124,7 @@ fn drain_tolerates_a_replacement_with_a_future_creation_time() {
 }
 
 #[test]
-fn minimum_number_of_tasks_stays_on_a_drained_node_in_a_full_cluster() {
+fn drain_keeps_the_minimum_running_if_the_cluster_is_full() {
     let (mut world, service) = drained_without_other_node(with_minimum(4, MinAvailable::Percent(50)));
     world.wait(PLACEMENT_TIME_MAX);
     let plan = world.settle(service);
@@ -139,7 +139,7 @@ fn minimum_number_of_tasks_stays_on_a_drained_node_in_a_full_cluster() {
 }
 
 #[test]
-fn completed_slots_do_not_count_for_the_minimum_percentage_of_tasks() {
+fn min_available_percentage_ignores_completed_replicas() {
     let mut spec = with_minimum(4, MinAvailable::Percent(50));
     spec.task.restart.condition = RestartCondition::None;
     let (mut world, service) = World::up(1, spec);

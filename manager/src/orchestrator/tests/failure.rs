@@ -62,7 +62,7 @@ pub(super) fn is_bad(image: &str, _: Slot) -> bool {
 
 /// Swarm rule 19.
 #[test]
-fn update_can_continue_through_all_slots_despite_failures() {
+fn update_with_continue_action_finishes_despite_failures() {
     for condition in [RestartCondition::Any, RestartCondition::None] {
         let mut spec = reacting(3, FailureAction::Continue);
         spec.task.restart.condition = condition;
@@ -101,7 +101,7 @@ fn failure_action_starts_when_too_many_slots_fail() {
 }
 
 #[test]
-fn update_status_shows_no_failure_after_the_failed_slot_recovers() {
+fn update_failure_is_cleared_when_the_replica_recovers() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Continue));
     world.update(service, image("bad"));
     world.run_for(service, 1, is_bad);
@@ -223,7 +223,7 @@ fn manually_paused_update_stays_paused_after_scaling() {
 
 /// Weakness O3.
 #[test]
-fn resumed_update_tries_the_failed_slot_again() {
+fn resumed_update_retries_the_failed_slot() {
     for start_first in [false, true] {
         for condition in [RestartCondition::Any, RestartCondition::None] {
             let mut spec = reacting(2, FailureAction::Pause);
@@ -241,7 +241,7 @@ fn resumed_update_tries_the_failed_slot_again() {
 
 /// Swarm rule 9, weakness O2.
 #[test]
-fn new_slot_gets_the_last_working_spec_during_a_failed_update() {
+fn scale_up_during_a_failed_update_uses_the_last_working_spec() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(2, FailureAction::Pause));
     world.update(service, image("bad"));
     world.run_for(service, 3, is_bad);

@@ -82,7 +82,7 @@ fn update_of_a_global_service_replaces_one_task_at_a_time() {
 }
 
 #[test]
-fn second_update_waits_for_a_stopped_slot_on_a_disconnected_node() {
+fn second_update_waits_for_a_node_that_disconnected_mid_update() {
     let (mut world, service) = World::up(3, spec(Mode::Global));
     let stopping = |world: &World| -> Vec<NodeId> {
         world.running(service).iter().filter(|task| !task.desired.is_live()).filter_map(|task| task.node).collect()

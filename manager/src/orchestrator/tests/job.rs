@@ -201,7 +201,7 @@ fn losing_a_node_is_not_a_job_failure() {
 }
 
 #[test]
-fn replacement_is_stopped_if_the_lost_job_task_has_succeeded() {
+fn job_stops_the_replacement_if_the_original_task_succeeds() {
     let (mut world, service) = start(2, job(1, 1));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -266,7 +266,7 @@ fn global_job_runs_once_on_every_node() {
 }
 
 #[test]
-fn task_that_succeeds_after_its_global_job_has_ended_is_counted() {
+fn global_job_counts_a_success_reported_after_it_ended() {
     let (mut world, service) = start(2, spec(Mode::GlobalJob));
     let [first, second] = [1, 2].map(|node| world.state.tasks_on(node_id(node)).next().unwrap().id);
     world.set_node_state(2, NodeState::Down);
@@ -280,7 +280,7 @@ fn task_that_succeeds_after_its_global_job_has_ended_is_counted() {
 }
 
 #[test]
-fn global_job_that_fits_on_no_node_is_not_complete() {
+fn unschedulable_global_job_does_not_complete() {
     let mut spec = spec(Mode::GlobalJob);
     spec.task.placement.constraints = vec![Constraint::new("node.hostname", true, "nowhere")];
     let (world, service) = start(2, spec);

@@ -60,7 +60,7 @@ fn task_of_a_lost_node_is_kept_until_its_replacement_is_running() {
 
 /// Swarm rule 14.
 #[test]
-fn older_of_two_outdated_tasks_in_a_slot_is_stopped() {
+fn slot_with_two_outdated_tasks_stops_the_older_one() {
     let mut spec = replicated(2);
     spec.update.parallelism = 1;
     let (mut world, service) = World::up(2, spec);

@@ -73,7 +73,7 @@ fn update_waits_if_another_service_takes_the_freed_capacity() {
 }
 
 #[test]
-fn update_remembers_exchanged_nodes_without_a_task_history() {
+fn update_tracks_swapped_nodes_even_without_task_history() {
     let (mut world, service, free) = update_with_exchanged_nodes();
     world.create_cluster(0);
     let other = world.create(ServiceSpec { name: ServiceName::new("other").unwrap(), ..one_on_each_node(1) });
@@ -149,7 +149,7 @@ fn stale_plan_cannot_exceed_a_reduced_parallelism() {
 }
 
 #[test]
-fn update_stops_no_extra_task_if_the_store_refuses_a_scale_down() {
+fn refused_scale_down_does_not_break_update_parallelism() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -161,7 +161,7 @@ fn update_stops_no_extra_task_if_the_store_refuses_a_scale_down() {
 }
 
 #[test]
-fn global_slot_counts_towards_parallelism_during_a_daemon_restart() {
+fn global_task_counts_towards_parallelism_during_a_daemon_restart() {
     let (mut world, service) = World::up(3, ServiceSpec { mode: Mode::Global, ..replicated(0) });
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -181,8 +181,8 @@ fn update_respects_its_parallelism_despite_a_slow_leader_clock() {
     });
     world.plan_all(service);
     world.run_agents();
-    // The task of the new slot uses all free capacity of the node, so the update continues without
-    // slot 1.
+    // The new slot's task takes all free capacity on the node, so the update continues without slot
+    // 1.
     let new = world.head(service, 4).id;
     assign(&mut world, new, node_id(1));
     world.run_agents();
@@ -193,7 +193,7 @@ fn update_respects_its_parallelism_despite_a_slow_leader_clock() {
 }
 
 #[test]
-fn update_stops_no_extra_task_if_a_displaced_slot_misses_its_deadline() {
+fn update_keeps_parallelism_if_a_slot_times_out_for_lack_of_capacity() {
     let mut world = World::new(3);
     let service = world.create(one_on_each_node(1));
     world.plan_all(service);

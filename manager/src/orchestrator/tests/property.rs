@@ -156,7 +156,7 @@ fn tasks_per_node(world: &World, service: ServiceId) -> [usize; 3] {
 proptest! {
     /// Swarm rule 7.
     #[test]
-    fn scaling_down_evens_out_the_nodes(before in prop::array::uniform3(0u32..6), target in 0u32..15) {
+    fn scaling_down_balances_tasks_across_nodes(before in prop::array::uniform3(0u32..6), target in 0u32..15) {
         let (mut world, service) = start((Mode::Replicated { replicas: 0 }, RestartCondition::Any, None));
         let mut replicas = 0;
         for (only, count) in (1..).zip(before) {
@@ -255,7 +255,7 @@ proptest! {
     }
 
     #[test]
-    fn no_update_stays_in_progress_for_ever(kind in modes(), events in prop::collection::vec(event(), 1..60)) {
+    fn no_update_stays_in_progress_forever(kind in modes(), events in prop::collection::vec(event(), 1..60)) {
         let (mut world, service) = start(kind);
         for event in &events {
             apply_event(&mut world, service, event);

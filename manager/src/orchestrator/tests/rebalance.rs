@@ -51,7 +51,7 @@ fn tasks_are_not_moved_if_rebalancing_is_disabled() {
 }
 
 #[test]
-fn rebalancing_keeps_the_old_task_during_the_monitor_time() {
+fn rebalancing_keeps_the_old_task_while_monitoring_the_new_one() {
     let mut spec = replicated(2);
     spec.update.monitor = Duration::from_secs(5);
     let (mut world, service) = uneven(2, spec);

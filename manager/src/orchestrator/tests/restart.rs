@@ -64,7 +64,7 @@ fn successor_of_a_failed_task_starts_after_the_restart_delay() {
 
 /// Swarm rule 10.
 #[test]
-fn restart_delay_starts_again_if_the_waiting_successor_fails() {
+fn restart_delay_begins_again_if_the_next_task_fails_before_start() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, None, None));
     let task = world.head(service, 1).id;
     world.report(task, TaskState::Failed);
@@ -97,7 +97,7 @@ fn restart_time_far_in_the_future_is_ignored() {
 
 /// Swarm rule 27.
 #[test]
-fn every_change_of_the_spec_resets_the_restart_counter() {
+fn any_spec_change_resets_the_restart_counter() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, Some(2), None));
     let ends: Vec<bool> = (0..3).map(|_| runs_again(&mut world, service, TaskState::Failed)).collect();
     assert_eq!(ends, [true, true, false]);
@@ -168,7 +168,7 @@ fn crash_loop_creates_a_limited_task_history() {
 
 /// Swarm rule 28, weakness O10.
 #[test]
-fn restart_limit_does_not_need_the_history_of_tasks() {
+fn restart_limit_works_without_task_history() {
     let mut world = World::new(1);
     world.create_cluster(1);
     let mut spec = restarting(RestartCondition::Any, Some(4), None);

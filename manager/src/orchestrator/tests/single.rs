@@ -63,7 +63,7 @@ fn unstarted_single_writer_on_a_lost_node_blocks_its_replacement() {
 }
 
 #[test]
-fn single_writer_survives_a_short_outage_of_its_node() {
+fn single_writer_survives_a_short_node_outage() {
     let (mut world, service) = World::up(2, single_writer(1));
     let task = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -124,7 +124,7 @@ fn single_writer_on_a_drained_node_stops_before_its_replacement_starts() {
 }
 
 #[test]
-fn single_writer_stays_on_a_drained_node_to_keep_the_minimum_task_count() {
+fn drain_does_not_stop_a_single_writer_below_min_available() {
     let (mut world, service) = World::up(2, ServiceSpec { min_available: MinAvailable::Tasks(1), ..single_writer(1) });
     world.set_availability(1, Availability::Drain);
     world.settle(service);

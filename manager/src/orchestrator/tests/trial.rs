@@ -1,5 +1,5 @@
-//! Tests of the monitor time of new tasks. An update pauses if one of its new tasks ends within
-//! this time.
+//! Tests of the monitor time, during which an update watches each new task. The update pauses if a
+//! new task ends within this time.
 
 use std::time::Duration;
 
@@ -202,7 +202,7 @@ fn update_waits_for_the_monitor_time_between_tasks() {
 }
 
 #[test]
-fn old_task_runs_during_the_monitor_time_in_start_first_order() {
+fn start_first_keeps_the_old_task_while_monitoring_the_new_one() {
     let (mut world, service) = up_for_a_minute(1, watched(1, true));
     world.update(service, force);
     world.settle(service);
@@ -355,10 +355,9 @@ fn one_on_each_of_four() -> (World, ServiceId) {
     (world, service)
 }
 
-/// Tests the loss of a node during an update. The function adds `more` replicas, which fit on no
-/// node, and starts an update. After `turns` rounds, the node with the number `lost` is lost. If
-/// `again` is true, a second update follows. Returns how many tasks with the newest spec run on the
-/// other nodes at the end.
+/// Tests losing a node during an update. Adds `more` replicas that fit on no node, and starts an
+/// update. After `turns` rounds, applies `lose` to node number `lost`. If `again` is true, starts a
+/// second update. Returns how many tasks with the newest spec finally run on the other nodes.
 fn lose_in_an_update(
     lose: fn(&mut World, u32),
     (lost, more, turns): (u32, u32, u32),
@@ -454,7 +453,7 @@ fn old_task_stops_first_if_the_new_task_needs_its_host_port() {
 }
 
 #[test]
-fn update_in_start_first_order_waits_for_a_slow_scheduler() {
+fn start_first_update_waits_for_a_slow_scheduler() {
     let (mut world, service) = up_for_a_minute(2, watched(1, true));
     world.update(service, force);
     world.plan_all(service);

@@ -56,7 +56,7 @@ fn update_replaces_only_the_tasks_that_the_change_affects() {
 
 /// Swarm rule 15.
 #[test]
-fn update_in_stop_first_order_waits_until_the_old_task_has_stopped() {
+fn stop_first_update_waits_until_the_old_task_has_stopped() {
     let (mut world, service) = World::up(1, replicated(1));
     world.update(service, force);
     world.plan_all(service);
@@ -70,7 +70,7 @@ fn update_in_stop_first_order_waits_until_the_old_task_has_stopped() {
 
 /// Swarm rules 11 and 15.
 #[test]
-fn old_task_stops_after_the_new_task_runs_in_start_first_order() {
+fn start_first_update_stops_the_old_task_after_the_new_one_runs() {
     let (mut world, service) =
         World::up(1, rolling(1, UpdateConfig { start_first: true, ..update_without_monitoring() }));
     world.update(service, force);
@@ -213,7 +213,7 @@ fn new_task_waits_for_a_stop_grace_period_of_several_minutes() {
 }
 
 #[test]
-fn update_in_start_first_order_completes_if_the_new_task_succeeds() {
+fn start_first_update_completes_if_the_new_task_exits_successfully() {
     let mut spec = rolling(1, UpdateConfig { start_first: true, ..UpdateConfig::default() });
     spec.task.restart.condition = RestartCondition::OnFailure;
     let (mut world, service) = World::up(1, spec);

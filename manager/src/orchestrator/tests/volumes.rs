@@ -25,7 +25,7 @@ fn start_with_history(limit: i32, replicas: u32, move_after: Option<Duration>) -
 }
 
 impl World {
-    /// Returns the time until the next pass of the scheduler.
+    /// Runs the scheduler once. Returns the time until its next pass.
     fn schedule_once(&mut self) -> Duration {
         let seed = self.seed();
         let pass = Scheduler::default().run_pass(&self.state, self.now, seed);
@@ -109,7 +109,7 @@ fn slot_is_not_bound_to_a_node_that_rejected_its_first_task() {
 }
 
 #[test]
-fn late_rejection_of_the_first_task_does_not_separate_a_slot_from_its_data() {
+fn late_task_rejection_does_not_change_the_volume_node() {
     let (mut world, service) = start(0, None);
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
     world.plan_all(service);
@@ -124,7 +124,7 @@ fn late_rejection_of_the_first_task_does_not_separate_a_slot_from_its_data() {
 }
 
 #[test]
-fn slot_keeps_its_data_if_its_node_returns_before_the_moved_task_runs() {
+fn slot_keeps_its_volumes_if_its_node_returns_during_a_move() {
     for history in [1, 5] {
         cancel_move_and_restart(history);
     }

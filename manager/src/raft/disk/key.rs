@@ -21,7 +21,8 @@ use super::{list, random, write_file};
 /// First bytes of a sealed key file.
 const MAGIC: &[u8; 8] = b"skepkey1";
 
-/// Purpose of the sealed data. The decryption fails if the data was sealed for another purpose.
+/// Label that binds the encrypted data to its purpose. Decryption fails if the data was encrypted
+/// with another label.
 const PURPOSE: &str = "skep raft data key";
 
 /// Maximum number of bytes that are read from a key file. A file with one sealed key has 68 bytes.
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn decrypted_raft_key_is_equal_to_the_original_key() {
+    fn raft_key_survives_an_encryption_round_trip() {
         let temp = tempfile::tempdir().unwrap();
         let (dir, node_key) = (temp.path(), NodeKey::new([7; 32]));
         drop(RaftDir::open(dir, StartMode::Create, None).unwrap());

@@ -88,9 +88,9 @@ impl RecoveredState {
         &self.store
     }
 
-    /// Creates the new directory and archives the old one. `first` receives the state and the new
-    /// Raft id, and returns the first change of the new epoch. After an error, the old directory is
-    /// unchanged.
+    /// Creates the new directory and archives the old one. The callback `first` receives the state
+    /// and the new Raft id, and returns the new epoch's first change. After an error, the old
+    /// directory is unchanged.
     ///
     /// # Errors
     /// If a file operation fails, or `first` returns `None`.
@@ -145,7 +145,8 @@ fn replace_dir(new_dir: &Path, path: &Path) -> Result<(), RaftError> {
     let before = sibling(path, "before");
     remove(&before)?;
     match renameat_with(CWD, new_dir, CWD, path, RenameFlags::EXCHANGE) {
-        // The new directory is in place. If this rename fails, the old one remains as `NAME.new`.
+        // The swap succeeded, so a failed rename is harmless: the old directory then stays at
+        // `NAME.new`.
         Ok(()) => drop(fs::rename(new_dir, &before)),
         // Some file systems cannot exchange two names atomically. If a crash happens between the
         // next two steps, both directories still exist, but neither is at `path`.

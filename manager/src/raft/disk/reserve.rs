@@ -44,7 +44,7 @@ impl Reserve {
         self.is_kept
     }
 
-    /// If the reserve was used, creates it again. Returns whether there is a reserve now.
+    /// Recreates the reserve if it was used. Returns whether there is a reserve now.
     pub(super) fn refill(&mut self) -> bool {
         if !self.is_kept {
             self.is_kept = self.make().is_ok();

@@ -222,7 +222,8 @@ impl Drop for SnapshotReceiver {
 struct SnapshotFileReader {
     path: PathBuf,
     file: BufReader<File>,
-    /// One file key for each data key. The first frame shows which file key is correct.
+    /// Candidate file keys, one per data key. Decrypting the first frame shows which one is
+    /// correct.
     keys: Vec<FileKey>,
     index: u64,
     offset: u64,

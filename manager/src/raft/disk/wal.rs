@@ -19,10 +19,9 @@ use super::{RaftDir, list, random, sync_dir};
 /// the two syncs for a new file cost little in comparison.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
-/// Number of zero bytes that are written ahead of the records (preallocation). A record then
-/// overwrites allocated blocks, so its sync need not update the file size. This halves the number
-/// of written bytes. The cost is one extra millisecond whenever more zeros are written, about once
-/// in a thousand records.
+/// Number of zero bytes that are preallocated ahead of the records. A record then overwrites
+/// allocated blocks, so its sync need not update the file size. This halves the number of written
+/// bytes. Each preallocation costs one extra millisecond, about once in a thousand records.
 const ZEROED_AHEAD_BYTES: u64 = 1 << 20;
 
 /// Maximum size in bytes of a record buffer that is kept for the next record. Larger records are
@@ -47,7 +46,7 @@ struct ActiveSegment {
     sequence: u64,
     /// Offset after the last record.
     end: u64,
-    /// Offset of the end of the zeros that were written ahead of the records.
+    /// Offset at which the preallocated zeros end.
     zeroed: u64,
     last_index: u64,
     /// Whether the file uses an older data key than new files.
@@ -59,7 +58,7 @@ struct ActiveSegment {
 pub(in super::super) struct Wal {
     closed: Vec<ClosedSegment>,
     active: ActiveSegment,
-    /// Ordinal of the next record.
+    /// Sequence number (ordinal) of the next record.
     next_ordinal: u64,
     /// Reusable buffer in which records are encoded. Allocating a new buffer for each record would
     /// take longer than encrypting the record.
@@ -126,13 +125,13 @@ impl Wal {
         Ok(Self { closed: recovered.closed, active, next_ordinal: recovered.next_ordinal, buffer: Vec::new(), reserve })
     }
 
-    /// Returns whether the log has used up its reserve because the disk is full. The caller may
-    /// then append only changes that release disk space.
+    /// Returns whether the disk is full and the log has used its reserved space. The caller may
+    /// then append only changes that free disk space.
     pub(in super::super) fn lacks_reserve(&self) -> bool {
         !self.reserve.is_kept()
     }
 
-    /// Tries to create a new reserve. Returns whether there is a reserve now.
+    /// Tries to reserve disk space for the log again. Returns whether there is a reserve now.
     pub(in super::super) fn refill_reserve(&mut self) -> bool {
         self.reserve.refill()
     }
@@ -140,8 +139,8 @@ impl Wal {
     /// Makes one record durable. After an error, the content of the file is unknown. Call
     /// [`Wal::start_new_file`] before the next record.
     ///
-    /// If the disk is full, a small record continues in the reserve, so that no removal is refused.
-    /// A large record fails, because it would leave too little of the reserve.
+    /// If the disk is full, a small record is written to the reserved space, so that removals still
+    /// succeed. A large record fails, because it would use too much of that space.
     pub(in super::super) fn append(&mut self, dir: &RaftDir, content: &LogRecord) -> Result<(), RaftError> {
         let is_small = || content.entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>() <= RESERVE_BYTES / 4;
         match self.write_record(dir, content) {
@@ -174,8 +173,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Continues the log in a new file. The header of the new file contains the ordinal of the next
-    /// record. So any data from a failed write in the old file is ignored.
+    /// Continues the log in a new file, whose header contains the next record's ordinal. On
+    /// recovery, that ordinal marks the end of the old file, so any data from a failed write there
+    /// is ignored.
     pub(in super::super) fn start_new_file(&mut self, dir: &RaftDir) -> Result<(), RaftError> {
         let active = ActiveSegment::create(dir, self.active.sequence + 1, self.next_ordinal, &mut self.reserve)?;
         let before = std::mem::replace(&mut self.active, active);
@@ -206,8 +206,8 @@ impl Wal {
 
     /// Deletes the oldest log files if a durable snapshot contains all their entries. The caller
     /// must first append a record after that snapshot. Otherwise this member's current Raft term
-    /// and its vote in that term could be lost. The oldest file is deleted first, so a crash leaves
-    /// no gap in the log. After an error, the next call continues with the same file.
+    /// and vote could be lost. The oldest file is deleted first, so a crash leaves no gap in the
+    /// log. After an error, the next call continues with the same file.
     pub(in super::super) fn compact(&mut self, dir: &RaftDir, snapshot_index: u64) -> Result<(), RaftError> {
         let covered = self.closed.iter().take_while(|file| file.last_index <= snapshot_index).count();
         for _ in 0..covered {
@@ -246,8 +246,8 @@ impl ActiveSegment {
         Ok(())
     }
 
-    /// Writes more zeros if the next record would extend beyond the existing zeros. `end` is the
-    /// offset at which this record will end.
+    /// Preallocates more zeros if the next record would not fit. `end` is the offset at which that
+    /// record will end.
     fn write_zeros(&mut self, end: u64) -> Result<(), RaftError> {
         if end <= self.zeroed {
             return Ok(());
@@ -260,7 +260,7 @@ impl ActiveSegment {
     }
 }
 
-/// Creates a log file that contains only its header and the first zeros.
+/// Creates a log file that contains only its header and preallocated zeros.
 fn create_file(path: &Path, header: &SegmentHeader) -> io::Result<File> {
     let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     let mut bytes = vec![0; usize::try_from(ZEROED_AHEAD_BYTES).expect("a megabyte fits an address")];
@@ -280,8 +280,8 @@ fn read_segments(dir: &Path) -> Result<Vec<RecoveredSegment>, RaftError> {
     let sequences: Vec<u64> = list(dir)?.iter().filter_map(|name| segment::sequence_of(name)).collect();
     let mut files: Vec<RecoveredSegment> = Vec::new();
     let mut limit = None;
-    // Start with the last file, because the header of each file says at which ordinal the previous
-    // file ends.
+    // Read the files in reverse order, because each file's header tells where the previous file
+    // ends.
     for (place, &sequence) in sequences.iter().enumerate().rev() {
         if sequences.get(place + 1).is_some_and(|&after| after != sequence + 1) {
             return Err(RaftError::Missing { path: dir.join(segment::name(sequence + 1)) });
@@ -323,8 +323,8 @@ fn decrypt_records(dir: &RaftDir, file: &RecoveredSegment) -> Result<(Vec<LogRec
     Ok((records?, place > 0))
 }
 
-/// Truncates the last file, to remove the zeros and any interrupted write. Nothing is appended to
-/// this file any more, so the zeros would only waste disk space.
+/// Truncates the last file, to remove the preallocated zeros and any interrupted write. Nothing is
+/// appended to this file any more, so the zeros would only waste disk space.
 fn truncate(last: &RecoveredSegment) -> Result<(), RaftError> {
     let file = OpenOptions::new().write(true).open(&last.path).map_err(RaftError::file("open", &last.path))?;
     file.set_len(last.scan.end as u64).and_then(|()| file.sync_all()).map_err(RaftError::file("truncate", &last.path))

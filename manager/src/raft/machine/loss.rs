@@ -41,8 +41,8 @@ impl LogLoss {
         has_lost.then_some(Self { acknowledged: message.commit, last_index, term: message.term })
     }
 
-    /// Returns whether a member with lost entries may handle this message. The member ignores an
-    /// order to start an election. It also ignores a vote request if the candidate's log is older
+    /// Returns whether a member with lost entries may handle this message. The member ignores a
+    /// request to start an election. It also ignores a vote request if the candidate's log is older
     /// than the last lost entry.
     pub(super) fn accepts(self, message: &Message) -> bool {
         match message.get_msg_type() {
@@ -91,8 +91,8 @@ impl RaftMachine {
     }
 
     /// Checks whether a message proves that this member has lost acknowledged entries. Returns the
-    /// message for the raft crate. If entries were lost, lowers the commit index in that message,
-    /// and also returns a request for the missing entries.
+    /// message to pass on to the raft crate. If entries were lost, lowers the commit index in that
+    /// message, and also returns a request for the missing entries.
     pub(super) fn detect_loss(&mut self, mut message: Message) -> (Message, Option<Message>) {
         let log = &self.raw.raft.raft_log;
         let (last, last_term) = (log.last_index(), log.last_term());
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn member_learns_from_a_heartbeat_that_it_has_lost_log_entries() {
+    fn heartbeat_reveals_lost_log_entries() {
         let heartbeat = |commit| Message { commit, term: 7, ..message(MessageType::MsgHeartbeat, 0, 0) };
         assert_eq!(LogLoss::detect(&heartbeat(5), 5), None);
         assert_eq!(LogLoss::detect(&heartbeat(9), 5), Some(LogLoss { acknowledged: 9, last_index: 5, term: 7 }));

@@ -39,15 +39,16 @@ impl StreamId {
 }
 
 /// The addresses that the members have reported. Clones are cheap and share the data. The address
-/// book stays small, because it has only one entry for each member that has existed since this
-/// process started.
+/// book stays small: it has at most one entry per member, including the members that were removed
+/// since this process started.
 #[derive(Clone, Debug, Default)]
 pub(in crate::raft) struct AddressBook {
     addresses: Arc<Mutex<BTreeMap<u64, String>>>,
     /// The newest feature level that each member supports. There is one value for each open stream
     /// of the member.
     newest_levels: Arc<Mutex<BTreeMap<u64, BTreeMap<StreamId, FeatureLevel>>>>,
-    /// Members that have an incompatible feature level. Each such member is logged only once.
+    /// Members with an incompatible feature level. This set ensures that each one is logged only
+    /// once.
     incompatible: Arc<Mutex<BTreeSet<u64>>>,
 }
 
@@ -77,8 +78,8 @@ impl AddressBook {
         self.newest_levels.lock().get(&id)?.values().min().copied()
     }
 
-    /// Records that a member has an incompatible feature level. Returns `true` if this was not
-    /// known before.
+    /// Records that a member has an incompatible feature level. Returns `true` if the member was
+    /// not marked yet.
     pub(in crate::raft) fn mark_incompatible(&self, id: u64) -> bool {
         self.incompatible.lock().insert(id)
     }

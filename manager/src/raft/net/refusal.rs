@@ -12,8 +12,8 @@ use crate::store::EpochClaim;
 /// Response header that contains the current epoch of the cluster.
 const EPOCH_HEADER: &str = "skep-epoch";
 
-/// Returns the error for a sender that has an outdated epoch. The error contains the current epoch
-/// and a proof of this epoch.
+/// Returns the gRPC error for a sender with an outdated epoch. The error contains the current epoch
+/// and a signed proof of it.
 pub(super) fn superseded(ours: ClusterEpoch, proof: &str) -> Status {
     let text = "failed to accept the message: the cluster has a new epoch without the sender, which must join again";
     let mut status = Status::new(Code::FailedPrecondition, text);
@@ -30,7 +30,7 @@ pub(super) fn epoch_of(status: &Status) -> Option<EpochClaim> {
     Some(EpochClaim { epoch, managers: Vec::new(), proof: attached(status.metadata()) })
 }
 
-/// Response header that says that the error was caused by incompatible feature levels.
+/// Response header that marks an error as caused by incompatible feature levels.
 const LEVEL_HEADER: &str = "skep-feature-level";
 
 /// Returns the error for a sender that has an incompatible feature level.
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cluster_epoch_can_be_read_from_the_error_of_a_refused_call() {
+    fn outdated_epoch_error_contains_the_current_epoch() {
         let claim = EpochClaim { epoch: ClusterEpoch(7), managers: Vec::new(), proof: "signed\n".to_owned() };
         assert_eq!(epoch_of(&superseded(ClusterEpoch(7), "signed\n")), Some(claim));
         assert_eq!(epoch_of(&Status::unavailable("later")), None);

@@ -35,7 +35,7 @@ pub struct RaftService {
 }
 
 impl RaftService {
-    /// Creates the service for managers of this cluster.
+    /// Creates the service. It accepts only managers of `cluster`.
     #[must_use]
     pub fn new(handle: RaftHandle, store: Store, cluster: ClusterId) -> Self {
         Self { handle, store, cluster, receive_slots: Arc::new(Semaphore::new(RECEIVED_SNAPSHOTS_MAX)) }
@@ -55,8 +55,8 @@ impl RaftService {
         Ok(sender)
     }
 
-    /// Checks again whether messages from the sender are accepted, because the state may have
-    /// changed since the stream began.
+    /// Checks that the sender is still authorized. The cluster state may have changed since the
+    /// stream was opened.
     fn check_sender(&self, sender: &mut Sender) -> Result<(), Status> {
         let node = sender.node;
         // Look for the sender in the state first, because this is cheaper than checking the
@@ -132,8 +132,8 @@ impl RaftService {
         }
     }
 
-    /// Checks that the sender and this member are in the same epoch. A member without a state
-    /// accepts every epoch.
+    /// Checks that the sender and this member are in the same epoch. A member that has no cluster
+    /// state yet accepts every epoch.
     fn check_epoch(&self, theirs: ClusterEpoch, proven: &str) -> Result<(), Status> {
         match self.store.epoch() {
             Some(ours) if theirs < ours => Err(superseded(ours, &proof(&self.store, Claim::ClusterEpoch))),
@@ -237,8 +237,8 @@ fn permission_denied(error: CallerError) -> Status {
 /// The node that opened a stream.
 struct Sender {
     node: NodeId,
-    /// Whether the node has proven that it has the cluster state. This is checked only if our own
-    /// state does not contain the node.
+    /// Whether the node has proven that it has a copy of the cluster state. The proof is checked
+    /// only if the node is missing from this member's state.
     is_holder: bool,
     proof: String,
 }
@@ -260,10 +260,10 @@ fn admit(caller: Caller, cluster: ClusterId, state: &State) -> Result<NodeId, Ca
     if role.min(now) == NodeRole::Manager { Ok(node) } else { Err(CallerError::NotAManager { node }) }
 }
 
-/// Returns whether a node must be refused as removed. A node that is not in the state was either
-/// removed or has just joined. Such a node is accepted only if this member knows no leader, and the
-/// node has proved that it has the cluster state. If there is a leader, a new node can retry,
-/// because this member will soon learn of the node.
+/// Returns whether a node must be treated as removed. A node that is missing from the state was
+/// either removed or has just joined. It is accepted only if it has proved that it has the cluster
+/// state, and this member knows no leader. If there is a leader, refusing a new node is harmless:
+/// the leader soon replicates the join to this member, and the node retries.
 fn is_removed((node, is_holder): (NodeId, bool), leader: Option<u64>, state: &State) -> bool {
     let is_led = || leader.is_some_and(|leader| state.manager(leader).is_some());
     state.cluster().is_some() && state.node(node).is_none() && (!is_holder || is_led())
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_node_without_a_proof_is_refused() {
+    fn unknown_node_must_prove_that_it_has_the_cluster_state() {
         let mut world = World::new(2);
         world.create_cluster(5);
         let leads = ManagerStatus { raft_id: 7, address: String::new() };

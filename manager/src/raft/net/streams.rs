@@ -67,9 +67,9 @@ struct PeerContext {
     commands: mpsc::Sender<RaftCommand>,
 }
 
-/// Streams to the other members. When the first message is sent to a member, two streams to that
-/// member are created, even if the state does not contain the member yet. After a member was
-/// removed, the async tasks of its streams remain, but are idle.
+/// Outgoing streams to the other members. The first message to a member creates two streams, even
+/// if that member is not in the cluster state yet. When a member is removed, the async tasks of its
+/// streams stay alive but idle.
 #[derive(Debug)]
 pub(in crate::raft) struct PeerStreams {
     context: Arc<PeerContext>,
@@ -85,8 +85,8 @@ struct PeerQueues {
 }
 
 impl PeerStreams {
-    /// Creates a `PeerStreams` without open streams. The async tasks of later streams run in the
-    /// Tokio runtime of the caller.
+    /// Creates a `PeerStreams` with no open streams. Streams that are opened later run in the
+    /// caller's Tokio runtime.
     pub(in crate::raft) fn new(
         own_id: u64,
         config: PeerConfig,
@@ -167,8 +167,8 @@ impl PeerContext {
         None
     }
 
-    /// Creates a request that carries a proof that this node has the cluster state. A member that
-    /// does not know this node refuses requests without this proof.
+    /// Creates a request with a proof that this node has the cluster state. The receiver requires
+    /// the proof if it does not know this node.
     fn with_proof<T>(&self, stream: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(stream);
         proof::attach(request.metadata_mut(), &proof::proof(&self.config.store, Claim::Holder(self.config.node)));
@@ -221,8 +221,8 @@ impl PeerContext {
             Some(status) if is_trust_mismatch(status) => {
                 self.config.store.set_trust_mismatch(to, self.config.store.outdated_root(status));
             }
-            // The connection broke before the other member could accept or reject our certificate.
-            // So keep the trust mismatch that an earlier attempt has recorded, if any.
+            // The connection broke before the other member could check our certificate. So we
+            // learned nothing new, and keep any certificate error from an earlier attempt.
             Some(status) if status.source().is_some() => {}
             _ => self.config.store.set_trust_mismatch(to, None),
         }
@@ -251,7 +251,7 @@ fn encode(message: &Message) -> Vec<u8> {
     message.write_to_bytes().expect("writing to memory cannot fail and every field is set")
 }
 
-/// Sends the snapshot that belongs to a message, and reports the result to the Raft thread.
+/// Sends the snapshot that `message` announces, and reports the result to the Raft thread.
 async fn send_snapshot(context: Arc<PeerContext>, dir: Arc<RaftDir>, message: Message) {
     let (to, index) = (message.to, message.get_snapshot().get_metadata().index);
     let arrived = deliver(&context, dir, message).await;

@@ -26,9 +26,8 @@ use crate::feature::check_level;
 use crate::group::{Group, Leadership};
 use crate::store::{Proposal, ProposeError, RetiredReason, Store};
 
-/// Minimum and maximum delay before the next attempt to write after a failure. The first delay is
-/// short, because many faults pass quickly. Later delays are longer, because a full disk needs an
-/// operator.
+/// Minimum and maximum backoff after a failed write. The first delay is short, because many faults
+/// are transient. Later delays are longer, because an operator must fix a full disk.
 const RETRY: Duration = Duration::from_millis(100);
 pub(super) const RETRY_MAX: Duration = Duration::from_secs(5);
 
@@ -44,7 +43,7 @@ pub(super) struct DriverChannels {
     pub(super) group: watch::Sender<Group>,
 }
 
-/// The running member, or its durable log while it cannot write.
+/// The member is either running or read-only. A read-only member keeps only its durable log.
 #[derive(Debug)]
 pub(super) enum MemberState {
     Running(Box<LocalMember>),
@@ -71,11 +70,11 @@ pub(super) struct RaftDriver {
     pub(super) options: RaftOptions,
     pub(super) raft_id: u64,
     ticks: u32,
-    /// When to check again whether a full disk has free space. `None` while the log still has its
-    /// reserve file.
+    /// When to check again whether a full disk has free space. `None` as long as the log's reserve
+    /// file (spare space for a full disk) still exists.
     pub(super) retry_reserve_at: Option<Instant>,
-    /// This error is set if this version of Skep is too old for the state. The member has then
-    /// stopped permanently.
+    /// Set if the member has stopped permanently because this Skep version is too old for the
+    /// cluster state.
     pub(super) too_old: Option<RaftError>,
     logger: slog::Logger,
 }
@@ -156,8 +155,8 @@ impl RaftDriver {
             }
             let wake = self.wake_at(last_tick + self.options.heartbeat / TICKS_A_HEARTBEAT);
             // Check the timer first, so that a steady flow of commands and proposals cannot starve
-            // it. One round takes all waiting commands and proposals together, so they cannot
-            // starve each other either.
+            // it. Commands and proposals cannot starve each other, because each round drains both
+            // queues.
             tokio::select! {
                 biased;
                 Ok(()) = retired.changed() => retired_reason = retired.borrow_and_update().clone(),
@@ -185,10 +184,10 @@ impl RaftDriver {
         }
     }
 
-    /// Advances the member's time. If the last round took longer than one tick, a leader also runs
-    /// the missed ticks, up to one heartbeat interval. Otherwise its heartbeats would be late, and
-    /// the other members would elect another leader. A follower skips the missed ticks, because the
-    /// leader's heartbeats may already be waiting in the follower's queue.
+    /// Advances the member's clock. If the last round took longer than one tick, a leader catches
+    /// up on the missed ticks, up to one heartbeat interval. Otherwise its heartbeats would be late
+    /// and cause an election. A follower skips the missed ticks to avoid a false election timeout:
+    /// the leader's heartbeats may already be in its queue.
     fn handle_timer(&mut self, passed: Duration) {
         let is_up = matches!(self.state, MemberState::Running(_));
         if is_up && self.retry_reserve_at.is_some_and(|at| at <= Instant::now()) {
@@ -274,8 +273,8 @@ impl RaftDriver {
         }
     }
 
-    /// Starts a new log file and a new member from the durable log. The old file cannot be used,
-    /// because the failed write left unknown content.
+    /// Retries after a failed write: starts a new log file and restarts the member from the durable
+    /// log. The old file cannot be reused, because its content is unknown after the failure.
     fn retry(&mut self) {
         if let Err(error) = self.io.start_new_log_file() {
             return self.go_read_only(&error);
@@ -315,8 +314,8 @@ impl RaftDriver {
         }
     }
 
-    /// Answers a proposal while the member is read-only. Writes are refused. Reads are refused too,
-    /// unless the group has no other manager.
+    /// Answers a proposal while the member is read-only. Writes always fail. Reads succeed only if
+    /// this is the only manager.
     pub(super) fn refuse(&self, proposal: Proposal) {
         let MemberState::ReadOnly { reason, .. } = &self.state else { return };
         let is_leader = self.reporter.leadership.borrow().is_leader;

@@ -1,4 +1,4 @@
-//! Disk and network of the running member.
+//! Disk and network I/O of the running member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(super) struct DriverIo {
     pub(super) dir: Arc<RaftDir>,
     pub(super) wal: wal::Wal,
     peers: Option<PeerStreams>,
-    /// A received snapshot. It belongs to the next message that the member handles.
+    /// A received snapshot. The next message that the member handles refers to this snapshot.
     received: Option<Box<ReceivedSnapshot>>,
     /// Index and size of a newly installed snapshot. The Raft thread takes this value after the
     /// round.
@@ -39,7 +39,7 @@ impl DriverIo {
         self.wal.start_new_file(&self.dir)
     }
 
-    /// Stores a received snapshot. It belongs to the next message that the member handles.
+    /// Stores a received snapshot. Call this just before the member handles the snapshot's message.
     pub(super) fn set_received(&mut self, received: Box<ReceivedSnapshot>) {
         self.received = Some(received);
     }

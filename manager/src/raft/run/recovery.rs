@@ -38,16 +38,16 @@ pub(super) fn recovered_log(
     };
     let log = Log::recover(base, std::mem::take(&mut recovered.records));
     let log = log.map_err(|index| RaftError::Gap { dir: dir.path().to_owned(), index })?;
-    // The log is empty, because an earlier join ended before this member received any state. The
-    // member cannot know whether the group has accepted the join, so the member must join again.
+    // An empty log means that an earlier join was interrupted before this member received any
+    // state. The member cannot know whether the group accepted that join, so it must join again.
     if dir.is_resumed && log.last() == 0 {
         return Err(RaftError::Empty { path: dir.path().to_owned() });
     }
     Ok(log)
 }
 
-/// Number of entries at the beginning of a new log that [`cluster_options`] reads to find the
-/// cluster's settings. If there is no snapshot yet, the settings are always among these entries.
+/// [`cluster_options`] searches this many entries at the start of the log for the cluster settings.
+/// Until the first snapshot, the settings are always in these entries.
 const FOUNDING_MAX: u64 = 16;
 
 /// Returns the Raft timing from the cluster's settings, if this member knows them.

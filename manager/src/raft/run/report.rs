@@ -19,7 +19,7 @@ pub(super) struct StatusReporter {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) status: watch::Sender<RaftStatus>,
     pub(super) group: watch::Sender<Group>,
-    /// The last leader that this member has followed, and the time of that leader's last message.
+    /// The most recent leader that this member followed, and when its last message arrived.
     pub(super) last_leader: Option<(u64, Instant)>,
 }
 
@@ -48,8 +48,8 @@ impl StatusReporter {
         self.report_leadership(state);
     }
 
-    /// Publishes the group if it has changed. The log positions of the members change all the time,
-    /// so these changes are published only after a tick (`ticked`).
+    /// Publishes the group if it has changed. The members' log positions change all the time, so a
+    /// change of only these positions is published at the next tick (when `ticked` is true).
     pub(super) fn report_group(&self, state: &MemberState, ticked: bool) {
         let MemberState::Running(member) = state else { return };
         let mut now = member.group();
@@ -77,8 +77,8 @@ impl StatusReporter {
         Leadership { before, ..now }
     }
 
-    /// Stores the time of a message from the member `from`, if `from` is the leader that this
-    /// member follows.
+    /// Records the time of the last contact with the leader. Does nothing if `from` is not this
+    /// member's leader.
     pub(super) fn record_leader_contact(&mut self, state: &MemberState, from: u64) {
         let MemberState::Running(member) = state else { return };
         if member.machine().leader() == Some(from) && from != self.raft_id {

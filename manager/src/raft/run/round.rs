@@ -26,7 +26,7 @@ const BATCH_BYTES: usize = 4 << 20;
 /// this limit. Even with the largest possible entry, the round still fits into one log record.
 const STEP_BYTES: usize = 16 << 20;
 
-/// The error text with which a manager refuses a proposal when its disk is full.
+/// Error message for a proposal that is refused because the manager's disk is full.
 pub(super) const DISK_FULL: &str = "No space left on its disk, so it accepts no new services, updates and nodes; remove or scale down services to \
      free some";
 
@@ -116,21 +116,22 @@ impl RaftDriver {
         let bytes = messages.iter().map(size).sum();
         // All messages of a command come from the same stream, so they have the same sender.
         let from = messages.first().map(|message| message.from);
-        // Ignore plain snapshot messages, because they contain no state. Snapshots arrive as files,
-        // through `receive`.
+        // Ignore snapshot messages on this stream, because they contain no state. Real snapshots
+        // arrive as files and are handled by `receive`.
         let plain = messages.into_iter().filter(|message| message.get_msg_type() != MessageType::MsgSnapshot);
         self.with_member(|member| plain.for_each(|message| member.machine_mut().step(message)));
         from.into_iter().for_each(|from| self.reporter.record_leader_contact(&self.state, from));
         bytes
     }
 
-    /// Handles a snapshot from another member. The snapshot gets its own round, so that its file
-    /// cannot be confused with the file of a different snapshot message.
+    /// Handles a snapshot from another member. Each snapshot is processed in a separate round, so
+    /// that its file cannot be matched with the wrong snapshot message.
     fn receive(&mut self, received: Box<ReceivedSnapshot>) {
         self.drive();
         if !Arc::ptr_eq(&received.keys, &self.io.dir.keys()) {
-            // The file is encrypted with a data key that will soon be removed. The sender will send
-            // the snapshot again, because this member continues to request it.
+            // The data key changed during the transfer, and the file uses the old key, which will
+            // soon be removed. This member still needs a snapshot, so the sender will send it
+            // again.
             return snapshot::discard(&received.path);
         }
         let message = received.message.clone();
@@ -182,7 +183,7 @@ impl RaftDriver {
         });
     }
 
-    /// Lets the member process all its outputs, then checks the disk and publishes the results.
+    /// Processes all pending Raft work, then checks the disk and publishes the results.
     pub(super) fn drive(&mut self) {
         let MemberState::Running(member) = &mut self.state else { return };
         let driven = member.drive(&mut self.io);
@@ -223,8 +224,8 @@ impl RaftDriver {
         }
     }
 
-    /// Transfers leadership if the log has used its reserve file, because another manager may have
-    /// free disk space.
+    /// Transfers leadership if the disk is full and the log has used its reserve file. Another
+    /// manager may still have free disk space.
     pub(super) fn check_reserve(&mut self) {
         if self.retry_reserve_at.is_none() && self.io.wal.lacks_reserve() {
             tracing::warn!("the disk is full; this manager accepts only changes that release disk space");

@@ -27,7 +27,7 @@ const SNAPSHOT_RETRY: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct SnapshotWriter {
     store: Store,
-    /// The thread sends its result to the Raft thread through this channel.
+    /// Channel on which the snapshot thread sends its result to the Raft thread.
     commands: mpsc::Sender<RaftCommand>,
     pub(super) thread: Option<JoinHandle<()>>,
     /// Size of the newest snapshot.
@@ -35,13 +35,12 @@ pub(super) struct SnapshotWriter {
     /// Earliest time for the next snapshot. After a failed snapshot, this time is a few seconds in
     /// the future.
     not_before: Instant,
-    /// Whether the newest snapshot uses the current data key. That snapshot may still be
-    /// unfinished.
+    /// Whether the newest snapshot, finished or in progress, uses the current data key.
     has_new_key: bool,
 }
 
 impl SnapshotWriter {
-    /// Creates a writer. `bytes` is the size of the snapshot that the member has started from.
+    /// Creates a writer. `bytes` is the size of the snapshot that was loaded at startup.
     pub(super) fn new(store: Store, commands: mpsc::Sender<RaftCommand>, bytes: u64) -> Self {
         Self { store, commands, thread: None, bytes, not_before: Instant::now(), has_new_key: false }
     }
@@ -109,9 +108,9 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Returns whether a snapshot is needed to replace the files that use an old data key. One
-    /// snapshot is not always enough, because such a file can contain entries that are newer than
-    /// the snapshot.
+    /// Returns whether files with an old data key remain, so that a snapshot must replace them.
+    /// This can take several snapshots, because an old log file may contain entries that are newer
+    /// than the last snapshot.
     fn needs_snapshot_for_new_key(&self, entries: u64, io: &DriverIo) -> bool {
         io.dir.keys().has_old_keys() && (!self.has_new_key || (entries > 0 && io.wal.has_old_key()))
     }

@@ -160,9 +160,9 @@ async fn entries_after_a_snapshot_survive_a_restart() {
     assert!(matches!(refused, Err(RaftError::Snapshot { .. })), "{refused:?}");
 }
 
-/// Damages the newest snapshot. Also checks that no unfinished file remains, and no snapshot before
-/// the index `oldest`. There can be several snapshots, because a member that finishes a snapshot
-/// during its shutdown does not delete the previous one.
+/// Flips a bit in the newest snapshot. Also checks that all snapshot files are complete and have at
+/// least the index `oldest`. There can be several, because a member that finishes a snapshot during
+/// shutdown does not delete the previous one.
 fn flip_the_middle_of_the_newest_snapshot(dir: &Path, oldest: u64) {
     let files: Vec<_> = std::fs::read_dir(dir.join("snap")).unwrap().map(|file| file.unwrap().path()).collect();
     let index = |file: &Path| index_of(file.file_name()?.to_str()?);
@@ -202,7 +202,7 @@ async fn acknowledge(store: Store, from: u128) {
 }
 
 #[tokio::test]
-async fn acknowledged_writes_survive_a_kill_of_the_process() {
+async fn acknowledged_writes_survive_sigkill() {
     let temp = tempfile::tempdir().unwrap();
     let mut acknowledged = std::collections::BTreeSet::new();
     for round in 0..12 {
@@ -299,7 +299,7 @@ async fn manager_with_a_full_disk_accepts_only_removals() {
 }
 
 #[tokio::test]
-async fn first_removal_after_the_disk_became_full_is_accepted() {
+async fn full_disk_does_not_fail_the_first_removal() {
     let Some(disk) = SmallDisk::mount() else {
         assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot mount a small file system");
         println!("SKIP: needs to mount a small file system");
@@ -309,7 +309,8 @@ async fn first_removal_after_the_disk_became_full_is_accepted() {
     let (store, raft) = start_raft(&dir).await;
     store.propose(with_node(0)).await.unwrap();
     disk.fill();
-    // The log file has less than a megabyte left, so the second node needs the reserve.
+    // The log file has less than a megabyte of space left, so writing the second node needs the
+    // space of the reserve file.
     for number in [1, 2] {
         let mut large = node(number);
         large.certificate = "x".repeat(600 << 10);
@@ -329,7 +330,7 @@ fn version(store: &Store, number: u128) -> u64 {
 }
 
 #[tokio::test]
-async fn old_key_cannot_decrypt_the_raft_log_after_autolock_is_enabled() {
+async fn enabling_autolock_makes_the_old_data_key_useless() {
     let temp = tempfile::tempdir().unwrap();
     let (store, raft) = start_raft(temp.path()).await;
     store.propose(with_node(1)).await.unwrap();
@@ -387,7 +388,7 @@ async fn interrupted_key_change_is_finished_after_a_restart() {
 }
 
 #[tokio::test]
-async fn file_of_a_failed_snapshot_is_deleted() {
+async fn failed_snapshot_leaves_no_file() {
     let temp = tempfile::tempdir().unwrap();
     let dir = RaftDir::open(temp.path(), StartMode::Create, None).unwrap();
     let (store, _proposals) = Store::new();
@@ -402,7 +403,7 @@ async fn file_of_a_failed_snapshot_is_deleted() {
 /// Sends the command that makes the Raft thread panic, then waits until the process ends.
 #[tokio::test]
 #[ignore = "the next test runs it in a child process"]
-async fn raft_thread_of_the_child_process_panics() {
+async fn child_process_triggers_a_raft_thread_panic() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     let (_store, raft) = start_raft(Path::new(&dir)).await;
     raft.handle().commands().send(RaftCommand::Panic).await.unwrap();
@@ -413,7 +414,7 @@ async fn raft_thread_of_the_child_process_panics() {
 fn process_exits_when_the_raft_thread_panics() {
     let (temp, started) = (tempfile::tempdir().unwrap(), Instant::now());
     let child = Process::new(std::env::current_exe().unwrap())
-        .args(["--exact", "raft::run::tests::raft_thread_of_the_child_process_panics", "--ignored"])
+        .args(["--exact", "raft::run::tests::child_process_triggers_a_raft_thread_panic", "--ignored"])
         .env(CHILD_DIR, temp.path())
         .output()
         .unwrap();

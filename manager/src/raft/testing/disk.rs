@@ -15,7 +15,7 @@ use crate::store::{State, StateBuilder};
 pub struct CrashPoint {
     /// Number of the write that the crash interrupts, starting with 0.
     pub at_save: usize,
-    /// Result of the interrupted write. It was not acknowledged.
+    /// How much of the interrupted write reaches the disk. That write was never acknowledged.
     pub torn_write: TornWrite,
 }
 
@@ -42,8 +42,8 @@ pub enum BitFlipOutcome {
     Undetected,
 }
 
-/// Number of records at the end of the log that are encoded in the real file format, so that a test
-/// can damage their bytes. A crash interrupts the write of the last record.
+/// The last `TAIL` log records are encoded in the real file format, so that tests can corrupt their
+/// bytes. A simulated crash interrupts the write of the last record.
 const TAIL: usize = 3;
 
 /// Durable data of one member. It survives a crash of the member.
@@ -56,13 +56,13 @@ pub struct MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// Creates the empty disk of a cluster's first member.
+    /// Creates an empty disk for the first member of a cluster.
     #[must_use]
     pub fn new_founder(raft_id: u64) -> Self {
         Self { raft_id, is_founder: true, records: Vec::new(), snapshot: None }
     }
 
-    /// Creates the empty disk of a member that joins a cluster.
+    /// Creates an empty disk for a member that joins a cluster.
     #[must_use]
     pub fn new_joiner(raft_id: u64) -> Self {
         Self { is_founder: false, ..Self::new_founder(raft_id) }

@@ -181,8 +181,8 @@ impl MemoryMember {
         }
         let message = Message::parse_from_bytes(&packet.message).expect("a member wrote it");
         self.member.machine_mut().step(message);
-        // If the message includes a snapshot, process it immediately. Otherwise the member could no
-        // longer find the snapshot of this message.
+        // Process a snapshot immediately, because its data is available only together with this
+        // packet.
         let driven = packet.snapshot.map(|chunks| self.drive_with(Some(chunks), None));
         driven.map(|(out, _)| out).unwrap_or_default()
     }
@@ -223,8 +223,8 @@ impl MemoryMember {
         }
     }
 
-    /// Reports the duration of a write (`took`). A leader with a slow disk transfers leadership.
-    /// `tick` is the duration of one tick.
+    /// Reports that a write lasted for `took`, so that a leader with a slow disk can transfer
+    /// leadership. `tick` is the duration of one tick.
     pub fn record_write_time(&mut self, took: Duration, tick: Duration, now: Duration) {
         let election = tick * u32::try_from(HEARTBEAT_TICKS * ELECTION_HEARTBEATS).unwrap_or(u32::MAX);
         if self.member.machine().leads() && self.slow_writes.must_hand_over(took, election, now) {
@@ -247,9 +247,9 @@ impl MemoryMember {
         raft::storage::Storage::term(self.member.machine().log(), index).ok()
     }
 
-    /// Processes all outputs of the member. Returns the messages to send. If the member has
-    /// stopped, also returns why. A stopped member can continue only through
-    /// [`MemoryMember::into_disk`] or [`MemoryMember::restart_from_log`].
+    /// Processes all pending Raft work. Returns the messages to send, and the reason if the member
+    /// has stopped. To restart a stopped member, use [`MemoryMember::into_disk`] or
+    /// [`MemoryMember::restart_from_log`].
     pub fn drive(&mut self, crash: Option<CrashPoint>) -> (Vec<RaftPacket>, Option<StopReason>) {
         if self.stopped.is_some() { (Vec::new(), self.stopped) } else { self.drive_with(None, crash) }
     }
@@ -290,7 +290,7 @@ impl MemoryMember {
         }
     }
 
-    /// Returns the leadership as this member knows it.
+    /// Returns this member's view of the leadership.
     #[must_use]
     pub fn leadership(&self) -> Leadership {
         self.member.leadership()
@@ -302,7 +302,7 @@ impl MemoryMember {
         self.member.machine().is_alone()
     }
 
-    /// Returns the group as this member knows it, with the feature levels of all connected members.
+    /// Returns this member's view of the group, with the feature levels of all connected members.
     #[must_use]
     pub fn group(&self) -> Group {
         let mut group = self.member.group();
@@ -313,8 +313,8 @@ impl MemoryMember {
         group
     }
 
-    /// Returns whether this member has discovered a loss of acknowledged entries since the last
-    /// call.
+    /// Returns whether this member has noticed, since the last call, that acknowledged entries were
+    /// lost.
     pub fn take_log_loss(&mut self) -> bool {
         self.member.machine_mut().take_loss().is_some()
     }

@@ -174,8 +174,8 @@ impl Group {
         answer
     }
 
-    /// Gives a proposal to the member, but does not process the proposal yet. So the following
-    /// proposals share the same log entry.
+    /// Queues a proposal on the member without processing it, so that later proposals share its log
+    /// entry.
     fn propose(
         &mut self,
         id: u64,
@@ -465,8 +465,7 @@ fn torn_write(chance: u128) -> TornWrite {
     }
 }
 
-/// The faults come in random order: crashes during writes, incomplete writes, and broken
-/// connections.
+/// Injects faults in random order: crashes during writes, torn writes, and broken connections.
 #[test]
 fn acknowledged_writes_survive_random_faults() {
     for seed in 0..40 {

@@ -9,7 +9,7 @@ use crate::raft::segment::{HEADER_LEN, SegmentHeader, scan};
 /// missing. Real sectors are larger, but the records here are small.
 const SECTOR_BYTES: usize = 64;
 
-/// Number of zero bytes that were written after the last record.
+/// Number of zero bytes that follow the last record in the file.
 const ZEROS: usize = 256;
 
 /// Simulates a crash during the write of the last record in `records`. Returns the records that the

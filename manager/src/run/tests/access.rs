@@ -1,5 +1,5 @@
-//! Tests of the access rights of every RPC. Each kind of caller calls every RPC of every proto
-//! file. The test fails if an RPC has no row in the table.
+//! Access control tests. Each kind of caller calls every RPC of every proto file. The test fails if
+//! an RPC is missing from the table in `lowest_caller`.
 #![expect(clippy::disallowed_methods, reason = "a test: reads the proto files")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use crate::ca::certificate::Root;
 use crate::ca::{Subject, sign_request};
 use crate::store::Change;
 
-/// The kinds of callers, in the order of their rights.
+/// The kinds of callers, from least to most privileged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum CallerKind {
     /// A caller without a certificate.
@@ -53,9 +53,8 @@ const ALL: [CallerKind; 8] = [
     CallerKind::Manager,
 ];
 
-/// Returns the least privileged kind of caller that may call an RPC. `Some(None)` means that the
-/// RPC does not exist on the port, so no caller may use it. `None` means that the table has no row
-/// for the RPC.
+/// Returns the least privileged kind of caller that may call an RPC. Returns `Some(None)` if the
+/// RPC is not served on the TCP port, and `None` if the RPC is missing from this table.
 fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
     let (service, method) = path.strip_prefix("/skep.v1.")?.split_once('/')?;
     Some(match (service, method) {

@@ -1,5 +1,5 @@
-//! Tests of nodes and managers whose clocks are wrong. The leader measures and shows the difference
-//! to its own clock, and everything continues to work.
+//! Tests of clock skew on nodes and managers. The leader measures and shows each node's skew, and
+//! everything continues to work.
 #![expect(clippy::disallowed_methods, reason = "a test: opens a session while there is no leader")]
 
 use std::time::Duration;
@@ -63,7 +63,7 @@ async fn node_with_a_wrong_clock_keeps_its_session() {
 }
 
 #[tokio::test]
-async fn election_time_is_not_measured_as_network_delay() {
+async fn waiting_for_a_leader_does_not_count_as_network_delay() {
     let world = World::new(LONG_HEARTBEAT).await;
     let node = world.join().await;
     let mut before = world.open_session(&node).await;
@@ -71,8 +71,8 @@ async fn election_time_is_not_measured_as_network_delay() {
     before.receive_end().await;
     let channel = world.connect(Some(&node)).await;
     let opening = tokio::spawn(open_session_at_once(channel.clone(), hello("n")));
-    // Requests on one connection arrive in order, so the `Hello` message has arrived before the
-    // second answer.
+    // Requests on one connection arrive in order. So after two round trips, the manager must have
+    // received the `Hello` message.
     for _ in 0..2 {
         CaClient::new(channel.clone()).get_root(pb::GetRootRequest::default()).await.unwrap();
     }

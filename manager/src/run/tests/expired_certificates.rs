@@ -29,7 +29,7 @@ async fn node_can_connect_after_renewing_an_expired_certificate() {
 }
 
 #[tokio::test]
-async fn certificate_renewal_can_be_repeated_after_a_lost_answer() {
+async fn certificate_renewal_can_be_retried_after_a_lost_response() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join().await;
     for _ in 0..3 {

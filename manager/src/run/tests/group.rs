@@ -43,8 +43,8 @@ impl TestHost {
     }
 }
 
-/// Returns an address with a free port that no other test gets. The port is below the range from
-/// which the kernel chooses ports, so it also stays free while its manager is stopped.
+/// Returns an address with a free port that no other test gets. The port is below the kernel's
+/// ephemeral port range, so it stays free even while its manager is stopped.
 pub(super) fn free_address() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let next = || {
@@ -122,8 +122,8 @@ pub(super) async fn join_host(host: &TestHost) -> TestHost {
     TestHost { manager: Some(manager), config, _dir: dir }
 }
 
-/// Adds a label to the first node, in order to cause a write. Tries again if the manager itself has
-/// changed the node in the meantime.
+/// Triggers a write by adding a label to the first node. Retries if the manager has changed that
+/// node concurrently.
 pub(super) async fn add_label(host: &TestHost, label: &str) -> Result<u64, ProposeError> {
     let store = host.manager().store();
     loop {
@@ -167,7 +167,7 @@ pub(super) async fn three_hosts() -> Vec<TestHost> {
     let second = join_host(&first).await;
     let third = join_host(&first).await;
     let hosts = vec![first, second, third];
-    // The third manager can become a voter before the second manager has received this change.
+    // Manager 2 may not have learned yet that manager 3 has become a voter.
     let knows_all = |host: &TestHost| host.manager().group().voters().count() == 3;
     wait_for("all managers to know all voters", || hosts.iter().all(knows_all)).await;
     hosts

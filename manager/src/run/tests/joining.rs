@@ -126,7 +126,7 @@ async fn refused(world: &World, token: String) -> tonic::Status {
 }
 
 #[tokio::test]
-async fn concurrent_joins_cannot_exceed_the_usage_limit_of_a_token() {
+async fn concurrent_joins_cannot_exceed_the_token_usage_limit() {
     let world = World::new(LONG_HEARTBEAT).await;
     let mut control = ControlClient::new(world.connect(Some(&world.first_manager())).await);
     let order = pb::TokenRequest { role: pb::NodeRole::Worker.into(), valid_for_ms: 3_600_000, uses: 3 };
@@ -190,8 +190,8 @@ async fn repeated_join_request_gets_the_same_node_id() {
     let token = token_for_one(&world).await;
     let first = join_by(&world, &token, attempt(1)).await.unwrap();
     assert_eq!(first.id, JoinAttempt::new([1; 32]).node());
-    // The token is already used up. A machine that lost power does not even know the token any
-    // more, so it sends an empty one.
+    // A retry must work although the token is already used up. After a power failure, the machine
+    // has even lost the token, so it sends an empty one.
     let mut last = first;
     for token in [token.as_str(), ""] {
         let again = join_by(&world, token, attempt(1)).await.unwrap();
@@ -212,7 +212,7 @@ async fn repeated_join_request_gets_the_same_node_id() {
 }
 
 #[tokio::test]
-async fn concurrent_requests_of_one_join_attempt_create_one_node() {
+async fn concurrent_duplicate_join_requests_create_one_node() {
     let world = World::new(LONG_HEARTBEAT).await;
     let token = token_for_one(&world).await;
     let all = futures_util::future::join_all((0..8).map(|_| join_by(&world, &token, attempt(1)))).await;

@@ -75,7 +75,7 @@ async fn log_reader_gets_each_line_with_its_service_name() {
 }
 
 #[tokio::test]
-async fn stalled_log_reader_does_not_block_the_session_of_a_node() {
+async fn stalled_log_reader_does_not_block_agent_sessions() {
     let (world, member) = running().await;
     let channel = world.connect(Some(&member)).await;
     let mut broker = LogBrokerClient::new(channel.clone());
@@ -189,8 +189,8 @@ async fn log_stream_warns_once_about_a_disconnected_node() {
     );
 }
 
-/// Acts as the agent of this node and answers a log request. Sends one line for each given
-/// timestamp, and then a message that says that all existing lines were sent.
+/// Answers a log request as this node's agent. Sends one line for each timestamp in `times`, and
+/// then a marker for the end of the existing lines.
 async fn answer(world: &World, member: &NodeCredentials, times: &[u64]) {
     let mut broker = LogBrokerClient::new(world.connect(Some(member)).await);
     let mut listen = broker.listen(pb::ListenRequest {}).await.unwrap().into_inner();

@@ -10,8 +10,8 @@ use super::client::{NodeCredentials, channel};
 use super::group::{add_label, manager_certificate, new_cluster, shut_down};
 use crate::feature::NEWEST;
 
-/// Number of protobuf groups that are nested in each other. A parser that needs one stack frame for
-/// each level would overflow the stack.
+/// Nesting depth of the protobuf groups. It is deep enough to overflow the stack of a recursive
+/// parser.
 const DEPTH: usize = 1 << 20;
 
 /// The tag that starts a protobuf group with the field number 15. No Raft message has this field.

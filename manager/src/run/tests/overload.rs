@@ -102,7 +102,7 @@ async fn huge_strings_from_a_worker_do_not_affect_other_nodes() {
 }
 
 #[tokio::test]
-async fn node_with_too_many_messages_does_not_delay_other_nodes() {
+async fn message_flood_from_one_node_does_not_delay_other_nodes() {
     const LAST: usize = 500;
     let world = World::new(LONG_HEARTBEAT).await;
     let [(attacker, attacking_agent, _), (_, mut normal_agent, task)] = two_nodes(&world).await;
@@ -133,12 +133,13 @@ async fn node_with_too_many_messages_does_not_delay_other_nodes() {
 }
 
 #[tokio::test]
-async fn handshakes_without_a_certificate_are_slowed_down() {
+async fn handshakes_without_a_certificate_are_rate_limited() {
     const FAILED: u32 = 200;
     const COUNT: u32 = 260;
     let world = World::new(LONG_HEARTBEAT).await;
     let begun = tokio::time::Instant::now();
-    // Failed handshakes use up the allowance. They are fast even on a busy machine.
+    // Use up the rate limit's burst allowance with failed handshakes, which are fast even on a busy
+    // machine.
     for _ in 0..FAILED {
         let mut stream = TcpStream::connect(world.server.address()).await.unwrap();
         stream.write_all(b"this is not a handshake").await.unwrap();
@@ -148,7 +149,8 @@ async fn handshakes_without_a_certificate_are_slowed_down() {
         let mut ca = pb::ca_client::CaClient::new(world.connect(None).await);
         ca.get_root(pb::GetRootRequest {}).await.unwrap();
     }
-    // The last handshake does not wait for its own price, and the clock has a limited resolution.
+    // Subtract two handshakes: one because the last handshake is not delayed by its own cost, and
+    // one to allow for the clock resolution.
     let least = HANDSHAKE_PRICE * (COUNT - 2) - ALLOWANCE;
     assert!(begun.elapsed() >= least, "{:?}", begun.elapsed());
     world.open_session(&world.join().await).await;

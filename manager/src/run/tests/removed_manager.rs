@@ -70,7 +70,7 @@ async fn claim_absurd_epoch(channel: &Channel, proof: &str) -> Vec<Code> {
 async fn removed_manager_cannot_stop_other_managers() {
     let mut hosts = three_hosts().await;
     let identity = removed_manager(&hosts).await;
-    // The second proof is a copy of another node's proof.
+    // Try without a proof, and then with a proof that was stolen from another node.
     let stolen = proof(hosts[0].manager().store(), Claim::Holder(hosts[0].config.identity.node));
     for proof in ["", &stolen] {
         for host in &hosts {
@@ -81,8 +81,8 @@ async fn removed_manager_cannot_stop_other_managers() {
     assert!(hosts.iter().all(is_active));
     let leading = leader(&hosts).await;
     add_label(&hosts[leading], "still").await.unwrap();
-    // While there is no leader, a manager accepts messages from an unknown node that has a proof,
-    // because that node may be the leader. A removed node has no proof.
+    // A manager without a leader accepts messages from an unknown node, which could be the new
+    // leader. But that node must prove that it has the cluster state, and a removed node cannot.
     for other in [(leading + 1) % 3, (leading + 2) % 3] {
         hosts[other].stop().await;
     }
@@ -110,8 +110,8 @@ async fn managers_ignore_a_later_epoch_without_a_proof() {
     shut_down(hosts).await;
 }
 
-/// A malicious manager. It answers each question about membership with the stored reply, which says
-/// that the caller was removed.
+/// A malicious manager. It answers every membership query with a fixed reply that says that the
+/// caller was removed.
 #[derive(Clone, Debug)]
 struct Impostor(pb::RaftMembershipReply);
 
@@ -138,7 +138,7 @@ impl Membership for Impostor {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_needs_a_valid_proof_to_believe_that_it_was_removed() {
+async fn manager_ignores_a_removal_notice_without_a_valid_proof() {
     let mut host = new_cluster().await;
     let attacker = removed_manager(std::slice::from_ref(&host)).await;
     let store = host.manager().store().clone();

@@ -1,5 +1,5 @@
-//! Tests of the replacement of the root certificate. They check which messages agents get and in
-//! which order, and which certificates of the old root remain valid.
+//! Tests of root certificate rotation. They check which messages agents get and in which order, and
+//! which certificates from the old root remain valid.
 
 use std::time::Duration;
 
@@ -85,7 +85,8 @@ fn is_signed_by(leaf: &str, root: &str) -> bool {
     verifier.verify_client_cert(&read(leaf), &[], rustls_pki_types::UnixTime::now()).is_ok()
 }
 
-/// Lets a node join and leave. Such a node is down at once, even with a long heartbeat period.
+/// Lets a node join and leave. Leaving marks the node as down immediately, with no wait for a
+/// heartbeat timeout.
 async fn down_node(world: &World) -> NodeCredentials {
     let node = world.join().await;
     let agent = world.open_session(&node).await;

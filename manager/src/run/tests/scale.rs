@@ -128,7 +128,7 @@ async fn new_service_starts_quickly_among_five_thousand_services() {
 /// In some orchestrators, a new leader writes a log entry about each waiting task, and these
 /// entries overload the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_leader_does_not_write_log_entries_for_waiting_tasks() {
+async fn new_leader_writes_no_raft_entries_for_pending_tasks() {
     let mut host = new_cluster().await;
     for number in 0..300 {
         let mut spec = replicated(&format!("s{number}"), 2);

@@ -72,7 +72,7 @@ async fn wait_for_convergence(world: &World, name: &str) -> pb::ServiceProgress 
 }
 
 #[tokio::test]
-async fn api_supports_the_whole_life_cycle_of_a_service() {
+async fn api_supports_the_full_service_lifecycle() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join().await;
     let agent = world.open_session(&member).await;

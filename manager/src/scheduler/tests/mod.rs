@@ -42,7 +42,7 @@ impl World {
         plan
     }
 
-    /// Places the service's waiting tasks on a node without any check.
+    /// Assigns all waiting tasks of the service to one node, bypassing the scheduler.
     fn place_all_on(&mut self, service: ServiceId, node: u32) {
         let waiting = self.state.unassigned().filter(|((of, _), _)| *of == service).flat_map(|(_, tasks)| tasks);
         let placed = waiting

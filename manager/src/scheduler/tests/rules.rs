@@ -102,7 +102,7 @@ fn each_kind_of_affinity_selects_the_right_node() {
 }
 
 #[test]
-fn anti_affinity_separates_two_services_in_either_placement_order() {
+fn anti_affinity_applies_whichever_service_is_placed_first() {
     for first in [0, 1] {
         let mut world = cluster(1);
         world.add("db", 1, sized(0, first));
@@ -120,7 +120,7 @@ fn anti_affinity_separates_two_services_in_either_placement_order() {
 }
 
 #[test]
-fn task_with_an_affinity_is_placed_right_after_the_other_service() {
+fn task_is_placed_as_soon_as_its_affinity_target_is_placed() {
     let mut world = cluster(2);
     let db = world.add("db", 1, |_| {});
     let web = world.add("web", 1, |spec| {
@@ -220,7 +220,7 @@ fn scheduler_examines_a_limited_number_of_tasks_for_preemption() {
 }
 
 #[test]
-fn moved_task_waits_if_the_scheduling_pass_is_full() {
+fn moved_task_waits_if_the_pass_reaches_its_placement_limit() {
     let mut world = cluster(1);
     let count = u32::try_from(PLACED_MAX).unwrap();
     let service = world.add("web", count, |_| {});

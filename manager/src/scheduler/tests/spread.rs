@@ -80,7 +80,7 @@ fn spread_preference_distributes_tasks_evenly_over_label_values() {
 }
 
 #[test]
-fn tasks_on_paused_nodes_are_counted_when_a_zone_is_chosen() {
+fn zone_spread_counts_tasks_on_paused_nodes() {
     let mut world = zones();
     let service = world.create(by_zone());
     world.add_tasks(service, 4);
@@ -93,7 +93,7 @@ fn tasks_on_paused_nodes_are_counted_when_a_zone_is_chosen() {
 
 /// Swarm rule 44.
 #[test]
-fn other_zones_take_the_tasks_of_a_full_zone() {
+fn tasks_go_to_other_zones_when_one_zone_is_full() {
     let mut world = zones();
     world.edit_node(3, |node| node.description.resources.nano_cpus = 1_000_000_000);
     let mut spec = by_zone();

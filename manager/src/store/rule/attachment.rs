@@ -9,12 +9,12 @@ use super::super::error::{NetworkRefusal, Refusal};
 use crate::limits::ATTACHMENTS_MAX;
 use crate::store::NetworkMember;
 
-/// The first bytes of the MAC addresses that nodes derive from IPv4 addresses.
+/// Prefix of the MAC addresses that nodes derive from IPv4 addresses.
 const DERIVED_MAC: [u8; 2] = [0x02, 0x53];
 
 impl ApplyContext<'_> {
-    /// Stores the attachment that connects a container to a network, and removes the old
-    /// attachment. If `wanted` has no DNS names, only removes the old attachment.
+    /// Connects a container to a network, replacing its previous attachment to that network. If
+    /// `wanted` has no DNS names, disconnects the container instead.
     pub(in super::super) fn set_attachment(
         &mut self,
         id: NodeId,
@@ -36,7 +36,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Refuses a chosen MAC address that another interface on the network has or may get.
+    /// Refuses a user-specified MAC address that is invalid, reserved, or already in use on the
+    /// network.
     fn check_mac(&self, node: NodeId, wanted: &AttachedContainer) -> Result<(), NetworkRefusal> {
         let Some((mac, (name, _))) = wanted.mac.zip(self.state.network(wanted.network)) else { return Ok(()) };
         let has_it = |member: NetworkMember| {

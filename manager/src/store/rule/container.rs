@@ -1,5 +1,5 @@
-//! The conditions and effects of changes that concern the containers of a service: secrets and
-//! configs with their versions, registry logins, and dangerous options.
+//! Validates and applies changes that affect a service's containers: secrets and configs with their
+//! versions, registry logins, and dangerous options.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use crate::limits::OBJECTS_BYTES_MAX;
 /// Maximum number of services that are listed in an error message.
 const USERS_SHOWN: usize = 10;
 
-/// Number of older versions of an object that are kept although no service uses them.
+/// Maximum number of unused older versions that are kept for each object.
 const UNUSED_VERSIONS_MAX: usize = 4;
 
-/// Maximum total size in bytes of the older versions of one object. These versions must fit into
-/// one message of a snapshot.
+/// Maximum total size in bytes of an object's older versions. They must fit into one snapshot
+/// message.
 const OLDER_BYTES_MAX: usize = 2 << 20;
 
 impl ApplyContext<'_> {
-    /// Checks the container settings of a new spec against the state, and completes their
-    /// references to secrets and configs. Unchanged settings are accepted without a check, so that
-    /// a service can always be scaled.
+    /// Validates a new spec's container settings against the state, and resolves their references
+    /// to secrets and configs. Unchanged settings are accepted without a check, so that a service
+    /// can always be scaled.
     pub(super) fn admit_container(&self, spec: &mut ServiceSpec, before: Option<&Service>) -> Result<(), Refusal> {
         if before.is_some_and(|before| before.spec.task == spec.task) {
             return Ok(());
@@ -103,9 +103,9 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns the container spec of a task, with the versions of its secrets and configs cleared.
-/// These versions are ignored so that a service with a forbidden option can still get a new version
-/// of its secret.
+/// Returns a task's container spec with the secret and config versions cleared. Specs are compared
+/// without these versions, so that a service that uses a forbidden option can still rotate its
+/// secrets.
 fn without_versions(task: &TaskSpec) -> ContainerSpec {
     let mut container = task.container.clone();
     container.files_mut().for_each(|(_, file)| file.version = None);

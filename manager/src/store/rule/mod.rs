@@ -1,5 +1,5 @@
-//! The conditions and effects of each kind of change. Each function checks all conditions before it
-//! writes, so a refused change has written nothing.
+//! Validates and applies each kind of change. Each function checks all conditions before it writes,
+//! so a refused change has written nothing.
 
 mod attachment;
 mod container;
@@ -14,7 +14,8 @@ mod task;
 
 use super::error::Refusal;
 
-/// Refuses a change if the object has changed since the change was computed.
+/// Refuses a change if the object's current version (`is`) differs from the expected version
+/// (`was`).
 fn check_version(kind: &str, id: &dyn std::fmt::Display, is: u64, was: u64) -> Result<(), Refusal> {
     if is == was { Ok(()) } else { Err(Refusal::Stale { what: format!("{kind} {id}"), is, was }) }
 }

@@ -142,9 +142,9 @@ impl ApplyContext<'_> {
         subnets.chain(nodes.flatten().map(|address| (address.into(), None))).collect()
     }
 
-    /// Returns an unused VXLAN network identifier. The search begins at the current Raft index. So
-    /// a new network does not get the identifier of a removed network whose last tasks are still
-    /// stopping.
+    /// Returns an unused VXLAN network identifier. The search starts at the current Raft index, to
+    /// avoid reusing the identifier of a recently removed network. That network's last tasks may
+    /// still be stopping.
     fn free_vni(&self) -> u32 {
         let used: BTreeSet<u32> = self.state.all_networks().map(|(_, network)| network.vni).collect();
         let first = INGRESS_VNI + 1;
@@ -191,7 +191,8 @@ impl ApplyContext<'_> {
         if let Some(missing) = networks.iter().find(|id| self.state.network(**id).is_none()) {
             return Err(NetworkRefusal::Missing(*missing).into());
         }
-        // A rollback can restore a port after the ingress network was removed.
+        // Check the ingress network here too, because a rollback can restore an ingress port after
+        // that network was removed.
         let needs_ingress = service.ports.iter().any(|port| port.mode == PublishMode::Ingress);
         if needs_ingress && self.state.feature_level() >= feature::WORKLOADS && self.state.ingress_network().is_none() {
             return Err(NetworkRefusal::NoIngress(service.spec.name.to_string()).into());
@@ -265,13 +266,14 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns the highest node number that has an address on an ingress network. A node computes the
-/// addresses of all nodes from their numbers.
+/// Returns the highest node number that fits into the ingress subnet. Each node's ingress address
+/// is computed from its node number.
 fn node_number_max(ingress: &NetworkContent) -> u16 {
     ingress.subnets.first().and_then(|subnet| u16::try_from(subnet.capacity()).ok()).unwrap_or(u16::MAX)
 }
 
-/// Adds the subnets that the user has not chosen. Returns `None` if a pool is exhausted.
+/// Allocates the subnets that the user did not specify. Returns `None` if an address pool is
+/// exhausted.
 fn add_subnets(network: &mut NetworkContent, cluster: &Cluster, taken: &[IpNet]) -> Option<()> {
     if !network.subnets.iter().any(|subnet| subnet.cidr.addr().is_ipv4()) {
         network.subnets.push(Subnet::new(cluster.spec.overlay.free_ipv4(taken)?));

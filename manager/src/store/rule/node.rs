@@ -1,4 +1,4 @@
-//! The conditions and effects of changes to the cluster object and to nodes.
+//! Validates and applies changes to the cluster object and to nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -87,9 +87,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns whether the spec of another node also has the manager role. The API checks the Raft
-    /// group as well, but the group changes only later. Without this check, two simultaneous
-    /// demotions could remove the last managers.
+    /// Returns whether any other node has the manager role in its spec. The API also checks the
+    /// Raft group, but the group lags behind the specs. Without this check, two concurrent
+    /// demotions could remove the last two managers.
     fn has_other_manager(&self, id: NodeId) -> bool {
         self.state.nodes().any(|node| node.id != id && node.spec.role == NodeRole::Manager)
     }
@@ -159,7 +159,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes the newer fields from a node description if the feature level is too low for them.
+    /// Strips the fields that the cluster's feature level does not support from a node description.
     fn known_at_level(&self, description: NodeDescription) -> NodeDescription {
         if self.state.feature_level() >= crate::feature::WORKLOADS {
             return description;

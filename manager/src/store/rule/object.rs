@@ -1,4 +1,4 @@
-//! The conditions and effects of changes to configs, secrets and other named objects.
+//! Validates and applies changes to configs, secrets and other named objects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

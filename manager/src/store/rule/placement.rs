@@ -1,4 +1,4 @@
-//! The conditions and effects of the changes for jobs, moves, preemption and the volumes of slots.
+//! Validates and applies changes for jobs, task moves, preemption and per-slot volumes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,9 +40,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Stops a task for a preemption. If the task has changed, this change is skipped and the
-    /// scheduler plans again. The change is not refused, because a refusal would also undo the
-    /// placements of the same pass.
+    /// Stops a task to make room for a higher-priority task. If the task has changed, the
+    /// preemption is skipped and the scheduler plans again. It is not refused, because that would
+    /// also undo the placements in the same transaction.
     pub(in super::super) fn preempt_task(&mut self, id: TaskId, was: u64) -> Result<(), Refusal> {
         self.effects.changed.scheduling = true;
         if let Ok(handle) = self.task(id, was) {
@@ -54,9 +54,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records the node of each slot that has volumes, after the slot's task was assigned. The
-    /// version of the service does not change, so a placement cannot cause a version conflict for a
-    /// user's update.
+    /// For each newly assigned task with per-slot volumes, records which node has the volumes. The
+    /// service version does not change, so a placement cannot cause a version conflict for a user's
+    /// update.
     pub(super) fn record_volume_nodes(&mut self, assigned: &[Handle]) {
         if self.state.feature_level() < feature::WORKLOADS {
             return;

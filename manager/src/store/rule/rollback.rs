@@ -51,8 +51,8 @@ impl ApplyContext<'_> {
         match (spec.and_then(|spec| self.update_service(id, was, spec)), cause) {
             (Ok(()), cause) => self.mark_as_rollback(id, Rollback { from: before.spec_version, to, cause }),
             (Err(refusal), None) => Err(refusal),
-            // Pause the update instead of refusing an automatic rollback. Otherwise the
-            // orchestrator would propose the rollback again and again.
+            // If an automatic rollback is impossible, pause the update. After a refusal, the
+            // orchestrator would propose the same rollback forever.
             (Err(_), failure @ Some(_)) => {
                 let message = format!(
                     "update paused, because version {to} cannot be restored: its ports, networks, secrets or configs \
@@ -75,7 +75,8 @@ impl ApplyContext<'_> {
         let mut message = "manually requested rollback".to_owned();
         if let Some(cause) = &rollback.cause {
             message = format!("update rolled back due to failure or early termination of task {}", cause.task);
-            // As in Docker, a second rollback does not return to the spec that has failed.
+            // As in Docker, clear the previous spec, so that a second rollback cannot restore the
+            // failed spec.
             service.previous_spec = None;
             if let Some(failed) = service.history.past.last_mut().filter(|last| last.spec_version == rollback.from) {
                 Arc::make_mut(failed).outcome = SpecOutcome::Failed;
@@ -120,9 +121,9 @@ fn restored_spec(service: &Service, version: u64) -> Option<ServiceSpec> {
     Some(spec)
 }
 
-/// Returns the position of the spec to drop first. The first choice is the oldest spec that differs
-/// from the next spec only in the number of replicas. The second choice is the oldest spec. The
-/// last completed spec is kept longest, because a failed update rolls back to that spec.
+/// Returns the index of the history entry to evict. Prefers the oldest spec that differs from its
+/// successor only in the replica count, and otherwise takes the oldest spec. The last successfully
+/// deployed spec is kept longest, because a failed update rolls back to it.
 fn least_useful(past: &[Arc<SpecRecord>]) -> usize {
     let good = past.iter().rposition(|record| record.outcome == SpecOutcome::Completed);
     let was_scaled = |place: &usize| {

@@ -1,4 +1,4 @@
-//! The conditions and effects of changes to services, with their revisions, names and ports.
+//! Validates and applies changes to services, with their revisions, names and ports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,10 +47,10 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the update status of a new service. A service without replicas has no task to
-    /// monitor. So it is marked as completed at once, and the orchestrator need not write this
-    /// status. Returns `None` for all other services, and for services that have ports or belong to
-    /// a stack, because these may have to wait.
+    /// Returns the initial update status of a new service. A service with zero replicas has no task
+    /// to monitor, so it starts as completed, which saves the orchestrator a write. Services with
+    /// ports or in a stack are excluded, because they may have to wait. Returns `None` in all other
+    /// cases.
     fn first_update_status(&self, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let may_wait = !spec.ports.is_empty() || stack_of(&spec.labels).is_some();
         let is_complete = spec.mode == Mode::Replicated { replicas: 0 } && !may_wait;
@@ -72,7 +72,7 @@ impl ApplyContext<'_> {
         let before = self.service(id, was)?;
         check_immutable_fields(&before.spec, &spec)?;
         self.admit_container(&mut spec, Some(&before))?;
-        // A service that was only scaled keeps one task spec in memory, not two.
+        // If the task spec is unchanged, as after scaling, share it to save memory.
         if spec.task == before.spec.task {
             spec.task = before.spec.task.clone();
         }
@@ -97,7 +97,8 @@ impl ApplyContext<'_> {
             update_status,
             ..Service::clone(&before)
         };
-        // If the revision has not changed, share it, so that a comparison needs only the pointers.
+        // If the revision is unchanged, share it, so that later comparisons are cheap pointer
+        // comparisons.
         let same = before.current();
         let revision = if **same == revision { Arc::clone(same) } else { Arc::new(revision) };
         after.revisions.insert(spec_version, revision);
@@ -107,9 +108,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the status for a new update that interrupts an unfinished update. The new status
-    /// copies the number of running slots from the old status. Otherwise several quick updates
-    /// could each stop one more running task.
+    /// Returns the status for a new update that interrupts an unfinished one. The number of running
+    /// slots is carried over from the old status. Otherwise, in a quick series of updates, each
+    /// update could take down one more running task.
     ///
     /// If a user has paused the update, it stays paused, unless the new spec changes the tasks or
     /// the ports.
@@ -158,9 +159,9 @@ impl ApplyContext<'_> {
         status: Option<UpdateStatus>,
     ) -> Result<(), Refusal> {
         let before = self.service(id, was)?;
-        // The orchestrator writes an unchanged status at each step of an update, only to check the
-        // service's version. Do not create a new version for this, because it would cause needless
-        // version conflicts for users.
+        // At each update step, the orchestrator writes the unchanged status just to check the
+        // service version. Do not increase the version in this case, because users would get
+        // needless version conflicts.
         if before.update_status == status && self.state.feature_level() >= crate::feature::WORKLOADS {
             return Ok(());
         }
@@ -181,8 +182,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Removes the unused revisions from a service, and writes the service. If the user has removed
-    /// the service and no tasks are left, deletes the service instead.
+    /// Writes a service after dropping its unused revisions. If the user has removed the service
+    /// and no tasks are left, deletes the service instead.
     fn write_without_unused(&mut self, mut service: Service) {
         let (id, current) = (service.id, service.spec_version);
         let used = self.state.services.get(&id).map(|entry| &entry.tasks_by_version);

@@ -1,4 +1,4 @@
-//! The conditions and effects of changes to the object of a stack.
+//! Validates and applies changes to stack objects.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +12,15 @@ use super::super::error::Refusal;
 use super::check_version;
 
 impl State {
-    /// Returns the object of a stack and its content.
+    /// Returns a stack's stored object and its content.
     #[must_use]
     pub fn stack(&self, name: &str) -> Option<(&Object, &StackContent)> {
         let object = self.object_by_name(ObjectKind::Stack, name)?;
         if let ObjectContent::Stack(content) = &object.spec.content { Some((&**object, content)) } else { None }
     }
 
-    /// Returns whether a new service must get no tasks yet, because it waits for other services of
-    /// its stack.
+    /// Returns whether a new service must wait for other services of its stack before it gets
+    /// tasks.
     #[must_use]
     pub fn is_held_by_stack(&self, service: &Service) -> bool {
         let stack = stack_of(&service.spec.labels).and_then(|name| self.stack(name));

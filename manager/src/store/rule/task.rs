@@ -1,5 +1,4 @@
-//! The conditions and effects of changes to single tasks, and of the bulk changes for placements
-//! and reports.
+//! Validates and applies changes to single tasks, and bulk placements and status reports.
 
 use skep_proto::model::{DesiredState, Task, TaskId, TaskState, TaskStatus};
 
@@ -86,7 +85,8 @@ impl ApplyContext<'_> {
                 continue;
             }
             let Some(addresses) = self.connect_task(handle) else {
-                // A service took the address after the scheduler made its plan.
+                // A network is full: a service took the free address after the scheduler made its
+                // plan. Wake the scheduler to plan again.
                 self.effects.changed.scheduling = true;
                 continue;
             };
@@ -109,8 +109,7 @@ impl ApplyContext<'_> {
             if !may_report(self.state.tasks.get(handle), &item) {
                 continue;
             }
-            // If the managers decided the state, the agent does not know this state yet. So inform
-            // the agent.
+            // A manager set this state, so the agent does not know it yet and must be notified.
             if item.node.is_none() {
                 self.notify_node(handle);
             }
@@ -143,9 +142,9 @@ fn may_report(task: &Task, reported: &ObservedStatus) -> bool {
     is_from_node && is_new
 }
 
-/// Returns whether a report may change a task's state from `is` to `next`. A task needs a node for
-/// ASSIGNED and later states, so only a placement can set these states. If a task has no node, a
-/// report can only set PENDING or a final state.
+/// Returns whether a status report may move a task from state `is` to `next`. Only the scheduler
+/// can move a task to ASSIGNED, because that needs a node. So for an unassigned task, a report can
+/// only set PENDING or a terminal state.
 fn is_allowed_change(is: TaskState, next: TaskState) -> bool {
     is >= TaskState::Assigned || next <= TaskState::Pending || next.is_terminal()
 }

@@ -3,8 +3,8 @@
 //!
 //! A manager retires if there is a later epoch. A mere claim from another node is not enough,
 //! because a removed manager still has its certificate and could send any epoch number. So a claim
-//! counts only with a proof that is signed with the cluster's root key ([`skep_proto::proof`]). A
-//! node without a proof can refer to managers that have a proof ([`Store::set_unproven_epoch`]).
+//! needs a proof that is signed with the cluster's root key ([`skep_proto::proof`]). A node without
+//! a proof can instead name managers to ask for one ([`Store::set_unproven_epoch`]).
 
 use skep_proto::model::{ClusterEpoch, NodeId};
 use skep_proto::proof::{epoch_name, holder_name, proves, removed_manager_name};
@@ -32,8 +32,8 @@ impl Store {
         self.read().cluster().map(|cluster| cluster.epoch)
     }
 
-    /// Retires this manager if another manager has proven a later epoch. Returns whether the claim
-    /// was accepted.
+    /// Retires this manager (stops it permanently) if the claim proves that the cluster has a later
+    /// epoch. Returns whether the claim was accepted.
     pub fn accept_epoch_claim(&self, claim: EpochClaim) -> bool {
         let EpochClaim { epoch, managers, proof } = claim;
         let is_later = self.is_later(epoch) && self.is_epoch_proven(epoch, &proof);
@@ -43,16 +43,16 @@ impl Store {
         is_later
     }
 
-    /// Retires this manager if the agent of this node knows a later epoch. No proof is needed,
-    /// because agents remember only proven epochs.
+    /// Retires this manager (stops it permanently) if this node's agent knows a later epoch. No
+    /// proof is needed, because agents store only proven epochs.
     pub fn accept_agent_epoch(&self, epoch: ClusterEpoch) {
         if self.is_later(epoch) {
             self.retire(RetiredReason::NewerEpoch { epoch, managers: Vec::new() });
         }
     }
 
-    /// Returns whether this is a valid proof of the epoch. Only a manager with the cluster's state
-    /// can create such a proof.
+    /// Returns whether `proof` is a valid proof of `epoch`. Only a manager that has the cluster
+    /// state can create one.
     fn is_epoch_proven(&self, epoch: ClusterEpoch, proof: &str) -> bool {
         self.proves(proof, |cluster| epoch_name(cluster, epoch))
     }
@@ -64,7 +64,7 @@ impl Store {
     }
 
     fn proves(&self, proof: &str, name: impl Fn(skep_proto::model::ClusterId) -> String) -> bool {
-        // Copy the cluster first, because the check takes too long to hold the lock.
+        // Clone the cluster object, so that the lock is not held during the slow signature check.
         let cluster = self.read().cluster().filter(|_| !proof.is_empty()).cloned();
         cluster.is_some_and(|cluster| proves(proof, &cluster.trust(), &name(cluster.id), sys::now()))
     }
@@ -91,10 +91,9 @@ impl Store {
         self.inner.unproven_epoch.subscribe()
     }
 
-    /// Retires this manager if the proof says that this manager was removed from the Raft group in
-    /// the current epoch. `node` and `raft_id` are the ids of this manager. Returns whether the
-    /// manager was removed. A manager that is still joining has no state to lose, so it needs no
-    /// proof.
+    /// Retires this manager if `proof` shows that it was removed from the Raft group in the current
+    /// epoch. `node` and `raft_id` identify this manager. Returns whether the removal was accepted.
+    /// A manager that is still joining accepts it without a proof, because it has no state to lose.
     pub fn accept_removal(&self, node: NodeId, raft_id: u64, proof: &str) -> bool {
         let was_removed = self
             .epoch()

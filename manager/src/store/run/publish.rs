@@ -1,9 +1,8 @@
 //! Wakes subscribers and watchers.
 //!
-//! A subscriber is a loop that wants all changes that belong to certain topics. These changes are
-//! merged until the subscriber reads them. A watcher wants the changes of one object. The watchers
-//! of an object are found by the object's id, so watchers of other objects do not make a change
-//! slower.
+//! A subscriber is a loop that wants all changes of certain topics. These changes are merged until
+//! the subscriber reads them. A watcher wants the changes of one object. Watchers are indexed by
+//! object id, so the cost of a change does not depend on how many other objects are watched.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -31,7 +30,7 @@ pub(super) struct Subscribers {
     inboxes: Mutex<Vec<Weak<Inbox>>>,
 }
 
-/// Gives one loop the merged changes of its topics.
+/// A subscription to some topics. Unread changes are merged into one set.
 #[derive(Debug)]
 pub struct Subscription {
     inbox: Arc<Inbox>,
@@ -164,9 +163,8 @@ impl Watch {
         })
     }
 
-    /// Returns the tasks that changed since the last call. Call this function before you read the
-    /// state. If a task changes between the call and the read, it is reported again at the next
-    /// call. So no change is lost.
+    /// Returns the tasks that changed since the last call. Call this before reading the state, so
+    /// that no change is lost: a task that changes in between is reported again by the next call.
     pub fn changed_tasks(&mut self) -> ChangedTasks {
         let Some(receiver) = &self.receiver else { return ChangedTasks::Unknown };
         let recent = receiver.borrow();

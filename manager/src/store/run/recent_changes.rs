@@ -23,7 +23,7 @@ pub enum ChangedTasks {
 /// The last changes of an object.
 #[derive(Debug, Default)]
 pub(super) struct RecentChanges {
-    /// Number of all changes so far.
+    /// Total number of changes so far.
     count: u64,
     last: VecDeque<TaskId>,
 }
@@ -42,7 +42,7 @@ impl RecentChanges {
         self.last.clear();
     }
 
-    /// Returns the number of all changes so far.
+    /// Returns the total number of changes so far.
     pub(super) fn count(&self) -> u64 {
         self.count
     }

@@ -39,8 +39,8 @@ impl SnapshotReader {
     }
 }
 
-/// If another state replaces the frozen state, the iterator yields an error. If the iterator simply
-/// ended, the caller would treat the incomplete state as complete.
+/// Yields an error if the store's state is replaced during the iteration. If the iterator simply
+/// ended, the caller would treat the partial snapshot as complete.
 impl Iterator for SnapshotReader {
     type Item = Result<SnapshotChunk, SnapshotReplaced>;
 

@@ -146,7 +146,7 @@ fn tasks(chunks: Vec<Result<skep_proto::pb::SnapshotChunk, SnapshotReplaced>>) -
 }
 
 #[test]
-fn snapshot_reader_fails_if_the_state_is_replaced_meanwhile() {
+fn snapshot_reader_fails_if_the_state_is_replaced() {
     let chunks = large().snapshot().count();
     assert!(chunks > 3);
     for read in 0..=chunks {

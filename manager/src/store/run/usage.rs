@@ -1,4 +1,4 @@
-//! Passes the autoscaler's measurement requests to the sessions, and the answers back to the
+//! Passes the autoscaler's measurement requests to the agent sessions, and the answers back to the
 //! autoscaler.
 
 use std::collections::BTreeMap;

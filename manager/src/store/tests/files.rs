@@ -90,7 +90,7 @@ fn store_knows_which_services_use_a_secret() {
 }
 
 #[test]
-fn each_service_chooses_what_happens_when_its_secret_changes() {
+fn secret_update_follows_the_policy_of_each_service() {
     let mut state = with_key();
     let named = || FileReference::named("key");
     let services = vec![
@@ -111,7 +111,7 @@ fn each_service_chooses_what_happens_when_its_secret_changes() {
 }
 
 #[test]
-fn service_can_never_get_an_invalid_template() {
+fn invalid_secret_template_is_refused_on_create_and_update() {
     let mut state = state();
     let mut template = super::objects::spec("key", ObjectKind::Secret);
     let ObjectContent::Secret(file) = &mut template.content else { unreachable!() };

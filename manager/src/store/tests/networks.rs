@@ -35,7 +35,7 @@ fn from_snapshot(state: &State) -> State {
 }
 
 #[test]
-fn new_subnet_contains_only_unused_addresses() {
+fn new_subnet_does_not_overlap_networks_or_node_addresses() {
     let mut world = World::with_networks(1);
     world.edit_node(1, |node| node.status.address = "10.0.1.9".into());
     let ids = ["a", "b"].map(|name| world.network(name, &[]));
@@ -48,7 +48,7 @@ fn new_subnet_contains_only_unused_addresses() {
 }
 
 #[test]
-fn chosen_subnet_avoids_the_bridges_of_the_nodes() {
+fn allocated_subnet_avoids_the_node_bridge_subnets() {
     let mut world = World::with_networks(1);
     let mut cluster = Cluster::clone(world.state.cluster().unwrap());
     cluster.spec.overlay.pools[0] = "172.28.0.0/14".parse().ok();
@@ -235,7 +235,7 @@ fn address_of_a_detached_container_is_freed() {
         }
         vec![change]
     };
-    // A container can repeat its own request.
+    // Repeating the request must succeed: a container does not conflict with its own MAC address.
     for _ in 0..2 {
         world.apply(with_mac(2, [2, 0, 0, 0, 0, 7]));
     }

@@ -54,7 +54,7 @@ fn two_objects_of_the_same_kind_cannot_have_the_same_name() {
 }
 
 #[test]
-fn labels_cannot_be_changed_with_an_outdated_object_version() {
+fn label_update_with_a_stale_version_is_refused() {
     let mut state = state();
     let created = apply(&mut state, vec![create(1, "a", ObjectKind::Secret)]).unwrap();
     let labels = BTreeMap::from([("k".to_owned(), "v".to_owned())]);

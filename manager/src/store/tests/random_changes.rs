@@ -263,7 +263,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn incrementally_updated_indexes_are_equal_to_rebuilt_indexes(
+    fn incremental_indexes_match_rebuilt_indexes(
         random_changes in proptest::collection::vec(proptest::collection::vec(random_change(), 1..4), 1..60),
     ) {
         let mut state = State::default();

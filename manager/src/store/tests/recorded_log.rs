@@ -1,11 +1,11 @@
-//! Checks that the rules of released feature levels do not change. Managers of an older version
-//! apply the same log with the old rules. If the rules were different, the states of the managers
-//! would differ, and no error message would show this.
+//! Checks that the rules of released feature levels never change. Managers that run an older
+//! version apply the same log with the old rules. If the rules changed, the managers' states would
+//! silently diverge.
 //!
-//! The recorded logs contain random changes of every kind. If a test fails, a change of `apply` or
-//! of the encoding affects an existing level. Make the new behavior depend on a new feature level
-//! instead (see `CONTRIBUTING.md`). To record the log of a new level, add it to [`RECORDED`] and
-//! run the tests with `SKEP_RECORD_LOG=<level>`.
+//! The recorded logs contain random changes of every kind. A failing test means that your edit to
+//! `apply` or to the encoding affects an existing level. Make the new behavior depend on a new
+//! feature level instead (see `CONTRIBUTING.md`). To record the log of a new level, add it to
+//! [`RECORDED`] and run the tests with `SKEP_RECORD_LOG=<level>`.
 #![expect(clippy::disallowed_methods, reason = "a test: writes a new recorded log on request")]
 
 use proptest::strategy::{Strategy, ValueTree};
@@ -146,7 +146,8 @@ fn manager_that_starts_from_a_snapshot_reaches_the_same_state() {
         restarted = builder.finish(restarted.index());
         let [wanted, found] = [&mut running, &mut restarted].map(|state| {
             let results = state.apply(index, transactions.clone(), &mut ChangedObjects::default());
-            // The order of the tasks in a snapshot depends on the history of their table.
+            // Sort the tasks, because their order in a snapshot depends on earlier inserts and
+            // removals in the task table.
             let mut chunks = snapshot(state);
             chunks.iter_mut().for_each(|chunk| chunk.tasks.sort_by_key(Message::encode_to_vec));
             (results, chunks)

@@ -24,8 +24,8 @@ const ALLOW_MULTI: u32 = 2;
 /// not use GPL-only kernel functions.
 const LICENCE: &std::ffi::CStr = c"Apache-2.0";
 
-/// The eBPF program with the device rules, after it was loaded into the kernel. It is loaded once
-/// and then attached to many groups, because loading takes ten times as long as attaching.
+/// The loaded eBPF program that enforces the device rules. It is loaded once and then attached to
+/// many groups, because loading takes ten times as long as attaching.
 #[derive(Debug)]
 pub struct DeviceProgram(OwnedFd);
 

@@ -15,12 +15,12 @@ use crate::cgroup::limits::{self, Limits};
 use crate::cgroup::{CgroupError, ControlGroup, Hierarchy, Version, controllers, freezer};
 use crate::container::Resources;
 
-/// How often [`freeze`] checks whether all processes are suspended. With [`FREEZE_PAUSE`] between
-/// the checks, this takes about two seconds. After that, the processes are resumed and the caller
-/// gets an error.
+/// Maximum number of times that [`freeze`] checks whether all processes are suspended. With
+/// [`FREEZE_PAUSE`] between the checks, this takes about two seconds. After that, the processes are
+/// resumed and the caller gets an error.
 const FREEZE_CHECKS: u32 = 2_000;
 
-/// Pause between two checks. The kernel normally suspends a group within this time.
+/// Interval between checks. The kernel normally suspends a group within this time.
 const FREEZE_PAUSE: Duration = Duration::from_millis(1);
 
 /// Replaces all limits of an existing group.
@@ -100,8 +100,8 @@ pub fn freeze(groups: &[ControlGroup]) -> Result<(), CgroupError> {
     let (request, path) =
         (controllers::freeze(group.version, true), group.dir.join(controllers::frozen_file(group.version)));
     for _ in 0..FREEZE_CHECKS {
-        // With cgroup v1, processes that were forked during the first request may need a second
-        // request.
+        // Repeat the freeze request. On cgroup v1, it can miss processes that are forked at the
+        // same time.
         write(&group.dir, &request)?;
         if controllers::is_frozen(&fs::read_to_string(&path).unwrap_or_default()) {
             return Ok(());
@@ -137,8 +137,7 @@ pub fn processes(groups: &[ControlGroup]) -> BTreeSet<u32> {
     let mut processes = BTreeSet::new();
     while let Some(dir) = dirs.pop() {
         let text = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-        // The kernel shows the id 0 for a process that is not visible in the pid namespace of the
-        // daemon.
+        // The kernel reports pid 0 for a process outside the daemon's pid namespace.
         processes.extend(text.lines().filter_map(|line| line.parse::<u32>().ok()).filter(|pid| *pid > 0));
         let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
         dirs.extend(entries.filter(|e| e.file_type().is_ok_and(|t| t.is_dir())).map(|e| e.path()));

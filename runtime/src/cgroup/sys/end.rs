@@ -1,6 +1,5 @@
-//! Kills the remaining processes of a container. This is needed only if the container has no pid
-//! namespace of its own. In a separate pid namespace, the kernel kills all processes when the first
-//! process exits.
+//! Kills the remaining processes of a container. This is needed only if the container shares a pid
+//! namespace. If it has its own, the kernel kills all processes when the init process exits.
 
 use std::fs;
 use std::path::Path;
@@ -8,9 +7,8 @@ use std::thread;
 
 use super::{ControlGroup, REMOVE_PAUSE, REMOVE_TRIES, kill_all, members};
 
-/// Maximum number of groups that [`end_all`] visits. If there are more groups, their processes are
-/// killed only if the kernel supports `cgroup.kill`. This file also kills the processes of all
-/// subgroups.
+/// Maximum number of groups that [`end_all`] visits. Processes in any further groups are killed
+/// only if the kernel supports `cgroup.kill`, which also applies to all subgroups.
 const GROUPS_MAX: usize = 10_000;
 
 /// Kills all processes in the groups and their subgroups, and waits until the processes have ended.

@@ -64,11 +64,11 @@ fn read(path: &str) -> Result<String, CgroupError> {
     fs::read_to_string(path).map_err(|source| CgroupError::Open { path: PathBuf::from(path), source })
 }
 
-/// Creates a mount namespace that still receives the machine's mounts but does not pass its own
-/// mounts to the machine.
+/// Creates a mount namespace with one-way propagation: the machine's mounts appear in the
+/// namespace, but the namespace's mounts do not appear on the machine.
 fn own_namespace() -> io::Result<()> {
     // Keep the old namespace open. If it were destroyed, `/proc/self/exe` could show a wrong path,
-    // and the runtime could not protect the shim's program.
+    // and the runtime could not write-protect the shim's executable.
     static OLD_NAMESPACE: OnceLock<fs::File> = OnceLock::new();
     let old = fs::File::open("/proc/thread-self/ns/mnt")?;
     OLD_NAMESPACE.get_or_init(|| old);

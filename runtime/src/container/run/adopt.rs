@@ -1,4 +1,4 @@
-//! Adopts the containers of the previous daemon, and removes what is left of incomplete containers.
+//! Adopts the containers of the previous daemon, and cleans up incomplete containers.
 #![expect(clippy::disallowed_methods, reason = "driver: reads the run directory")]
 
 use std::fs;
@@ -22,7 +22,7 @@ use crate::cgroup;
 use crate::container::{ContainerId, PublishedPort, RuntimeError};
 use crate::shim::protocol::{SHIM_NAME, file};
 
-/// Adopts all complete containers, and removes what is left of incomplete containers.
+/// Adopts all complete containers, and cleans up the incomplete ones.
 pub(crate) fn adopt_all(runtime: &Arc<Runtime>) -> Result<(), RuntimeError> {
     host_setup::make_directories(&runtime.config)?;
     for name in names(&containers_dir(&runtime.config.run_dir)) {
@@ -157,14 +157,14 @@ fn remove_leftovers(runtime: &Arc<Runtime>, name: &str) {
     }
 }
 
-/// Maximum time to wait for the end of a killed shim, in seconds. If the shim creates files after
-/// this time, the daemon removes these files at its next start.
+/// Maximum time to wait for a killed shim to exit, in seconds. If the shim creates files after this
+/// time, the daemon removes these files at its next start.
 const KILLED_SHIM_SECONDS: i64 = 5;
 
-/// Kills the shim whose working directory is `dir`, and returns true if there was such a shim. This
-/// function finds a shim that has not stored its process id yet. If that shim kept running, it
-/// could create the removed cgroups again. No new shim can start in `dir`, because the directory
-/// was already removed.
+/// Kills the shim whose working directory is `dir`, and returns whether such a shim existed. This
+/// catches a shim that has not stored its process id yet. If that shim kept running, it could
+/// recreate the removed cgroups. No new shim can start in `dir`, because the directory was already
+/// removed.
 fn kill_unregistered_shim(dir: &fs::File) -> bool {
     let Ok(dir_metadata) = dir.metadata() else { return false };
     let works_there = |pid: &str| {

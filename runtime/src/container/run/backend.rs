@@ -89,12 +89,13 @@ impl Backend {
     }
 }
 
-/// Time between two checks of the node's network. A check that finds no problem takes about 30 µs.
-/// A repair must be complete within a second, because TCP then repeats a lost first packet.
+/// Interval between checks of the node's network. A check that finds no problem takes about 30 µs.
+/// A repair must finish within a second, because TCP retransmits a lost SYN packet after one
+/// second.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Checks and repairs the node's network regularly until the runtime is dropped. For example,
-/// somebody may have removed the nftables table or the bridge of this network.
+/// Periodically checks and repairs the node's network until the runtime is dropped. For example,
+/// another program may have removed the network's nftables table or bridge.
 pub(crate) async fn reconcile_network(runtime: Weak<Runtime>) {
     let mut ticks = interval(RECONCILE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

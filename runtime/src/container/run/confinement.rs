@@ -21,7 +21,8 @@ impl Runtime {
         self.registry.get(id).ok().map(|container| container.record.confinement.clone())
     }
 
-    /// Returns `apparmor` or `selinux` if this security module protects new containers by default.
+    /// Returns the security module that protects new containers by default: `apparmor` or
+    /// `selinux`.
     #[must_use]
     pub fn security_module(&self) -> Option<&'static str> {
         match self.security.selinux {
@@ -62,8 +63,9 @@ impl Runtime {
         Err(OptionError::AppArmor { name: name.clone(), reason })
     }
 
-    /// Returns the labels of a new container. As in Docker, a container that shares processes or
-    /// shared memory also shares the labels, unless it has its own options.
+    /// Returns the SELinux labels of a new container. As in Docker, a container that joins the pid
+    /// or IPC namespace of another container gets the same labels. SELinux options in the spec
+    /// override this.
     fn choose_labels(&self, id: &ContainerId, spec: &ContainerSpec) -> Result<Option<SelinuxLabels>, OptionError> {
         let refuse = |option: &String, reason| Err(OptionError::Selinux { option: option.clone(), reason });
         if let Some(option) = spec.selinux.iter().find(|option| !selinux::is_option(option)) {
@@ -76,7 +78,8 @@ impl Runtime {
             (SelinuxSupport::Active(policy), None) => policy,
             (SelinuxSupport::Active(policy), Some(_)) => return Ok(Some(policy.labels(id.as_str(), &spec.selinux))),
             (SelinuxSupport::Unusable(reason), Some(option)) => return refuse(option, *reason),
-            // As in Docker, the same service can run on nodes with and without SELinux.
+            // Without SELinux, ignore the options, as Docker does. So the same service can run on
+            // nodes with and without SELinux.
             (SelinuxSupport::Absent, _) | (_, None) => return Ok(None),
         };
         Ok(match [&spec.namespaces.pid, &spec.namespaces.ipc] {
@@ -88,8 +91,9 @@ impl Runtime {
         })
     }
 
-    /// Labels the layers of all images. New layers inherit the label of their directory. The label
-    /// of a mount is not sufficient, because the kernel checks the real file of a memory mapping.
+    /// Sets the SELinux label of all image layers. New layers inherit the label of their directory.
+    /// Labeling only the mount is not enough: for memory-mapped files, the kernel checks the label
+    /// of the underlying file.
     pub(super) fn label_images(&self) -> Result<(), RuntimeError> {
         let SelinuxSupport::Active(policy) = &self.security.selinux else { return Ok(()) };
         let dirs = [self.config.data_dir.join("images"), base_layer(&self.config.data_dir)];

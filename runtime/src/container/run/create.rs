@@ -74,8 +74,9 @@ impl ContainerBuilder<'_> {
         let record = self.record(spec, &image, &shim_config, connections)?;
         let (connection, shim_end) = ShimConnection::pair().map_err(|source| self.spawn_failed(source))?;
         let network = self.runtime.backend.network().filter(|_| !record.connections.endpoints.is_empty());
-        // The init process joins a spare late. In a shared pid namespace, other processes could see the
-        // machine's `/proc/net` through it until then.
+        // Use a spare (pre-created) network namespace only with a private pid namespace. The init
+        // process joins the spare namespace late. Until then, other processes in a shared pid
+        // namespace could read the machine's `/proc/net` through the init process.
         let network = network.filter(|_| record.spec.namespaces.pid == NamespaceMode::Own);
         let netns = network.and_then(Network::take_spare_namespace);
         let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, netns.as_ref());
@@ -109,7 +110,7 @@ impl ContainerBuilder<'_> {
         let mut groups = limits::limited_groups(self.runtime, self.id, &self.groups, &spec.resources)?;
         device_access::add_settings(&mut groups, &environment.device_access);
         let (hostname, options) = (environment.hostname, environment.options);
-        // A volume of the image needs no directory if the user mounts something at the same path.
+        // An image volume needs no directory if the user mounts something at the same path.
         let volumes = image.config.volumes.iter().filter(|path| !targets::is_covered(&spec.mounts, path));
         Ok(ShimConfig {
             overlay: OverlayDirs {
@@ -197,7 +198,8 @@ impl ContainerBuilder<'_> {
         if let Some(labels) = &record.confinement.selinux {
             confinement::label_files(&record.spec, &shim_config.overlay, labels)?;
         }
-        // This fails if the shim has given up. Its reply then has the reason.
+        // Ignore errors. Sending fails if the shim has aborted, and the shim's reply then reports
+        // why.
         let _ = connection.send_directories_ready();
         let text = serde_json::to_vec(record).expect("a container record can be written as JSON");
         let path = self.dirs.run.join("record.new");
@@ -218,8 +220,8 @@ impl ContainerBuilder<'_> {
             Some(home) => fs::create_dir_all(home).map_err(file_error("create", home))?,
         }
         fs::create_dir_all(upper).map_err(file_error("create", upper))?;
-        // The root directory of the container gets the mode of this directory. So the mode must not
-        // depend on the umask of the daemon.
+        // The container's root directory inherits the mode of this directory. So the mode must not
+        // depend on the daemon's umask.
         let open = fs::Permissions::from_mode(0o755);
         fs::set_permissions(upper, open).map_err(file_error("set the mode of", upper))?;
         fs::create_dir(work).map_err(file_error("create", work))
@@ -291,8 +293,8 @@ impl ContainerBuilder<'_> {
     }
 }
 
-/// Stores the published ports in a file if the runtime chose some of the port numbers. A restarted
-/// daemon must publish the same port numbers again.
+/// Stores the published ports in a file if some port numbers were assigned automatically. A
+/// restarted daemon must publish the same port numbers again.
 pub(crate) fn save_ports(container: &Container, published: Vec<PublishedPort>) -> Result<(), RuntimeError> {
     if published == container.record.spec.ports {
         return Ok(());

@@ -63,8 +63,7 @@ pub(crate) fn find(spec: &ContainerSpec) -> Result<Devices, OptionError> {
     Ok(Devices { nodes, access: DeviceAccess::All })
 }
 
-/// Adds a device, or all devices of a directory, to `nodes`. Returns the allowed kinds of access as
-/// a bit mask.
+/// Adds a device, or all devices in a directory, to `nodes`. Returns the permissions as a bit mask.
 fn add_device(device: &Device, nodes: &mut Vec<DeviceNode>) -> Result<u32, String> {
     let access = parse_access(&device.access).ok_or("the access must consist of the letters r, w and m")?;
     let (path, first) = (targets::clean(&device.path), nodes.len());

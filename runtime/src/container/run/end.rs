@@ -20,8 +20,8 @@ use crate::container::{ContainerExit, ContainerId, ContainerStatus, RuntimeError
 use crate::disk::TempPath;
 use crate::shim::protocol::{ShimReply, ShimRequest};
 
-/// Maximum time to wait for the end of killed processes, in seconds. Processes that still exist
-/// after this time hang in the kernel, so it does not help to wait longer.
+/// Maximum time to wait for killed processes to exit, in seconds. Processes that still exist after
+/// this time are stuck in the kernel, so waiting longer does not help.
 const KILL_SECONDS: u64 = 20;
 
 /// Sends a signal to the container's init process through the shim. A paused container handles the
@@ -122,14 +122,14 @@ pub(crate) fn erase(
     groups: &[ControlGroup],
 ) -> Result<(), RuntimeError> {
     endpoints::unwire(runtime, id);
-    // Remove the cgroups first, because this kills processes that may use the other parts. If one
-    // part cannot be removed, the other parts are removed nevertheless.
+    // Remove the cgroups first, because this kills processes that may use the other resources. If
+    // one step fails, the remaining steps still run.
     let results = [
         cgroup::remove(groups).map_err(|source| RuntimeError::Cgroup { source }),
         runtime.backend.release(id),
         discard_data(runtime, &dirs.data),
-        // Remove the run directory last. As long as this directory exists, the next daemon knows
-        // that parts of the container are left.
+        // Remove the run directory last. While it exists, the next daemon knows that the cleanup is
+        // incomplete.
         remove_dir(&dirs.run),
     ];
     runtime.backend.unpin(id);
@@ -143,8 +143,8 @@ pub(crate) fn discard_data(runtime: &Runtime, data: &Path) -> Result<(), Runtime
     let name = runtime.discarded.fetch_add(1, Ordering::Relaxed).to_string();
     let trash = trash_dir(&runtime.config.data_dir);
     let to = trash.join(format!("{}-{name}", std::process::id()));
-    // Create the trash directory again, because a purge deletes it. Without the trash directory,
-    // the rename would fail with the same error as for a missing data directory.
+    // Recreate the trash directory, because a purge deletes it. Otherwise the rename would fail
+    // with `NotFound`, which would be mistaken for a missing data directory.
     match fs::create_dir_all(&trash).and_then(|()| fs::rename(data, &to)) {
         Ok(()) => {
             runtime.remover.remove(vec![TempPath { path: to }]);
@@ -155,8 +155,8 @@ pub(crate) fn discard_data(runtime: &Runtime, data: &Path) -> Result<(), Runtime
     }
 }
 
-/// Returns the trash directory. The data directories of removed containers wait there for their
-/// deletion.
+/// Returns the trash directory. It holds the data directories of removed containers until they are
+/// deleted.
 pub(crate) fn trash_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("trash")
 }

@@ -29,9 +29,9 @@ const FILE: &str = "endpoints";
 #[serde(default)]
 pub(crate) struct Connections {
     pub(crate) endpoints: Vec<Endpoint>,
-    /// Whether the name server of the daemon is the only server in the container's `resolv.conf`.
-    /// The value never changes back to false, even if the container leaves all networks with DNS
-    /// names, because programs may read this file only once.
+    /// Whether the daemon's name server is the only server in the container's `resolv.conf`. Once
+    /// true, the value stays true even if the container leaves all networks with DNS names. The
+    /// reason is that programs may read this file only once.
     pub(crate) has_name_server: bool,
 }
 
@@ -41,7 +41,7 @@ impl Connections {
         self.endpoints.extend(endpoints);
     }
 
-    /// Returns whether the daemon must answer at 127.0.0.11 in the container.
+    /// Returns whether the daemon must answer DNS queries at 127.0.0.11 in the container.
     fn needs_listener(&self) -> bool {
         self.has_name_server || !self.endpoints.is_empty()
     }
@@ -100,7 +100,7 @@ impl Runtime {
         self.change_endpoints(id, "disconnect", move |change| change.disconnect(&network_id)).await
     }
 
-    /// Replaces the first DNS name of a container on all its networks.
+    /// Replaces the primary DNS name of a container on all its networks.
     ///
     /// # Errors
     /// If the container has ended.
@@ -172,7 +172,7 @@ impl EndpointChange<'_> {
             return self.store(before).and(Err(error));
         }
         if let Err(error) = self.move_ports(&before, &after).and_then(|()| self.announce()) {
-            // Return the original error, even if the cleanup fails, too.
+            // Ignore cleanup errors and return the original error.
             new.iter().for_each(|endpoint| drop(self.remove(&endpoint.network().id)));
             return Err(error);
         }
@@ -187,8 +187,8 @@ impl EndpointChange<'_> {
         Ok(())
     }
 
-    /// Disconnects the container from a network. Afterwards, the container is on the gateway
-    /// network only if its remaining networks need a gateway.
+    /// Disconnects the container from a network. Also disconnects it from the gateway network if
+    /// none of its remaining networks needs a gateway.
     fn disconnect(&self, network_id: &str) -> Result<(), RuntimeError> {
         self.remove(network_id)?;
         let left = self.container.connections().endpoints;
@@ -294,7 +294,7 @@ pub(crate) fn attach(
     wire(runtime, (id, spec), netns.as_fd(), connections)
 }
 
-/// Starts or updates the services of the daemon in the network namespace of a container.
+/// Starts or updates the DNS listener and the mesh attachment in a container's network namespace.
 fn wire(
     runtime: &Runtime,
     (id, spec): (&ContainerId, &ContainerSpec),
@@ -326,9 +326,9 @@ pub(crate) fn adopt(runtime: &Runtime, container: &Container) -> Result<(), Runt
     EndpointChange { runtime, network, container, netns: netns.as_fd() }.announce()
 }
 
-/// Frees the DNS names, the published ports and the IP addresses of an ended container, so that
-/// other containers can use them. Exception: if the container is only on the default network, it
-/// keeps its IP address.
+/// Frees the DNS names, the published ports and the IP addresses of an exited container, so that
+/// other containers can use them. Exception: a container that uses only the default network keeps
+/// its IP address.
 pub(crate) fn end(runtime: &Runtime, container: &Container) -> Result<(), RuntimeError> {
     unwire(runtime, &container.id);
     if container.connections().endpoints.iter().all(|endpoint| endpoint.network().id == DEFAULT_NETWORK) {

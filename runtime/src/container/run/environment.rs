@@ -101,8 +101,8 @@ impl Environment {
     }
 }
 
-/// Checks the home directory of a container. The path must be absolute, and must be outside the
-/// directories in which the runtime deletes unknown files.
+/// Validates the home directory of a container. The path must be absolute. It must also be outside
+/// the runtime's own directories, because the runtime deletes unknown files there.
 fn check_home(runtime: &Runtime, spec: &ContainerSpec) -> Result<(), OptionError> {
     let Some(path) = &spec.home else { return Ok(()) };
     let own = [&runtime.config.run_dir, &runtime.config.data_dir].map(|root| containers_dir(root));
@@ -143,12 +143,12 @@ fn namespaces(runtime: &Runtime, spec: &ContainerSpec) -> Result<SharedNamespace
     })
 }
 
-/// Returns the namespace of the container `id`, so that a new container can share it. If this is
-/// the namespace of the machine, returns [`SharedNamespace::Host`]. So the restrictions for host
-/// namespaces also apply to the new container.
+/// Returns the namespace of the container `id`, so that a new container can share it. If that
+/// container uses the host namespace, returns [`SharedNamespace::Host`]. This ensures that the
+/// restrictions for host namespaces also apply to the new container.
 ///
-/// The network and the IPC namespace are complete before the program starts, so a created container
-/// can share them, too.
+/// The network and IPC namespaces are ready before the program starts. So they can be shared even
+/// if the container `id` is created but not yet started.
 fn namespace_of(
     runtime: &Runtime,
     kind: &'static str,
@@ -166,7 +166,7 @@ fn namespace_of(
     Ok(if is_host { SharedNamespace::Host } else { SharedNamespace::Process(process) })
 }
 
-/// The source of the files for name resolution, for example of `/etc/hosts`.
+/// Where the files for name resolution, such as `/etc/hosts`, come from.
 enum NetworkFiles {
     /// The runtime generates the files.
     Generated,

@@ -27,8 +27,8 @@ pub fn raise_open_files() {
 #[derive(Debug)]
 pub(crate) struct ForkServer {
     command: Vec<OsString>,
-    /// The program of the fork server, opened through a read-only mount. `None` if the kernel does
-    /// not support such a mount. The program is executed through the path of this descriptor.
+    /// The fork server's executable, opened through a read-only mount. `None` if the kernel does
+    /// not support such a mount. The fork server is executed through the path of this descriptor.
     program_fd: Option<OwnedFd>,
     process: Mutex<Option<ForkServerProcess>>,
 }
@@ -80,7 +80,7 @@ impl ForkServer {
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let fd_path = self.program_fd.as_ref().map(|fd| format!("/proc/self/fd/{}", fd.as_raw_fd()));
         let mut command = Command::new(fd_path.map_or_else(|| program.clone(), Into::into));
-        // Set the process name. Otherwise, `ps` could show the number of a descriptor as the name.
+        // Set the process name. Otherwise, `ps` could show a file descriptor number as the name.
         command.arg0("skep").args(leading).env_clear().stdin(server_end).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(ForkServerProcess { requests, child: command.spawn()? })
     }

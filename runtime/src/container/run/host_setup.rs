@@ -26,8 +26,8 @@ pub(crate) fn make_directories(config: &RuntimeConfig) -> Result<(), RuntimeErro
         let dir = containers_dir(root);
         fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;
         // Only root may enter this directory, because it contains the files of all containers.
-        // Programs in a container can still read their files, because the programs reach the files
-        // through the mounts of the container.
+        // Programs in a container are not affected, because they access their files through the
+        // container's mounts.
         fs::set_permissions(&dir, Permissions::from_mode(0o700)).map_err(file_error("set the mode of", &dir))?;
         spread_directories(&dir);
     }
@@ -46,10 +46,9 @@ fn spread_directories(dir: &Path) {
     }
 }
 
-/// Returns the lowest layer of every container. This layer contains the mount points that all
-/// containers need and that most images lack. Creating these mount points in the writable layer of
-/// each container would take ten times as long as the mounts themselves. Files of the image
-/// override this layer.
+/// Returns the path of the base layer, the lowest layer of every container. It contains the mount
+/// points that all containers need and that most images lack. Creating them in each container's
+/// writable layer would take ten times as long as mounting. Image files override this layer.
 pub(crate) fn base_layer(data_dir: &Path) -> PathBuf {
     data_dir.join("base")
 }
@@ -184,8 +183,8 @@ fn dns_warning() -> Option<&'static str> {
     (!files::has_name_server([own, upstream], is_listening)).then_some(NO_NAME_SERVER)
 }
 
-/// Returns whether a program listens on the DNS port of a loopback address. If none listens, the
-/// kernel refuses a datagram before `send` returns, so this function need not wait.
+/// Returns whether a program listens on the DNS port of a loopback address. This function does not
+/// need to wait: if the port is closed, the kernel rejects the datagram before `send` returns.
 fn is_listening(address: IpAddr) -> bool {
     let probe = || -> io::Result<Option<io::Error>> {
         let socket = UdpSocket::bind((address, 0))?;

@@ -19,8 +19,8 @@ use crate::logs::{LogItem, LogQuery};
 /// files until the reader needs them.
 const LINES_MAX: usize = 256;
 
-/// Pause between two checks for new lines. A person does not notice such a short delay, and a check
-/// needs only a few system calls.
+/// Polling interval for new lines. Users do not notice such a short delay, and each poll needs only
+/// a few system calls.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Sends the log of a container to the returned receiver. If `query.follow` is set, the stream ends

@@ -5,8 +5,8 @@
 //!   waits for their exit.
 //! - `environment.rs` computes the options for the shim. `devices.rs` finds the devices of a
 //!   container.
-//! - `adopt.rs` adopts the containers of the previous daemon, and removes the remains of containers
-//!   whose creation was not completed.
+//! - `adopt.rs` adopts the containers of the previous daemon, and cleans up partly created
+//!   containers.
 //! - `purge.rs` removes everything that the runtime has created on the machine.
 //! - `registry.rs` stores the containers of this daemon.
 //! - `fork_server.rs` starts shims. `shim_connection.rs` sends requests to a shim.

@@ -29,7 +29,7 @@ struct PublishedNames {
     endpoints: BTreeMap<ContainerId, Vec<Endpoint>>,
     /// Maps a name to the containers with this name, and to their addresses.
     owners: BTreeMap<NetworkName, BTreeMap<ContainerId, Vec<IpAddr>>>,
-    /// Maps a name to the containers that have a link to this name.
+    /// Maps a name to the containers that refer to it with `--link`.
     linking: BTreeMap<NetworkName, BTreeSet<ContainerId>>,
 }
 
@@ -47,8 +47,8 @@ impl ContainerNames {
         &self.server
     }
 
-    /// Starts to answer the DNS queries of a container. The container can resolve only the names on
-    /// the networks of `endpoints`.
+    /// Starts answering a container's DNS queries. The container can resolve only the names on the
+    /// networks of `endpoints`.
     pub(crate) fn serve(
         &self,
         id: &ContainerId,
@@ -113,7 +113,7 @@ impl PublishedNames {
         }
     }
 
-    /// Forgets a container, and returns its endpoints.
+    /// Removes a container's entries, and returns its endpoints.
     fn remove(&mut self, id: &ContainerId) -> Vec<Endpoint> {
         let endpoints = self.endpoints.remove(id).unwrap_or_default();
         for name in endpoints.iter().flat_map(own_names) {

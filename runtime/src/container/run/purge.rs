@@ -55,7 +55,8 @@ impl Runtime {
             end::remove_dir(&host_setup::base_layer(&self.config.data_dir)),
         ];
         let _ = fs::remove_file(watchdog::disk::file_path(&self.config.run_dir));
-        // Ignore errors, because the directory must stay if it contains files of the caller.
+        // Ignore errors. Removal fails if the caller still has files in the directory, and those
+        // must stay.
         let _ = fs::remove_dir(&self.config.run_dir);
         results.into_iter().collect()
     }

@@ -20,8 +20,8 @@ use crate::container::{
 use crate::network::Lease;
 use crate::shim::protocol::{ProcessId, ShimReply, ShimRequest, file};
 
-/// Data that the next daemon needs to adopt the container. The file with this data is written when
-/// the container is complete.
+/// Data that the next daemon needs to adopt the container. It is written to a file when the
+/// container is fully created.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ContainerRecord {
     /// Boot id of the machine at the time when the container was created. After a reboot, the
@@ -31,8 +31,8 @@ pub(crate) struct ContainerRecord {
     pub(crate) image_id: String,
     pub(crate) command: Vec<String>,
     pub(crate) stop_signal: i32,
-    /// The address on the default network. Older versions of Skep know this field, but not
-    /// `connections`.
+    /// The address on the default network. This field is kept for older Skep versions, which do not
+    /// know `connections`.
     pub(crate) lease: Option<Lease>,
     /// The networks that the container had when it was created.
     #[serde(default)]
@@ -49,8 +49,8 @@ pub(crate) struct ContainerDirs {
     pub(crate) run: PathBuf,
     /// Directory of the writable layer. It does not exist if the container has a home directory.
     pub(crate) data: PathBuf,
-    /// Directory of a durable writable layer. The directory belongs to the caller, so the runtime
-    /// never removes it.
+    /// Directory of a persistent writable layer. The directory belongs to the caller, so the
+    /// runtime never removes it.
     pub(crate) home: Option<PathBuf>,
 }
 
@@ -117,9 +117,9 @@ pub(crate) struct Container {
     pub(crate) shim: Option<OwnedFd>,
     pub(crate) exit: watch::Sender<Option<ContainerExit>>,
     pub(crate) watcher: Mutex<Option<JoinHandle<()>>>,
-    /// Lock that is held while the container is started, paused, resumed or updated. If two callers
-    /// start the container at the same time, the second call waits, and then fails because the
-    /// container already runs. Without this lock, the second call would fail later and unpublish
+    /// Serializes the operations start, pause, resume and update. If two callers start the
+    /// container at the same time, the second call waits, and then fails because the container is
+    /// already running. Without this lock, the second call would fail at a later step and unpublish
     /// the ports of the running container.
     pub(crate) starting: Mutex<()>,
     /// Lock that is held while the container is removed.
@@ -246,7 +246,8 @@ impl ContainerRegistry {
         }
     }
 
-    /// Returns whether there are no containers, not even containers that are still being created.
+    /// Returns whether the registry is empty. Containers that are still being created count as
+    /// entries.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }

@@ -41,9 +41,9 @@ pub struct Runtime {
     pub(crate) hierarchies: Vec<Hierarchy>,
     pub(crate) boot_id: String,
     pub(crate) registry: ContainerRegistry,
-    /// Inode numbers of the parent cgroup's directories. If the real numbers differ, the cgroup was
-    /// deleted and created again. `None` until the runtime prepares the machine for the first
-    /// container. So a machine without containers is not changed.
+    /// Inode numbers of the parent cgroup's directories, used to detect that the cgroup was deleted
+    /// and recreated. `None` until the first container is created, because the runtime does not
+    /// modify the machine before then.
     pub(super) prepared: Mutex<Option<Vec<u64>>>,
     /// The eBPF program with the device rules, if the machine needs it (cgroup v2). It is loaded
     /// when the first container is created.
@@ -52,7 +52,7 @@ pub struct Runtime {
     pub(super) security: SecurityModules,
     /// Starts shims.
     pub(crate) fork_server: ForkServer,
-    /// Number for the name of the next directory in the trash.
+    /// Counter that generates unique names for directories in the trash.
     pub(crate) discarded: AtomicU64,
     /// Removes the directories in the trash.
     pub(crate) remover: BackgroundRemover,
@@ -72,8 +72,8 @@ impl Drop for Runtime {
 }
 
 impl Runtime {
-    /// Opens the runtime. Adopts the containers of the previous daemon, and removes what is left of
-    /// partly created containers.
+    /// Opens the runtime. Adopts the containers of the previous daemon, and cleans up partly
+    /// created containers.
     ///
     /// # Errors
     /// If the directories or the image store cannot be opened.
@@ -201,8 +201,8 @@ impl Runtime {
         }
     }
 
-    /// Refreshes the watchdogs of all containers that have a watchdog. `at` is the time of the
-    /// refresh, as a duration since the boot of the machine.
+    /// Refreshes the watchdog of every container that has one. `at` is the refresh time, measured
+    /// since boot.
     ///
     /// # Errors
     /// If the watchdog file cannot be written. If no later refresh succeeds, each watchdog stops
@@ -215,8 +215,8 @@ impl Runtime {
         written.map_err(create::file_error("write", &path))
     }
 
-    /// Returns the time of the last watchdog refresh, as a duration since the boot of the machine.
-    /// Returns `None` if there was no refresh since the boot.
+    /// Returns the time of the last watchdog refresh, measured since boot. Returns `None` if there
+    /// has been no refresh since boot.
     #[must_use]
     pub fn watchdog_refreshed_at(&self) -> Option<Duration> {
         watchdog::disk::read(&watchdog::disk::file_path(&self.config.run_dir), &self.boot_id)
@@ -256,7 +256,7 @@ impl Runtime {
         end::wait_for_exit(&container).await.map_err(|_| RuntimeError::NotFound { id: id.clone() })
     }
 
-    /// Stops the container. Unpublishes its ports and sends the stop signal. After the time
+    /// Stops the container. Unpublishes its ports and sends the stop signal. After the grace period
     /// `grace`, kills the remaining processes. `grace` is limited to [`STOP_GRACE_MAX`].
     ///
     /// # Errors
@@ -325,8 +325,8 @@ fn open_shim_program(config: &RuntimeConfig) -> Option<OwnedFd> {
     program_fd.ok()
 }
 
-/// Starts the program. The ports are published first, so that a conflict with a used port is
-/// detected before the program runs.
+/// Starts the program. The ports are published first, so that a port conflict is detected before
+/// the program runs.
 fn start(runtime: &Runtime, container: &Container) -> Result<(), RuntimeError> {
     let id = || container.id.clone();
     let _lock = container.starting.lock();

@@ -12,9 +12,8 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, Shutdown, SocketAddrUnix,
 use crate::shim::net;
 use crate::shim::protocol::{self, DATAGRAM_MAX, ShimReply, ShimRequest, file};
 
-/// Maximum time to wait for a reply of the shim. A reply normally takes milliseconds. On an
-/// overloaded machine, the operation fails after this time, so that it does not block its thread
-/// forever.
+/// Timeout for a reply from the shim. A reply normally takes milliseconds. The timeout prevents an
+/// operation from blocking its thread forever on an overloaded machine.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 
 /// Timeout for connecting to the shim, and for the reply to a SIGKILL request. This timeout expires
@@ -36,8 +35,8 @@ impl ShimConnection {
 
     /// Connects to the socket of the shim in `run_dir`.
     pub(crate) fn connect(run_dir: &Path) -> io::Result<Self> {
-        // Open the run directory and use the path of its descriptor, because a socket address
-        // cannot contain a long path.
+        // Socket paths have a length limit. So open the run directory, and use the short path of
+        // its descriptor.
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let dir = rustix::fs::openat(CWD, run_dir, flags, Mode::empty())?;
         let path = format!("/proc/self/fd/{}/{}", dir.as_raw_fd(), file::SOCKET);

@@ -18,7 +18,7 @@ impl Runtime {
     }
 
     /// Unpublishes the ports of a container and sends a signal to its first process. Does not wait
-    /// for the end of the container.
+    /// for the container to exit.
     ///
     /// # Errors
     /// If the container has ended, or if the kernel refuses the signal.
@@ -31,7 +31,7 @@ impl Runtime {
         .await
     }
 
-    /// Kills the container and waits for its end. Returns immediately if it has already ended.
+    /// Kills the container and waits for it to exit. Returns immediately if it has already exited.
     ///
     /// # Errors
     /// [`RuntimeError::NotFound`] or [`RuntimeError::Unkillable`].

@@ -20,16 +20,16 @@ use crate::container::{
 use crate::shim::net;
 use crate::shim::protocol::{DATAGRAM_MAX, Failure, SPEC_MAX, ShimReply, ShimRequest, VERSION};
 
-/// The exit code that is used for an exec program if the container was killed before the shim could
-/// report the real code. The value is 128 plus the number of SIGKILL.
+/// Fallback exit code for an exec program: 128 plus the number of SIGKILL. It is used if the
+/// container was killed before the shim could report the real code.
 const KILLED: i32 = 137;
 
 /// The pipes for the streams of a program.
 #[derive(Default)]
 struct Pipes {
-    /// The ends of the pipes for the caller.
+    /// The caller's ends of the pipes.
     near: ProgramStreams,
-    /// The ends of the pipes for the shim.
+    /// The shim's ends of the pipes.
     far: Vec<OwnedFd>,
 }
 
@@ -171,7 +171,7 @@ fn check(container: &Container, action: &'static str) -> Result<(), RuntimeError
     Err(RuntimeError::Refused { id: id(), action, reason })
 }
 
-/// Returns the descriptors of a successful reply.
+/// Extracts the file descriptors from a successful shim reply.
 fn done(
     container: &Container,
     action: &'static str,

@@ -1,4 +1,5 @@
-//! Registers descriptors with tokio, and protects the shim's program from containers.
+//! Registers descriptors with tokio, and prevents containers from overwriting the shim's
+//! executable.
 #![expect(unsafe_code, reason = "tokio needs a promise about the descriptor")]
 
 use std::io;
@@ -25,8 +26,8 @@ pub(crate) fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(registered?)
 }
 
-/// The path `program` leads through another mount namespace. Returns the path of the same file in
-/// the current mount namespace. Fails if the new path leads to a different file.
+/// Converts `program`, a path through another mount namespace, to the path of the same file in the
+/// current mount namespace. Fails if the new path refers to a different file.
 fn local_path(program: &Path) -> io::Result<PathBuf> {
     let path = program.canonicalize()?;
     let (here, there) = (path.metadata()?, program.metadata()?);
@@ -34,12 +35,12 @@ fn local_path(program: &Path) -> io::Result<PathBuf> {
     if same { Ok(path) } else { Err(io::ErrorKind::NotFound.into()) }
 }
 
-/// Opens a program through a read-only mount that is not visible in any namespace. The runtime
-/// later executes the program through the path of the returned descriptor.
+/// Opens an executable through a read-only mount that is not visible in any namespace. The runtime
+/// later executes the file through the path of the returned descriptor.
 ///
-/// A program in a container can open the program file of the process that started the container,
-/// for example with `/proc/self/exe`. Without the read-only mount, the container could overwrite
-/// this file, which is also the program of the daemon. *Source:* CVE-2019-5736.
+/// A program in a container can open the executable that started the container, for example through
+/// `/proc/self/exe`. Without the read-only mount, the container could overwrite this file, which is
+/// also the daemon's executable. *Source:* CVE-2019-5736.
 ///
 /// # Errors
 /// If the kernel cannot create such a mount, for example because it is older than 5.12.

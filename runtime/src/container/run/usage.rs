@@ -92,8 +92,8 @@ fn read_process(pid: u32, command_bytes: usize, boot_ms: u64) -> Option<ProcessI
     processes::process(pid, ProcessFiles { stat: &stat, status: &status, cmdline: &cmdline }, boot_ms)
 }
 
-/// Reads a text file of the kernel. `fs::read_to_string` would need more system calls, because the
-/// kernel reports the size 0 for these files.
+/// Reads a text file in `/proc` or cgroupfs. `fs::read_to_string` would need more system calls,
+/// because the kernel reports size 0 for these files.
 fn read_text(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let mut bytes = vec![0; FILE_BYTES];

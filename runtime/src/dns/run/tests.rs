@@ -14,13 +14,13 @@ use super::*;
 
 const SERVER: (Ipv4Addr, u16) = (DNS_ADDRESS, DNS_PORT);
 
-/// Upper bound for each wait.
+/// Timeout for each wait in these tests.
 const BOUND: Duration = Duration::from_secs(60);
 
 /// Creates a network namespace whose loopback interface is up.
 fn new_namespace() -> File {
-    // Create the namespace in a thread. A child process would briefly hold the locks and pipes of
-    // other tests.
+    // Create the namespace in a thread. A child process would inherit the locks and pipes of other
+    // tests and briefly keep them open.
     let create = || {
         unshare(CloneFlags::CLONE_NEWNET).expect("this test needs root");
         File::open("/proc/thread-self/ns/net").unwrap()
@@ -86,7 +86,7 @@ async fn dns_server_tolerates_faulty_upstream_servers() {
 }
 
 #[tokio::test]
-async fn container_that_sends_too_many_queries_does_not_block_others() {
+async fn query_flood_from_one_container_does_not_block_others() {
     let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
     let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
     let [flooder, other] = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());
@@ -103,15 +103,15 @@ async fn container_that_sends_too_many_queries_does_not_block_others() {
 }
 
 #[tokio::test]
-async fn queries_are_refused_without_the_daemon_only_if_the_container_has_other_servers() {
+async fn stopped_daemon_refuses_queries_only_if_there_is_a_fallback_server() {
     for (has_names, expected) in [(true, None), (false, Some(io::ErrorKind::ConnectionRefused))] {
         let namespace = new_namespace();
-        // The rules stay in the namespace when the sockets close, as after the end of a daemon.
+        // Add the firewall rules without opening the sockets, to simulate a stopped daemon.
         in_namespace(namespace.as_fd(), || add_port_alias(DNS_ADDRESS, DNS_PORT, SOCKET_PORT, has_names)).unwrap();
         let client = in_namespace(namespace.as_fd(), || std::net::UdpSocket::bind("0.0.0.0:0")).unwrap();
         client.connect(SERVER).unwrap();
         client.send(&query("web", TYPE::A)).unwrap();
-        // Only the absence of an error needs a short time limit.
+        // If no error is expected, the read waits for the whole timeout, so keep it short.
         client.set_read_timeout(Some(if has_names { Duration::from_millis(100) } else { BOUND })).unwrap();
         let error = client.recv(&mut [0; 512]).unwrap_err().kind();
         assert_eq!(Some(error).filter(|kind| *kind != io::ErrorKind::WouldBlock), expected);
@@ -134,8 +134,8 @@ async fn bad_upstream_server_affects_only_the_container_that_uses_it() {
     working.send_to(&second, second_sender).await.unwrap();
     assert_eq!(next_datagram(&other).await.0, second);
 
-    // A false answer reaches only the container that has chosen this server. The code 3 means that
-    // the name does not exist.
+    // A wrong answer must reach only the container that uses this upstream server. Response code 3
+    // (NXDOMAIN) means that the name does not exist.
     (first[2], first[3]) = (first[2] | 0x80, 3);
     silent.send_to(&first, first_sender).await.unwrap();
     next_datagram(&waiting).await;

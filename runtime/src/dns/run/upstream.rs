@@ -57,7 +57,7 @@ async fn machine_servers() -> Vec<IpAddr> {
     let text = tokio::fs::read_to_string("/etc/resolv.conf").await.unwrap_or_default();
     let words = text.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next());
     let servers: Vec<IpAddr> = words.filter_map(|word| word.parse().ok()).collect();
-    // This is the default of resolv.conf(5).
+    // Without configured servers, use localhost. This is the default in resolv.conf(5).
     if servers.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { servers }
 }
 

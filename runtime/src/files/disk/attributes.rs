@@ -7,8 +7,8 @@ use super::file::{FoundFile, magic_path};
 use crate::image::header::MemberAttributes;
 
 impl FoundFile {
-    /// Sets owner, mode, extended attributes and times. The owner must be set first, because a
-    /// change of the owner clears the setuid bit and the capabilities.
+    /// Sets owner, mode, extended attributes and times. The owner must be set first, because
+    /// `chown` clears the setuid bit and the capabilities.
     pub(crate) fn set_attributes(&self, attributes: &MemberAttributes) -> rustix::io::Result<()> {
         let (uid, gid) = (Uid::from_raw(attributes.uid), Gid::from_raw(attributes.gid));
         rustix::fs::chownat(&self.fd, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
@@ -41,9 +41,8 @@ impl FoundFile {
     }
 }
 
-/// Sets an extended attribute. Skips an attribute that the filesystem does not support. Only
-/// unsupported file capabilities cause an error, because a program would fail later without its
-/// capabilities.
+/// Sets an extended attribute, or skips it if the filesystem does not support it. File capabilities
+/// are never skipped: they cause an error, because the program would fail later without them.
 fn set_xattr(path: &str, name: &[u8], value: &[u8]) -> rustix::io::Result<()> {
     match rustix::fs::setxattr(path, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) if name != b"security.capability" => Ok(()),

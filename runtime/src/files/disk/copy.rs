@@ -39,8 +39,8 @@ pub(crate) fn copy_directory(source: &FoundFile, target: &FoundFile) -> Result<(
 
 struct Copier<'a> {
     root: BorrowedFd<'a>,
-    /// The parent directories of the current file, as pairs (copy, original). A copy gets the
-    /// attributes of the original after all its files were copied.
+    /// The parent directories of the current file, as pairs (copy, original). The attributes of a
+    /// copied directory are set after all its files have been copied.
     open: Vec<(FoundFile, FoundFile)>,
     links: HardLinks,
 }
@@ -94,8 +94,8 @@ fn open_parent<'a>(root: BorrowedFd<'_>, path: &'a [u8]) -> io::Result<(OwnedFd,
     Ok((openat2(root, parent, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH)?, name))
 }
 
-/// Copies the content of a file. Holes stay holes, so the copy does not need more disk space than
-/// the original.
+/// Copies the content of a file. Sparse files stay sparse, so the copy does not need more disk
+/// space than the original.
 fn copy_content(file: &FoundFile, dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
     let mut from = file.open_content()?;
     let mut to = File::from(openat(dir, name, CREATE_FILE, Mode::RUSR | Mode::WUSR)?);

@@ -4,10 +4,10 @@
 //! in the container can lead out of this directory. *Source:* Docker since 28.5
 //! (GHSA-hfg8-hc9c-6c3h).
 //!
-//! Programs of the container can change the directory at the same time. So existing files are never
-//! opened for writing, and never changed by name. Instead, a new file replaces the old file, and
-//! the attributes are set through the descriptor of the new file. An archive that would replace a
-//! mount point is refused.
+//! Programs in the container can change the directory concurrently. So existing files are never
+//! opened for writing, and never modified through their path. Instead, a new file replaces the old
+//! one, and its attributes are set through its descriptor. An archive that would replace a mount
+//! point is refused.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -42,8 +42,8 @@ const LIMITS: ArchiveLimits = ArchiveLimits {
     ..ArchiveLimits::DEFAULT
 };
 
-/// Maximum number of bytes that are read after the end mark of an archive. `tar` adds up to 10 KiB
-/// of zeros there, and the client would get an error if these zeros were not read.
+/// Maximum number of bytes to read after an archive's end marker. `tar` adds up to 10 KiB of zeros
+/// there, and the client would get an error if these zeros were not read.
 const REST_BYTES_MAX: u64 = 1 << 20;
 
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
@@ -172,9 +172,9 @@ impl Extractor<'_> {
         finish_file(place, file_type, &attributes).map_err(failed)
     }
 
-    /// Removes the existing file or directory at `place`. Exception: if both the existing entry and
-    /// the new entry are directories, removes nothing and returns true. The caller then merges the
-    /// two directories.
+    /// Removes the existing file or directory at `place`. Exception: if the existing entry and the
+    /// new entry are both directories, keeps the existing one and returns true. The caller then
+    /// merges them.
     fn make_room(&self, place: FileLocation<'_>, path: &MemberPath, is_dir: bool) -> Result<bool, FilesError> {
         let existing = match FoundFile::open(place.dir, place.name) {
             Err(Errno::NOENT) => return Ok(false),
@@ -309,8 +309,8 @@ fn write_file(
     file.and_then(|file| file.set_attributes(attributes)).map_err(|error| file_error(path, error))
 }
 
-/// Sets the attributes of a new file or directory. Does nothing if a program of the container has
-/// already replaced the file with a file of another type.
+/// Sets the attributes of a new file or directory. Does nothing if a program in the container has
+/// already replaced it with a different file type.
 fn finish_file(place: FileLocation<'_>, kind: FileType, attributes: &MemberAttributes) -> rustix::io::Result<()> {
     let file = FoundFile::open(place.dir, place.name)?;
     if file.kind() == kind { file.set_attributes(attributes) } else { Ok(()) }

@@ -17,11 +17,11 @@ use crate::image::archive::keeps_xattr;
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Maximum number of attempts to read a value. An attempt fails if the value has grown too large
-/// for the buffer.
+/// Maximum number of attempts to read a value of unknown size. An attempt fails if the buffer is
+/// too small for the value.
 const TRIES_MAX: usize = 10;
 
-/// A file with its attributes.
+/// An open file handle with the file's attributes.
 #[derive(Debug)]
 pub(crate) struct FoundFile {
     pub(crate) fd: OwnedFd,
@@ -104,7 +104,8 @@ impl FoundFile {
     }
 }
 
-/// Returns a path that leads to the file of a descriptor, even if the file was renamed or removed.
+/// Returns the `/proc` path of a descriptor. The path works even if the file was renamed or
+/// removed.
 pub(crate) fn magic_path(fd: impl AsFd) -> String {
     format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())
 }

@@ -20,8 +20,8 @@ const USERS_BYTES_MAX: u64 = 10 << 20;
 /// machine is renamed or mounted at the same time. *Source:* openat2(2), `EAGAIN`.
 const TRIES_MAX: usize = 1_000;
 
-/// Opens a path within `root`. Links and `..` cannot lead out of `root`. Fails if the path contains
-/// a special link of `/proc`, for example `/proc/1/root`.
+/// Opens a path within `root`. Links and `..` cannot escape from `root`. Fails if the path contains
+/// a magic link in `/proc`, for example `/proc/1/root`.
 pub(crate) fn open_in(root: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> rustix::io::Result<OwnedFd> {
     // An empty path means the root itself.
     let path = [b"/", path].concat();
@@ -37,7 +37,7 @@ pub(crate) fn find(root: BorrowedFd<'_>, path: &str) -> Result<FoundFile, FilesE
     open(root, path, OFlags::NOFOLLOW)
 }
 
-/// Finds the file to which a path leads. A link at the end of the path is always followed.
+/// Finds the file at a path. If the last component is a link, the link is always followed.
 pub(crate) fn find_target(root: BorrowedFd<'_>, path: &str) -> Result<FoundFile, FilesError> {
     open(root, path, OFlags::empty())
 }

@@ -16,8 +16,8 @@ const DEPTH_MAX: usize = 512;
 const FRACTION_BITS: u32 = 32;
 
 /// Returns the total size in bytes of all files below a directory. A file with several hard links
-/// is counted once. Other mounts are not included. *Source:* Docker, which also uses the length of
-/// the files and not the space on the disk.
+/// is counted once. Other mounts are not included. *Source:* Docker, which also adds up file
+/// lengths and not disk usage.
 ///
 /// # Errors
 /// If the directory cannot be read, or if it has more than 512 nested directories.
@@ -55,8 +55,8 @@ pub fn size_bytes(dir: &Path) -> io::Result<u64> {
     Ok(u64::try_from(rounded).unwrap_or(u64::MAX))
 }
 
-/// Converts an error to `None` if the file has just been removed or replaced, or is on another
-/// mount.
+/// Returns `None` instead of an error if the file has just been removed or replaced, or is on
+/// another mount.
 fn existing<T>(result: rustix::io::Result<T>) -> rustix::io::Result<Option<T>> {
     match result {
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => Ok(None),

@@ -78,7 +78,7 @@ impl<'a> TarWriter<'a> {
         let kind = match file.kind() {
             FileType::RegularFile => {
                 let content = file.open_content()?;
-                // The size may have changed since the file was found.
+                // Read the size again, because it may have changed since the lookup.
                 let size = content.metadata()?.len();
                 return Ok(Some((NewMemberKind::File(size), Some(content))));
             }

@@ -69,8 +69,8 @@ pub(crate) fn add_content(
     Ok(())
 }
 
-/// Recognises system directories: `/dev`, and kernel filesystems such as `/proc`. If a copied tree
-/// contains a system directory, the content of the system directory is omitted, as in Docker.
+/// Recognises system directories: `/dev`, and kernel filesystems such as `/proc`. As in Docker, a
+/// copy omits the content of any system directory inside the copied tree.
 pub(crate) struct SystemMounts {
     /// Device number of the directory that is copied.
     outside: u64,

@@ -42,9 +42,8 @@ struct UpperReader<'a> {
     /// The root filesystem of the image.
     image: BorrowedFd<'a>,
     mount_points: &'a MountPoints,
-    /// Directories that [`Self::next`] has not returned yet, because they are unchanged or were
-    /// created only for mount points. Such a directory is returned only if a file inside it is
-    /// returned.
+    /// Directories that [`Self::next`] holds back, because they are unchanged or were created only
+    /// for mount points. Such a directory is returned only together with a file inside it.
     waiting: Vec<(usize, UpperFile)>,
 }
 
@@ -53,9 +52,9 @@ impl<'a> UpperReader<'a> {
         Ok(Self { walk: Walk::new(upper)?, image, mount_points, waiting: Vec::new() })
     }
 
-    /// Returns the next file as the last element of a list. Before the file, the list contains its
-    /// parent directories that were not returned yet. The list is empty at the end of the layer.
-    /// `is_wanted` filters the files, but not the directories.
+    /// Returns the next file, preceded by its parent directories that have not been returned yet.
+    /// Returns an empty list at the end of the layer. `is_wanted` filters files, but not
+    /// directories.
     fn next(&mut self, is_wanted: impl Fn(&UpperFile) -> bool) -> Result<Vec<UpperFile>, FilesError> {
         while let Some(file) = self.walk.next()? {
             let depth = self.walk.depth();
@@ -105,8 +104,8 @@ impl<'a> UpperReader<'a> {
         }
     }
 
-    /// Opens the file at `path` in the image, without following links. The container may have
-    /// replaced a link with a directory, and the files in that directory must be reported as new.
+    /// Opens the file at `path` in the image. Links are not followed: if the container has replaced
+    /// a link with a directory, the files in that directory must be reported as new.
     fn in_image(&self, path: &[u8]) -> Option<FoundFile> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
@@ -218,8 +217,8 @@ fn add_to_layer(tar: &mut TarWriter<'_>, found: &UpperFile) -> Result<(), FilesE
     if found.is_opaque { tar.add_header(&marker([&found.path[..], b"/.wh..wh..opq"].concat())) } else { Ok(()) }
 }
 
-/// Returns whether a file or directory of the writable layer is only a reference to the image, and
-/// not a full copy. Overlayfs creates such references if certain options are enabled. Some
+/// Returns whether an entry in the writable layer only refers to the image, instead of being a full
+/// copy. Overlayfs creates such references with the options `redirect_dir` and `metacopy`. Some
 /// distributions enable these options by default.
 fn is_reference(file: &FoundFile) -> bool {
     let attribute: &[u8] = match file.kind() {
@@ -230,7 +229,7 @@ fn is_reference(file: &FoundFile) -> bool {
     file.xattr(attribute).is_ok_and(|value| value.is_some())
 }
 
-/// Returns an empty archive member. Its special name says that files of the lower layers were
+/// Returns a whiteout: an empty archive member whose special name marks lower-layer files as
 /// removed.
 fn marker(name: Vec<u8>) -> NewMember {
     NewMember { name, kind: NewMemberKind::File(0), mode: 0o600, ..NewMember::default() }

@@ -105,8 +105,8 @@ impl RootView {
             Ok((dir, (stat.st_dev, stat.st_ino)))
         };
         let found = open_dir(&format!("/proc/{pid}/root")).and_then(|(root, identity)| {
-            // If the container has ended, a process outside of all containers may have reused the
-            // process id. So return an error if the directory is the machine's own root directory.
+            // If the container has exited, a host process may have reused its process id. So return
+            // an error if the opened directory is the host's root directory.
             if identity == open_dir("/")?.1 { Err(Errno::SRCH) } else { Ok(root) }
         });
         found.map(Self::Running).map_err(failed("find the container's process"))
@@ -137,8 +137,8 @@ fn lock_home(home: &Path) -> Result<HomeLock, FilesError> {
 /// Creates the directories of the writable layer if the container was never started. Returns
 /// whether the layer is durable.
 fn prepare_home(upper: &Path, work: &Path) -> io::Result<bool> {
-    // Create the directory `work` last, as the runtime does. So the existence of `work` proves that
-    // `upper` exists and has the right mode.
+    // Create `work` last, as the runtime does. Then, if `work` exists, `upper` is known to exist
+    // with the right mode.
     if !work.exists() {
         fs::create_dir_all(upper)?;
         // This mode becomes the mode of the container's root directory, so it must not depend on
@@ -159,10 +159,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copy_of_the_descriptor_does_not_keep_the_home_directory_locked() {
+    fn home_lock_is_released_even_if_its_descriptor_was_duplicated() {
         let home = tempfile::tempdir().unwrap();
         let lock = lock_home(home.path()).unwrap();
-        // A forked process has such a copy.
+        // Duplicate the descriptor, as a fork would.
         let _copy = lock.0.try_clone().unwrap();
         assert!(lock_home(home.path()).is_err());
         drop(lock);

@@ -125,7 +125,7 @@ impl Walk {
     }
 }
 
-/// Returns a path in a container as text, for messages.
+/// Formats a container path for messages.
 pub(crate) fn shown(path: &[u8]) -> String {
     format!("/{}", crate::image::printable(path).trim_start_matches('/'))
 }

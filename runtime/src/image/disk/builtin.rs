@@ -27,8 +27,7 @@ pub(crate) const NAME: &str = "skep/hello:latest";
 /// Path of the executable in the image.
 const PROGRAM: &str = "skep";
 
-/// Returns the identity of the executable. This needs only the attributes of the file, not its
-/// content.
+/// Returns a stamp that identifies the executable. Reads only the file attributes, not the content.
 ///
 /// # Errors
 /// If the executable does not exist.
@@ -54,10 +53,10 @@ pub(crate) struct BuiltinContents {
     pub(crate) stamp: ExecutableStamp,
 }
 
-/// Writes the layer of `skep/hello` and its skeleton to a temporary directory. If the filesystem
-/// supports it, the copy of the executable shares its disk blocks with the original. The digest of
-/// the layer is computed as if the files were in a tar archive. The same executable always gives
-/// the same image.
+/// Writes the layer of `skep/hello` and its skeleton (the data for rebuilding its tar archive) to a
+/// temporary directory. If the filesystem supports it, the copied executable shares its disk blocks
+/// with the original. The layer digest is computed as if the files were in a tar archive. The same
+/// executable always gives the same image.
 ///
 /// # Errors
 /// If the executable cannot be read, or if the disk is full.
@@ -124,8 +123,8 @@ fn header(path: &str, kind: EntryType, mode: u32, size: u64, mtime: u64) -> io::
     Ok(header)
 }
 
-/// Copies the executable. The copy need not be synced to disk, because the image is made again
-/// after each reboot.
+/// Copies the executable. The copy is not synced to disk, because the image is rebuilt after each
+/// reboot.
 fn copy_executable(source: &mut File, to: &Path, mtime: u64) -> io::Result<u64> {
     let mut copy = File::create_new(to)?;
     let bytes = io::copy(source, &mut copy)?;
@@ -134,8 +133,7 @@ fn copy_executable(source: &mut File, to: &Path, mtime: u64) -> io::Result<u64> 
     Ok(bytes)
 }
 
-/// The two parts of the layer's tar archive that come before and after the content of the
-/// executable.
+/// The bytes of the layer's tar archive before and after the executable's content.
 struct ArchiveFrame {
     head: Vec<u8>,
     tail: Vec<u8>,

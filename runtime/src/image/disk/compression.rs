@@ -26,11 +26,11 @@ pub(crate) enum Compression {
 /// with a header of a few bytes.
 const XZ_MEMORY_KIB_MAX: u32 = 100 << 10;
 
-/// A stream whose first bytes were already inspected. The stream still begins with these bytes.
+/// A stream whose first bytes were inspected but not consumed.
 pub(crate) type Peeked<R> = io::Chain<Cursor<Vec<u8>>, R>;
 
-/// Reads the first `count` bytes of a stream, or all bytes if the stream is shorter. Returns these
-/// bytes, and a stream that still begins with these bytes.
+/// Returns up to `count` bytes from the start of a stream, and a reader for the whole stream
+/// including these bytes.
 pub(crate) fn peek<R: Read>(mut input: R, count: u64) -> io::Result<(Vec<u8>, Peeked<R>)> {
     let mut start = Vec::new();
     Read::by_ref(&mut input).take(count).read_to_end(&mut start)?;
@@ -111,7 +111,7 @@ impl<R: BufRead> ZstdFrames<R> {
     }
 }
 
-/// Converts an error of the decoder. If the error was caused by one of this crate's readers (for
+/// Converts a decoder error to an I/O error. If one of this crate's readers caused the error (for
 /// example, an exceeded limit or an unexpected EOF), returns that original error.
 fn decode_error(error: &(dyn Error + 'static)) -> io::Error {
     let mut cause = Some(error);

@@ -130,7 +130,7 @@ impl LayerWriter {
         self.write_member(member, content, budget).map_err(|error| self.image_error(&path, error))
     }
 
-    /// Hides a file of the lower layers. `hidden` is the name of that file, and `path` is the path
+    /// Hides a file in the lower layers. `hidden` is the name of that file, and `path` is the path
     /// of the whiteout. Does nothing if this layer has its own file with that name.
     ///
     /// # Errors
@@ -217,8 +217,8 @@ impl LayerWriter {
         }
     }
 
-    /// Creates a device node if all containers are allowed to use this device. Refuses other
-    /// devices. Skips archive members below `/dev`, because each container gets a new `/dev`.
+    /// Creates a device node. Refuses any device that containers may not use by default. Skips
+    /// archive members below `/dev`, because each container gets a new `/dev`.
     fn make_device(
         &mut self,
         path: &MemberPath,
@@ -284,8 +284,8 @@ impl LayerWriter {
         }
         self.directories.insert(path.clone(), attributes);
         if hides {
-            // This layer has both a whiteout and a directory of this name. So the directory must
-            // hide the content of the same directory in the lower layers.
+            // This layer has both a whiteout and a directory with this name. So the directory must
+            // be opaque: it hides the content of the same directory in the lower layers.
             self.open_directory(path.as_bytes(), None)?;
             self.set_opaque()?;
         }

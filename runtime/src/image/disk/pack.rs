@@ -20,8 +20,8 @@ use super::layer_writer::{OPAQUE, OPEN_DIRECTORY};
 use crate::image::archive::{ArchiveLimits, ArchiveRefusal, DEPTH_MAX, keeps_xattr};
 use crate::image::error::ImageError;
 
-/// Extended attributes with which overlayfs refers to files of lower layers. Such a file or
-/// directory is incomplete without the lower layers. *Source:* the kernel's
+/// Extended attributes that overlayfs uses to refer to files in lower layers. A file or directory
+/// with such an attribute is incomplete without the lower layers. *Source:* the kernel's
 /// Documentation/filesystems/overlayfs.rst.
 const REFERENCES: [&[u8]; 2] = [b"trusted.overlay.redirect", b"trusted.overlay.metacopy"];
 
@@ -66,7 +66,7 @@ impl From<Errno> for PackError {
 
 struct Packer<W: Write> {
     tar: Builder<W>,
-    /// The first path of each file that has several hard links.
+    /// Maps each hard-linked file to the first path under which it was seen.
     links: BTreeMap<(u64, u64), Vec<u8>>,
     /// Path of the current file. After an error, it is the path of the refused file.
     path: Vec<u8>,
@@ -264,8 +264,8 @@ fn attributes(fd: BorrowedFd<'_>) -> Result<(PaxRecords, bool), PackError> {
     Ok((records, is_opaque))
 }
 
-/// Calls a function that fails if the buffer is too small, and enlarges the buffer until the value
-/// fits. The kernel limits an attribute value, and also the list of attribute names, to 64 KiB.
+/// Calls `read` with a growing buffer until the value fits. The kernel limits both an attribute
+/// value and the list of attribute names to 64 KiB.
 fn read_growing(read: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<u8>, Errno> {
     let mut buffer = vec![0; 256];
     loop {

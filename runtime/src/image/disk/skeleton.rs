@@ -26,20 +26,20 @@ use rustix::fs::{Mode, OFlags};
 use crate::image::archive::{MemberPath, components};
 use crate::image::error::ImageError;
 
-/// File name of the skeleton. The same directory also contains the replaced files, which have
-/// numbers as names.
+/// Name of the skeleton file. Its directory also contains the replaced files, each named with a
+/// number.
 const FILE_NAME: &str = "skeleton";
 
 /// Number of archive bytes that are collected before they are written as one record.
 const RECORD_BYTES_MAX: usize = 64 << 10;
 
-/// Types of records. A record consists of its type, a number, the length of the data, and the data.
+/// Record types. A record has four parts: the type, a number field, the data length, and the data.
 mod kind {
-    /// Bytes of the archive. The record's number is the count of bytes.
+    /// Raw archive bytes. The number field is their count.
     pub(super) const BYTES: u8 = 0;
-    /// The path of an unpacked file. The number is the size of the file.
+    /// The path of an unpacked file. The number field is the file size.
     pub(super) const FILE: u8 = 1;
-    /// The old path of a replaced file. The number is the new name of the file.
+    /// The old path of a replaced file. The number field is the file's new name.
     pub(super) const REPLACED: u8 = 2;
 }
 
@@ -120,8 +120,8 @@ impl SkeletonWriter {
 pub(crate) struct RecordingReader<R> {
     pub(crate) input: R,
     pub(crate) skeleton: Option<SkeletonWriter>,
-    /// Whether the current bytes are the content of a file. The skeleton then does not contain
-    /// these bytes, but a reference to the unpacked file.
+    /// Whether recording is paused because the current bytes are file content. For file content,
+    /// the skeleton stores only a reference to the unpacked file.
     pub(crate) is_paused: bool,
 }
 
@@ -163,10 +163,10 @@ pub(crate) struct RebuiltArchive {
     records: RecordReader,
     layer: PathBuf,
     skeleton: PathBuf,
-    /// The files that a later member has replaced. The key is the old path of the file. Each pair
-    /// in the value is (position in the skeleton, new file name). The new file name is a number.
+    /// The files that were replaced by later archive members. Maps the old path to pairs of
+    /// (position in the skeleton, new file name). The new file name is a number.
     replaced: BTreeMap<Vec<u8>, Vec<(u64, u64)>>,
-    /// The rest of the current file.
+    /// The unread part of the current file.
     file: Option<Take<File>>,
 }
 

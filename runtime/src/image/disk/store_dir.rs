@@ -34,7 +34,8 @@ impl TempPath {
         self.path.join("layer")
     }
 
-    /// Returns the path for the skeleton of an unpacked layer. The directory does not exist yet.
+    /// Returns the temporary path for the layer's skeleton, which is the data for rebuilding its
+    /// tar archive. The directory does not exist yet.
     pub(crate) fn skeleton_dir(&self) -> PathBuf {
         self.path.join("skeleton")
     }
@@ -54,8 +55,8 @@ impl StoreDir {
         let root = data_dir.join("images");
         let dir = Self { root, next_temp: AtomicU64::new(0), remover: BackgroundRemover::start() };
         for path in [dir.layers(), dir.skeletons(), dir.configs(), dir.blobs(), dir.root.join("tmp")] {
-            // Users other than root must not be able to read the layers, because layers can contain
-            // setuid programs and private files.
+            // Only root may read the layers, because they can contain setuid programs and private
+            // files.
             let made = DirBuilder::new().recursive(true).mode(0o700).create(&path);
             made.map_err(|error| ImageError::disk("create", &path, error))?;
         }
@@ -63,8 +64,8 @@ impl StoreDir {
         Ok(dir)
     }
 
-    /// Removes the temporary files of an earlier process in the background. New temporary files are
-    /// not affected, because their names have higher numbers.
+    /// Removes temporary files left by an earlier process, in the background. New temporary files
+    /// are not affected, because their names have higher numbers.
     fn remove_old_temp_files(&self) -> Result<(), ImageError> {
         let path = self.root.join("tmp");
         let listed = fs::read_dir(&path).map_err(|error| ImageError::disk("list", &path, error))?;
@@ -170,8 +171,8 @@ impl StoreDir {
         }
     }
 
-    /// Returns the used and the total space of the filesystem in bytes. As in df(1), the space that
-    /// is reserved for the user root is not included.
+    /// Returns the used and the total space of the filesystem in bytes. As in df(1), the space
+    /// reserved for root is not included.
     ///
     /// # Errors
     /// If the system call fails.
@@ -206,13 +207,14 @@ impl StoreDir {
     /// If a file operation fails.
     pub(crate) fn discard_layer(&self, layer: &Digest) -> Result<TempPath, ImageError> {
         let trash = self.move_to_temp(&self.layers().join(layer.hex()))?;
-        // Ignore an error. Layers from registries have no skeleton. If a skeleton stays behind, it
-        // is removed the next time the store is opened.
+        // Ignore errors, because layers from registries have no skeleton. A leftover skeleton is
+        // removed the next time the store is opened.
         drop(fs::rename(self.skeleton(layer), trash.path.join("skeleton")));
         Ok(trash)
     }
 
-    /// Returns the directory with the skeleton of a layer. Layers from registries have no skeleton.
+    /// Returns the directory of a layer's skeleton, which is the data for rebuilding its tar
+    /// archive. Layers from registries have no skeleton.
     pub(crate) fn skeleton(&self, layer: &Digest) -> PathBuf {
         self.skeletons().join(layer.hex())
     }

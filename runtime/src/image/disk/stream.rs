@@ -22,8 +22,8 @@ impl<R: Read> CountingReader<R> {
         Self { input, hasher: hashed.then(Hasher::new), count: Rc::default() }
     }
 
-    /// Returns the counter of the bytes that were read. The caller can use the counter while a
-    /// decoder owns this reader.
+    /// Returns a shared counter of the bytes read so far. The counter stays usable after this
+    /// reader is moved into a decoder.
     pub(crate) fn counter(&self) -> Rc<Cell<u64>> {
         Rc::clone(&self.count)
     }

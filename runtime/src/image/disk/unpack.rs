@@ -44,8 +44,8 @@ impl UnpackedLayer {
 }
 
 /// Unpacks a layer (a tar archive, possibly compressed) into an empty directory. If `skeleton` is
-/// given, also writes the skeleton of the archive (see `skeleton.rs`) to the directory `skeleton`.
-/// That directory must not exist yet.
+/// given, also creates that directory, which must not exist yet. It gets the data that is needed to
+/// rebuild the archive from the unpacked files (see `skeleton.rs`).
 ///
 /// # Errors
 /// If the archive is refused or damaged, or if the disk is full. The caller must then remove both
@@ -143,8 +143,8 @@ fn write_member(
     }
 }
 
-/// Writes an archive member that is not a whiteout. Adds the written file to the skeleton, together
-/// with any files that the member has replaced.
+/// Writes an archive member that is not a whiteout. Records the file, and any files that it
+/// replaced, in the skeleton (the data for rebuilding the archive, see `skeleton.rs`).
 fn add_member(
     writer: &mut LayerWriter,
     member: TarMember,

@@ -131,8 +131,8 @@ pub(super) fn check_archive(layer: &Digest, archive: LayerArchive) -> Result<u64
     }
 }
 
-/// A reader that remembers read errors. So after a failed copy, the caller knows whether the reader
-/// or the writer has failed.
+/// A reader that records read errors, so that the caller can tell whether a copy failed while
+/// reading or while writing.
 struct SourceReader<R> {
     input: R,
     failed: Option<io::Error>,

@@ -21,8 +21,8 @@ use crate::image::manifest::{is_blob, link_target};
 /// Number of bytes that are needed to distinguish a layer from a JSON document. This is the size of
 /// a tar header.
 const START_BYTES: u64 = 512;
-/// Maximum length of a chain of links. Archives from Docker need a length of only 1, because their
-/// links never point to other links.
+/// Maximum number of links that are followed for one path. Archives from Docker need only 1,
+/// because their links never point to other links.
 const LINKS_MAX: usize = 8;
 
 /// The contents of a saved image.
@@ -32,7 +32,7 @@ pub(super) struct ArchiveContents<'a> {
     json_bytes_left: u64,
 }
 
-/// A member of the archive to which a manifest could refer.
+/// An archive member that a manifest may refer to.
 pub(super) enum ArchiveItem {
     Json(Vec<u8>),
     /// A JSON document that exceeds the size limit.
@@ -67,8 +67,8 @@ impl<'a> ArchiveContents<'a> {
         let raw = CountingReader::new(input, false);
         let compressed = (compression != Compression::None).then(|| raw.counter());
         let decoded = compression.decompress(BufReader::with_capacity(BUFFER_BYTES, raw));
-        // The size limit for all unpacked layers also applies to the decompressed outer archive.
-        // This is enough, because a layer in the archive is never larger than its unpacked form.
+        // Reuse the size limit for unpacked layers as the limit for the decompressed outer archive.
+        // It is large enough, because a packed layer is never larger than its unpacked form.
         let bytes_max = budget.limits.image_bytes;
         let guard = LimitedReader { input: decoded, bytes_max, compressed, limits: budget.limits.clone(), count: 0 };
         let json_bytes_left = budget.limits.json_total_bytes;

@@ -38,8 +38,8 @@ impl ImageStore {
         let unused = old.filter(|old| !self.inner.state.lock().users().contains(old));
         self.add_images(&vec![staged].into(), vec![new_image], |catalogue| {
             catalogue.builtin = Some(current);
-            // Remove the image of the previous executable, unless that image has other names or a
-            // container uses it.
+            // Remove the image that was built from the previous Skep executable, unless it has
+            // other names or a container uses it.
             unused
                 .filter(|old| catalogue.names_of(old).is_empty())
                 .iter()

@@ -93,8 +93,8 @@ impl ImageStore {
         }
     }
 
-    /// Unpacks a layer into a temporary directory, and also writes the skeleton from which the tar
-    /// archive of the layer can be rebuilt.
+    /// Unpacks a layer into a temporary directory. Also writes the skeleton: the data that is
+    /// needed to rebuild the layer's tar archive from the unpacked files.
     pub(crate) fn stage(
         &self,
         archive: impl Read,

@@ -25,8 +25,8 @@ pub enum LayerFiles<'a> {
     /// A directory in the format of overlayfs, such as the writable layer of a container. The
     /// directory is not changed.
     Directory(&'a Path),
-    /// A tar archive, which may be compressed. A file `.wh.NAME` in the archive means that the file
-    /// NAME of the parent image is removed in the new image.
+    /// A tar archive, which may be compressed. An entry `.wh.NAME` (a whiteout) removes the parent
+    /// image's file NAME from the new image.
     Archive(&'a mut dyn Read),
 }
 
@@ -48,7 +48,7 @@ pub struct NewLayer {
     pub name: String,
     /// The defaults for containers of the new image. Nothing is inherited from the parent.
     pub config: ImageConfig,
-    /// The command that made the layer, for the history.
+    /// The command that created the layer. It is shown in the image history.
     pub created_by: String,
     /// Author of the image, or empty.
     pub author: String,
@@ -135,8 +135,8 @@ impl ImageStore {
             let packer = scope.spawn(move || pack(directory, BufWriter::with_capacity(BUFFER_BYTES, writer), limits));
             let staged = self.stage_whole(reader, budget);
             match packer.join().expect("the packer does not panic") {
-                // The packer could not write to the pipe, because `stage_whole` had already failed.
-                // So return the error of `stage_whole`.
+                // A broken pipe means that `stage_whole` failed first and stopped reading. Return
+                // its error, which is the real cause.
                 Err(ImageError::Disk { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe => staged,
                 Err(error) => Err(error),
                 Ok(()) => staged,

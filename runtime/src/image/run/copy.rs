@@ -36,7 +36,7 @@ const DIGEST_BYTES_MAX: u64 = 256;
 struct OfferedImage {
     /// The index, the manifest and the configuration.
     documents: [Option<Document>; 3],
-    /// The compressed layers that were not sent yet, by the text of their digest.
+    /// The compressed layers that were not sent yet, keyed by their digest string.
     layers: BTreeMap<Vec<u8>, [ContentLease; 2]>,
 }
 
@@ -115,8 +115,8 @@ impl ImageStore {
     }
 }
 
-/// Returns the index, if there is one, and the manifest. Checks that `digest` matches the first of
-/// these documents, and that the index contains the digest of the manifest.
+/// Returns the index, if there is one, and the manifest. Checks that `digest` matches the index (or
+/// the manifest, if there is no index), and that the index lists the manifest.
 fn verified_documents(digest: &Digest, index: Vec<u8>, manifest: Vec<u8>) -> Result<Vec<Document>, ImageError> {
     let has_index = !index.is_empty();
     let (first, rest) = if has_index { (index, manifest) } else { (manifest, Vec::new()) };

@@ -37,7 +37,7 @@ pub struct ImageDiskUsage {
     pub images: Vec<ImageUsage>,
 }
 
-/// The disk space and the containers of one image.
+/// The disk usage and the container count of one image.
 #[derive(Clone, Debug)]
 pub struct ImageUsage {
     /// The image.
@@ -75,7 +75,7 @@ impl ImageStore {
         })
     }
 
-    /// Returns the disk usage of the images, and the number of containers of each image.
+    /// Returns the disk usage of the images, and how many containers use each image.
     #[must_use]
     pub fn usage(&self) -> ImageDiskUsage {
         let (catalogue, users) = {

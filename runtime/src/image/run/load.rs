@@ -175,7 +175,7 @@ struct PlatformSearch<'a, 'b> {
     contents: &'a ArchiveContents<'b>,
     wanted: &'a Platform,
     left: usize,
-    /// Platforms of the images that do not fit.
+    /// Platforms of the images that do not match the wanted platform.
     present: BTreeSet<String>,
     /// Number of manifests that belong to signatures and other artifacts.
     artifacts: usize,
@@ -185,8 +185,8 @@ struct PlatformSearch<'a, 'b> {
 type MatchingManifest = (Digest, OciManifest, Blob);
 
 impl PlatformSearch<'_, '_> {
-    /// Returns the images of an OCI layout. Entries that have the same name are variants of one
-    /// image for different platforms. The first variant that fits is used.
+    /// Returns the images of an OCI layout. Entries with the same name are variants of one image
+    /// for different platforms. The first variant that matches the wanted platform is used.
     fn images(mut self, index: OciIndex) -> Result<ManifestEntries, ImageError> {
         let mut matching = BTreeMap::new();
         let mut others = BTreeMap::new();
@@ -195,7 +195,7 @@ impl PlatformSearch<'_, '_> {
             let artifacts = self.artifacts;
             let found = self.matching(&descriptor, NESTING_MAX)?;
             let is_artifact = found.is_none() && self.artifacts > artifacts;
-            // An artifact may have a name that is invalid for an image.
+            // The name of an artifact need not be a valid image name, so ignore a parse error.
             let name = if is_artifact { name.unwrap_or_default() } else { name? };
             let key = name.is_none().then(|| descriptor.digest.clone());
             match found {
@@ -220,9 +220,9 @@ impl PlatformSearch<'_, '_> {
         Ok(ManifestEntries { entries: entries.collect(), left_out })
     }
 
-    /// Returns the manifest to which the descriptor refers, or `None` if the manifest is for
-    /// another platform. If the descriptor refers to an index, returns the first manifest in the
-    /// index that fits.
+    /// Returns the descriptor's manifest, or `None` if it is for another platform. If the
+    /// descriptor refers to an index, returns the first manifest in it that matches the wanted
+    /// platform.
     fn matching(&mut self, descriptor: &Descriptor, depth: usize) -> Result<Option<MatchingManifest>, ImageError> {
         let left = self.left.checked_sub(1);
         self.left = left.ok_or_else(|| inconsistent("index.json", "it refers to more than 1,000 manifests"))?;
@@ -357,8 +357,8 @@ impl LayerSet {
     }
 }
 
-/// Checks the type and the number of the layers in an image configuration. `name` is the name of
-/// the configuration for error messages. `listed` is the number of layers in the manifest.
+/// Validates the rootfs type and the layer count in an image configuration. `name` identifies the
+/// configuration in error messages. `listed` is the layer count in the manifest.
 pub(super) fn check_layer_count(
     oci_config: &OciConfig,
     name: &str,

@@ -35,7 +35,7 @@ pub struct IncomingImage {
     layers: Vec<IncomingLayer>,
     spent: Mutex<Spending>,
     staged: Mutex<Vec<(StagedLayer, StagedBlob)>>,
-    /// These leases prevent the removal of the layers that the store already has.
+    /// These leases keep already stored layers from being removed during the pull.
     _leases: Vec<ContentLease>,
 }
 

@@ -50,11 +50,10 @@ pub(super) struct ContainerImage {
 }
 
 impl ImageStore {
-    /// Prevents the removal of a container's image until [`Self::release_container`] is called.
-    /// Call this function for every container that can be started, including stopped containers.
-    /// [`Self::pin`] is not enough, because a pin protects an image only during one run of a
-    /// container. When the container starts or ends, call this function again with the new
-    /// `is_running`.
+    /// Protects a container's image from removal until [`Self::release_container`]. Call this for
+    /// every container that can be started, including stopped ones. [`Self::pin`] is not enough,
+    /// because a pin lasts only until the container stops. Call this again with the new
+    /// `is_running` whenever the container starts or stops.
     ///
     /// # Errors
     /// If the image does not exist.
@@ -101,8 +100,8 @@ impl ImageStore {
         })
     }
 
-    /// If the disk is almost full, removes unused images until enough space is free. Begins with
-    /// the least recently used image. An image with a name is kept if it cannot be pulled again.
+    /// If the disk is almost full, removes unused images until enough space is free, least recently
+    /// used first. A named image is removed only if it can be pulled again.
     ///
     /// # Errors
     /// If the disk fails.

@@ -19,8 +19,8 @@ use crate::image::disk::unpack::BUFFER_BYTES;
 use crate::image::error::ImageError;
 use crate::image::oci::{Document, OciManifest, new_manifest};
 
-/// The code for "unknown operating system" in a gzip header. It is used so that every machine
-/// creates the same file. *Source:* RFC 1952.
+/// The gzip header value for "unknown operating system". With this value, every machine creates an
+/// identical file. *Source:* RFC 1952.
 const UNKNOWN_SYSTEM: u8 = 255;
 
 /// An image that is being sent to a registry. While this value exists, the content of the image is

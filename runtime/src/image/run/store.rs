@@ -41,8 +41,8 @@ pub(super) struct StoreInner {
     pub(super) dir: StoreDir,
     pub(super) limits: ArchiveLimits,
     pub(super) builtin_executable: PathBuf,
-    /// This lock is held while the image `skep/hello` is made. So the image is made only once, even
-    /// if many containers start at the same time.
+    /// Held while the image `skep/hello` is built, so that it is built only once even if many
+    /// containers start at the same time.
     pub(super) builtin: Mutex<()>,
     pub(super) writer: Mutex<()>,
     pub(super) state: Mutex<ImageStoreState>,
@@ -142,7 +142,7 @@ impl ImageStore {
         catalogue.resolve(reference).is_ok() || refers_to_builtin(&catalogue, reference)
     }
 
-    /// Returns the id of the image that a reference names now. Does not read any files.
+    /// Resolves an image reference to its current image id. Does not read any files.
     #[must_use]
     pub fn id_of(&self, reference: &str) -> Option<Digest> {
         self.catalogue().resolve(reference).ok()
@@ -191,8 +191,7 @@ impl ImageStore {
         self.checked_image(&self.catalogue(), &id)
     }
 
-    /// Adds a name to an image. If another image has this name, the name is removed from that
-    /// image.
+    /// Adds a name to an image. If another image already has this name, that image loses it.
     ///
     /// # Errors
     /// If the image does not exist, or if the name is invalid.
@@ -220,7 +219,7 @@ pub(super) struct ContentLease {
 impl ImageStore {
     /// Takes a lease on a layer. Returns `None` if the layer is not in the store.
     pub(super) fn lease(&self, layer: &Digest) -> Option<ContentLease> {
-        // Wait for any running change of the store. Such a change may have checked the leases
+        // Wait for any store change that is in progress. That change may have checked the leases
         // already, and would then remove the layer despite the new lease.
         let _writer = self.inner.writer.lock();
         let mut state = self.inner.state.lock();
@@ -228,8 +227,8 @@ impl ImageStore {
         whole.then(|| self.add_lease(&mut state, layer))
     }
 
-    /// Takes leases on a compressed layer and on its unpacked copy, and returns the leases in this
-    /// order. Returns `None` if one of the two is not in the store.
+    /// Takes leases on a compressed layer and on its unpacked copy, and returns them in this order.
+    /// Returns `None` if either is missing from the store.
     pub(super) fn lease_packed(&self, blob: &Digest) -> Option<[ContentLease; 2]> {
         let _writer = self.inner.writer.lock();
         let mut state = self.inner.state.lock();

@@ -1,8 +1,8 @@
 //! A map in which several owners can set a value for the same key.
 //!
-//! An address can move from one owner to another, and the two owners are updated in any order. So
-//! each owner has its own claim on a key, and the newest claim wins. Removing the old claim does
-//! not affect the new claim.
+//! An address can move from one owner to another, and the two owners can be updated in any order.
+//! So the map stores a separate value (a claim) for each owner, and the newest claim wins. Removing
+//! the old claim does not affect the new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 

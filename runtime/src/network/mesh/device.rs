@@ -145,7 +145,7 @@ mod tests {
     use crate::network::netlink::replies;
 
     #[test]
-    fn vxlan_device_is_outdated_after_its_transport_settings_change() {
+    fn changed_transport_settings_make_a_vxlan_device_outdated() {
         let transport = Transport { source: [10, 0, 0, 1].into(), port: 4789, tunnel: None };
         let role = DeviceRole::Port { bridge: "br0".into() };
         let spec = DeviceSpec { name: "v".into(), vni: 5000, transport, role };

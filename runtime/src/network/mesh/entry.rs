@@ -43,7 +43,7 @@ pub(super) enum EntryValue {
     Hardware(Hardware),
 }
 
-/// The remote interface to which an entry leads.
+/// The remote interface that a forwarding or neighbour entry points to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Remote {
     pub(super) hardware: Hardware,
@@ -65,7 +65,7 @@ impl Remote {
     }
 }
 
-/// Returns the entries that lead to these containers.
+/// Returns the forwarding and neighbour entries for these containers.
 pub(super) fn of_endpoints(endpoints: &[OverlayEndpoint]) -> BTreeMap<EntryKey, Remote> {
     let mut entries = BTreeMap::new();
     for OverlayEndpoint { addresses, hardware, peer } in endpoints {
@@ -144,7 +144,7 @@ mod tests {
     use crate::network::netlink::replies;
 
     #[test]
-    fn encoded_entries_of_an_endpoint_are_parsed_correctly() {
+    fn encoded_endpoint_entries_can_be_parsed() {
         let addresses = vec!["10.0.0.5".parse().unwrap(), "fd00::5".parse().unwrap()];
         let entries = of_endpoints(&[OverlayEndpoint { addresses, hardware: [2, 0, 0, 0, 0, 5], peer: 3 }]);
         assert_eq!(entries.len(), 4);

@@ -23,10 +23,10 @@
 //! sender in the conntrack zone of the connection, and routes the answers back to that sender. So
 //! the backend sees the address of the client.
 //!
-//! **IPv6 clients** (`run/ipv6.rs`) take the same way between peers that have IPv6. The kernel cannot
-//! translate between the IP versions. So the daemon relays a client to IPv4 if the backends do not
-//! listen on IPv6, or if their peer has no IPv6. The peer with the backends decides the first case,
-//! so no other peer must know on which addresses a backend listens.
+//! **IPv6 clients** (`run/ipv6.rs`) take the same path between peers that have IPv6. The kernel
+//! cannot translate between IP versions. So the daemon relays a client to IPv4 if the backends do
+//! not listen on IPv6, or if their peer has no IPv6. Only the peer that runs the backends checks
+//! whether they listen on IPv6, so the other peers do not need this information.
 //!
 //! **Encryption.** The ingress network can be encrypted like an overlay. The devices of encrypted
 //! networks send their packets through one WireGuard tunnel (`run/tunnel.rs`), between link-local

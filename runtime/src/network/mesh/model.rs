@@ -16,17 +16,17 @@ pub const DEFAULT_PORT: u16 = 4789;
 /// The VXLAN network identifier of the ingress device. Overlays must use other numbers.
 pub const INGRESS_VNI: u32 = 4096;
 
-/// Source ports of our VXLAN packets. Only root can bind these ports, so the receiver can recognize
-/// packets that an ordinary user of a peer has forged.
+/// Source ports of our VXLAN packets. Only root can bind these ports, so the receiver can detect
+/// packets forged by an unprivileged user on a peer.
 pub(super) const SOURCE_PORTS: Range<u16> = 512..1024;
 
-/// The IP address and the hardware address of the next hop for all answers to other peers. Both
-/// addresses are placeholders and belong to no peer. When an answer leaves the machine, a rule
-/// replaces the hardware address with the address of the real peer.
+/// The IP address and hardware address of the next hop for all reply packets to other peers. Both
+/// are placeholders. When a reply leaves the machine, an nftables rule replaces the hardware
+/// address with that of the real peer.
 pub(super) const ANSWER_HOP: (Ipv4Addr, Hardware) = (Ipv4Addr::new(247, 91, 0, 1), [2, 0x5b, 0, 1, 0, 1]);
 
-/// The packet mark and the mask for answers to other peers. The low 16 bits of the mark are the
-/// peer's number.
+/// The packet mark and its mask for reply packets to other peers. The low 16 bits of the mark are
+/// the peer's number.
 pub(super) const ANSWER_MARK: (u32, u32) = (0x5b5b_0000, 0xffff_0000);
 
 /// Network of the addresses inside the encrypted tunnel. The last 16 bits are the peer's number.
@@ -57,12 +57,12 @@ pub struct LocalPeer {
 /// The network over which peers forward the connections to ingress ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IngressNetwork {
-    /// The addresses of the peers. The subnet must have room for the highest peer number.
+    /// The subnet for the peers' ingress addresses. It must have room for the highest peer number.
     pub subnet: Ipv4Net,
-    /// An address that no peer gets.
+    /// The gateway address of the subnet. It is skipped when addresses are assigned to peers.
     pub gateway: Ipv4Addr,
-    /// Upper limit for the MTU in bytes. The MTU is lower if the network between the peers needs
-    /// that.
+    /// Upper limit for the MTU in bytes. The actual MTU is lower if the underlay network requires
+    /// it.
     pub mtu: Option<u32>,
     /// Whether the packets use the encrypted tunnel.
     pub is_encrypted: bool,
@@ -107,11 +107,11 @@ pub(super) struct TunnelPeer {
 pub struct Peer {
     /// The address at which this machine reaches the peer.
     pub address: IpAddr,
-    /// The peer's public key. Encrypted overlays do not reach a peer without a key.
+    /// The peer's public key. Without a key, the peer is unreachable on encrypted overlays.
     pub public_key: Option<[u8; 32]>,
 }
 
-/// A network across peers.
+/// A virtual network that spans several peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overlay {
     /// The VXLAN network identifier, below 2^24.
@@ -121,8 +121,8 @@ pub struct Overlay {
     pub bridge: String,
     /// Whether packets between peers are encrypted.
     pub is_encrypted: bool,
-    /// Upper limit for the MTU in bytes. The MTU is lower if the network between the peers needs
-    /// that.
+    /// Upper limit for the MTU in bytes. The actual MTU is lower if the underlay network requires
+    /// it.
     pub mtu: Option<u32>,
 }
 
@@ -142,19 +142,19 @@ pub struct OverlayEndpoint {
 pub struct Balancer {
     /// The virtual address.
     pub address: IpAddr,
-    /// Addresses of the backends. A backend is ignored if its IP version differs from that of the
-    /// virtual address. Without a backend, connections are refused immediately.
+    /// Addresses of the backends. Backends with a different IP version than the virtual address are
+    /// ignored. If there are no backends, connections are refused immediately.
     pub backends: Vec<IpAddr>,
 }
 
-/// A port that answers on every peer.
+/// A published port that accepts connections on every peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IngressPort {
-    /// The port answers only on this address. `None` means all addresses of both families.
+    /// The port accepts connections only on this address. `None` means all IPv4 and IPv6 addresses.
     pub address: Option<IpAddr>,
-    /// If `address` is an IPv4 address, the port can also answer on this address.
+    /// An additional IPv6 address for the port, used when `address` is an IPv4 address.
     pub ipv6_address: Option<Ipv6Addr>,
-    /// Whether connections must stay on the peer at which they arrive.
+    /// Whether connections go only to local backends, and are never forwarded to another peer.
     pub is_local_only: bool,
     /// The backends on this machine.
     pub backends: Vec<SocketAddrV4>,
@@ -172,7 +172,7 @@ pub(super) fn ingress_hardware(peer: u16) -> Hardware {
     [2, 0x5b, 0, 0, high, low]
 }
 
-/// Returns the IPv6 address of a peer's ingress device. Peer 0 gives the address of the subnet.
+/// Returns the IPv6 address of a peer's ingress device. For `peer` 0, returns the subnet address.
 pub(super) fn ingress_ipv6(peer: u16) -> Ipv6Addr {
     own_address(IngressNetwork::RESERVED.subnet.addr(), peer.into())
 }

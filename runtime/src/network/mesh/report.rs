@@ -1,4 +1,4 @@
-//! Defines the result of an examination of the mesh.
+//! Defines the diagnostic report of the mesh.
 
 use std::net::IpAddr;
 use std::time::SystemTime;
@@ -32,7 +32,7 @@ pub struct MeshPart {
     pub problem: Option<String>,
 }
 
-/// A repair: another program made a change, and the mesh has undone this change.
+/// A record of a change by another program that the mesh has reverted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeshRepair {
     /// Time of the repair.

@@ -40,7 +40,7 @@ pub(super) const NOTIFICATIONS: u32 = 0x1 | 0x4 | 0x10 | 0x100 | 0x40 | 0x400 | 
 /// The metric that the kernel gives to the route of an IPv6 address.
 const SUBNET_METRIC: u32 = 256;
 
-/// Number of the routing table for answers to other peers.
+/// Number of the routing table for reply packets to other peers.
 const ANSWER_TABLE: u32 = 0x5b5b;
 
 /// Priority of the first of our routing rules.
@@ -72,9 +72,8 @@ pub(super) fn parse_address_with_prefix(body: &[u8]) -> Option<(u32, IpAddr, u8)
     Some((device, address, *body.get(1)?))
 }
 
-/// Returns the request that looks up the route to the Internet, in the same address family as
-/// `like`. The request uses a destination address that is reserved for documentation (RFC 5737, RFC
-/// 3849).
+/// Returns the request that looks up the route to the Internet for the IP version of `like`. The
+/// destination is an address that is reserved for documentation (RFC 5737, RFC 3849).
 pub(super) fn default_route(like: IpAddr) -> Message {
     let (target, bits) = match like {
         IpAddr::V4(_) => (IpAddr::from([192, 0, 2, 1]), 32),
@@ -154,13 +153,13 @@ pub(super) fn delete_rules(version: IpVersion, name: &str) -> Vec<Message> {
 }
 
 /// Returns the requests for the routing rules, each with a description.
-/// 1. Packets from the ingress device use the main table. This rule is needed because these packets
-///    also get a mark, to pass the reverse path filter.
+/// 1. Packets from the ingress device use the main table. They get a mark to pass the reverse path
+///    filter, so without this rule they would match rule 2.
 /// 2. All other marked packets use [`ANSWER_TABLE`].
-/// 3. IPv6 packets from the ingress network to Skep's own addresses use the main table. The check of
-///    a container's source address looks up such a route.
-/// 4. All other IPv6 packets from the ingress network use [`ANSWER_TABLE`]. The relay needs a route
-///    before its answers get their mark, and the main table may have no route to the client.
+/// 3. IPv6 packets from the ingress network to Skep's own addresses use the main table. The source
+///    address check for container packets needs this route.
+/// 4. All other IPv6 packets from the ingress network use [`ANSWER_TABLE`]. The relay's replies
+///    need a route before they are marked, and the main table may have no route to the client.
 fn rules(version: IpVersion, (kind, flags): (u16, u16), name: &str) -> Vec<(&'static str, Message)> {
     let family = if version == IpVersion::V4 { AF_INET } else { AF_INET6 };
     let rule = |place: u32, [source_len, target_len]: [u8; 2], table: u32, list: Attributes| {

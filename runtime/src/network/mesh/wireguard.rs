@@ -11,7 +11,7 @@ use crate::network::netlink::wire::{
 };
 use crate::network::netlink::{Attributes, Message, attribute, attributes};
 
-/// The kernel's name for the type of the devices, and for their netlink family.
+/// The kernel's name for both the WireGuard device type and its netlink family.
 pub(super) const WIREGUARD: &str = "wireguard";
 
 const GENL_ID_CTRL: u16 = 16;
@@ -75,7 +75,8 @@ impl WireguardDevice {
         self.request(WG_CMD_GET_DEVICE, |list| list)
     }
 
-    /// Returns the request that sets the key and the port. Sessions continue if both stay the same.
+    /// Returns the request that sets the key and the port. Existing sessions survive if neither
+    /// changes.
     pub(super) fn configure(self, private_key: &[u8; 32], port: u16) -> Message {
         self.request(WG_CMD_SET_DEVICE, |list| {
             list.bytes(WGDEVICE_A_PRIVATE_KEY, private_key).bytes(WGDEVICE_A_LISTEN_PORT, &port.to_ne_bytes())

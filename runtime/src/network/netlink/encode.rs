@@ -21,7 +21,7 @@ impl Attributes {
     /// If the payload is longer than 64 KiB. Callers keep their lists far below this limit.
     pub(crate) fn bytes(mut self, kind: u16, payload: &[u8]) -> Self {
         let length = u16::try_from(payload.len() + 4).expect("callers keep attributes below 64 KiB");
-        // Most lists are short, so one allocation is sufficient for them.
+        // Reserve extra space at first, so that a typical short list needs only one allocation.
         self.0.reserve(if self.0.is_empty() { payload.len() + 64 } else { payload.len() + 8 });
         self.0.extend_from_slice(&length.to_ne_bytes());
         self.0.extend_from_slice(&kind.to_ne_bytes());

@@ -15,7 +15,7 @@
 //! }
 //! ```
 //!
-//! The first rules accept the usual frames, so their cost does not grow with the number of networks.
+//! The first rules accept normal traffic, so its cost does not grow with the number of networks.
 //!
 //! On a network that isolates its containers, the chain also drops frames that are not addressed to
 //! the machine. The kernel's flag for isolated ports would be simpler. But with
@@ -52,7 +52,8 @@ const FIRST: i32 = -300;
 /// together are far below the limit of 64 KiB for an attribute.
 const ELEMENTS_MAX: usize = 1000;
 
-/// The bits that are fixed in the interface groups of all bridge ports, and their values.
+/// The mask and the value of the bits that are the same in the interface group of every Skep bridge
+/// port.
 const GROUP_MASK: u32 = 0xc000_0000;
 const GROUP_BITS: u32 = 0x4000_0000;
 
@@ -129,11 +130,12 @@ impl PortAddress {
 /// A kind of frame that needs no further checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AllowedFrame {
-    /// The frame does not come from a container, but for example from a VXLAN device.
+    /// A frame from a port that is not a container, for example from a VXLAN device.
     ForeignPort,
     /// An IPv4 packet whose source address and hardware address belong to the port.
     Own,
-    /// Like `Own`, but only frames for the machine. Isolated containers may send these, too.
+    /// Like `Own`, but only for frames that are addressed to the machine. Even isolated containers
+    /// may send such frames.
     OwnForMachine,
 }
 
@@ -155,7 +157,7 @@ impl AllowedFrame {
     }
 }
 
-/// Describes forbidden frames from the ports in an interface group.
+/// Describes the frames that the ports in one interface group must not send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PortRule {
     group: u32,
@@ -177,7 +179,7 @@ enum ForbiddenFrame {
     ForContainer,
     /// An IPv4 broadcast or multicast packet.
     Broadcast,
-    /// An IPv6 multicast packet that is not needed to find the gateway.
+    /// An IPv6 multicast packet, except the packets that are needed to find the gateway.
     Multicast,
 }
 

@@ -173,9 +173,8 @@ impl Snapshot {
     }
 }
 
-/// Returns the messages for one change. If the change creates a map, `set` is the number of this
-/// map. The other messages refer to the map by this number, so each change in a batch needs a
-/// different number.
+/// Returns the messages for one change. If the change creates a map, `set` is the id by which the
+/// other messages refer to that map. Each change in a batch needs a different id.
 pub(crate) fn encode(table: &str, change: &TableChange, set: u32) -> Vec<Message> {
     match change {
         TableChange::AddTable => vec![new_table(table)],

@@ -65,12 +65,12 @@ pub(crate) enum Rule {
     /// Drops packets from containers to 127.0.0.0/8. Because `route_localnet` is enabled, such
     /// packets could otherwise reach services that are meant only for programs on this machine.
     GuardLoopback { bridge: String },
-    /// Drops a packet from a container if a reply to the packet's source address would not return
-    /// to the bridge. Such a source address is forged, because it belongs to this machine, the
-    /// loopback interface or another network.
+    /// Drops a container's packet if the route to its source address does not go through this
+    /// bridge. Such an address is spoofed: it belongs to this machine, the loopback interface or
+    /// another network.
     GuardSource { bridge: String },
-    /// Accepts an IPv4 packet whose source is a container address of this bridge. Most packets then
-    /// need no route lookup by `GuardSource`. `address` is the machine's address on the bridge.
+    /// Accepts an IPv4 packet from a container address of this bridge, so that most packets skip
+    /// the route lookup in `GuardSource`. `address` is the machine's address on the bridge.
     AcceptSubnet { bridge: String, address: IpNet },
     /// Skips destination NAT for packets to 127.0.0.0/8, so that these packets reach no published
     /// port. This rule applies only to packets from other machines. The rule protects ports that
@@ -130,7 +130,7 @@ pub(crate) enum Rule {
     AcceptUntracked { bridge: String },
     /// Drops forbidden frames from the ports of a bridge.
     Port(PortRule),
-    /// Accepts frames that no later `Port` rule would drop.
+    /// Accepts frames early if they would pass all later `Port` rules anyway.
     AcceptFrame(AllowedFrame),
 }
 
@@ -141,8 +141,8 @@ impl Rule {
         Digest::of(format!("{self:?}").as_bytes()).hex()[..16].to_owned()
     }
 
-    /// Encodes the rule as a list of expressions. `map` and `set` are the name and the number of a
-    /// balancing rule's map.
+    /// Encodes the rule as a list of expressions. For a balancing rule, `map` and `set` are the
+    /// name and the id of its backend map.
     pub(crate) fn expressions(&self, map: &str, set: u32) -> Attributes {
         let program = match self {
             Self::GuardLoopback { bridge } => drop_packet(from(bridge).address(DESTINATION, LOOPBACK)),

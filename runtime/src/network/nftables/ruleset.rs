@@ -144,7 +144,7 @@ pub(crate) fn port(ports: &Ports, key: PortKey) -> Option<Chain> {
     (!backends.is_empty()).then(|| Chain { hook: None, rules: vec![Rule::Balance { key, backends }] })
 }
 
-/// Returns the name of a published port's chain, for example `tcp-8080` or `tcp-127.0.0.1-8080`.
+/// Returns the chain name for a published port, for example `tcp-8080` or `tcp-127.0.0.1-8080`.
 pub(crate) fn chain_name(key: PortKey) -> String {
     let PortKey { protocol, port, address } = key;
     let protocol = protocol_name(protocol);

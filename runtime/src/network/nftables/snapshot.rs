@@ -19,8 +19,8 @@ use super::wire::{
 pub(crate) struct KernelChain {
     /// The hook, or `None` for a chain that runs only when another chain jumps to it.
     pub(crate) hook: Option<NetfilterHook>,
-    /// Comments of the rules, in the order of the rules. A rule of another program may have an
-    /// empty comment. The comments of our rules are never empty.
+    /// The rule comments, in rule order. Our rules always have a comment, but rules from other
+    /// programs may have an empty one.
     pub(crate) tags: Vec<String>,
 }
 

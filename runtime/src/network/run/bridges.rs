@@ -40,7 +40,7 @@ pub(super) struct Bridges {
     found: BTreeMap<String, FoundBridge>,
     /// The errors of the bridges that could not be created or repaired, by bridge name.
     failures: BTreeMap<String, NetworkError>,
-    /// Names of wanted bridges that belong to other interfaces of the machine.
+    /// Desired bridge names that are already taken by non-Skep interfaces.
     refused: BTreeSet<String>,
     /// Names of removed bridges that may still have rules in the machine's firewall.
     removed: Vec<String>,
@@ -55,7 +55,8 @@ pub(super) struct Bridges {
     /// Whether IPv6 forwarding was off before Skep enabled it for a network. `None` while no
     /// network needs IPv6 forwarding.
     was_ipv6_off: Option<bool>,
-    /// The last known MTU of the default route. A short loss of this route must change no interface.
+    /// The last known MTU of the default route. It is cached so that interfaces keep their MTU if
+    /// the route disappears briefly.
     outside_mtu: u32,
     /// The MTUs that the mesh has computed for the overlays, by bridge name.
     overlay_mtus: BTreeMap<String, u32>,
@@ -93,8 +94,8 @@ impl Bridges {
         self.overlay_mtus = mtus;
     }
 
-    /// Returns the desired MTU of a bridge. After a restart of the daemon, the spec of an overlay can
-    /// have an outdated MTU. So an overlay keeps the MTU of its bridge until the mesh sets one.
+    /// Returns the desired MTU of a bridge. After a daemon restart, the MTU in an overlay's spec
+    /// can be stale. So an overlay bridge keeps its current MTU until the mesh sets a new one.
     fn wanted_mtu(&self, want: &Bridge, have: Option<&Link>) -> u32 {
         let kept = have.filter(|link| want.is_overlay && link.up).map(|link| link.mtu);
         want.mtu(self.outside_mtu, self.overlay_mtus.get(&want.name).copied().or(kept))
@@ -123,7 +124,7 @@ impl Bridges {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Returns the wanted names that belonged to other interfaces at the last repair.
+    /// Returns the desired bridge names that were taken by non-Skep interfaces at the last repair.
     pub(super) fn refused(&self) -> BTreeSet<String> {
         self.refused.clone()
     }
@@ -133,8 +134,9 @@ impl Bridges {
         std::mem::take(&mut self.removed)
     }
 
-    /// Returns the changed interfaces that may belong to containers. Returns `None` if anything else
-    /// may have changed since the last repair. The first call starts to listen for changes.
+    /// Returns the changed interfaces that may be container veths. Returns `None` if anything else
+    /// may have changed, so that a full repair is needed. The first call starts to listen for
+    /// changes.
     pub(super) fn take_changed_ports(&mut self) -> Result<Option<BTreeSet<u32>>, NetworkError> {
         if self.listener.is_none() {
             let groups = RTMGRP_LINK
@@ -292,10 +294,10 @@ impl Bridges {
         bridges.map(|link| link.name.clone()).collect()
     }
 
-    /// Returns the interfaces that forwarded packets before Skep changed the settings. Normally,
-    /// this list is stored in the alias of a bridge. If no list is stored, the function reads the
-    /// current settings. But if the setting `default` is already on, the original settings are
-    /// lost, and the result is empty.
+    /// Returns the interfaces that forwarded packets before Skep changed the settings. This list is
+    /// normally stored in a bridge alias. Otherwise it is read from the current settings. If
+    /// forwarding is already on for `default`, the original settings are unknown and the result is
+    /// empty.
     fn find_forwarding_links(&self) -> BTreeSet<String> {
         let stored = self.others.iter().find_map(forwarding::from_alias);
         stored.unwrap_or_else(|| {
@@ -343,8 +345,7 @@ impl Bridges {
     }
 }
 
-/// Returns whether an interface is neither the loopback interface nor the host end of a container's
-/// interface pair.
+/// Returns true for all interfaces except loopback and the host ends of container veth pairs.
 fn is_other(link: &Link) -> bool {
     link.index != veth::LOOPBACK && veth::owner(link).is_none()
 }

@@ -1,4 +1,4 @@
-//! Runs `firewall-cmd` to keep the interfaces of Skep in a zone of firewalld.
+//! Runs `firewall-cmd` to keep Skep's interfaces in a firewalld zone.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the calls of firewall-cmd and their retries")]
 
 use std::collections::BTreeSet;
@@ -9,31 +9,32 @@ use std::time::{Duration, Instant};
 
 use super::super::firewalld::{calls, zone_names};
 
-/// Maximum time that the caller waits for the first attempt, so that the first container starts with
-/// a working network. The attempt then continues in the background. Retries run in the background.
+/// How long the caller waits for the first attempt, so that the first container starts with a
+/// working network. After this timeout, the attempt continues in the background. Retries always run
+/// in the background.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// A call that takes longer is killed, so that the next attempt can start.
+/// Timeout for one `firewall-cmd` call. The process is then killed, so that a retry can start.
 const CALL_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// Time between two checks whether a call has ended.
+/// Interval for polling whether `firewall-cmd` has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The pause between two attempts doubles from the minimum to the maximum.
+/// The retry backoff starts at `PAUSE_MIN` and doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Changes the zone of firewalld. A failure is only logged, because containers without network
-/// traffic must still start.
+/// Updates the firewalld zone. A failure is only logged, because containers that need no network
+/// must still be able to start.
 #[derive(Debug, Default)]
 pub(super) struct Firewalld {
     main_bridge: String,
     /// Interfaces that the next attempt removes from the zone.
     unwanted: BTreeSet<String>,
-    /// The start of the last attempt and the pause after it. It is `None` if the zone was correct
-    /// at the last comparison.
+    /// The start time of the last attempt, and the backoff until the next one. `None` if the zone
+    /// was correct at the last check.
     attempt: Option<(Instant, Duration)>,
-    /// Disconnects when the last attempt has ended.
+    /// This channel is closed when the last attempt finishes.
     running: Option<Receiver<()>>,
 }
 
@@ -42,13 +43,13 @@ impl Firewalld {
         Self { main_bridge, ..Self::default() }
     }
 
-    /// Returns whether the result of the last attempt must be checked with [`Self::repair`] now.
+    /// Returns whether it is time to call [`Self::repair`] again, to verify the last attempt.
     pub(super) fn is_due(&self) -> bool {
         self.attempt.is_some_and(|(begun, pause)| begun.elapsed() >= pause) && self.wait(Duration::ZERO)
     }
 
-    /// Adds the `wanted` interfaces to the zone, and removes the `unwanted` ones. `found` contains
-    /// the interfaces in the rules of firewalld.
+    /// Adds the `wanted` interfaces to the zone, and removes the `unwanted` ones. `found` lists the
+    /// interfaces that firewalld's rules currently contain.
     pub(super) fn repair(&mut self, found: &BTreeSet<String>, wanted: &BTreeSet<String>, unwanted: &[String]) {
         self.unwanted.extend(unwanted.iter().cloned());
         let names = |interfaces: &BTreeSet<String>| zone_names(&self.main_bridge, interfaces);
@@ -80,7 +81,7 @@ impl Firewalld {
         }
     }
 
-    /// Waits for the end of the last attempt, and returns whether it has ended.
+    /// Waits up to `limit` for the last attempt to finish, and returns whether it has finished.
     fn wait(&self, limit: Duration) -> bool {
         self.running.as_ref().is_none_or(|running| running.recv_timeout(limit) != Err(RecvTimeoutError::Timeout))
     }
@@ -120,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn call_that_hangs_is_killed() {
+    fn hanging_command_is_killed_after_the_timeout() {
         let error = run("sleep", &["600".to_owned()], Duration::ZERO).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         run("sleep", &["0".to_owned()], CALL_TIME_MAX).unwrap();

@@ -1,5 +1,5 @@
-//! Removes interface pairs in the background. The callers do not wait, because each removal takes
-//! 15 ms and blocks all other changes of links in the kernel.
+//! Removes veth pairs in the background. Callers do not wait, because each removal takes 15 ms and
+//! blocks all other link changes in the kernel.
 
 use std::collections::BTreeSet;
 use std::io;

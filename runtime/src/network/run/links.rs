@@ -19,7 +19,7 @@ pub(super) struct Links {
     kernel: MachineLinks,
     /// The interface index of the host end of each veth pair, by container id and bridge name.
     attached: BTreeMap<(ContainerId, String), u32>,
-    /// The desired MTU of each host end that has another MTU, by interface index.
+    /// The desired MTU for each host end whose current MTU is wrong, keyed by interface index.
     missing_mtus: BTreeMap<u32, u32>,
     has_lost_port: bool,
     remover: LinkRemover,
@@ -53,8 +53,9 @@ impl Links {
         result
     }
 
-    /// Returns whether an interface needs no repair. An interface in use must be a host end with the
-    /// settings of its bridge. An unused interface must be a host end or already deleted.
+    /// Returns whether an interface needs no repair. If a container uses it, it must be the host
+    /// end of a veth pair and match its bridge's settings. Otherwise it must be a host end or
+    /// already deleted.
     pub(super) fn is_intact(&mut self, index: u32, bridges: &Bridges) -> bool {
         let is_used = self.attached.values().any(|used| *used == index);
         match self.kernel.socket().and_then(|socket| socket.get(&link::get_index(index), link::parse)) {
@@ -67,8 +68,9 @@ impl Links {
         }
     }
 
-    /// Returns whether a host end has disappeared without a release since the last call. The kernel
-    /// deletes an interface pair when its container ends, which can happen before the release.
+    /// Returns whether a host end has disappeared since the last call, before [`Self::release`] was
+    /// called for it. This can happen because the kernel deletes a veth pair when its container
+    /// exits.
     pub(super) fn take_lost_port(&mut self) -> bool {
         std::mem::take(&mut self.has_lost_port)
     }
@@ -138,7 +140,8 @@ impl Links {
         let (place, alias) = ((bridge.index, anti_spoofing::group(name)), veth::alias(name, id));
         let joined = self.kernel.socket().and_then(|socket| {
             match socket.request(&veth::join_bridge(index, place, &alias, true)) {
-                // An interface has no IPv6 if its MTU is below 1280, or if the kernel has none.
+                // IPv6 is unavailable if the interface's MTU is below 1280, or if the kernel lacks
+                // IPv6.
                 Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
                     socket.request(&veth::join_bridge(index, place, &alias, false))?;
                 }
@@ -154,7 +157,8 @@ impl Links {
         self.attached.get(&(id.clone(), endpoint.network().bridge())).copied()
     }
 
-    /// Returns the desired MTU of an endpoint, if its host end had another one at the last repair.
+    /// Returns the desired MTU of an endpoint, if the last repair found a wrong MTU on its host
+    /// end.
     pub(super) fn missing_mtu(&self, id: &ContainerId, endpoint: &Endpoint) -> Option<u32> {
         self.missing_mtus.get(&self.port(id, endpoint)?).copied()
     }
@@ -167,8 +171,8 @@ impl Links {
         changed.map_err(failed("set the MTU of the interface", id))
     }
 
-    /// Starts the removal of an endpoint's interface pair in the background. Returns the index of
-    /// the pair's host end.
+    /// Starts to remove an endpoint's veth pair in the background. Returns the index of the host
+    /// end.
     pub(super) fn release(&mut self, id: &ContainerId, endpoint: &Endpoint) -> Option<u32> {
         let index = self.attached.remove(&(id.clone(), endpoint.network().bridge()))?;
         self.remover.remove(index);

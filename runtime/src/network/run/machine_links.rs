@@ -39,8 +39,8 @@ impl MachineLinks {
         done.map_err(|source| NetworkError::Bridge { action, bridge: bridge.to_owned(), source })
     }
 
-    /// Returns the routable IPv6 addresses of the interfaces that do not belong to Skep, in
-    /// ascending order. The list is empty if the MTU of the bridges is too small for IPv6.
+    /// Returns the routable IPv6 addresses of non-Skep interfaces, in ascending order. The list is
+    /// empty if the bridge MTU is too small for IPv6.
     pub(super) fn ipv6_addresses(&mut self) -> Result<Vec<Ipv6Addr>, NetworkError> {
         let mut found = Vec::new();
         for (index, address) in self.list(&bridge::list_all_addresses(), bridge::parse_any_address)? {

@@ -36,8 +36,8 @@ impl NetworkConfig {
     }
 
     /// Returns the gateway network. Containers on overlay networks get their default route and
-    /// their published ports from this network. The subnet has the same size as the subnet of the
-    /// default network, and comes directly before that subnet.
+    /// their published ports from it. Its subnet has the same size as the default network's subnet,
+    /// and comes directly before it.
     #[must_use]
     pub fn gateway_network(&self) -> NetworkSpec {
         let default = self.bridge_address;
@@ -165,8 +165,8 @@ impl Network {
         self.state.lock().reconcile()
     }
 
-    /// Adds the bridges and the tables to a report, as the last [`Self::reconcile`] has left them.
-    /// Also adds their repairs.
+    /// Adds the state of the bridges and tables after the last [`Self::reconcile`] to a report,
+    /// together with their repairs.
     pub fn add_to_report(&self, report: &mut MeshReport) {
         self.state.lock().add_to_report(report);
     }
@@ -232,7 +232,7 @@ impl Network {
         self.attach_inside((id, netns), inside, new)
     }
 
-    /// Works like [`Self::attach_endpoints`], for a namespace from [`Self::take_spare_namespace`].
+    /// Like [`Self::attach_endpoints`], but for a namespace from [`Self::take_spare_namespace`].
     pub(crate) fn attach_to_spare(
         &self,
         id: &ContainerId,
@@ -309,7 +309,7 @@ impl Network {
         let endpoint = state.endpoints.of(id).iter().find(|endpoint| endpoint.ipv4 == address);
         let host = endpoint.and_then(|endpoint| endpoint.network().host_address).map(IpAddr::V4);
         if host.is_some() && own != address && ports.iter().any(|port| port.address.is_none()) {
-            // The earlier reservation of all addresses would prevent the reservation of one address.
+            // Unpublish first: a port that is still bound on all addresses cannot be bound on one.
             state.publish(id, None)?;
         }
         let ports: Vec<_> =

@@ -1,7 +1,7 @@
 //! The methods of [`Network`] that repair the interface pairs of running containers.
 //!
-//! A reconcile has no access to the namespaces of containers. So it only finds the damaged
-//! containers, and the caller passes the namespace of each one.
+//! A reconcile cannot access container namespaces, so it only detects which containers need a
+//! repair. The caller then repairs each one by passing in its namespace.
 
 use std::collections::BTreeMap;
 use std::os::fd::BorrowedFd;
@@ -43,8 +43,9 @@ impl Network {
         self.repair_mtus(id, netns)
     }
 
-    /// Gives both ends of each interface pair the MTU of their network. The host end comes last,
-    /// because a reconcile reads only this end. So a later reconcile finds an interrupted repair.
+    /// Sets the network's MTU on both ends of each veth pair. The host end is updated last, because
+    /// a reconcile checks only that end. So if this repair is interrupted, the next reconcile
+    /// detects it.
     fn repair_mtus(&self, id: &ContainerId, netns: BorrowedFd<'_>) -> Result<(), NetworkError> {
         let endpoints = self.state.lock().endpoints.of(id).to_vec();
         for endpoint in &endpoints {

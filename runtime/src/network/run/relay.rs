@@ -46,8 +46,8 @@ const CLIENTS_MAX: usize = 1024;
 /// Time after which a UDP client is forgotten if the container sends no answer. *Source:* Docker.
 const CLIENT_IDLE: Duration = Duration::from_secs(90);
 
-/// Maximum time to connect to a container. A container answers immediately, unless it has just
-/// ended.
+/// Timeout for connecting to a container. A container answers immediately, unless it has just
+/// exited.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 
 /// Idle time after which the kernel checks whether the other side of a connection still exists.
@@ -149,7 +149,7 @@ struct ServedPort {
     socket: PortSocket,
     backends: Vec<PortBackend>,
     next: usize,
-    /// Has one permit for each connection that can still be opened.
+    /// Limits the number of open connections. Each connection holds one permit.
     free: Arc<Semaphore>,
     clients: BTreeMap<DatagramPath, UdpClient>,
 }
@@ -268,8 +268,8 @@ impl ServedPort {
         self.backends.get(self.next % self.backends.len().max(1)).copied()
     }
 
-    /// Returns whether a UDP client can keep its container. This requires that the container is
-    /// still a backend of the port.
+    /// Returns whether a UDP client can keep its container: the container is still a backend of the
+    /// port, and the task that relays its replies is still running.
     fn is_current(&self, client: &UdpClient) -> bool {
         !client.answers.is_finished() && self.backends.contains(&client.backend)
     }

@@ -11,8 +11,8 @@ use super::super::sys;
 use super::relay::{Relay, RelayedPort};
 use crate::container::{Protocol, PublishedPort};
 
-/// Maximum number of attempts to choose a port number that is free for IPv4 and IPv6. After that,
-/// the caller gets the error that the last chosen port is in use.
+/// Maximum number of attempts to find a port number that is free for both IPv4 and IPv6. After
+/// that, the caller gets a "port in use" error for the last port that was tried.
 const CHOICE_ATTEMPTS: u32 = 16;
 
 /// The reservation of one port.
@@ -35,8 +35,8 @@ pub(super) struct ReservedPorts {
 }
 
 impl ReservedPorts {
-    /// Reserves all ports, and returns them. Port 0 and a range of choices are replaced by a free
-    /// port. If one port cannot be reserved, no port is reserved.
+    /// Reserves all ports, and returns them. For port 0 or a port range, picks a free port. If any
+    /// port cannot be reserved, no port is reserved.
     pub(super) fn reserve(&mut self, ports: &[PublishedPort]) -> Result<Vec<PublishedPort>, NetworkError> {
         let mut new = BTreeMap::new();
         let mut reserved = Vec::new();
@@ -54,8 +54,8 @@ impl ReservedPorts {
         Ok(reserved)
     }
 
-    /// Reserves the first free port in the range of `port`. Skips the fixed ports in `all`, which are
-    /// the ports of the same container.
+    /// Reserves the first free port in the range of `port`. `all` lists the container's ports. Port
+    /// numbers that `all` requests explicitly are skipped.
     fn reserve_in_range(
         &self,
         port: PublishedPort,
@@ -171,8 +171,8 @@ fn has_number(reservations: &BTreeMap<PortKey, Reservation>, port: &PublishedPor
     reservations.range(first..).next().is_some_and(|(key, _)| (key.protocol, key.port) == (first.protocol, first.port))
 }
 
-/// Reserves a port. `is_explicit` is true if the user has asked for this address. Missing support
-/// for IPv6 is an error only in that case.
+/// Reserves a port. Missing IPv6 support is an error only if `is_explicit` is true, which means
+/// that the user has asked for this address.
 fn open(key: PortKey, is_explicit: bool) -> Result<Reservation, NetworkError> {
     let PortKey { protocol, port, address } = key;
     if protocol == Protocol::Sctp && address.is_ipv6() {

@@ -1,8 +1,9 @@
 //! Creates network namespaces in advance, while no container is being created.
 //!
-//! A new network namespace is the slowest part of a new container, and all other network setup must
-//! wait for it. With a spare namespace, the daemon creates the interfaces while the shim still
-//! creates the cgroups. A namespace is used only once, so no container sees what another has left.
+//! Creating a network namespace is the slowest step of a container start, and all other network
+//! setup must wait for it. With a spare namespace, the daemon creates the interfaces while the shim
+//! is still creating the cgroups. Each namespace is used only once, so no state leaks between
+//! containers.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -12,18 +13,18 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::super::{disk, net, sys};
 
-/// Number of spare namespaces. Together they need about a megabyte of kernel memory. Further
-/// containers create their own namespace.
+/// Number of spare namespaces. Together they need about a megabyte of kernel memory. When the
+/// spares run out, each container creates its own namespace.
 const SPARES_MAX: usize = 16;
 
-/// New spares are created only if none was requested for this time. So they take no processor time
-/// from containers that are being created. A busy node creates a container within this time.
+/// The pool is refilled only after this much time without a request, so that refilling takes no CPU
+/// time from starting containers. On a busy node, requests come more often than this.
 const QUIET_TIME: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 struct SpareList {
     namespaces: Vec<OwnedFd>,
-    /// Whether a namespace was requested since the thread has last looked.
+    /// Whether a namespace was requested since the refill thread last checked.
     was_requested: bool,
     is_wanted: bool,
     has_thread: bool,
@@ -35,8 +36,8 @@ struct SharedSpares {
     cleared: Condvar,
 }
 
-/// Network namespaces that no container has used yet. There are none before the first request, so a
-/// machine without containers pays nothing.
+/// A pool of unused network namespaces. It stays empty until the first request, so it costs nothing
+/// on a machine without containers.
 #[derive(Debug, Default)]
 pub(super) struct SpareNamespaces(Arc<SharedSpares>);
 
@@ -47,7 +48,7 @@ impl SpareNamespaces {
         (list.was_requested, list.is_wanted) = (true, true);
         if !list.has_thread {
             let (shared, thread) = (Arc::clone(&self.0), std::thread::Builder::new().name("skep:spares".to_owned()));
-            // Without the thread, each container creates its own namespace.
+            // If the thread cannot start, each container simply creates its own namespace.
             list.has_thread = thread.spawn(move || shared.refill()).is_ok();
         }
         list.namespaces.pop()
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn each_spare_namespace_is_new_and_is_given_out_once() {
+    fn each_spare_namespace_is_fresh_and_used_only_once() {
         if create().is_none() {
             assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot create a network namespace");
             return eprintln!("SKIP: cannot create a network namespace");

@@ -42,7 +42,7 @@ pub(super) struct NetworkState {
     is_prepared: bool,
     /// Whether the table and the forwarding settings match the current links.
     is_settled: bool,
-    /// Whether the links were read since the last search for lost interface pairs.
+    /// Whether the interface list was refreshed since the last search for missing veth pairs.
     has_new_links: bool,
     /// Containers that were started by an earlier daemon. The first reconcile clears this set.
     restored: BTreeSet<ContainerId>,
@@ -152,9 +152,9 @@ impl NetworkState {
         self.restored.insert(id.clone());
     }
 
-    /// Creates the bridges and the tables when the first address is leased. After a restart of the
-    /// daemon, the tables stay unchanged until the first reconcile. An earlier update would remove
-    /// the rules of ports that are not published again yet.
+    /// Creates the bridges and the tables when the first address is leased. After a daemon restart,
+    /// the tables stay unchanged until the first reconcile. Updating them earlier would remove the
+    /// rules for ports that are not restored yet.
     fn prepare(&mut self) -> Result<(), NetworkError> {
         if self.is_prepared {
             return Ok(());
@@ -192,8 +192,8 @@ impl NetworkState {
         Ok(())
     }
 
-    /// Repairs the bridges and their ports. The kernel does not report changes of some settings, so
-    /// the settings of the default network's bridge are read each time.
+    /// Repairs the bridges and their ports. Always reads the default bridge's settings, because the
+    /// kernel sends no notification when some of them change.
     fn repair_links(&mut self) -> Result<(), NetworkError> {
         let ports = self.bridges.take_changed_ports()?;
         let is_intact = |port: &u32| self.links.is_intact(*port, &self.bridges);
@@ -264,9 +264,8 @@ impl NetworkState {
         }
     }
 
-    /// Creates the interface pair of an endpoint. The addresses of the bridge port are stored in the
-    /// anti-spoofing table before the port is connected to the bridge. So even the first frame from
-    /// this port is checked.
+    /// Creates an endpoint's veth pair. Adds its addresses to the anti-spoofing table before
+    /// connecting it to the bridge, so that even its first frame is checked.
     fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, endpoint: &Endpoint) -> Result<(), NetworkError> {
         let name = endpoint.network().bridge();
         let bridge = self.bridges.found(&name).map_or_else(|| self.find_again(&name), Ok)?;

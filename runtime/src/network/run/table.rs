@@ -25,8 +25,8 @@ use super::super::sys::Family;
 use super::super::{NetworkError, disk, firewall, firewalld};
 use super::firewalld::Firewalld;
 
-/// Time between two checks of legacy iptables. The legacy rules rarely change, and each check
-/// starts two processes.
+/// Interval between checks of the legacy iptables rules. They rarely change, and each check starts
+/// two processes.
 const LEGACY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Manages the tables, and remembers their last known state in the kernel.
@@ -34,7 +34,7 @@ const LEGACY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct Table {
     name: String,
     bridges: Vec<Bridge>,
-    /// Names in `bridges` that belong to other interfaces of the machine.
+    /// Names in `bridges` that are already taken by non-Skep interfaces.
     refused: BTreeSet<String>,
     /// Further interfaces that have rules in the machine's firewall.
     allowed: BTreeSet<String>,
@@ -54,8 +54,8 @@ pub(super) struct Table {
     firewalld: Firewalld,
     /// Whether the last repair succeeded, and the desired state has not changed since then.
     is_repaired: bool,
-    /// Whether the kernel lacks the module that is needed to restrict containers to their own
-    /// addresses.
+    /// Whether the kernel lacks the module for the anti-spoofing table, which restricts containers
+    /// to their own addresses.
     lacks_bridge_filter: bool,
 }
 
@@ -72,8 +72,8 @@ impl Table {
         self.update_chains();
     }
 
-    /// Replaces the names of the bridges that Skep does not own. The machine's firewall is never
-    /// changed for these names, because that could open an interface of the machine.
+    /// Sets the bridge names that are taken by non-Skep interfaces. Skep never changes the
+    /// machine's firewall for these names, because that could expose an unrelated interface.
     pub(super) fn set_refused(&mut self, names: BTreeSet<String>) {
         if names != self.refused {
             (self.refused, self.is_repaired, self.legacy_checked) = (names, false, None);
@@ -137,17 +137,17 @@ impl Table {
         format!("tables {}", self.name)
     }
 
-    /// Describes the tables. `problem` is the error of the last repair. The numbers count the rules
-    /// for networks, but not the rules for published ports.
+    /// Returns the report for the tables. `problem` is the error from the last repair. The counts
+    /// in the report include network rules, but not rules for published ports.
     pub(super) fn report(&self, problem: Option<String>) -> MeshPart {
         let wanted = self.base_chains.values().map(|chain| chain.rules.len()).sum();
         let found = if problem.is_none() { wanted } else { 0 };
         MeshPart { name: self.part_name(), network_id: None, wanted, found, problem }
     }
 
-    /// Restricts the forwarding between interfaces that do not belong to Skep. `allowed` is the
-    /// permitted IPv4 traffic, and `ipv6` contains the bridges with permitted IPv6 traffic. `None`
-    /// means no restriction. The change takes effect at the next repair.
+    /// Restricts forwarding between non-Skep interfaces. `allowed` describes the permitted IPv4
+    /// traffic, and `ipv6` lists the bridges on which IPv6 traffic is permitted. `None` means no
+    /// restriction. The change takes effect at the next repair.
     pub(super) fn restrict_forwarding(&mut self, allowed: Option<ForeignTraffic>, ipv6: Option<BTreeSet<String>>) {
         if (&allowed, &ipv6) != (&self.foreign, &self.foreign_ipv6) {
             (self.foreign, self.foreign_ipv6) = (allowed, ipv6);
@@ -393,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn firewall_is_not_changed_for_an_interface_of_the_machine() {
+    fn firewall_is_not_changed_for_a_non_skep_interface() {
         let mut table = Table::default();
         assert!(table.allow("eth0") && table.allow("lan"));
         table.set_refused(BTreeSet::from(["eth0".to_owned()]));

@@ -29,15 +29,15 @@ const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 /// `linux/magic.h`, `linux/proc_fs.h`.
 const PROC: (i64, u64) = (0x9fa0, 1);
 
-/// The opened sources of mounts, in the order of the mounts. A mount of a new filesystem has no
-/// source.
+/// The opened mount sources, in mount order. The entry is `None` for a mount that creates a new
+/// filesystem.
 #[derive(Debug, Default)]
 pub struct MountSources(Vec<Option<OwnedFd>>);
 
 impl MountSources {
-    /// Opens the sources of mounts that have shared or slave propagation. If the machine later
-    /// mounts something below such a source, this new mount must also appear in the container. This
-    /// works only if the source is opened before all mounts are made private.
+    /// Opens the sources of mounts with shared or slave propagation. Later host mounts below such a
+    /// source must also appear in the container. For this to work, call this function before all
+    /// mounts are made private.
     ///
     /// # Errors
     /// If a source cannot be opened, or if it is on a mount without the requested propagation.
@@ -54,7 +54,7 @@ impl MountSources {
     }
 
     /// Opens the sources that [`Self::open_shared`] has not opened. All mounts must already be
-    /// private. `scratch` is a directory on which images are mounted for a short time.
+    /// private. `scratch` is a temporary mount point for images.
     ///
     /// # Errors
     /// If a source cannot be opened.
@@ -109,8 +109,8 @@ fn is_shared(propagation: Propagation) -> bool {
     !matches!(propagation, Propagation::Private | Propagation::Rprivate)
 }
 
-/// Opens a path of the machine. The kernel resolves `subpath` and ensures that the result stays
-/// within `path`.
+/// Opens `subpath` below the host path `path`. The kernel ensures that the result stays within
+/// `path`.
 fn open_path(path: &Path, subpath: &str) -> io::Result<OwnedFd> {
     let base = openat(CWD, path, HANDLE, Mode::empty())
         .map_err(|e| io::Error::other(format!("{} on the machine: {}", path.display(), io::Error::from(e))))?;
@@ -153,8 +153,8 @@ fn check_propagation(source: &OwnedFd, propagation: Propagation) -> io::Result<(
     )))
 }
 
-/// Opens the root filesystem of an image, or a path in it. Links are resolved as in a container of
-/// this image.
+/// Opens an image's root filesystem, or a path in it. Symbolic links are resolved relative to the
+/// image's root.
 fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<OwnedFd> {
     let open = |root: &Path| {
         let root = openat(CWD, root, HANDLE, Mode::empty())?;
@@ -269,7 +269,7 @@ fn restrict(mount: &Mount, tree: &OwnedFd) -> io::Result<()> {
 }
 
 /// Makes the mount read-only, but not its submounts. This works on all kernels. The system call
-/// replaces all flags of the mount, so the flags that protect the machine are set again.
+/// replaces all mount flags, so the security flags must be passed again.
 fn make_top_readonly(tree: &OwnedFd) -> io::Result<()> {
     let found = fstatvfs(tree)?.f_flag;
     let mut flags = MountFlags::BIND | MountFlags::RDONLY;

@@ -61,9 +61,8 @@ fn mount_layers(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
     Ok(move_mount(tree.as_fd(), "", CWD, &overlay.target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
-/// Maximum length of the option string of the `mount` call: the size of one page, minus the final
-/// zero byte. The kernel would silently ignore the rest of a longer string, so layers would be
-/// missing.
+/// Maximum length of the `mount` option string: one page, minus the final zero byte. The kernel
+/// silently truncates a longer string, so layers would be missing.
 const OPTIONS_MAX: usize = 4095;
 
 /// Mounts the overlay on kernels without `lowerdir+`. Layer paths are relative to their common

@@ -46,8 +46,8 @@ pub(super) fn open_directory(path: &Path) -> io::Result<OwnedFd> {
     }
 }
 
-/// Creates a missing directory like [`open_directory`]. Needs only one lookup if the parent exists
-/// and its path has no links.
+/// Like [`open_directory`], creates a missing directory. Has a fast path with a single lookup if
+/// the parent exists and its path has no symbolic links.
 ///
 /// # Errors
 /// Returns the errors of [`open_directory`].
@@ -70,8 +70,8 @@ pub(super) fn open_existing_directory(path: &Path) -> io::Result<OwnedFd> {
     open(root.as_fd(), path, DIRECTORY, ResolveFlags::empty()).map_err(path_error)
 }
 
-/// Creates the missing parts of a path. Each part is looked up from the root, so that `..` and
-/// links work as in the container.
+/// Creates the missing components of a path. Each component is resolved from the root, so that `..`
+/// and symbolic links work as in the container.
 fn create_directory(root: OwnedFd, path: &Path) -> io::Result<OwnedFd> {
     let (mut reached, mut dir) = (PathBuf::new(), root.try_clone()?);
     for part in path.components() {
@@ -95,8 +95,8 @@ fn path_error(error: Errno) -> io::Error {
     }
 }
 
-/// Opens a file of the root filesystem. Creates the file if it is missing. If the path is a link
-/// whose target is missing or on another filesystem, the link is replaced.
+/// Opens a file in the root filesystem, and creates it if it is missing. A symbolic link is
+/// replaced by a file if it is dangling or points to another filesystem.
 ///
 /// # Errors
 /// If a system call fails.
@@ -118,12 +118,12 @@ pub(super) fn open_file(path: &Path) -> io::Result<OwnedFd> {
     Ok(openat(&parent, name, create, Mode::from_raw_mode(0o644))?)
 }
 
-/// Maximum number of steps of [`open_mount_point`]. A path has at most 2,048 parts. More steps are
-/// needed only if links form a loop.
+/// Maximum number of lookup steps in [`open_mount_point`]. A path has at most 2,048 components, so
+/// only a symbolic link loop reaches this limit.
 const STEPS_MAX: usize = 10_000;
 
-/// Opens a mount point. Missing parent directories are created. A missing last part is created as a
-/// directory or an empty file. Returns the descriptor, and whether anything was created.
+/// Opens a mount point. Creates missing parent directories, and creates a missing last component as
+/// a directory or an empty file. Returns the descriptor, and whether anything was created.
 ///
 /// The function follows links itself, one part after the other, so that it can create the missing
 /// target of a link. If the path is in a volume, another container can swap links at the same time
@@ -169,7 +169,7 @@ pub(super) fn open_mount_point(path: &Path, is_directory: bool) -> io::Result<(O
     Err(io::Error::other("its path is too long or has a loop of links"))
 }
 
-/// Returns the parts of a path, last part first.
+/// Returns the components of a path in reverse order.
 fn parts(path: &Path) -> Vec<OsString> {
     let part = |component: Component<'_>| match component {
         Component::Normal(_) | Component::ParentDir => Some(component.as_os_str().to_owned()),

@@ -25,8 +25,8 @@ use crate::rootfs::OverlayDirs;
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
-/// A directory that exists on every machine and contains no layers. In the new namespace, a
-/// temporary filesystem is mounted over this directory.
+/// A directory that exists on every machine and never contains image layers. So it is safe to cover
+/// it with a temporary filesystem in the new namespace.
 const SCRATCH: &str = "/sys";
 
 /// A mounted root filesystem that only this process can reach.
@@ -42,8 +42,8 @@ pub struct MountedRoot {
 /// outer directories must come before inner directories. The field `target` of `overlay` is not
 /// used. If `overlay` has no writable layer, missing mount points are created in memory.
 ///
-/// A tmpfs mount is skipped, because it is empty while the container does not run. The files of the
-/// image at its path are visible instead.
+/// A tmpfs mount is skipped, because it is empty while the container is stopped. The image's files
+/// at that path are visible instead.
 ///
 /// The directory `workdir` is created if it is missing, in the same layer as the mount points.
 ///
@@ -71,7 +71,8 @@ pub fn mount_root(
         // A thread with its own mount namespace also has its own umask.
         rustix::process::umask(Mode::empty());
         if let Some(workdir) = workdir {
-            // Ignore an error: the other files are still usable, and the start reports the error.
+            // Ignore errors: the other files are still usable, and the container start reports the
+            // error.
             let _ = paths::open_directory(Path::new(workdir));
         }
         for (mount, source) in mounts.iter().zip(sources) {
@@ -128,7 +129,7 @@ fn open_paths(mounts: &[Mount]) -> io::Result<Vec<Option<OwnedFd>>> {
     mounts.iter().map(|mount| open(mount).map_err(|error| failed(&mount.target, &error))).collect()
 }
 
-/// Adds the root filesystems of images to the opened sources.
+/// Opens the sources of image mounts, and adds them to `opened`.
 fn open_images(mounts: &[Mount], mut opened: Vec<Option<OwnedFd>>, scratch: &Path) -> io::Result<Vec<Option<OwnedFd>>> {
     for (mount, source) in mounts.iter().zip(&mut opened) {
         if let MountSource::Layers { layers, subpath } = &mount.source {
@@ -153,7 +154,7 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
     source
 }
 
-/// Makes a new mount of a file or directory. `subpath` cannot lead out of `base`.
+/// Creates a bind mount of a file or directory. `subpath` cannot escape from `base`.
 fn open_source(base: &Path, subpath: &str, is_recursive: bool) -> io::Result<OwnedFd> {
     let mut source = openat(CWD, base, HANDLE, Mode::empty())?;
     if !subpath.is_empty() {

@@ -97,7 +97,7 @@ fn first_matching_seccomp_rule_decides() {
 }
 
 #[test]
-fn seccomp_conditions_for_the_same_argument_are_alternatives() {
+fn seccomp_conditions_on_the_same_argument_are_combined_with_or() {
     let program = compiled(
         r#"{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{"names": ["personality"], "action": "SCMP_ACT_ALLOW", "args": [
             {"index": 0, "value": 0, "op": "SCMP_CMP_EQ"}, {"index": 0, "value": 8, "op": "SCMP_CMP_EQ"}]}]}"#,

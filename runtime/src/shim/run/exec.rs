@@ -25,8 +25,8 @@ use crate::shim::net;
 use crate::shim::protocol::{DATAGRAM_MAX, Failure, InitReport, ShimConfig, ShimReply};
 use crate::shim::sys::{self, Cloned};
 
-/// Text for the error message if `clone` fails. Usually the container has then reached its limit on
-/// processes.
+/// Error text for a failed `clone`. The usual cause is that the container has reached its process
+/// limit.
 pub(super) const CREATE_PROCESS: &str = "create a process in the container";
 
 /// Converts the error of a failed `clone` call. If the process limit was reached, the new error
@@ -82,8 +82,7 @@ pub(super) struct Execs {
     /// Becomes readable when a child process of the shim has ended. The shim must reap every ended
     /// child, because zombie processes would prevent the container from ending.
     ended: SignalFd,
-    /// Process ids and exit codes of ended processes. The shim does not know yet which exec
-    /// programs these processes belong to.
+    /// Process ids and exit codes of ended processes that are not matched to an exec program yet.
     unclaimed: Vec<(u32, i32)>,
     /// The limit on open files for exec programs. The shim itself has a higher limit.
     open_files: Rlimit,
@@ -100,7 +99,7 @@ pub(super) enum ExecEvent {
     Output(usize, usize, OutputEvent),
 }
 
-/// An exec program, from its request until its end.
+/// The state of one exec program, from the start request until the program exits.
 pub(super) struct ShimExec {
     /// Connection to the daemon, which waits for the result of the program.
     connection: Option<OwnedFd>,
@@ -373,7 +372,8 @@ impl ExecChild {
         let Self { spec, join_files, pipes, status, open_files } = self;
         let init = Init::new(config, defaults, join_files, pipes, status);
         let mut init = Box::new(Init { container: Some(container), ..init });
-        // The new process has inherited a blocked signal from the shim.
+        // Unblock SIGCHLD: the shim blocks this signal, and the new process inherits the signal
+        // mask.
         sys::reset_signals();
         let restricted =
             set_dumpable_behavior(DumpableBehavior::NotDumpable).and_then(|()| setrlimit(Resource::Nofile, open_files));

@@ -67,7 +67,8 @@ pub(super) struct Init {
 }
 
 impl Init {
-    /// Returns the data for a process that has opened nothing yet, and joins no existing namespace.
+    /// Creates the initial state: no mounts are opened yet, and there is no existing namespace to
+    /// join.
     pub(super) fn new(
         config: ShimConfig,
         defaults: ShimDefaults,
@@ -111,11 +112,11 @@ impl Init {
     /// Starts an exec program in a running container. If something fails, reports the error and
     /// returns the exit code.
     ///
-    /// This process is invisible in the container, because it is in another pid namespace. First,
-    /// it enters the container's other namespaces and drops its extra privileges. Only then does it
-    /// create the visible process. So even with `SYS_PTRACE`, the container cannot take over a
-    /// process that has more privileges or descriptors of the machine. *Source:* CVE-2016-9962,
-    /// CVE-2024-21626.
+    /// The container cannot see this process, because the process is in another pid namespace. The
+    /// process first enters the container's other namespaces and drops its extra privileges. Only
+    /// then does it fork the child that the container can see. So even with `SYS_PTRACE`, the
+    /// container cannot take over a process that has extra privileges or holds host descriptors.
+    /// *Source:* CVE-2016-9962, CVE-2024-21626.
     pub(super) fn run_in_container(mut self: Box<Self>) -> ExitCode {
         let _ = rustix::thread::set_name(c"skep:exec");
         rustix::process::umask(Mode::from_raw_mode(0o022));

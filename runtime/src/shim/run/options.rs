@@ -27,8 +27,8 @@ use crate::{cgroup, network};
 const SHARED_MEMORY: &str = "/dev/shm";
 
 /// Creates the init process with `clone`. The process starts in the new namespaces of its
-/// container, and in the v2 cgroup if the container has one. `has_network` means that its network
-/// namespace exists already.
+/// container, and in the v2 cgroup if the container has one. `has_network` is true if the
+/// container's network namespace already exists.
 ///
 /// If the container shares its pid namespace, processes of other containers can see the init
 /// process while the init process still has all privileges. These processes must not access the
@@ -63,9 +63,9 @@ fn join(process: ProcessId, name: &str, kind: LinkNameSpaceType) -> io::Result<(
     Ok(move_into_link_name_space(namespace.as_fd(), Some(kind))?)
 }
 
-/// Joins the namespaces that the container shares with other containers, and the namespace
-/// `own_network` from the daemon. Also enables the loopback interface if the daemon does not set up
-/// the container's network.
+/// Joins the namespaces that the container shares with other containers. Also joins `own_network`,
+/// the network namespace that the daemon has created in advance. Enables the loopback interface if
+/// the daemon does not set up the container's network.
 pub(super) fn join_namespaces(options: &ShimOptions, own_network: Option<OwnedFd>) -> io::Result<()> {
     if let Some(namespace) = own_network {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
@@ -127,9 +127,9 @@ fn open_shared_memory(process: ProcessId) -> io::Result<OwnedFd> {
     opened.map_err(|e| io::Error::other(format!("open {SHARED_MEMORY} of the other container: {}", io::Error::from(e))))
 }
 
-/// Sets the resource limits and, if requested, the flag `no_new_privs`. With the option `init`,
-/// this process stays in the container. The function then also clears the dumpable flag, so that
-/// the container's program cannot read the memory of this process.
+/// Sets the resource limits and, if requested, the `no_new_privs` flag. With the `init` option,
+/// this process keeps running next to the program. In that case, also clears the dumpable flag, so
+/// that the program cannot read this process's memory.
 pub(super) fn set_limits(options: &ShimOptions) -> io::Result<()> {
     if options.has_init {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;

@@ -63,9 +63,9 @@ struct OutputClient {
 }
 
 impl ProgramOutput {
-    /// Creates a stream without clients. `None` means that the stream has already ended. `source`
-    /// must be in non-blocking mode: at the end of the program, the shim reads until there is no
-    /// more output, and the last read must not block.
+    /// Creates a stream without clients. `source` is `None` if the stream has already ended.
+    /// `source` must be non-blocking: after the program exits, the shim reads until no output is
+    /// left, and the last read must not block.
     pub(super) fn new(source: Option<OwnedFd>) -> Self {
         Self { source, clients: Vec::new(), pending: Vec::new() }
     }

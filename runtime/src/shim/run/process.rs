@@ -77,7 +77,7 @@ pub(super) fn failed(what: &str) -> impl Fn(io::Error) -> Failure {
     move |e| Failure { text: format!("{what}: {e}"), code: None }
 }
 
-/// Receives the configuration, which is the first message of the daemon.
+/// Receives the configuration, which is the first message from the daemon.
 fn receive_config(control: &OwnedFd, datagram: &mut [u8]) -> io::Result<ShimConfig> {
     const { assert!(PIECE_MAX < READ_MAX, "the buffer must hold a piece and its tag") };
     let mut config = Vec::new();
@@ -107,8 +107,8 @@ fn create_container(
 ) -> Result<AfterClone, Failure> {
     let created = config.groups.iter().try_for_each(cgroup::create).map_err(|e| cgroup_failure(&e));
     let cgroups = created.and_then(|()| open_cgroups(&config.groups));
-    // Wait even after an error. If the shim ended with an unread datagram, the kernel would reset
-    // the connection, and the daemon would not get the reason.
+    // Wait even if the cgroup setup has failed. If the shim exited with an unread datagram, the
+    // kernel would reset the connection, and the daemon would not receive the error.
     wait_for_directories(control).map_err(failed("wait for the directories of the container"))?;
     let cgroups = cgroups?;
     rustix::process::chdir(dir).map_err(io::Error::from).map_err(failed("enter the run directory"))?;

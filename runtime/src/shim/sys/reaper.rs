@@ -11,8 +11,8 @@ use std::io;
 use libc::{c_int, pid_t};
 use nix::unistd::{Pid, getpid, setpgid, tcsetpgrp};
 
-/// Number of descriptors that the first process closes, beginning with descriptor 0. The process
-/// never has more open descriptors than this number.
+/// Number of descriptors that this process closes, starting at descriptor 0. The process never has
+/// more than this many open descriptors.
 const DESCRIPTORS_MAX: c_int = 256;
 
 /// Forks the calling process. The child returns from this function and then runs the program. The
@@ -51,7 +51,7 @@ fn enter_foreground() {
 /// Forwards signals and reaps ended processes until the program has ended.
 fn run(program: pid_t) -> ! {
     for descriptor in 0..DESCRIPTORS_MAX {
-        // SAFETY: this process never returns to code that uses one of its descriptors.
+        // SAFETY: this process never returns to code that uses any of its descriptors.
         unsafe { libc::close(descriptor) };
     }
     let signals = all_signals();
@@ -99,7 +99,7 @@ fn all_signals() -> libc::sigset_t {
     signals
 }
 
-/// Blocks all signals and returns the former mask.
+/// Blocks all signals and returns the previous signal mask.
 fn block_signals() -> libc::sigset_t {
     let (signals, mut former) = (all_signals(), all_signals());
     // SAFETY: both sets stay valid until the call returns.

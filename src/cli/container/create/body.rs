@@ -118,7 +118,7 @@ pub(crate) struct Isolation {
     pub(crate) devices: Vec<Device>,
     pub(crate) device_cgroup_rules: Option<Vec<String>>,
     pub(crate) ulimits: Vec<Ulimit>,
-    /// The limits for single disks, by the name of their field in the API.
+    /// Per-disk limits, keyed by their API field name.
     #[serde(flatten)]
     pub(crate) disks: BTreeMap<&'static str, Vec<serde_json::Value>>,
 }

@@ -107,7 +107,7 @@ struct ProgramFlags {
     stop_timeout: Option<i64>,
 }
 
-/// Flags for the connection between the terminal of the user and the program in the container.
+/// Flags that attach the user's terminal to the program in the container.
 #[derive(Args, Clone, Debug, Default)]
 pub(in crate::cli::container) struct AttachFlags {
     /// Attach to STDIN, STDOUT or STDERR

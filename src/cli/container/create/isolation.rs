@@ -12,7 +12,7 @@ use crate::cli::flags::labels::labels;
 use crate::cli::flags::placement::capability;
 use crate::cli::format::units::parse_size;
 
-/// Flags for namespaces, capabilities, devices and limits of the kernel.
+/// Flags for namespaces, capabilities, devices and kernel limits.
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct IsolationFlags {
     /// Give extended privileges to this container
@@ -104,7 +104,7 @@ impl IsolationFlags {
     }
 }
 
-/// Returns the fields of the request that limit single disks.
+/// Returns the request fields for per-disk limits.
 fn disk_limits(flags: &DiskFlags) -> BTreeMap<&'static str, Vec<Value>> {
     let mut fields: BTreeMap<_, Vec<Value>> = BTreeMap::new();
     for (field, unit, limits) in [
@@ -126,7 +126,7 @@ pub(super) fn some(list: Vec<String>) -> Option<Vec<String>> {
     Some(list).filter(|list| !list.is_empty())
 }
 
-/// Reads a value of `--device`.
+/// Parses a value of `--device`.
 pub(crate) fn device(text: &str) -> anyhow::Result<Device> {
     let parts: Vec<&str> = text.split(':').collect();
     let is_mode = |mode: &str| !mode.is_empty() && mode.chars().all(|letter| "rwm".contains(letter));
@@ -144,7 +144,7 @@ pub(crate) fn device(text: &str) -> anyhow::Result<Device> {
     Ok(Device { path_on_host, path_in_container, cgroup_permissions })
 }
 
-/// Reads a value of `--ulimit`.
+/// Parses a value of `--ulimit`.
 pub(crate) fn ulimit(text: &str) -> anyhow::Result<Ulimit> {
     let read = || {
         let (name, limits) = text.split_once('=')?;

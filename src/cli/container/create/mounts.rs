@@ -33,7 +33,7 @@ fn normalized(path: &Path) -> PathBuf {
     clean
 }
 
-/// Reads a value of `--mount`, such as `type=bind,source=/srv,target=/data,readonly`.
+/// Parses a value of `--mount`, such as `type=bind,source=/srv,target=/data,readonly`.
 ///
 /// # Errors
 /// If an option is unknown, or if the target is missing.

@@ -15,7 +15,7 @@ pub(super) struct PublishedPorts {
 }
 
 impl PublishedPorts {
-    /// Reads a value of `--publish`: `[[IP:][PUBLISHED]:]TARGET[/PROTOCOL]`, or the long notation
+    /// Parses a value of `--publish`: `[[IP:][PUBLISHED]:]TARGET[/PROTOCOL]`, or the long notation
     /// `published=8080,target=80,protocol=tcp`.
     ///
     /// # Errors
@@ -26,7 +26,7 @@ impl PublishedPorts {
         added.map_err(|problem| usage(format!("failed to publish {text:?}: {problem}")))
     }
 
-    /// Reads a value of `--expose`: a port or a range of ports, with an optional protocol.
+    /// Parses a value of `--expose`: a port or a range of ports, with an optional protocol.
     ///
     /// # Errors
     /// If the text is not a port.

@@ -67,7 +67,7 @@ impl ResourceFlags {
     }
 }
 
-/// Reads a size, or -1 for no limit.
+/// Parses a size, or -1 for no limit.
 pub(crate) fn parse_swap(text: &str) -> Result<i64, FormatError> {
     if text == "-1" {
         return Ok(-1);
@@ -76,7 +76,7 @@ pub(crate) fn parse_swap(text: &str) -> Result<i64, FormatError> {
     parse_size(text).map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX))
 }
 
-/// Reads a value of `--restart`: `no`, `always`, `unless-stopped` or `on-failure[:RETRIES]`.
+/// Parses a value of `--restart`: `no`, `always`, `unless-stopped` or `on-failure[:RETRIES]`.
 ///
 /// # Errors
 /// If the text is none of these.
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_limit_is_accepted_only_for_restarts_on_failure() {
+    fn retry_limit_requires_the_on_failure_policy() {
         let read = |text| restart_policy(text).map(|policy| (policy.name, policy.maximum_retry_count)).ok();
         assert_eq!(read("always"), Some(("always".to_owned(), 0)));
         assert_eq!(read("on-failure:3"), Some(("on-failure".to_owned(), 3)));

@@ -58,7 +58,7 @@ fn assert_same(path: &str, sent: &Value, recorded: &Value) {
 }
 
 #[test]
-fn skep_and_docker_send_equivalent_requests_to_create_a_container() {
+fn container_create_request_matches_the_docker_client() {
     let line = "--rm --mount type=bind,src=/tmp,dst=/x --tmpfs /y --init --cap-add NET_ADMIN --ulimit nofile=100 \
                 --sysctl net.core.somaxconn=99 --annotation k=v --add-host h:1.2.3.4 busybox true";
     let sent = body(false, &line.split_whitespace().collect::<Vec<_>>()).unwrap();
@@ -125,7 +125,7 @@ fn values_on_the_command_line_replace_values_from_files() {
 }
 
 #[test]
-fn contradicting_flags_are_refused() {
+fn conflicting_flags_are_refused() {
     let lines: [&[&str]; 4] = [
         &["--rm", "--restart", "always", "x"],
         &["--no-healthcheck", "--health-cmd", "true", "x"],

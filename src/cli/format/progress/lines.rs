@@ -19,8 +19,8 @@ const STAGES: [&str; 9] =
 /// Width of the progress bar in characters, without the brackets and the `>`.
 const BAR_WIDTH: usize = 50;
 
-/// Prefix of the countdown line, which is shown while the command watches the tasks. Only the
-/// number of seconds after this prefix changes.
+/// Prefix of the countdown line, which is shown while the command verifies that the tasks keep
+/// running. The remaining seconds follow this prefix.
 pub(super) const COUNTDOWN: &str = "verify: Waiting ";
 
 /// Everything that the progress display shows at one moment.

@@ -6,9 +6,9 @@
 //! *Input and output*: After each change of the service, the caller creates a [`ProgressSnapshot`].
 //! [`Screen::draw`] returns text, which the caller must write to the output unchanged.
 //!
-//! *Invariants*: On a terminal, each line is shorter than the width of the terminal, so no line
-//! wraps. [`screen`] relies on this, because it moves the cursor up by the number of lines that it
-//! wrote. In a file or pipe, no line is repeated directly, and there are no progress bars.
+//! *Invariants*: On a terminal, each line is shorter than the terminal width, so no line wraps.
+//! [`screen`] relies on this, because it moves the cursor up by the number of lines that it wrote.
+//! In a file or pipe, unchanged lines are not written again, and there are no progress bars.
 //!
 //! *Where to read next*: [`ProgressSnapshot`], then [`Screen`].
 

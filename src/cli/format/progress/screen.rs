@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use super::lines::{COUNTDOWN, has_bar};
 use crate::cli::format::units::ellipsis;
 
-/// The indentation of continuation lines. A line that is too long for the terminal is wrapped into
-/// such lines.
+/// Indentation of the continuation lines of a wrapped line.
 const INDENT: &str = "     ";
 
 /// Kind of output that the progress is written to.

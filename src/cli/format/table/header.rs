@@ -1,9 +1,8 @@
 //! Creates the header line for `--format 'table TEMPLATE'`.
 //!
-//! To create this line, Docker evaluates the template with an object whose fields contain the
-//! headers. But functions and comparisons in the template can fail if they get a header instead of
-//! the real value. So this module reads the field names from the syntax tree and does not evaluate
-//! the template.
+//! Docker creates this line by evaluating the template with column headers in place of the field
+//! values. But template functions and comparisons can fail on a header. So this module reads the
+//! field names from the syntax tree and does not evaluate the template.
 
 use super::listing::Column;
 use crate::cli::format::template::{BranchKind, OperandKind, OutputTemplate, Pipeline, TemplateNode, display};

@@ -30,7 +30,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// Reads the value of `--format`. `None` and an empty text select the default table.
+    /// Parses the value of `--format`. `None` and an empty string select the default table.
     ///
     /// # Errors
     /// [`FormatError::ReadTemplate`] if the template is invalid.

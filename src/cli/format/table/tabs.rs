@@ -8,8 +8,8 @@ const PADDING: usize = 3;
 
 /// Aligns lines of cells. The last cell of a line is not padded and does not widen its column.
 ///
-/// A column ends at a line that has too few cells. The lines below get their own width for that
-/// column.
+/// A line with too few cells interrupts a column. The column width is computed separately above and
+/// below that line.
 pub(crate) fn align(lines: &[Vec<String>]) -> String {
     align_with(lines, MIN_WIDTH, PADDING)
 }

@@ -20,7 +20,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// Creates a row without lookups.
+    /// Creates a row without lookup maps. See [`Row::with_lookup`].
     pub(crate) fn new(fields: Value) -> Self {
         Self { fields, lookups: BTreeMap::new() }
     }
@@ -51,7 +51,7 @@ impl OutputTemplate {
         Self::compile(source, false)
     }
 
-    /// Reads the template of `ls --format`. Outside of `{{ }}`, `\t` is a tab and `\n` a line
+    /// Parses the template of `ls --format`. Outside of `{{ }}`, `\t` is a tab and `\n` a line
     /// break.
     ///
     /// # Errors

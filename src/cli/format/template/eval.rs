@@ -14,8 +14,8 @@ use std::borrow::Cow;
 type EvalResult<T> = Result<T, LocatedProblem<ValueProblem>>;
 type SharedValue<'v> = Cow<'v, Value>;
 
-/// Maximum length of the output for one row, in bytes. An object in `inspect` has only a few
-/// kilobytes. Longer output probably comes from nested loops by mistake, so the template fails.
+/// Maximum output length for one row, in bytes. An object in `inspect` has only a few kilobytes. So
+/// longer output is probably caused by accidentally nested loops, and the template fails.
 const MAX_OUTPUT: usize = 64 << 20;
 
 /// Maximum number of evaluation steps for one row. Each syntax tree node and each loop iteration is
@@ -293,7 +293,8 @@ impl<'v> Evaluator<'v> {
     }
 }
 
-/// Returns whether the object is a record and not a map. `mod.rs` explains the difference.
+/// Returns whether the object is treated as a record (like a Go struct) instead of a map. Accessing
+/// an unknown field of a record is an error. See `mod.rs`.
 fn is_record(fields: &Map<String, Value>) -> bool {
     !fields.is_empty() && fields.keys().all(|key| key.starts_with(char::is_uppercase))
 }

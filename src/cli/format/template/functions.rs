@@ -16,7 +16,7 @@ pub(super) const NAMES: [&str; 23] = [
 ];
 
 /// Maximum width or length in a template, in characters. No terminal is this wide, so a larger
-/// number is probably a typing error. Such a template fails instead of using much memory.
+/// number is probably a typo. Such a template fails instead of allocating a lot of memory.
 pub(crate) const MAX_WIDTH: usize = 10_000;
 
 type CallArguments<'a, 'v> = &'a [Cow<'v, Value>];
@@ -49,7 +49,7 @@ pub(super) fn call(name: &'static str, arguments: CallArguments<'_, '_>) -> Call
     }
 }
 
-/// Reads a width and checks that it is at most [`MAX_WIDTH`].
+/// Reads a width argument and checks that it is at most [`MAX_WIDTH`].
 ///
 /// # Errors
 /// [`ValueProblem::TooWide`] if the width is larger, or if the text is not a number.
@@ -81,8 +81,8 @@ impl FunctionCall<'_, '_> {
         }
     }
 
-    /// Returns the argument at `position`, which must be a string. `of` is the number of arguments
-    /// that the function must have.
+    /// Returns the argument at `position`, which must be a string. `of` is the expected number of
+    /// arguments.
     fn text(&self, position: usize, of: usize) -> Result<&str, ValueProblem> {
         let wanted = ["0", "1", "2", "3"];
         match self.arguments.get(position) {
@@ -241,8 +241,8 @@ fn within(value: &Value, length: usize) -> Result<usize, ValueProblem> {
     bound.ok_or_else(|| ValueProblem::OutOfRange { index: value.to_string(), length })
 }
 
-/// Changes the first letter of each word to upper case. Like in Go, a word ends at any character
-/// except letters, digits and `_`. So `it's` becomes `It'S`.
+/// Capitalizes each word. As in Go, only letters, digits and `_` are part of a word. So `it's`
+/// becomes `It'S`.
 fn title(text: &str) -> String {
     let mut inside = false;
     let mut out = String::with_capacity(text.len());

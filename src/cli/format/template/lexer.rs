@@ -38,8 +38,8 @@ pub(super) struct Lexeme {
     pub(super) glued: bool,
 }
 
-/// Splits `source` into tokens. With `expand`, `\t` and `\n` outside of actions become a tab and a
-/// line break.
+/// Splits `source` into tokens. If `expand` is set, `\t` and `\n` outside of `{{ }}` become a tab
+/// and a line break.
 pub(super) fn lex(source: &str, expand: bool) -> Result<Vec<Lexeme>, LocatedProblem<SyntaxProblem>> {
     let mut lexer = Lexer { source, at: 0, expand, lexemes: Vec::new() };
     let mut trim = false;
@@ -69,8 +69,9 @@ impl<'a> Lexer<'a> {
         self.lexemes.push(Lexeme { token, span: Span { start, end: self.at }, glued });
     }
 
-    /// Reads the plain text up to the next action, and then reads the action. Returns true if the
-    /// action ends with ` -}}`. In that case, the caller must remove the spaces after the action.
+    /// Reads the plain text up to the next `{{ }}` action, and then reads the action. Returns true
+    /// if the action ends with ` -}}`. In that case, the caller must remove the spaces after the
+    /// action.
     fn text_and_action(&mut self, trim_start: bool) -> Result<bool, LocatedProblem<SyntaxProblem>> {
         let start = self.at;
         let length = self.rest().find("{{");
@@ -225,7 +226,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Reads `"text"` or `'c'`. Like in Go, `'c'` means the Unicode number of the character.
+    /// Reads `"text"` or `'c'`. As in Go, the value of `'c'` is the character's Unicode code point.
     fn quoted(&mut self, quote: char) -> Result<Token, LocatedProblem<SyntaxProblem>> {
         let start = self.at;
         let mut text = String::new();

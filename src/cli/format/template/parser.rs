@@ -204,8 +204,8 @@ impl<'a> Parser<'a> {
             self.next += 1;
             commands.push(self.command()?);
         }
-        // The parser adds the new variables after it has read the pipeline. So in `$x := $x`, the
-        // second `$x` is the variable that existed before.
+        // Declare the new variables only after the pipeline is parsed. So in `$x := $x`, the second
+        // `$x` refers to the earlier variable.
         if assigns {
             for name in &variables {
                 self.known(name)?;

@@ -170,7 +170,7 @@ fn template_variables_are_valid_only_in_their_block() {
 }
 
 #[test]
-fn label_lookup_in_a_template_returns_the_value_of_the_label() {
+fn template_can_look_up_a_label_by_key() {
     check(&[
         (r#"{{.Label "foo"}}[{{.Label "nope"}}]{{$.Label "com.example.x"}}"#, "bar[]1"),
         (r#"{{.Labels "foo"}}[{{.Labels "nope"}}]"#, "bar[]"),
@@ -179,7 +179,7 @@ fn label_lookup_in_a_template_returns_the_value_of_the_label() {
 }
 
 #[test]
-fn error_for_a_missing_field_contains_the_existing_fields() {
+fn missing_field_error_lists_the_existing_fields() {
     let text = "evaluate <.Foo> of the template at 1:3: can't evaluate field Foo; the fields here are Big, Empty, ID, Label, \
                 Labels, Name, NoLabels, None, Nothing, Ports, Ratio, Replicas, Self, Spec, Zero";
     assert_eq!(chain("{{.Foo}}"), text);
@@ -194,12 +194,12 @@ fn error_for_a_missing_field_contains_the_existing_fields() {
     );
     let error = OutputTemplate::parse("{{.nope}}").unwrap().render(&Row::new(json!({"lower": 1}))).unwrap_err();
     assert!(matches!(error, FormatError::Evaluate { problem: ValueProblem::NoField { .. }, .. }), "{error}");
-    // Only the row itself has lookups; its nested objects have none.
+    // Lookups such as `.Label` work only on the row itself, not on its nested objects.
     assert!(chain("{{with .Spec}}{{.Label \"foo\"}}{{end}}").contains("can't evaluate field Label"));
 }
 
 #[test]
-fn template_error_describes_the_wrong_value() {
+fn template_error_describes_the_invalid_value() {
     let cases = [
         ("{{.Name \"x\"}}", "it takes no argument"),
         ("{{3 4}}", "it takes no argument"),

@@ -105,8 +105,8 @@ pub(super) fn order(left: &Value, right: &Value) -> Result<Ordering, ValueProble
     }
 }
 
-/// Compares two numbers. Does not convert whole numbers to floats, because a large number of bytes
-/// or nanoseconds would lose digits.
+/// Compares two numbers. Does not convert integers to floats, because large byte or nanosecond
+/// counts would lose precision.
 fn order_numbers(left: &Number, right: &Number) -> Ordering {
     let whole = |number: &Number| number.as_i64().map(i128::from).or_else(|| number.as_u64().map(i128::from));
     match (whole(left), whole(right)) {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
-/// The units of durations in nanoseconds: Go's units, and also days and weeks. `ms` must come
-/// before `m`, because the parser uses the first unit that matches the beginning of the text.
+/// Duration units and their lengths in nanoseconds: Go's units, plus days and weeks. `ms` must come
+/// before `m`, because the parser uses the first unit that is a prefix of the text.
 const UNITS: [(&str, u64); 10] = [
     ("ns", 1),
     ("us", 1_000),
@@ -74,7 +74,7 @@ fn decimal(amount: u64, unit: u64, digits: usize) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// Reads a duration in Go's notation, which may also contain days and weeks: `1m30s`, `100ms`,
+/// Parses a duration in Go's notation, which may also contain days and weeks: `1m30s`, `100ms`,
 /// `1.5h`, `2d`, `0`.
 ///
 /// # Errors
@@ -105,7 +105,7 @@ fn read(text: &str) -> Option<Duration> {
     }
 }
 
-/// Reads one number with its unit. Returns the nanoseconds and the rest of the text.
+/// Parses one number with its unit. Returns the nanoseconds and the rest of the text.
 fn read_part(text: &str) -> Option<(u64, &str)> {
     let length = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
     let (number, after) = text.split_at(length);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_read_like_in_go() {
+    fn durations_are_parsed_like_in_go() {
         let cases = [
             ("0", 0),
             ("0s", 0),

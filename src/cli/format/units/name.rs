@@ -64,7 +64,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn short_id_does_not_contain_the_name_of_the_hash_algorithm() {
+    fn short_id_omits_the_hash_algorithm_prefix() {
         let cases = [
             ("sha256:46f84241957dd0561a24f07d", "46f84241957d"),
             ("46f84241957dd0561a24f07d", "46f84241957d"),

@@ -1,4 +1,4 @@
-//! Reads and formats sizes in bytes. Also reads numbers of CPUs.
+//! Parses and formats sizes in bytes. Also parses CPU counts.
 
 use crate::cli::format::error::FormatError;
 
@@ -35,15 +35,15 @@ fn sized(bytes: u64, base: f64, digits: usize, units: [&str; 7]) -> String {
     text
 }
 
-/// Rounds a number to `digits` digits. Removes zeros at the end of its fraction.
+/// Rounds a number to `digits` significant digits, and removes trailing zeros after the point.
 fn significant(amount: f64, digits: usize) -> String {
     let before = format!("{amount:.0}").len();
     let text = format!("{amount:.*}", digits.saturating_sub(before));
     if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.').to_owned() } else { text }
 }
 
-/// Reads a size in bytes: `512m`, `1.5g`, `4GiB`, `100k`, `1024`. Units are powers of 1024 and can
-/// be in upper or lower case.
+/// Parses a size in bytes: `512m`, `1.5g`, `4GiB`, `100k`, `1024`. Units are powers of 1024 and are
+/// case-insensitive.
 ///
 /// # Errors
 /// [`FormatError::ReadSize`] if the text is not a size, or if the size does not fit in 63 bits.
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn decimal_number_of_cpus_is_read_without_rounding() {
+    fn fractional_cpu_count_is_parsed_without_rounding() {
         let cases = [
             ("0", 0),
             ("0.5", 500_000_000),

@@ -34,7 +34,7 @@ fn service_without_flags_has_the_default_settings() {
     assert_eq!(spec.task.restart, RestartPolicy::default());
     assert_eq!(spec.update, UpdateConfig::default());
     assert_eq!(spec.task.container.stop_grace, Duration::from_secs(10));
-    // The spec stays the same when it is converted to a message and back.
+    // The spec survives a round trip through protobuf.
     assert_eq!(ServiceSpec::try_from(pb::ServiceSpec::from(&spec)), Ok(spec));
 }
 
@@ -134,7 +134,7 @@ fn unknown_flags_and_values_are_rejected() {
 }
 
 #[test]
-fn empty_entrypoint_removes_the_entrypoint_of_the_image() {
+fn empty_entrypoint_clears_the_image_entrypoint() {
     assert_eq!(spec(&["--entrypoint", "", "x"]).unwrap().task.container.command, [""]);
 }
 
@@ -178,7 +178,7 @@ fn autoscaled_service_starts_with_its_minimum_number_of_replicas() {
 }
 
 #[test]
-fn options_without_effect_are_refused() {
+fn options_that_would_have_no_effect_are_refused() {
     for (line, words) in [
         ("--mode replicated-job --update-parallelism 2", "no rolling updates"),
         ("--mode global-job --rollback-delay 1s", "no rolling updates"),
@@ -198,7 +198,7 @@ fn options_without_effect_are_refused() {
 }
 
 #[test]
-fn update_may_leave_an_older_option_without_effect() {
+fn update_accepts_an_unchanged_option_that_no_longer_has_an_effect() {
     let before = spec(&["--restart-max-attempts", "3", "box"]).unwrap();
     let mut after = before.clone();
     after.task.restart.condition = RestartCondition::None;

@@ -34,10 +34,10 @@ pub(crate) struct JobFlags {
     /// Time zone of the schedule, such as Europe/Berlin (default: UTC)
     #[arg(long, value_name = "ZONE")]
     timezone: Option<String>,
-    /// Behavior if a run is due while another one has not ended (default: forbid)
+    /// What to do if a run is due while the previous run is still active (default: forbid)
     #[arg(long, value_name = "forbid|replace|allow")]
     concurrency_policy: Option<String>,
-    /// Behavior after scheduled times at which the swarm had no leader (default: run-once)
+    /// What to do about runs that were missed while the swarm had no leader (default: run-once)
     #[arg(long, value_name = "run-once|skip")]
     missed_runs: Option<String>,
 }

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn job_times_are_shown_in_the_time_zone_of_the_schedule() {
+    fn job_times_use_the_time_zone_of_the_schedule() {
         let last_skip = Some((Moment(0), "run 1 has not ended".to_owned()));
         let status = JobStatus { runs: Vec::new(), next_run_at: Some(Moment(60_000)), skipped: 2, last_skip };
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Conversions of single fields that several bodies need.
+//! Field conversions that several request bodies share.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ pub(super) struct DriverBody {
     pub(super) options: TextMap,
 }
 
-/// Refuses a field that Skep cannot honor, if the client has set it.
+/// Returns an error if the client has set a field that Skep does not support.
 pub(super) fn refuse_if(is_set: bool, field: &str, reason: &str) -> Result<(), HttpError> {
     if is_set { Err(HttpError::invalid(format!("{field} is not supported: {reason}; leave it out"))) } else { Ok(()) }
 }

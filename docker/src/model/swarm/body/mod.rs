@@ -1,13 +1,14 @@
-//! Translates the bodies of requests about the swarm into the messages for the managers.
+//! Translates the bodies of swarm requests into messages for the managers.
 //!
 //! A Docker client changes a service by sending its whole spec, but it knows only Docker's fields.
 //! So each body has a method `apply`, which writes Docker's fields into the stored message and
 //! leaves all other fields unchanged. A new service starts from an empty message.
 //!
 //! **Invariants**
-//! - A field that Skep cannot honor is refused with the reason.
+//! - An unsupported field is rejected with an explanation.
 //! - A body that is equivalent to the stored spec does not change the spec, so no task is replaced.
-//! - The managers check all values. These files only refuse what the messages cannot express.
+//! - The managers validate all values. These files reject only values that the protobuf messages
+//!   cannot represent.
 
 mod cluster;
 mod container;

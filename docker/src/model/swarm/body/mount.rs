@@ -9,7 +9,8 @@ use super::fields::{DriverBody, TextMap, choice, refuse_if, unless_default};
 use crate::error::HttpError;
 use crate::model::swarm::container::file_target;
 
-/// The field `Consistency` is missing, because it has no effect on Linux.
+/// A mount in a service spec. Docker's `Consistency` field is omitted, because it has no effect on
+/// Linux.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct ServiceMountBody {

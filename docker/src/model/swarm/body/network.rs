@@ -1,4 +1,4 @@
-//! The body of the request that creates a network of the swarm.
+//! The request body for creating a swarm network.
 
 use serde::Deserialize;
 use skep_proto::pb;
@@ -44,7 +44,7 @@ struct SubnetBody {
 }
 
 impl OverlayBody {
-    /// Returns whether the client wants a network of the swarm, not one of this node.
+    /// Returns whether the client requests a swarm network rather than a local one.
     pub(crate) fn is_for_swarm(&self) -> bool {
         self.driver == "overlay" || self.scope == "swarm"
     }

@@ -31,8 +31,8 @@ impl ObjectBody {
         Ok(pb::ObjectSpec { name: self.name, labels: self.labels, content: Some(content) })
     }
 
-    /// Returns the request that changes the labels of a stored object. Only the managers can check
-    /// that the data is unchanged, because they never reveal the data of a secret.
+    /// Returns the request that updates the labels of a stored object. The check that the data is
+    /// unchanged is left to the managers, because they never reveal a secret's data.
     ///
     /// # Errors
     /// If the body changes the name or the template driver.

@@ -180,7 +180,7 @@ impl ServiceBody {
         spec.mode = Some(self.mode.apply(spec.mode.as_ref())?);
         apply_update(self.update_config, &mut spec.update)?;
         apply_update(self.rollback_config, &mut spec.rollback)?;
-        // Docker accepts the action `rollback` for a rollback, and pauses instead.
+        // Docker accepts `rollback` as the failure action of a rollback, and treats it as `pause`.
         if let Some(config) = spec.rollback.as_mut().filter(|it| it.failure_action() == pb::FailureAction::Rollback) {
             config.set_failure_action(pb::FailureAction::Pause);
         }
@@ -307,10 +307,10 @@ fn apply_update(body: Option<UpdateBody>, stored: &mut Option<pb::UpdateConfig>)
 }
 
 impl PortBody {
-    /// Converts the port. Fields that Docker does not know are copied from the stored port with the
-    /// same target. For example, a port keeps its bind address when the client changes the
-    /// published port number. A port with two addresses has two entries. The first one is removed from
-    /// `stored` after its use, so that the next call gets the other address.
+    /// Converts the port. Skep-specific fields are copied from the stored port with the same
+    /// target. For example, a port keeps its bind address when the client changes the published
+    /// port number. A port with two bind addresses has two entries in `stored`. The first call
+    /// removes the entry that it uses, so that the next call gets the other address.
     fn apply(self, stored: &mut Vec<pb::PortConfig>) -> Result<pb::PortConfig, HttpError> {
         refuse_if(!self.name.is_empty(), "the name of a port", "Skep does not store it")?;
         let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];

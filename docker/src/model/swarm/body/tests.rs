@@ -96,7 +96,7 @@ fn spec_of_skep() -> pb::ServiceSpec {
 }
 
 #[test]
-fn port_keeps_both_of_its_addresses_in_an_update() {
+fn update_keeps_both_addresses_of_a_port() {
     let mut stored = spec_of_skep();
     let first = pb::PortConfig { published: 8080, ..stored.ports[0].clone() };
     stored.ports = vec![first.clone(), pb::PortConfig { bind_address: "::1".into(), ..first }];
@@ -114,7 +114,7 @@ fn every_field_of_a_spec_survives_a_round_trip() {
 }
 
 #[test]
-fn delays_keep_their_nanoseconds() {
+fn delays_keep_nanosecond_precision() {
     let restart = json!({"Condition": "any", "Delay": 5, "MaxAttempts": 5, "Window": 0});
     let task = json!({"ContainerSpec": {"Image": "web"}, "RestartPolicy": restart});
     let sent = created(&json!({"Name": "web", "TaskTemplate": task, "UpdateConfig": {"Delay": 2_000_007}}));
@@ -125,7 +125,7 @@ fn delays_keep_their_nanoseconds() {
 }
 
 #[test]
-fn rollback_pauses_if_its_failure_action_is_another_rollback() {
+fn failed_rollback_pauses_instead_of_rolling_back_again() {
     let config = json!({"FailureAction": "rollback"});
     let shown = shown(&created(&json!({"UpdateConfig": config, "RollbackConfig": config})));
     assert_eq!(shown["UpdateConfig"]["FailureAction"], "rollback");
@@ -140,7 +140,7 @@ fn selinux_options_are_stored() {
 }
 
 #[test]
-fn missing_fields_have_the_defaults_of_docker() {
+fn missing_fields_get_docker_defaults() {
     let shown = shown(&created(&json!({"TaskTemplate": {"ContainerSpec": {"Image": "web", "Privileges": {}}}})));
     let task = &shown["TaskTemplate"];
     assert_eq!(task["ContainerSpec"], json!({"Image": "web", "StopGracePeriod": 10_000_000_000_u64, "DNSConfig": {}}));

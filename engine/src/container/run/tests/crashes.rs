@@ -1,4 +1,4 @@
-//! Tests restarts of the daemon and of the machine.
+//! Tests daemon restarts and reboots.
 
 use std::time::Duration;
 

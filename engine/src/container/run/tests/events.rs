@@ -61,7 +61,7 @@ async fn manual_restart_publishes_the_restart_event_last() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn kill_event_contains_the_number_of_the_signal() {
+async fn kill_event_contains_the_signal_number() {
     let (_bed, containers, mut events) = begin("sleep").await;
     containers.kill("c1", "WINCH").await.unwrap();
     assert_eq!(seen(&mut events), ["kill (28)"]);
@@ -75,7 +75,7 @@ async fn kill_event_contains_the_number_of_the_signal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn kill_event_is_published_when_a_container_is_removed_by_force() {
+async fn forced_removal_publishes_a_kill_event() {
     let (_bed, containers, mut events) = begin("sleep").await;
     containers.remove("c1", FORCE).await.unwrap();
     assert_eq!(seen(&mut events), ["kill (9)", "network disconnect", "die (exit 137)", "destroy"]);

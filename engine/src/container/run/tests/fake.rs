@@ -27,7 +27,7 @@ use crate::volume::{Volume, VolumeError};
 /// Time at the beginning of a test in Unix nanoseconds.
 const BEGIN_NS: u64 = 1_700_000_000 * 1_000_000_000;
 
-/// The state of the fake machine. It continues to exist when a daemon ends.
+/// The state of the fake machine. It survives daemon restarts.
 #[derive(Debug)]
 pub(super) struct World {
     begin: Instant,
@@ -45,13 +45,13 @@ pub(super) struct WorldState {
     pub(super) image: ImageConfig,
     /// Containers whose image is protected from removal. The value says whether the container runs.
     pub(super) images: BTreeMap<String, bool>,
-    /// Paths of the image that were copied to volumes.
+    /// Image paths that were copied to volumes.
     pub(super) copied: Vec<String>,
-    /// For each function name, how many of the next calls to this function will fail.
+    /// Number of failures still to inject, by function name.
     pub(super) failures: BTreeMap<&'static str, u32>,
     /// Exit codes for the next calls of `exec`. If this list is empty, the program never ends.
     pub(super) exec_codes: Vec<i32>,
-    /// Number of the current daemon, which increases with each crash. The calls of earlier daemons
+    /// Generation of the current daemon, incremented on each crash. Calls from earlier generations
     /// hang.
     daemon: u32,
     /// Number of calls to `FakeMachine::step` that remain until the daemon crashes.
@@ -246,9 +246,9 @@ impl Machine for FakeMachine {
         self.change("create", id, create).await
     }
 
-    /// Programs: `missing` cannot be executed. `exit CODE MS` ends after MS milliseconds. `eat`
-    /// uses too much memory. `ignore` ignores the stop signal. All others run until a signal ends
-    /// them.
+    /// Starts a scripted program. `missing` cannot be executed. `exit CODE MS` exits after MS
+    /// milliseconds. `eat` runs out of memory. `ignore` ignores the stop signal. All other programs
+    /// run until a signal ends them.
     async fn start(&self, id: &ContainerId) -> Result<ContainerInfo, RuntimeError> {
         let now_ms = self.world.now_ms();
         let info = self.change_run("start", id, |run| {

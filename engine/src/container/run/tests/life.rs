@@ -98,7 +98,7 @@ async fn waiting_for_a_container_returns_its_exit_code() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_client_is_told_each_time_the_container_exits() {
+async fn waiting_client_is_notified_of_every_exit() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", with_policy("exit 3", RestartPolicy::Always)).await;
@@ -224,7 +224,7 @@ async fn anonymous_volumes_are_removed_with_their_container() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_of_a_swarm_task_is_prepared_before_its_start() {
+async fn task_container_gets_its_run_at_creation() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     let id = "task-0123456789".to_owned();
@@ -277,7 +277,7 @@ async fn renamed_container_keeps_its_new_name_after_a_reboot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn exit_code_of_an_ended_exec_program_is_available() {
+async fn exec_exit_code_is_available_after_it_finishes() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", config("sleep")).await;
@@ -303,7 +303,7 @@ async fn exit_code_of_an_ended_exec_program_is_available() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_health_checks_make_a_container_unhealthy() {
+async fn health_check_timeouts_make_a_container_unhealthy() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     let test = HealthTest::Command(vec!["check".into()]);
@@ -328,7 +328,7 @@ async fn slow_health_checks_make_a_container_unhealthy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn health_of_an_earlier_run_does_not_return_after_a_restart_of_the_daemon() {
+async fn daemon_restart_does_not_restore_an_old_health_status() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     let check = HealthCheck { test: HealthTest::Shell("true".to_owned()), ..HealthCheck::default() };

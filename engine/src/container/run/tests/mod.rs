@@ -17,7 +17,7 @@ use crate::container::{ContainerConfig, ContainerDetails, ContainerState, NewCon
 use crate::event::{EventSubscription, Events};
 use fake::World;
 
-/// The machine of one test, with the directories of its daemons.
+/// The fake machine and the daemon directories for one test.
 struct TestBed {
     world: Arc<World>,
     dir: tempfile::TempDir,

@@ -1,4 +1,4 @@
-//! Tests simultaneous calls of several clients for the same container.
+//! Tests concurrent calls from several clients on the same container.
 
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ async fn random_calls(seed: u64) {
         });
     }
     clients.join_all().await;
-    // The program may have ended or started just now. The engine then notices it a moment later.
+    // The program may have just started or exited, and the engine notices this with a short delay.
     let is_running = || matches!(containers.get("c1").unwrap().state, ContainerState::Running | ContainerState::Paused);
     let limit = tokio::time::Instant::now() + Duration::from_secs(1);
     while bed.world.is_running(&id) != is_running() {
@@ -125,7 +125,7 @@ async fn random_calls(seed: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_can_be_removed_by_force_during_its_start() {
+async fn starting_container_can_be_force_removed() {
     for seed in 0..100 {
         let bed = TestBed::new(seed);
         let containers = bed.open().await;

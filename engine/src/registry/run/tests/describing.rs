@@ -10,7 +10,7 @@ use super::{Node, tar};
 use crate::registry::RemoteImage;
 
 #[tokio::test]
-async fn platforms_of_an_image_can_be_read_without_pulling_the_image() {
+async fn image_platforms_can_be_read_without_a_pull() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     registry.add_image("web", "latest", &[tar(1, 10)]);
     let describe = async |name: &str| {

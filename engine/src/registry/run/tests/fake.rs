@@ -22,10 +22,10 @@ use tokio::net::TcpListener;
 
 mod uploads;
 
-/// Size of one frame of an answer in bytes.
+/// Size of one response body frame in bytes.
 const FRAME_BYTES: usize = 10_000;
 
-/// A fault in the answer to one request.
+/// A fault to inject into one response.
 #[derive(Clone, Debug)]
 pub(super) enum Fault {
     /// Answers with this status and these headers.
@@ -57,11 +57,11 @@ pub(super) struct FakeState {
     /// Faults to inject, each with the path suffix to which it applies. Each fault is used once,
     /// oldest first.
     pub(super) faults: Vec<(String, Fault)>,
-    /// The required value of the header `Authorization`, and the challenge that is sent if a
-    /// request does not have this value.
+    /// The required `Authorization` header value, and the challenge to send when a request lacks
+    /// it.
     pub(super) guard: Option<(String, String)>,
     pub(super) seen: Vec<SeenRequest>,
-    /// Running uploads by their number.
+    /// Uploads in progress, by upload id.
     pub(super) uploads: BTreeMap<usize, Vec<u8>>,
 }
 
@@ -225,7 +225,7 @@ fn reply(status: u16, headers: &[(&'static str, String)], body: Body) -> Respons
     response.body(body).unwrap()
 }
 
-/// The way in which an answer ends after its last frame.
+/// How a response ends after its last frame.
 enum End {
     Normal,
     Break,

@@ -129,7 +129,7 @@ async fn second_pull_of_an_image_does_not_download_layers() {
 }
 
 #[tokio::test]
-async fn manifest_for_the_requested_platform_is_chosen_from_an_index() {
+async fn pull_picks_the_requested_platform_from_an_index() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let entry = |seed: u8, platform: Platform| {
         let manifest = registry.add_manifest("web", &[tar(seed, 10)]).to_string();
@@ -241,7 +241,7 @@ async fn interrupted_download_is_resumed() {
 }
 
 #[tokio::test]
-async fn request_is_repeated_after_a_temporary_failure() {
+async fn request_is_retried_after_a_temporary_failure() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     registry.add_image("web", "latest", &[tar(1, 10)]);
     registry.fail("latest", Fault::Status(503, Vec::new()));

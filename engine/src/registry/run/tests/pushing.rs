@@ -82,7 +82,7 @@ async fn interrupted_upload_is_resumed() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 2_500_000));
-    // In the fake registry, the id of an upload is the number of requests before that upload.
+    // The fake registry uses the number of earlier requests as the upload id.
     registry.fail("/uploads/2", Fault::Break(1_200_000));
     let outgoing = node.registries.images.send(&ImageReference::parse(&name).unwrap()).unwrap();
     let size = outgoing.pack(&outgoing.layers()[0]).unwrap().size_bytes;
@@ -109,7 +109,7 @@ async fn large_upload_is_split_if_the_registry_requires_chunks() {
 }
 
 #[tokio::test]
-async fn large_upload_is_split_if_its_connection_breaks_without_progress() {
+async fn large_upload_is_split_after_an_early_disconnect() {
     let registry = FakeRegistry::start().await;
     let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
     let name = format!("{}/web", registry.address);
@@ -122,7 +122,7 @@ async fn large_upload_is_split_if_its_connection_breaks_without_progress() {
 }
 
 #[tokio::test]
-async fn bytes_that_are_uploaded_again_do_not_count_as_progress() {
+async fn resent_bytes_do_not_count_as_upload_progress() {
     let registry = FakeRegistry::start().await;
     let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
     let name = format!("{}/web", registry.address);
@@ -139,7 +139,7 @@ async fn bytes_that_are_uploaded_again_do_not_count_as_progress() {
 }
 
 #[tokio::test]
-async fn small_uploads_are_repeated_after_a_failure() {
+async fn small_uploads_are_retried_after_a_failure() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 10_000));

@@ -66,8 +66,8 @@ fn truncated_last_record_of_the_raft_log_is_ignored() {
             torn.resize(cut + zeros, 0);
             fs::write(&file, &torn).unwrap();
             let found = read_log(temp.path()).unwrap();
-            // A record ends with up to seven zeros after its body. The record is valid even if
-            // these zeros are missing.
+            // A record is padded with up to seven zeros. It is valid even if the padding is
+            // missing.
             assert!(found == expected(2) || (found == expected(3) && cut + 8 > end), "cut at {cut}, {zeros} zeros");
         }
     }

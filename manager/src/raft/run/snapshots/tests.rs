@@ -1,11 +1,11 @@
 //! Interrupts the snapshot writer at every step, and checks that no acknowledged write is lost.
 //!
-//! The writer is a thread, so it has no await points. Its steps are its file calls, and the
-//! delivery of its result. The test pauses the real thread before each step, and runs the real
-//! [`RaftDriver`] in the pause, with simulated time. So only one thread works at a time, and the
-//! case alone decides the order of all events. As in [`crate::fixture::run::trial`], the first run
-//! is interrupted at the first step, the next run at the second step, and so on. With a seed, the
-//! steps are also slow, the state changes between them, and one more file call fails.
+//! The writer is a thread, so it has no await points. Instead, each file operation is one step, and
+//! sending the result is the last step. Before each step, the test pauses the real thread and runs
+//! the real [`RaftDriver`] with simulated time. So only one thread runs at a time, and each test
+//! case is deterministic. As in [`crate::fixture::run::trial`], the first run is interrupted at the
+//! first step, the next run at the second step, and so on. A case with a random seed also delays
+//! the steps, changes the state between them, and fails one more file operation.
 //!
 //! # Claims
 //! - Each finished snapshot file contains exactly the state at its index.
@@ -49,12 +49,12 @@ const WRITER_STEPS_MAX: usize = 100;
 /// Raft id of the other manager that becomes the leader.
 const OTHER: u64 = 99;
 
-/// An event in the middle of a snapshot.
+/// An event that interrupts the writing of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SnapshotInterruption {
-    /// A file call fails. It can also be one of the calls that delete the old files.
+    /// A file operation fails. This includes the deletion of old files.
     Fail,
-    /// The manager stops, and never handles the result of the writer. Then it starts again.
+    /// The manager stops without handling the writer's result, and then restarts.
     Stop,
     /// The process is killed, and starts again.
     Crash,
@@ -69,19 +69,19 @@ enum SnapshotInterruption {
 #[derive(Clone, Copy, Debug)]
 struct SnapshotCase {
     interruption: SnapshotInterruption,
-    /// Number of the interrupted step or of the failing call, from 1.
+    /// Number of the step to interrupt, or of the file operation to fail. Starts at 1.
     at: usize,
     seed: Option<u128>,
 }
 
-/// Counts the file calls of a case, and decides which of them fail.
+/// Counts the file operations of a test case, and decides which of them fail.
 #[derive(Debug, Default)]
 struct FileFaults {
     calls: AtomicUsize,
     failing: parking_lot::Mutex<BTreeSet<usize>>,
 }
 
-/// A writer that waits before a file call. The call fails if this value is dropped.
+/// A writer that is paused before a file operation. Dropping this value fails the operation.
 struct PausedWriter {
     thread: ThreadId,
     resume: oneshot::Sender<()>,
@@ -92,7 +92,7 @@ enum WriterStep {
     Ended(RaftCommand),
 }
 
-/// A manager without other members. The test does the work of its Raft thread.
+/// A single manager. The test drives it step by step, in place of the Raft thread.
 struct SteppedManager {
     driver: RaftDriver,
     commands: mpsc::Receiver<RaftCommand>,
@@ -172,7 +172,7 @@ impl SteppedManager {
         self.driver.round(command, proposal, &mut self.commands, &mut self.proposals);
     }
 
-    /// Makes changes that must be acknowledged immediately, even while a writer is paused.
+    /// Writes changes. They must be acknowledged at once, even while the writer is paused.
     fn write(&mut self, changes: Vec<Change>) {
         let (reply, mut answer) = oneshot::channel();
         let transactions = vec![transaction(1, changes)];
@@ -229,9 +229,9 @@ struct SnapshotTrial {
     seed: Option<Seed>,
     steps: usize,
     tasks: u32,
-    /// The state at each index whose snapshot file has not been checked yet.
+    /// The expected state for each snapshot index whose file has not been checked yet.
     states: BTreeMap<u64, Vec<SnapshotChunk>>,
-    /// A backup whose client has stopped reading.
+    /// A backup in progress that is stalled, because its client has stopped reading.
     backup: Option<SnapshotReader>,
 }
 
@@ -266,7 +266,7 @@ impl SnapshotTrial {
         was_interrupted
     }
 
-    /// Finishes this number of log files, and runs the manager until a snapshot has replaced them.
+    /// Writes `log_files` log files, and runs the manager until a snapshot has replaced them.
     async fn write_snapshot(&mut self, log_files: usize) {
         for _ in 0..log_files {
             self.change_state();
@@ -287,7 +287,7 @@ impl SnapshotTrial {
         }
     }
 
-    /// Lets the writer do one step. Other events happen while the writer waits for this step.
+    /// Runs one step of the writer. Delays and interruptions are injected just before the step.
     async fn step(&mut self) {
         let step = self.manager.next_step().await;
         self.steps += 1;
@@ -306,7 +306,7 @@ impl SnapshotTrial {
             Some(SnapshotInterruption::Install) => {
                 self.manager.install_snapshot();
                 self.change_state();
-                // The writer must not continue with the frozen state of this new backup.
+                // The writer must not read from the state that this new backup freezes.
                 self.backup = Some(self.manager.store().snapshot());
             }
             Some(SnapshotInterruption::ChangeKey) => self.manager.driver.set_key_sealed(&node_key(), true).unwrap(),
@@ -367,7 +367,7 @@ impl SnapshotTrial {
         self.restart();
     }
 
-    /// Starts a new manager with a copy of the files. It must have all acknowledged writes.
+    /// Restarts the manager from a copy of its files. Checks that no acknowledged write is lost.
     fn restart(&mut self) {
         let (acknowledged, copy) = (self.manager.chunks(), temporary_dir());
         copy_files(self.manager.dir.path(), copy.path());
@@ -378,7 +378,7 @@ impl SnapshotTrial {
 }
 
 #[test]
-fn snapshot_writer_loses_nothing_despite_any_interruption() {
+fn interrupted_snapshot_loses_no_acknowledged_writes() {
     use SnapshotInterruption::{ChangeKey, Crash, Depose, Fail, Install, Stop};
     watched(|cases| {
         for (seed, interruption) in [None, Some(1)]

@@ -64,10 +64,10 @@ fn former_leader_with_an_outdated_log_receives_the_lost_entries() {
     group.until_all_have(200);
 }
 
-/// Of three members, one never received an acknowledged entry, and a second member has lost this
-/// entry. These two members are a majority, but must not elect a leader.
+/// In a group of three, one member never received an acknowledged entry, and a second member has
+/// lost it. Together they have a quorum, but they must not elect a leader.
 #[test]
-fn member_that_lost_entries_does_not_help_an_outdated_candidate_to_win() {
+fn member_that_lost_entries_does_not_elect_an_outdated_candidate() {
     let mut group = Group::of(3, 12);
     group.write(100);
     group.until_all_have(100);

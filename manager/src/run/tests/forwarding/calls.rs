@@ -1,4 +1,4 @@
-//! Tests that forwarded calls arrive complete and with the right caller.
+//! Tests that forwarding preserves the content of a call and the caller's identity.
 #![expect(clippy::disallowed_methods, reason = "callers and services of the test run beside it")]
 
 use bytes::Bytes;
@@ -44,8 +44,8 @@ async fn forwarded_call_preserves_headers_and_trailers() {
     assert_eq!(response.headers().get("x-header").unwrap(), "kept");
     let mut answer = response.into_body();
     for piece in ["one", "two", "three"] {
-        // The service returns each piece before the next one is sent. This shows that the manager
-        // does not wait for the end of the request.
+        // The service echoes each piece before the test sends the next one. So the manager streams
+        // the request and does not buffer it.
         feed.send(Ok::<_, Status>(Frame::data(Bytes::from_static(piece.as_bytes())))).await.unwrap();
         let frame = tokio::time::timeout(TIME_LIMIT, answer.frame()).await.unwrap().unwrap().unwrap();
         assert_eq!(frame.into_data().unwrap(), piece);
@@ -82,10 +82,10 @@ async fn forwarded_call_contains_the_identity_of_its_original_caller() {
 }
 
 #[tokio::test]
-async fn caller_identity_survives_a_change_of_the_leader() {
+async fn caller_identity_survives_a_leader_change() {
     let group = ForwardingGroup::new(3).await;
-    // The second manager does not know yet that the third manager is the leader. The second manager
-    // forwards the call to the first manager, which replies with the id of the new leader.
+    // Manager 2 does not know yet that manager 3 is the leader. It forwards the call to manager 1,
+    // which replies with the new leader's id.
     group.manager(1).raft.set_leader(Some(3));
     group.manager(3).raft.set_leader(Some(3));
     let worker_credentials = worker_credentials(&group);
@@ -100,7 +100,7 @@ async fn caller_identity_survives_a_change_of_the_leader() {
 }
 
 #[tokio::test]
-async fn calls_without_the_needed_certificate_are_not_forwarded() {
+async fn unauthorized_calls_are_not_forwarded() {
     let group = ForwardingGroup::new(2).await;
     let worker_credentials = worker_credentials(&group);
     for (credentials, code) in [(None, Code::Unauthenticated), (Some(&worker_credentials), Code::PermissionDenied)] {
@@ -245,8 +245,9 @@ async fn unfinished_requests_of_one_node_do_not_block_other_nodes() {
         let mut unfinished = Vec::new();
         for _ in 0..=WORKER_REQUESTS_MAX {
             let rest = futures_util::stream::pending::<Result<Frame<Bytes>, Status>>();
-            // Without `unconstrained`, Tokio pauses this async task after about 100 polls. All
-            // further calls would then wait for Tokio instead of a permit.
+            // Without `unconstrained`, Tokio's cooperative scheduling pauses this async task after
+            // about 100 polls. Later calls would then be pending for that reason, and not because
+            // they wait for a permit.
             let mut call = tokio::task::unconstrained(start_call(77, Body::new(StreamBody::new(rest))));
             assert!(futures_util::poll!(&mut call).is_pending());
             unfinished.push(call);

@@ -240,7 +240,7 @@ impl ForwardingManager {
         let counter = Arc::clone(&echo.0);
         let calls = Forward::new(echo, context, tasks.clone(), stop.clone());
         let tls = TlsSlot::new(server_config(certificate, key, root).unwrap());
-        // Another test must not get this port after the manager was killed.
+        // Use `free_address`, so that no other test gets this port after the manager is killed.
         let listener = Listener::bind(free_address(), tls, calls.clone()).await.unwrap();
         let address = listener.address();
         tasks.spawn(listener.run(stop.clone()));
@@ -260,7 +260,7 @@ pub(super) fn call(method: &str, body: Body) -> Request<Body> {
     call_to("Control", method, body)
 }
 
-/// Returns a call that every caller may make. The leader answers this call like `GetWho`.
+/// Returns a request that needs no authorization. The response reports the caller, as for `GetWho`.
 pub(super) fn public_call() -> Request<Body> {
     call_to("Ca", "Join", Body::empty())
 }

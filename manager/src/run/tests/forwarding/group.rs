@@ -1,6 +1,5 @@
-//! A group of test managers that are complete except for Raft. The managers share one store, and
-//! the test sets the leader. The managers forward calls to each other over TLS on the loopback
-//! interface.
+//! A group of test managers in which only Raft is faked. The managers share one store, and the test
+//! sets the leader. They forward calls to each other over TLS on the loopback interface.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -69,8 +68,8 @@ impl TestCluster {
         Self { store, root: first_manager.root.clone(), first_manager }
     }
 
-    /// Returns the identity of a manager. Manager 1 has created the cluster, and this function adds
-    /// the other managers to the state.
+    /// Returns the identity of manager `number`. Adds that manager to the state, except for manager
+    /// 1, which created the cluster.
     pub(super) async fn identity(&self, number: u64) -> NodeIdentity {
         if number == 1 {
             return self.first_manager.clone();

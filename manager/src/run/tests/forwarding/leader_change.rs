@@ -72,8 +72,8 @@ async fn leader_confirms_leadership_before_answering() {
     };
     let (answer, ()) = tokio::join!(read, confirming);
     assert!(reported_caller(&answer.unwrap()).starts_with("Local None"));
-    // If a change request never reached the leader's service, the change was certainly not made. So
-    // the request can be retried like a read.
+    // This write request never reached the leader's service, so it cannot have been applied. It is
+    // safe to retry, like a read.
     let change = manager.calls.local().oneshot(call("CreateRefused", Body::empty()));
     let confirming = async {
         for answer in [Err(ProposeError::NotLeader), Ok(Vec::new())] {
@@ -109,7 +109,7 @@ async fn call_is_executed_once_despite_a_leader_change() {
 }
 
 #[tokio::test]
-async fn error_about_a_lost_quorum_says_which_managers_are_unreachable() {
+async fn lost_quorum_error_lists_the_unreachable_managers() {
     let group = ForwardingGroup::new(3).await;
     group.set_leader(None);
     let refused = status(&response(start_call(&group, 2, "CreateHang")).await);
@@ -154,7 +154,7 @@ async fn follower_checks_the_leader_identity_before_forwarding() {
 }
 
 #[tokio::test]
-async fn interrupted_write_request_is_not_sent_again() {
+async fn interrupted_write_is_not_retried() {
     let group = ForwardingGroup::new(3).await;
     let lost = start_call(&group, 2, "CreateHang");
     group.manager(1).counter.wait_for_open(1).await;
@@ -171,7 +171,7 @@ async fn interrupted_write_request_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn interrupted_read_request_is_sent_again_to_the_new_leader() {
+async fn interrupted_read_is_retried_on_the_new_leader() {
     let group = ForwardingGroup::new(3).await;
     let read = start_call(&group, 2, "GetHang");
     group.manager(1).counter.wait_for_open(1).await;

@@ -163,7 +163,8 @@ fn archive_cannot_write_outside_the_target_directory() {
         ArchiveBuilder::default().add(EntryType::Block, "sda", "", ""),
     ];
     for (number, archive) in archives.into_iter().enumerate() {
-        // Some archives are refused. The other archives write files below the target directory.
+        // Ignore the result. Some archives are refused, and the others write below the target
+        // directory.
         let _ = container.write("/srv", &archive.end());
         assert_eq!(container.text("/etc/passwd"), "root", "archive {number}");
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "archive {number}");
@@ -186,7 +187,7 @@ fn damaged_archive_is_refused() {
 
 /// The programs `xz` and `unpigz` of the container must not run: they can be malicious.
 #[test]
-fn decompression_does_not_run_programs_of_the_container() {
+fn decompression_does_not_run_programs_from_the_container() {
     needs_root!();
     let container = Container::new();
     for program in ["xz", "unpigz", "gzip", "unxz"] {

@@ -133,7 +133,7 @@ fn export_contains_only_the_containers_own_files() {
 }
 
 #[test]
-fn size_includes_a_hard_linked_file_only_once() {
+fn size_counts_a_hard_linked_file_only_once() {
     let container = Container::new();
     assert_eq!(container.files.size_bytes().unwrap(), 0);
     container.put("home/upper/a", &"x".repeat(1000)).put("home/upper/d/b", &"x".repeat(7));

@@ -9,20 +9,20 @@ use super::WriteError;
 use crate::image::archive::ArchiveRefusal;
 use crate::image::header::MemberAttributes;
 
-/// Mode of directories that are not archive members themselves, but appear in the path of a member.
-/// *Source:* Docker.
+/// Mode of implied directories. They appear in the path of an archive member, but are not members
+/// themselves. *Source:* Docker.
 const IMPLIED_DIRECTORY_MODE: u32 = 0o755;
 
-/// Returns the attributes of directories that are not archive members themselves, but appear in the
-/// path of a member. These directories belong to the user of this process. For the daemon, this
-/// user is root.
+/// Returns the attributes of implied directories, which appear only in the paths of other archive
+/// members. Their owner is the user of this process, which is root for the daemon.
 pub(super) fn default_attributes() -> MemberAttributes {
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     MemberAttributes { uid, gid, mode: IMPLIED_DIRECTORY_MODE, ..MemberAttributes::default() }
 }
 
-/// Sets owner, mode, extended attributes and times of a file. The order is important: a change of
-/// the owner clears the setuid bit and the capabilities, and all these changes update the times.
+/// Sets owner, mode, extended attributes and times of a file. The owner comes first, because
+/// `chown` clears the setuid bit and the capabilities. The times come last, because the other
+/// changes update them.
 pub(super) fn set_attributes(fd: BorrowedFd<'_>, attributes: &MemberAttributes) -> Result<(), WriteError> {
     if let Some((uid, gid)) = owner_to_set(attributes) {
         rustix::fs::fchown(fd, Some(uid), Some(gid))?;
@@ -34,9 +34,9 @@ pub(super) fn set_attributes(fd: BorrowedFd<'_>, attributes: &MemberAttributes) 
     Ok(timestamps(attributes).map_or(Ok(()), |times| rustix::fs::futimens(fd, &times))?)
 }
 
-/// Sets an extended attribute. Skips an attribute that the filesystem does not support, as other
-/// tools do. Only unsupported file capabilities cause an error, because a program would fail later
-/// without its capabilities.
+/// Sets an extended attribute. Like other tools, skips it if the filesystem does not support it.
+/// File capabilities are never skipped: they cause an error, because the program would fail later
+/// without them.
 fn set_xattr(fd: BorrowedFd<'_>, name: &[u8], value: &[u8]) -> Result<(), WriteError> {
     match rustix::fs::fsetxattr(fd, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) if name != b"security.capability" => Ok(()),

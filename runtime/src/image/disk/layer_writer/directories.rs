@@ -33,7 +33,7 @@ impl LayerWriter {
 
     /// Resolves the symbolic links in the path of a directory, as a program in the container would.
     fn resolve_links(&self, path: &[u8]) -> Result<Vec<u8>, WriteError> {
-        // The remaining names in reverse order, so that the next name is the last element.
+        // A stack of the remaining path components. The next component is the last element.
         let mut ahead: Vec<Vec<u8>> = components(path).map(<[u8]>::to_vec).collect();
         ahead.reverse();
         let (mut resolved, mut links) = (Vec::<Vec<u8>>::new(), 0);
@@ -46,7 +46,8 @@ impl LayerWriter {
                 }
                 _ => resolved.push(name),
             }
-            // The resolved path contains no links, so only its last name can be a link.
+            // The resolved part of the path contains no links, so only the newest component can be
+            // a link.
             let Ok(target) = rustix::fs::readlinkat(&self.root, resolved.join(&b'/'), Vec::new()) else { continue };
             links += 1;
             if links > LINKS_MAX {

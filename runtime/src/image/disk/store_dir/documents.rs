@@ -1,8 +1,8 @@
 //! Reads and writes the image configurations and the manifests in the store.
 //!
-//! The modification time of a configuration file is the time at which the image was last used. So
-//! the store need not write its index each time an image is used. The filesystem writes the
-//! modification time to the disk within seconds.
+//! The modification time of a configuration file records when the image was last used. This avoids
+//! an index write on every use. The filesystem writes the modification time to the disk within
+//! seconds.
 
 use std::fs;
 use std::path::Path;
@@ -49,7 +49,7 @@ impl StoreDir {
         config.inspect_err(damaged).ok().map(Arc::new)
     }
 
-    /// Records that an image was used now.
+    /// Sets the image's last-use time to now.
     pub(crate) fn touch_config(&self, id: &Digest) {
         let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
         let times = Timestamps { last_access: now, last_modification: now };

@@ -171,7 +171,7 @@ fn opening_the_image_store_removes_incomplete_files() {
 }
 
 #[test]
-fn hello_image_is_created_again_after_an_upgrade() {
+fn hello_image_is_rebuilt_after_an_upgrade() {
     let Some(()) = root_or_skip("hello belongs to root") else { return };
     let fixture = Fixture::new();
     assert!(fixture.store.list().is_empty());
@@ -206,7 +206,7 @@ fn layer_of_the_hello_image_has_the_correct_digest() {
 }
 
 #[test]
-fn error_message_contains_the_path_of_a_missing_layer() {
+fn missing_layer_error_shows_the_layer_path() {
     let fixture = Fixture::new();
     let image = fixture.import(&Tar::new().file("a", b"a").finish(), "web").unwrap();
     fs::remove_dir_all(&image.layers[0]).unwrap();

@@ -72,9 +72,9 @@ impl VxlanDevice {
         self.status.report(self.part(), network_id)
     }
 
-    /// Updates the device, or removes it if `spec` is `None` or an error. An error means that
-    /// something which protects the device is missing, such as the guard table. The device must not
-    /// exist without this protection.
+    /// Updates the device, or removes it if `spec` is `None` or an error. An error means that a
+    /// required protection, such as the guard table, is missing. The device must not exist without
+    /// it.
     pub(super) fn update(
         &mut self,
         spec: Result<Option<DeviceSpec>, MeshError>,
@@ -146,9 +146,9 @@ impl VxlanDevice {
         Ok(())
     }
 
-    /// Creates or repairs the link. Returns its index, and a description of any damage that was
-    /// repaired. `may_differ` is false if only the bridge has changed. The IPv6 settings are then not
-    /// read, because that is slow on a machine with many containers.
+    /// Creates or repairs the link. Returns its index, and a description of any repaired damage.
+    /// `may_differ` is false if only the bridge has changed. In that case the IPv6 settings are not
+    /// checked, because reading them is slow on a machine with many containers.
     fn install_link(
         &mut self,
         spec: &DeviceSpec,
@@ -169,8 +169,8 @@ impl VxlanDevice {
             socket.request(&device::place(link.index, mtu, bridge))?;
             damage = damage.or(Some("the device had another bridge or MTU"));
         }
-        // Some machines disable IPv6 for all interfaces, and the kernel then refuses the entries of
-        // IPv6 addresses. Ignore errors, because a network without IPv6 does not need this.
+        // Some machines disable IPv6 on all interfaces, and the kernel then rejects IPv6 neighbour
+        // entries. Ignore errors, because IPv4-only networks work without this setting.
         if may_differ || damage.is_some() {
             let _ = enable_ipv6(&self.name);
         }
@@ -212,7 +212,7 @@ pub(super) fn delete(socket: &mut Socket, index: u32) -> io::Result<()> {
     socket.request(&device::delete(index)).or_else(|error| if is_missing(&error) { Ok(()) } else { Err(error) })
 }
 
-/// The desired entries of a device that exists.
+/// The desired forwarding and neighbour entries of an existing device.
 struct DeviceEntries<'a> {
     claims: &'a Claims<EntryKey, Remote>,
     index: u32,

@@ -27,7 +27,7 @@ use crate::network::bridge::GROUP;
 use crate::network::ipv6::IPV6_MTU_MIN;
 use crate::network::net::Socket;
 
-/// The name of the forwarding as it appears in log messages and reports.
+/// The name under which IP forwarding for the ingress appears in logs and reports.
 const FORWARDING: &str = "ingress forwarding";
 
 /// The ingress of this machine.
@@ -38,17 +38,17 @@ pub(super) struct Ingress {
     /// Whether any port was ever published. The tables stay after the last port is removed, because
     /// open connections to that port still need the tables.
     pub(super) is_used: bool,
-    /// The network for which the entries and the table elements of the peers were computed.
+    /// The ingress network that was used to compute the peers' device entries and table elements.
     addresses: IngressNetwork,
     main: (KernelTable, TableContent),
-    /// The layouts of the tables for IPv4 and IPv6, by the address of this machine and the MTU.
+    /// The cached table layouts for IPv4 and IPv6, keyed by this machine's address and the MTU.
     layouts: [LayoutCache<(IpAddr, u32)>; 2],
     answers: (KernelTable, TableContent),
     answers_layout: LayoutCache<()>,
     routes: IngressRoutes,
     ipv6: Ipv6Ingress,
     pub(super) network: Arc<Network>,
-    /// Whether `network` was asked to forward the packets of the device.
+    /// Whether forwarding for the ingress device was already requested from `network`.
     is_forwarding: bool,
     forwarding: PartStatus,
 }
@@ -177,7 +177,7 @@ impl Ingress {
     /// Updates the ports and the two main tables. Returns the UDP ports whose rules have changed.
     fn update_ports(&mut self, underlay: &Underlay, route: &PeerRoute<'_>, pass: &mut Pass<'_>) -> BTreeSet<u16> {
         let (name, local, mtu) = (self.device.name(), underlay.local, underlay.ingress_mtu());
-        // The content is moved out for a moment, because `locate` reads the other IPv6 parts.
+        // Move the content out temporarily, because `locate` borrows the other IPv6 fields.
         let mut ipv6_content = std::mem::take(&mut self.ipv6.table.1);
         let locate = |version: IpVersion, peer: u16| {
             (route.locate)(peer)?;
@@ -203,8 +203,9 @@ impl Ingress {
         udp
     }
 
-    /// Updates the table for answers. `before` is the old index of the device. A new device needs a
-    /// new table, because older kernels remove the table's chain together with the old device.
+    /// Updates the nftables table for reply packets. `before` is the previous device index. A new
+    /// device needs a new table, because older kernels remove the table's chain with the old
+    /// device.
     fn update_answers(&mut self, before: Option<u32>, pass: &mut Pass<'_>) {
         let (table, content) = &mut self.answers;
         if before != self.device.index() {
@@ -217,8 +218,8 @@ impl Ingress {
         table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
     }
 
-    /// Deletes the stale UDP flows to `ports` on this machine. A flow is stale if it does not lead
-    /// to a current target, for example because it began before the port was published.
+    /// Deletes the stale UDP flows to `ports` on this machine. A flow is stale if it does not go to
+    /// a current backend or peer, for example because it began before the port was published.
     fn delete_stale_flows(&mut self, ports: &BTreeSet<u16>, socket: &mut Socket) -> io::Result<()> {
         if ports.is_empty() {
             return Ok(());

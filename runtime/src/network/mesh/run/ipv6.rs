@@ -1,7 +1,7 @@
-//! Manages the parts of the ingress that carry IPv6 clients in the kernel.
+//! Manages the routes and rules with which the kernel forwards IPv6 ingress traffic.
 //!
-//! The relay serves all IPv6 clients for which these parts have no rule. So a failure of these
-//! parts is reported, but does not keep a task from starting.
+//! The user-space relay serves every IPv6 client that the kernel does not forward. So a failure
+//! here is reported, but does not prevent a task from starting.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -29,7 +29,7 @@ pub(super) struct Ipv6Ingress {
     is_on: Option<bool>,
     /// Whether the ingress device carries IPv6.
     uses_device: bool,
-    /// The real addresses of each peer that has IPv6.
+    /// The underlay IPv6 addresses of each peer that has IPv6.
     peers: BTreeMap<u16, Vec<Ipv6Addr>>,
 }
 
@@ -58,8 +58,8 @@ impl Ipv6Ingress {
         (self.routes.is_installed() && self.peers.contains_key(&peer)).then(|| ingress_ipv6(peer))
     }
 
-    /// Turns IPv6 on if the machine has IPv6. `is_suspect` means that the machine may have new
-    /// addresses.
+    /// Enables IPv6 if the machine supports it. Set `is_suspect` to check again, when the machine
+    /// may have new addresses.
     pub(super) fn turn_on(&mut self, network: &Network, is_suspect: bool) {
         if self.is_on.is_none_or(|is_on| !is_on && is_suspect) {
             self.is_on = Some(network.use_ipv6());
@@ -78,7 +78,7 @@ impl Ipv6Ingress {
         self.peers.keys().for_each(|number| self.set_entry(*number, entries));
     }
 
-    /// Replaces the real addresses of a peer. Returns whether the peer has gained or lost IPv6.
+    /// Replaces a peer's underlay IPv6 addresses. Returns whether the peer has gained or lost IPv6.
     pub(super) fn set_peer(&mut self, number: u16, addresses: Vec<Ipv6Addr>, entries: &mut IngressEntries) -> bool {
         let (old, inner) = (self.peers.remove(&number).unwrap_or_default(), ingress_ipv6(number));
         for (list, is_peer) in [(&old, false), (&addresses, true)] {

@@ -24,7 +24,7 @@ use crate::network::ipv6::IPV6_MTU_MIN;
 use crate::network::net::Socket;
 use crate::network::sys::{self, Family};
 
-/// Time between two checks. A repair must be finished within a second.
+/// Interval between periodic checks. It is short because a repair must finish within a second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of paths to peers that [`Mesh::examine`] tests. Any further peers are not tested.
@@ -55,7 +55,7 @@ impl Mesh {
         Self(Arc::new(MeshInner { state, network, thread: Mutex::new(None) }))
     }
 
-    /// Returns the bridges on which the mesh is built.
+    /// Returns the [`Network`] that provides the bridges for the mesh.
     #[must_use]
     pub fn network(&self) -> &Network {
         &self.0.network
@@ -78,8 +78,8 @@ impl Mesh {
         self.change().set_peer(number, peer);
     }
 
-    /// Sets the result of [`Self::ipv6_addresses`] on a peer. The kernel forwards IPv6 clients only
-    /// to peers that have an address.
+    /// Stores the addresses that [`Self::ipv6_addresses`] returned on a peer. The kernel forwards
+    /// IPv6 clients only to peers with at least one such address.
     pub fn set_peer_ipv6(&self, number: u16, addresses: Vec<Ipv6Addr>) {
         self.change().ingress.set_peer_ipv6(number, addresses);
     }
@@ -117,7 +117,7 @@ impl Mesh {
         }
     }
 
-    /// Sets or removes a port that answers on every peer.
+    /// Sets or removes an ingress port, which accepts connections on every peer.
     pub fn set_port(&self, protocol: Protocol, published: u16, port: Option<IngressPort>) {
         self.change().ingress.ports.set((protocol, published), port);
     }
@@ -129,9 +129,9 @@ impl Mesh {
         self.change().is_complete = true;
     }
 
-    /// Sends the changes to the kernel, and starts the repairs. Does nothing before
-    /// [`Self::set_complete`]. If many containers need a change of virtual addresses, they get it
-    /// shortly after this call.
+    /// Applies the changes to the kernel, and starts the repair thread. Does nothing before
+    /// [`Self::set_complete`]. If a virtual address change affects many containers, they are
+    /// updated in the background shortly after this call.
     ///
     /// # Errors
     /// Returns the first error. All other parts are updated nevertheless, and the failed parts are
@@ -217,7 +217,8 @@ impl Mesh {
         let attached = state.overlays.attach(id, network_ids.iter().cloned().collect(), open);
         attached.map_err(|source| MeshError::Netlink { source })?;
         if state.is_complete {
-            // Ignore the error. A problem with this container is checked below.
+            // Ignore the error, which may concern other parts. This container's status is checked
+            // below.
             let _ = state.update(Depth::Nothing);
         }
         let problem = state.overlays.client_problem(id).cloned();
@@ -267,7 +268,7 @@ impl Mesh {
     }
 }
 
-/// Runs the periodic checks. Between them, sends the waiting changes of virtual addresses.
+/// Runs the periodic checks. Between checks, applies pending virtual address changes.
 fn check_regularly(shared: &Weak<MeshInner>) {
     let (mut checked, mut is_behind) = (Instant::now(), false);
     loop {
@@ -283,7 +284,7 @@ fn check_regularly(shared: &Weak<MeshInner>) {
             checked = Instant::now();
         }
         is_behind = state.is_complete && state.catch_up();
-        // A waiting caller gets the lock before this thread takes it again.
+        // Unlock fairly, so that a waiting caller gets the lock before this thread takes it again.
         MutexGuard::unlock_fair(state);
     }
 }

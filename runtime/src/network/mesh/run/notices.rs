@@ -22,7 +22,7 @@ pub(super) struct Notices {
     pub(super) is_incomplete: bool,
     /// The names of the changed links.
     pub(super) links: BTreeSet<String>,
-    /// The changed entries by the index of their device. A deleted entry has no value.
+    /// The changed entries, keyed by device index. A deleted entry has no value.
     pub(super) entries: BTreeMap<u32, Vec<KernelEntry>>,
     /// Whether an address, a route or a routing rule has changed.
     pub(super) has_routing: bool,

@@ -21,13 +21,13 @@ use crate::container::ContainerId;
 use crate::network::link;
 use crate::network::net::Socket;
 
-/// Maximum time that one call spends on deleting stale flows. The remaining containers are handled
-/// by the next call. Each container takes a few milliseconds, because the kernel walks through the
-/// connections of all namespaces.
+/// Time budget per call for deleting stale flows. The next call handles the remaining containers.
+/// Each container takes a few milliseconds, because the kernel scans the connections of all
+/// namespaces.
 const FLOWS_TIME_MAX: Duration = Duration::from_millis(50);
 
-/// Maximum number of containers that get a change of virtual addresses in one batch.
-/// Further containers get the change in the background, so they do not delay the start of a task.
+/// Maximum number of containers whose virtual addresses are updated in one batch. Other containers
+/// are updated in the background, so that they do not delay a task start.
 const MEMBERS_AT_ONCE: usize = 16;
 
 /// One overlay.
@@ -51,7 +51,7 @@ pub(super) struct OverlayMember {
     unsent: Option<UnsentChanges>,
 }
 
-/// The changes that the table of a container does not have yet.
+/// Changes that are not yet applied to a container's nftables table.
 #[derive(Debug, Default)]
 struct UnsentChanges {
     changes: ContentChanges,
@@ -76,7 +76,8 @@ pub(super) struct Overlays {
     /// The queue of containers with unsent changes.
     behind: VecDeque<ContainerId>,
     /// Whether the unsent changes can wait for the next periodic check. A new service usually gets
-    /// its first backend before that check, so each container needs one batch instead of two.
+    /// its first backend by then, so its address and its backend are sent in one batch instead of
+    /// two.
     can_wait: bool,
     /// The queue of containers whose stale flows must still be deleted.
     waiting: VecDeque<ContainerId>,
@@ -201,9 +202,9 @@ impl Overlays {
         self.clients.values_mut().any(|client| client.table.is_suspect())
     }
 
-    /// Sends the changes of each overlay's virtual addresses to the containers on that overlay. If
-    /// more than [`MEMBERS_AT_ONCE`] containers need changes, they wait for [`Self::catch_up`]. New
-    /// and damaged tables never wait.
+    /// Sends virtual address changes to the containers on each overlay. If more than
+    /// [`MEMBERS_AT_ONCE`] containers need changes, [`Self::catch_up`] updates them later. New and
+    /// damaged tables are always updated immediately.
     pub(super) fn update_clients(&mut self, pass: &mut Pass<'_>) {
         let changed = self.take_changes();
         let can_wait = changed.values().all(|(changes, _)| balancer::only_adds_unused_addresses(changes));
@@ -228,12 +229,12 @@ impl Overlays {
         }
     }
 
-    /// Returns whether some containers need changes of their tables now.
+    /// Returns whether any container has unsent changes that are due now.
     pub(super) fn is_behind(&self) -> bool {
         !self.behind.is_empty() && !self.can_wait
     }
 
-    /// Ends the wait of all unsent changes.
+    /// Marks all unsent changes as due.
     pub(super) fn end_wait(&mut self) {
         self.can_wait = false;
     }

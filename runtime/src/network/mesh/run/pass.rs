@@ -1,4 +1,4 @@
-//! Collects the errors and repairs of one update of all parts.
+//! Collects the errors and repairs during one update pass over the mesh.
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock for the time of a repair")]
 
 use std::collections::VecDeque;
@@ -29,8 +29,7 @@ impl PartStatus {
     }
 }
 
-/// Selects the parts that an update pass always compares with the kernel, even without a change
-/// notification.
+/// Selects which parts an update pass compares with the kernel even if no change was reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Depth {
     Nothing,

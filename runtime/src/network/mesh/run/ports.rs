@@ -25,7 +25,7 @@ use crate::network::{NetworkError, sys};
 /// The reservation of a port for one address family.
 #[derive(Debug, Default)]
 enum Held {
-    /// The port is not reserved, and does not answer.
+    /// The port is not reserved, and accepts no connections.
     #[default]
     No,
     /// A bound socket that accepts no connections. The socket is `None` if the kernel does not
@@ -43,8 +43,9 @@ struct PortState {
     addresses: [Option<IpAddr>; 2],
     ipv4: Held,
     ipv6: Held,
-    /// The relay for connections from other peers, if the port has one IPv6 address. That address
-    /// usually belongs to another peer, so this relay listens on the ingress address.
+    /// The relay for connections from other peers, if the port is published on a single IPv6
+    /// address. That address usually belongs to another peer, so the relay listens on this
+    /// machine's ingress address instead.
     for_peers: Held,
     /// The rules for IPv4 and for IPv6.
     rules: [Option<PortRules>; 2],
@@ -93,8 +94,8 @@ impl IngressPorts {
         self.by_id.iter().filter_map(|(id, state)| state.status.report(part(*id), None))
     }
 
-    /// Returns whether a flow to a UDP port still leads to a current target. An IPv6 flow without
-    /// targets is current if it leads to the relay.
+    /// Returns whether a UDP flow still goes to one of the port's targets. If the port has no IPv6
+    /// targets, an IPv6 flow is valid if it goes to the relay.
     pub(super) fn is_current(&self, flow: Flow) -> bool {
         let state = self.by_id.get(&(Protocol::Udp, flow.called.port()));
         let rules = state.and_then(|state| state.rules[usize::from(flow.called.is_ipv6())].as_ref());
@@ -146,7 +147,8 @@ impl IngressPorts {
         let has_ipv6 = id.0 != Protocol::Sctp && for_ipv6.is_none_or(|address| address.is_ipv6());
         let has_one_address = for_ipv6.is_some_and(|address| !address.is_unspecified());
         let inner = peers.own_ipv6.filter(|_| has_ipv6 && has_one_address && is_served);
-        // The order matters: a socket for all addresses conflicts with a socket for one address.
+        // Release this socket first, because it would conflict with binding the port on all
+        // addresses.
         if inner.is_none() {
             state.for_peers = Held::No;
         }
@@ -174,8 +176,8 @@ impl IngressPorts {
 }
 
 impl PortState {
-    /// Reserves the port for IPv4 and for IPv6. Each of the two `addresses` can belong to another
-    /// peer, so a missing IPv4 address does not prevent the second reservation.
+    /// Reserves the port for IPv4 and for IPv6. Either of the `addresses` can belong to another
+    /// peer, so the IPv6 port is reserved even if this machine lacks the IPv4 address.
     fn reserve(
         &mut self,
         id: PortId,

@@ -23,8 +23,7 @@ const FIRST_WAIT: Duration = Duration::from_millis(1500);
 /// Timeout for each answer during the search for the largest working packet size.
 const SEARCH_WAIT: Duration = Duration::from_millis(300);
 
-/// How often a request is sent before its timeout ends. Requests are repeated because single
-/// packets can be lost.
+/// Number of times a request is sent within its timeout, because single packets can be lost.
 const ATTEMPTS: u32 = 3;
 
 /// Size of the receive buffer, which must hold the answers of all peers.
@@ -112,7 +111,7 @@ impl EchoSocket {
             Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => return Ok(None),
             received => received?,
         };
-        // An IPv4 socket receives the IP header, and an IPv6 socket does not.
+        // IPv4 raw sockets include the IP header in the received data, and IPv6 sockets do not.
         let (is_reply, size) = if self.is_ipv4 { (buffer[20] == 0, count) } else { (buffer[0] == 129, count + 40) };
         let sender = sender.and_then(|sender| SocketAddr::try_from(sender).ok());
         Ok(sender.zip(u32::try_from(size).ok()).filter(|_| is_reply))

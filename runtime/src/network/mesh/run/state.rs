@@ -161,8 +161,8 @@ impl MeshState {
         self.overlays.delete_stale_flows();
     }
 
-    /// Sends waiting changes of virtual addresses to a few containers. Returns whether more
-    /// containers wait. A failed table is tried again like any other part.
+    /// Applies pending virtual address changes to a few containers. Returns whether more containers
+    /// are pending. A failed table update is retried like any other part.
     pub(super) fn catch_up(&mut self) -> bool {
         if !self.overlays.is_behind() {
             return false;
@@ -181,8 +181,8 @@ impl MeshState {
     /// Updates all parts, and returns the first error.
     pub(super) fn update(&mut self, depth: Depth) -> Result<(), MeshError> {
         let mut notices = self.take_notices();
-        // Each new container changes its bridge. So a working device is compared with its bridge
-        // only in the periodic check.
+        // Every new container triggers a notification for its bridge. To avoid work each time,
+        // postpone the check of a working VXLAN device until the periodic check.
         for bridge in self.overlays.connected_bridges() {
             self.postponed_links.extend(notices.links.take(bridge));
         }
@@ -270,8 +270,8 @@ impl MeshState {
         self.underlay.clone().unwrap_or(Underlay::assumed(self.local))
     }
 
-    /// Makes the bridges of the overlays follow the MTU of the underlay. The interface pairs and the
-    /// VXLAN device of an overlay then follow its bridge.
+    /// Adjusts the MTU of the overlay bridges to the underlay MTU. The veth pairs and the VXLAN
+    /// device of each overlay then take the MTU from their bridge.
     fn update_mtus(&mut self, underlay: &Underlay) {
         let entry = |spec: &Overlay| (spec.bridge.clone(), underlay.device_mtu(spec.is_encrypted, spec.mtu));
         let mtus: BTreeMap<String, u32> = self.overlays.specs().map(entry).collect();
@@ -281,7 +281,7 @@ impl MeshState {
         }
     }
 
-    /// Marks the entries and ports that depend on changed peers.
+    /// Marks the entries and ports that depend on changed peers for an update.
     fn touch_changed_peers(&mut self) {
         let changed = std::mem::take(&mut self.changed_peers);
         if changed.is_empty() {
@@ -343,7 +343,7 @@ impl MeshState {
         for (&peer, &Peer { address, .. }) in peers.filter(|(_, peer)| peer.address != local.address) {
             let wanted_size = underlay.ingress_mtu();
             let path = PeerPath { peer, address, port: local.port, is_encrypted: false, wanted_size, passed_size: 0 };
-            // The test packets for the unencrypted path need an unencrypted ingress device.
+            // The unencrypted path can be tested only if the ingress device is unencrypted.
             if !local.ingress.is_encrypted && (has_ports || any.contains(&peer)) {
                 paths.push((path.clone(), SocketAddr::from((local.ingress.address(peer), 0))));
             }

@@ -69,7 +69,7 @@ impl KernelTable {
         }
     }
 
-    /// Moves the table into the network namespace of a container. `socket` belongs to this
+    /// Makes this value manage a table in a container's network namespace. `socket` belongs to that
     /// namespace.
     pub(super) fn in_container(self, container: &str, socket: Socket) -> Self {
         Self { part: format!("virtual addresses in {container}"), socket: Some(socket), is_sized: true, ..self }

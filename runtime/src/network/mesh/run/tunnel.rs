@@ -189,7 +189,7 @@ impl Tunnel {
             socket.request(&device::without_automatic_address(link.index))?;
             socket.request(&link::switch_on(link.index))?;
         }
-        // Some machines disable IPv6 for all interfaces, at any time.
+        // Always enable IPv6, because some machines disable it on all interfaces at any time.
         std::fs::write(Path::new("/proc/sys/net/ipv6/conf").join(&self.name).join("disable_ipv6"), "0")?;
         match socket.request(&routing::add_address(link.index, tunnel_address(spec.number).into(), 64)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),

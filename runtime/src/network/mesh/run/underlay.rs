@@ -30,7 +30,7 @@ pub(super) struct Underlay {
 }
 
 impl Underlay {
-    /// Returns default properties, for the case that the kernel gives no information.
+    /// Returns default properties, used when the kernel provides no information.
     pub(super) const fn assumed(local: LocalPeer) -> Self {
         Self { local, is_own_address: false, interface: String::new(), mtu: USUAL_MTU }
     }
@@ -84,7 +84,7 @@ impl Underlay {
         self.device_mtu(self.local.ingress.is_encrypted, self.local.ingress.mtu)
     }
 
-    /// Returns the largest MTU of a device that fits into the underlay and is not above `limit`.
+    /// Returns the largest device MTU that fits the underlay, capped at `limit`.
     pub(super) fn device_mtu(&self, is_encrypted: bool, limit: Option<u32>) -> u32 {
         let largest = if is_encrypted { self.encrypted_mtu() } else { self.clear_mtu() };
         largest.min(limit.unwrap_or(u32::MAX))

@@ -23,15 +23,16 @@ use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_bu
 use super::super::model::{TunnelPeer, tunnel_address, tunnel_peer};
 use super::super::sys;
 
-/// Time between two checks of the protocol's timers.
+/// Interval between checks of the protocol timers.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Time after which the first unanswered handshake is repeated. The protocol specifies five seconds.
-/// This value is shorter, because our first handshake often arrives just before a peer knows our
-/// key, or while the peer replaces its tunnel.
+/// Initial retry delay for an unanswered handshake. The protocol specifies five seconds. We retry
+/// sooner, because our first handshake often arrives just before the peer knows our key, or while
+/// the peer replaces its tunnel.
 const HANDSHAKE_RETRY_MIN: Duration = Duration::from_millis(125);
 
-/// The time between two handshakes doubles up to this value, so that a distant peer can answer.
+/// Maximum handshake retry delay. The delay doubles up to this value, so that a peer with high
+/// latency has time to answer.
 const HANDSHAKE_RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum size of a packet in bytes.
@@ -40,8 +41,8 @@ const PACKET_MAX: usize = 1 << 16;
 /// Maximum number of bytes that encryption adds to a packet: header, tag and padding.
 const OVERHEAD_MAX: usize = 256;
 
-/// Maximum number of packets that are moved in one direction before the thread serves the other
-/// direction.
+/// Maximum number of packets that the thread forwards in one direction before it switches to the
+/// other.
 const BURST: usize = 64;
 
 /// Size of each buffer of the UDP socket. A full buffer drops packets.
@@ -91,8 +92,8 @@ impl HandshakeBackoff {
         true
     }
 
-    /// Returns whether the timer may repeat the handshake. Later attempts need a new packet, so a
-    /// dead peer does not get them forever.
+    /// Returns whether the timer may retry the handshake. Once the backoff reaches its maximum,
+    /// only a new packet triggers a retry, so a dead peer is not contacted forever.
     fn is_early(&self) -> bool {
         self.0.is_some_and(|(_, delay)| delay < HANDSHAKE_RETRY_MAX)
     }
@@ -255,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_handshake_is_repeated_soon_and_then_once_a_second() {
+    fn handshake_retries_back_off_to_once_a_second() {
         let (start, mut backoff) = (Instant::now(), HandshakeBackoff::default());
         assert!(!backoff.is_early());
         let mut attempt = |ms| backoff.attempt(start + Duration::from_millis(ms)).then(|| (ms, backoff.is_early()));

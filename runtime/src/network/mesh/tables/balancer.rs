@@ -29,8 +29,9 @@ use super::content::{ContentChanges, TableContent};
 use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
 use super::rule::{PacketField, destination, rule};
 
-/// The table has rules for all backend counts up to the largest count in use, but at most up to this
-/// count. A new service passes through these counts while its tasks start.
+/// Rules for small backend counts, up to this limit, are kept even while no address uses them. A
+/// new service passes through these counts while its tasks start. Counts above the largest one in
+/// use get no rule.
 const KEPT_COUNT_MAX: u32 = 3;
 
 /// Returns the sets that the table of a container needs. `contents` has one element for each overlay
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn starting_service_changes_no_rule() {
+    fn starting_a_service_changes_no_nftables_rules() {
         let (mut content, backends) = (TableContent::default(), [address(1), address(2), address(3)]);
         set(&mut content, address(10), Some(&backends));
         let first = layout(sets(&[&content]));
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_remains_of_a_removed_virtual_address() {
+    fn removing_a_virtual_address_leaves_no_entries() {
         let mut content = TableContent::default();
         assert!(set(&mut content, address(1), Some(&[address(2)])));
         assert!(!set(&mut content, address(1), Some(&[address(3), address(2)])));

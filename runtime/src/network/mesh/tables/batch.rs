@@ -1,4 +1,4 @@
-//! Encodes the creation and the changes of a table as one batch of requests.
+//! Encodes table creation and table updates as batches of netlink requests.
 
 use std::collections::BTreeMap;
 
@@ -123,8 +123,8 @@ impl TableId {
 
     fn add_set(&self, set: Set, size: Option<u32>) -> Message {
         let ((key_type, key_length), values) = set.types();
-        // The user data of the set tells the program `nft` which byte order the set has. Each entry
-        // of the user data has a type, a length and a value.
+        // The set's user data tells `nft` the byte order of the elements. Each user data entry has
+        // a type, a length and a value.
         let host_order = (0..).zip(set.host_order()).filter(|(_, is_host)| *is_host);
         let notes: Vec<u8> =
             host_order.flat_map(|(kind, _)| [kind, 4].into_iter().chain(1_u32.to_ne_bytes())).collect();

@@ -25,7 +25,7 @@ impl ContentChanges {
         self.elements.is_empty() && self.chains.is_empty()
     }
 
-    /// Adds the changes that were made after these changes.
+    /// Merges the `later` changes into these changes.
     pub(crate) fn append(&mut self, later: &Self) {
         later.elements.iter().for_each(|(key, step)| record(&mut self.elements, key.clone(), step.clone()));
         later.chains.iter().for_each(|(name, step)| record(&mut self.chains, name.clone(), step.clone()));
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_value_from_a_list_changes_only_two_set_elements() {
+    fn removing_a_list_value_changes_only_two_set_elements() {
         let mut content = TableContent::default();
         content.put_list(BACKENDS, b"web", values(0..200));
         content.take_changes();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn appended_changes_lead_from_the_first_state_to_the_last() {
+    fn merged_changes_keep_the_first_old_and_the_last_new_value() {
         let (mut content, mut all) = (TableContent::default(), ContentChanges::default());
         content.put_list(BACKENDS, b"web", values([1]));
         content.take_changes();

@@ -30,8 +30,8 @@ const VNI: PacketField = PacketField::Header(2, 12, 4);
 
 const ICMPV6: u8 = 58;
 
-/// Returns the layout. `is_own_address` is false if a router translates the address of this
-/// machine. `tunnel` is the name of the encrypted tunnel.
+/// Returns the table layout. `is_own_address` is false if this machine is behind NAT. `tunnel` is
+/// the name of the encrypted tunnel.
 pub(crate) fn layout(local: LocalPeer, is_own_address: bool, tunnel: &str) -> TableLayout {
     let version = IpVersion::of(local.address);
     let peers = Set::Peers(version);

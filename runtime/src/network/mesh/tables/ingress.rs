@@ -1,15 +1,15 @@
-//! Defines the tables for ports that answer on every peer.
+//! Defines the nftables tables for ingress ports, which accept connections on every peer.
 //!
 //! Example: a client connects to peer 3, and the backend is on peer 1.
 //! 1. Peer 3 translates the destination to the ingress address of peer 1, and keeps the port.
 //! 2. Peer 1 maps the hardware address of the sender to conntrack zone 3. The zone keeps two
 //!    connections apart if a client uses the same source port at two peers.
 //! 3. Peer 1 translates the destination to one of its backends.
-//! 4. The answers get a mark that is derived from the zone. A routing rule sends marked packets to
-//!    the ingress device.
-//! 5. The table of this device gives the answers the hardware address of peer 3 as their
-//!    destination. So one routing rule serves all peers. A rule for each peer would slow down every
-//!    packet of the machine, because the kernel checks routing rules one after the other.
+//! 4. Reply packets get a mark that is derived from the zone. A routing rule sends marked packets
+//!    to the ingress device.
+//! 5. The device's table sets the replies' destination hardware address to that of peer 3. So one
+//!    routing rule serves all peers. A rule for each peer would slow down every packet on the
+//!    machine, because the kernel checks routing rules one after the other.
 //!
 //! Each port has a chain with one rule, which distributes connections over the port's backends by
 //! round robin.
@@ -37,7 +37,7 @@ const PORT: [PacketField; 2] = [PROTOCOL, DESTINATION_PORT];
 const ICMP_TYPE: PacketField = PacketField::Header(2, 0, 1);
 const ECHO_REQUEST: u8 = 8;
 
-/// The states of connections that are established, or related to an established one.
+/// The conntrack state bits for "established" and "related".
 const KNOWN: u32 = 0x6;
 
 /// Maximum number of entries for one peer in the target list of a port. A peer normally has one
@@ -45,15 +45,15 @@ const KNOWN: u32 = 0x6;
 /// peers are scaled down.
 const SHARES_MAX: u32 = 8;
 
-/// The rules of the main table that differ between the IP versions. They come before the common
-/// rules of their chains.
+/// The main table's rules that differ between IPv4 and IPv6. In each chain, they come before the
+/// common rules.
 struct VersionRules {
     zone: Vec<MeshRule>,
     arriving: Vec<MeshRule>,
     leaving: Vec<MeshRule>,
     input: Vec<MeshRule>,
     masquerade: Vec<MeshRule>,
-    /// Size of the headers of IP and TCP in bytes.
+    /// Combined size of the IP and TCP headers in bytes.
     headers: u32,
 }
 
@@ -161,7 +161,7 @@ pub(crate) fn answers_layout(device: &str) -> TableLayout {
     TableLayout { sets: [Set::Hardware].into(), chains: [("answers", chain)].into() }
 }
 
-/// Adds or removes the set elements for a peer in both main tables and in the table for answers.
+/// Adds or removes a peer's set elements in both main tables and in the table for reply packets.
 pub(crate) fn set_peer([ipv4, ipv6, answers]: [&mut TableContent; 3], number: u16, is_peer: bool) {
     let hardware = ingress_hardware(number).to_vec();
     let (zone, mark) = (number.to_ne_bytes().to_vec(), (ANSWER_MARK.0 | u32::from(number)).to_ne_bytes().to_vec());
@@ -172,8 +172,8 @@ pub(crate) fn set_peer([ipv4, ipv6, answers]: [&mut TableContent; 3], number: u1
     answers.put(Set::Hardware, mark, is_peer.then_some(hardware));
 }
 
-/// Adds or removes a real address of a peer. `inner` is the peer's ingress address. Does nothing if
-/// the two addresses have different IP versions.
+/// Adds or removes a peer's underlay address. `inner` is the peer's ingress address. Does nothing
+/// if the two addresses have different IP versions.
 pub(crate) fn set_peer_address(main: &mut TableContent, address: IpAddr, inner: IpAddr, is_peer: bool) {
     if address.is_ipv4() == inner.is_ipv4() {
         main.include(Set::Returning(IpVersion::of(inner)), [octets(address), octets(inner)].concat(), is_peer);
@@ -205,8 +205,8 @@ pub(crate) fn targets(
 /// Describes the rules that are needed for one port and one IP version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PortRules {
-    /// The address on which the port answers. The unspecified address means all addresses. `None`
-    /// means no address.
+    /// The address on which the port is published. `0.0.0.0` or `::` means all addresses, and
+    /// `None` means none.
     pub(crate) address: Option<IpAddr>,
     /// Whether other peers may send connections to this port.
     pub(crate) is_served: bool,
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn old_entries_are_removed_when_a_port_moves_to_another_address() {
+    fn changing_a_port_address_removes_the_old_entries() {
         let (id, mut content) = ((Protocol::Udp, 53), TableContent::default());
         let old = PortRules {
             address: Some([0, 0, 0, 0].into()),

@@ -60,10 +60,10 @@ const IPV6: DataType = (8, 16);
 const HARDWARE: DataType = (9, 6);
 const PROTOCOL: DataType = (12, 1);
 const PORT: DataType = (13, 2);
-/// The type of packet marks. This type is also used for plain numbers, because `nft` can print such
-/// values without further information.
+/// The data type for packet marks. Also used for plain numbers, because `nft` can print this type
+/// without extra metadata.
 const NUMBER: DataType = (19, 4);
-/// The type of conntrack zones. A zone is a 16-bit number, so the type of ports is used.
+/// The data type for conntrack zones. It reuses the port type, because both are 16-bit numbers.
 const ZONE: DataType = PORT;
 pub(super) const VERDICT: DataType = (NFT_DATA_VERDICT, 0);
 
@@ -89,7 +89,7 @@ pub(crate) enum Set {
     Marks,
     /// Maps the packet mark of a peer to its hardware address.
     Hardware,
-    /// Contains pairs of a peer's real address and the same peer's ingress address.
+    /// Contains an (underlay address, ingress address) pair for each peer.
     Returning(IpVersion),
     /// Maps a port to its chain. Contains the ports that are published on all addresses.
     AnyAddress,
@@ -209,8 +209,8 @@ impl TableLayout {
     }
 }
 
-/// Keeps the last layout of a table. Each pass of the mesh needs the layout, and encoding its rules
-/// takes longer than the rest of a pass without changes.
+/// Caches the last layout of a table. Every update pass needs the layout, and encoding its rules
+/// would take most of the time of an idle pass.
 #[derive(Debug, Default)]
 pub(crate) struct LayoutCache<K>(Option<(K, Arc<TableLayout>)>);
 
@@ -219,7 +219,8 @@ impl<K: PartialEq> LayoutCache<K> {
         Self(None)
     }
 
-    /// Returns the layout for `key`, which must contain all arguments of `build` that can change.
+    /// Returns the cached layout, or calls `build` if `key` has changed. `key` must include every
+    /// variable input of `build`.
     pub(crate) fn get(&mut self, key: K, build: impl FnOnce() -> TableLayout) -> Arc<TableLayout> {
         self.0.take_if(|(known, _)| *known != key);
         Arc::clone(&self.0.get_or_insert_with(|| (key, Arc::new(build()))).1)

@@ -24,8 +24,8 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// Describes the differences, or returns `None` if there are none. `objects` says what was
-    /// counted, as a plural noun for the message.
+    /// Describes the differences, or returns `None` if there are none. `objects` is the plural noun
+    /// that the message uses for the counted objects.
     pub(crate) fn damage(&self, objects: &str) -> Option<String> {
         match (self.wanted - self.found, self.foreign) {
             (0, 0) => None,

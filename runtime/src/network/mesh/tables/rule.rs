@@ -81,7 +81,7 @@ pub(super) fn rule() -> MeshRule {
     MeshRule::default()
 }
 
-/// Returns the name of an interface as the kernel loads it.
+/// Encodes an interface name in the format that the kernel loads into a register.
 pub(super) fn interface_bytes(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     bytes.resize(16, 0);
@@ -276,7 +276,8 @@ impl MeshRule {
 
     /// Translates the destination to the loaded address and port.
     pub(super) fn translate_with_port(self, version: IpVersion) -> Self {
-        // The port follows the address, in the second word or in the second register.
+        // The port comes after the address: in the second word for IPv4, and in the second register
+        // for IPv6.
         let port = if version == IpVersion::V4 { 9 } else { DATA + 1 };
         self.then("nat", &numbers([(1, 1), (2, family(version).into()), (3, DATA), (5, port)]))
     }
@@ -290,7 +291,7 @@ impl MeshRule {
         self.then("notrack", &Attributes::new())
     }
 
-    /// Lowers the maximum segment size in the first packet of each direction of a TCP connection.
+    /// Clamps the TCP maximum segment size (MSS) in the SYN packets of both directions.
     pub(super) fn limit_segments(self, size: u16) -> Self {
         let opening = self.equal(PROTOCOL, &[TCP]).any_bit(PacketField::Header(2, 13, 1), &[0x02]);
         opening.constant(&size.to_be_bytes()).then("exthdr", &numbers([(7, DATA), (3, 2), (4, 2), (6, 1)]).u8(2, 2))

@@ -1,15 +1,15 @@
-//! Chooses the sizes of the sets in the table of a container.
+//! Chooses the set sizes for a container's nftables table.
 //!
-//! A set without a size starts with four buckets, and the kernel wakes a worker thread each time the
-//! set grows. This costs more than all other changes of the table. A set with a size never grows,
-//! and refuses further elements. So the table is replaced when a set is full.
+//! A set without a fixed size starts with four hash buckets, and the kernel wakes a worker thread
+//! each time the set grows. This costs more than all other table changes. A fixed-size set never
+//! grows, and rejects new elements when it is full. The table is then replaced.
 
 use std::collections::BTreeMap;
 
 use super::content::TableContent;
 use super::layout::{Set, TableLayout};
 
-/// Smallest number of buckets of a set. They need one kibibyte of kernel memory.
+/// Minimum number of hash buckets in a set. This many buckets use 1 KiB of kernel memory.
 const BUCKETS_MIN: usize = 128;
 
 /// The maximum number of elements of each set. A set that is not listed grows without a limit.
@@ -34,8 +34,8 @@ impl SetSizes {
     }
 }
 
-/// Returns a size with room for at least half as many elements again. The kernel allocates four
-/// buckets for three elements, and rounds up to a power of two.
+/// Returns a set size of at least 1.5 times `count`. The kernel allocates four buckets per three
+/// elements, and rounds up to a power of two.
 fn size_for(count: usize) -> usize {
     (2 * count).next_power_of_two().max(BUCKETS_MIN) / 4 * 3
 }
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn growing_table_is_replaced_rarely_and_always_has_room() {
+    fn set_sizes_grow_with_few_table_replacements() {
         let (mut content, mut sizes, mut replacements) = (TableContent::default(), SetSizes::default(), 0);
         for count in 1..=10_000_u32 {
             balancer::set(&mut content, count.to_be_bytes().into(), Some(&[[10, 0, 0, 1].into()]));

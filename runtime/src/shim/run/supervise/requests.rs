@@ -122,8 +122,8 @@ impl Shim {
         None
     }
 
-    /// Starts the program, unless the watchdog has expired. Calls `check_watchdog` before the
-    /// start, so that the timer of the watchdog already runs when the program starts.
+    /// Starts the program, unless the watchdog has expired. Calls `check_watchdog` first, so that
+    /// the watchdog timer is already running when the program starts.
     fn start(&mut self, index: usize) {
         if let Some(reason) = self.watchdog.as_ref().and_then(WatchdogTimer::start_error) {
             return self.reply_error(index, &reason);

@@ -70,8 +70,8 @@ impl Tar {
         self.member(b"pax", b'x', &record, |_| ())
     }
 
-    /// Adds a member of any type. The name can be any bytes, up to a length of 100. `change` can
-    /// modify the header before the checksum is computed.
+    /// Adds a member of any type. The name can be up to 100 arbitrary bytes. `change` can modify
+    /// the header before the checksum is computed.
     pub(super) fn member(
         mut self,
         name: &[u8],

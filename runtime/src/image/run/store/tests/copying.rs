@@ -43,8 +43,7 @@ fn copy(from: &Fixture, to: &Fixture, document: &Document) -> Option<Image> {
     })
 }
 
-/// Returns both ends of a connection. A reader of the first end gets `bytes`, and then the end of
-/// the stream.
+/// Returns both ends of a connection. Reading from the first end yields `bytes` and then EOF.
 fn connection_with(bytes: &[u8]) -> (UnixStream, UnixStream) {
     let (near, mut far) = UnixStream::pair().unwrap();
     far.write_all(bytes).unwrap();

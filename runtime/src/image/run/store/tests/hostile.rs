@@ -195,7 +195,7 @@ fn archive_with_too_much_metadata_is_refused() {
 }
 
 #[test]
-fn refused_layers_count_towards_the_size_limit_of_an_image() {
+fn refused_layers_count_towards_the_image_size_limit() {
     let limits = small();
     let fixture = Fixture::with(limits.clone());
     let bad = Tar::new().file("a", &vec![1; 900 << 10]).file("../x", b"").finish();

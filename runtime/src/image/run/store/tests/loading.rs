@@ -232,7 +232,7 @@ fn image_for_another_platform_is_loaded_on_request() {
 }
 
 #[test]
-fn error_for_a_wrong_platform_contains_the_available_platforms() {
+fn platform_mismatch_error_lists_the_available_platforms() {
     let fixture = Fixture::new();
     let a = layer("a");
     let mut layout = Layout::default();

@@ -55,8 +55,8 @@ fn damage() -> impl Strategy<Value = Damage> {
             b".wh..wh..opq\0".to_vec(),
         ]),
     ];
-    // Offsets in a header: the name, the owner, the size, the type with the link name, and any
-    // other offset.
+    // Offsets of interesting tar header fields (name, owner, size, type and link name), or a random
+    // offset.
     let places = prop_oneof![Just(0_usize), Just(108), Just(124), 156..160_usize, 0..500_usize];
     prop_oneof![
         (0.0..1.0, any::<u8>()).prop_map(|(at, bits)| Damage::Byte(at, bits)),
@@ -167,7 +167,8 @@ fn layout(
     blobs.iter().fold(tar, |tar, blob| tar.file(&format!("blobs/sha256/{}", hex(blob)), blob)).finish()
 }
 
-/// Checks that the images are complete, or that the error is readable and the store is unchanged.
+/// Checks the outcome: either the images are complete, or the error message is readable and the
+/// store is unchanged.
 fn check(fixture: &Fixture, outcome: Result<Vec<Image>, ImageError>) {
     match outcome {
         Ok(images) => images.iter().for_each(|image| {

@@ -44,7 +44,7 @@ fn shared_layers_are_kept_when_one_image_is_removed() {
 }
 
 #[test]
-fn image_with_several_names_can_be_removed_by_id_only_with_force() {
+fn removing_an_image_with_several_names_by_id_needs_force() {
     let fixture = Fixture::new();
     let id = image(&fixture, b"a", "web").id;
     fixture.store.tag("web", "web:two").unwrap();
@@ -97,7 +97,7 @@ fn forcibly_removed_image_stays_usable_for_a_stopped_container() {
 
 /// A container can be created while its image is being removed.
 #[test]
-fn image_is_kept_if_a_container_starts_using_it_during_the_removal() {
+fn image_is_kept_if_a_container_pins_it_during_removal() {
     let fixture = Fixture::new();
     let web = image(&fixture, b"a", "web");
     let removed = fixture.store.commit(&StagedContent::default(), |catalogue| {
@@ -158,7 +158,7 @@ fn least_recently_used_image_is_removed_first() {
 }
 
 #[test]
-fn shared_layers_are_reported_separately_in_the_disk_usage() {
+fn disk_usage_reports_shared_layers_separately() {
     let fixture = Fixture::new();
     let base = image(&fixture, b"12345", "base");
     let new = crate::image::NewLayer { parent: base.id.clone(), name: "web".to_owned(), ..Default::default() };
@@ -174,7 +174,7 @@ fn shared_layers_are_reported_separately_in_the_disk_usage() {
 }
 
 #[test]
-fn second_name_of_an_image_in_use_can_be_removed() {
+fn image_in_use_can_be_untagged_if_it_has_another_name() {
     let fixture = Fixture::new();
     image(&fixture, b"a", "web");
     fixture.store.tag("web", "web:two").unwrap();
@@ -228,7 +228,7 @@ fn removed_hello_image_is_recreated_on_demand() {
 }
 
 #[test]
-fn hello_image_is_created_again_after_a_reboot() {
+fn hello_image_is_rebuilt_after_a_reboot() {
     let Some(()) = root_or_skip("hello belongs to root") else { return };
     let mut fixture = Fixture::new();
     let first = fixture.store.get("skep/hello").unwrap();

@@ -138,8 +138,8 @@ fn layer_is_compressed_once_for_all_pushes() {
     assert_eq!(fixture.count("blobs"), 0);
 }
 
-/// A pulled image and an imported image share a layer. After the removal of the pulled image, the
-/// store needs the compressed copy of this layer to send the imported image.
+/// A pulled image and an imported image share a layer. After the pulled image is removed, the store
+/// still needs the compressed layer to push the imported image.
 #[test]
 fn compressed_layer_is_kept_while_another_image_needs_it() {
     let fixture = Fixture::new();
