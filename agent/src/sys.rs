@@ -44,7 +44,7 @@ pub trait Executor: Send + Sync + 'static {
     /// attempt for the same task.
     ///
     /// # Errors
-    /// [`ExecError::kind`] tells whether to repeat the call. After a failed call, no container is
+    /// [`ExecError::kind`] tells whether to retry the call. After a failed call, no container is
     /// left.
     async fn prepare(&self, order: &TaskOrder) -> Result<(), ExecError>;
 
@@ -95,7 +95,7 @@ pub trait Executor: Send + Sync + 'static {
     /// Removes everything that belongs to a stopped task. A missing task counts as removed.
     ///
     /// # Errors
-    /// If something could not be removed. The call can be repeated.
+    /// If something could not be removed. The call can be retried.
     async fn remove(&self, task: TaskId) -> Result<(), ExecError>;
 
     /// Deletes the writable layers of all ended tasks, but keeps their logs. The agent calls this

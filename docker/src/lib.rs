@@ -34,4 +34,4 @@ mod status;
 
 pub use model::swarm as json;
 pub use node::{DaemonSettings, ManagerAddress, NodeInfo, SwarmState, SwarmStatus};
-pub use server::{ApiConfig, ClientStream, DockerApi, Guest};
+pub use server::{ApiConfig, ClientStream, DockerApi, RestrictedClient};

@@ -16,7 +16,7 @@ use skep_proto::model::{
     TaskStatus, UpdateState, label_of,
 };
 
-use crate::store::{Change, Neighbor, State, Transaction};
+use crate::store::{Change, ResolvedAffinity, State, Transaction};
 
 /// Maximum number of moves that one call returns. The search for each move reads all nodes. A later
 /// call returns the remaining moves.
@@ -162,7 +162,7 @@ fn movable<'a>(state: &State, tasks: &[&'a Task]) -> Option<&'a Task> {
 }
 
 /// Returns how many more tasks of the service fit on the node.
-fn room(state: &State, service: &Service, node: &Node, neighbors: &[Neighbor<'_>]) -> u64 {
+fn room(state: &State, service: &Service, node: &Node, neighbors: &[ResolvedAffinity<'_>]) -> u64 {
     let (revision, usage, has) = (service.current(), state.usage(node.id), &node.description.resources);
     let (needs, placement) = (&revision.task.reservations, &revision.task.placement);
     let ports = State::host_ports(&revision.ports);

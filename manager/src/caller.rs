@@ -135,8 +135,8 @@ impl Caller {
     /// key matches the node's key in the state.
     ///
     /// # Errors
-    /// If the caller is not a node of this cluster, or if the state contains another key for the
-    /// node.
+    /// If the caller is not a node of this cluster, or if the cluster state has a different key for
+    /// the node.
     pub fn require_known_key(self, state: &State) -> Result<CertifiedNode, CallerError> {
         let Self::Expired(identity) = self else { return self.require_node(state) };
         let CertifiedNode { node, key, .. } = known_node(identity, state)?;

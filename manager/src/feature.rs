@@ -106,7 +106,7 @@ pub fn check_level(level: FeatureLevel, newest: FeatureLevel) -> Result<(), Unsu
 /// Checks whether this manager and another one can work together.
 ///
 /// # Errors
-/// If one of the managers does not support the level of the other.
+/// If the feature levels of the two managers are incompatible.
 pub fn check_peer(own: ManagerLevels, other: ManagerLevels) -> Result<(), IncompatibleLevels> {
     if let Some(level) = other.current {
         check_level(level, own.newest).map_err(IncompatibleLevels::Own)?;

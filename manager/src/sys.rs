@@ -41,7 +41,7 @@ pub fn random_bits() -> u128 {
 /// in memory.
 ///
 /// # Panics
-/// Like [`random_bits`].
+/// In the same case as [`random_bits`].
 #[must_use]
 pub fn random_id() -> u128 {
     thread_local! {
@@ -60,7 +60,7 @@ pub fn random_id() -> u128 {
 /// Returns 256 random bits from the operating system.
 ///
 /// # Panics
-/// Like [`random_bits`].
+/// In the same case as [`random_bits`].
 #[must_use]
 pub fn random_key() -> [u8; 32] {
     let mut bytes = [0u8; 32];

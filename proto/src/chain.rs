@@ -32,11 +32,11 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("open the log")]
-    struct Outer(#[source] std::io::Error);
+    struct WrappingError(#[source] std::io::Error);
 
     #[test]
     fn error_chain_contains_each_cause_once() {
-        let error = Outer(std::io::Error::other("disk is gone"));
+        let error = WrappingError(std::io::Error::other("disk is gone"));
         assert_eq!(chain(&error).to_string(), "open the log: disk is gone");
     }
 }

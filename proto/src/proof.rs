@@ -61,13 +61,13 @@ pub fn removed_manager_name(cluster: ClusterId, epoch: ClusterEpoch, node: NodeI
 /// `proof` and `roots` are PEM.
 #[must_use]
 pub fn proves(proof: &str, roots: &str, name: &str, now: Moment) -> bool {
-    proof.len() <= PROOF_LEN_MAX && leads_to(name, proof, roots, now)
+    proof.len() <= PROOF_LEN_MAX && verify_chain(name, proof, roots, now)
 }
 
 /// Returns whether the chain's first certificate is valid for this DNS name and was signed by one
 /// of the roots, either directly or through the intermediate certificates in the chain.
 #[must_use]
-pub fn leads_to(name: &str, chain: &str, roots: &str, now: Moment) -> bool {
+pub fn verify_chain(name: &str, chain: &str, roots: &str, now: Moment) -> bool {
     let (Ok(chain), Ok(trust)) = (certificates(chain, "certificate"), root_store(roots)) else { return false };
     chain.split_first().is_some_and(|(leaf, between)| verify(name, (leaf, between), trust, now))
 }

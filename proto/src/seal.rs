@@ -46,7 +46,7 @@ impl std::fmt::Debug for NodeKey {
 /// Encrypts a secret. [`open`] decrypts it and needs the same key and purpose.
 ///
 /// # Panics
-/// Never: secrets are much shorter than the limit of GCM.
+/// Never: secrets are much shorter than the GCM message size limit.
 #[must_use]
 pub fn seal(key: &[u8; KEY_LEN], purpose: &str, nonce: [u8; NONCE_LEN], secret: &[u8]) -> Vec<u8> {
     let mut sealed = secret.to_vec();
@@ -56,7 +56,7 @@ pub fn seal(key: &[u8; KEY_LEN], purpose: &str, nonce: [u8; NONCE_LEN], secret: 
     let unique = Nonce::assume_unique_for_key(nonce);
     cipher(key)
         .seal_in_place_append_tag(unique, Aad::from(purpose.as_bytes()), &mut sealed)
-        .expect("a secret is much shorter than the limit of GCM");
+        .expect("a secret is much shorter than the GCM message size limit");
     sealed.splice(..0, nonce);
     sealed
 }

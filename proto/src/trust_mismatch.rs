@@ -117,13 +117,13 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("reach a manager")]
-    struct Outer(#[source] io::Error);
+    struct ConnectFailure(#[source] io::Error);
 
     #[test]
     fn error_for_an_unknown_root_certificate_is_recognized() {
-        let outer = |error: rustls::Error| Outer(io::Error::new(io::ErrorKind::InvalidData, error));
+        let outer = |error: rustls::Error| ConnectFailure(io::Error::new(io::ErrorKind::InvalidData, error));
         for alert in ALERTS.map(rustls::Error::AlertReceived) {
-            let as_text = Outer(io::Error::new(io::ErrorKind::InvalidData, alert.to_string()));
+            let as_text = ConnectFailure(io::Error::new(io::ErrorKind::InvalidData, alert.to_string()));
             assert!(is_trust_mismatch(&as_text) && is_trust_mismatch(&outer(alert)), "{as_text:?}");
         }
         assert!(is_trust_mismatch(&outer(TrustMismatch::Root.into())) && is_trust_mismatch(&TrustMismatch::Root));
@@ -137,6 +137,6 @@ mod tests {
         assert!(!is_trust_mismatch(&outer(TrustMismatch::Swarm.into())));
         assert!(!is_trust_mismatch(&outer(rustls::Error::AlertReceived(AlertDescription::HandshakeFailure))));
         assert!(!is_trust_mismatch(&outer(CertificateError::Expired.into())));
-        assert!(!is_trust_mismatch(&Outer(io::Error::from(io::ErrorKind::ConnectionRefused))));
+        assert!(!is_trust_mismatch(&ConnectFailure(io::Error::from(io::ErrorKind::ConnectionRefused))));
     }
 }

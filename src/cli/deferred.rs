@@ -8,7 +8,7 @@ use std::ops::Deref;
 use clap::builder::Resettable;
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches, Subcommand};
 
-use super::misuse::allow_hyphen_values;
+use super::usage_error::allow_hyphen_values;
 
 /// The flags or the subcommands of a command. They are defined only when the parser reaches that
 /// command. Code that inspects all commands must call [`Command::build`] first.

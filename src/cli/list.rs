@@ -6,7 +6,7 @@ use tonic::{Status, Streaming};
 
 use super::error;
 use super::format::error::FormatError;
-use super::format::filter::Filters;
+use super::format::filter::ListFilters;
 use super::format::inspect::{InspectFormat, render};
 use super::format::table::{Format, Listing};
 use super::json::without_nulls;
@@ -32,8 +32,8 @@ impl ListFlags {
     ///
     /// # Errors
     /// If a filter is invalid, or if the command does not support it.
-    pub(crate) fn filters(&self, known: &[&str]) -> Result<Filters, FormatError> {
-        Filters::parse(&self.filters, known)
+    pub(crate) fn filters(&self, known: &[&str]) -> Result<ListFilters, FormatError> {
+        ListFilters::parse(&self.filters, known)
     }
 
     /// Returns whether the output is the default table. Only this table may contain hints for

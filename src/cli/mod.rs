@@ -12,11 +12,11 @@
 //!
 //! *Shared code*: [`flags`] parses the values of flags. [`json`] converts objects to the JSON of
 //! Docker's API. [`list`] contains the common flags of all listings. [`log`] contains the flags of
-//! all commands that print logs. [`misuse`] describes errors in the command line. [`wait`] waits
+//! all commands that print logs. [`usage_error`] describes errors in the command line. [`wait`] waits
 //! until a service has converged, and [`convergence`] interprets its progress. Only [`output`] uses
 //! the terminal and the clock.
 //!
-//! *Code without I/O*: [`flags`], [`json`], [`mod@format`], [`names`], [`misuse`] and
+//! *Code without I/O*: [`flags`], [`json`], [`mod@format`], [`names`], [`usage_error`] and
 //! [`convergence`] do no I/O, and have unit tests. In the other files, only `run` and the async
 //! functions do I/O. To test these functions, `tests/cli` runs the program with a fake daemon.
 //!
@@ -39,7 +39,6 @@ pub(crate) mod inspect;
 pub(crate) mod list;
 pub(crate) mod log;
 pub(crate) mod login;
-pub(crate) mod misuse;
 pub(crate) mod names;
 pub(crate) mod network;
 pub(crate) mod node;
@@ -52,6 +51,7 @@ pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod swarm;
 pub(crate) mod system;
+pub(crate) mod usage_error;
 pub(crate) mod version;
 pub(crate) mod volume;
 pub(crate) mod wait;
@@ -67,7 +67,7 @@ use crate::exit::Exit;
 
 /// Parses the command line, runs the command, and prints any error. Returns the exit code.
 pub(crate) fn main() -> ExitCode {
-    let matches = misuse::allow_hyphen_values(args::Arguments::command()).try_get_matches();
+    let matches = usage_error::allow_hyphen_values(args::Arguments::command()).try_get_matches();
     let arguments = match matches.and_then(|mut found| args::Arguments::from_arg_matches_mut(&mut found)) {
         Ok(arguments) => arguments,
         Err(error) => return usage(&error),
@@ -98,8 +98,8 @@ fn usage(error: &clap::Error) -> ExitCode {
         _ => {
             let (words, mut tree) = (env::args_os().skip(1).collect::<Vec<OsString>>(), args::Arguments::command());
             tree.build();
-            eprintln!("skep: {}", misuse::message(error, &tree, &words));
-            return misuse::exit(&tree, &words).into();
+            eprintln!("skep: {}", usage_error::message(error, &tree, &words));
+            return usage_error::exit(&tree, &words).into();
         }
     }
     if error.use_stderr() { Exit::Usage.into() } else { Exit::Done.into() }

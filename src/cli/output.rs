@@ -24,7 +24,7 @@ pub(crate) enum Sink {
 /// Writes a text to standard output.
 ///
 /// # Errors
-/// If the output cannot be written. The error has no message if the reader has closed the output.
+/// If the output cannot be written. For a broken pipe, the error has no message.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {
     write(Sink::Out, text.as_bytes())
 }

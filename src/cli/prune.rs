@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tokio::task::spawn_blocking;
 
 use super::docker::{ApiRequest, DockerClient, null_as_default};
-use super::format::filter::Filters;
+use super::format::filter::ListFilters;
 use super::format::units::decimal_size;
 use super::output::{print, prompt};
 use crate::exit::Exit;
@@ -174,7 +174,7 @@ pub(crate) async fn prune_system(client: &DockerClient, flags: &SystemPruneFlags
 }
 
 async fn prune(client: &DockerClient, flags: &PruneFlags, what: &[&str], calls: &[PruneCall]) -> anyhow::Result<Exit> {
-    let filters = Filters::parse(&flags.filters, &FILTERS)?;
+    let filters = ListFilters::parse(&flags.filters, &FILTERS)?;
     if !flags.force && !is_confirmed(what).await? {
         anyhow::bail!("remove anything: you did not confirm with y; scripts can use --force");
     }
@@ -184,7 +184,7 @@ async fn prune(client: &DockerClient, flags: &PruneFlags, what: &[&str], calls: 
         if let Some((name, value)) = call.filter {
             filters.add(name, value);
         }
-        let request = ApiRequest::post(call.path, "").with_some("filters", &filters.to_json());
+        let request = ApiRequest::post(call.path, "").with_non_empty("filters", &filters.to_json());
         let pruned: Pruned = client.json(request).await?;
         print(&pruned.lists())?;
         reclaimed += pruned.space_reclaimed;

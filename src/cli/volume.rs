@@ -190,7 +190,7 @@ pub(crate) async fn list(client: &DockerClient, filters: &str) -> anyhow::Result
         volumes: Vec<Volume>,
     }
     let VolumesReply { mut volumes } =
-        client.json(ApiRequest::get("/volumes", "").with_some("filters", filters)).await?;
+        client.json(ApiRequest::get("/volumes", "").with_non_empty("filters", filters)).await?;
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(volumes)
 }

@@ -14,7 +14,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use skep_agent::executor::tunnel::GuestApi;
-use skep_docker::{DockerApi, Guest, NodeInfo, SwarmStatus};
+use skep_docker::{DockerApi, NodeInfo, RestrictedClient, SwarmStatus};
 use skep_proto::model::TaskId;
 use skep_proto::pb;
 use skep_runtime::network::mesh::Mesh;
@@ -84,7 +84,7 @@ pub(super) fn guest_api(mesh: Mesh) -> (watch::Sender<Option<DockerApi>>, GuestA
             let api = receiver.wait_for(Option::is_some).await.ok().and_then(|api| api.clone());
             if let Some((api, task)) = api.zip(TaskId::from_bytes(&offer.task).ok()) {
                 let pb::TunnelOffer { user, denies_privileges, .. } = offer;
-                api.serve_guest(stream, Guest { task, user, denies_privileges }).await;
+                api.serve_guest(stream, RestrictedClient { task, user, denies_privileges }).await;
             }
         })
     }));

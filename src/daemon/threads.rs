@@ -31,7 +31,7 @@ thread_local! {
 /// Starts the async runtime.
 ///
 /// # Errors
-/// If the kernel refuses a thread or a file descriptor.
+/// If a thread or a file descriptor cannot be created.
 pub(super) fn start() -> io::Result<Runtime> {
     let runtime = Builder::new_multi_thread()
         .worker_threads(THREADS)

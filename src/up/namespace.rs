@@ -21,7 +21,7 @@ pub(crate) fn path(name: &str) -> PathBuf {
 /// Creates the namespace if it does not exist.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// If a system call fails.
 pub(crate) fn ensure(name: &str) -> anyhow::Result<()> {
     if open(name).is_ok() {
         return Ok(());
@@ -78,7 +78,7 @@ pub(crate) fn run_inside<T: Send + 'static>(
 /// Removes the name of the namespace. The kernel removes the namespace when its last process ends.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// If a system call fails.
 pub(crate) fn remove(name: &str) -> anyhow::Result<()> {
     let path = path(name);
     // Ignore errors: if `up` was killed early, the namespace may not be mounted.

@@ -306,7 +306,7 @@ async fn join(manager: &Daemon, node: &UpNode, daemon: &Daemon, role: pb::NodeRo
 }
 
 /// Waits until every node accepts tasks. Otherwise, the scheduler would not spread the tasks over
-/// all nodes, and the service would not answer at each node's address.
+/// all nodes.
 async fn wait_for_nodes(plan: &UpPlan, manager: &Daemon) -> anyhow::Result<()> {
     let deadline = Instant::now() + READY_TIME_MAX;
     loop {

@@ -127,10 +127,7 @@ fn leave_command_warns_if_the_swarm_loses_its_quorum() {
     // A failed request to the managers is retried for 20 seconds. The command must not wait for
     // these retries.
     assert!(took < Duration::from_secs(20), "the command took {took:?}: {}", all[1].log());
-    assert!(
-        result.code == 0 && result.err.contains("WARNING: the managers that remain cannot decide anything"),
-        "{result:?}"
-    );
+    assert!(result.code == 0 && result.err.contains("WARNING: the remaining managers have no quorum"), "{result:?}");
     wait_for("the last manager to show the remedy", SOON, || {
         all[0].skep(&["info"]).err.contains("init --force-new-cluster").then_some(())
     });

@@ -29,7 +29,7 @@ pub(crate) enum ApiRequest {
     Scale(ServiceId, u32),
     Edit(ServiceId, SpecEdit),
     /// Pauses, resumes, aborts or rolls back a service update.
-    Steer(ServiceId, Steering),
+    UpdateAction(ServiceId, UpdateAction),
     /// A rollback, the autoscaler or a new version of a secret has changed the spec of the service.
     /// This variant is not a real request.
     SpecChanged(ServiceId, Box<ServiceSpec>),
@@ -50,7 +50,7 @@ pub(crate) enum ApiRequest {
 
 /// An action that controls a service update, such as a pause or a rollback.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Steering {
+pub(crate) enum UpdateAction {
     Pause,
     Resume,
     Abort,
@@ -161,7 +161,7 @@ impl ApiRequest {
             Self::Create(id, _)
             | Self::Scale(id, _)
             | Self::Edit(id, _)
-            | Self::Steer(id, _)
+            | Self::UpdateAction(id, _)
             | Self::SpecChanged(id, _)
             | Self::Remove(id) => Some(StoredId::Service(*id)),
             Self::Availability(id, _)
@@ -193,7 +193,7 @@ impl ApiRequest {
             }
             Self::Edit(_, edit) => apply_edit(edit, &mut spec),
             // The spec after a rollback depends on the history, so `SpecChanged` records it.
-            Self::Steer(..) => {}
+            Self::UpdateAction(..) => {}
             Self::SpecChanged(_, new) => spec.clone_from(new),
             _ => return None,
         }
@@ -231,7 +231,7 @@ impl ApiRequest {
 /// Returns the changes that the API proposes for a request, as one transaction.
 ///
 /// # Errors
-/// Returns the answer to the user if there is nothing to propose.
+/// If there is nothing to propose. The error is the API response for the user.
 pub(crate) fn changes(
     ctx: &mut SimContext,
     request: &ApiRequest,
@@ -270,17 +270,17 @@ fn change(request: &ApiRequest, state: &State, group: &Group, now: Moment) -> Re
             let spec = Box::new(request.edit_service(&service.spec).ok_or(refused)?);
             Ok(Change::UpdateService { service: *id, if_version: service.meta.version, spec })
         }
-        ApiRequest::Steer(id, steering) => {
+        ApiRequest::UpdateAction(id, steering) => {
             let service = state.service(*id).filter(|service| !service.removing).ok_or(refused)?;
             let is_paused = service.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Paused);
             let change = match steering {
                 // Pausing an already paused update writes nothing. So there is no new version that
                 // later reads must return.
-                Steering::Pause if is_paused => return Err(ApiAnswer::Failed),
-                Steering::Pause => rollout::pause(state, service, now),
-                Steering::Resume => rollout::resume(service, now),
-                Steering::Abort => rollout::abort(state, service, now),
-                Steering::Rollback => rollout::rollback(service, None),
+                UpdateAction::Pause if is_paused => return Err(ApiAnswer::Failed),
+                UpdateAction::Pause => rollout::pause(state, service, now),
+                UpdateAction::Resume => rollout::resume(service, now),
+                UpdateAction::Abort => rollout::abort(state, service, now),
+                UpdateAction::Rollback => rollout::rollback(service, None),
             };
             change.map_err(|_| ApiAnswer::Failed)
         }

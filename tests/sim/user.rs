@@ -317,7 +317,7 @@ fn add_reactions(rng: &mut SimRng, spec: &mut ServiceSpec) {
 /// Sometimes pauses, resumes, aborts or rolls back the update of a service. Prefers unfinished
 /// updates.
 fn random_steering(rng: &mut SimRng, state: &State) -> Option<ApiRequest> {
-    use requests::Steering::{Abort, Pause, Resume, Rollback};
+    use requests::UpdateAction::{Abort, Pause, Resume, Rollback};
     let updated: Vec<&Service> = requests::services(state).filter(|it| it.spec_version > 1).collect();
     let service = rng.pick(&updated)?;
     let (permille, choices) = match service.update_status.as_ref().filter(|it| it.replaces).map(|it| it.state) {
@@ -326,7 +326,7 @@ fn random_steering(rng: &mut SimRng, state: &State) -> Option<ApiRequest> {
         _ => (40, [Rollback; 3]),
     };
     let steering = rng.pick(&choices)?;
-    rng.chance(permille).then_some(ApiRequest::Steer(service.id, steering))
+    rng.chance(permille).then_some(ApiRequest::UpdateAction(service.id, steering))
 }
 
 fn random_restart_policy(rng: &mut SimRng) -> RestartPolicy {

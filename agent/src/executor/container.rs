@@ -37,7 +37,7 @@ const LABEL_PREFIX: &str = "com.docker.swarm.";
 /// id. Such containers keep running after an upgrade, so that id is tried first.
 ///
 /// # Panics
-/// Never: both forms have at most 32 characters of 0-9 and a-z, which is a valid container id.
+/// Never: the old and the new id format are both valid (at most 32 characters of 0-9 and a-z).
 #[must_use]
 pub fn container_id(runtime: &Runtime, task: TaskId) -> ContainerId {
     let id = |text: String| ContainerId::new(text).expect("the id has only digits and letters");

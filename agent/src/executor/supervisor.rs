@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::container::container_id;
 use super::manager::{ManagerLink, ReceivedFile};
 use super::options::{NodeFacts, add_options};
-use super::task_dir::{TaskDir, TaskNotes, overwrite};
+use super::task_dir::{TaskDir, TaskMetadata, overwrite};
 use super::template::expand;
 use super::tunnel::GuestApi;
 use crate::order::{Exited, FaultKind, Recovered, TaskOrder};
@@ -64,7 +64,7 @@ pub(super) struct Supervisor {
     containers: Containers,
     pub(super) settings: TaskSettings,
     pub(super) manager: ManagerLink,
-    /// This lock is held while the [`TaskNotes`] of any task are changed.
+    /// This lock is held while the [`TaskMetadata`] of any task are changed.
     notes_lock: Mutex<()>,
 }
 
@@ -81,14 +81,14 @@ impl Supervisor {
         TaskDir::new(&self.settings.dir, task)
     }
 
-    fn edit_notes(&self, task: TaskId, edit: impl FnOnce(&mut TaskNotes)) -> io::Result<()> {
+    fn edit_notes(&self, task: TaskId, edit: impl FnOnce(&mut TaskMetadata)) -> io::Result<()> {
         let _lock = self.notes_lock.lock();
         self.dir(task).edit_notes(edit)
     }
 
-    /// Updates the [`TaskNotes`] of a task. An error is not fatal, because the notes are needed
+    /// Updates the [`TaskMetadata`] of a task. An error is not fatal, because the notes are needed
     /// only after a restart of the daemon.
-    fn note(&self, task: TaskId, edit: impl FnOnce(&mut TaskNotes)) {
+    fn note(&self, task: TaskId, edit: impl FnOnce(&mut TaskMetadata)) {
         if let Err(error) = self.edit_notes(task, edit) {
             tracing::warn!(task.id = %task, %error, "the notes of a task cannot be written");
         }
@@ -115,7 +115,7 @@ impl Supervisor {
         })
     }
 
-    /// Prepares the mounts of a task, writes the [`TaskNotes`], and adds the task's options to
+    /// Prepares the mounts of a task, writes the [`TaskMetadata`], and adds the task's options to
     /// `config`.
     pub(super) fn configure(
         &self,
@@ -141,12 +141,12 @@ impl Supervisor {
                 MountKind::Volume(_) | MountKind::Tmpfs(_) => {}
             }
         }
-        let notes = TaskNotes {
+        let notes = TaskMetadata {
             post_start: container.post_start.iter().cloned().map(Into::into).collect(),
             pre_stop: container.pre_stop.iter().cloned().map(Into::into).collect(),
             images,
             follows_files: container.files().any(|(_, file)| matches!(file.on_change, OnChange::Signal(_))),
-            ..TaskNotes::default()
+            ..TaskMetadata::default()
         };
         self.edit_notes(order.task, |old| *old = notes).map_err(|error| fault(action, FaultKind::Node, error))?;
         let files = (0..container.files().count()).map(|position| self.dir(order.task).file(position)).collect();
@@ -194,7 +194,7 @@ impl Supervisor {
     }
 
     /// Corrects the recovered state of a task after a restart of the daemon, using the
-    /// [`TaskNotes`].
+    /// [`TaskMetadata`].
     pub(super) fn complete(&self, task: TaskId, found: Recovered) -> Recovered {
         let has_check = self.containers.has_health_check(container_id(self.containers.runtime(), task).as_str());
         match found {

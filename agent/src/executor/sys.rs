@@ -15,8 +15,8 @@ const F_SETSIG: c_int = 10;
 /// kernel also ends the lease if this process dies.
 ///
 /// # Errors
-/// [`io::ErrorKind::WouldBlock`] if the file is open elsewhere. Another error if the kernel has no
-/// leases.
+/// [`io::ErrorKind::WouldBlock`] if the file is open elsewhere. Another error if the kernel does
+/// not support file leases.
 pub(super) fn take_write_lease(file: &File) -> io::Result<()> {
     // The kernel signals the lease holder when another process opens the file. The default signal,
     // SIGIO, would kill the daemon. Use SIGURG, which is ignored by default.

@@ -29,7 +29,7 @@ const LEASE_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Everything that the executor must know about a task after its container was created.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct TaskNotes {
+pub(super) struct TaskMetadata {
     /// The hooks that have not succeeded yet.
     #[prost(message, repeated, tag = "1")]
     pub(super) post_start: Vec<pb::Hook>,
@@ -68,12 +68,12 @@ impl TaskDir {
     }
 
     /// Returns the notes of the task. Returns empty notes if none were written.
-    pub(super) fn notes(&self) -> TaskNotes {
-        fs::read(self.0.join("notes")).ok().and_then(|bytes| TaskNotes::decode(&*bytes).ok()).unwrap_or_default()
+    pub(super) fn notes(&self) -> TaskMetadata {
+        fs::read(self.0.join("notes")).ok().and_then(|bytes| TaskMetadata::decode(&*bytes).ok()).unwrap_or_default()
     }
 
     /// Changes the notes. The caller must prevent concurrent calls.
-    pub(super) fn edit_notes(&self, edit: impl FnOnce(&mut TaskNotes)) -> io::Result<()> {
+    pub(super) fn edit_notes(&self, edit: impl FnOnce(&mut TaskMetadata)) -> io::Result<()> {
         let before = self.notes();
         let mut notes = before.clone();
         edit(&mut notes);

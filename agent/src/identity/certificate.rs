@@ -76,7 +76,7 @@ impl Validity {
     /// lifetime.
     ///
     /// # Panics
-    /// Never: the random part is below 301.
+    /// Never: the random number is below 301, so it fits in a `u32`.
     #[must_use]
     pub fn renew_at(&self, mut seed: Seed) -> Moment {
         let whole = self.until.since(self.from);

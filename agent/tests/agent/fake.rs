@@ -26,7 +26,7 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum time that a test waits for an event.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Heartbeat interval in the tests. The fake manager answers heartbeats only while the test is
 /// reading the agent's messages. The interval is long, so that the agent does not close the session
@@ -52,7 +52,7 @@ impl Session {
 
     /// Returns the next message of the agent, or `None` if the agent has closed the stream.
     pub(crate) async fn receive(&mut self) -> Option<FromAgent> {
-        let message = tokio::time::timeout(PATIENCE, self.inbound.message()).await.expect("the agent sends nothing");
+        let message = tokio::time::timeout(TIMEOUT, self.inbound.message()).await.expect("the agent sends nothing");
         let message = message.ok().flatten()?.message?;
         if let FromAgent::Heartbeat(_) = &message {
             // Ignore an error, because the agent may be shutting down.
@@ -210,7 +210,7 @@ impl Manager {
 
     /// Waits for the next session.
     pub(crate) async fn session(&mut self) -> Session {
-        tokio::time::timeout(PATIENCE, self.sessions.recv()).await.expect("no agent has connected").unwrap()
+        tokio::time::timeout(TIMEOUT, self.sessions.recv()).await.expect("no agent has connected").unwrap()
     }
 }
 

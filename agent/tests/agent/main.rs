@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use fake::{HEARTBEAT_MS, Manager, PATIENCE, Plain, Session, id, set};
+use fake::{HEARTBEAT_MS, Manager, Plain, Session, TIMEOUT, id, set};
 use skep_agent::identity::Identity;
 use skep_agent::order::Exited;
 use skep_agent::sim::{SimConfig, SimExecutor};
@@ -70,7 +70,7 @@ async fn wait_for(what: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, poll).await.unwrap_or_else(|_| panic!("timed out while waiting until {what}"));
+    tokio::time::timeout(TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out while waiting until {what}"));
 }
 
 /// Returns an agent with running tasks, and the agent's session.
@@ -306,7 +306,7 @@ async fn agent_ignores_a_node_removal_without_a_valid_proof() {
     assert!(!view.borrow().removed);
     let proof = proof_of(removed_name(ClusterId::new(1), NodeId::new(9)));
     session.send(ToAgent::EndSession(pb::EndSession { removed: true, proof, ..pb::EndSession::default() })).await;
-    tokio::time::timeout(PATIENCE, view.wait_for(|view| view.removed)).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, view.wait_for(|view| view.removed)).await.unwrap().unwrap();
     agent.leave().await.unwrap();
     assert!(executor.containers().is_empty());
 }
@@ -324,10 +324,10 @@ async fn newer_epoch_without_a_valid_proof_is_ignored() {
             pb::Welcome { heartbeat_ms: HEARTBEAT_MS, epoch, proof: proof.to_owned(), ..pb::Welcome::default() };
         session.send(ToAgent::Welcome(welcome)).await;
         let served = |view: &skep_agent::AgentView| view.manager.is_some();
-        let seen = tokio::time::timeout(PATIENCE, view.wait_for(served)).await.unwrap().unwrap().epoch;
+        let seen = tokio::time::timeout(TIMEOUT, view.wait_for(served)).await.unwrap().unwrap().epoch;
         assert_eq!(seen, ClusterEpoch(remembered), "{epoch}");
         drop(session);
-        tokio::time::timeout(PATIENCE, view.wait_for(|view| view.manager.is_none())).await.unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, view.wait_for(|view| view.manager.is_none())).await.unwrap().unwrap();
     }
     agent.shutdown(false).await.unwrap();
 }
@@ -348,7 +348,7 @@ async fn agent_renews_its_certificate_after_a_role_change() {
             }))
             .await;
         let renewed = |view: &skep_agent::AgentView| view.role == Some(role) && view.identity.role == role;
-        let seen = tokio::time::timeout(PATIENCE, view.wait_for(renewed)).await.unwrap().unwrap().clone();
+        let seen = tokio::time::timeout(TIMEOUT, view.wait_for(renewed)).await.unwrap().unwrap().clone();
         assert_eq!((seen.identity.node, seen.manager.as_ref()), (NodeId::new(9), Some(&manager.address)));
         assert_eq!(
             skep_agent::identity::disk::load(&skep_agent::vault::Vault::at(dir.path())).unwrap().unwrap().role,

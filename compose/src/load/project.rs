@@ -34,7 +34,7 @@ pub trait ProjectFiles {
     /// Returns the rule of a time zone such as `Europe/Berlin`, in POSIX format.
     ///
     /// # Errors
-    /// If the machine does not know the zone. The error text is written to follow "failed to".
+    /// If the time zone is unknown. The caller puts "failed to" before the error text.
     fn time_zone_rule(&self, name: &str) -> std::result::Result<String, String>;
 }
 

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Answer;
 use crate::error::HttpError;
-use crate::model::{Sample, Stats, StoredRequest, Waited, frame_header, log_details, log_text, stream_type};
+use crate::model::{Stats, StatsSample, StoredRequest, Waited, frame_header, log_details, log_text, stream_type};
 use crate::request::{ApiVersion, DetachKeys, Query, parse_event_time};
 use crate::server::{
     AttachEnd, AttachOptions, Call, ClientConnection, Reply, attach, now_ns, open_websocket, websocket_head,
@@ -221,9 +221,9 @@ async fn send_lines(
     Ok(())
 }
 
-async fn sample(containers: &Containers, id: &str) -> Result<Sample, ContainerError> {
+async fn sample(containers: &Containers, id: &str) -> Result<StatsSample, ContainerError> {
     let usage = containers.usage(id).await?;
-    Ok(Sample { at_ns: now_ns(), usage, machine: Runtime::machine_cpu() })
+    Ok(StatsSample { at_ns: now_ns(), usage, machine: Runtime::machine_cpu() })
 }
 
 /// Sends the resource usage once, or every second. Clients need two samples to compute the CPU

@@ -24,7 +24,7 @@ mod volume;
 pub(crate) use archive::{ContainerCommitted, FileChange, path_header};
 pub(crate) use container::{
     CONTAINER_FILTERS, ContainerBody, ContainerCreated, ContainerFilter, ContainerInspect, ContainerSummary,
-    ContainersPruned, CreateContext, FilterContext, HostConfig, PRIVATE_NETWORK, ProcessTable, Sample, Stats,
+    ContainersPruned, CreateContext, FilterContext, HostConfig, PRIVATE_NETWORK, ProcessTable, Stats, StatsSample,
     StoredRequest, TopContext, Updated, Waited, check_name, container_config, created_sources, log_details, log_text,
     resources, restart_policy, stop_timeout,
 };

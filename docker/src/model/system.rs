@@ -36,7 +36,7 @@ pub(crate) struct MachineSummary {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct VersionSummary {
-    platform: Platform,
+    platform: PlatformName,
     components: [Component; 1],
     version: &'static str,
     api_version: String,
@@ -52,7 +52,7 @@ pub(crate) struct VersionSummary {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Platform {
+struct PlatformName {
     name: &'static str,
 }
 
@@ -76,7 +76,7 @@ impl VersionSummary {
             ("Os", "linux".to_owned()),
         ]);
         Self {
-            platform: Platform { name: "Skep" },
+            platform: PlatformName { name: "Skep" },
             components: [Component { name: "Engine", version: SERVER_VERSION, details }],
             version: SERVER_VERSION,
             api_version: NEWEST.to_string(),

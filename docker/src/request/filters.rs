@@ -64,7 +64,7 @@ impl Filters {
     /// Returns the value of a boolean filter, or `None` if the client has not sent the filter.
     ///
     /// # Errors
-    /// If the filter has several values, or a value that means neither yes nor no.
+    /// If the filter has several values, or a value that is not a boolean.
     pub(crate) fn flag(&self, name: &str) -> Result<Option<bool>, HttpError> {
         let values: Vec<&str> = self.values(name).collect();
         match values[..] {

@@ -248,17 +248,17 @@ mod tests {
         image: String,
         labels: BTreeMap<String, String>,
         env: Vec<String>,
-        limits: Limits,
+        limits: JsonLimits,
         init: Option<bool>,
     }
 
     #[derive(Debug, Default, Deserialize, PartialEq)]
     #[serde(default)]
-    struct Limits {
+    struct JsonLimits {
         #[serde(rename = "CpuRealtimePeriod")]
         period: i64,
         #[serde(rename = "Inner")]
-        inner: Vec<Limits>,
+        inner: Vec<JsonLimits>,
     }
 
     fn parse(text: &str) -> Result<Body, String> {
@@ -273,8 +273,8 @@ mod tests {
         )
         .unwrap();
         let labels = BTreeMap::from([("Image", "x"), ("image", "y")].map(|(k, v)| (k.to_owned(), v.to_owned())));
-        let inner = vec![Limits { period: 7, inner: Vec::new() }];
-        let limits = Limits { period: -5, inner };
+        let inner = vec![JsonLimits { period: 7, inner: Vec::new() }];
+        let limits = JsonLimits { period: -5, inner };
         assert_eq!(body, Body { image: "a".to_owned(), labels, limits, ..Body::default() });
         assert_eq!(parse(r#"{"image":"b","Image":"a","IMAGE":"c"}"#).unwrap().image, "a", "the exact name counts");
     }

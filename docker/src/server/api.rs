@@ -12,8 +12,8 @@ use tokio_util::task::TaskTracker;
 
 use super::client::ClientStream;
 use super::connection;
-use super::guest::Guest;
 use super::machine::now_ns;
+use super::restricted::RestrictedClient;
 use crate::node::{DaemonSettings, NodeInfo};
 
 /// Maximum time that [`DockerApi::close`] waits for in-flight calls. It is longer than the default
@@ -72,7 +72,7 @@ impl DockerApi {
     }
 
     /// Like [`Self::serve`], but for a client that is restricted to one container.
-    pub async fn serve_guest(&self, stream: impl ClientStream, guest: Guest) {
+    pub async fn serve_guest(&self, stream: impl ClientStream, guest: RestrictedClient) {
         let state = Arc::clone(&self.state);
         self.state.tasks.track_future(connection::serve(state, stream, Some(guest))).await;
     }

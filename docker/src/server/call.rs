@@ -9,9 +9,9 @@ use skep_engine::registry::Credentials;
 
 use super::api::ApiState;
 use super::client::ClientConnection;
-use super::guest::Guest;
 use super::reply::Reply;
 use super::request_body::{ArchiveReader, RequestBody};
+use super::restricted::RestrictedClient;
 use crate::error::HttpError;
 use crate::model::stream_type;
 use crate::request::{ApiVersion, Query, parse_json, registry_credentials};
@@ -31,7 +31,7 @@ pub(crate) struct Call {
     pub(crate) headers: HeaderMap,
     pub(crate) body: RequestBody,
     /// The restrictions of the client. `None` if it can control the whole machine.
-    pub(crate) guest: Option<Guest>,
+    pub(crate) guest: Option<RestrictedClient>,
 }
 
 impl Call {

@@ -15,9 +15,9 @@ use tokio::sync::mpsc;
 use super::api::ApiState;
 use super::client::{ClientConnection, ClientStream, hang_up};
 use super::dispatch::dispatch;
-use super::guest::Guest;
 use super::raw_quotes::QuoteEncoder;
-use super::reply::{Reply, ReplyBody, Takeover};
+use super::reply::{Hijack, Reply, ReplyBody};
+use super::restricted::RestrictedClient;
 
 /// Maximum time to wait for the head of the next request. As in Docker, an idle connection is
 /// closed after this time. Clients then reconnect automatically.
@@ -28,7 +28,7 @@ const HEAD_TIME_MAX: Duration = Duration::from_secs(300);
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Serves requests until the client disconnects, the API closes, or a call hijacks the connection.
-pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream, guest: Option<Guest>) {
+pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream, guest: Option<RestrictedClient>) {
     let (takeovers, mut taken) = mpsc::channel(1);
     let state = Arc::clone(&api);
     let gone = hang_up(stream.socket());
@@ -62,8 +62,8 @@ pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream, guest: 
 async fn answer(
     api: Arc<ApiState>,
     request: Request<Incoming>,
-    takeovers: mpsc::Sender<Takeover>,
-    guest: Option<Guest>,
+    takeovers: mpsc::Sender<Hijack>,
+    guest: Option<RestrictedClient>,
 ) -> Result<Response<ReplyBody>, Infallible> {
     let admitted =
         guest.as_ref().map(|guest| guest.admit(&api.config.containers, request.method(), request.uri().path()));
@@ -81,7 +81,7 @@ async fn answer(
     }
 }
 
-async fn hand_over(mut connection: ClientConnection, takeover: Takeover) {
+async fn hand_over(mut connection: ClientConnection, takeover: Hijack) {
     match connection.write_all(takeover.head.as_bytes()).await {
         Ok(()) => (takeover.run)(connection).await,
         Err(error) => tracing::debug!(%error, "a client disconnected before the answer"),

@@ -7,9 +7,9 @@ use hyper::body::Incoming;
 
 use super::api::ApiState;
 use super::call::Call;
-use super::guest::Guest;
 use super::reply::Reply;
 use super::request_body::RequestBody;
+use super::restricted::RestrictedClient;
 use crate::endpoint;
 use crate::error::HttpError;
 use crate::request::{NEWEST, Query, split_version};
@@ -19,7 +19,11 @@ use crate::request::{NEWEST, Query, split_version};
 const SERVER: &str = concat!("Skep/", env!("CARGO_PKG_VERSION"), " (linux)");
 
 /// Answers a request.
-pub(super) async fn dispatch(api: &Arc<ApiState>, request: Request<Incoming>, guest: Option<Guest>) -> Reply {
+pub(super) async fn dispatch(
+    api: &Arc<ApiState>,
+    request: Request<Incoming>,
+    guest: Option<RestrictedClient>,
+) -> Reply {
     let (head, body) = request.into_parts();
     let body = RequestBody::new(body, api.tasks.clone());
     let (version, path) = match split_version(head.uri.path()) {

@@ -35,18 +35,18 @@ mod call;
 mod client;
 mod connection;
 mod dispatch;
-mod guest;
 mod machine;
 mod raw_quotes;
 mod reply;
 mod request_body;
+mod restricted;
 mod stream;
 mod sys;
 mod websocket;
 
 pub use api::{ApiConfig, DockerApi};
 pub use client::ClientStream;
-pub use guest::Guest;
+pub use restricted::RestrictedClient;
 
 pub(crate) use attach::{AttachEnd, AttachOptions, attach};
 pub(crate) use call::Call;

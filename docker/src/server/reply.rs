@@ -27,11 +27,11 @@ pub(crate) struct Reply {
 enum Content {
     Whole(Bytes),
     Stream(StreamReceiver),
-    Takeover(Takeover),
+    Hijack(Hijack),
 }
 
 /// The response head and the handler for a hijacked connection.
-pub(super) struct Takeover {
+pub(super) struct Hijack {
     /// The head of the HTTP response, which the server sends first.
     pub(super) head: String,
     /// The function that uses the connection after the head was sent. The connection closes when
@@ -96,17 +96,17 @@ impl Reply {
         F: FnOnce(ClientConnection) -> Run + Send + 'static,
         Run: Future<Output = ()> + Send + 'static,
     {
-        let takeover = Takeover { head, run: Box::new(move |connection| Box::pin(run(connection))) };
-        Self { status: StatusCode::OK, headers: HeaderMap::new(), content: Content::Takeover(takeover) }
+        let takeover = Hijack { head, run: Box::new(move |connection| Box::pin(run(connection))) };
+        Self { status: StatusCode::OK, headers: HeaderMap::new(), content: Content::Hijack(takeover) }
     }
 
-    /// Returns the response for hyper. If the call hijacks the connection, returns the [`Takeover`]
+    /// Returns the response for hyper. If the call hijacks the connection, returns the [`Hijack`]
     /// as the error.
-    pub(super) fn into_response(self) -> Result<Response<ReplyBody>, Takeover> {
+    pub(super) fn into_response(self) -> Result<Response<ReplyBody>, Hijack> {
         let body = match self.content {
             Content::Whole(content) => ReplyBody::Whole(content),
             Content::Stream(stream) => ReplyBody::Stream(stream),
-            Content::Takeover(takeover) => return Err(takeover),
+            Content::Hijack(takeover) => return Err(takeover),
         };
         let mut response = Response::new(body);
         *response.status_mut() = self.status;

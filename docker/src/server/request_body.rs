@@ -13,7 +13,7 @@ use crate::error::HttpError;
 
 /// Maximum number of archive chunks that are queued for the reader. Each chunk has at most 400 KB.
 /// hyper stops reading while the queue is full.
-const PIECES_MAX: usize = 4;
+const CHUNKS_MAX: usize = 4;
 
 /// Maximum number of unneeded body bytes that the server reads and discards. The server must read
 /// them, because many clients read the answer only after sending the whole body. Beyond this limit,
@@ -51,7 +51,7 @@ impl RequestBody {
 
     /// Returns a reader for the body. The reader must be used on a blocking thread.
     pub(super) fn reader(&mut self) -> ArchiveReader {
-        let (sender, pieces) = mpsc::channel(PIECES_MAX);
+        let (sender, pieces) = mpsc::channel(CHUNKS_MAX);
         let mut body = Self { incoming: self.incoming.take(), tasks: self.tasks.clone() };
         self.tasks.spawn(async move {
             while let Some(piece) = body.next_piece().await {

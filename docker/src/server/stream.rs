@@ -17,7 +17,7 @@ use crate::model::ErrorLine;
 
 /// Maximum number of chunks that are queued for a slow client. While the queue is full, the
 /// producer waits.
-const PIECES_MAX: usize = 8;
+const CHUNKS_MAX: usize = 8;
 
 /// Size of one archive chunk in bytes.
 const ARCHIVE_PIECE_BYTES: usize = 64 << 10;
@@ -106,7 +106,7 @@ impl StreamReceiver {
 }
 
 fn channel() -> (StreamSender, mpsc::Receiver<Result<Bytes, Interrupted>>) {
-    let (sender, receiver) = mpsc::channel(PIECES_MAX);
+    let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     (StreamSender { sender, has_begun: Arc::default() }, receiver)
 }
 

@@ -33,7 +33,7 @@ pub(super) enum EndReason {
 
 /// What a container was doing when a user asked to stop, kill or restart it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RunFound {
+pub(super) enum RunAtStop {
     /// The container was not running, and no restart was pending.
     None,
     /// The container was waiting to restart, so the caller has no program to stop.
@@ -112,23 +112,23 @@ impl Lifecycle {
     /// Records that a user wants to end the run. If users send several requests, the last `stop` or
     /// `restart` decides whether the container starts again. A later `kill` does not change that
     /// decision.
-    pub(super) fn request_end(&mut self, reason: EndReason) -> RunFound {
+    pub(super) fn request_end(&mut self, reason: EndReason) -> RunAtStop {
         match self.state {
             ContainerState::Running | ContainerState::Paused => {
                 let kept = self.end_reason.filter(|_| reason == EndReason::Kill).unwrap_or(reason);
                 self.end_reason = Some(kept);
                 self.was_stopped = kept != EndReason::Restart;
-                RunFound::Running
+                RunAtStop::Running
             }
             ContainerState::Restarting if reason == EndReason::Restart => {
                 self.end_reason = Some(reason);
-                RunFound::BetweenRuns
+                RunAtStop::BetweenRuns
             }
             ContainerState::Restarting => {
                 (self.state, self.end_reason, self.was_stopped) = (ContainerState::Exited, None, true);
-                RunFound::BetweenRuns
+                RunAtStop::BetweenRuns
             }
-            _ => RunFound::None,
+            _ => RunAtStop::None,
         }
     }
 

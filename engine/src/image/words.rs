@@ -33,7 +33,7 @@ pub(super) fn split(text: &str) -> Vec<String> {
 /// `${NAME:+OTHER}`. `env` has the variables as `NAME=value`.
 ///
 /// # Errors
-/// If a quote or a brace is not closed, or if the form of a variable is not supported.
+/// If a quote or a brace is not closed, or if a variable uses unsupported syntax.
 pub(super) fn expand(word: &str, env: &[String]) -> Result<String, &'static str> {
     Expansion { letters: word.chars().peekable(), env, depth: 0 }.until(None)
 }

@@ -170,7 +170,7 @@ impl DockerConfig {
 /// Docker Hub.
 ///
 /// # Errors
-/// If the name cannot be the registry part of an image name. Credentials for such a name could
+/// If the name is not valid as the registry in an image name. Credentials for such a name could
 /// never be used.
 pub fn registry_name(server: &str) -> Result<String, ImageError> {
     let registry = if server.is_empty() { DOCKER_HUB } else { host(server) };

@@ -85,7 +85,7 @@ impl ManifestSearch {
     /// to.
     ///
     /// # Errors
-    /// If the document is not usable, or if there is no other document to read.
+    /// If the document is not usable, or if no candidate manifest is left.
     pub(super) fn read(&mut self, document: &Document) -> Result<SearchStep, SearchError> {
         self.seen.insert(document.digest().clone());
         let kind: DocumentKind = document.json()?;
@@ -108,7 +108,7 @@ impl ManifestSearch {
     /// the found configuration is for another platform.
     ///
     /// # Errors
-    /// If there is no other document to read.
+    /// If no candidate manifest is left.
     pub(super) fn reject(&mut self, platform: &Platform) -> Result<SearchStep, SearchError> {
         self.present.insert(platform.to_string());
         self.next_candidate()

@@ -19,7 +19,7 @@ const CERTIFICATE_DIRS: [&str; 2] = ["/etc/docker/certs.d", "/etc/skep/certs.d"]
 
 /// Maximum time to wait for the next data from a server. Registries answer in milliseconds, but a
 /// mirror may first have to fetch the image from another registry.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Size in bytes of one upload part. A file is split into parts if the registry refuses large
 /// requests. Proxies commonly allow requests of 100 MB or more.
@@ -38,7 +38,7 @@ pub struct RegistrySettings {
     /// subfolder are trusted root certificates for this registry, but not for other registries.
     pub certificate_dirs: Vec<PathBuf>,
     /// Maximum time to wait for the next data from a server. Tests use a shorter time.
-    pub(super) silence_max: Duration,
+    pub(super) read_timeout: Duration,
     /// Size in bytes of one upload part, see `PART_BYTES`. Tests use smaller parts.
     pub(super) part_bytes: u64,
 }
@@ -73,7 +73,7 @@ impl Default for RegistrySettings {
             insecure_hosts: Vec::new(),
             insecure_networks: Vec::new(),
             certificate_dirs,
-            silence_max: SILENCE_MAX,
+            read_timeout: READ_TIMEOUT,
             part_bytes: PART_BYTES,
         }
     }
@@ -113,8 +113,8 @@ impl RegistrySettings {
 
     /// Replaces the maximum time to wait for the next data from a server.
     #[cfg(test)]
-    pub(super) fn with_silence_max(self, silence_max: Duration) -> Self {
-        Self { silence_max, ..self }
+    pub(super) fn with_read_timeout(self, read_timeout: Duration) -> Self {
+        Self { read_timeout, ..self }
     }
 
     /// Replaces the size of the parts in which a file is sent.

@@ -86,7 +86,7 @@ impl CopyLimits {
     /// Records that `node` is receiving an image, until [`Self::end`] is called.
     ///
     /// # Errors
-    /// If this node or all nodes together receive too many images.
+    /// If the per-node or cluster-wide limit on concurrent image copies is reached.
     pub fn begin(&mut self, node: NodeId) -> Result<(), AccessError> {
         let own = self.running.iter().filter(|other| **other == node).count();
         if own >= IMAGE_COPIES_PER_NODE_MAX || self.running.len() >= IMAGE_COPIES_MAX {

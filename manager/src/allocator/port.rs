@@ -20,7 +20,7 @@ pub struct PortsExhausted {
 /// number if that is free, and otherwise the lowest free number.
 ///
 /// # Errors
-/// If no number is free for an ingress port. No port is then assigned, and the caller must try
+/// If no port number is free for an ingress port. No port is then assigned, and the caller must try
 /// again later.
 pub fn assign(
     wanted: &[PortConfig],

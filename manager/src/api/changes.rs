@@ -17,7 +17,7 @@ use crate::store::{Change, State};
 /// spec.
 ///
 /// # Errors
-/// If the login is too large.
+/// If the registry credentials exceed the size limit.
 pub fn login_change(
     service: ServiceId,
     spec: &ServiceSpec,

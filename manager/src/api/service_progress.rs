@@ -175,7 +175,7 @@ impl<'a> ServiceProgressBuilder<'a> {
         }
         let waiting = || self.leader_state.waiting(task.service, task.spec_version);
         let died = || slot_tasks.iter().rev().find(|t| t.status.state.is_terminal() && self.is_current(t));
-        let waiting = if status.state == TaskState::Pending { waiting() } else { trouble_of(self.state, task) };
+        let waiting = if status.state == TaskState::Pending { waiting() } else { node_problem(self.state, task) };
         waiting.or_else(|| died().map(|t| &*t.status.error)).unwrap_or_default()
     }
 
@@ -214,7 +214,7 @@ fn node_of<'a>(state: &'a State, task: &Task) -> Option<&'a Node> {
 
 /// Returns the problem that the task's node has reported. The node starts no tasks while it has a
 /// problem.
-fn trouble_of<'a>(state: &'a State, task: &Task) -> Option<&'a str> {
+fn node_problem<'a>(state: &'a State, task: &Task) -> Option<&'a str> {
     let trouble = task.node.and_then(|node| state.node(node)).map(|node| node.description.trouble.as_str());
     trouble.filter(|trouble| !trouble.is_empty())
 }

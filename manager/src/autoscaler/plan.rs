@@ -18,7 +18,7 @@ const ROUNDS_MIN: u32 = 2;
 
 /// One scaling step may add this many replicas or double the service, whichever is more. The limit
 /// prevents one wrong measurement from filling the cluster.
-const GROWTH_ALWAYS: u32 = 4;
+const SCALE_UP_STEP: u32 = 4;
 
 /// The data that the autoscaler keeps between two rounds.
 #[derive(Debug, Default)]
@@ -80,7 +80,7 @@ impl Autoscaler {
         words.extend(error.map(|error| format!("a task does not serve the number: {error}")));
         plan.loads.insert(id, words.join("; "));
         let Some(need) = needs.into_iter().max_by_key(|need| need.replicas) else { return };
-        let most = replicas.saturating_mul(2).max(replicas.saturating_add(GROWTH_ALWAYS));
+        let most = replicas.saturating_mul(2).max(replicas.saturating_add(SCALE_UP_STEP));
         let need = ReplicaNeed { replicas: settings.bounded(need.replicas.min(most)), ..need };
         if let Some(ReplicaNeed { replicas, reason }) = self.follow(service, (replicas, settings.quiet), need) {
             plan.changes.push(Change::ScaleService { service: id, if_version: service.meta.version, replicas, reason });

@@ -21,7 +21,7 @@ const LIFE_SECONDS_MIN: i64 = 365 * 24 * 3600;
 /// certificate's private key, and must differ from the key of the current root.
 ///
 /// # Errors
-/// If the certificate or the key is not suitable.
+/// If the certificate or the key does not meet these requirements.
 pub fn check(certificate: &str, key: &str, current: &str, now: Moment) -> Result<(), CaError> {
     if certificate.len().max(key.len()) > PEM_LEN_MAX {
         return Err(CaError::InvalidRoot("it is too long"));
@@ -47,7 +47,7 @@ pub fn check(certificate: &str, key: &str, current: &str, now: Moment) -> Result
             "it has the same key as the current root certificate",
         ),
     ];
-    problems.into_iter().find(|(is_so, _)| *is_so).map_or(Ok(()), |(_, why)| Err(CaError::InvalidRoot(why)))
+    problems.into_iter().find(|(condition, _)| *condition).map_or(Ok(()), |(_, why)| Err(CaError::InvalidRoot(why)))
 }
 
 fn spki(pem: &str) -> Option<Vec<u8>> {

@@ -29,7 +29,7 @@
 //!   during that time.
 //! - **Broken agents.** A worker can send anything, and this must not harm other nodes. So the
 //!   dispatcher limits the length of a worker's strings ([`intake`]) and the work that its messages
-//!   cause ([`allowance`]). An item that is too large for the Raft log is dropped ([`batch`]).
+//!   cause ([`rate_limiter`]). An item that is too large for the Raft log is dropped ([`batch`]).
 //! - **Tasks that stop when their node loses contact.** A node with such tasks asks the leader to
 //!   confirm its heartbeats. The leader first checks that it is still the leader, then sends all
 //!   earlier decisions to the node, and then confirms the heartbeat.
@@ -51,7 +51,6 @@
 //! messages), [`node_monitor`] (which nodes are alive), [`run`] (the leader's loops).
 
 pub mod admission;
-pub mod allowance;
 pub mod assignments;
 pub mod batch;
 pub mod clock_lag;
@@ -62,6 +61,7 @@ pub mod heartbeat;
 pub mod intake;
 pub mod networks;
 pub mod node_monitor;
+pub mod rate_limiter;
 pub mod registry;
 pub mod run;
 pub mod service;

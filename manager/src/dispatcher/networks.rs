@@ -18,7 +18,7 @@ use skep_proto::model::{
 use skep_proto::pb;
 use skep_proto::pb::network_change::Change;
 
-use crate::store::{NetworkMember, SharedFact, State, is_ready};
+use crate::store::{NetworkMember, SharedSetting, State, is_ready};
 
 /// Maximum size of one update message (a page), in bytes. Once a page reaches this size, further
 /// changes go into the next page.
@@ -122,9 +122,9 @@ fn data_path(state: &State, node: NodeId) -> Option<pb::DataPath> {
     })
 }
 
-fn fact(state: &State, key: SharedFact) -> Change {
+fn fact(state: &State, key: SharedSetting) -> Change {
     match key {
-        SharedFact::Peer(number) => {
+        SharedSetting::Peer(number) => {
             let node = state.networks().peer(number).and_then(|id| state.node(id));
             let ipv6 = node.iter().flat_map(|node| &node.description.ipv6_addresses);
             Change::Peer(pb::NetworkPeer {
@@ -135,12 +135,12 @@ fn fact(state: &State, key: SharedFact) -> Change {
                 public_key: node.and_then(|node| node.description.data_path_key).map(Vec::from).unwrap_or_default(),
             })
         }
-        SharedFact::Ports(id) => {
+        SharedSetting::Ports(id) => {
             let ports = state.service(id).map(|service| service.ingress_ports()).unwrap_or_default();
             let ports = ports.iter().map(Into::into).collect();
             Change::Ingress(pb::IngressService { service_id: id.to_bytes(), ports })
         }
-        SharedFact::Target(id, number) => {
+        SharedSetting::Target(id, number) => {
             let tasks = state.networks().ready_tasks(id, number);
             Change::Target(pb::IngressTarget { service_id: id.to_bytes(), peer: number.into(), tasks })
         }

@@ -12,7 +12,7 @@ use skep_proto::pb;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::allowance::Allowance;
+use super::rate_limiter::RateLimiter;
 
 /// Special value of [`SessionHandle::last_heard_ms`] that means that the session has paused
 /// reading. The node does not count as silent during the pause.
@@ -28,7 +28,7 @@ pub struct SessionHandle {
     confirmed: watch::Sender<u64>,
     end_message: Mutex<Option<pb::EndSession>>,
     ended: CancellationToken,
-    allowance: Mutex<Allowance>,
+    allowance: Mutex<RateLimiter>,
 }
 
 impl SessionHandle {
@@ -121,8 +121,8 @@ pub struct Registry(Arc<Mutex<Sessions>>);
 struct Sessions {
     open: BTreeMap<NodeId, Arc<SessionHandle>>,
     /// The rate limit state of nodes that have no session. An entry can be removed once the node's
-    /// debt is zero (see [`Allowance`]).
-    debts: BTreeMap<NodeId, Allowance>,
+    /// debt is zero (see [`RateLimiter`]).
+    debts: BTreeMap<NodeId, RateLimiter>,
 }
 
 impl Registry {

@@ -18,11 +18,11 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{StreamAdmission, admit, leader_address, redirect};
-use super::allowance::price;
 use super::batch::PendingWrite;
 use super::error::DispatchError;
 use super::intake::{self, AgentHello};
 use super::node_monitor::{SessionEnd, SessionEvent};
+use super::rate_limiter::price;
 use super::registry::{Registry, SessionHandle};
 use super::session::say;
 use super::settings::SessionSettings;
@@ -227,7 +227,7 @@ impl AgentStream {
     }
 
     /// Reads the `Hello` message. Then waits if the node has exceeded its rate limit (see
-    /// [`super::allowance`]).
+    /// [`super::rate_limiter`]).
     async fn read_hello(
         &self,
         handle: &SessionHandle,

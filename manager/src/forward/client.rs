@@ -90,7 +90,7 @@ impl LeaderConnections {
     /// waits for it instead of opening a second one. Returns an error if that connection fails.
     ///
     /// # Errors
-    /// If the leader cannot be reached, or if all connections are full.
+    /// If the leader cannot be reached, or if all connections are at their call limit.
     pub async fn connection(&self, target: &LeaderTarget) -> Result<LeaderConnection, ForwardError> {
         let since = Instant::now();
         let mut pool = self.pool.lock().await;

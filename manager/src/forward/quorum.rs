@@ -97,7 +97,7 @@ impl QuorumStatus {
             return NOT_YET.to_owned();
         }
         format!(
-            "the swarm has lost its quorum: {}, and {quorum} are needed to decide anything; running tasks go on, but nothing can be \
+            "the swarm has lost its quorum: {}, and {quorum} are needed for a quorum; running tasks go on, but nothing can be \
              changed or listed, and no task is started or moved; {}",
             self.missing(),
             self.solutions()

@@ -143,13 +143,13 @@ impl MembershipService {
         }
     }
 
-    /// Waits until `is_so` returns true for the Raft group and the state. The membership loop makes
+    /// Waits until `condition` returns true for the Raft group and the state. The membership loop makes
     /// the necessary changes.
-    async fn wait_until(&self, is_so: impl Fn(&Group, &State) -> bool) -> Result<(), MembershipError> {
+    async fn wait_until(&self, condition: impl Fn(&Group, &State) -> bool) -> Result<(), MembershipError> {
         let (mut group, mut subscription) = (self.consensus.group(), self.store.subscribe_to(TOPICS));
         let waiting = async {
             loop {
-                if is_so(&group.borrow_and_update(), &self.store.read()) {
+                if condition(&group.borrow_and_update(), &self.store.read()) {
                     return Ok(());
                 }
                 if !self.leads() {

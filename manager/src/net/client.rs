@@ -54,7 +54,7 @@ impl Dialer {
     ///
     /// # Errors
     /// If the address is invalid, no server answers in time, or the server is not a manager of this
-    /// cluster. Also if the server does not know the root of this node's certificate.
+    /// cluster. Also if the server does not trust the root CA of this node's certificate.
     pub async fn dial(&self, address: &str) -> Result<Channel, NetError> {
         let wrap = |source: tonic::transport::Error| NetError::Dial { address: address.to_owned(), source };
         let (target, config) = (address.to_owned(), self.0.load_full());

@@ -37,4 +37,4 @@ pub mod tls;
 pub use client::Dialer;
 pub use error::{DialError, NetError};
 pub use run::{Listener, RequestHandler};
-pub use tls::{TlsSlot, client_config, leads_to, leads_to_as, server_config};
+pub use tls::{TlsSlot, client_config, server_config, verify_chain, verify_chain_as};

@@ -18,15 +18,15 @@ use crate::caller::MANAGER_OU;
 /// Returns whether a manager's certificate chain can be verified with one of these root
 /// certificates.
 #[must_use]
-pub fn leads_to(chain: &str, roots: &str, now: Moment) -> bool {
-    leads_to_as(MANAGER_OU, chain, roots, now)
+pub fn verify_chain(chain: &str, roots: &str, now: Moment) -> bool {
+    verify_chain_as(MANAGER_OU, chain, roots, now)
 }
 
-/// Like [`leads_to`], but for a certificate with another organizational unit (OU). The certificate
+/// Like [`verify_chain`], but for a certificate with another organizational unit (OU). The certificate
 /// must be valid for the server name `ou`.
 #[must_use]
-pub fn leads_to_as(ou: &'static str, chain: &str, roots: &str, now: Moment) -> bool {
-    skep_proto::proof::leads_to(ou, chain, roots, now)
+pub fn verify_chain_as(ou: &'static str, chain: &str, roots: &str, now: Moment) -> bool {
+    skep_proto::proof::verify_chain(ou, chain, roots, now)
 }
 
 /// Returns the server's configuration. Clients may connect without a certificate. If a client sends

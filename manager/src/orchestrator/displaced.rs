@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_proto::model::{DesiredState, Moment, NodeId, Slot, Task, TaskState, UpdateState};
 
 use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{room, trial};
+use super::{monitor, room};
 
 /// Returns which of the `unplaced` slots are displaced. A slot is unplaced if the scheduler found
 /// no node for the slot's newest task.
@@ -51,7 +51,7 @@ pub(super) fn needs(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) 
     is_open
         && task.desired != DesiredState::Remove
         && tasks.newest().is_some_and(has_left)
-        && trial::fallback(view, tasks).is_some_and(|fallback| fallback.id == task.id)
+        && monitor::fallback(view, tasks).is_some_and(|fallback| fallback.id == task.id)
 }
 
 /// For each node, the slot that arrived there most recently. A slot arrives on a node if the slot's

@@ -1,7 +1,7 @@
 //! Decides what an update does when its new tasks fail.
 //!
 //! **A slot has failed** in an update if one of the slot's new tasks did not keep running
-//! ([`trial::has_failed`]), or did not start before the deadline ([`trial::is_overdue`]). A slot
+//! ([`monitor::has_failed`]), or did not start before the deadline ([`monitor::is_overdue`]). A slot
 //! counts only once, even if its task is restarted many times. The update status holds no list of
 //! these slots, because a service can have a million of them. Instead, the successor of a failed
 //! task records the update in which the slot failed ([`SlotFailures`]).
@@ -10,7 +10,7 @@
 //! limit in the spec. Until then, the restart policy handles the failed tasks, and their slots do
 //! not block the update.
 //! - *Pause*: the update replaces no more tasks. A slot whose new task fails returns to its
-//!   previous spec ([`trial::fallback`]).
+//!   previous spec ([`monitor::fallback`]).
 //! - *Rollback*: the service returns to the last spec that worked. A rollback is an update with its
 //!   own settings. It can pause, but it is never rolled back.
 //! - *Continue*: the update continues, however many tasks fail.
@@ -26,7 +26,7 @@ use skep_proto::model::{FailureAction, TaskFailure, TaskState, UpdateState, Upda
 use super::plan::PlanDraft;
 use super::update::{set_status, under_way};
 use super::view::{PlannerView, SlotTasks};
-use super::{displaced, trial};
+use super::{displaced, monitor};
 use crate::store::Change;
 
 /// Records a failure of a new task, or applies the failure action. Returns `true` if a change was
@@ -36,7 +36,7 @@ pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut
     let decision = match under_way(view) {
         Some(status) => judge_update(view, status, slots),
         None if status.is_some_and(|status| status.state != UpdateState::Updating || status.failure.is_some()) => None,
-        None => slots.iter().find_map(|tasks| trial::failure_in(view, tasks)).map(|failure| {
+        None => slots.iter().find_map(|tasks| monitor::failure_in(view, tasks)).map(|failure| {
             let begun = status.cloned().unwrap_or_else(|| UpdateStatus::begun(false, 0, view.now));
             let message = format!("task {} did not stay up", failure.task);
             (set_status(view, UpdateStatus { message, failure: Some(failure.clone()), ..begun }), failure)
@@ -55,8 +55,8 @@ fn judge_update(
     slots: &[SlotTasks<'_>],
 ) -> Option<(Change, TaskFailure)> {
     let overdue = overdue_slots(view, slots);
-    let ended = slots.iter().find_map(|tasks| trial::failure_in(view, tasks));
-    let failure = ended.or_else(|| overdue.first()?.head().map(|head| trial::missed_deadline(view, head)))?;
+    let ended = slots.iter().find_map(|tasks| monitor::failure_in(view, tasks));
+    let failure = ended.or_else(|| overdue.first()?.head().map(|head| monitor::missed_deadline(view, head)))?;
     let only_overdue = overdue.iter().filter(|tasks| !has_failed_task(view, tasks)).count();
     let failed = only_overdue + slots.iter().filter(|tasks| has_failed_task(view, tasks)).count();
     let config = view.service.rollout();
@@ -91,7 +91,7 @@ pub(super) fn name(status: &UpdateStatus) -> &'static str {
 /// Returns the slots whose new task has missed its deadline because of the new spec. Skips
 /// displaced slots, which would lack capacity even without the update.
 fn overdue_slots<'a>(view: &PlannerView<'_>, slots: &'a [SlotTasks<'a>]) -> Vec<&'a SlotTasks<'a>> {
-    let is_overdue = |tasks: &&SlotTasks<'_>| tasks.head().is_some_and(|head| trial::is_overdue(view, head));
+    let is_overdue = |tasks: &&SlotTasks<'_>| tasks.head().is_some_and(|head| monitor::is_overdue(view, head));
     let mut overdue: Vec<&SlotTasks<'_>> = slots.iter().filter(is_overdue).collect();
     let waits = |tasks: &&SlotTasks<'_>| tasks.head().is_some_and(|head| head.status.state == TaskState::Pending);
     let unplaced: Vec<&SlotTasks<'_>> = overdue.iter().copied().filter(waits).collect();
@@ -106,6 +106,6 @@ pub(super) fn has_failed_task(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> 
     let Some(status) = status else { return false };
     tasks.head().into_iter().chain(tasks.newest()).any(|task| {
         let is_marked = task.failures.in_update == status.started_at && !view.is_outdated(task);
-        is_marked || (task.status.state.is_terminal() && trial::fails_the_update(view, tasks, task))
+        is_marked || (task.status.state.is_terminal() && monitor::fails_the_update(view, tasks, task))
     })
 }

@@ -10,7 +10,7 @@
 //!   numbers ([`replicated`]). The slots of a global service are nodes ([`global`]).
 //! - **Policies.** [`slot`] reconciles one slot. [`restart`] applies the restart policy. [`drain`]
 //!   moves tasks away from drained nodes. [`update`] selects the slots that get a new spec next,
-//!   and [`displaced`] finds the slots whose tasks fit on no node. [`trial`] decides whether the
+//!   and [`displaced`] finds the slots whose tasks fit on no node. [`monitor`] decides whether the
 //!   new tasks keep running, and [`failure`] pauses or rolls back an update if they fail.
 //!   [`reaper`] deletes old tasks. [`rebalance`] moves tasks to emptier nodes. [`job`] has the
 //!   rules of jobs.
@@ -42,6 +42,7 @@ mod drain;
 mod failure;
 mod global;
 mod job;
+mod monitor;
 mod plan;
 mod planner;
 mod reaper;
@@ -53,7 +54,6 @@ mod run;
 mod slot;
 #[cfg(test)]
 mod tests;
-mod trial;
 mod update;
 mod view;
 mod work_queue;

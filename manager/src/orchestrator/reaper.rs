@@ -8,7 +8,7 @@ use skep_proto::model::{ClusterSpec, DesiredState, Moment, Node, NodeState, Seed
 use super::plan::{PROPOSED_MAX, PlanDraft, TaskPlan};
 use super::slot::{self, SlotPhase};
 use super::view::{PlannerView, SlotTasks};
-use super::{displaced, trial};
+use super::{displaced, monitor};
 use crate::store::{Change, ObservedStatus, State};
 
 /// How long a node may be down before its tasks are marked as orphaned. Until then, the tasks keep
@@ -36,7 +36,9 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
         return;
     }
     let is_needed = |task: &Task| {
-        trial::is_fallback(view, tasks, task) || displaced::needs(view, tasks, task) || shows_data(view, tasks, task)
+        monitor::is_fallback(view, tasks, task)
+            || displaced::needs(view, tasks, task)
+            || records_volume_node(view, tasks, task)
     };
     let is_past = |task: &&Task| is_over(task) && !is_needed(task);
     let (removed, history): (Vec<&Task>, Vec<&Task>) =
@@ -48,7 +50,7 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
 
 /// Returns whether this task is the only record of which node holds the slot's volumes. After a
 /// cancelled move, the service object names the wrong node until the slot's next task is assigned.
-fn shows_data(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
+fn records_volume_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     task.desired != DesiredState::Remove
         && task.status.running_since.is_some()
         && view.state.volume_node(view.service, tasks.slot).is_some_and(|node| task.node != Some(node))

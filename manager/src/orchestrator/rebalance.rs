@@ -11,7 +11,7 @@ use skep_proto::model::{DesiredState, MoveStatus, Task, TaskState};
 
 use super::plan::{CHANGES_MAX, PlanDraft, stop_task};
 use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{room, trial};
+use super::{monitor, room};
 use crate::balance;
 use crate::store::Change;
 
@@ -59,7 +59,7 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
         let changes = stop_task(new, DesiredState::Remove).into_iter().chain([record]).collect();
         draft.add_atomic(changes, || format!("{:?}: the move with task {} is given up", tasks.slot, new.id));
     } else if new.status.state == TaskState::Running {
-        match trial::end(view, new) {
+        match monitor::end(view, new) {
             Some(end) => draft.wake_at(end),
             None => {
                 let changes = old.and_then(|old| stop_task(old, DesiredState::Shutdown)).into_iter().collect();

@@ -114,7 +114,7 @@ fn shrink(
         // If slots have their own volumes, remove the highest slot numbers first, so that N
         // replicas always use the volumes 1 to N.
         let mut ordered =
-            if view.service.spec.task.has_slot_volumes() { occupied } else { order_by_value(slots, occupied) };
+            if view.service.spec.task.has_slot_volumes() { occupied } else { scale_down_order(slots, occupied) };
         ended.extend(ordered.split_off(replicas));
     }
     for &index in &ended {
@@ -143,7 +143,7 @@ fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: us
 /// lose tasks first. So each slot is ranked within its node (running slots first), and all slots
 /// are sorted by rank. Slots without a node or with several tasks come last, because removing them
 /// has the least effect.
-fn order_by_value(slots: &[SlotTasks<'_>], mut indexes: Vec<usize>) -> Vec<usize> {
+fn scale_down_order(slots: &[SlotTasks<'_>], mut indexes: Vec<usize>) -> Vec<usize> {
     indexes.sort_by_key(|&index| !runs(&slots[index]));
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut ranked: Vec<(u32, bool, usize)> = Vec::with_capacity(indexes.len());

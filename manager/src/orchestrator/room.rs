@@ -8,8 +8,8 @@
 
 use skep_proto::model::{DesiredState, Node, Revision, Task, TaskState, UpdateStatus};
 
+use super::monitor::old_beside;
 use super::plan::{PlanDraft, stop_task};
-use super::trial::old_beside;
 use super::view::{PlannerView, SlotTasks};
 use crate::store::{Change, State};
 

@@ -28,7 +28,7 @@ use super::plan::{PlanDraft, SuccessorOptions, stop_task};
 use super::restart::{self, RestartDecision};
 use super::update::under_way;
 use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{drain, room, trial};
+use super::{drain, monitor, room};
 use crate::store::Change;
 
 /// Extra time to wait for an old task after its stop grace period. Then the successor starts, even
@@ -87,7 +87,7 @@ pub(super) fn phase(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPhase 
         return SlotPhase::Converging;
     }
     let newest = tasks.newest().filter(|newest| !newest.desired.is_live() && !view.is_outdated(newest));
-    let newest = newest.filter(|newest| trial::has_failed(view, newest));
+    let newest = newest.filter(|newest| monitor::has_failed(view, newest));
     if newest.is_some_and(|newest| restart::is_finished(view, newest) && !is_from_earlier_attempt(view, newest)) {
         return SlotPhase::Stuck;
     }
@@ -115,7 +115,7 @@ fn phase_without_wanted(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPh
 pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     let Some(head) = tasks.head() else { return false };
     if let Some(keeper) = tasks.wanted().find(|task| serves(view, task)) {
-        if let Some(until) = trial::old_task_stop_time(view, tasks, keeper) {
+        if let Some(until) = monitor::old_task_stop_time(view, tasks, keeper) {
             draft.wake_at(until);
             return false;
         }
@@ -125,7 +125,7 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
         return replace_when_due(view, tasks, head, draft);
     }
     stop_superseded(view, tasks, head, draft)
-        || (view.is_paused() && trial::is_overdue(view, head) && roll_back(view, tasks, head, draft))
+        || (view.is_paused() && monitor::is_overdue(view, head) && roll_back(view, tasks, head, draft))
         || drain::stop_without_replacement(view, tasks, head, draft)
         || room::make_room(view, tasks, head, draft)
         || unblock(view, tasks, head, draft)
@@ -167,13 +167,13 @@ fn replace_when_due(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, 
 /// stops the older tasks on lost nodes that the ended task was replacing.
 fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) {
     let mut changes: Vec<Change> = stop_task(head, DesiredState::Shutdown).into_iter().collect();
-    if view.is_paused() && trial::has_failed(view, head) && roll_back(view, tasks, head, draft) {
+    if view.is_paused() && monitor::has_failed(view, head) && roll_back(view, tasks, head, draft) {
         return;
     }
     match restart::decide(view, head) {
         RestartDecision::Restart(from) => {
             let mut from = SuccessorOptions { last_created_at: tasks.last_created_at(), ..from };
-            if let Some(status) = under_way(view).filter(|_| trial::fails_the_update(view, tasks, head)) {
+            if let Some(status) = under_way(view).filter(|_| monitor::fails_the_update(view, tasks, head)) {
                 from.failures.in_update = status.started_at;
             }
             changes.push(draft.new_task(view.service, tasks.slot, DesiredState::Ready, from));
@@ -182,7 +182,7 @@ fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, dra
         RestartDecision::Finished => {
             // With `start-first`, a new task that has ended successfully also replaces the old
             // task.
-            let has_succeeded = !view.is_outdated(head) && !trial::has_failed(view, head);
+            let has_succeeded = !view.is_outdated(head) && !monitor::has_failed(view, head);
             let goes = |task: &Task| view.node_fit(task) == NodeFit::Lost || (has_succeeded && view.is_outdated(task));
             let replaced = tasks.wanted().filter(|task| task.id != head.id && goes(task));
             changes.extend(replaced.filter_map(|task| stop_task(task, DesiredState::Shutdown)));
@@ -196,8 +196,8 @@ fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, dra
 /// `false` and does nothing if no older task ran in this slot. The restart policy then decides.
 fn roll_back(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let mut changes: Vec<Change> = stop_task(head, DesiredState::Shutdown).into_iter().collect();
-    if trial::old_beside(view, tasks, head).is_none() {
-        let Some(before) = trial::fallback(view, tasks) else { return false };
+    if monitor::old_beside(view, tasks, head).is_none() {
+        let Some(before) = monitor::fallback(view, tasks) else { return false };
         let (replaces, spec_version) = (Some(head.id), Some(before.spec_version));
         let from = SuccessorOptions {
             replaces,

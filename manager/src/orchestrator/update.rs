@@ -5,7 +5,7 @@
 //!
 //! **Places.** An update has `parallelism` places, which work like the permits of a semaphore. A
 //! slot takes a place when its old task is stopped. It releases the place when its new task has run
-//! for the monitor time ([`trial`]) and the update delay is over. The update status stores how many
+//! for the monitor time ([`monitor`]) and the update delay is over. The update status stores how many
 //! slots were running when the update started. If fewer are running now, each missing slot also
 //! takes a place. So if the new tasks do not run, the update stops at most `parallelism` old tasks.
 //! There is one exception: a slot that lost its task to a move or a node failure, not to the
@@ -25,7 +25,7 @@ use skep_proto::model::{DesiredState, Moment, Task, TaskFailure, TaskState, Upda
 use super::plan::{PROPOSED_MAX, PlanDraft, REASONS_MAX, SuccessorOptions, stop_task};
 use super::slot::{SlotPhase, blockers};
 use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{displaced, drain, failure, room, trial};
+use super::{displaced, drain, failure, monitor, room};
 use crate::store::Change;
 
 /// Maximum number of running slots that are updated in one plan. The changes for these slots form
@@ -118,9 +118,9 @@ impl<'a> Rollout<'a> {
         if waits && !failure::has_failed_task(view, tasks) && !drain::is_available(view, tasks) {
             self.overdue.push(tasks);
         }
-        self.failure = self.failure.take().or_else(|| trial::last_failure(view, tasks));
+        self.failure = self.failure.take().or_else(|| monitor::last_failure(view, tasks));
         if let (SlotPhase::Settled { .. }, Some(head)) = (phase, tasks.head()) {
-            self.recheck_by(trial::end(view, head));
+            self.recheck_by(monitor::end(view, head));
         }
     }
 
@@ -142,10 +142,10 @@ impl<'a> Rollout<'a> {
     fn add_open(&mut self, view: &PlannerView<'_>, tasks: &'a SlotTasks<'a>) {
         self.open += 1;
         let head = tasks.head();
-        self.recheck_by(head.and_then(|head| trial::deadline(view, head)));
+        self.recheck_by(head.and_then(|head| monitor::deadline(view, head)));
         if drain::is_available(view, tasks) {
             self.running += 1;
-            self.taken_places += usize::from(head.is_some_and(|head| trial::old_beside(view, tasks, head).is_some()));
+            self.taken_places += usize::from(head.is_some_and(|head| monitor::old_beside(view, tasks, head).is_some()));
         } else if let Some(head) = head {
             let waits = head.status.state == TaskState::Pending;
             let placement_due = view.placement_due(head).filter(|_| waits);
@@ -180,7 +180,7 @@ impl<'a> Rollout<'a> {
 
     fn add_settled(&mut self, view: &PlannerView<'_>, tasks: &SlotTasks<'_>, since: Moment) {
         let Some(head) = tasks.head() else { return };
-        let tried = trial::end(view, head);
+        let tried = monitor::end(view, head);
         self.tried_until = self.tried_until.max(tried);
         let until = tried.max(delay_end(view, head, since));
         self.taken_places += usize::from(until.is_some());
@@ -309,10 +309,10 @@ fn has_failed(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, phase: SlotPhase) -
     let head = tasks.head();
     match phase {
         SlotPhase::Settled { .. } => {
-            head.is_some_and(|head| trial::end(view, head).is_some()) && failure::has_failed_task(view, tasks)
+            head.is_some_and(|head| monitor::end(view, head).is_some()) && failure::has_failed_task(view, tasks)
         }
         SlotPhase::Converging | SlotPhase::Stuck | SlotPhase::Finished { outdated: false, .. } => {
-            head.is_some_and(|head| trial::is_overdue(view, head)) || failure::has_failed_task(view, tasks)
+            head.is_some_and(|head| monitor::is_overdue(view, head)) || failure::has_failed_task(view, tasks)
         }
         SlotPhase::Vacant | SlotPhase::Outdated { .. } | SlotPhase::Finished { .. } => false,
     }

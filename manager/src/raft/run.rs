@@ -174,7 +174,7 @@ impl Raft {
     /// enough for a cluster with one manager. The caller must be inside a tokio runtime.
     ///
     /// # Errors
-    /// If the directory is in use or damaged, if it is empty although it must contain a state, or
+    /// If the directory is in use or damaged, if it is unexpectedly empty, or
     /// if this version of Skep is too old for the state. After an error, the state on disk is
     /// unchanged.
     pub fn start(

@@ -27,8 +27,8 @@ const INTERVALS_MAX: u64 = 10;
 /// log.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
-/// A snapshot is due when there are this many log files. The manager creates a new file each time
-/// it starts.
+/// A snapshot is due when there are more than this many log files. The manager creates a new file
+/// each time it starts.
 const LOG_FILES_MAX: usize = 64;
 
 /// Header of a snapshot file.

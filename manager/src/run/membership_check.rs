@@ -117,7 +117,7 @@ impl ManagerClient {
                 return true;
             }
             match answer {
-                Ok(Ok(reply)) if self.must_retire(&reply, &address) => return true,
+                Ok(Ok(reply)) if self.retire_if_proven(&reply, &address) => return true,
                 Ok(Err(status)) => {
                     tracing::debug!(address, %status, "the manager at this address does not know whether this one was removed")
                 }
@@ -129,7 +129,7 @@ impl ManagerClient {
 
     /// Stops this Raft member permanently if the reply proves that it was removed or belongs to an
     /// earlier epoch. Returns whether the member was stopped.
-    fn must_retire(&self, reply: &pb::RaftMembershipReply, address: &str) -> bool {
+    fn retire_if_proven(&self, reply: &pb::RaftMembershipReply, address: &str) -> bool {
         let (store, proof) = (self.store(), reply.proof.clone());
         let is_proven = match interpret(store.epoch(), reply) {
             MembershipAnswer::Gone => store.accept_removal(self.node(), self.raft().own_id(), &proof),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use skep_proto::model::{Constraint, GenericResource, Placement, Revision, Service};
 
 use super::node_set::{NodeSet, Resource, demand};
-use crate::store::{Neighbor, State};
+use crate::store::{ResolvedAffinity, State};
 
 /// The requirements that a node must meet to run a task of a group.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub(super) struct TaskRequirements<'a> {
     pub(super) placement: &'a Placement,
     /// The affinities to other services. Each is paired with the nodes on which this pass has
     /// placed tasks of that service.
-    pub(super) neighbors: Vec<(Neighbor<'a>, BTreeSet<usize>)>,
+    pub(super) neighbors: Vec<(ResolvedAffinity<'a>, BTreeSet<usize>)>,
 }
 
 /// The reason why a node cannot run a task. The variants are listed in the order of the checks, and
@@ -36,7 +36,7 @@ pub(super) enum Rejection<'a> {
     /// The node has a different platform than the task needs.
     Platform,
     /// The node does not satisfy this affinity.
-    Neighbor(Neighbor<'a>),
+    Neighbor(ResolvedAffinity<'a>),
     /// The node has too few free CPUs.
     Cpus,
     /// The node has too little free memory.
@@ -52,7 +52,8 @@ pub(super) enum Rejection<'a> {
 impl<'a> TaskRequirements<'a> {
     pub(super) fn new(state: &'a State, service: &Service, revision: &'a Revision, nodes: &NodeSet<'_>) -> Self {
         let (reserved, placement) = (&revision.task.reservations, &revision.task.placement);
-        let with_nodes = |rule: Neighbor<'a>| (rule, rule.service.map(|id| nodes.new_nodes_of(id)).unwrap_or_default());
+        let with_nodes =
+            |rule: ResolvedAffinity<'a>| (rule, rule.service.map(|id| nodes.new_nodes_of(id)).unwrap_or_default());
         Self {
             nano_cpus: reserved.nano_cpus,
             memory_bytes: reserved.memory_bytes,
@@ -97,7 +98,7 @@ impl<'a> TaskRequirements<'a> {
         broken.map_or(Ok(()), |rule| Err(Rejection::Neighbor(rule)))
     }
 
-    fn broken_affinities(&self, nodes: &NodeSet<'_>, index: usize) -> impl Iterator<Item = Neighbor<'a>> {
+    fn broken_affinities(&self, nodes: &NodeSet<'_>, index: usize) -> impl Iterator<Item = ResolvedAffinity<'a>> {
         let broken = self.neighbors.iter().filter(move |(rule, placed)| {
             let is_there = placed.contains(&index) || rule.service.is_some_and(|id| nodes.get(index).has_task_of(id));
             is_there == rule.is_anti

@@ -38,7 +38,7 @@ type Amounts = BTreeMap<Resource, u64>;
 /// A node's rank as a target for preemption. Smaller is better. The fields are: the highest victim
 /// priority, the number of victims, the waiting service's task count on the node, and the node
 /// index.
-type Offer = Reverse<(Option<u32>, usize, u32, usize)>;
+type PreemptionRank = Reverse<(Option<u32>, usize, u32, usize)>;
 
 /// The preemptions of one pass.
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl<'a> Preemption<'a> {
         count: usize,
         among: impl Iterator<Item = usize>,
     ) -> usize {
-        let mut offers: BinaryHeap<Offer> =
+        let mut offers: BinaryHeap<PreemptionRank> =
             among.filter_map(|index| self.offer(nodes, need, index, SEARCHED_TASKS_MAX)).collect();
         let mut found = 0;
         while found < count && self.victims.len() < VICTIMS_MAX {
@@ -97,7 +97,13 @@ impl<'a> Preemption<'a> {
         found
     }
 
-    fn offer(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, limit: u32) -> Option<Offer> {
+    fn offer(
+        &mut self,
+        nodes: &NodeSet<'_>,
+        need: &TaskRequirements<'_>,
+        index: usize,
+        limit: u32,
+    ) -> Option<PreemptionRank> {
         let victims = self.victims_on(nodes, need, index, limit)?;
         let highest = victims.iter().map(|task| self.priority(task)).max();
         Some(Reverse((highest, victims.len(), nodes.service_tasks(index), index)))

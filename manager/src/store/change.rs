@@ -51,7 +51,9 @@ impl Change {
             Self::ScaleService { service, replicas, .. } => state
                 .service(*service)
                 .is_some_and(|it| matches!(it.spec.mode, Mode::Replicated { replicas: had } if *replicas < had)),
-            Self::SetNodeSpec { node, spec, .. } => state.node(*node).is_some_and(|node| is_given_up(&node.spec, spec)),
+            Self::SetNodeSpec { node, spec, .. } => {
+                state.node(*node).is_some_and(|node| is_demoted_or_drained(&node.spec, spec))
+            }
             // Allow automatic rollbacks. Otherwise the slots of a failed update would stay down
             // until an operator frees disk space.
             Self::RollbackService { cause, .. } => cause.is_some(),
@@ -90,7 +92,7 @@ fn is_scaled_down(before: &ServiceSpec, after: &ServiceSpec) -> bool {
 }
 
 /// Returns whether the new spec only demotes the node or reduces its availability.
-fn is_given_up(before: &NodeSpec, after: &NodeSpec) -> bool {
+fn is_demoted_or_drained(before: &NodeSpec, after: &NodeSpec) -> bool {
     (&after.name, &after.labels) == (&before.name, &before.labels)
         && after.role <= before.role
         && after.availability >= before.availability

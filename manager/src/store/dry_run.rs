@@ -30,8 +30,9 @@ impl State {
                 Change::CreateService { service, spec } | Change::UpdateService { service, spec, .. } => {
                     services.insert(*service);
                     services.extend(self.service_by_name(spec.name.as_str()).map(|other| other.id));
-                    services
-                        .extend(spec.ports.iter().flat_map(|it| self.port_rivals(it.protocol, it.published, it.mode)));
+                    services.extend(
+                        spec.ports.iter().flat_map(|it| self.port_conflicts(it.protocol, it.published, it.mode)),
+                    );
                     networks.extend(overlays(&spec.task.networks));
                 }
                 Change::RemoveService { service, .. } | Change::SetRegistryLogin { service, .. } => {

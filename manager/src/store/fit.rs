@@ -11,7 +11,7 @@ use super::state::State;
 
 /// An affinity, together with the id of the service that the affinity refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Neighbor<'a> {
+pub struct ResolvedAffinity<'a> {
     /// Name of the other service.
     pub name: &'a str,
     /// The other service, or `None` if it does not exist.
@@ -43,18 +43,18 @@ impl State {
     /// Returns the affinities of a service. An anti-affinity applies in both directions, so the
     /// result also includes the services that avoid this service.
     #[must_use]
-    pub fn neighbors<'a>(&'a self, service: &Service, placement: &'a Placement) -> Vec<Neighbor<'a>> {
-        let own = placement.affinities.iter().map(|rule| Neighbor {
+    pub fn neighbors<'a>(&'a self, service: &Service, placement: &'a Placement) -> Vec<ResolvedAffinity<'a>> {
+        let own = placement.affinities.iter().map(|rule| ResolvedAffinity {
             name: &rule.service,
             service: self.service_by_name(&rule.service).map(|other| other.id),
             is_anti: rule.is_anti,
             is_soft: rule.is_soft,
         });
-        let mut all: Vec<Neighbor<'a>> = own.collect();
+        let mut all: Vec<ResolvedAffinity<'a>> = own.collect();
         if !self.avoided.is_empty() {
             let name = service.spec.name.folded();
             let avoiding = self.avoided.range((name.clone(), ServiceId::new(0))..=(name, ServiceId::new(u128::MAX)));
-            all.extend(avoiding.filter_map(|(_, id)| self.service(*id)).map(|other| Neighbor {
+            all.extend(avoiding.filter_map(|(_, id)| self.service(*id)).map(|other| ResolvedAffinity {
                 name: other.spec.name.as_str(),
                 service: Some(other.id),
                 is_anti: true,
@@ -66,7 +66,7 @@ impl State {
 
     /// Returns whether the tasks on the node satisfy an affinity.
     #[must_use]
-    pub fn satisfies(&self, node: NodeId, neighbor: &Neighbor<'_>) -> bool {
+    pub fn satisfies(&self, node: NodeId, neighbor: &ResolvedAffinity<'_>) -> bool {
         neighbor.service.is_some_and(|other| self.usage(node).by_service.contains_key(&other)) != neighbor.is_anti
     }
 

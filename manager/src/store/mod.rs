@@ -23,7 +23,7 @@
 //! - A transaction is applied completely or changes nothing. Each change contains the object
 //!   version that it expects. So a transaction cannot change one object twice: the first change
 //!   gives the object a new version, which the second change cannot know.
-//! - Observed and desired states of tasks never go back. The service and the revision of a task
+//! - A task's observed and desired states only move forward. The service and the revision of a task
 //!   exist as long as the task exists. A removed service is deleted together with its last task.
 //! - Rebuilding an index from all objects always gives the same index. Tests check this with random
 //!   changes. `apply` never visits all tasks.
@@ -92,11 +92,11 @@ pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
 pub use files::{FileError, ResolvedFiles};
-pub use fit::{Neighbor, VolumeBinding};
+pub use fit::{ResolvedAffinity, VolumeBinding};
 pub use index::NodeUsage;
 pub use job_index::JobIndex;
 pub use leader_state::{LeaderState, NodeCredentials, RotationProgress};
-pub use network_index::{NetworkIndex, NetworkMember, SharedFact, is_ready};
+pub use network_index::{NetworkIndex, NetworkMember, SharedSetting, is_ready};
 pub use read_guard::ReadGuard;
 pub use retired::RetiredReason;
 #[cfg(any(test, feature = "testing"))]

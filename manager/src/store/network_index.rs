@@ -32,7 +32,7 @@ pub enum NetworkMember {
 
 /// A piece of network configuration that all nodes need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SharedFact {
+pub enum SharedSetting {
     /// The address and the state of a node. The value is the node's number.
     Peer(u16),
     /// The ingress ports of a service.
@@ -95,15 +95,15 @@ pub struct NetworkIndex {
     /// The services that have ingress ports. For each service, the map has the number of ready
     /// tasks on each node.
     ingress: BTreeMap<ServiceId, BTreeMap<NodeId, u32>>,
-    shared: Journal<SharedFact>,
+    shared: Journal<SharedSetting>,
     /// Total number of changes so far. It is the current position in the journals.
     position: u64,
-    audience: Audience,
+    audience: NodesToNotify,
 }
 
 /// The nodes that must be told about the changes in the current log entry.
 #[derive(Clone, Debug, Default)]
-struct Audience {
+struct NodesToNotify {
     is_everybody: bool,
     networks: BTreeSet<ObjectId>,
     nodes: BTreeSet<NodeId>,
@@ -167,18 +167,19 @@ impl NetworkIndex {
     }
 
     /// Returns all pieces of network configuration that every node needs.
-    pub fn facts(&self) -> impl Iterator<Item = SharedFact> {
+    pub fn facts(&self) -> impl Iterator<Item = SharedSetting> {
         let services = self.ingress.iter().flat_map(move |(&service, nodes)| {
-            let targets = nodes.keys().filter_map(move |node| Some(SharedFact::Target(service, self.number(*node)?)));
-            [SharedFact::Ports(service)].into_iter().chain(targets)
+            let targets =
+                nodes.keys().filter_map(move |node| Some(SharedSetting::Target(service, self.number(*node)?)));
+            [SharedSetting::Ports(service)].into_iter().chain(targets)
         });
-        self.peers.keys().copied().map(SharedFact::Peer).chain(services)
+        self.peers.keys().copied().map(SharedSetting::Peer).chain(services)
     }
 
-    /// Returns the [`SharedFact`]s that changed after `position`, or `None` if the journal has
+    /// Returns the [`SharedSetting`]s that changed after `position`, or `None` if the journal has
     /// already dropped some of these changes.
     #[must_use]
-    pub fn facts_since(&self, position: u64) -> Option<BTreeSet<SharedFact>> {
+    pub fn facts_since(&self, position: u64) -> Option<BTreeSet<SharedSetting>> {
         self.shared.since(position)
     }
 
@@ -227,7 +228,7 @@ impl NetworkIndex {
 
     /// Returns the nodes that must be told about the changes since the last call.
     pub(super) fn take_audience(&mut self) -> BTreeSet<NodeId> {
-        let Audience { is_everybody, networks, mut nodes } = std::mem::take(&mut self.audience);
+        let NodesToNotify { is_everybody, networks, mut nodes } = std::mem::take(&mut self.audience);
         if is_everybody {
             return self.numbers.keys().copied().collect();
         }
@@ -255,10 +256,10 @@ impl NetworkIndex {
             self.numbers.insert(node.id, node.status.number);
         }
         let Some(node) = after.or(before) else { return };
-        self.record_fact(SharedFact::Peer(node.status.number));
+        self.record_fact(SharedSetting::Peer(node.status.number));
         if before.is_none() || after.is_none() {
             let services = self.ingress.iter().filter(|(_, nodes)| nodes.contains_key(&node.id));
-            let targets: Vec<_> = services.map(|(id, _)| SharedFact::Target(*id, node.status.number)).collect();
+            let targets: Vec<_> = services.map(|(id, _)| SharedSetting::Target(*id, node.status.number)).collect();
             targets.into_iter().for_each(|target| self.record_fact(target));
         }
         self.audience.networks.extend(self.networks.keys());
@@ -284,7 +285,7 @@ impl NetworkIndex {
             return;
         }
         self.audience.is_everybody = true;
-        self.record_fact(SharedFact::Ports(id));
+        self.record_fact(SharedSetting::Ports(id));
         if has.is_empty() {
             let nodes = self.ingress.remove(&id).unwrap_or_default();
             nodes.into_keys().for_each(|node| self.record_target(id, node));
@@ -375,11 +376,11 @@ impl NetworkIndex {
 
     fn record_target(&mut self, service: ServiceId, node: NodeId) {
         if let Some(number) = self.number(node) {
-            self.record_fact(SharedFact::Target(service, number));
+            self.record_fact(SharedSetting::Target(service, number));
         }
     }
 
-    fn record_fact(&mut self, fact: SharedFact) {
+    fn record_fact(&mut self, fact: SharedSetting) {
         self.position += 1;
         self.audience.is_everybody |= self.has_ingress();
         self.shared.add(self.position, fact, self.peers.len() + self.ingress.len());

@@ -161,8 +161,8 @@ impl Store {
     /// Proposes several transactions and waits until they are committed and applied.
     ///
     /// # Errors
-    /// If the proposal as a whole failed. The refusal of a transaction is returned as its result,
-    /// not as an error.
+    /// If the proposal as a whole failed. A refused transaction is not an error: the refusal is
+    /// returned as that transaction's result.
     pub async fn propose_all(&self, transactions: Vec<Transaction>) -> Result<Vec<TransactionResult>, ProposeError> {
         self.submit(transactions, false).await
     }
@@ -185,7 +185,7 @@ impl Store {
     /// written objects.
     ///
     /// # Errors
-    /// If the transaction was refused, or if there is no result.
+    /// If the transaction was refused, or if the proposal failed.
     ///
     /// # Panics
     /// If Raft does not return one result for each transaction.

@@ -247,12 +247,12 @@ impl State {
     /// or as a host-mode port.
     #[must_use]
     pub fn port_taken_by(&self, protocol: Protocol, port: u16, except: ServiceId) -> Option<ServiceId> {
-        self.port_rivals(protocol, port, PublishMode::Ingress).find(|by| *by != except)
+        self.port_conflicts(protocol, port, PublishMode::Ingress).find(|by| *by != except)
     }
 
     /// Returns the services that conflict with publishing this port in `mode`. Two host-mode ports
     /// do not conflict.
-    pub(super) fn port_rivals(
+    pub(super) fn port_conflicts(
         &self,
         protocol: Protocol,
         port: u16,

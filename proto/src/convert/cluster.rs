@@ -38,7 +38,7 @@ const RAFT_ELECTION_MS_MAX: u64 = 60_000;
 /// Checks the heartbeat interval and the election timeout of Raft. Zero means the default.
 ///
 /// # Errors
-/// If the heartbeat interval or the election timeout is out of its bounds.
+/// If the heartbeat interval or the election timeout is out of range.
 pub fn raft_timing(heartbeat_ms: u64, election_ms: u64) -> Result<RaftTiming, ConvertError> {
     let default = RaftTiming::default();
     let or = |ms: u64, default| if ms == 0 { span_ms(default) } else { ms };

@@ -5,7 +5,7 @@
 //! - [`id`]: one id type for each kind of object, so that the compiler finds mixed-up ids.
 //! - [`moment`]: time and random seeds as values. [`time`]: a clock that never goes back.
 //! - [`spec`]: what a user requests. [`service`]: the service object that contains it.
-//!   [`idle`]: settings of a spec that have no effect.
+//!   [`ineffective`]: settings of a spec that have no effect.
 //! - [`rollout`]: failed updates, rollbacks and earlier specs. [`autoscale`]: scaling the replica
 //!   count with the load.
 //! - [`task`]: one run of one container on one node. [`disconnect`]: what happens to a task when
@@ -36,7 +36,7 @@ pub mod file;
 pub mod file_template;
 pub mod grant;
 pub mod id;
-pub mod idle;
+pub mod ineffective;
 pub mod job;
 pub mod lock;
 pub mod login;

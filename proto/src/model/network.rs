@@ -74,7 +74,7 @@ impl NetworkContent {
     /// Checks a network that a user wants to create.
     ///
     /// # Errors
-    /// Returns the first problem of the name, the subnets or the options.
+    /// Returns the first problem found in the name, the subnets or the options.
     pub fn check(&self, name: &str) -> Result<(), NetworkProblem> {
         if let Some(flag) = self.unusable_for_ingress().filter(|_| self.is_ingress) {
             return Err(NetworkProblem::Ingress { flag });

@@ -154,7 +154,7 @@ impl ObjectSpec {
     /// Checks the name, the labels and the content.
     ///
     /// # Errors
-    /// Returns the first problem of the name, the labels or the content.
+    /// Returns the first problem found in the name, the labels or the content.
     pub fn check(&self) -> Result<(), ObjectError> {
         let kind = self.content.kind();
         if !is_name(&self.name) {

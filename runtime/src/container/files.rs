@@ -152,7 +152,7 @@ fn name_servers(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Parses the text of a `resolv.conf` file and returns the name servers that a container can reach.
-/// Containers have no IPv6, and a loopback address in a container does not lead to the machine.
+/// Skips IPv6 (not every container has it) and loopback addresses (they point to the container).
 /// *Source:* Docker.
 fn reachable(text: &str) -> impl Iterator<Item = &str> {
     let servers = name_servers(text).filter_map(|server| Some((server, server.parse::<Ipv4Addr>().ok()?)));

@@ -11,12 +11,12 @@ const NAMES_BYTES_MAX: usize = 64 << 20;
 const FILE_OVERHEAD: usize = 80;
 
 /// Identifies a file by its device number and inode number.
-pub(super) type FileNumbers = (u64, u64);
+pub(super) type FileId = (u64, u64);
 
 /// Maps each hard-linked file to the first name under which it was seen.
 #[derive(Debug, Default)]
 pub(super) struct HardLinks {
-    files: BTreeMap<FileNumbers, KnownFile>,
+    files: BTreeMap<FileId, KnownFile>,
     bytes: usize,
 }
 
@@ -30,7 +30,7 @@ struct KnownFile {
 impl HardLinks {
     /// Returns the first name under which this file was seen, or `None` if the file is seen for the
     /// first time. `count` is the file's number of hard links.
-    pub(super) fn first_name(&mut self, file: FileNumbers, count: u128, name: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn first_name(&mut self, file: FileId, count: u128, name: &[u8]) -> Option<Vec<u8>> {
         if count < 2 {
             return None;
         }

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use super::compare::MountPoints;
 use super::disk::copy::copy_directory;
 use super::disk::extract::extract;
-use super::disk::file::FoundFile;
+use super::disk::file::FileHandle;
 use super::disk::move_content as moving;
 use super::disk::resolve::{find, find_target, link_target, read_text};
 use super::disk::tar_writer::TarWriter;
@@ -190,7 +190,7 @@ fn has(layer: BorrowedFd<'_>, path: &[u8]) -> bool {
     !matches!(found, Err(Errno::NOENT))
 }
 
-fn path_stat(root: BorrowedFd<'_>, path: &str, found: &FoundFile) -> PathStat {
+fn path_stat(root: BorrowedFd<'_>, path: &str, found: &FileHandle) -> PathStat {
     let stat = &found.stat;
     let is_link = found.kind() == rustix::fs::FileType::Symlink;
     let nanoseconds = i64::try_from(stat.st_mtime_nsec).unwrap_or(0);
@@ -204,7 +204,7 @@ fn path_stat(root: BorrowedFd<'_>, path: &str, found: &FoundFile) -> PathStat {
 }
 
 /// Returns an error if the directory is on a read-only mount.
-fn check_writable(root: BorrowedFd<'_>, path: &str, target: &FoundFile) -> Result<(), FilesError> {
+fn check_writable(root: BorrowedFd<'_>, path: &str, target: &FileHandle) -> Result<(), FilesError> {
     let failed = |error: Errno| FilesError::File { action: "examine", path: path.to_owned(), source: error.into() };
     if !fstatvfs(&target.fd).map_err(failed)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
         return Ok(());
@@ -249,8 +249,8 @@ pub fn move_content(source: &Path, target: &Path) -> Result<(), FilesError> {
     moving::move_content(&old, &new).map_err(|error| directory_error("move files to", target, error))
 }
 
-fn open_directory(path: &Path) -> Result<FoundFile, FilesError> {
-    let opened = rustix::fs::open(path, DIRECTORY, Mode::empty()).and_then(FoundFile::new);
+fn open_directory(path: &Path) -> Result<FileHandle, FilesError> {
+    let opened = rustix::fs::open(path, DIRECTORY, Mode::empty()).and_then(FileHandle::new);
     opened.map_err(|error| directory_error("open", path, error))
 }
 

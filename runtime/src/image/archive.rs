@@ -125,13 +125,13 @@ impl ArchiveLimits {
 /// [`ArchiveLimits`] apply to the total of all layers, even if the layers are unpacked at the same
 /// time.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Spending {
+pub(crate) struct BudgetUsage {
     image_bytes: u64,
     members: u64,
     metadata_bytes: u64,
 }
 
-impl Spending {
+impl BudgetUsage {
     /// Adds the bytes and members of one layer. `before` is the total before that layer was
     /// unpacked, and `after` is the total afterwards.
     pub(crate) fn add(&mut self, before: Self, after: Self) {
@@ -165,11 +165,11 @@ pub(crate) struct Budget<'a> {
 
 impl<'a> Budget<'a> {
     pub(crate) fn new(limits: &'a ArchiveLimits) -> Self {
-        Self::after(limits, Spending::default())
+        Self::after(limits, BudgetUsage::default())
     }
 
     /// Creates a budget from `limits`, minus the amounts that were already used (`spent`).
-    pub(crate) fn after(limits: &'a ArchiveLimits, spent: Spending) -> Self {
+    pub(crate) fn after(limits: &'a ArchiveLimits, spent: BudgetUsage) -> Self {
         Self {
             limits,
             image_bytes_left: limits.image_bytes.saturating_sub(spent.image_bytes),
@@ -179,8 +179,8 @@ impl<'a> Budget<'a> {
     }
 
     /// Returns how much of the budget has been used.
-    pub(crate) fn spent(&self) -> Spending {
-        Spending {
+    pub(crate) fn spent(&self) -> BudgetUsage {
+        BudgetUsage {
             image_bytes: self.limits.image_bytes - self.image_bytes_left,
             members: self.limits.members - self.members_left,
             metadata_bytes: self.limits.metadata_bytes - self.metadata_bytes_left,

@@ -19,11 +19,11 @@ use super::{LogLine, LogOptionError, ReceiverConfig, SyslogServer, journal, sysl
 
 /// Maximum time for which a stalled receiver can block the program. After this time, the receiver
 /// is treated as unavailable.
-const PATIENCE: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long lines are dropped after the receiver has become unavailable. After this time, the shim
 /// tries again with the next line.
-const ABSENCE: Duration = Duration::from_secs(5);
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// Connect timeout for each syslog server address during a container start.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -149,7 +149,7 @@ impl LogReceiver {
     }
 
     fn wait(&mut self) {
-        let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
+        let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + STALL_TIMEOUT);
         if deadline <= Instant::now() {
             self.give_up();
         }
@@ -160,7 +160,7 @@ impl LogReceiver {
         self.queue.clear();
         (self.socket, self.deadline, self.sent) = (None, None, 0);
         self.failures = self.failures.wrapping_add(1);
-        self.absent_until = Some(Instant::now() + ABSENCE);
+        self.absent_until = Some(Instant::now() + RECONNECT_DELAY);
     }
 
     /// Waits until the queue is empty or the receiver is treated as unavailable. This blocks the
@@ -324,7 +324,7 @@ mod tests {
         while !receiver.is_busy() {
             receiver.push(&records(&["x"]));
         }
-        assert!(receiver.waiting_for().is_some() && receiver.time_left() <= Some(PATIENCE));
+        assert!(receiver.waiting_for().is_some() && receiver.time_left() <= Some(STALL_TIMEOUT));
         receiver.finish();
         assert!(!receiver.is_busy() && receiver.absent_until.is_some());
     }

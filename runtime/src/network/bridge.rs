@@ -171,7 +171,7 @@ pub(crate) fn next_change(
     if let Some(missing) = want.addresses().find(|address| !addresses.contains(&(have.index, address.addr()))) {
         return Some(BridgeChange { action: "add the address of", message: add_any_address(have.index, missing) });
     }
-    (!have.up).then(|| BridgeChange { action: "switch on", message: link::switch_on(have.index) })
+    (!have.up).then(|| BridgeChange { action: "switch on", message: link::set_link_up(have.index) })
 }
 
 /// Returns the request that creates the bridge with a fixed hardware address. By default, a bridge

@@ -94,7 +94,7 @@ pub(crate) fn set_mtu(index: u32, mtu: u32) -> Message {
 }
 
 /// Creates a request that brings an interface up.
-pub(crate) fn switch_on(index: u32) -> Message {
+pub(crate) fn set_link_up(index: u32) -> Message {
     Message::new(RTM_NEWLINK, 0, &header(index, true), &Attributes::new())
 }
 

@@ -131,7 +131,7 @@ impl Socket {
 
 /// Enables the loopback interface in the thread's network namespace.
 pub(crate) fn switch_on_loopback() -> io::Result<()> {
-    Socket::open(Family::Route)?.request(&link::switch_on(veth::LOOPBACK))
+    Socket::open(Family::Route)?.request(&link::set_link_up(veth::LOOPBACK))
 }
 
 /// Makes `port` on a loopback address also reachable as port `alias`, in this thread's network

@@ -174,7 +174,7 @@ impl NetworkSpec {
 
     /// Returns whether containers can have their default route on this network.
     #[must_use]
-    pub fn has_way_out(&self) -> bool {
+    pub fn has_default_route(&self) -> bool {
         !self.is_internal && self.driver != NetworkDriver::Overlay && self.ipv4.gateway.is_some()
     }
 
@@ -298,22 +298,23 @@ impl Endpoint {
 /// Returns the endpoint that has the default route of a container. Considers only networks for
 /// which `is_wanted` returns true. If several endpoints have the same priority, the first endpoint
 /// wins, so that a new endpoint does not move the route.
-pub(crate) fn way_out(endpoints: &[Endpoint], is_wanted: impl Fn(&NetworkSpec) -> bool) -> Option<&Endpoint> {
-    let usable = endpoints.iter().filter(|endpoint| endpoint.network().has_way_out() && is_wanted(endpoint.network()));
+pub(crate) fn gateway_endpoint(endpoints: &[Endpoint], is_wanted: impl Fn(&NetworkSpec) -> bool) -> Option<&Endpoint> {
+    let usable =
+        endpoints.iter().filter(|endpoint| endpoint.network().has_default_route() && is_wanted(endpoint.network()));
     usable.min_by_key(|endpoint| std::cmp::Reverse(endpoint.spec.gateway_priority))
 }
 
 /// Returns the address to which the published ports of a container are forwarded.
 #[must_use]
 pub fn port_address(endpoints: &[Endpoint]) -> Option<Ipv4Addr> {
-    way_out(endpoints, |network| network.driver == NetworkDriver::Bridge).map(|endpoint| endpoint.ipv4)
+    gateway_endpoint(endpoints, |network| network.driver == NetworkDriver::Bridge).map(|endpoint| endpoint.ipv4)
 }
 
 /// Returns whether a container on these networks also needs an endpoint on the gateway network.
 pub(crate) fn needs_gateway<'a>(networks: impl Iterator<Item = &'a NetworkSpec> + Clone, has_ports: bool) -> bool {
     let mut overlays = networks.clone().filter(|network| network.driver == NetworkDriver::Overlay);
     let mut others = networks;
-    overlays.any(|network| has_ports || !network.is_internal) && !others.any(NetworkSpec::has_way_out)
+    overlays.any(|network| has_ports || !network.is_internal) && !others.any(NetworkSpec::has_default_route)
 }
 
 fn interface_name_problem(name: &str) -> Option<String> {

@@ -117,7 +117,7 @@ pub fn refusal(target: &str, real: &str, is_proc: bool) -> Option<String> {
 /// Returns the steps that protect the sensitive paths at or below `real`. These steps must run
 /// again after a user's mount is attached at `real`.
 #[must_use]
-pub fn protection_of(real: &str) -> Vec<super::RootStep> {
+pub fn protection_steps(real: &str) -> Vec<super::RootStep> {
     mounts::protection().into_iter().filter(|(at, _)| Path::new(at).starts_with(real)).map(|(_, step)| step).collect()
 }
 
@@ -196,8 +196,8 @@ mod tests {
 
     #[test]
     fn sensitive_paths_stay_protected_below_a_user_mount() {
-        assert!(protection_of("/sys").contains(&RootStep::Mask { at: "/sys/firmware" }));
-        assert!(protection_of("/proc").contains(&RootStep::ReadonlyPath { at: "/proc/sys" }));
-        assert!(protection_of("/srv").is_empty());
+        assert!(protection_steps("/sys").contains(&RootStep::Mask { at: "/sys/firmware" }));
+        assert!(protection_steps("/proc").contains(&RootStep::ReadonlyPath { at: "/proc/sys" }));
+        assert!(protection_steps("/srv").is_empty());
     }
 }

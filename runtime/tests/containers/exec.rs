@@ -7,7 +7,7 @@ use skep_runtime::{ContainerSpec, Runtime, RuntimeError};
 
 use crate::Test;
 use crate::streams::{ALL, OUTPUT, read_all, read_until, resize, write};
-use crate::support::{PATIENCE, id, printed, scaled, shell, shims, spec, wait_for, with_env};
+use crate::support::{TIMEOUT, id, printed, scaled, shell, shims, spec, wait_for, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("exec_returns_output_and_exit_code", exec_returns_output_and_exit_code),
@@ -55,7 +55,7 @@ fn sleeping() -> ContainerSpec {
 }
 
 async fn exit_code(exec: &mut RunningExec) -> i32 {
-    let exit = tokio::time::timeout(PATIENCE, exec.exit.wait_for(Option::is_some)).await;
+    let exit = tokio::time::timeout(TIMEOUT, exec.exit.wait_for(Option::is_some)).await;
     exit.unwrap().unwrap().unwrap()
 }
 
@@ -355,7 +355,7 @@ fn exec_programs_end_when_their_container_ends() {
             execs.push(exec);
         }
         runtime.signal(&id("a"), 9).await.unwrap();
-        let exit = tokio::time::timeout(PATIENCE, runtime.wait(&id("a"))).await.unwrap().unwrap();
+        let exit = tokio::time::timeout(TIMEOUT, runtime.wait(&id("a"))).await.unwrap().unwrap();
         assert_eq!((exit.code, exit.error), (137, None));
         for mut exec in execs {
             assert_eq!(exit_code(&mut exec).await, 137);

@@ -10,7 +10,7 @@ use skep_runtime::files::{ChangeKind, ContainerFiles, FilesError, WriteOptions};
 use skep_runtime::{ContainerSpec, Runtime};
 
 use crate::Test;
-use crate::support::{PATIENCE, TestEnv, id, printed, shell, with_env};
+use crate::support::{TIMEOUT, TestEnv, id, printed, shell, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("daemon_sees_the_same_files_as_the_container", daemon_sees_the_same_files_as_the_container),
@@ -148,7 +148,7 @@ fn symlinks_cannot_redirect_the_daemon_to_host_files() {
         let files = start(&env, &runtime, shell(&script)).await;
         let (begun, mut found, mut written) = (Instant::now(), 0, 0);
         while begun.elapsed() < Duration::from_secs(3) || found == 0 || written == 0 {
-            assert!(begun.elapsed() < PATIENCE, "the directory was never found");
+            assert!(begun.elapsed() < TIMEOUT, "the directory was never found");
             for path in ["/t", "/t/d/", "/t/d/secret"] {
                 let texts = read(&files, path).unwrap_or_default();
                 assert!(texts.values().all(|text| !text.contains("machine")), "{texts:?}");
@@ -178,7 +178,7 @@ fn files_of_an_ended_container_stay_accessible() {
         // The kernel removes the mounts of the container shortly after the container has ended.
         let begun = Instant::now();
         while ended().is_err() {
-            assert!(begun.elapsed() < PATIENCE, "{:?}", ended());
+            assert!(begun.elapsed() < TIMEOUT, "{:?}", ended());
         }
         assert_eq!(
             (read(&files, "/own").unwrap()["own"].as_str(), read(&files, "/new").unwrap()["new"].as_str()),

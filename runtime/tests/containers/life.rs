@@ -6,7 +6,7 @@ use skep_runtime::logs::{LogQuery, Stream};
 use skep_runtime::{ContainerStatus, RuntimeError};
 
 use crate::Test;
-use crate::support::{PATIENCE, id, lines, printed, run, scaled, shell, spec, with_env};
+use crate::support::{TIMEOUT, id, lines, printed, run, scaled, shell, spec, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("container_returns_the_programs_exit_code", container_returns_the_programs_exit_code),
@@ -105,7 +105,7 @@ fn container_gets_the_configured_stop_signal() {
         runtime.create(id("a"), spec).await.unwrap();
         runtime.start(&id("a")).await.unwrap();
         printed(&runtime, "a", "ready").await;
-        assert_eq!(runtime.stop(&id("a"), PATIENCE).await.unwrap().code, 3);
+        assert_eq!(runtime.stop(&id("a"), TIMEOUT).await.unwrap().code, 3);
     });
 }
 

@@ -6,7 +6,7 @@ use skep_runtime::cgroup::{self, Version};
 use skep_runtime::{ContainerSpec, ContainerStatus, Runtime, RuntimeError};
 
 use crate::Test;
-use crate::support::{BUSYBOX, PATIENCE, id, printed, shell, spec, wait_for, with_env};
+use crate::support::{BUSYBOX, TIMEOUT, id, printed, shell, spec, wait_for, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("paused_container_does_not_run", paused_container_does_not_run),
@@ -50,7 +50,7 @@ fn paused_container_does_not_run() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, continued).await.unwrap();
+        tokio::time::timeout(TIMEOUT, continued).await.unwrap();
     });
 }
 
@@ -58,7 +58,7 @@ fn paused_container_can_be_stopped() {
     with_env(async |env| {
         let runtime = env.open().await;
         start_paused(&runtime, shell("trap 'exit 5' TERM; echo ready; while true; do sleep 0.05; done")).await;
-        let exit = runtime.stop(&id("a"), PATIENCE).await.unwrap();
+        let exit = runtime.stop(&id("a"), TIMEOUT).await.unwrap();
         assert_eq!(exit.code, 5);
         assert!(!runtime.inspect(&id("a")).unwrap().paused);
     });

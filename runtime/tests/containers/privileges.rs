@@ -7,7 +7,7 @@ use skep_runtime::container::{Device, SeccompProfile, Ulimit};
 use skep_runtime::{ContainerSpec, RuntimeError};
 
 use crate::Test;
-use crate::support::{BUSYBOX, PATIENCE, id, printed, run, shell, spec, wait_for, with_env};
+use crate::support::{BUSYBOX, TIMEOUT, id, printed, run, shell, spec, wait_for, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("privileged_container_has_all_privileges", privileged_container_has_all_privileges),
@@ -254,7 +254,7 @@ fn init_process_reaps_orphaned_processes() {
             assert_eq!(crate::support::output(&runtime, name).await, "ready\n", "no ended process is left");
             let descriptors = || std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count();
             wait_for("the init process to close its descriptors", || descriptors() == 0);
-            assert_eq!(runtime.stop(&id(name), PATIENCE).await.unwrap().code, 9);
+            assert_eq!(runtime.stop(&id(name), TIMEOUT).await.unwrap().code, 9);
         }
         // The program cannot read the memory of the init process, which contains paths of the
         // machine.

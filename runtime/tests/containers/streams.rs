@@ -13,7 +13,7 @@ use skep_runtime::{ContainerExit, ContainerSpec, Runtime, RuntimeError};
 
 use crate::Test;
 use crate::support::{
-    PATIENCE, TestEnv, id, lines, output, printed, run, scaled, shell, shims, spec, wait_for, with_env,
+    TIMEOUT, TestEnv, id, lines, output, printed, run, scaled, shell, shims, spec, wait_for, with_env,
 };
 
 pub(crate) const TESTS: &[Test] = &[
@@ -42,7 +42,7 @@ pub(crate) const TESTS: &[Test] = &[
 pub(crate) const ALL: StreamSelection = StreamSelection { stdin: true, stdout: true, stderr: true };
 pub(crate) const OUTPUT: StreamSelection = StreamSelection { stdin: false, ..ALL };
 
-/// Reads a stream until its end. Panics after [`PATIENCE`].
+/// Reads a stream until its end. Panics after [`TIMEOUT`].
 pub(crate) async fn read_all(stream: Option<OwnedFd>) -> String {
     let mut stream = File::from(stream.unwrap());
     let read = tokio::task::spawn_blocking(move || {
@@ -50,11 +50,11 @@ pub(crate) async fn read_all(stream: Option<OwnedFd>) -> String {
         stream.read_to_end(&mut bytes).unwrap();
         String::from_utf8(bytes).unwrap()
     });
-    tokio::time::timeout(PATIENCE, read).await.unwrap().unwrap()
+    tokio::time::timeout(TIMEOUT, read).await.unwrap().unwrap()
 }
 
 /// Reads a stream until the text that was read contains `wanted`. Returns this text. Panics after
-/// [`PATIENCE`].
+/// [`TIMEOUT`].
 pub(crate) async fn read_until(stream: &Option<OwnedFd>, wanted: &'static str) -> String {
     let mut stream = File::from(stream.as_ref().unwrap().try_clone().unwrap());
     let read = tokio::task::spawn_blocking(move || {
@@ -67,7 +67,7 @@ pub(crate) async fn read_until(stream: &Option<OwnedFd>, wanted: &'static str) -
         }
         String::from_utf8(bytes).unwrap()
     });
-    tokio::time::timeout(PATIENCE, read).await.unwrap().unwrap()
+    tokio::time::timeout(TIMEOUT, read).await.unwrap().unwrap()
 }
 
 pub(crate) fn write(stream: &Option<OwnedFd>, text: &str) {
@@ -75,7 +75,7 @@ pub(crate) fn write(stream: &Option<OwnedFd>, text: &str) {
 }
 
 async fn ended(runtime: &Arc<Runtime>, name: &str) -> ContainerExit {
-    tokio::time::timeout(PATIENCE, runtime.wait(&id(name))).await.unwrap().unwrap()
+    tokio::time::timeout(TIMEOUT, runtime.wait(&id(name))).await.unwrap().unwrap()
 }
 
 async fn attached(runtime: &Arc<Runtime>, spec: ContainerSpec) -> ProgramStreams {
@@ -384,7 +384,7 @@ fn syslog_server_gets_the_output() {
         let runtime = env.open().await;
         let path = env.path().join("log.sock");
         let server = UnixDatagram::bind(&path).unwrap();
-        server.set_read_timeout(Some(PATIENCE)).unwrap();
+        server.set_read_timeout(Some(TIMEOUT)).unwrap();
         // The queue of a datagram socket can hold only a few lines, so the shim must wait for the
         // server.
         let received = std::thread::spawn(move || {
@@ -445,7 +445,7 @@ fn log_stream_ends_at_the_requested_time() {
             }
             texts
         };
-        assert_eq!(tokio::time::timeout(PATIENCE, read).await.unwrap(), [b"one"]);
+        assert_eq!(tokio::time::timeout(TIMEOUT, read).await.unwrap(), [b"one"]);
     });
 }
 

@@ -20,7 +20,7 @@ const APPLETS: [&str; 27] = [
 ];
 
 /// Timeout for events that a test expects. It is long, because the machine may be busy or emulated.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 static COUNTER: AtomicU32 = AtomicU32::new(0);
 
@@ -152,7 +152,7 @@ pub(crate) fn shell(script: &str) -> ContainerSpec {
 pub(crate) async fn run(runtime: &Arc<Runtime>, name: &str, spec: ContainerSpec) -> (ContainerExit, String) {
     runtime.create(id(name), spec).await.unwrap();
     runtime.start(&id(name)).await.unwrap();
-    let exit = tokio::time::timeout(PATIENCE, runtime.wait(&id(name))).await.unwrap().unwrap();
+    let exit = tokio::time::timeout(TIMEOUT, runtime.wait(&id(name))).await.unwrap().unwrap();
     (exit, output(runtime, name).await)
 }
 
@@ -188,14 +188,14 @@ pub(crate) async fn printed(runtime: &Arc<Runtime>, name: &str, wanted: &str) {
         }
         false
     };
-    assert!(tokio::time::timeout(PATIENCE, found).await.unwrap(), "{name} never printed {wanted}");
+    assert!(tokio::time::timeout(TIMEOUT, found).await.unwrap(), "{name} never printed {wanted}");
 }
 
-/// Waits until the condition is true. Panics after [`PATIENCE`].
+/// Waits until the condition is true. Panics after [`TIMEOUT`].
 pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !condition() {
-        assert!(begin.elapsed() < PATIENCE, "timeout while waiting for {what}");
+        assert!(begin.elapsed() < TIMEOUT, "timeout while waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -13,7 +13,7 @@ use skep_runtime::container::{BlockLimit, BlockLimitKind};
 use skep_runtime::{Resources, Runtime};
 
 use crate::Test;
-use crate::support::{BUSYBOX, PATIENCE, id, output, printed, scaled, shell, spec, with_env};
+use crate::support::{BUSYBOX, TIMEOUT, id, output, printed, scaled, shell, spec, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("usage_of_a_container_is_measured", usage_of_a_container_is_measured),
@@ -33,7 +33,7 @@ async fn wait_for_sleep(runtime: &Arc<Runtime>) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.unwrap();
+    tokio::time::timeout(TIMEOUT, wait).await.unwrap();
 }
 
 fn usage_of_a_container_is_measured() {

@@ -16,7 +16,7 @@ use skep_runtime::{ContainerId, network::hardware_address};
 use tempfile::TempDir;
 
 /// Timeout for events that a test expects.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum time to wait for one UDP answer.
 const UDP_WAIT: Duration = Duration::from_millis(200);
@@ -36,7 +36,7 @@ pub(crate) fn run(line: &str) -> String {
 
 /// Waits until the condition is true.
 pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < end, "timeout while waiting for {what}");
         std::thread::sleep(Duration::from_millis(10));
@@ -270,8 +270,8 @@ fn serve(name: u8) {
 
 /// Opens a connection, and returns it with the server's answer.
 pub(crate) fn open(address: impl Into<IpAddr>, port: u16) -> io::Result<(String, TcpStream)> {
-    let stream = TcpStream::connect_timeout(&SocketAddr::new(address.into(), port), PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let stream = TcpStream::connect_timeout(&SocketAddr::new(address.into(), port), TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut line = String::new();
     BufReader::new(&stream).read_line(&mut line)?;
     Ok((line.trim_end().to_owned(), stream))

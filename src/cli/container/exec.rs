@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::create::{environment, run::with_context};
 use super::run::check_terminal;
-use crate::cli::docker::attach::{AttachEnd, AttachSettings, Signals, attach, terminal_size};
+use crate::cli::docker::attach::{AttachOutcome, AttachSettings, Signals, attach, terminal_size};
 use crate::cli::docker::{ApiRequest, DockerClient};
 use crate::exit::Exit;
 
@@ -123,8 +123,8 @@ pub(super) async fn run(client: &DockerClient, flags: &ExecFlags) -> anyhow::Res
         detach_keys: flags.detach_keys.clone(),
     };
     match attach(client, stream, &settings, &mut signals).await? {
-        AttachEnd::Detached => Ok(Exit::Done),
-        AttachEnd::Closed => exit_code(client, &id, flags.tty).await,
+        AttachOutcome::Detached => Ok(Exit::Done),
+        AttachOutcome::Closed => exit_code(client, &id, flags.tty).await,
     }
 }
 

@@ -106,7 +106,7 @@ pub(super) async fn commit(client: &DockerClient, flags: &CommitFlags) -> anyhow
     for change in &flags.change {
         request = request.with("changes", change);
     }
-    request = request.with_some("author", &flags.author).with_some("comment", &flags.message);
+    request = request.with_non_empty("author", &flags.author).with_non_empty("comment", &flags.message);
     request = if flags.pause { request } else { request.with("pause", "0") };
     let committed: CommitReply = client.json(request).await?;
     print(&format!("{}\n", committed.id))?;

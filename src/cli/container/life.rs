@@ -4,7 +4,7 @@ use clap::Args;
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 
-use super::create::{ResourceFlags, Resources, RestartPolicy, restart_policy};
+use super::create::{HostResources, ResourceFlags, RestartPolicy, restart_policy};
 use crate::cli::docker::error::sentence;
 use crate::cli::docker::{ApiRequest, DockerClient, null_as_default};
 use crate::cli::error::{all, usage};
@@ -111,7 +111,8 @@ pub(super) async fn for_each(
 /// Same as [`for_each`].
 pub(super) async fn stop(client: &DockerClient, path: &str, flags: &StopFlags) -> anyhow::Result<Exit> {
     let timeout = flags.timeout.map(|seconds| seconds.to_string()).unwrap_or_default();
-    let request = |name: &str| ApiRequest::post(path, name).with_some("signal", &flags.signal).with_some("t", &timeout);
+    let request =
+        |name: &str| ApiRequest::post(path, name).with_non_empty("signal", &flags.signal).with_non_empty("t", &timeout);
     for_each(client, &flags.names.containers, request).await
 }
 
@@ -120,7 +121,7 @@ pub(super) async fn stop(client: &DockerClient, path: &str, flags: &StopFlags) -
 /// # Errors
 /// Same as [`for_each`].
 pub(super) async fn kill(client: &DockerClient, flags: &KillFlags) -> anyhow::Result<Exit> {
-    let request = |name: &str| ApiRequest::post("/containers/{}/kill", name).with_some("signal", &flags.signal);
+    let request = |name: &str| ApiRequest::post("/containers/{}/kill", name).with_non_empty("signal", &flags.signal);
     for_each(client, &flags.names.containers, request).await
 }
 
@@ -173,7 +174,7 @@ pub(super) async fn wait(client: &DockerClient, names: &ContainerArguments) -> a
 #[serde(rename_all = "PascalCase")]
 struct ContainerUpdateBody {
     #[serde(flatten)]
-    resources: Resources,
+    resources: HostResources,
     restart_policy: RestartPolicy,
 }
 
@@ -181,7 +182,7 @@ impl UpdateFlags {
     fn body(&self) -> anyhow::Result<ContainerUpdateBody> {
         let restart_policy = self.restart.as_deref().map(restart_policy).transpose()?.unwrap_or_default();
         let body = ContainerUpdateBody { resources: self.resources.resources(), restart_policy };
-        if body.resources == Resources::default() && self.restart.is_none() {
+        if body.resources == HostResources::default() && self.restart.is_none() {
             return Err(usage("failed to update the containers: give at least one flag with a new value"));
         }
         Ok(body)

@@ -95,7 +95,7 @@ pub(crate) struct ContainerSummary {
     pub(crate) size_root_fs: u64,
     #[serde(deserialize_with = "null_as_default")]
     pub(crate) mounts: Vec<MountSummary>,
-    pub(crate) network_settings: NetworkSummary,
+    pub(crate) network_settings: NetworkSettingsSummary,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -107,7 +107,7 @@ pub(crate) struct MountSummary {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct NetworkSummary {
+pub(crate) struct NetworkSettingsSummary {
     #[serde(deserialize_with = "null_as_default")]
     networks: BTreeMap<String, Value>,
 }
@@ -128,8 +128,8 @@ pub(crate) async fn run(client: &DockerClient, flags: &ContainersFlags) -> anyho
     let filters = flags.list.filters(&FILTERS)?;
     let last = if flags.latest { Some(1) } else { flags.last };
     let limit = last.map(|number| number.to_string()).unwrap_or_default();
-    let request = ApiRequest::get("/containers/json", "").with_flag("all", flags.all).with_some("limit", &limit);
-    let request = request.with_flag("size", flags.size).with_some("filters", &filters.to_json());
+    let request = ApiRequest::get("/containers/json", "").with_flag("all", flags.all).with_non_empty("limit", &limit);
+    let request = request.with_flag("size", flags.size).with_non_empty("filters", &filters.to_json());
     let containers: Vec<ContainerSummary> = client.json(request).await?;
     let listing = listing(&containers, flags.size, flags.no_trunc, now());
     if flags.no_trunc {

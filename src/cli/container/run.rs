@@ -10,7 +10,7 @@ use serde::Deserialize;
 use tokio::time::timeout;
 
 use super::create::{CreateFlags, StreamName, run as create};
-use crate::cli::docker::attach::{AttachEnd, AttachSettings, Signals, attach as connect};
+use crate::cli::docker::attach::{AttachOutcome, AttachSettings, Signals, attach as connect};
 use crate::cli::docker::error::DockerError;
 use crate::cli::docker::lines::JsonLines;
 use crate::cli::docker::{ApiRequest, DockerClient};
@@ -205,8 +205,8 @@ impl TerminalSession<'_> {
             return Err(error);
         }
         match connect(self.client, stream, &self.settings(), &mut signals).await? {
-            AttachEnd::Detached => Ok(Exit::Done),
-            AttachEnd::Closed => exit_of(ended).await,
+            AttachOutcome::Detached => Ok(Exit::Done),
+            AttachOutcome::Closed => exit_of(ended).await,
         }
     }
 
@@ -214,7 +214,7 @@ impl TerminalSession<'_> {
         let [stdin, stdout, stderr] = self.streams;
         let request = ApiRequest::post("/containers/{}/attach", self.id).with("stream", "1");
         let request = request.with_flag("stdin", stdin).with_flag("stdout", stdout).with_flag("stderr", stderr);
-        request.with_some("detachKeys", &self.flags.detach_keys)
+        request.with_non_empty("detachKeys", &self.flags.detach_keys)
     }
 
     fn settings(&self) -> AttachSettings {
@@ -281,8 +281,8 @@ pub(super) async fn attach(client: &DockerClient, flags: &AttachCommandFlags) ->
     let ended = client.lines(ApiRequest::post("/containers/{}/wait", &container.id)).await?;
     let stream = client.attach(session.attach_request()).await?;
     match connect(client, stream, &session.settings(), &mut signals).await? {
-        AttachEnd::Detached => Ok(Exit::Done),
-        AttachEnd::Closed => exit_of(ended).await,
+        AttachOutcome::Detached => Ok(Exit::Done),
+        AttachOutcome::Closed => exit_of(ended).await,
     }
 }
 

@@ -71,7 +71,7 @@ struct Binding {
 pub(super) async fn port(client: &DockerClient, flags: &PortFlags) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Container {
+    struct InspectedContainer {
         network_settings: AttachedNetworks,
     }
     #[derive(Deserialize)]
@@ -81,7 +81,7 @@ pub(super) async fn port(client: &DockerClient, flags: &PortFlags) -> anyhow::Re
         ports: InspectedPorts,
     }
     let name = &flags.container;
-    let container: Container = client.json(ApiRequest::get("/containers/{}/json", name)).await?;
+    let container: InspectedContainer = client.json(ApiRequest::get("/containers/{}/json", name)).await?;
     let lines = port_lines(&container.network_settings.ports, flags.port.as_deref());
     match &flags.port {
         Some(port) if lines.is_empty() => {
@@ -120,7 +120,7 @@ pub(super) async fn top(client: &DockerClient, flags: &TopFlags) -> anyhow::Resu
         processes: Vec<Vec<String>>,
     }
     let request = ApiRequest::get("/containers/{}/top", &flags.container);
-    let table: TopReply = client.json(request.with_some("ps_args", &flags.options.join(" "))).await?;
+    let table: TopReply = client.json(request.with_non_empty("ps_args", &flags.options.join(" "))).await?;
     let lines: Vec<Vec<String>> = [table.titles].into_iter().chain(table.processes).collect();
     print(&align_wide(&lines))?;
     Ok(Exit::Done)
@@ -137,9 +137,9 @@ pub(super) async fn logs(client: &DockerClient, flags: &ContainerLogsFlags) -> a
     let until = flags.until.as_deref().map(|text| parse_time(text, now(), &zone())).transpose()?;
     let until = until.map(|moment| seconds(moment.0)).unwrap_or_default();
     let request = ApiRequest::get("/containers/{}/logs", &flags.container).with("stdout", "1").with("stderr", "1");
-    let request = request.with("tail", &tail).with_some("since", &since).with_flag("follow", options.follow);
+    let request = request.with("tail", &tail).with_non_empty("since", &since).with_flag("follow", options.follow);
     let request = request.with_flag("timestamps", flags.log.timestamps).with_flag("details", flags.details);
-    print_body(client.send(request.with_some("until", &until)).await?).await?;
+    print_body(client.send(request.with_non_empty("until", &until)).await?).await?;
     Ok(Exit::Done)
 }
 

@@ -62,7 +62,7 @@ const COLUMNS: [Column; 8] = [
 /// The resource usage of a container.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-struct Sample {
+struct StatsSample {
     id: String,
     name: String,
     cpu_stats: CpuStats,
@@ -124,7 +124,7 @@ struct ProcessStats {
     current: u64,
 }
 
-impl Sample {
+impl StatsSample {
     /// Returns the CPU usage since the previous measurement, in percent of one CPU.
     fn cpu_percent(&self) -> f64 {
         let (now, before) = (&self.cpu_stats, &self.precpu_stats);
@@ -167,7 +167,7 @@ impl Sample {
     }
 }
 
-fn listing<'a>(samples: impl Iterator<Item = &'a Sample>, whole: bool) -> Listing {
+fn listing<'a>(samples: impl Iterator<Item = &'a StatsSample>, whole: bool) -> Listing {
     Listing { columns: &COLUMNS, rows: samples.map(|sample| sample.row(whole)).collect(), id_field: "ID" }
 }
 
@@ -179,7 +179,7 @@ pub(super) async fn run(client: &DockerClient, flags: &StatsFlags) -> anyhow::Re
     let format = Format::parse(flags.format.as_deref())?;
     let names = if flags.containers.is_empty() { running(client, flags.all).await? } else { flags.containers.clone() };
     if flags.no_stream {
-        let calls = names.iter().map(|name| client.json::<Sample>(request(name).with("stream", "0")));
+        let calls = names.iter().map(|name| client.json::<StatsSample>(request(name).with("stream", "0")));
         let (samples, errors) = split_results(join_all(calls).await);
         print(&listing(samples.iter(), flags.no_trunc).render(&format, false)?)?;
         all(errors)?;
@@ -209,7 +209,7 @@ async fn follow(
 ) -> anyhow::Result<Exit> {
     let (sender, mut samples) = mpsc::channel(SAMPLES_MAX);
     // The newest sample of each container. `None` means that no sample has arrived yet.
-    let mut newest: BTreeMap<String, Option<Sample>> = BTreeMap::new();
+    let mut newest: BTreeMap<String, Option<StatsSample>> = BTreeMap::new();
     for name in names {
         watch(client, name, &sender, &mut newest).await?;
     }
@@ -247,14 +247,14 @@ async fn follow(
 async fn watch(
     client: &DockerClient,
     name: String,
-    sender: &Sender<(String, Option<Sample>)>,
-    newest: &mut BTreeMap<String, Option<Sample>>,
+    sender: &Sender<(String, Option<StatsSample>)>,
+    newest: &mut BTreeMap<String, Option<StatsSample>>,
 ) -> anyhow::Result<()> {
     let mut lines = client.lines(request(&name).with("stream", "1")).await?;
     newest.insert(name.clone(), None);
     let sender = sender.clone();
     tokio::spawn(async move {
-        while let Ok(Some(sample)) = lines.next::<Sample>().await {
+        while let Ok(Some(sample)) = lines.next::<StatsSample>().await {
             if sender.send((name.clone(), Some(sample))).await.is_err() {
                 return;
             }
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn resource_usage_looks_the_same_as_in_docker() {
-        let sample: Sample = serde_json::from_str(SAMPLE).unwrap();
+        let sample: StatsSample = serde_json::from_str(SAMPLE).unwrap();
         let table = listing([&sample].into_iter(), false).render(&Format::Table, false).unwrap();
         let wanted = "CONTAINER ID   NAME      CPU %     MEM USAGE / LIMIT   MEM %     NET I/O         BLOCK I/O   PIDS\n\
                       635869feb77d   c1        2.70%     512KiB / 64MiB      0.78%     1.24kB / 126B   1kB / 0B    2\n";
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn stopped_container_shows_zero_usage() {
-        let sample: Sample = serde_json::from_str(r#"{"id": "a", "memory_stats": {}, "networks": null}"#).unwrap();
+        let sample: StatsSample = serde_json::from_str(r#"{"id": "a", "memory_stats": {}, "networks": null}"#).unwrap();
         assert_eq!((sample.cpu_percent(), sample.memory()), (0.0, 0));
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct AttachSettings {
 
 /// The reason why the connection to a program has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AttachEnd {
+pub(crate) enum AttachOutcome {
     /// The program closed its output.
     Closed,
     /// The user pressed the detach keys. The program continues to run.
@@ -62,7 +62,7 @@ pub(crate) async fn attach(
     stream: ProgramStream,
     settings: &AttachSettings,
     signals: &mut Signals,
-) -> anyhow::Result<AttachEnd> {
+) -> anyhow::Result<AttachOutcome> {
     let has_terminal = settings.resize_path.is_some();
     let _raw = if has_terminal && settings.has_input { RawTerminal::begin()? } else { None };
     let mut typed = LastKeys::new(&settings.detach_keys);
@@ -73,7 +73,7 @@ pub(crate) async fn attach(
         never = forward_input(writer, settings.has_input, &mut typed) => match never {},
         never = follow_size(client, settings) => match never {},
     }
-    Ok(if has_terminal && typed.are_detach_keys() { AttachEnd::Detached } else { AttachEnd::Closed })
+    Ok(if has_terminal && typed.are_detach_keys() { AttachOutcome::Detached } else { AttachOutcome::Closed })
 }
 
 /// Sends standard input to the program. At EOF, closes only the write half of the connection,

@@ -61,7 +61,7 @@ impl ApiRequest {
     }
 
     /// Adds a parameter to the query, unless its value is empty.
-    pub(crate) fn with_some(self, key: &str, value: &str) -> Self {
+    pub(crate) fn with_non_empty(self, key: &str, value: &str) -> Self {
         if value.is_empty() { self } else { self.with(key, value) }
     }
 
@@ -145,7 +145,7 @@ mod tests {
         let request = ApiRequest::get("/images/{}/json", "127.0.0.1:5000/a b?/c").with("filters", r#"{"a":["b&c"]}"#);
         let wanted = "/v1.51/images/127.0.0.1:5000/a%20b%3F/c/json?filters=%7B%22a%22%3A%5B%22b%26c%22%5D%7D";
         assert_eq!(request.target(), wanted);
-        let request = ApiRequest::post("/containers/{}/stop", "c1").with_some("t", "").with_flag("x", false);
+        let request = ApiRequest::post("/containers/{}/stop", "c1").with_non_empty("t", "").with_flag("x", false);
         assert_eq!(request.target(), "/v1.51/containers/c1/stop");
     }
 

@@ -25,7 +25,7 @@ impl Signals {
     /// Registers the handlers. After this call, the signals no longer end the client.
     ///
     /// # Errors
-    /// If the system refuses a handler.
+    /// If a signal handler cannot be installed.
     pub(crate) fn register() -> anyhow::Result<Self> {
         let register = |(name, number): (&'static str, u8)| {
             let handler = signal(SignalKind::from_raw(number.into())).context("register signal handlers")?;

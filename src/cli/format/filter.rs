@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 
 /// The values of a command's `--filter` flags, grouped by filter name.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Filters {
+pub(crate) struct ListFilters {
     values: BTreeMap<String, Vec<String>>,
 }
 
-impl Filters {
+impl ListFilters {
     /// Parses the values of all `--filter` flags. `known` contains the filters that the command
     /// supports.
     ///
@@ -124,8 +124,8 @@ mod tests {
 
     const KNOWN: [&str; 4] = ["id", "label", "mode", "name"];
 
-    fn filters(arguments: &[&str]) -> Filters {
-        Filters::parse(arguments, &KNOWN).unwrap()
+    fn filters(arguments: &[&str]) -> ListFilters {
+        ListFilters::parse(arguments, &KNOWN).unwrap()
     }
 
     #[test]
@@ -183,9 +183,9 @@ mod tests {
 
     #[test]
     fn unknown_filter_error_lists_the_known_filters() {
-        let error = Filters::parse(&["color=red"], &KNOWN).unwrap_err();
+        let error = ListFilters::parse(&["color=red"], &KNOWN).unwrap_err();
         assert_eq!(error.to_string(), "filter by \"color\": the filters of this command are id, label, mode, name");
-        let error = Filters::parse(&["name"], &KNOWN).unwrap_err();
+        let error = ListFilters::parse(&["name"], &KNOWN).unwrap_err();
         assert_eq!(error, FormatError::ReadFilter { text: "name".to_owned() });
     }
 

@@ -58,7 +58,7 @@ pub(crate) fn job_replicas(running: u64, desired: u64, completed: u64, total: u6
 
 /// A published port of a service or task.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PortWords {
+pub(crate) struct DisplayPort {
     /// `tcp`, `udp` or `sctp`.
     pub(crate) protocol: String,
     /// The address on which the port is open. `None` means all addresses.
@@ -71,22 +71,22 @@ pub(crate) struct PortWords {
 
 /// Returns the text for the column `Ports`, such as `*:80->80/tcp`. Consecutive ports are shown as
 /// a range: `*:8000-8002->80-82/tcp`.
-pub(crate) fn ports(ports: &[PortWords]) -> String {
-    let mut sorted: Vec<&PortWords> = ports.iter().collect();
+pub(crate) fn ports(ports: &[DisplayPort]) -> String {
+    let mut sorted: Vec<&DisplayPort> = ports.iter().collect();
     sorted.sort();
     sorted.dedup();
     let runs: Vec<String> = sorted.chunk_by(|left, right| follows(left, right)).filter_map(run_text).collect();
     runs.join(", ")
 }
 
-fn follows(left: &PortWords, right: &PortWords) -> bool {
+fn follows(left: &DisplayPort, right: &DisplayPort) -> bool {
     left.protocol == right.protocol
         && left.address == right.address
         && left.published.checked_add(1) == Some(right.published)
         && left.target.checked_add(1) == Some(right.target)
 }
 
-fn run_text(run: &[&PortWords]) -> Option<String> {
+fn run_text(run: &[&DisplayPort]) -> Option<String> {
     let (first, last) = (run.first()?, run.last()?);
     let range = |from: u16, to: u16| if from == to { from.to_string() } else { format!("{from}-{to}") };
     let published = range(first.published, last.published);
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn consecutive_ports_are_shown_as_a_range() {
-        let port = |protocol: &str, published, target| PortWords {
+        let port = |protocol: &str, published, target| DisplayPort {
             protocol: protocol.to_owned(),
             address: None,
             published,
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn port_column_shows_the_bind_address() {
-        let port = |address: &str, published| PortWords {
+        let port = |address: &str, published| DisplayPort {
             protocol: "tcp".to_owned(),
             address: address.parse().ok(),
             published,

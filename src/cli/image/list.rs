@@ -9,7 +9,7 @@ use skep_proto::model::Moment;
 use skep_proto::pb;
 
 use crate::cli::connect::Daemon;
-use crate::cli::format::filter::Filters;
+use crate::cli::format::filter::ListFilters;
 use crate::cli::format::table::{Column, Listing};
 use crate::cli::format::template::Row;
 use crate::cli::format::units::{ago, decimal_size, short_id};
@@ -73,7 +73,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &ImagesFlags) -> anyhow::Result<
 }
 
 /// Returns one row per image name, newest image first.
-fn listing(images: &[pb::Image], filters: &Filters, reference: Option<&str>, now: Moment) -> Listing {
+fn listing(images: &[pb::Image], filters: &ListFilters, reference: Option<&str>, now: Moment) -> Listing {
     let mut shown: Vec<(Moment, &pb::Image, &str, &str)> = Vec::new();
     for image in images.iter().filter(|image| filters.has_labels("label", &image.labels)) {
         let names: Vec<(&str, &str)> = image.references.iter().map(|name| split_reference(name)).collect();
@@ -197,7 +197,7 @@ mod tests {
     }
 
     fn shown(filters: &[&str], reference: Option<&str>, format: &str) -> String {
-        let filters = Filters::parse(filters, &FILTERS).unwrap();
+        let filters = ListFilters::parse(filters, &FILTERS).unwrap();
         let now = created(&images()[1]) + Duration::from_secs(3600);
         let mut listing = listing(&images(), &filters, reference, now);
         shorten(&mut listing);
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn digest_is_shown_after_the_tag() {
-        let filters = Filters::parse(&["reference=hello"], &FILTERS).unwrap();
+        let filters = ListFilters::parse(&["reference=hello"], &FILTERS).unwrap();
         let listing = Listing { columns: &COLUMNS_WITH_DIGEST, ..listing(&images(), &filters, None, Moment(0)) };
         let table = listing.render(&Format::parse(Some("table")).unwrap(), false).unwrap();
         let third: Vec<&str> = table.lines().filter_map(|line| line.split_whitespace().nth(2)).collect();

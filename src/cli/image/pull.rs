@@ -80,7 +80,7 @@ async fn pull_all_tags(client: &DockerClient, name: &ImageReference, flags: &Pul
         return Err(usage("failed to pull the image: a name with a tag cannot be used together with --all-tags"));
     }
     let request = ApiRequest::post("/images/create", "").with("fromImage", &name.repository());
-    let request = request.with_some("platform", flags.platform.as_deref().unwrap_or_default());
+    let request = request.with_non_empty("platform", flags.platform.as_deref().unwrap_or_default());
     let messages = client.lines(request.with_credentials(credentials_for(name.registry())?.as_ref())).await?;
     show_progress(messages, Some(Sink::Out).filter(|_| !flags.quiet)).await?;
     print(&format!("{}/{}\n", name.registry(), name.path()))?;

@@ -54,7 +54,7 @@ pub(crate) async fn push(client: &DockerClient, flags: &PushFlags) -> anyhow::Re
         print("Using default tag: latest\n")?;
     }
     let request = ApiRequest::post("/images/{}/push", &name.repository());
-    let request = request.with_some("tag", if flags.all_tags { "" } else { name.tag() });
+    let request = request.with_non_empty("tag", if flags.all_tags { "" } else { name.tag() });
     let credentials = credentials_for(name.registry())?;
     let messages = client.lines(request.with_credentials(credentials.as_ref())).await?;
     show_progress(messages, Some(Sink::Out).filter(|_| !flags.quiet)).await?;

@@ -206,7 +206,7 @@ pub(crate) async fn names(client: &DockerClient) -> anyhow::Result<Vec<String>> 
 
 async fn list(client: &DockerClient, filters: &str) -> anyhow::Result<Vec<NetworkSummary>> {
     let mut networks: Vec<NetworkSummary> =
-        client.json(ApiRequest::get("/networks", "").with_some("filters", filters)).await?;
+        client.json(ApiRequest::get("/networks", "").with_non_empty("filters", filters)).await?;
     networks.sort_by(|a, b| natural_cmp(&a.name, &b.name));
     Ok(networks)
 }

@@ -129,7 +129,7 @@ async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<
 /// id unchanged.
 ///
 /// # Errors
-/// If the word is `self` and this machine is not part of a swarm.
+/// If the argument is `self` and this machine is not part of a swarm.
 pub(crate) async fn resolve_self(daemon: &Daemon, word: &str) -> anyhow::Result<String> {
     if word != "self" {
         return Ok(word.to_owned());

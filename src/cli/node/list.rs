@@ -5,7 +5,7 @@ use serde_json::json;
 use skep_proto::pb;
 
 use crate::cli::connect::Daemon;
-use crate::cli::format::filter::Filters;
+use crate::cli::format::filter::ListFilters;
 use crate::cli::format::table::{Column, Listing};
 use crate::cli::format::template::Row;
 use crate::cli::format::units::natural_cmp;
@@ -54,7 +54,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &NodesFlags) -> anyhow::Result<E
 
 /// Returns the matching nodes, sorted by hostname. If `marked` is set, the node of the connected
 /// daemon gets a `*` after its id.
-fn listing(entries: &[pb::NodeEntry], filters: &Filters, marked: bool) -> Listing {
+fn listing(entries: &[pb::NodeEntry], filters: &ListFilters, marked: bool) -> Listing {
     let mut shown: Vec<(&pb::NodeEntry, pb::Node)> =
         entries.iter().map(|entry| (entry, entry.node.clone().unwrap_or_default())).collect();
     shown.retain(|(_, node)| fits(node, filters));
@@ -70,7 +70,7 @@ fn hostname(node: &pb::Node) -> &str {
     node.description.as_ref().map_or("", |description| &description.hostname)
 }
 
-fn fits(node: &pb::Node, filters: &Filters) -> bool {
+fn fits(node: &pb::Node, filters: &ListFilters) -> bool {
     let spec = node.spec.clone().unwrap_or_default();
     let engine = node.description.clone().unwrap_or_default();
     filters.fits(&meta_id(node.meta.as_ref()), hostname(node), &engine.engine_labels)
@@ -140,18 +140,18 @@ mod tests {
     }
 
     fn names(filters: &[&str]) -> String {
-        let filters = Filters::parse(filters, &FILTERS).unwrap();
+        let filters = ListFilters::parse(filters, &FILTERS).unwrap();
         listing(&entries(), &filters, false).render(&Format::parse(Some("{{.Hostname}}")).unwrap(), false).unwrap()
     }
 
     #[test]
     fn local_node_is_marked_with_a_star_only_in_table_output() {
-        let table = listing(&entries(), &Filters::default(), true).render(&Format::Table, false).unwrap();
+        let table = listing(&entries(), &ListFilters::default(), true).render(&Format::Table, false).unwrap();
         let wanted = "ID                            HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION\n\
                       0000000000000000000000001 *   node-2     Ready     Active         Leader           0.1.0\n\
                       0000000000000000000000002     node-10    Ready     Active                          0.1.0\n";
         assert_eq!(table, wanted);
-        let ids = listing(&entries(), &Filters::default(), false).render(&Format::Table, true).unwrap();
+        let ids = listing(&entries(), &ListFilters::default(), false).render(&Format::Table, true).unwrap();
         assert_eq!(ids, "0000000000000000000000001\n0000000000000000000000002\n");
     }
 
@@ -159,7 +159,7 @@ mod tests {
     fn clock_column_is_shown_if_a_node_has_clock_skew() {
         let mut entries = entries();
         entries[0].clock_ahead_ms = Some(-600_049);
-        let table = listing(&entries, &Filters::default(), false).render(&Format::Table, false).unwrap();
+        let table = listing(&entries, &ListFilters::default(), false).render(&Format::Table, false).unwrap();
         let ends: Vec<&str> = table.lines().map(|line| line.split_whitespace().last().unwrap()).collect();
         assert_eq!(ends, ["CLOCK", "+0s", "-10m0s"]);
     }

@@ -7,7 +7,7 @@ use skep_proto::pb;
 
 use super::command::get_all;
 use crate::cli::connect::Daemon;
-use crate::cli::format::filter::Filters;
+use crate::cli::format::filter::ListFilters;
 use crate::cli::format::table::{Column, Listing};
 use crate::cli::format::template::Row;
 use crate::cli::format::units::{ago, natural_cmp};
@@ -52,7 +52,7 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: &ObjectsFlags)
 }
 
 /// Returns the matching objects, sorted by name.
-fn listing(kind: ObjectKind, objects: Vec<pb::Object>, filters: &Filters, now: Moment) -> Listing {
+fn listing(kind: ObjectKind, objects: Vec<pb::Object>, filters: &ListFilters, now: Moment) -> Listing {
     let mut shown: Vec<(pb::Meta, pb::ObjectSpec)> =
         objects.into_iter().map(|object| (object.meta.unwrap_or_default(), object.spec.unwrap_or_default())).collect();
     shown.retain(|(meta, spec)| fits(meta, spec, filters));
@@ -65,7 +65,7 @@ fn listing(kind: ObjectKind, objects: Vec<pb::Object>, filters: &Filters, now: M
 /// Returns whether an object matches the filters. As in Docker, the `name` filter matches a name
 /// prefix. Scripts use this filter to remove older versions of a config or secret, so it must not
 /// match other objects.
-fn fits(meta: &pb::Meta, spec: &pb::ObjectSpec, filters: &Filters) -> bool {
+fn fits(meta: &pb::Meta, spec: &pb::ObjectSpec, filters: &ListFilters) -> bool {
     filters.fits(&meta_id(Some(meta)), &spec.name, &spec.labels) && filters.is_prefix("name", &spec.name)
 }
 
@@ -102,7 +102,7 @@ mod tests {
 
     fn shown(kind: ObjectKind, filters: &[&str], format: Option<&str>) -> String {
         let objects = vec![object(2, "site-10.conf", 998_000), object(1, "site-2.conf", 700_000)];
-        let filters = Filters::parse(filters, &FILTERS).unwrap();
+        let filters = ListFilters::parse(filters, &FILTERS).unwrap();
         listing(kind, objects, &filters, NOW).render(&Format::parse(format).unwrap(), false).unwrap()
     }
 

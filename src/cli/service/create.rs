@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::network::ServiceNetworkFlags;
 use super::option_lists::OptionLists;
 use super::registry::{RegistryFlags, image_content};
-use super::settings::{ServiceSettings, refuse_idle};
+use super::settings::{ServiceSettings, reject_ineffective};
 use crate::cli::connect::Daemon;
 use crate::cli::error::usage;
 use crate::cli::flags::env::{Lookup, file_lines, variables};
@@ -150,7 +150,7 @@ impl ServiceCreateFlags {
         self.container.apply(&mut spec)?;
         self.networks.apply(&mut spec)?;
         self.settings.apply(&mut spec)?;
-        refuse_idle(&spec, None)?;
+        reject_ineffective(&spec, None)?;
         Ok(spec)
     }
 }

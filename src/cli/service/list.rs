@@ -7,11 +7,11 @@ use skep_proto::pb;
 
 use crate::cli::connect::Daemon;
 use crate::cli::flags::ports::protocol_word;
-use crate::cli::format::filter::Filters;
+use crate::cli::format::filter::ListFilters;
 use crate::cli::format::table::{Column, Listing};
 use crate::cli::format::template::Row;
 use crate::cli::format::units::{natural_cmp, short_id};
-use crate::cli::format::words::{PortWords, job_replicas, ports, replicas};
+use crate::cli::format::words::{DisplayPort, job_replicas, ports, replicas};
 use crate::cli::json::spec::ports_with_mode;
 use crate::cli::list::{ListFlags, collect};
 use crate::cli::service;
@@ -56,7 +56,7 @@ pub(crate) async fn run_for(daemon: &Daemon, flags: &ServicesFlags, refs: Vec<St
 }
 
 /// Returns the matching services, sorted by name.
-fn listing(entries: &[pb::ServiceEntry], filters: &Filters) -> Listing {
+fn listing(entries: &[pb::ServiceEntry], filters: &ListFilters) -> Listing {
     let services = entries.iter().filter_map(|entry| Some((entry, entry.service.as_ref()?)));
     let mut shown: Vec<_> = services.filter(|(_, service)| fits(service, filters)).collect();
     shown.sort_by(|(_, a), (_, b)| natural_cmp(service::name(a), service::name(b)));
@@ -64,7 +64,7 @@ fn listing(entries: &[pb::ServiceEntry], filters: &Filters) -> Listing {
     Listing { columns: &COLUMNS, rows, id_field: "ID" }
 }
 
-fn fits(service: &pb::Service, filters: &Filters) -> bool {
+fn fits(service: &pb::Service, filters: &ListFilters) -> bool {
     let labels = service.spec.as_ref().map(|spec| spec.labels.clone()).unwrap_or_default();
     filters.fits(&service::id(service), service::name(service), &labels) && filters.is_exact("mode", mode(service))
 }
@@ -73,7 +73,8 @@ fn row(entry: &pb::ServiceEntry, service: &pb::Service) -> Row {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let image = task.and_then(|task| task.container.as_ref()).map_or("", |container| container.image.as_str());
     let max = task.and_then(|task| task.placement.as_ref()).map_or(0, |placement| placement.max_replicas_per_node);
-    let public: Vec<PortWords> = ports_with_mode(&service.ports, PublishMode::Ingress).iter().map(port_words).collect();
+    let public: Vec<DisplayPort> =
+        ports_with_mode(&service.ports, PublishMode::Ingress).iter().map(port_words).collect();
     Row::new(json!({
         "ID": short_id(&service::id(service)),
         "Name": service::name(service),
@@ -102,8 +103,8 @@ pub(crate) fn mode(service: &pb::Service) -> &'static str {
 }
 
 /// Converts a port for the column `Ports`.
-pub(crate) fn port_words(port: &PortConfig) -> PortWords {
-    PortWords {
+pub(crate) fn port_words(port: &PortConfig) -> DisplayPort {
+    DisplayPort {
         protocol: protocol_word(port.protocol).to_owned(),
         address: port.bind_address,
         published: port.published,
@@ -150,14 +151,14 @@ mod tests {
     }
 
     fn names(filters: &[&str]) -> String {
-        let filters = Filters::parse(filters, &FILTERS).unwrap();
+        let filters = ListFilters::parse(filters, &FILTERS).unwrap();
         let format = Format::parse(Some("{{.Name}}")).unwrap();
         listing(&entries(), &filters).render(&format, false).unwrap()
     }
 
     #[test]
     fn service_table_looks_the_same_as_in_docker() {
-        let table = listing(&entries()[..1], &Filters::default()).render(&Format::Table, false).unwrap();
+        let table = listing(&entries()[..1], &ListFilters::default()).render(&Format::Table, false).unwrap();
         let wanted = "ID             NAME      MODE         REPLICAS               IMAGE       PORTS\n\
                       000000000000   web-10    replicated   2/3 (max 2 per node)   busybox:1   *:8080->80/tcp\n";
         assert_eq!(table, wanted);

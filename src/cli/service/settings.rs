@@ -167,9 +167,9 @@ impl ServiceSettings {
 /// service already exists.
 ///
 /// # Errors
-/// If the command adds such a setting.
-pub(super) fn refuse_idle(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> anyhow::Result<()> {
-    match spec.idle_settings(before).first() {
+/// If the command adds a setting that has no effect.
+pub(super) fn reject_ineffective(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> anyhow::Result<()> {
+    match spec.ineffective_settings(before).first() {
         Some(idle) => {
             Err(usage(format!("failed to use {}: it has no effect, because {}; omit it", idle.setting, idle.reason)))
         }

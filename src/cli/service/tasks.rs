@@ -11,7 +11,7 @@ use skep_proto::pb;
 use super::list::{port_words, without_digest};
 use crate::cli::connect::Daemon;
 use crate::cli::error::all;
-use crate::cli::format::filter::Filters;
+use crate::cli::format::filter::ListFilters;
 use crate::cli::format::table::{Column, Listing};
 use crate::cli::format::template::Row;
 use crate::cli::format::units::{natural_cmp, short_id};
@@ -163,7 +163,7 @@ fn task_id(entry: &pb::TaskEntry) -> String {
 }
 
 /// Returns the matching tasks, grouped by slot.
-fn listing(entries: Vec<pb::TaskEntry>, filters: &Filters, display: TaskDisplay) -> Listing {
+fn listing(entries: Vec<pb::TaskEntry>, filters: &ListFilters, display: TaskDisplay) -> Listing {
     let mut shown: Vec<DisplayedTask> = entries.into_iter().map(|entry| DisplayedTask::new(entry, display)).collect();
     shown.retain(|task| task.fits(filters));
     shown.sort_by(|a, b| natural_cmp(&a.name, &b.name).then_with(|| b.created().cmp(&a.created())));
@@ -202,7 +202,7 @@ impl DisplayedTask {
         (self.task.meta.as_ref().map_or(0, |meta| meta.created_at), self.id())
     }
 
-    fn fits(&self, filters: &Filters) -> bool {
+    fn fits(&self, filters: &ListFilters) -> bool {
         let desired = desired_word(self.task.desired);
         // Docker uses the word `accepted` for tasks that are not started yet. So the filter value
         // `accepted` also selects tasks whose desired state is `ready`.
@@ -281,7 +281,7 @@ mod tests {
     }
 
     fn shown(entries: Vec<pb::TaskEntry>, filters: &[&str], display: TaskDisplay, format: &str) -> String {
-        let filters = Filters::parse(filters, &FILTERS).unwrap();
+        let filters = ListFilters::parse(filters, &FILTERS).unwrap();
         listing(entries, &filters, display).render(&Format::parse(Some(format)).unwrap(), false).unwrap()
     }
 

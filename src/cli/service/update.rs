@@ -13,7 +13,7 @@ use super::conflict::conflicting_field;
 use super::create::client_variable;
 use super::option_lists::OptionEdits;
 use super::registry::{RegistryFlags, image_content};
-use super::settings::{ServiceSettings, refuse_idle};
+use super::settings::{ServiceSettings, reject_ineffective};
 use super::{get, paused_scale};
 use crate::cli::connect::{Daemon, TRIES_MAX};
 use crate::cli::output::{print, print_to_stderr};
@@ -135,8 +135,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
         missing.replace(flags.lists.missing(spec)?);
         missing.borrow_mut().extend(networks.apply(spec));
         flags.edit(spec, &client_variable)?;
-        keeps_tasks.set(flags.is_only_about_the_service(&before, spec));
-        refuse_idle(spec, Some(&before))
+        keeps_tasks.set(flags.needs_no_new_tasks(&before, spec));
+        reject_ineffective(spec, Some(&before))
     };
     let updated = change_with_login(daemon, &flags.service, &edit, &flags.registry).await?;
     missing
@@ -153,7 +153,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
 impl ServiceUpdateFlags {
     /// Returns whether the command sets only replicas, service labels or other settings that need no
     /// new tasks. Such a command can succeed while an update is paused.
-    fn is_only_about_the_service(&self, before: &ServiceSpec, after: &ServiceSpec) -> bool {
+    fn needs_no_new_tasks(&self, before: &ServiceSpec, after: &ServiceSpec) -> bool {
         let has_same_tasks = |a: &ServiceSpec, b: &ServiceSpec| a.task == b.task && a.ports == b.ports;
         // A task flag such as `--image` asks for new tasks, even if the paused spec already has the
         // same value. To detect such flags, apply all flags to an empty spec.
@@ -273,7 +273,7 @@ mod tests {
             let flags = TestCommand::parse_from(["update"].into_iter().chain(line.split(' '))).flags;
             let mut after = before.clone();
             flags.edit(&mut after, &client_variable).unwrap();
-            assert_eq!(flags.is_only_about_the_service(&before, &after), expected, "{line}");
+            assert_eq!(flags.needs_no_new_tasks(&before, &after), expected, "{line}");
         }
     }
 }

@@ -68,7 +68,7 @@ struct DiskUsage {
     /// image sizes.
     layers_size: u64,
     #[serde(deserialize_with = "null_as_default")]
-    images: Vec<ImageUsage>,
+    images: Vec<ImageUsageEntry>,
     #[serde(deserialize_with = "null_as_default")]
     containers: Vec<ContainerSummary>,
     #[serde(deserialize_with = "null_as_default")]
@@ -79,7 +79,7 @@ struct DiskUsage {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct ImageUsage {
+struct ImageUsageEntry {
     id: String,
     #[serde(deserialize_with = "null_as_default")]
     repo_tags: Vec<String>,
@@ -97,7 +97,7 @@ struct CacheUsage {
     size: u64,
 }
 
-impl ImageUsage {
+impl ImageUsageEntry {
     /// Returns the size of the layers that are not shared with another image.
     fn unique_size(&self) -> u64 {
         self.size.saturating_sub(u64::try_from(self.shared_size).unwrap_or_default())
@@ -129,7 +129,7 @@ impl KindUsage {
 
 impl DiskUsage {
     fn summary(&self) -> [KindUsage; 4] {
-        let used: u64 = self.images.iter().filter(|it| it.containers > 0).map(ImageUsage::unique_size).sum();
+        let used: u64 = self.images.iter().filter(|it| it.containers > 0).map(ImageUsageEntry::unique_size).sum();
         let runs = |it: &&ContainerSummary| ["running", "paused", "restarting"].contains(&it.state.as_str());
         let usage = |volume: &Volume| volume.usage_data.unwrap_or_default();
         let volume_size: u64 = self.volumes.iter().map(|volume| usage(volume).bytes()).sum();
@@ -170,7 +170,7 @@ impl DiskUsage {
     /// Returns a table for each kind of objects.
     fn tables(&self, now: Moment) -> [(&'static str, Listing); 3] {
         let listing = |columns: &'static [Column], rows| Listing { columns, rows, id_field: "ID" };
-        let image = |image: &ImageUsage| image_row(image, now);
+        let image = |image: &ImageUsageEntry| image_row(image, now);
         let containers = self.containers.iter().map(|container| summary_row(container, false, now)).collect();
         [
             ("Images", listing(&IMAGE_COLUMNS, self.images.iter().map(image).collect())),
@@ -180,7 +180,7 @@ impl DiskUsage {
     }
 }
 
-fn image_row(image: &ImageUsage, now: Moment) -> Row {
+fn image_row(image: &ImageUsageEntry, now: Moment) -> Row {
     let names = if image.repo_tags.is_empty() { "<none>".to_owned() } else { image.repo_tags.join(",") };
     Row::new(json!({
         "Names": names,

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::cli::container::seconds;
 use crate::cli::docker::{ApiRequest, DockerClient, null_as_default};
 use crate::cli::flags::since::since;
-use crate::cli::format::filter::Filters;
+use crate::cli::format::filter::ListFilters;
 use crate::cli::format::inspect::{InspectFormat, render};
 use crate::cli::output::{now, print, zone};
 use crate::exit::Exit;
@@ -52,7 +52,7 @@ const FILTERS: [&str; 14] = [
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Event {
+struct EventMessage {
     r#type: String,
     action: String,
     actor: Actor,
@@ -75,14 +75,14 @@ struct Actor {
 /// If a flag is invalid, or if the connection breaks.
 pub(crate) async fn run(client: &DockerClient, flags: &EventFlags) -> anyhow::Result<Exit> {
     let format = InspectFormat::parse(flags.format.as_deref())?;
-    let filters = Filters::parse(&flags.filters, &FILTERS)?;
+    let filters = ListFilters::parse(&flags.filters, &FILTERS)?;
     let (now, zone) = (now(), zone());
     let time = |text: &Option<String>| match text {
         Some(text) => since(text, now, &zone).map(|moment| seconds(moment.0)),
         None => Ok(String::new()),
     };
-    let request = ApiRequest::get("/events", "").with_some("since", &time(&flags.since)?);
-    let request = request.with_some("until", &time(&flags.until)?).with_some("filters", &filters.to_json());
+    let request = ApiRequest::get("/events", "").with_non_empty("since", &time(&flags.since)?);
+    let request = request.with_non_empty("until", &time(&flags.until)?).with_non_empty("filters", &filters.to_json());
     let mut events = client.lines(request).await?;
     while let Some(event) = events.next::<Value>().await? {
         let text = match format {
@@ -95,7 +95,7 @@ pub(crate) async fn run(client: &DockerClient, flags: &EventFlags) -> anyhow::Re
 }
 
 /// Returns the text of an event in the format of Docker.
-fn line(event: &Event, zone: &TimeZone) -> String {
+fn line(event: &EventMessage, zone: &TimeZone) -> String {
     let time = Timestamp::from_nanosecond(event.time_ns.into()).unwrap_or_default().to_zoned(zone.clone());
     let offset = if time.offset().seconds() == 0 { "Z".to_owned() } else { time.strftime("%:z").to_string() };
     let attributes: Vec<String> =
@@ -116,7 +116,7 @@ mod tests {
         let event = r#"{"status":"kill","id":"56e1","Type":"container","Action":"kill","Actor":{"ID":"56e1",
             "Attributes":{"image":"busybox","name":"evc","signal":"9"}},"scope":"local","time":1797519534,
             "timeNano":1797519534794827044}"#;
-        let event: Event = serde_json::from_str(event).unwrap();
+        let event: EventMessage = serde_json::from_str(event).unwrap();
         let rest = "container kill 56e1 (image=busybox, name=evc, signal=9)\n";
         assert_eq!(line(&event, &TimeZone::UTC), format!("2026-12-17T14:58:54.794827044Z {rest}"));
         let zone = TimeZone::fixed(offset(1));

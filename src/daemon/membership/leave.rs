@@ -16,7 +16,7 @@ use tokio::sync::MutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::manager::{QUORUM_LOST_WARNING, Vote};
+use super::manager::{QUORUM_LOST_WARNING, VoterStatus};
 use super::{Active, Membership, MembershipConfig, MembershipState, NOT_IN_A_SWARM, manager};
 use crate::daemon::disk;
 
@@ -54,7 +54,7 @@ impl Membership {
                     return Err(refusal);
                 }
                 match self.leave_swarm(*active).await {
-                    Ok(vote) => warning = (vote == Vote::Kept).then_some(QUORUM_LOST_WARNING),
+                    Ok(vote) => warning = (vote == VoterStatus::Kept).then_some(QUORUM_LOST_WARNING),
                     Err(error) => {
                         *state = MembershipState::Failed(format!("failed to leave the swarm: {error:#}"));
                         return Err(error);
@@ -123,13 +123,13 @@ impl Membership {
     /// Leaves the swarm in three steps. First, the other managers remove this manager from the
     /// voters. Otherwise, they could lose their quorum when it stops. Second, the agent reports
     /// that the node leaves, which needs a working leader. Third, the manager stops.
-    async fn leave_swarm(&self, active: Active) -> anyhow::Result<Vote> {
+    async fn leave_swarm(&self, active: Active) -> anyhow::Result<VoterStatus> {
         self.config.gate.close_without_manager(NOT_IN_A_SWARM);
         let vote = match &active.manager {
             Some(manager) => manager::remove_vote(manager).await,
-            None => Vote::Removed,
+            None => VoterStatus::Removed,
         };
-        if active.manager.is_some() && vote == Vote::Removed {
+        if active.manager.is_some() && vote == VoterStatus::Removed {
             // If this manager was the leader, it has just closed the session of this node's agent.
             // The agent must connect to the new leader to report that the node leaves.
             let mut view = active.agent.view();

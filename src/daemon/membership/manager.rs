@@ -200,7 +200,7 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a manager that has left is still a Raft voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Vote {
+pub(super) enum VoterStatus {
     /// There was no other voter.
     OnlyVoter,
     /// The other managers have removed this manager from the voters.
@@ -210,15 +210,15 @@ pub(super) enum Vote {
 }
 
 /// Warning for the user if this manager has left, but is still a Raft voter.
-pub(super) const QUORUM_LOST_WARNING: &str = "the managers that remain cannot decide anything without this one, so nothing can be \
+pub(super) const QUORUM_LOST_WARNING: &str = "the remaining managers have no quorum without this one, so nothing can be \
                                                changed in the swarm; its tasks continue to run; start the managers that \
                                                are down again and remove this node there (skep node rm --force), or run \
                                                `skep swarm init --force-new-cluster` on one of the remaining managers";
 
 /// Asks the other managers to remove this manager from the Raft voters.
-pub(super) async fn remove_vote(manager: &Manager) -> Vote {
+pub(super) async fn remove_vote(manager: &Manager) -> VoterStatus {
     if manager.group().voters().count() < 2 {
-        return Vote::OnlyVoter;
+        return VoterStatus::OnlyVoter;
     }
     let quorum_is_lost = async {
         while !manager.quorum_status().is_some_and(|status| status.is_lost()) {
@@ -227,16 +227,16 @@ pub(super) async fn remove_vote(manager: &Manager) -> Vote {
     };
     let left = tokio::select! {
         biased;
-        () = quorum_is_lost => return Vote::Kept,
+        () = quorum_is_lost => return VoterStatus::Kept,
         left = timeout(VOTE_TIME_MAX, manager.leave(true)) => left,
     };
     let why = match left {
-        Ok(Ok(())) => return Vote::Removed,
+        Ok(Ok(())) => return VoterStatus::Removed,
         Ok(Err(error)) => skep_proto::chain::chain(&error).to_string(),
         Err(_) => format!("no manager has answered within {} s", VOTE_TIME_MAX.as_secs()),
     };
     tracing::warn!(why, "the other managers could not remove this manager's vote");
-    Vote::Kept
+    VoterStatus::Kept
 }
 
 #[cfg(test)]

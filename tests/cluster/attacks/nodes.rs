@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use super::Target;
-use super::wire::{END_HEADERS, HEADERS, Wire, connect_as, frame, request};
+use super::wire::{END_HEADERS, HEADERS, RawClient, connect_as, frame, request};
 
 /// Length of a string that just fits into a gRPC message.
 const HUGE: usize = 4_000_000;
@@ -137,8 +137,8 @@ pub(super) async fn unfinished_requests(target: Target, identity: &Identity) {
     }
 }
 
-async fn open_unfinished(manager: SocketAddr, config: Arc<ClientConfig>) -> io::Result<Wire> {
-    let mut wire = Wire::begin(connect_as(manager, config).await?).await?;
+async fn open_unfinished(manager: SocketAddr, config: Arc<ClientConfig>) -> io::Result<RawClient> {
+    let mut wire = RawClient::begin(connect_as(manager, config).await?).await?;
     let headers = (0..UNFINISHED).flat_map(|_| frame(HEADERS, END_HEADERS, wire.stream(), &request(RENEW)));
     let headers: Vec<u8> = headers.collect();
     wire.send(&headers).await?;

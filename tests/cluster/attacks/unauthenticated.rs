@@ -19,7 +19,7 @@ use tokio_stream::StreamExt;
 
 use super::Target;
 use super::wire::{
-    CONTINUATION, END_HEADERS, END_STREAM, HEADERS, RST_STREAM, SETTINGS, Wire, connect, frame, header, request,
+    CONTINUATION, END_HEADERS, END_STREAM, HEADERS, RST_STREAM, RawClient, SETTINGS, connect, frame, header, request,
 };
 
 /// Maximum number of connections that an attacker keeps open to all managers together.
@@ -103,7 +103,7 @@ pub(super) async fn refused_calls(target: Target, wrong_token: &str) {
             .encode_to_vec()
     };
     let strike = async |(manager, is_patient): (SocketAddr, bool)| {
-        let Ok(mut wire) = Wire::open(manager).await else { return };
+        let Ok(mut wire) = RawClient::open(manager).await else { return };
         for _ in 0..if is_patient { usize::MAX } else { 1 } {
             let calls = [
                 (
@@ -180,10 +180,10 @@ pub(super) async fn changing_header_table(target: Target) {
 }
 
 /// Attacks one connection after another. Each attack lasts until the manager closes the connection.
-async fn repeat(target: Target, strike: impl AsyncFn(&mut Wire) -> io::Result<()>) {
+async fn repeat(target: Target, strike: impl AsyncFn(&mut RawClient) -> io::Result<()>) {
     target.report_full_strength();
     for manager in target.managers.iter().cycle() {
-        let Ok(mut wire) = Wire::open(*manager).await else { continue };
+        let Ok(mut wire) = RawClient::open(*manager).await else { continue };
         while strike(&mut wire).await.is_ok() {}
     }
 }

@@ -21,7 +21,7 @@ pub(super) const END_STREAM: u8 = 1;
 pub(super) const END_HEADERS: u8 = 4;
 
 /// An HTTP/2 connection that does not use an HTTP/2 library.
-pub(super) struct Wire {
+pub(super) struct RawClient {
     stream: TlsStream<TcpStream>,
     /// Stream number of the next call.
     next: u32,
@@ -38,7 +38,7 @@ pub(super) async fn connect_as(address: SocketAddr, config: Arc<ClientConfig>) -
     TlsConnector::from(config).connect(name, TcpStream::connect(address).await?).await
 }
 
-impl Wire {
+impl RawClient {
     /// Opens an HTTP/2 connection without a certificate.
     pub(super) async fn open(address: SocketAddr) -> io::Result<Self> {
         Self::begin(connect(address).await?).await

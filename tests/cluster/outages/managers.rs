@@ -29,7 +29,7 @@ fn new_manager_is_refused_without_a_quorum() {
     assert!(sentence.contains("2 of its 3 managers do not answer"), "{sentence}");
     assert_eq!(late.skep(&["info", "--format", "{{.Swarm.LocalNodeState}}"]).ok().trim(), "inactive");
     swarm.machines[1].start();
-    swarm.wait_until("two of the three managers to decide again", |lines| lines.len() == 3 && voters(lines) == 2);
+    swarm.wait_until("two of three managers to regain a quorum", |lines| lines.len() == 3 && voters(lines) == 2);
     late.skep(&["swarm", "join", "--token", token.trim(), &remote]).ok();
     swarm.machines[0].skep_during_election(&["node", "demote", "m3"]).ok();
     swarm.wait_for_line("m3 Down");

@@ -84,9 +84,9 @@ fn operations(id: StoredId, calls: &BTreeMap<u64, ApiCall>) -> Vec<Operation<'_>
 fn operation(id: StoredId, call: &ApiCall) -> Option<Operation<'_>> {
     let (ended, known) = match &call.ended {
         None if matches!(call.request, ApiRequest::Read) => return None,
-        // Skip `Steer` requests. They change no spec directly, and each unanswered call would
+        // Skip `UpdateAction` requests. They change no spec directly, and each unanswered call would
         // double the search space.
-        None | Some((_, ApiAnswer::Done)) if matches!(call.request, ApiRequest::Steer(..)) => return None,
+        None | Some((_, ApiAnswer::Done)) if matches!(call.request, ApiRequest::UpdateAction(..)) => return None,
         None => (Micros::MAX, KnownResult::Unknown),
         Some((_, ApiAnswer::Failed)) => return None,
         Some((at, ApiAnswer::Done)) => (*at, KnownResult::Done),

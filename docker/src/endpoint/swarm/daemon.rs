@@ -123,7 +123,7 @@ pub(super) fn object_reply(object: Value) -> Answer {
 /// not fit into memory.
 ///
 /// # Errors
-/// If the managers fail before the first piece is sent. A later error truncates the array.
+/// If the managers fail before the first chunk is sent. A later error truncates the array.
 pub(super) async fn list_reply<T: Send + 'static>(
     call: &Call,
     mut entries: Streaming<T>,

@@ -7,7 +7,7 @@ use skep_engine::container::{ContainerDetails, ContainerState, HealthState};
 use skep_runtime::container::Confinement;
 
 use super::host_config::PortBinding;
-use super::networks::{Endpoint, endpoints, port_map};
+use super::networks::{EndpointSettings, endpoints, port_map};
 use super::summary::MountSummary;
 use super::{ContainerBody, HostConfig, StoredRequest};
 use crate::node::DaemonSettings;
@@ -121,7 +121,7 @@ struct NetworkSettings {
     #[serde(rename = "IPv6Gateway")]
     ipv6_gateway: &'static str,
     mac_address: String,
-    networks: BTreeMap<String, Endpoint>,
+    networks: BTreeMap<String, EndpointSettings>,
 }
 
 impl ContainerInspect {

@@ -41,7 +41,7 @@ pub(crate) use inspect::ContainerInspect;
 pub(crate) use limits::{resources, restart_policy};
 pub(crate) use log::{log_details, log_text};
 pub(crate) use mount::created_sources;
-pub(crate) use stats::{Sample, Stats};
+pub(crate) use stats::{Stats, StatsSample};
 pub(crate) use stored::StoredRequest;
 pub(crate) use summary::ContainerSummary;
 pub(crate) use top::{ProcessTable, TopContext};

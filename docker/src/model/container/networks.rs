@@ -17,7 +17,7 @@ use crate::node::DaemonSettings;
 /// The connection of a container to a network.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Endpoint {
+pub(super) struct EndpointSettings {
     #[serde(rename = "IPAMConfig")]
     ipam_config: Option<EndpointAddresses>,
     links: Option<Vec<String>>,
@@ -51,9 +51,9 @@ pub(super) fn is_connected(container: &ContainerDetails) -> bool {
 
 /// Returns the networks of a container by name. The result is empty if the container shares the
 /// network namespace of another container.
-pub(super) fn endpoints(container: &ContainerDetails, settings: &DaemonSettings) -> BTreeMap<String, Endpoint> {
+pub(super) fn endpoints(container: &ContainerDetails, settings: &DaemonSettings) -> BTreeMap<String, EndpointSettings> {
     let entry = |request: NetworkRequest| {
-        let mut endpoint = Endpoint::requested(&request);
+        let mut endpoint = EndpointSettings::requested(&request);
         if is_connected(container) {
             endpoint.connect(container, &request);
         }
@@ -65,7 +65,7 @@ pub(super) fn endpoints(container: &ContainerDetails, settings: &DaemonSettings)
     container.config.network_requests().into_iter().map(entry).collect()
 }
 
-impl Endpoint {
+impl EndpointSettings {
     fn requested(request: &NetworkRequest) -> Self {
         let addresses = EndpointAddresses {
             ipv4_address: text(request.ipv4),
@@ -90,7 +90,7 @@ impl Endpoint {
         self.endpoint_id = endpoint_id(&container.id, &request.network);
         let Some(own) = container.endpoints.iter().find(|own| request.is_for(own.network())) else { return };
         let network = own.network();
-        let gateway = |subnet: &Subnet| text(subnet.gateway.filter(|_| network.has_way_out()));
+        let gateway = |subnet: &Subnet| text(subnet.gateway.filter(|_| network.has_default_route()));
         self.network_id.clone_from(&network.id);
         self.mac_address = mac_text(own.mac);
         (self.ip_address, self.ip_prefix_len) = (own.ipv4.to_string(), network.ipv4.net.prefix_len());

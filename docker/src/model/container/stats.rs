@@ -9,7 +9,7 @@ use crate::request::rfc3339_ns;
 
 /// The resource usage of a container and of the machine's CPUs at one moment.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Sample {
+pub(crate) struct StatsSample {
     pub(crate) at_ns: u64,
     pub(crate) usage: ResourceUsage,
     pub(crate) machine: MachineCpu,
@@ -120,7 +120,7 @@ fn is_zero(number: &u64) -> bool {
 impl Stats {
     /// `previous` is the sample before `current`. Clients compute the CPU usage from the
     /// difference.
-    pub(crate) fn new(id: &str, name: &str, previous: Option<&Sample>, current: &Sample) -> Self {
+    pub(crate) fn new(id: &str, name: &str, previous: Option<&StatsSample>, current: &StatsSample) -> Self {
         let usage = &current.usage;
         let interfaces = usage.interfaces.iter().map(|interface| (interface.name.clone(), network(interface)));
         Self {
@@ -146,7 +146,7 @@ impl Stats {
     }
 }
 
-fn cpu(sample: &Sample) -> CpuStats {
+fn cpu(sample: &StatsSample) -> CpuStats {
     let usage = &sample.usage;
     CpuStats {
         cpu_usage: CpuUsage {
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn stats_contain_the_previous_and_the_current_cpu_time() {
-        let sample = |at_ns, cpu_ns| Sample {
+        let sample = |at_ns, cpu_ns| StatsSample {
             at_ns,
             usage: ResourceUsage { cpu_ns, ..ResourceUsage::default() },
             machine: MachineCpu { time_ns: 10 * at_ns, cpus: 2 },

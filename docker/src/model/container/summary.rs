@@ -6,7 +6,7 @@ use serde::Serialize;
 use skep_engine::container::{ContainerDetails, MountKind, MountPoint};
 
 use super::StoredRequest;
-use super::networks::{Endpoint, PortSummary, endpoints, port_list};
+use super::networks::{EndpointSettings, PortSummary, endpoints, port_list};
 use super::state::status_text;
 use crate::node::DaemonSettings;
 use crate::request::ApiVersion;
@@ -31,7 +31,7 @@ pub(crate) struct ContainerSummary {
     state: &'static str,
     status: String,
     host_config: HostConfigSummary,
-    network_settings: NetworkSummary,
+    network_settings: NetworkSettingsSummary,
     mounts: Vec<MountSummary>,
 }
 
@@ -45,8 +45,8 @@ struct HostConfigSummary {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct NetworkSummary {
-    networks: BTreeMap<String, Endpoint>,
+struct NetworkSettingsSummary {
+    networks: BTreeMap<String, EndpointSettings>,
 }
 
 /// A mount of a container.
@@ -115,7 +115,7 @@ impl ContainerSummary {
             state: container.state.name(),
             status: status_text(container, now_ns),
             host_config: HostConfigSummary { network_mode: request.host_config.network_mode, annotations },
-            network_settings: NetworkSummary { networks: endpoints(container, settings) },
+            network_settings: NetworkSettingsSummary { networks: endpoints(container, settings) },
             mounts: container.mounts.iter().map(MountSummary::from).collect(),
         }
     }

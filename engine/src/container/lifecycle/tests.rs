@@ -50,7 +50,7 @@ fn container_state_depends_on_why_the_program_exited() {
     for (reason, policy, expected) in table {
         let mut lifecycle = running();
         if let Some(reason) = reason {
-            assert_eq!(lifecycle.request_end(reason), RunFound::Running);
+            assert_eq!(lifecycle.request_end(reason), RunAtStop::Running);
         }
         lifecycle.exited(&exit(3), policy);
         assert_eq!((lifecycle.shown_state(), lifecycle.exit_code), (expected, 3), "{reason:?} {policy:?}");
@@ -87,9 +87,9 @@ fn last_stop_or_restart_request_wins() {
 fn stop_request_cancels_a_pending_container_restart() {
     let mut lifecycle = running();
     lifecycle.exited(&exit(1), RestartPolicy::Always);
-    assert_eq!(lifecycle.request_end(EndReason::Stop), RunFound::BetweenRuns);
+    assert_eq!(lifecycle.request_end(EndReason::Stop), RunAtStop::BetweenRuns);
     assert_eq!((lifecycle.state, lifecycle.was_stopped), (ContainerState::Exited, true));
-    assert_eq!(lifecycle.request_end(EndReason::Stop), RunFound::None);
+    assert_eq!(lifecycle.request_end(EndReason::Stop), RunAtStop::None);
 }
 
 #[test]
@@ -214,7 +214,7 @@ proptest! {
                 Step::Exit(_) => continue,
                 Step::End(reason) => {
                     let found = lifecycle.request_end(reason);
-                    prop_assert_eq!(found == RunFound::Running, lifecycle.is_running());
+                    prop_assert_eq!(found == RunAtStop::Running, lifecycle.is_running());
                     continue;
                 }
                 Step::Reboot => lifecycle.recover(None, true, policy, 9),

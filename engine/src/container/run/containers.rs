@@ -170,7 +170,7 @@ impl Containers {
     /// string means SIGKILL. If the signal is SIGKILL, also waits until the container has ended.
     ///
     /// # Errors
-    /// If the container does not run, or if the signal is unknown.
+    /// If the container is not running, or if the signal is unknown.
     pub async fn kill(&self, reference: &str, signal: &str) -> Result<(), ContainerError> {
         let container = self.engine.find(reference)?;
         self.engine.complete(self.engine().kill(container, signal.to_owned())).await
@@ -179,7 +179,7 @@ impl Containers {
     /// Suspends all processes of a container.
     ///
     /// # Errors
-    /// If the container does not run or is already paused.
+    /// If the container is not running or is already paused.
     pub async fn pause(&self, reference: &str) -> Result<(), ContainerError> {
         let container = self.engine.find(reference)?;
         self.engine.complete(self.engine().pause(container)).await
@@ -215,7 +215,7 @@ impl Containers {
     /// Removes a container.
     ///
     /// # Errors
-    /// If the container runs and `request.force` is not set.
+    /// If the container is running and `request.force` is not set.
     pub async fn remove(&self, reference: &str, request: RemoveRequest) -> Result<(), ContainerError> {
         let container = self.engine.find(reference)?;
         self.engine.complete(self.engine().remove(container, request)).await
@@ -245,8 +245,8 @@ impl Containers {
         Ok(ended.map(move |exit| exit.unwrap_or_else(|_| stopping())).boxed())
     }
 
-    /// Connects a client to the streams of a container. If the container does not run, the returned
-    /// future waits for its next start, so that the client misses no output.
+    /// Connects a client to the streams of a container. If the container is not running, the
+    /// returned future waits for its next start, so that the client misses no output.
     ///
     /// # Errors
     /// If there is no such container, or if it is paused.
@@ -276,7 +276,7 @@ impl Containers {
     /// Sets the size of the container's terminal.
     ///
     /// # Errors
-    /// If the container does not run or has no terminal.
+    /// If the container is not running or has no terminal.
     pub async fn resize(&self, reference: &str, size: TerminalSize) -> Result<(), ContainerError> {
         let container = self.running(reference, "set the terminal size of")?;
         self.engine.machine.resize(&container.id, size).await?;
@@ -306,7 +306,7 @@ impl Containers {
     /// Returns the processes of a running container.
     ///
     /// # Errors
-    /// If the container does not run.
+    /// If the container is not running.
     pub async fn processes(&self, reference: &str) -> Result<Vec<ProcessInfo>, ContainerError> {
         let container = self.running(reference, "list the processes of")?;
         let processes = self.engine.machine.processes(&container.id).await?;
@@ -337,7 +337,7 @@ impl Containers {
     /// id for [`Self::start_exec`].
     ///
     /// # Errors
-    /// If the container does not run or is paused, or if there is no command.
+    /// If the container is not running or is paused, or if there is no command.
     pub fn create_exec(
         &self,
         reference: &str,
@@ -350,7 +350,7 @@ impl Containers {
     /// Checks that [`Self::start_exec`] can start a program now. Returns the state of the program.
     ///
     /// # Errors
-    /// If the program was started before, or if the container is paused or does not run.
+    /// If the program was already started, or if the container is paused or not running.
     pub fn startable_exec(&self, id: &str) -> Result<ExecDetails, ContainerError> {
         self.engine.check_startable(id)?;
         self.engine.exec(id)
@@ -360,7 +360,7 @@ impl Containers {
     /// streams.
     ///
     /// # Errors
-    /// If the program was started before or cannot be executed, or if the container does not run.
+    /// If the program was already started or cannot be executed, or the container is not running.
     pub async fn start_exec(
         &self,
         id: &str,
@@ -381,7 +381,7 @@ impl Containers {
     /// Sets the terminal size of a program that [`Self::create_exec`] has prepared.
     ///
     /// # Errors
-    /// If the program does not run or has no terminal.
+    /// If the program is not running or has no terminal.
     pub async fn resize_exec(&self, id: &str, size: TerminalSize) -> Result<(), ContainerError> {
         self.engine.resize_exec(id, size)
     }

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::container::{Awaited, Container, RunStage};
 use super::containers::StopRequest;
 use super::engine::Engine;
-use crate::container::lifecycle::{EndReason, RunFound};
+use crate::container::lifecycle::{EndReason, RunAtStop};
 use crate::container::{ContainerError, ContainerState, WaitedExit, defaults};
 
 /// Default time between the stop signal and SIGKILL. *Source:* Docker.
@@ -29,7 +29,7 @@ impl Engine {
             // so that a new container can use the same name afterwards.
             drop(container.change.lock().await);
         }
-        Ok(found != RunFound::None)
+        Ok(found != RunAtStop::None)
     }
 
     /// Stops a container if it runs, and then starts it.
@@ -49,7 +49,7 @@ impl Engine {
             // Another call has already started the container again.
             return Ok(());
         }
-        if found != RunFound::None && has_ended {
+        if found != RunAtStop::None && has_ended {
             let cause = "another call has stopped it meanwhile";
             return Err(ContainerError::Interrupted { action: "restart", id: container.id.to_string(), cause });
         }
@@ -64,7 +64,7 @@ impl Engine {
         container: &Container,
         request: &StopRequest,
         reason: EndReason,
-    ) -> Result<RunFound, ContainerError> {
+    ) -> Result<RunAtStop, ContainerError> {
         let action = if reason == EndReason::Restart { "restart" } else { "stop" };
         let change = container.change.lock().await;
         self.check_not_removed(container, action)?;
@@ -75,14 +75,14 @@ impl Engine {
             let found = current.lifecycle.request_end(reason);
             (found, current.lifecycle.clone(), current.wait_for(Awaited::Exit))
         };
-        if found != RunFound::None {
+        if found != RunAtStop::None {
             self.save_lifecycle(container, &lifecycle).await;
         }
-        if found == RunFound::BetweenRuns && reason == EndReason::Stop {
+        if found == RunAtStop::BetweenRuns && reason == EndReason::Stop {
             self.publish(&record, "stop", &[]);
             container.current().notify(&[Awaited::Exit, Awaited::Rest], "");
         }
-        if found != RunFound::Running {
+        if found != RunAtStop::Running {
             return Ok(found);
         }
         match self.machine.ask_to_stop(&container.id, signal).await {
@@ -136,8 +136,8 @@ impl Engine {
         self.publish(&record, "kill", &[("signal", libc::SIGKILL.to_string())]);
         let is_paused = container.current().lifecycle.state == ContainerState::Paused;
         if is_paused {
-            // A frozen process cannot exit, so the container must be unpaused. Ignore an error,
-            // because the program may have exited before the pause.
+            // Send SIGKILL, then unpause the container, because a frozen process cannot exit.
+            // Ignore a signal error, because the program may have exited before the pause.
             let _ = self.machine.signal(&container.id, libc::SIGKILL).await;
             self.continue_for_signal(container).await;
         }
@@ -159,22 +159,22 @@ impl Engine {
             let mut current = container.current();
             let lifecycle = &mut current.lifecycle;
             let found = match lifecycle.state {
-                ContainerState::Running | ContainerState::Paused if !ends => RunFound::Running,
-                _ if !ends => RunFound::None,
+                ContainerState::Running | ContainerState::Paused if !ends => RunAtStop::Running,
+                _ if !ends => RunAtStop::None,
                 _ => lifecycle.request_end(EndReason::Kill),
             };
             (found, current.lifecycle.clone(), current.wait_for(Awaited::Exit))
         };
-        if found != RunFound::None && ends {
+        if found != RunAtStop::None && ends {
             self.save_lifecycle(&container, &lifecycle).await;
         }
         match found {
-            RunFound::None => return Err(not_running()),
-            RunFound::BetweenRuns => {
+            RunAtStop::None => return Err(not_running()),
+            RunAtStop::BetweenRuns => {
                 container.current().notify(&[Awaited::Exit, Awaited::Rest], "");
                 return Ok(());
             }
-            RunFound::Running => {}
+            RunAtStop::Running => {}
         }
         if signal == libc::SIGKILL {
             self.kill_program(&container).await?;

@@ -37,7 +37,7 @@ impl Containers {
     /// `None`.
     ///
     /// # Errors
-    /// If the container does not run, or if the command cannot be executed.
+    /// If the container is not running, or if the command cannot be executed.
     pub async fn run_command(
         &self,
         reference: &str,

@@ -107,11 +107,11 @@ pub(super) struct FileProgress {
 impl FileProgress {
     /// Waits for the response. Returns `None` on timeout, when the server has stopped reading the
     /// upload and does not respond.
-    pub(super) async fn wait<T>(mut self, answer: impl Future<Output = T>, silence_max: Duration) -> Option<T> {
+    pub(super) async fn wait<T>(mut self, answer: impl Future<Output = T>, read_timeout: Duration) -> Option<T> {
         tokio::pin!(answer);
         loop {
             let is_complete = *self.sent.borrow_and_update() == self.end;
-            let patience = if is_complete { silence_max * SLOW_ANSWER } else { silence_max };
+            let patience = if is_complete { read_timeout * SLOW_ANSWER } else { read_timeout };
             let next = async {
                 tokio::select! {
                     biased;

@@ -132,7 +132,7 @@ impl RegistrySession {
         let interrupted = |reason| RegistryError::Interrupted { server: self.endpoint.server.clone(), reason };
         let mut body = response.into_body();
         while transfer.offset < transfer.size_bytes {
-            let frame = timeout(self.http.silence_max, body.frame()).await;
+            let frame = timeout(self.http.read_timeout, body.frame()).await;
             let frame = frame.map_err(|_| interrupted("no more data arrives".to_owned()))?;
             let frame = frame.ok_or_else(|| interrupted("it ended too early".to_owned()))?;
             let Ok(mut piece) = frame.map_err(|error| interrupted(innermost(&error)))?.into_data() else { continue };

@@ -41,7 +41,7 @@ const DETAIL_TIME_MAX: Duration = Duration::from_secs(5);
 pub(in crate::registry) struct HttpClient {
     client: Client<Connector, RegistryBody>,
     /// Maximum time to wait for the next data from a server.
-    pub(super) silence_max: Duration,
+    pub(super) read_timeout: Duration,
     /// Size in bytes of one upload part. A file is split into parts if the registry refuses large
     /// requests.
     pub(super) part_bytes: u64,
@@ -51,7 +51,7 @@ impl HttpClient {
     pub(in crate::registry) fn new(settings: &Arc<RegistrySettings>) -> Self {
         let builder = Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).clone();
         let client = builder.build(Connector::new(Arc::clone(settings)));
-        Self { client, silence_max: settings.silence_max, part_bytes: settings.part_bytes }
+        Self { client, read_timeout: settings.read_timeout, part_bytes: settings.part_bytes }
     }
 }
 
@@ -297,8 +297,8 @@ impl RegistrySession {
         }
         let answer = self.http.client.request(request);
         let answered = match sent {
-            None => timeout(self.http.silence_max, answer).await.ok(),
-            Some(sent) => sent.wait(answer, self.http.silence_max).await,
+            None => timeout(self.http.read_timeout, answer).await.ok(),
+            Some(sent) => sent.wait(answer, self.http.read_timeout).await,
         };
         match answered {
             Some(Ok(response)) => Ok(response),
@@ -310,7 +310,7 @@ impl RegistrySession {
     /// Reads the whole response body.
     pub(super) async fn read(&self, response: Response<Incoming>, bytes_max: usize) -> Result<Bytes, RegistryError> {
         let server = || self.endpoint.server.clone();
-        let collected = timeout(self.http.silence_max, Limited::new(response.into_body(), bytes_max).collect()).await;
+        let collected = timeout(self.http.read_timeout, Limited::new(response.into_body(), bytes_max).collect()).await;
         match collected {
             Ok(Ok(body)) => Ok(body.to_bytes()),
             Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => {

@@ -132,7 +132,7 @@ impl LayerFetch<'_> {
         let (pieces, waiting) = mpsc::channel(WAITING_PIECES_MAX);
         let (incoming, written) = (Arc::clone(self.incoming), layer.clone());
         let writer = blocking(move || {
-            let content = PieceReader { pieces: waiting, rest: Bytes::new(), bytes_left: written.size_bytes };
+            let content = BlobChunkReader { pieces: waiting, rest: Bytes::new(), bytes_left: written.size_bytes };
             incoming.write_layer(&written, content)
         });
         let download = async {
@@ -171,13 +171,13 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 /// Lets blocking code read the downloaded pieces of a layer. If the download stops before the end
 /// of the layer, reading fails.
-struct PieceReader {
+struct BlobChunkReader {
     pieces: mpsc::Receiver<Bytes>,
     rest: Bytes,
     bytes_left: u64,
 }
 
-impl Read for PieceReader {
+impl Read for BlobChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.rest.is_empty() {
             match self.pieces.blocking_recv() {

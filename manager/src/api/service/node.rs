@@ -94,7 +94,7 @@ pub(super) async fn remove(store: &Store, peers: &PeerStatus, request: pb::Remov
 ///
 /// # Errors
 /// If this node still answers the other managers, or if the remaining managers would have no
-/// majority.
+/// quorum.
 fn check_majority_without(peers: &PeerStatus, node: &Node) -> Result<(), ApiError> {
     let Some(manager) = &node.manager else { return Ok(()) };
     let group = peers.group.borrow();

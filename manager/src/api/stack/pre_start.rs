@@ -67,7 +67,7 @@ fn has_failed(job: &Service) -> bool {
 ///
 /// # Errors
 /// If the store would refuse an update, for example because another service has taken its port in
-/// the meantime. The error is a sentence for the history of the stack.
+/// the meantime. The error is a message for the stack history.
 pub(super) fn due_updates(
     state: &State,
     (stack, rollout): (&StackContent, &mut pb::StackRollout),

@@ -12,7 +12,7 @@ use crate::store::{Change, State};
 /// Plans a rollback that a user has requested.
 ///
 /// # Errors
-/// If the history does not have the revision.
+/// If the revision is not in the stack history.
 pub fn rollback(
     state: &State,
     request: &pb::RollbackStackRequest,

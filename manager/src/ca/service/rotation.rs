@@ -23,7 +23,7 @@ use super::super::run::generate_root;
 use super::CaService;
 use crate::caller::validity;
 use crate::limits::WAITING_NODES_SHOWN_MAX;
-use crate::net::{leads_to, leads_to_as};
+use crate::net::{verify_chain, verify_chain_as};
 use crate::store::{Change, RotationProgress, State};
 use crate::sys;
 
@@ -68,10 +68,10 @@ impl CaService {
             let state = self.store.read();
             state.nodes().filter(|node| node.status.state == NodeState::Down).cloned().collect()
         };
-        let is_given_up =
+        let is_abandoned =
             |node: &Node| cluster.rotation.as_ref().is_some_and(|rotation| rotation.abandoned.contains(&node.id));
         down.iter()
-            .filter(|node| is_given_up(node) || !is_signed_by(node, &cluster.root_certificate))
+            .filter(|node| is_abandoned(node) || !is_signed_by(node, &cluster.root_certificate))
             .map(|node| node.id)
             .collect()
     }
@@ -191,7 +191,7 @@ fn check_chain(cluster: &Cluster) -> Result<(), CaError> {
     let subject = Subject { node: NodeId::new(0), role: NodeRole::Manager, cluster: cluster.id };
     let (_, key) = generate_root()?;
     let chain = sign_for_key(&next, &key, subject, now)?;
-    let leads = leads_to(&chain, &cluster.root_certificate, now) && leads_to(&chain, next.certificate, now);
+    let leads = verify_chain(&chain, &cluster.root_certificate, now) && verify_chain(&chain, next.certificate, now);
     if leads { Ok(()) } else { Err(CaError::InvalidRoot("nodes that trust it would not accept its signatures")) }
 }
 
@@ -202,7 +202,7 @@ fn is_signed_by(node: &Node, root: &str) -> bool {
     let Some((_, until)) = der.and_then(|der| validity(&der)) else { return false };
     let then = Moment(u64::try_from(until).unwrap_or(0) * 1000);
     let mut ous = [MANAGER_OU, WORKER_OU].into_iter();
-    ous.any(|ou| leads_to_as(ou, &node.certificate, root, then))
+    ous.any(|ou| verify_chain_as(ou, &node.certificate, root, then))
 }
 
 /// Checks that the rotation may stop waiting for a node. A connected node must not be abandoned,

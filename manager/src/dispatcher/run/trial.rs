@@ -12,14 +12,14 @@ use crate::store::ObservedStatus;
 
 /// The agent of node 1, which runs one task. The agent reports this task in every session until the
 /// report is acknowledged.
-struct Agent {
+struct TrialAgent {
     dispatcher: Dispatcher,
     /// The open session, and the token that is cancelled at the end of the term.
     session: Option<(Arc<SessionHandle>, CancellationToken)>,
     task: TaskId,
 }
 
-impl Agent {
+impl TrialAgent {
     fn report(&self, session: SessionId) -> PendingWrite {
         let status = TaskStatus::new(TaskState::Running, Moment(1), "started");
         let reported = vec![ObservedStatus { task: self.task, node: Some(node_id(1)), status }];
@@ -54,12 +54,12 @@ impl Agent {
 
 #[test]
 fn acknowledged_reports_survive_any_dispatcher_interruption() {
-    let agent = Arc::new(Mutex::new(None::<Agent>));
+    let agent = Arc::new(Mutex::new(None::<TrialAgent>));
     let (begun, acting, asked) = (Arc::clone(&agent), Arc::clone(&agent), agent);
     let start = move |bed: &TestBed| {
         let dispatcher = Dispatcher::new(bed.store.clone(), OWN, watch::channel(Some(OWN)).1);
         let task = bed.store.read().tasks().next().unwrap().id;
-        *begun.lock() = Some(Agent { dispatcher: dispatcher.clone(), session: None, task });
+        *begun.lock() = Some(TrialAgent { dispatcher: dispatcher.clone(), session: None, task });
         let (serving, stop) = (dispatcher.in_term(*bed.leadership().borrow()), bed.stop());
         async move { serving.run(stop).await }
     };
@@ -70,11 +70,11 @@ fn acknowledged_reports_survive_any_dispatcher_interruption() {
             world.task(service, Slot::Replica(1));
             assert!(world.place());
         })
-        .others(move |_| acting.lock().iter_mut().for_each(Agent::act))
+        .others(move |_| acting.lock().iter_mut().for_each(TrialAgent::act))
         .within(Duration::from_secs(60))
         .run(move |bed| {
             let state = bed.store.read();
-            let is_acknowledged = asked.lock().as_ref().is_some_and(Agent::is_acknowledged);
+            let is_acknowledged = asked.lock().as_ref().is_some_and(TrialAgent::is_acknowledged);
             let is_stored = state.tasks().all(|task| task.status.state == TaskState::Running);
             assert!(is_stored || !is_acknowledged, "an acknowledged report is lost");
             let is_down = |number| state.node(node_id(number)).unwrap().status.state == NodeState::Down;

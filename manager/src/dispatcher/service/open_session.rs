@@ -14,10 +14,10 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::WatchStream;
 use tonic::Streaming;
 
-use super::super::allowance::price;
 use super::super::clock_skew::{ClockSkew, SkewReport};
 use super::super::intake::AgentHello;
 use super::super::node_monitor::{SessionEnd, SessionEvent};
+use super::super::rate_limiter::price;
 use super::super::registry::SessionHandle;
 use super::super::session::say;
 use super::super::session_queue::{SessionAction, SessionQueue, with_timestamps};

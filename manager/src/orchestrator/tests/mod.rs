@@ -6,6 +6,7 @@ mod drain;
 mod failure;
 mod global;
 mod job;
+mod monitor;
 mod node;
 mod places;
 mod property;
@@ -14,7 +15,6 @@ mod replicated;
 mod restart;
 mod rollback;
 mod single;
-mod trial;
 mod update;
 mod volumes;
 

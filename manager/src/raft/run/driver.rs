@@ -18,7 +18,7 @@ use super::super::net::{AddressBook, PeerStreams};
 use super::super::pending::answer;
 use super::super::timing::SlowWriteCounter;
 use super::io::DriverIo;
-use super::recovery::{TICKS_A_HEARTBEAT, cluster_options, install, logger, machine, recovered_log};
+use super::recovery::{TICKS_PER_HEARTBEAT, cluster_options, install, logger, machine, recovered_log};
 use super::report::StatusReporter;
 use super::snapshots::SnapshotWriter;
 use super::{RaftCommand, RaftOptions, RaftStatus};
@@ -153,7 +153,7 @@ impl RaftDriver {
             if let Some(reason) = retired_reason.take() {
                 self.retire(&reason);
             }
-            let wake = self.wake_at(last_tick + self.options.heartbeat / TICKS_A_HEARTBEAT);
+            let wake = self.wake_at(last_tick + self.options.heartbeat / TICKS_PER_HEARTBEAT);
             // Check the timer first, so that a steady flow of commands and proposals cannot starve
             // it. Commands and proposals cannot starve each other, because each round drains both
             // queues.
@@ -198,10 +198,10 @@ impl RaftDriver {
             MemberState::Running(member) => {
                 let due = if member.machine().leads() { ticks_due(passed, self.options.heartbeat) } else { 1 };
                 (0..due).for_each(|_| member.machine_mut().tick());
-                let before = self.ticks / TICKS_A_HEARTBEAT;
+                let before = self.ticks / TICKS_PER_HEARTBEAT;
                 self.ticks = self.ticks.wrapping_add(due);
                 self.drive();
-                if self.ticks / TICKS_A_HEARTBEAT != before {
+                if self.ticks / TICKS_PER_HEARTBEAT != before {
                     self.reporter.report_group(&self.state, true);
                 }
             }
@@ -331,8 +331,8 @@ impl RaftDriver {
 /// Returns the number of ticks that are due. The result is at least one, and at most the number of
 /// ticks in one heartbeat interval.
 fn ticks_due(passed: Duration, heartbeat: Duration) -> u32 {
-    let ticks = passed.as_micros() * u128::from(TICKS_A_HEARTBEAT) / heartbeat.as_micros().max(1);
-    u32::try_from(ticks).unwrap_or(u32::MAX).clamp(1, TICKS_A_HEARTBEAT)
+    let ticks = passed.as_micros() * u128::from(TICKS_PER_HEARTBEAT) / heartbeat.as_micros().max(1);
+    u32::try_from(ticks).unwrap_or(u32::MAX).clamp(1, TICKS_PER_HEARTBEAT)
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::sys;
 
 /// Number of ticks between two heartbeats. Election timeouts are counted in ticks. Short ticks make
 /// it unlikely that two members start an election in the same tick.
-pub(super) const TICKS_A_HEARTBEAT: u32 = 5;
+pub(super) const TICKS_PER_HEARTBEAT: u32 = 5;
 
 pub(super) fn install(store: &Store, loaded: LoadedSnapshot) -> u64 {
     store.install(loaded.state);
@@ -48,7 +48,7 @@ pub(super) fn recovered_log(
 
 /// [`cluster_options`] searches this many entries at the start of the log for the cluster settings.
 /// Until the first snapshot, the settings are always in these entries.
-const FOUNDING_MAX: u64 = 16;
+const BOOTSTRAP_ENTRIES_MAX: u64 = 16;
 
 /// Returns the Raft timing from the cluster's settings, if this member knows them.
 pub(super) fn cluster_options(loaded: Option<&LoadedSnapshot>, log: &Log) -> Option<RaftOptions> {
@@ -56,7 +56,7 @@ pub(super) fn cluster_options(loaded: Option<&LoadedSnapshot>, log: &Log) -> Opt
         return Some(cluster.spec.raft.into());
     }
     let first = log.last_snapshot().index + 1;
-    let end = (log.last() + 1).min(first + FOUNDING_MAX);
+    let end = (log.last() + 1).min(first + BOOTSTRAP_ENTRIES_MAX);
     let entries = log.entries(first, end, None, GetEntriesContext::empty(false)).unwrap_or_default();
     let changes = entries.iter().flat_map(|entry| codec::decode(&entry.data).unwrap_or_default()).flatten();
     changes.flat_map(|transaction| transaction.changes).find_map(|change| match change {
@@ -75,7 +75,7 @@ pub(super) fn machine(
     let seed = Seed::new(sys::random_bits());
     let heartbeats = options.election.as_millis() / options.heartbeat.as_millis().max(1);
     let heartbeats = usize::try_from(heartbeats).unwrap_or(1 << 20).max(2);
-    let config = config(raft_id, TICKS_A_HEARTBEAT as usize, heartbeats);
+    let config = config(raft_id, TICKS_PER_HEARTBEAT as usize, heartbeats);
     let machine = RaftMachine::new(&config, log, applied, seed, logger);
     machine.map_err(|source| RaftError::Machine { action: "start", source })
 }

@@ -15,7 +15,7 @@ use crate::store::fixture::{node, node_id, transaction};
 use crate::store::{Change, ProposeError, Transaction};
 
 /// Maximum time that a test waits for an expected state.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Environment variable that contains the raft directory for a child process.
 const CHILD_DIR: &str = "SKEP_TEST_RAFT_DIR";
@@ -25,7 +25,7 @@ async fn start_raft(dir: &Path) -> (Store, Raft) {
     let raft = Raft::start(dir, StartMode::Create, store.clone(), proposals, (RaftOptions::default(), None)).unwrap();
     let mut leadership = raft.leadership();
     let leads = leadership.wait_for(|leadership| leadership.is_leader);
-    drop(tokio::time::timeout(PATIENCE, leads).await.expect("a single voter leads at once").unwrap());
+    drop(tokio::time::timeout(TIMEOUT, leads).await.expect("a single voter leads at once").unwrap());
     (store, raft)
 }
 
@@ -36,7 +36,7 @@ fn with_node(number: u128) -> Transaction {
 async fn until(mut holds: impl FnMut() -> bool, what: &str) {
     let started = Instant::now();
     while !holds() {
-        assert!(started.elapsed() < PATIENCE, "{what}");
+        assert!(started.elapsed() < TIMEOUT, "{what}");
         tokio::task::yield_now().await;
     }
 }
@@ -137,7 +137,7 @@ async fn entries_after_a_snapshot_survive_a_restart() {
     };
     let (started, mut made) = (Instant::now(), 0);
     while raft.status().snapshot <= 1 {
-        assert!(started.elapsed() < PATIENCE * 3, "no snapshot after {made} entries");
+        assert!(started.elapsed() < TIMEOUT * 3, "no snapshot after {made} entries");
         made += 1;
         store.propose(large(made)).await.unwrap();
     }
@@ -407,7 +407,7 @@ async fn child_process_triggers_a_raft_thread_panic() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     let (_store, raft) = start_raft(Path::new(&dir)).await;
     raft.handle().commands().send(RaftCommand::Panic).await.unwrap();
-    tokio::time::sleep(PATIENCE).await;
+    tokio::time::sleep(TIMEOUT).await;
 }
 
 #[test]
@@ -420,5 +420,5 @@ fn process_exits_when_the_raft_thread_panics() {
         .unwrap();
     let error = String::from_utf8_lossy(&child.stderr);
     assert!(error.contains("the Raft thread panicked: on purpose"), "{error}");
-    assert_eq!((child.status.code(), started.elapsed() < PATIENCE), (Some(1), true));
+    assert_eq!((child.status.code(), started.elapsed() < TIMEOUT), (Some(1), true));
 }

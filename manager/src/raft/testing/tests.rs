@@ -16,7 +16,7 @@ use crate::store::fixture::{node, transaction};
 use crate::store::{Change, Proposal, ProposeError, Store, Transaction, TransactionResult};
 
 /// Maximum number of ticks to wait for an expected state: about 20 election timeouts.
-const PATIENCE: usize = 1_000;
+const TIMEOUT_TICKS: usize = 1_000;
 
 struct Group {
     members: BTreeMap<u64, MemoryMember>,
@@ -86,7 +86,7 @@ impl Group {
     }
 
     fn change(&mut self, change: MemberChange) {
-        for _ in 0..PATIENCE {
+        for _ in 0..TIMEOUT_TICKS {
             let leader = self.leader();
             let mut answer = self.members.get_mut(&leader).unwrap().change(change);
             self.drive(leader, None);
@@ -158,7 +158,7 @@ impl Group {
     }
 
     fn leader(&mut self) -> u64 {
-        for _ in 0..PATIENCE {
+        for _ in 0..TIMEOUT_TICKS {
             let newest = self.members.values().filter(|m| m.group().leadership.is_leader);
             if let Some(leader) = newest.max_by_key(|m| m.group().leadership.term) {
                 return leader.raft_id();
@@ -195,7 +195,7 @@ impl Group {
 
     /// Repeats a write until it is acknowledged.
     fn write(&mut self, number: u128) {
-        for _ in 0..PATIENCE {
+        for _ in 0..TIMEOUT_TICKS {
             let leader = self.leader();
             let mut answer = self.submit(leader, Some(number), None);
             for _ in 0..100 {
@@ -211,7 +211,7 @@ impl Group {
     }
 
     fn until_all_have(&mut self, number: u128) {
-        for _ in 0..PATIENCE {
+        for _ in 0..TIMEOUT_TICKS {
             if self.stores.iter().all(|(id, s)| !self.members.contains_key(id) || has(s, number)) {
                 return;
             }
@@ -305,7 +305,7 @@ fn isolated_leader_does_not_acknowledge_writes() {
     }
     let mut lost = group.submit(old, Some(500), None);
     let mut read = group.submit(old, None, None);
-    for _ in 0..PATIENCE {
+    for _ in 0..TIMEOUT_TICKS {
         group.round();
     }
     assert!(matches!(lost.try_recv(), Ok(Err(ProposeError::NotLeader))), "the leader notices that it has no followers");
@@ -392,7 +392,7 @@ fn broken_connection_to_the_leader_triggers_an_early_election() {
     group.kill(leader);
     others.iter().for_each(|id| group.members.get_mut(id).unwrap().peer_disconnected(leader));
     let elected = |group: &Group| group.members.values().any(|member| member.group().leadership.is_leader);
-    let rounds = (0..PATIENCE)
+    let rounds = (0..TIMEOUT_TICKS)
         .take_while(|_| {
             group.round();
             !elected(&group)
@@ -449,7 +449,7 @@ fn removed_member_does_not_cause_an_election() {
     let removed = [1, 2, 3].into_iter().find(|id| *id != leader).unwrap();
     group.change(MemberChange::Remove(removed));
     let term = group.members[&leader].group().leadership.term;
-    (0..PATIENCE).for_each(|_| group.round());
+    (0..TIMEOUT_TICKS).for_each(|_| group.round());
     assert_eq!(group.members[&leader].group().leadership.term, term);
     assert_eq!(group.members[&leader].group().voters().count(), 2);
     group.write(100);

@@ -42,8 +42,8 @@ impl State {
     /// Returns how many more tasks can get addresses on a network.
     ///
     /// # Errors
-    /// If the network does not exist, or if it would be full after `planned` more tasks got their
-    /// addresses.
+    /// If the network does not exist, or if it would be full after assigning addresses to `planned`
+    /// more tasks.
     pub fn free_addresses(&self, id: ObjectId, planned: u128) -> Result<u128, NetworkRefusal> {
         let (name, network) = self.network(id).ok_or(NetworkRefusal::Missing(id))?;
         let free = |subnet: &Subnet| {

@@ -212,7 +212,7 @@ impl ApplyContext<'_> {
         let ingress = ingress_ports(service).into_iter().map(|port| (port, PublishMode::Ingress));
         let host = fixed_host_ports(service).into_iter().map(|port| (port, PublishMode::Host));
         ingress.chain(host).try_for_each(|((protocol, port), mode)| {
-            let mut rivals = self.state.port_rivals(protocol, port, mode);
+            let mut rivals = self.state.port_conflicts(protocol, port, mode);
             let by = rivals.find(|by| *by != service.id && !self.updated_later.contains(by));
             self.check_port_is_free(protocol, port, by)
         })

@@ -121,7 +121,7 @@ pub(crate) fn erase(
     dirs: &ContainerDirs,
     groups: &[ControlGroup],
 ) -> Result<(), RuntimeError> {
-    endpoints::unwire(runtime, id);
+    endpoints::stop_network_services(runtime, id);
     // Remove the cgroups first, because this kills processes that may use the other resources. If
     // one step fails, the remaining steps still run.
     let results = [

@@ -236,7 +236,7 @@ impl EndpointChange<'_> {
     /// Updates the DNS names and the network services after the endpoints have changed.
     fn announce(&self) -> Result<(), RuntimeError> {
         let (container, connections) = (self.container, self.container.connections());
-        wire(self.runtime, (&container.id, &container.record.spec), self.netns, &connections)?;
+        start_network_services(self.runtime, (&container.id, &container.record.spec), self.netns, &connections)?;
         if container.status() == ContainerStatus::Running {
             self.runtime.container_names.publish(&container.id, &connections.endpoints);
         }
@@ -291,11 +291,11 @@ pub(crate) fn attach(
     let Some(network) = runtime.backend.network() else { return Ok(()) };
     let attach = if is_spare { Network::attach_to_spare } else { Network::attach_endpoints };
     attach(network, id, netns.as_fd(), &connections.endpoints)?;
-    wire(runtime, (id, spec), netns.as_fd(), connections)
+    start_network_services(runtime, (id, spec), netns.as_fd(), connections)
 }
 
 /// Starts or updates the DNS listener and the mesh attachment in a container's network namespace.
-fn wire(
+fn start_network_services(
     runtime: &Runtime,
     (id, spec): (&ContainerId, &ContainerSpec),
     netns: BorrowedFd<'_>,
@@ -310,8 +310,8 @@ fn wire(
     Ok(runtime.backend.mesh().map_or(Ok(()), |mesh| mesh.attach(id, netns, &overlays))?)
 }
 
-/// Stops the services that [`wire`] has started, and removes the DNS names of the container.
-pub(crate) fn unwire(runtime: &Runtime, id: &ContainerId) {
+/// Stops the services that [`start_network_services`] has started, and removes the DNS names of the container.
+pub(crate) fn stop_network_services(runtime: &Runtime, id: &ContainerId) {
     runtime.container_names.remove(id);
     runtime.backend.mesh().into_iter().for_each(|mesh| mesh.detach(id));
 }
@@ -330,7 +330,7 @@ pub(crate) fn adopt(runtime: &Runtime, container: &Container) -> Result<(), Runt
 /// other containers can use them. Exception: a container that uses only the default network keeps
 /// its IP address.
 pub(crate) fn end(runtime: &Runtime, container: &Container) -> Result<(), RuntimeError> {
-    unwire(runtime, &container.id);
+    stop_network_services(runtime, &container.id);
     if container.connections().endpoints.iter().all(|endpoint| endpoint.network().id == DEFAULT_NETWORK) {
         return runtime.backend.unpublish(&container.id, &container.record.spec.ports);
     }

@@ -42,7 +42,7 @@ impl Runtime {
     /// Starts an exec program in a running container, as `docker exec` does.
     ///
     /// # Errors
-    /// If the container does not run or is paused, if the user does not exist, or
+    /// If the container is not running or is paused, if the user does not exist, or
     /// [`RuntimeError::Execute`] if the program cannot be executed.
     pub async fn exec(
         self: &Arc<Self>,
@@ -57,7 +57,7 @@ impl Runtime {
     /// Suspends all processes of a running container.
     ///
     /// # Errors
-    /// If the container does not run or is already paused, or if the kernel cannot suspend the
+    /// If the container is not running or is already paused, or if the kernel cannot suspend the
     /// processes.
     pub async fn pause(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
         let container = self.registry.get(id)?;
@@ -86,7 +86,7 @@ impl Runtime {
     /// Returns the resource usage of a running container.
     ///
     /// # Errors
-    /// If the container does not run.
+    /// If the container is not running.
     pub async fn usage(self: &Arc<Self>, id: &ContainerId) -> Result<ResourceUsage, RuntimeError> {
         let container = self.registry.get(id)?;
         Self::blocking(move || super::usage::usage(&container)).await
@@ -95,7 +95,7 @@ impl Runtime {
     /// Returns the processes of a running container, sorted by process id.
     ///
     /// # Errors
-    /// If the container does not run.
+    /// If the container is not running.
     pub async fn processes(self: &Arc<Self>, id: &ContainerId) -> Result<Vec<ProcessInfo>, RuntimeError> {
         let container = self.registry.get(id)?;
         Self::blocking(move || super::usage::processes(&container)).await

@@ -179,7 +179,7 @@ fn view(id: &ContainerId, spec: &ContainerSpec, endpoints: &[Endpoint]) -> DnsVi
     let networks = named.map(|network| DnsNetwork { id: network.id.clone(), name: network.name.clone() });
     let upstreams = if !spec.dns.is_empty() {
         Upstreams::Servers(spec.dns.iter().filter_map(|server| server.parse().ok()).collect())
-    } else if endpoints.iter().any(|endpoint| endpoint.network().has_way_out()) {
+    } else if endpoints.iter().any(|endpoint| endpoint.network().has_default_route()) {
         Upstreams::Machine
     } else {
         Upstreams::None

@@ -227,7 +227,7 @@ impl Runtime {
     ///
     /// # Errors
     /// If a container with this id exists, the image is missing, the spec is invalid, or the kernel
-    /// refuses an operation. If only a part of the new container was created, this part is removed.
+    /// refuses an operation. A partly created container is removed.
     pub async fn create(self: &Arc<Self>, id: ContainerId, spec: ContainerSpec) -> Result<ContainerInfo, RuntimeError> {
         self.registry.reserve(&id)?;
         let runtime = Arc::clone(self);
@@ -279,7 +279,7 @@ impl Runtime {
     ///
     /// # Errors
     /// If a part of the container cannot be removed. The container then stays registered, and the
-    /// call can be repeated.
+    /// call can be retried.
     pub async fn remove(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
         let container = self.registry.get(id)?;
         let _lock = container.removal.lock().await;

@@ -18,7 +18,7 @@ use crate::rootfs::sys::make_tree_readonly;
 /// Registers a descriptor with tokio, so that a task can wait until the descriptor is readable.
 ///
 /// # Errors
-/// If tokio refuses the descriptor.
+/// If tokio cannot register the descriptor.
 pub(crate) fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     // SAFETY: an `OwnedFd` owns a valid descriptor. The result owns this `OwnedFd`, so nothing can
     // close the descriptor while it is registered.

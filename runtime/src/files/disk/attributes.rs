@@ -3,10 +3,10 @@
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 
-use super::file::{FoundFile, magic_path};
+use super::file::{FileHandle, magic_path};
 use crate::image::header::MemberAttributes;
 
-impl FoundFile {
+impl FileHandle {
     /// Sets owner, mode, extended attributes and times. The owner must be set first, because
     /// `chown` clears the setuid bit and the capabilities.
     pub(crate) fn set_attributes(&self, attributes: &MemberAttributes) -> rustix::io::Result<()> {

@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, linkat, mkdirat, mknodat, openat, openat2, symlinkat};
 use rustix::io::Errno;
 
-use super::file::FoundFile;
+use super::file::FileHandle;
 use super::walk::Walk;
 use crate::files::FilesError;
 use crate::files::hard_links::HardLinks;
@@ -17,7 +17,7 @@ const CREATE_FILE: OFlags =
     OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::EXCL).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Copies the content and the attributes of the directory `source` to the empty directory `target`.
-pub(crate) fn copy_directory(source: &FoundFile, target: &FoundFile) -> Result<(), FilesError> {
+pub(crate) fn copy_directory(source: &FileHandle, target: &FileHandle) -> Result<(), FilesError> {
     let open = source.open_dir().map_err(|error| FilesError::File {
         action: "open",
         path: "/".to_owned(),
@@ -41,7 +41,7 @@ struct Copier<'a> {
     root: BorrowedFd<'a>,
     /// The parent directories of the current file, as pairs (copy, original). The attributes of a
     /// copied directory are set after all its files have been copied.
-    open: Vec<(FoundFile, FoundFile)>,
+    open: Vec<(FileHandle, FileHandle)>,
     links: HardLinks,
 }
 
@@ -56,12 +56,12 @@ impl Copier<'_> {
         Ok(())
     }
 
-    fn copy(&mut self, path: &[u8], name: &[u8], file: &FoundFile) -> io::Result<()> {
+    fn copy(&mut self, path: &[u8], name: &[u8], file: &FileHandle) -> io::Result<()> {
         let dir = self.open.last().map_or(self.root, |(new, _)| new.fd.as_fd());
         let stat = &file.stat;
         if file.is_dir() {
             mkdirat(dir, name, Mode::RWXU)?;
-            let (new, old) = (FoundFile::open(dir, name)?, FoundFile::new(file.fd.try_clone()?)?);
+            let (new, old) = (FileHandle::open(dir, name)?, FileHandle::new(file.fd.try_clone()?)?);
             self.open.push((new, old));
             return Ok(());
         }
@@ -70,14 +70,14 @@ impl Copier<'_> {
             return Ok(linkat(parent, first, dir, name, AtFlags::empty())?);
         }
         let new = match file.kind() {
-            FileType::RegularFile => FoundFile::new(copy_content(file, dir, name)?)?,
+            FileType::RegularFile => FileHandle::new(copy_content(file, dir, name)?)?,
             FileType::Symlink => {
                 symlinkat(&file.read_link()?[..], dir, name)?;
-                FoundFile::open(dir, name)?
+                FileHandle::open(dir, name)?
             }
             kind => {
                 mknodat(dir, name, kind, Mode::RUSR | Mode::WUSR, stat.st_rdev)?;
-                FoundFile::open(dir, name)?
+                FileHandle::open(dir, name)?
             }
         };
         Ok(new.set_attributes(&file.attributes()?)?)
@@ -96,7 +96,7 @@ fn open_parent<'a>(root: BorrowedFd<'_>, path: &'a [u8]) -> io::Result<(OwnedFd,
 
 /// Copies the content of a file. Sparse files stay sparse, so the copy does not need more disk
 /// space than the original.
-fn copy_content(file: &FoundFile, dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
+fn copy_content(file: &FileHandle, dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
     let mut from = file.open_content()?;
     let mut to = File::from(openat(dir, name, CREATE_FILE, Mode::RUSR | Mode::WUSR)?);
     let size = from.metadata()?.len();

@@ -17,7 +17,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, linkat, makedev, mkdirat, mknodat, openat, symlinkat};
 use rustix::io::Errno;
 
-use super::file::FoundFile;
+use super::file::FileHandle;
 use super::resolve::open_in;
 use super::walk::shown;
 use crate::disk::remove_tree_at;
@@ -57,7 +57,7 @@ const IMPLIED_DIRECTORY_MODE: u32 = 0o755;
 /// Unpacks an archive, which may be compressed, into the directory `target`. If `owner` is set, all
 /// new files get this owner instead of the owners in the archive.
 pub(crate) fn extract(
-    target: &FoundFile,
+    target: &FileHandle,
     archive: &mut dyn Read,
     options: &WriteOptions,
     owner: Option<(u32, u32)>,
@@ -176,7 +176,7 @@ impl Extractor<'_> {
     /// new entry are both directories, keeps the existing one and returns true. The caller then
     /// merges them.
     fn make_room(&self, place: FileLocation<'_>, path: &MemberPath, is_dir: bool) -> Result<bool, FilesError> {
-        let existing = match FoundFile::open(place.dir, place.name) {
+        let existing = match FileHandle::open(place.dir, place.name) {
             Err(Errno::NOENT) => return Ok(false),
             existing => existing.map_err(|error| file_error(path, error))?,
         };
@@ -242,7 +242,7 @@ impl Extractor<'_> {
         let bad = || refused(path, ArchiveRefusal::BadLinkTarget);
         let (parents, name) = target.parent_and_name().ok_or_else(bad)?;
         let dir = open_directory(self.target, parents).map_err(|_| bad())?;
-        let found = FoundFile::open(dir.as_fd(), name).map_err(|_| bad())?;
+        let found = FileHandle::open(dir.as_fd(), name).map_err(|_| bad())?;
         if found.is_dir() || target == path { Err(bad()) } else { Ok((dir, name.to_vec())) }
     }
 
@@ -251,7 +251,7 @@ impl Extractor<'_> {
     fn finish(self) -> Result<(), FilesError> {
         for (path, mtime) in self.directories.iter().rev() {
             let set = open_directory(self.target, path.as_bytes())
-                .and_then(FoundFile::new)
+                .and_then(FileHandle::new)
                 .and_then(|dir| dir.set_mtime(*mtime));
             match set {
                 Ok(()) | Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
@@ -305,14 +305,14 @@ fn write_file(
         let count = available.len();
         content.consume(count);
     }
-    let file = FoundFile::new(file.into());
+    let file = FileHandle::new(file.into());
     file.and_then(|file| file.set_attributes(attributes)).map_err(|error| file_error(path, error))
 }
 
 /// Sets the attributes of a new file or directory. Does nothing if a program in the container has
 /// already replaced it with a different file type.
 fn finish_file(place: FileLocation<'_>, kind: FileType, attributes: &MemberAttributes) -> rustix::io::Result<()> {
-    let file = FoundFile::open(place.dir, place.name)?;
+    let file = FileHandle::open(place.dir, place.name)?;
     if file.kind() == kind { file.set_attributes(attributes) } else { Ok(()) }
 }
 

@@ -23,12 +23,12 @@ const TRIES_MAX: usize = 10;
 
 /// An open file handle with the file's attributes.
 #[derive(Debug)]
-pub(crate) struct FoundFile {
+pub(crate) struct FileHandle {
     pub(crate) fd: OwnedFd,
     pub(crate) stat: Stat,
 }
 
-impl FoundFile {
+impl FileHandle {
     /// Opens the entry `name` of a directory. Does not follow links.
     pub(crate) fn open(dir: BorrowedFd<'_>, name: impl Arg) -> rustix::io::Result<Self> {
         Self::new(openat(dir, name, HANDLE, Mode::empty())?)

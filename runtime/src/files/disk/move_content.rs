@@ -5,13 +5,13 @@ use std::os::fd::AsFd;
 use rustix::fs::{Dir, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::file::FoundFile;
+use super::file::FileHandle;
 
 /// Moves all files and subdirectories of `source` to `target`, and then copies the attributes of
 /// `source` to `target`. Both directories must be on the same filesystem. An entry stays in
 /// `source` if `target` already has an entry with the same name. If the move is interrupted, a
 /// second call completes it.
-pub(crate) fn move_content(source: &FoundFile, target: &FoundFile) -> rustix::io::Result<()> {
+pub(crate) fn move_content(source: &FileHandle, target: &FileHandle) -> rustix::io::Result<()> {
     let (from, to) = (source.open_dir()?, target.open_dir()?);
     let mut names = Vec::new();
     for entry in Dir::read_from(from.as_fd())? {

@@ -6,7 +6,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 
-use super::file::FoundFile;
+use super::file::FileHandle;
 use crate::files::FilesError;
 
 /// Maximum number of symbolic links in one path. *Source:* the kernel's `MAXSYMLINKS`.
@@ -33,17 +33,17 @@ pub(crate) fn open_in(root: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> rusti
 
 /// Finds the file at a path. If the last component is a link, the link is followed only if the path
 /// ends with a slash, as in a shell.
-pub(crate) fn find(root: BorrowedFd<'_>, path: &str) -> Result<FoundFile, FilesError> {
+pub(crate) fn find(root: BorrowedFd<'_>, path: &str) -> Result<FileHandle, FilesError> {
     open(root, path, OFlags::NOFOLLOW)
 }
 
 /// Finds the file at a path. If the last component is a link, the link is always followed.
-pub(crate) fn find_target(root: BorrowedFd<'_>, path: &str) -> Result<FoundFile, FilesError> {
+pub(crate) fn find_target(root: BorrowedFd<'_>, path: &str) -> Result<FileHandle, FilesError> {
     open(root, path, OFlags::empty())
 }
 
-fn open(root: BorrowedFd<'_>, path: &str, more: OFlags) -> Result<FoundFile, FilesError> {
-    open_in(root, path.as_bytes(), OFlags::PATH | more).and_then(FoundFile::new).map_err(|error| match error {
+fn open(root: BorrowedFd<'_>, path: &str, more: OFlags) -> Result<FileHandle, FilesError> {
+    open_in(root, path.as_bytes(), OFlags::PATH | more).and_then(FileHandle::new).map_err(|error| match error {
         Errno::NOENT => FilesError::NotFound { path: path.to_owned() },
         error => FilesError::File { action: "find", path: path.to_owned(), source: error.into() },
     })

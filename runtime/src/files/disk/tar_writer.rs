@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 
 use rustix::fs::{FileType, major, minor};
 
-use super::file::FoundFile;
+use super::file::FileHandle;
 use super::walk::shown;
 use crate::files::FilesError;
 use crate::files::hard_links::HardLinks;
@@ -31,7 +31,7 @@ impl<'a> TarWriter<'a> {
 
     /// Adds a file with its content and its attributes. Skips sockets, because archives cannot
     /// contain them.
-    pub(crate) fn add(&mut self, name: &[u8], file: &FoundFile) -> Result<(), FilesError> {
+    pub(crate) fn add(&mut self, name: &[u8], file: &FileHandle) -> Result<(), FilesError> {
         let failed = |source| FilesError::File { action: "read", path: shown(name), source };
         let mut name = name.to_vec();
         if file.is_dir() && !name.ends_with(b"/") {
@@ -65,7 +65,7 @@ impl<'a> TarWriter<'a> {
 
     /// Returns the type of the new archive member. If the member has content, also returns the open
     /// file. Returns `None` for a socket.
-    fn kind(&mut self, name: &[u8], file: &FoundFile) -> io::Result<Option<(NewMemberKind, Option<File>)>> {
+    fn kind(&mut self, name: &[u8], file: &FileHandle) -> io::Result<Option<(NewMemberKind, Option<File>)>> {
         let (stat, device) = (&file.stat, file.stat.st_rdev);
         if matches!(file.kind(), FileType::Socket | FileType::Unknown) {
             return Ok(None);

@@ -4,7 +4,7 @@ use std::os::fd::BorrowedFd;
 
 use rustix::fs::fstatfs;
 
-use super::file::FoundFile;
+use super::file::FileHandle;
 use super::tar_writer::TarWriter;
 use super::walk::Walk;
 use crate::files::FilesError;
@@ -46,9 +46,9 @@ pub(crate) enum Inclusion {
 /// much of the file is added.
 pub(crate) fn add_content(
     tar: &mut TarWriter<'_>,
-    start: &FoundFile,
+    start: &FileHandle,
     prefix: &[u8],
-    mut select: impl FnMut(&[u8], &FoundFile) -> Inclusion,
+    mut select: impl FnMut(&[u8], &FileHandle) -> Inclusion,
 ) -> Result<(), FilesError> {
     let dir = start.open_dir().map_err(|error| FilesError::File {
         action: "open",
@@ -80,12 +80,12 @@ pub(crate) struct SystemMounts {
 
 impl SystemMounts {
     /// `start` is the directory that is copied. `root` is the root directory of the container.
-    pub(crate) fn new(start: &FoundFile, root: BorrowedFd<'_>) -> Self {
-        let devices = FoundFile::open(root, "dev").ok().filter(|dev| dev.stat.st_dev != start.stat.st_dev);
+    pub(crate) fn new(start: &FileHandle, root: BorrowedFd<'_>) -> Self {
+        let devices = FileHandle::open(root, "dev").ok().filter(|dev| dev.stat.st_dev != start.stat.st_dev);
         Self { outside: start.stat.st_dev, devices: devices.map(|dev| (dev.stat.st_dev, dev.stat.st_ino)) }
     }
 
-    pub(crate) fn select(&self, file: &FoundFile) -> Inclusion {
+    pub(crate) fn select(&self, file: &FileHandle) -> Inclusion {
         if !file.is_dir() || file.stat.st_dev == self.outside {
             return Inclusion::All;
         }

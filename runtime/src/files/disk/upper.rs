@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, openat2};
 
-use super::file::FoundFile;
+use super::file::FileHandle;
 use super::tar_writer::TarWriter;
 use super::walk::{Walk, is_empty, shown};
 use crate::files::compare::{Fingerprint, MountPoints, change};
@@ -27,7 +27,7 @@ const CHANGES_BYTES_MAX: usize = 256 << 20;
 /// A file of the writable layer.
 struct UpperFile {
     path: Vec<u8>,
-    file: FoundFile,
+    file: FileHandle,
     /// How the file differs from the image. `None` if it does not differ. An unchanged file is in
     /// the writable layer if a program opened it for writing but wrote nothing, or created a hard
     /// link to it.
@@ -79,7 +79,7 @@ impl<'a> UpperReader<'a> {
         Ok(Vec::new())
     }
 
-    fn examine(&self, file: FoundFile) -> rustix::io::Result<UpperFile> {
+    fn examine(&self, file: FileHandle) -> rustix::io::Result<UpperFile> {
         let path = self.walk.path().to_vec();
         let old = self.in_image(&path).map(|old| fingerprint(&old)).transpose()?;
         let change = if file.is_whiteout() {
@@ -106,14 +106,14 @@ impl<'a> UpperReader<'a> {
 
     /// Opens the file at `path` in the image. Links are not followed: if the container has replaced
     /// a link with a directory, the files in that directory must be reported as new.
-    fn in_image(&self, path: &[u8]) -> Option<FoundFile> {
+    fn in_image(&self, path: &[u8]) -> Option<FileHandle> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
-        openat2(self.image, path, flags, Mode::empty(), resolve).and_then(FoundFile::new).ok()
+        openat2(self.image, path, flags, Mode::empty(), resolve).and_then(FileHandle::new).ok()
     }
 }
 
-fn fingerprint(file: &FoundFile) -> rustix::io::Result<Fingerprint> {
+fn fingerprint(file: &FileHandle) -> rustix::io::Result<Fingerprint> {
     let stat = &file.stat;
     let capability = if file.kind() == FileType::RegularFile { file.xattr(b"security.capability")? } else { None };
     Ok(Fingerprint {
@@ -159,12 +159,12 @@ pub(crate) fn changes(
 fn removed_entries(reader: &UpperReader<'_>, dir: &UpperFile) -> Result<Vec<PathChange>, FilesError> {
     let failed =
         |error: rustix::io::Errno| FilesError::File { action: "compare", path: shown(&dir.path), source: error.into() };
-    let Some(old) = reader.in_image(&dir.path).filter(FoundFile::is_dir) else { return Ok(Vec::new()) };
+    let Some(old) = reader.in_image(&dir.path).filter(FileHandle::is_dir) else { return Ok(Vec::new()) };
     let mut removed = Vec::new();
     for entry in Dir::read_from(old.open_dir().map_err(failed)?).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name();
-        if !matches!(name.to_bytes(), b"." | b"..") && FoundFile::open(dir.file.fd.as_fd(), name).is_err() {
+        if !matches!(name.to_bytes(), b"." | b"..") && FileHandle::open(dir.file.fd.as_fd(), name).is_err() {
             let path = [&dir.path[..], b"/", name.to_bytes()].concat();
             removed.push(PathChange { path: absolute(&path), kind: ChangeKind::Deleted });
         }
@@ -220,7 +220,7 @@ fn add_to_layer(tar: &mut TarWriter<'_>, found: &UpperFile) -> Result<(), FilesE
 /// Returns whether an entry in the writable layer only refers to the image, instead of being a full
 /// copy. Overlayfs creates such references with the options `redirect_dir` and `metacopy`. Some
 /// distributions enable these options by default.
-fn is_reference(file: &FoundFile) -> bool {
+fn is_reference(file: &FileHandle) -> bool {
     let attribute: &[u8] = match file.kind() {
         FileType::Directory => b"trusted.overlay.redirect",
         FileType::RegularFile => b"trusted.overlay.metacopy",

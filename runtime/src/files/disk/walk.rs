@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::Dir;
 use rustix::io::Errno;
 
-use super::file::FoundFile;
+use super::file::FileHandle;
 use crate::files::FilesError;
 
 /// Maximum number of nested directories. Each level needs one open descriptor. Real trees have up
@@ -48,7 +48,7 @@ impl Walk {
     }
 
     /// Returns the next file. Skips files that another process has removed.
-    pub(crate) fn next(&mut self) -> Result<Option<FoundFile>, FilesError> {
+    pub(crate) fn next(&mut self) -> Result<Option<FileHandle>, FilesError> {
         while let Some(level) = self.levels.last_mut() {
             self.path.truncate(level.path_length);
             let Some(name) = level.names.pop() else {
@@ -60,7 +60,7 @@ impl Walk {
                 self.path.push(b'/');
             }
             self.path.extend_from_slice(&name);
-            match FoundFile::open(level.dir.as_fd(), &name[..]) {
+            match FileHandle::open(level.dir.as_fd(), &name[..]) {
                 Ok(file) => return Ok(Some(file)),
                 Err(Errno::NOENT) => {}
                 Err(error) => return Err(self.error("open", error)),
@@ -70,7 +70,7 @@ impl Walk {
     }
 
     /// Descends into the directory that the last call of [`Self::next`] returned.
-    pub(crate) fn enter(&mut self, found: &FoundFile) -> Result<(), FilesError> {
+    pub(crate) fn enter(&mut self, found: &FileHandle) -> Result<(), FilesError> {
         let dir = found.open_dir().map_err(|error| self.error("open", error))?;
         self.push(dir)
     }

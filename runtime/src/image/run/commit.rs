@@ -151,7 +151,7 @@ impl ImageStore {
         let gone = before.layers_not_in(&after);
         let placed = self.place_content(staged, &before, &after).and_then(|()| self.publish(&before, after));
         if let Err(error) = placed {
-            self.take_back(staged, &before);
+            self.roll_back(staged, &before);
             return Err(error);
         }
         let freed_bytes = self.bytes_not_in(&before, &self.catalogue());
@@ -187,7 +187,7 @@ impl ImageStore {
 
     /// Moves the new content back to its temporary directories after a failure. These directories
     /// still exist, so this also works if the disk is full.
-    fn take_back(&self, staged: &StagedContent, before: &Catalogue) {
+    fn roll_back(&self, staged: &StagedContent, before: &Catalogue) {
         for layer in staged.layers.iter().filter(|layer| !before.layers.contains_key(&layer.diff_id)) {
             self.inner.dir.take_back_layer(&layer.diff_id, &layer.temp);
         }

@@ -45,7 +45,7 @@ impl ImageStore {
     /// Blocks until the receiver has all layers that it needs.
     ///
     /// # Errors
-    /// If the connection breaks, or if the receiver asks for a layer that it may not get.
+    /// If the connection breaks, or if the receiver asks for a layer that it is not allowed to get.
     pub fn send_copy(&self, digest: &Digest, mut peer: impl Read + Write) -> io::Result<()> {
         let OfferedImage { documents, mut layers } = self.offer(digest).unwrap_or_default();
         for document in &documents {
@@ -85,8 +85,8 @@ impl ImageStore {
     /// as after a pull. Returns `None` if the sender lacks the image. Blocks during the copy.
     ///
     /// # Errors
-    /// If `name` has no digest, if the sender sends other content, if the connection breaks, or if
-    /// the disk is full. The store is then unchanged.
+    /// If `name` has no digest, if the sender sends unexpected content, if the connection breaks,
+    /// or if the disk is full. The store is then unchanged.
     pub fn receive_copy(
         &self,
         name: &ImageReference,

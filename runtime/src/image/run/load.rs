@@ -43,7 +43,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// Returns the same errors as [`Self::import`]. Also fails if a digest does not match its
-    /// content, or if no image is for the platform of this machine.
+    /// content, or if no image matches this machine's platform.
     pub fn load(&self, archive: &mut dyn Read) -> Result<LoadedImages, ImageError> {
         self.load_for(archive, &Platform::of_this_machine())
     }

@@ -14,7 +14,7 @@ use super::commit::{NewImage, StagedBlob, StagedContent, StagedLayer};
 use super::load::{check_layer_count, inconsistent};
 use super::store::ContentLease;
 use crate::disk::TempPath;
-use crate::image::archive::{Budget, Spending};
+use crate::image::archive::{Budget, BudgetUsage};
 use crate::image::catalogue::{BlobTable, ImageRecord};
 use crate::image::config::{Image, OciConfig};
 use crate::image::digest::{Digest, Hasher};
@@ -33,7 +33,7 @@ pub struct IncomingImage {
     config: Document,
     oci_config: OciConfig,
     layers: Vec<IncomingLayer>,
-    spent: Mutex<Spending>,
+    spent: Mutex<BudgetUsage>,
     staged: Mutex<Vec<(StagedLayer, StagedBlob)>>,
     /// These leases keep already stored layers from being removed during the pull.
     _leases: Vec<ContentLease>,

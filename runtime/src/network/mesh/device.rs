@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use super::model::{Hardware, SOURCE_PORTS, octets};
+use super::model::{MacAddress, SOURCE_PORTS, octets};
 use crate::network::link::{self, Link};
 use crate::network::netlink::wire::{
     AF_INET6, IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_GROUP, IFLA_IFNAME, IFLA_INET6_ADDR_GEN_MODE, IFLA_INFO_DATA,
@@ -41,7 +41,7 @@ pub(super) enum DeviceRole {
     /// The device is a port of this bridge, and has the same MTU as the bridge.
     Port { bridge: String },
     /// The machine routes packets over the device.
-    Routed { hardware: Hardware, mtu: u32, group: u32 },
+    Routed { hardware: MacAddress, mtu: u32, group: u32 },
 }
 
 /// The desired properties of a VXLAN device.

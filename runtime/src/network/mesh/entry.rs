@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::model::{Hardware, OverlayEndpoint, address_from, octets};
+use super::model::{MacAddress, OverlayEndpoint, address_from, octets};
 use super::routing::{AF_UNSPEC, family};
 use crate::network::link;
 use crate::network::netlink::wire::{NLM_F_CREATE, NLM_F_REPLACE};
@@ -27,9 +27,9 @@ const NUD_PERMANENT: u16 = 0x80;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EntryKey {
     /// The device sends frames for this address to a peer.
-    Forward(Hardware),
+    Forward(MacAddress),
     /// The bridge sends frames for this address to the device.
-    Port(Hardware),
+    Port(MacAddress),
     /// The hardware address of this IP address.
     Neighbour(IpAddr),
 }
@@ -40,13 +40,13 @@ pub(super) enum EntryKey {
 pub(super) enum EntryValue {
     Peer(IpAddr),
     Present,
-    Hardware(Hardware),
+    Hardware(MacAddress),
 }
 
 /// The remote interface that a forwarding or neighbour entry points to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Remote {
-    pub(super) hardware: Hardware,
+    pub(super) hardware: MacAddress,
     /// Number of the peer that has the interface, or `None` if there is no such peer.
     pub(super) peer: Option<u16>,
 }
@@ -90,7 +90,7 @@ pub(super) struct KernelEntry {
 pub(super) fn parse(body: &[u8]) -> Option<KernelEntry> {
     let (head, list) = body.split_at_checked(12)?;
     let state = u16::from_ne_bytes([head[8], head[9]]);
-    let hardware = attribute(list, NDA_LLADDR).and_then(|bytes| Hardware::try_from(bytes).ok());
+    let hardware = attribute(list, NDA_LLADDR).and_then(|bytes| MacAddress::try_from(bytes).ok());
     let address = attribute(list, NDA_DST).and_then(address_from);
     let (key, value) = if head[0] != AF_BRIDGE {
         (EntryKey::Neighbour(address?), hardware.filter(|_| state & NUD_PERMANENT != 0).map(EntryValue::Hardware))

@@ -23,7 +23,7 @@ pub(super) const SOURCE_PORTS: Range<u16> = 512..1024;
 /// The IP address and hardware address of the next hop for all reply packets to other peers. Both
 /// are placeholders. When a reply leaves the machine, an nftables rule replaces the hardware
 /// address with that of the real peer.
-pub(super) const ANSWER_HOP: (Ipv4Addr, Hardware) = (Ipv4Addr::new(247, 91, 0, 1), [2, 0x5b, 0, 1, 0, 1]);
+pub(super) const ANSWER_HOP: (Ipv4Addr, MacAddress) = (Ipv4Addr::new(247, 91, 0, 1), [2, 0x5b, 0, 1, 0, 1]);
 
 /// The packet mark and its mask for reply packets to other peers. The low 16 bits of the mark are
 /// the peer's number.
@@ -36,7 +36,7 @@ const TUNNEL_NETWORK: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0x5b, 0);
 pub(super) type PublicKey = [u8; 32];
 
 /// An Ethernet address.
-pub(super) type Hardware = [u8; 6];
+pub(super) type MacAddress = [u8; 6];
 
 /// The protocol and number of a published port.
 pub(super) type PortId = (Protocol, u16);
@@ -167,7 +167,7 @@ pub struct IngressPort {
 }
 
 /// Returns the hardware address of a peer's ingress device.
-pub(super) fn ingress_hardware(peer: u16) -> Hardware {
+pub(super) fn ingress_hardware(peer: u16) -> MacAddress {
     let [high, low] = peer.to_be_bytes();
     [2, 0x5b, 0, 0, high, low]
 }

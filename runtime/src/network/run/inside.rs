@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use super::super::net::Socket;
 use super::super::netlink::Message;
-use super::super::spec::way_out;
+use super::super::spec::gateway_endpoint;
 use super::super::{Endpoint, NetworkError, NetworkSpec, Subnet, bridge, disk, link, sys, veth};
 use super::links::failed;
 use crate::container::ContainerId;
@@ -22,7 +22,7 @@ const ATTEMPTS: u32 = 200;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(25);
 
 /// The network namespace of a container.
-pub(super) struct Inside<'a> {
+pub(super) struct ContainerNetns<'a> {
     id: &'a ContainerId,
     netns: BorrowedFd<'a>,
     socket: Socket,
@@ -30,7 +30,7 @@ pub(super) struct Inside<'a> {
     configured: Option<(String, u32)>,
 }
 
-impl<'a> Inside<'a> {
+impl<'a> ContainerNetns<'a> {
     /// Opens a socket in the namespace.
     pub(super) fn enter(id: &'a ContainerId, netns: BorrowedFd<'a>) -> Result<Self, NetworkError> {
         let socket = sys::in_namespace(netns, || Socket::open(sys::Family::Route));
@@ -40,7 +40,7 @@ impl<'a> Inside<'a> {
     /// Prepares the namespace for new interfaces, and enables its loopback interface.
     pub(super) fn prepare(&mut self) -> Result<(), NetworkError> {
         self.change_settings(disk::harden_namespace)?;
-        self.request("switch on the loopback", &link::switch_on(veth::LOOPBACK))
+        self.request("switch on the loopback", &link::set_link_up(veth::LOOPBACK))
     }
 
     fn change_settings(&self, change: impl FnOnce() -> Result<(), NetworkError> + Send) -> Result<(), NetworkError> {
@@ -66,7 +66,7 @@ impl<'a> Inside<'a> {
             let net = IpNet::new(*address, if address.is_ipv4() { 16 } else { 64 }).unwrap_or((*address).into());
             self.request("add the link-local address", &bridge::add_any_address(index, net))?;
         }
-        self.request("switch on the interface", &link::switch_on(index))
+        self.request("switch on the interface", &link::set_link_up(index))
     }
 
     /// Updates the default routes for IPv4 and IPv6 after the endpoints have changed from `before`
@@ -75,7 +75,7 @@ impl<'a> Inside<'a> {
         let families: [fn(&NetworkSpec) -> Option<&Subnet>; 2] = [|n| Some(&n.ipv4), |n| n.ipv6.as_ref()];
         for subnet in families {
             let gateway = |network: &NetworkSpec| subnet(network)?.gateway;
-            let [old, new] = [before, after].map(|all| way_out(all, |network| gateway(network).is_some()));
+            let [old, new] = [before, after].map(|all| gateway_endpoint(all, |network| gateway(network).is_some()));
             if let Some((endpoint, gateway)) = new.filter(|_| new != old).and_then(|e| Some((e, gateway(e.network())?)))
             {
                 let index = self.index(&endpoint.interface)?;

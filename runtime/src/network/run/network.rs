@@ -11,7 +11,7 @@ use super::super::ports::Publication;
 use super::super::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Lease, NetworkError, NetworkSpec, Subnet, bridge,
 };
-use super::inside::Inside;
+use super::inside::ContainerNetns;
 use super::machine_links::MachineLinks;
 use super::spare_namespaces::SpareNamespaces;
 use super::state::NetworkState;
@@ -175,7 +175,7 @@ impl Network {
     /// same configuration has created them. Also removes all endpoints and ports.
     ///
     /// # Errors
-    /// If the kernel refuses a change. The other objects are removed nevertheless.
+    /// If the kernel refuses a change. The other objects are still removed.
     pub fn remove_all(&self) -> Result<(), NetworkError> {
         self.spares.clear();
         let mut state = self.state.lock();
@@ -227,7 +227,7 @@ impl Network {
         netns: BorrowedFd<'_>,
         new: &[Endpoint],
     ) -> Result<(), NetworkError> {
-        let mut inside = Inside::enter(id, netns)?;
+        let mut inside = ContainerNetns::enter(id, netns)?;
         inside.prepare()?;
         self.attach_inside((id, netns), inside, new)
     }
@@ -239,13 +239,13 @@ impl Network {
         netns: BorrowedFd<'_>,
         new: &[Endpoint],
     ) -> Result<(), NetworkError> {
-        self.attach_inside((id, netns), Inside::enter(id, netns)?, new)
+        self.attach_inside((id, netns), ContainerNetns::enter(id, netns)?, new)
     }
 
     fn attach_inside(
         &self,
         (id, netns): (&ContainerId, BorrowedFd<'_>),
-        mut inside: Inside<'_>,
+        mut inside: ContainerNetns<'_>,
         new: &[Endpoint],
     ) -> Result<(), NetworkError> {
         let all = self.state.lock().endpoints.of(id).to_vec();
@@ -277,7 +277,7 @@ impl Network {
         let before = self.state.lock().endpoints.of(id).to_vec();
         let (leaving, after): (Vec<_>, Vec<_>) = before.iter().cloned().partition(|e| e.network().id == network_id);
         let Some(endpoint) = leaving.first() else { return Ok(()) };
-        let mut inside = Inside::enter(id, netns)?;
+        let mut inside = ContainerNetns::enter(id, netns)?;
         inside.move_routes(&before, &after)?;
         inside.remove(&endpoint.interface)?;
         self.state.lock().release_endpoint(id, network_id)
@@ -296,8 +296,8 @@ impl Network {
     ///
     /// # Errors
     /// If another process uses a port, if the machine does not have the requested address, or if
-    /// the kernel refuses a change. After an error, the container keeps its earlier ports, unless
-    /// they had to move from all addresses to such a host address.
+    /// the kernel refuses a change. After an error, the container keeps its earlier ports.
+    /// Exception: ports that were being rebound from all addresses to `host_address` are lost.
     pub fn publish_at(
         &self,
         id: &ContainerId,
@@ -335,8 +335,7 @@ impl Network {
     /// the container is unknown. The interface pairs are removed in the background.
     ///
     /// # Errors
-    /// If the kernel refuses a change. The other resources of the container are released
-    /// nevertheless.
+    /// If the kernel refuses a change. The other resources of the container are still released.
     pub fn release(&self, id: &ContainerId) -> Result<(), NetworkError> {
         self.state.lock().release(id)
     }

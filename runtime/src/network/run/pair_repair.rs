@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::os::fd::BorrowedFd;
 
 use super::super::NetworkError;
-use super::inside::Inside;
+use super::inside::ContainerNetns;
 use super::network::Network;
 use crate::container::ContainerId;
 
@@ -51,7 +51,7 @@ impl Network {
         for endpoint in &endpoints {
             let missing = self.state.lock().links.missing_mtu(id, endpoint);
             let Some(mtu) = missing else { continue };
-            if Inside::enter(id, netns)?.set_mtu(&endpoint.interface, mtu)? {
+            if ContainerNetns::enter(id, netns)?.set_mtu(&endpoint.interface, mtu)? {
                 let mut state = self.state.lock();
                 state.links.set_mtu(id, endpoint, mtu)?;
                 state.repairs.add(format!("interfaces of {id}"), "an interface had another MTU than its network");

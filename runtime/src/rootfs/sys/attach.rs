@@ -83,7 +83,7 @@ impl MountSources {
         let null = if mounts.is_empty() { None } else { Some(openat(CWD, "/dev/null", HANDLE, Mode::empty())?) };
         for (mount, source) in mounts.iter().zip(self.0) {
             let real = attach(mount, source, extras.mount_label.as_deref()).map_err(|e| describe(mount, &e))?;
-            for step in targets::protection_of(&real).iter().filter(|_| is_protected) {
+            for step in targets::protection_steps(&real).iter().filter(|_| is_protected) {
                 match (step, &null) {
                     (RootStep::Mask { at }, Some(null)) => mask(at, &descriptor_path(null)),
                     _ => run_step(step, &[]),

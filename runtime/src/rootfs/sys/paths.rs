@@ -37,7 +37,7 @@ pub(super) fn retry_interrupted(attempt: impl Fn() -> rustix::io::Result<OwnedFd
 /// the user root, and only root can write to them.
 ///
 /// # Errors
-/// If the path leads through a file or a link of `/proc`, or if a system call fails.
+/// If the path goes through a non-directory or a `/proc` magic link, or if a system call fails.
 pub(super) fn open_directory(path: &Path) -> io::Result<OwnedFd> {
     let root = openat(CWD, "/", DIRECTORY, Mode::empty())?;
     match open(root.as_fd(), path, DIRECTORY, ResolveFlags::empty()) {
@@ -64,7 +64,7 @@ pub(super) fn make_directory(path: &Path) -> io::Result<()> {
 /// Opens a directory.
 ///
 /// # Errors
-/// If there is no such directory, or if the path leads through a link of `/proc`.
+/// If there is no such directory, or if the path goes through a `/proc` magic link.
 pub(super) fn open_existing_directory(path: &Path) -> io::Result<OwnedFd> {
     let root = openat(CWD, "/", DIRECTORY, Mode::empty())?;
     open(root.as_fd(), path, DIRECTORY, ResolveFlags::empty()).map_err(path_error)
@@ -131,7 +131,7 @@ const STEPS_MAX: usize = 10_000;
 /// *Source:* CVE-2021-30465.
 ///
 /// # Errors
-/// If the path leads through a file or a loop of links, or if a system call fails.
+/// If the path goes through a non-directory or a symlink loop, or if a system call fails.
 pub(super) fn open_mount_point(path: &Path, is_directory: bool) -> io::Result<(OwnedFd, bool)> {
     let mut way = vec![openat(CWD, "/", DIRECTORY, Mode::empty())?];
     let mut rest = parts(path);

@@ -19,7 +19,7 @@ const DESCRIPTORS_MAX: c_int = 256;
 /// parent stays in this function until the program has ended, and then exits.
 ///
 /// # Errors
-/// If the process cannot be cloned, for example because of the limit for processes.
+/// If the process cannot be cloned, for example because of the process limit.
 pub fn fork_program() -> io::Result<()> {
     let former = block_signals();
     // SAFETY: the process has one thread, so the child gets a consistent copy of its memory.

@@ -92,7 +92,7 @@ pub(crate) struct HostConfig {
     #[serde(flatten)]
     pub(crate) isolation: Isolation,
     #[serde(flatten)]
-    pub(crate) resources: Resources,
+    pub(crate) resources: HostResources,
 }
 
 /// Settings that separate the container from the machine and from other containers.
@@ -127,7 +127,7 @@ pub(crate) struct Isolation {
 /// mean "no limit". For `update`, they mean "no change".
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Resources {
+pub(crate) struct HostResources {
     pub(crate) memory: u64,
     pub(crate) memory_reservation: u64,
     pub(crate) memory_swap: i64,
@@ -256,13 +256,13 @@ pub(crate) struct Ulimit {
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct NetworkingConfig {
-    pub(crate) endpoints_config: BTreeMap<String, Endpoint>,
+    pub(crate) endpoints_config: BTreeMap<String, EndpointSettings>,
 }
 
 /// The connection of the container to a network.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Endpoint {
+pub(crate) struct EndpointSettings {
     pub(crate) aliases: Option<Vec<String>>,
     pub(crate) mac_address: String,
     #[serde(rename = "IPAMConfig")]

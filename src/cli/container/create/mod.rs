@@ -18,7 +18,7 @@ pub(super) mod run;
 #[cfg(test)]
 mod tests;
 
-pub(super) use body::{Resources, RestartPolicy};
+pub(super) use body::{HostResources, RestartPolicy};
 pub(super) use flags::{CreateFlags, StreamName, environment};
 pub(super) use resources::{ResourceFlags, restart_policy};
 pub(crate) use {health::HealthFlags, isolation::device, isolation::ulimit, mounts::mount, resources::parse_swap};

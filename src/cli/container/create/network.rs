@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 
-use super::body::{Endpoint, HostConfig, NetworkingConfig};
+use super::body::{EndpointSettings, HostConfig, NetworkingConfig};
 use super::isolation::some;
 use super::ports::PublishedPorts;
 use crate::cli::error::usage;
@@ -83,7 +83,7 @@ impl NetworkFlags {
         host.extra_hosts = some(self.add_host.iter().map(|text| extra_host(text)).collect::<anyhow::Result<_>>()?);
         let mut networks = self.network.iter().map(|text| network(text)).collect::<anyhow::Result<Vec<_>>>()?;
         if networks.is_empty() {
-            networks.push((DEFAULT_NETWORK.to_owned(), Endpoint::default()));
+            networks.push((DEFAULT_NETWORK.to_owned(), EndpointSettings::default()));
         }
         // Flags such as `--ip` contain no network name. They apply to the first network.
         let (first, endpoint) = &mut networks[0];
@@ -93,7 +93,7 @@ impl NetworkFlags {
         Ok(NetworkingConfig { endpoints_config })
     }
 
-    fn complete(&self, endpoint: &mut Endpoint) {
+    fn complete(&self, endpoint: &mut EndpointSettings) {
         if !self.network_alias.is_empty() {
             endpoint.aliases.get_or_insert_default().extend(self.network_alias.iter().cloned());
         }
@@ -110,11 +110,11 @@ impl NetworkFlags {
 }
 
 /// Parses a value of `--network`: the name of a network, or `name=NET,alias=x,ip=10.0.0.9`.
-fn network(text: &str) -> anyhow::Result<(String, Endpoint)> {
+fn network(text: &str) -> anyhow::Result<(String, EndpointSettings)> {
     if !text.contains('=') {
-        return Ok((text.to_owned(), Endpoint::default()));
+        return Ok((text.to_owned(), EndpointSettings::default()));
     }
-    let (mut name, mut endpoint) = (String::new(), Endpoint::default());
+    let (mut name, mut endpoint) = (String::new(), EndpointSettings::default());
     for field in text.split(',') {
         let (key, value) = field.split_once('=').unwrap_or((field, ""));
         let (key, value) = (key.trim(), value.trim().to_owned());
@@ -178,7 +178,7 @@ mod tests {
         let mut host = HostConfig::default();
         let config = flags.apply(&mut host).unwrap().endpoints_config;
         assert_eq!(host.network_mode, "a");
-        assert_eq!((config["a"].aliases.as_ref().map(Vec::len), &config["b"]), (Some(1), &Endpoint::default()));
+        assert_eq!((config["a"].aliases.as_ref().map(Vec::len), &config["b"]), (Some(1), &EndpointSettings::default()));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use clap::Args;
 
-use super::body::{Resources, RestartPolicy};
+use super::body::{HostResources, RestartPolicy};
 use crate::cli::error::usage;
 use crate::cli::format::error::FormatError;
 use crate::cli::format::units::{parse_cpus, parse_size};
@@ -48,8 +48,8 @@ pub(crate) struct ResourceFlags {
 
 impl ResourceFlags {
     /// Returns the limits for the request.
-    pub(crate) fn resources(&self) -> Resources {
-        Resources {
+    pub(crate) fn resources(&self) -> HostResources {
+        HostResources {
             memory: self.memory.unwrap_or_default(),
             memory_reservation: self.memory_reservation.unwrap_or_default(),
             memory_swap: self.memory_swap.unwrap_or_default(),

@@ -53,7 +53,7 @@ pub(in crate::cli::container) fn body(flags: &CreateFlags, is_detached: bool) ->
 /// files and terminal size.
 ///
 /// # Errors
-/// Returns the error of the function.
+/// Returns the error from `function`.
 pub(in crate::cli::container) fn with_context<T>(
     function: impl FnOnce(&ContainerClientContext<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
@@ -86,7 +86,8 @@ pub(in crate::cli::container) async fn create(
         pull(client, &body.image, platform, flags.image.quiet).await?;
     }
     let name = flags.name.as_deref().unwrap_or_default();
-    let request = || ApiRequest::post("/containers/create", "").with_some("name", name).with_some("platform", platform);
+    let request =
+        || ApiRequest::post("/containers/create", "").with_non_empty("name", name).with_non_empty("platform", platform);
     let created = client.json::<CreatedContainer>(request().json(body)).await;
     let created = match created {
         Err(error) if flags.image.pull == PullPolicy::Missing && is_missing_image(&error) => {
@@ -124,6 +125,6 @@ async fn pull(client: &DockerClient, image: &str, platform: &str, quiet: bool) -
     let version = name.digest().map_or_else(|| name.tag().to_owned(), ToString::to_string);
     let request = ApiRequest::post("/images/create", "").with("fromImage", &name.repository()).with("tag", &version);
     let credentials = credentials_for(name.registry())?;
-    let request = request.with_some("platform", platform).with_credentials(credentials.as_ref());
+    let request = request.with_non_empty("platform", platform).with_credentials(credentials.as_ref());
     show_progress(client.lines(request).await?, Some(Sink::Err).filter(|_| !quiet)).await
 }

@@ -25,7 +25,7 @@ type CallResult = Result<Value, ValueProblem>;
 /// Calls one of the functions in [`NAMES`].
 ///
 /// # Errors
-/// If the number or the kind of the arguments is wrong, if an index is out of range, or if a width
+/// If the number or type of the arguments is wrong, if an index is out of range, or if a width
 /// is too large.
 pub(super) fn call(name: &'static str, arguments: CallArguments<'_, '_>) -> CallResult {
     let call = FunctionCall { name, arguments };
@@ -52,7 +52,7 @@ pub(super) fn call(name: &'static str, arguments: CallArguments<'_, '_>) -> Call
 /// Reads a width argument and checks that it is at most [`MAX_WIDTH`].
 ///
 /// # Errors
-/// [`ValueProblem::TooWide`] if the width is larger, or if the text is not a number.
+/// [`ValueProblem::TooWide`] if the width exceeds the limit, or if the text is not a number.
 pub(super) fn check_width(text: &str) -> Result<usize, ValueProblem> {
     match text.parse::<usize>() {
         Ok(width) if width <= MAX_WIDTH => Ok(width),

@@ -35,7 +35,7 @@ pub(super) struct Lexeme {
     pub(super) span: Span,
     /// Whether the token follows the previous token without a space, as `.Name` does in `(index
     /// .List 0).Name`.
-    pub(super) glued: bool,
+    pub(super) is_adjacent: bool,
 }
 
 /// Splits `source` into tokens. If `expand` is set, `\t` and `\n` outside of `{{ }}` become a tab
@@ -65,8 +65,8 @@ impl<'a> Lexer<'a> {
         Err(LocatedProblem { span: Span { start, end: self.at }, problem })
     }
 
-    fn push(&mut self, start: usize, glued: bool, token: Token) {
-        self.lexemes.push(Lexeme { token, span: Span { start, end: self.at }, glued });
+    fn push(&mut self, start: usize, is_adjacent: bool, token: Token) {
+        self.lexemes.push(Lexeme { token, span: Span { start, end: self.at }, is_adjacent });
     }
 
     /// Reads the plain text up to the next `{{ }}` action, and then reads the action. Returns true

@@ -279,7 +279,7 @@ impl<'a> Parser<'a> {
         let mut end = self.here().end;
         self.next += 1;
         let mut names = Vec::new();
-        if let Some(Lexeme { token: Token::Path(path), glued: true, span }) = self.lexemes.get(self.next) {
+        if let Some(Lexeme { token: Token::Path(path), is_adjacent: true, span }) = self.lexemes.get(self.next) {
             names.clone_from(path);
             end = span.end;
             self.next += 1;

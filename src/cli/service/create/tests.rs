@@ -202,7 +202,7 @@ fn update_accepts_an_unchanged_option_that_no_longer_has_an_effect() {
     let before = spec(&["--restart-max-attempts", "3", "box"]).unwrap();
     let mut after = before.clone();
     after.task.restart.condition = RestartCondition::None;
-    assert!(refuse_idle(&after, Some(&before)).is_ok());
+    assert!(reject_ineffective(&after, Some(&before)).is_ok());
     after.task.restart.max_attempts = Some(4);
-    assert!(refuse_idle(&after, Some(&before)).is_err());
+    assert!(reject_ineffective(&after, Some(&before)).is_err());
 }

@@ -64,7 +64,7 @@ impl JobFlags {
     /// Writes the values of the given flags into the spec.
     ///
     /// # Errors
-    /// If a value is invalid or does not fit the service.
+    /// If a value is invalid or does not apply to this kind of service.
     pub(crate) fn apply(&self, spec: &mut ServiceSpec) -> anyhow::Result<()> {
         match (self.max_concurrent, &mut spec.mode) {
             (None, _) => {}

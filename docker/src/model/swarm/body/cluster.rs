@@ -120,7 +120,7 @@ impl InitBody {
     /// Returns the request for the daemon.
     ///
     /// # Errors
-    /// If Skep cannot honor a field.
+    /// If Skep does not support the value of a field.
     pub(crate) fn into_request(self) -> Result<pb::SwarmInitRequest, HttpError> {
         let mut spec = pb::ClusterSpec::default();
         self.spec.apply(&mut spec)?;
@@ -175,7 +175,7 @@ impl ClusterSpecBody {
     /// Writes the settings that the client has sent into the spec.
     ///
     /// # Errors
-    /// If Skep cannot honor a field.
+    /// If Skep does not support the value of a field.
     pub(crate) fn apply(&self, spec: &mut pb::ClusterSpec) -> Result<(), HttpError> {
         self.check(spec)?;
         spec.task_history_limit = self.orchestration.task_history_retention_limit.unwrap_or(spec.task_history_limit);

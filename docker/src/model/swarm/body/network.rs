@@ -52,7 +52,7 @@ impl OverlayBody {
     /// Returns the spec for the managers.
     ///
     /// # Errors
-    /// If Skep cannot honor a field.
+    /// If Skep does not support the value of a field.
     pub(crate) fn into_spec(self) -> Result<pb::ObjectSpec, HttpError> {
         let driver = format!("the driver {:?} with the scope swarm", self.driver);
         refuse_if(!matches!(self.driver.as_str(), "" | "overlay"), &driver, "only overlay networks span nodes")?;

@@ -22,7 +22,7 @@ impl ObjectBody {
     /// Returns the spec of a new object.
     ///
     /// # Errors
-    /// If Skep cannot honor a field, or if the data is not base64.
+    /// If Skep does not support the value of a field, or if the data is not base64.
     pub(crate) fn into_spec(self, kind: pb::ObjectKind) -> Result<pb::ObjectSpec, HttpError> {
         self.check()?;
         let mut file = pb::FileContent { data: decode("Data", &self.data)?, ..Default::default() };

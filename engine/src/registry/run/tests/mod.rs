@@ -229,7 +229,7 @@ async fn pull_fails_after_too_many_redirects() {
 
 #[tokio::test]
 async fn interrupted_download_is_resumed() {
-    let node = Node::with(RegistrySettings::default().with_silence_max(Duration::from_secs(10)));
+    let node = Node::with(RegistrySettings::default().with_read_timeout(Duration::from_secs(10)));
     let registry = FakeRegistry::start().await;
     let layers = registry.add_image("web", "latest", &[tar(1, 300_000)]);
     registry.fail(&layers[0], Fault::Break(50_000));

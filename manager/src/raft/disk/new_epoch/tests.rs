@@ -12,7 +12,7 @@ use crate::store::Change;
 use crate::store::fixture::{node, node_id, transaction};
 
 /// Maximum time that a test waits for an expected state.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn put_node(number: u128) -> Transaction {
     transaction(1, vec![Change::PutNode(Box::new(node(number)))])
@@ -42,7 +42,7 @@ async fn start_raft(path: &Path) -> (Store, Raft) {
     let raft = Raft::start(path, StartMode::Resume, store.clone(), proposals, (RaftOptions::default(), None)).unwrap();
     let mut leadership = raft.leadership();
     let leads = leadership.wait_for(|leadership| leadership.is_leader);
-    drop(tokio::time::timeout(PATIENCE, leads).await.expect("a single voter leads at once").unwrap());
+    drop(tokio::time::timeout(TIMEOUT, leads).await.expect("a single voter leads at once").unwrap());
     (store, raft)
 }
 

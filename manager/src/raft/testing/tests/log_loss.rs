@@ -81,14 +81,14 @@ fn member_that_lost_entries_does_not_elect_an_outdated_candidate() {
     // The victim learns that it has lost entries. The leader dies before it can send these entries
     // again.
     group.restore_old_disk(victim, copy);
-    let mut rounds = 0..PATIENCE;
+    let mut rounds = 0..TIMEOUT_TICKS;
     while !group.members.get_mut(&victim).unwrap().take_log_loss() {
         rounds.next().expect("the leader reports the lost entries");
         group.round_with(|packet| !packet.has_entries());
     }
     group.kill(leader);
     group.start(behind);
-    for _ in 0..PATIENCE {
+    for _ in 0..TIMEOUT_TICKS {
         group.round();
         assert!(
             group.members.values().all(|member| !member.group().leadership.is_leader),

@@ -21,8 +21,7 @@ pub(super) fn default_attributes() -> MemberAttributes {
 }
 
 /// Sets owner, mode, extended attributes and times of a file. The owner comes first, because
-/// `chown` clears the setuid bit and the capabilities. The times come last, because the other
-/// changes update them.
+/// `chown` clears the setuid bit and the capabilities.
 pub(super) fn set_attributes(fd: BorrowedFd<'_>, attributes: &MemberAttributes) -> Result<(), WriteError> {
     if let Some((uid, gid)) = owner_to_set(attributes) {
         rustix::fs::fchown(fd, Some(uid), Some(gid))?;

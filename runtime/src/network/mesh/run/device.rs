@@ -10,7 +10,7 @@ use super::super::entry::{self, EntryKey, EntryValue, Remote};
 use super::super::model::vxlan_overhead;
 use super::super::tables::listing::Tally;
 use super::super::{MeshError, MeshPart};
-use super::notices::Notices;
+use super::notices::Notifications;
 use super::pass::{Depth, PartStatus, Pass};
 use crate::network::disk::enable_ipv6;
 use crate::network::link::{self, Link};
@@ -24,7 +24,7 @@ pub(super) type Locate<'a> = &'a dyn Fn(u16) -> Option<IpAddr>;
 #[derive(Debug)]
 pub(super) struct LinkAccess<'a> {
     pub(super) socket: &'a mut Socket,
-    pub(super) notices: &'a Notices,
+    pub(super) notices: &'a Notifications,
 }
 
 /// The state of a device after this process last set it up.
@@ -178,7 +178,7 @@ impl VxlanDevice {
             socket.request(&device::without_learning(link.index))?;
         }
         if !link.up {
-            socket.request(&link::switch_on(link.index))?;
+            socket.request(&link::set_link_up(link.index))?;
             damage = damage.or(Some("the device was switched off"));
         }
         Ok((Some(link.index), damage))
@@ -228,7 +228,7 @@ impl DeviceEntries<'_> {
     /// Returns whether the kernel's notifications suggest that an entry of the device is wrong.
     /// Notifications about the mesh's own changes are ignored, because they contain the desired
     /// values.
-    fn is_suspect(&self, notices: &Notices) -> bool {
+    fn is_suspect(&self, notices: &Notifications) -> bool {
         let mut own = notices.entries.get(&self.index).into_iter().flatten();
         notices.is_incomplete || own.any(|entry| entry.value != self.wanted(entry.key))
     }

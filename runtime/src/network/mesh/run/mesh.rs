@@ -134,8 +134,8 @@ impl Mesh {
     /// updated in the background shortly after this call.
     ///
     /// # Errors
-    /// Returns the first error. All other parts are updated nevertheless, and the failed parts are
-    /// tried again every second.
+    /// Returns the first error. All other parts are still updated, and the failed parts are retried
+    /// every second.
     pub fn apply(&self) -> Result<(), MeshError> {
         let mut state = self.0.state.lock();
         if !state.is_complete {
@@ -262,7 +262,7 @@ impl Mesh {
     /// includes objects that an earlier process has created. The mesh can be used again afterwards.
     ///
     /// # Errors
-    /// If the kernel refuses a change. The other objects are removed nevertheless.
+    /// If the kernel refuses a change. The other objects are still removed.
     pub fn remove_all(&self) -> Result<(), MeshError> {
         self.0.state.lock().remove_all()
     }

@@ -17,7 +17,7 @@ const DATAGRAMS_MAX: usize = 10_000;
 
 /// The notifications since the previous pass.
 #[derive(Debug, Default)]
-pub(super) struct Notices {
+pub(super) struct Notifications {
     /// Whether notifications may have been lost.
     pub(super) is_incomplete: bool,
     /// The names of the changed links.
@@ -28,7 +28,7 @@ pub(super) struct Notices {
     pub(super) has_routing: bool,
 }
 
-impl Notices {
+impl Notifications {
     pub(super) fn is_empty(&self) -> bool {
         !self.is_incomplete && !self.has_routing && self.links.is_empty() && self.entries.is_empty()
     }
@@ -53,16 +53,16 @@ impl Notices {
 
 /// A socket that receives the notifications.
 #[derive(Debug)]
-pub(super) struct NoticeQueue(OwnedFd);
+pub(super) struct NotificationQueue(OwnedFd);
 
-impl NoticeQueue {
+impl NotificationQueue {
     pub(super) fn open() -> io::Result<Self> {
         sys::listen(NOTIFICATIONS).map(Self)
     }
 
     /// Returns the waiting notifications. If the queue is empty, this costs only one system call.
-    pub(super) fn take(&self) -> Notices {
-        let mut notices = Notices::default();
+    pub(super) fn take(&self) -> Notifications {
+        let mut notices = Notifications::default();
         let mut buffer = [0; 8192];
         for _ in 0..DATAGRAMS_MAX {
             match sys::receive(&self.0, &mut buffer, false) {
@@ -71,6 +71,6 @@ impl NoticeQueue {
                 Err(_) => notices.is_incomplete = true,
             }
         }
-        Notices { is_incomplete: true, ..notices }
+        Notifications { is_incomplete: true, ..notices }
     }
 }

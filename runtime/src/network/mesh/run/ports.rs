@@ -24,7 +24,7 @@ use crate::network::{NetworkError, sys};
 
 /// The reservation of a port for one address family.
 #[derive(Debug, Default)]
-enum Held {
+enum HeldPort {
     /// The port is not reserved, and accepts no connections.
     #[default]
     No,
@@ -41,12 +41,12 @@ struct PortState {
     wanted: Option<IngressPort>,
     /// The addresses to which the reservations `ipv4` and `ipv6` apply.
     addresses: [Option<IpAddr>; 2],
-    ipv4: Held,
-    ipv6: Held,
+    ipv4: HeldPort,
+    ipv6: HeldPort,
     /// The relay for connections from other peers, if the port is published on a single IPv6
     /// address. That address usually belongs to another peer, so the relay listens on this
     /// machine's ingress address instead.
-    for_peers: Held,
+    for_peers: HeldPort,
     /// The rules for IPv4 and for IPv6.
     rules: [Option<PortRules>; 2],
     status: PartStatus,
@@ -150,7 +150,7 @@ impl IngressPorts {
         // Release this socket first, because it would conflict with binding the port on all
         // addresses.
         if inner.is_none() {
-            state.for_peers = Held::No;
+            state.for_peers = HeldPort::No;
         }
         let reserved = state.reserve(id, [port.address, for_ipv6], &ipv4, &mut self.relay);
         let relayed = inner.map_or(Ok(()), |own| state.for_peers.relay(id, own.into(), &ipv4, &mut self.relay));
@@ -165,12 +165,12 @@ impl IngressPorts {
         let result = if is_elsewhere { relayed } else { reserved.and(relayed) };
         pass.finish(&part(id), &mut state.status, result.map_err(MeshError::from));
 
-        let address = ipv4_address(port.address).filter(|_| !matches!(state.ipv4, Held::No)).map(IpAddr::V4);
+        let address = ipv4_address(port.address).filter(|_| !matches!(state.ipv4, HeldPort::No)).map(IpAddr::V4);
         let ipv4 = PortRules { address, is_served, is_relayed: false, targets: ipv4 };
         let address = Some(for_ipv6.unwrap_or(Ipv6Addr::UNSPECIFIED.into()));
-        let address = address.filter(|_| !matches!(state.ipv6, Held::No));
+        let address = address.filter(|_| !matches!(state.ipv6, HeldPort::No));
         let relay = if has_one_address { &state.for_peers } else { &state.ipv6 };
-        let is_relayed = is_served && matches!(relay, Held::Relayed(_));
+        let is_relayed = is_served && matches!(relay, HeldPort::Relayed(_));
         [Some(ipv4), has_ipv6.then_some(PortRules { address, is_served, is_relayed, targets: ipv6 })]
     }
 }
@@ -186,14 +186,14 @@ impl PortState {
         relay: &mut Relay,
     ) -> Result<(), NetworkError> {
         if std::mem::replace(&mut self.addresses, addresses) != addresses {
-            (self.ipv4, self.ipv6) = (Held::No, Held::No);
+            (self.ipv4, self.ipv6) = (HeldPort::No, HeldPort::No);
         }
         let [for_ipv4, for_ipv6] = addresses;
         let mut missing = Ok(());
-        if let (Some(address), Held::No) = (ipv4_address(for_ipv4), &self.ipv4) {
+        if let (Some(address), HeldPort::No) = (ipv4_address(for_ipv4), &self.ipv4) {
             match open(id, address.into()) {
                 Err(error @ NetworkError::NoAddress { .. }) => missing = Err(error),
-                opened => self.ipv4 = Held::Closed { _socket: opened? },
+                opened => self.ipv4 = HeldPort::Closed { _socket: opened? },
             }
         }
         let reserved = match (for_ipv6.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), id.0) {
@@ -205,7 +205,7 @@ impl PortState {
     }
 }
 
-impl Held {
+impl HeldPort {
     /// Relays connections from IPv6 clients to the IPv4 targets. Without a target, connections are
     /// refused.
     fn relay(

@@ -15,7 +15,7 @@ use super::super::tables::layout::{LayoutCache, TableFamily};
 use super::super::{MeshError, MeshRepair, MeshReport, PeerPath};
 use super::device::LinkAccess;
 use super::ingress::Ingress;
-use super::notices::{NoticeQueue, Notices};
+use super::notices::{NotificationQueue, Notifications};
 use super::overlays::{Overlays, PeerRoute};
 use super::pass::{Depth, Pass};
 use super::table::{KernelTable, WantedTable};
@@ -64,7 +64,7 @@ pub(super) struct MeshState {
     underlay: Option<Underlay>,
     /// The MTUs that were last given to the bridges of the overlays, by bridge name.
     mtus: BTreeMap<String, u32>,
-    sockets: Option<(Socket, NoticeQueue)>,
+    sockets: Option<(Socket, NotificationQueue)>,
     /// The changed links that the next periodic check must compare.
     postponed_links: BTreeSet<String>,
     repairs: VecDeque<MeshRepair>,
@@ -189,13 +189,13 @@ impl MeshState {
         self.run_pass(&notices, depth)
     }
 
-    fn take_notices(&self) -> Notices {
+    fn take_notices(&self) -> Notifications {
         self.sockets.as_ref().map(|(_, queue)| queue.take()).unwrap_or_default()
     }
 
-    fn run_pass(&mut self, notices: &Notices, depth: Depth) -> Result<(), MeshError> {
+    fn run_pass(&mut self, notices: &Notifications, depth: Depth) -> Result<(), MeshError> {
         (self.is_changed, self.needs_retry) = (false, true);
-        let open = || Ok((Socket::open(Family::Route)?, NoticeQueue::open()?));
+        let open = || Ok((Socket::open(Family::Route)?, NotificationQueue::open()?));
         let (mut socket, queue) =
             self.sockets.take().map_or_else(open, Ok).map_err(|source| MeshError::Netlink { source })?;
         let mut repairs = std::mem::take(&mut self.repairs);

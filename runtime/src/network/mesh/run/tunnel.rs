@@ -35,7 +35,7 @@ pub(super) struct TunnelSpec {
 
 /// The implementation of WireGuard.
 #[derive(Debug)]
-enum Cipher {
+enum TunnelBackend {
     Kernel(Socket, WireguardDevice),
     User(UserTunnel),
 }
@@ -44,7 +44,7 @@ enum Cipher {
 struct Running {
     spec: TunnelSpec,
     index: u32,
-    cipher: Cipher,
+    cipher: TunnelBackend,
 }
 
 /// The tunnel to all peers that have a key.
@@ -92,8 +92,8 @@ impl Tunnel {
 
     pub(super) fn report(&self) -> Option<MeshPart> {
         let place = match self.running.as_ref().map(|running| &running.cipher) {
-            Some(Cipher::Kernel(..)) => " (kernel)",
-            Some(Cipher::User(_)) => " (daemon)",
+            Some(TunnelBackend::Kernel(..)) => " (kernel)",
+            Some(TunnelBackend::User(_)) => " (daemon)",
             None => "",
         };
         self.status.report(format!("{}{place}", self.part()), None)
@@ -161,13 +161,13 @@ impl Tunnel {
         let user = if in_kernel { None } else { Some(UserTunnel::start(&self.name, self.key.get()?, spec.listen)?) };
         let link = self.find(socket)?.ok_or(io::ErrorKind::NotFound)?;
         let cipher = match user {
-            Some(user) => Cipher::User(user),
+            Some(user) => TunnelBackend::User(user),
             None => {
                 let mut generic = Socket::open(Family::Generic)?;
                 let family = generic.get(&wireguard::get_family(), wireguard::parse_family)?;
                 let device = WireguardDevice { family: family.ok_or(io::ErrorKind::Unsupported)?, index: link.index };
                 generic.request(&device.configure(self.key.get()?.as_bytes(), spec.listen.port()))?;
-                Cipher::Kernel(generic, device)
+                TunnelBackend::Kernel(generic, device)
             }
         };
         // A device from an earlier process may still have the address for an old peer number.
@@ -187,7 +187,7 @@ impl Tunnel {
         if !is_ready {
             socket.request(&device::place(link.index, spec.mtu, 0))?;
             socket.request(&device::without_automatic_address(link.index))?;
-            socket.request(&link::switch_on(link.index))?;
+            socket.request(&link::set_link_up(link.index))?;
         }
         // Always enable IPv6, because some machines disable it on all interfaces at any time.
         std::fs::write(Path::new("/proc/sys/net/ipv6/conf").join(&self.name).join("disable_ipv6"), "0")?;
@@ -203,8 +203,10 @@ impl Tunnel {
         let all = is_all.then(|| self.peers.keys()).into_iter().flatten();
         let numbers: BTreeSet<u16> = self.changed.keys().chain(all).copied().collect();
         match &mut running.cipher {
-            Cipher::User(user) => numbers.into_iter().for_each(|number| user.set_peer(number, self.peers.get(&number))),
-            Cipher::Kernel(socket, device) if !numbers.is_empty() || is_all => {
+            TunnelBackend::User(user) => {
+                numbers.into_iter().for_each(|number| user.set_peer(number, self.peers.get(&number)))
+            }
+            TunnelBackend::Kernel(socket, device) if !numbers.is_empty() || is_all => {
                 let mut old: BTreeSet<PublicKey> = self.changed.values().flatten().copied().collect();
                 if is_all {
                     old.extend(socket.list(&device.list_peers(), wireguard::parse_peers)?.into_iter().flatten());
@@ -217,7 +219,7 @@ impl Tunnel {
                     socket.request(&device.set_peer(*number, *peer))?;
                 }
             }
-            Cipher::Kernel(..) => {}
+            TunnelBackend::Kernel(..) => {}
         }
         Ok(())
     }

@@ -86,12 +86,12 @@ impl Underlay {
 
     /// Returns the largest device MTU that fits the underlay, capped at `limit`.
     pub(super) fn device_mtu(&self, is_encrypted: bool, limit: Option<u32>) -> u32 {
-        let largest = if is_encrypted { self.encrypted_mtu() } else { self.clear_mtu() };
+        let largest = if is_encrypted { self.encrypted_mtu() } else { self.unencrypted_mtu() };
         largest.min(limit.unwrap_or(u32::MAX))
     }
 
     /// Returns the MTU for unencrypted devices.
-    pub(super) const fn clear_mtu(&self) -> u32 {
+    pub(super) const fn unencrypted_mtu(&self) -> u32 {
         self.mtu.saturating_sub(vxlan_overhead(self.local.address))
     }
 }

@@ -186,7 +186,7 @@ impl TunnelInner {
                 for session in peers.sessions.values_mut() {
                     self.send(session.protocol.update_timers(&mut output), session.endpoint);
                     if session.backoff.is_early() {
-                        self.greet(session, &mut output);
+                        self.start_handshake(session, &mut output);
                     }
                 }
             }
@@ -218,12 +218,12 @@ impl TunnelInner {
         if self.send(session.protocol.encapsulate(packet, output), session.endpoint) {
             session.backoff.0.get_or_insert_with(|| (Instant::now(), HANDSHAKE_RETRY_MIN));
         } else {
-            self.greet(session, output);
+            self.start_handshake(session, output);
         }
     }
 
     /// Starts a handshake if no handshake has succeeded yet, and if the backoff allows it.
-    fn greet(&self, session: &mut PeerSession, output: &mut [u8]) {
+    fn start_handshake(&self, session: &mut PeerSession, output: &mut [u8]) {
         if session.protocol.time_since_last_handshake().is_none() && session.backoff.attempt(Instant::now()) {
             self.send(session.protocol.format_handshake_initiation(output, true), session.endpoint);
         }
@@ -245,7 +245,7 @@ impl TunnelInner {
                 {}
             }
             // The peer may still use a session with an earlier daemon, so start a new handshake.
-            TunnResult::Err(_) => self.greet(session, output),
+            TunnResult::Err(_) => self.start_handshake(session, output),
             _ => {}
         }
     }

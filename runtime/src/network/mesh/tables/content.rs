@@ -152,8 +152,8 @@ mod tests {
     #[test]
     fn reverted_change_is_not_reported() {
         let mut content = TableContent::default();
-        content.include(Set::ClearVnis, vec![1], true);
-        content.include(Set::ClearVnis, vec![1], false);
+        content.include(Set::UnencryptedVnis, vec![1], true);
+        content.include(Set::UnencryptedVnis, vec![1], false);
         assert!(content.take_changes().is_empty() && content.elements.is_empty());
     }
 

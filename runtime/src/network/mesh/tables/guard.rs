@@ -37,7 +37,7 @@ pub(crate) fn layout(local: LocalPeer, is_own_address: bool, tunnel: &str) -> Ta
     let peers = Set::Peers(version);
     let vxlan = || rule().equal(PROTOCOL, &[UDP]).equal(DESTINATION_PORT, &local.port.to_be_bytes());
     let ours = |set| vxlan().load(&[VNI]).mask(&[255, 255, 255, 0]).within(set);
-    let untracked = || vec![ours(Set::ClearVnis).untracked(), ours(Set::EncryptedVnis).untracked()];
+    let untracked = || vec![ours(Set::UnencryptedVnis).untracked(), ours(Set::EncryptedVnis).untracked()];
     let from_user = || rule().load(&[SOURCE_PORT]).compare(Compare::AtLeast, &SOURCE_PORTS.end.to_be_bytes()).discard();
 
     // The rule `translated` uses connection tracking. As a side effect, the kernel reassembles
@@ -49,7 +49,7 @@ pub(crate) fn layout(local: LocalPeer, is_own_address: bool, tunnel: &str) -> Ta
     clear.extend([rule().version(version).load(&[source(version)]).within(peers).accept(), rule().discard()]);
     let encrypted = vec![from_user(), rule().interface(INPUT_NAME, tunnel).accept(), rule().discard()];
     let input = vec![
-        ours(Set::ClearVnis).goto("clear"),
+        ours(Set::UnencryptedVnis).goto("clear"),
         ours(Set::EncryptedVnis).goto("encrypted"),
         rule().interface(INPUT_NAME, tunnel).equal(PROTOCOL, &[ICMPV6]).accept(),
         rule().interface(INPUT_NAME, tunnel).discard(),
@@ -57,7 +57,7 @@ pub(crate) fn layout(local: LocalPeer, is_own_address: bool, tunnel: &str) -> Ta
     let from_container = vxlan().equal(INPUT_GROUP, &GROUP.to_ne_bytes()).version(version);
     let to_peer = from_container.load(&[destination(version)]).within(peers).load(&[source(version)]).outside(peers);
     TableLayout {
-        sets: [Set::Peers(IpVersion::V4), Set::Peers(IpVersion::V6), Set::ClearVnis, Set::EncryptedVnis].into(),
+        sets: [Set::Peers(IpVersion::V4), Set::Peers(IpVersion::V6), Set::UnencryptedVnis, Set::EncryptedVnis].into(),
         chains: [
             ("arriving", MeshChain::hooked(PREROUTING, RAW, untracked())),
             ("leaving", MeshChain::hooked(OUTPUT, RAW, untracked())),
@@ -77,6 +77,6 @@ pub(crate) fn set_peer(content: &mut TableContent, address: IpAddr, is_peer: boo
 
 /// Enables or disables the checks for one VXLAN network identifier.
 pub(crate) fn set_vni(content: &mut TableContent, vni: u32, is_encrypted: bool, is_used: bool) {
-    let set = if is_encrypted { Set::EncryptedVnis } else { Set::ClearVnis };
+    let set = if is_encrypted { Set::EncryptedVnis } else { Set::UnencryptedVnis };
     content.include(set, (vni << 8).to_be_bytes().to_vec(), is_used);
 }

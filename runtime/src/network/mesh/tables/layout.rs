@@ -80,7 +80,7 @@ pub(crate) enum Set {
     /// The addresses of the peers.
     Peers(IpVersion),
     /// The identifiers of the unencrypted VXLAN devices.
-    ClearVnis,
+    UnencryptedVnis,
     /// The identifiers of the encrypted VXLAN devices.
     EncryptedVnis,
     /// Maps the hardware address of a peer to its conntrack zone.
@@ -111,7 +111,7 @@ impl Set {
     pub(crate) fn name(self) -> String {
         match self {
             Self::Peers(version) => format!("peers{}", version as u8),
-            Self::ClearVnis => "clear_vnis".into(),
+            Self::UnencryptedVnis => "clear_vnis".into(),
             Self::EncryptedVnis => "encrypted_vnis".into(),
             Self::Zones => "zones".into(),
             Self::Marks => "marks".into(),
@@ -137,7 +137,7 @@ impl Set {
     pub(super) fn types(self) -> (DataType, Option<DataType>) {
         match self {
             Self::Peers(version) | Self::Virtual(version, _) => (version.address(), None),
-            Self::ClearVnis | Self::EncryptedVnis => (NUMBER, None),
+            Self::UnencryptedVnis | Self::EncryptedVnis => (NUMBER, None),
             Self::Zones => (HARDWARE, Some(ZONE)),
             Self::Marks => (ZONE, Some(NUMBER)),
             Self::Hardware => (NUMBER, Some(HARDWARE)),

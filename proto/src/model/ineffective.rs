@@ -11,7 +11,7 @@ use super::spec::{RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig};
 
 /// A setting that has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct IdleSetting {
+pub struct IneffectiveSetting {
     /// Description of the setting for the user.
     pub setting: &'static str,
     /// The reason why the setting has no effect.
@@ -22,14 +22,14 @@ impl ServiceSpec {
     /// Returns a sentence for the user about each setting that has no effect.
     #[must_use]
     pub fn idle_warnings(&self) -> Vec<String> {
-        let idle = self.idle_settings(None).into_iter();
+        let idle = self.ineffective_settings(None).into_iter();
         idle.map(|idle| format!("{} has no effect on service {}: {}", idle.setting, self.name, idle.reason)).collect()
     }
 
     /// Returns the settings that have no effect. Skips a setting if it has its default value, or
     /// the same value as in the previous spec `before`.
     #[must_use]
-    pub fn idle_settings(&self, before: Option<&Self>) -> Vec<IdleSetting> {
+    pub fn ineffective_settings(&self, before: Option<&Self>) -> Vec<IneffectiveSetting> {
         let (is_job, is_global) = (self.mode.is_job(), self.mode.is_global());
         let (restart, never) = (&self.task.restart, self.task.restart.condition == RestartCondition::None);
         let table = [
@@ -81,7 +81,7 @@ impl ServiceSpec {
             ),
         ];
         let idle = table.into_iter().filter(|(applies, ..)| *applies);
-        idle.map(|(_, setting, reason)| IdleSetting { setting, reason }).collect()
+        idle.map(|(_, setting, reason)| IneffectiveSetting { setting, reason }).collect()
     }
 
     /// Returns whether a field differs both from its default and from its value in the previous

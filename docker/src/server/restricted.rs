@@ -16,7 +16,7 @@ const EXEC_CALLS: [&str; 3] = ["start", "resize", "json"];
 
 /// A client that may use only one container.
 #[derive(Clone, Debug)]
-pub struct Guest {
+pub struct RestrictedClient {
     /// The task whose container the client may use.
     pub task: TaskId,
     /// The name of the client in the daemon's log.
@@ -25,7 +25,7 @@ pub struct Guest {
     pub denies_privileges: bool,
 }
 
-impl Guest {
+impl RestrictedClient {
     /// Checks that the client may run a program in its container.
     pub(crate) fn admit_program(&self, is_privileged: bool) -> Result<(), HttpError> {
         if is_privileged && self.denies_privileges {
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn tunnel_client_can_use_only_one_container() {
-        let guest = Guest { task: TaskId::new(77), user: "root@m1".into(), denies_privileges: false };
+        let guest = RestrictedClient { task: TaskId::new(77), user: "root@m1".into(), denies_privileges: false };
         let may_call = |method, path: &str| {
             let path = path.replace("own", &guest.task.container_id()).replace("task", &guest.task.to_string());
             guest.may_call(&method, &path, |exec| exec.strip_prefix("in-").map(Into::into))

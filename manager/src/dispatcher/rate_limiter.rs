@@ -19,12 +19,12 @@ use crate::limits::{ALLOWANCE, ENTRY_PRICE, KIB_PRICE, MESSAGE_PRICE, TASK_PRICE
 /// The rate limit of one node, as a leaky bucket. Each message adds to the node's debt, which
 /// decreases as real time passes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Allowance {
+pub struct RateLimiter {
     debt: Duration,
     as_of: Moment,
 }
 
-impl Allowance {
+impl RateLimiter {
     /// Charges `price` against the node's rate limit. Returns how long the session must wait before
     /// it reads from the node again.
     pub fn spend(&mut self, now: Moment, price: Duration) -> Duration {
@@ -85,7 +85,7 @@ mod tests {
 
     /// Returns how long a node waits if it sends all these messages at the same moment.
     fn wait(messages: &[pb::AgentMessage]) -> Duration {
-        let (mut allowance, now) = (Allowance::default(), Moment(5));
+        let (mut allowance, now) = (RateLimiter::default(), Moment(5));
         messages.iter().map(|message| allowance.spend(now, price(message))).max().unwrap()
     }
 
@@ -104,7 +104,7 @@ mod tests {
     fn node_that_sends_too_much_data_is_slowed_down() {
         assert!(wait(&vec![description(300); 283]) > Duration::from_secs(100));
         assert!(wait(&vec![description(4 << 20); 16]) > Duration::from_secs(20));
-        let (mut allowance, begun) = (Allowance::default(), Moment(1_000));
+        let (mut allowance, begun) = (RateLimiter::default(), Moment(1_000));
         assert_eq!(allowance.spend(begun, ALLOWANCE), Duration::ZERO);
         assert_eq!(allowance.spend(begun, ENTRY_PRICE), ENTRY_PRICE);
         assert_eq!(allowance.spend(begun + ENTRY_PRICE, Duration::ZERO), Duration::ZERO);
