@@ -54,6 +54,35 @@ fn secrets_are_readable_in_a_task_on_another_node() {
     run(manager, "secret rm key", &[]);
 }
 
+#[test]
+fn task_can_share_the_namespaces_of_another_container() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.init();
+    machine.import_busybox("box");
+    let create = |name: &str, flags: &str| {
+        let line = format!("service create -d --name {name} --restart-condition none --stop-grace-period 0s {flags}");
+        run(&machine, &line, &["box", "sleep", "1000"]);
+    };
+    run(&machine, "run -d --name vpn box sleep 1000", &[]);
+    create("side", "--pid container:vpn --ipc container:vpn --network container:vpn");
+    create("lost", "--pid container:other");
+    create("alone", "--network none");
+    wait_for_state(&machine, "side", "Running");
+    let script = ["sh", "-c", "for kind in pid ipc net; do busybox readlink /proc/self/ns/$kind; done"];
+    assert_eq!(run(&machine, "exec side.1", &script), run(&machine, "exec vpn", &script));
+    wait_for("the reason", SOON, || {
+        states(&machine, "lost").into_iter().find(|line| line.contains("no container with this name"))
+    });
+    wait_for_state(&machine, "alone", "Running");
+    assert!(!run(&machine, "exec alone.1 cat /proc/net/dev", &[]).contains("eth0"));
+    run(&machine, "service rm side lost alone", &[]);
+    run(&machine, "rm -f vpn", &[]);
+}
+
 /// Swarm rule 11.
 #[test]
 fn health_check_keeps_working_after_a_daemon_restart() {

@@ -1,6 +1,7 @@
 //! An executor that runs tasks as containers of the engine.
 
 mod images;
+mod namespaces;
 mod pre_start;
 
 use std::collections::VecDeque;
@@ -84,6 +85,7 @@ impl RuntimeExecutor {
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
         self.supervisor.configure(&mut config, order, &hostname)?;
+        self.share_namespaces(&order.template.spec, &mut config.spec.namespaces)?;
         let steps = pre_start::containers(order, &mut config, &hostname).map_err(|error| invalid(Box::new(error)))?;
         let choice = self.supervisor.settings.units.give_to(order, &self.runtime, &mut config.spec).await?;
         let request = NewContainer { name, id: Some(order.task.container_id()), config, is_transient: true };

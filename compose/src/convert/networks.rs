@@ -1,5 +1,6 @@
 //! Converts the networks of a service, and its DNS names on these networks.
 
+use skep_proto::model::container::CONTAINER_PREFIX;
 use skep_proto::pb;
 
 use super::field::{Field, Fields};
@@ -71,9 +72,13 @@ impl Converter<'_> {
 }
 
 fn add_alias(attachment: &mut pb::NetworkAttachment, alias: String) {
-    if !NODE_NETWORKS.contains(&attachment.network.as_str()) && !attachment.aliases.contains(&alias) {
+    if !is_node_network(&attachment.network) && !attachment.aliases.contains(&alias) {
         attachment.aliases.push(alias);
     }
+}
+
+fn is_node_network(name: &str) -> bool {
+    NODE_NETWORKS.contains(&name) || name.starts_with(CONTAINER_PREFIX)
 }
 
 /// Returns the network that is selected by `network_mode`.
@@ -81,11 +86,11 @@ fn node_network(mode: Field<'_>) -> Result<Option<String>> {
     match mode.text()?.as_str() {
         "" => Ok(None),
         "default" => Ok(Some("bridge".to_owned())),
-        name if NODE_NETWORKS.contains(&name) => Ok(Some(name.to_owned())),
+        name if is_node_network(name) => Ok(Some(name.to_owned())),
         name if name.contains(':') => Err(mode.error(
-            "cannot name another container, because it can be on another node; connect both services to one network, \
-             or run both programs in one container",
+            "cannot name another service, because its tasks can be on other nodes; connect both services to one \
+             network, or run both programs in one container",
         )),
-        _ => Err(mode.error("must be host, none or bridge; name other networks in \"networks\"")),
+        _ => Err(mode.error("must be host, none, bridge or container:NAME; name other networks in \"networks\"")),
     }
 }

@@ -1,5 +1,6 @@
 //! Converts the keys that control how a container is isolated from its node.
 
+use skep_proto::model::container::CONTAINER_PREFIX;
 use skep_proto::pb;
 
 use super::container::unless_default;
@@ -9,12 +10,16 @@ use crate::remark::Result;
 
 impl Converter<'_> {
     pub(super) fn privileges(&mut self, service: &Fields<'_>) -> Result<Option<pb::Privileges>> {
+        let (host_pid, pid_container) = shared_namespace(service.get("pid"))?;
+        let (host_ipc, ipc_container) = shared_namespace(service.get("ipc"))?;
         let mut privileges = pb::Privileges {
             privileged: service.get("privileged").flag()?,
             devices: service.get("devices").items()?.into_iter().map(device).collect::<Result<_>>()?,
             device_rules: service.get("device_cgroup_rules").texts()?,
-            host_pid: uses_host_namespace(service.get("pid"))?,
-            host_ipc: uses_host_namespace(service.get("ipc"))?,
+            host_pid,
+            host_ipc,
+            pid_container,
+            ipc_container,
             host_uts: uses_host_namespace(service.get("uts"))?,
             host_cgroup: uses_host_namespace(service.get("cgroup"))?,
             ..Default::default()
@@ -45,12 +50,21 @@ impl Converter<'_> {
     }
 }
 
-fn uses_host_namespace(field: Field<'_>) -> Result<bool> {
-    if field.text()?.contains(':') {
-        return Err(
-            field.error("cannot name another container, because it can be on another node; write host, or remove it")
-        );
+/// Reads `pid` or `ipc`. Returns whether the tasks use the namespace of their node, and the name of
+/// the container whose namespace they use. The name is empty if there is no such container.
+fn shared_namespace(field: Field<'_>) -> Result<(bool, String)> {
+    let text = field.text()?;
+    match text.strip_prefix(CONTAINER_PREFIX) {
+        Some("") => Err(field.error("needs the name of a container after \"container:\"")),
+        Some(name) => Ok((false, name.to_owned())),
+        None if text.starts_with("service:") => Err(field.error(
+            "cannot name another service, because its tasks can be on other nodes; write host or container:NAME",
+        )),
+        None => Ok((uses_host_namespace(field)?, String::new())),
     }
+}
+
+fn uses_host_namespace(field: Field<'_>) -> Result<bool> {
     Ok(field.choice(&[("host", true), ("private", false), ("shareable", false)])?.unwrap_or(false))
 }
 

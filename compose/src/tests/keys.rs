@@ -50,6 +50,17 @@ fn non_swarm_compose_keys_are_converted_to_swarm_settings() {
 }
 
 #[test]
+fn namespaces_can_belong_to_another_container() {
+    let keys = "pid: container:one\nipc: container:two\nnetwork_mode: container:vpn";
+    let stack = stack(&(web(keys) + "  other: {image: o, links: ['web:www']}\n"));
+    let container = stack.container("web");
+    let privileges = container.privileges.as_ref().unwrap();
+    assert_eq!([&privileges.pid_container, &privileges.ipc_container], ["one", "two"]);
+    let network = pb::NetworkAttachment { network: "container:vpn".to_owned(), ..Default::default() };
+    assert_eq!(stack.task("web").networks, [network]);
+}
+
+#[test]
 fn ports_are_read_in_short_and_long_syntax() {
     let stack =
         stack(&web("ports: [80, '22:22', '[::1]:53:53/udp', '[::]:22:22', '1-2:3-4', {target: 9, published: '10'}]"));

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::SocketAddr;
 
+use skep_proto::model::network::network_container;
 use skep_proto::model::{NetworkAttachment, ObjectId, ObjectKind, PortConfig, Protocol, PublishMode, ServiceSpec};
 
 use super::{ApiError, lookup};
@@ -110,6 +111,9 @@ fn broken_attachment_rule(attachment: &NetworkAttachment, count: usize) -> Optio
         () if options.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > 1_024 => {
             "the driver options have more than 1,024 bytes; omit them"
         }
+        () if attachment.container().is_some() && count > 1 => {
+            "a service on the network of a container can have no other network"
+        }
         () if attachment.is_local() && count > 1 => "a service on host, none or bridge can have no other network",
         () if attachment.is_local() && !attachment.aliases.is_empty() => "only overlay networks have aliases",
         () => return None,
@@ -127,6 +131,9 @@ fn broken_port_rule(state: &State, spec: &ServiceSpec, port: &PortConfig) -> Opt
     let is_host_mode = port.mode == PublishMode::Host;
     Some(match () {
         () if is_on("none") => "a service on network none cannot be reached",
+        () if network_container(&spec.task.networks).is_some() => {
+            "the service uses the network of another container; publish the port on that container"
+        }
         () if is_on("host") && !(is_host_mode && port.published == port.target) => {
             "a program on network host opens the ports of its node itself; omit the port"
         }
@@ -175,6 +182,7 @@ mod tests {
         let id = world.network("back", &[]).to_string();
         assert_eq!(resolved(&world, &["BACK"], &[]), Ok(vec![id]));
         assert_eq!(resolved(&world, &["host"], &[port(80, 80, PublishMode::Host)]), Ok(vec!["host".to_owned()]));
+        assert_eq!(resolved(&world, &["container:vpn"], &[]), Ok(vec!["container:vpn".to_owned()]));
     }
 
     #[test]
@@ -199,6 +207,8 @@ mod tests {
             (resolved(&world, &["back", "host"], &[]), "no other network"),
             (resolved(&world, &["host"], &web), "omit the port"),
             (resolved(&world, &["none"], &web), "cannot be reached"),
+            (resolved(&world, &["container:vpn", "back"], &[]), "no other network"),
+            (resolved(&world, &["container:vpn"], &web), "on that container"),
             (resolved(&world, &[], &vxlan), "use it themselves"),
         ];
         for (result, expected) in cases {

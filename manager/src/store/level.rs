@@ -156,7 +156,11 @@ mod tests {
 
     #[test]
     fn service_with_a_new_setting_needs_the_new_feature_level() {
-        let edits: [fn(&mut pb::ServiceSpec); 5] = [
+        let edits: [fn(&mut pb::ServiceSpec); 6] = [
+            |spec| {
+                let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
+                container.privileges.get_or_insert_default().pid_container = "db".to_owned();
+            },
             |spec| spec.task.as_mut().unwrap().container.as_mut().unwrap().init = true,
             |spec| spec.mode = Some(pb::service_spec::Mode::GlobalJob(pb::GlobalJob {})),
             |spec| spec.ports[0].local_only = true,

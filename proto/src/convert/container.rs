@@ -178,6 +178,8 @@ impl From<pb::Privileges> for Privileges {
             host_ipc: part.host_ipc,
             host_uts: part.host_uts,
             host_cgroup: part.host_cgroup,
+            pid_container: part.pid_container,
+            ipc_container: part.ipc_container,
             selinux_disabled: part.selinux_disabled,
             selinux_options: part.selinux_options,
         }
@@ -198,6 +200,8 @@ impl From<Privileges> for pb::Privileges {
             host_ipc: part.host_ipc,
             host_uts: part.host_uts,
             host_cgroup: part.host_cgroup,
+            pid_container: part.pid_container,
+            ipc_container: part.ipc_container,
             selinux_disabled: part.selinux_disabled,
             selinux_options: part.selinux_options,
         }
@@ -317,7 +321,12 @@ mod tests {
                 start_interval: Duration::from_secs(5),
             },
             ulimits: vec![Ulimit { name: "nofile".into(), soft: 1, hard: -1 }],
-            privileges: Privileges { host_pid: true, devices: vec![device], ..Privileges::default() },
+            privileges: Privileges {
+                host_pid: true,
+                ipc_container: "db".into(),
+                devices: vec![device],
+                ..Privileges::default()
+            },
             cgroup: CgroupSettings { memory_swappiness: Some(0), blkio_weight: 10, ..CgroupSettings::default() },
             log_driver: LogDriver { name: "none".into(), ..LogDriver::default() },
             pre_start: vec![PreStartStep { image: "tools".into(), hook: hook.clone() }],

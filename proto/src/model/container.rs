@@ -235,6 +235,9 @@ pub struct Ulimit {
 /// The value of `seccomp` and `apparmor` that turns the protection off.
 pub const UNCONFINED: &str = "unconfined";
 
+/// The prefix in `container:NAME`, which selects the namespace of another container.
+pub const CONTAINER_PREFIX: &str = "container:";
+
 /// Settings that change how a container is isolated from its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Privileges {
@@ -259,6 +262,10 @@ pub struct Privileges {
     pub host_uts: bool,
     /// Whether the container uses the cgroup namespace of the node.
     pub host_cgroup: bool,
+    /// Name of a container on the same node whose pid namespace the container uses, or empty.
+    pub pid_container: String,
+    /// Name of a container on the same node whose IPC namespace the container uses, or empty.
+    pub ipc_container: String,
     /// Whether the container gets no SELinux labels.
     pub selinux_disabled: bool,
     /// Parts of the SELinux labels that differ from the default, for example `type:spc_t`.

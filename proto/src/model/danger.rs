@@ -5,6 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::mount::{Mount, MountKind};
+use super::network::network_container;
 use super::spec::TaskSpec;
 
 /// A group of options that a cluster can deny.
@@ -17,7 +18,8 @@ pub enum DangerousOption {
     Capabilities,
     /// Devices of the node.
     Devices,
-    /// The network, pid, IPC, UTS or cgroup namespace of the node.
+    /// The network, pid, IPC, UTS or cgroup namespace of the node, or a namespace of another
+    /// container.
     HostNamespaces,
     /// Bind mounts of the node's paths, including volumes whose options create such a mount.
     BindMounts,
@@ -62,6 +64,9 @@ impl DangerousOption {
                         || privileges.host_ipc
                         || privileges.host_uts
                         || privileges.host_cgroup
+                        || network_container(&task.networks).is_some()
+                        || !privileges.pid_container.is_empty()
+                        || !privileges.ipc_container.is_empty()
                 }
                 Self::BindMounts => container.mounts.iter().any(reaches_the_node),
             }
@@ -119,6 +124,7 @@ impl FromIterator<DangerousOption> for DeniedOptions {
 #[cfg(test)]
 mod tests {
     use super::super::mount::VolumeOptions;
+    use super::super::network::NetworkAttachment;
     use super::*;
 
     #[test]
@@ -132,5 +138,20 @@ mod tests {
         assert!(counts(&[("type", "none"), ("o", "bind"), ("device", "/")]));
         assert!(counts(&[("type", "tmpfs"), ("o", "rbind"), ("device", "/")]));
         assert!(counts(&[("type", "ext4"), ("device", "/dev/sda1")]));
+    }
+
+    #[test]
+    fn namespace_of_another_container_is_treated_as_a_host_namespace() {
+        let edits: [fn(&mut TaskSpec); 3] = [
+            |task| task.container.privileges.pid_container = "db".into(),
+            |task| task.container.privileges.ipc_container = "db".into(),
+            |task| task.networks = vec![NetworkAttachment { network: "container:db".into(), ..Default::default() }],
+        ];
+        for edit in edits {
+            let mut task = TaskSpec::default();
+            assert!(!DangerousOption::HostNamespaces.is_used_by(&task));
+            edit(&mut task);
+            assert!(DangerousOption::HostNamespaces.is_used_by(&task), "{task:?}");
+        }
     }
 }

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net};
 use sha2::{Digest, Sha256};
 
+use super::container::CONTAINER_PREFIX;
 use super::id::{NodeId, ObjectId};
 use super::subnet::{Subnet, overlap};
 
@@ -228,8 +229,8 @@ pub enum NetworkProblem {
 /// Connects the tasks of a service to a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkAttachment {
-    /// Id of an overlay network as text, or `host`, `none` or `bridge`. A request may also contain
-    /// the name of a network. The API replaces the name with the id.
+    /// Id of an overlay network as text, or `host`, `none`, `bridge` or `container:NAME`. A request
+    /// may also contain the name of a network. The API replaces the name with the id.
     pub network: String,
     /// Additional DNS names of the service on this network.
     pub aliases: Vec<String>,
@@ -247,8 +248,20 @@ impl NetworkAttachment {
     /// Returns whether the network is node-local: each node has its own network with this name.
     #[must_use]
     pub fn is_local(&self) -> bool {
-        ["host", "none", "bridge"].contains(&self.network.as_str())
+        ["host", "none", "bridge"].contains(&self.network.as_str()) || self.container().is_some()
     }
+
+    /// Returns `NAME` if the network is `container:NAME`.
+    #[must_use]
+    pub fn container(&self) -> Option<&str> {
+        self.network.strip_prefix(CONTAINER_PREFIX)
+    }
+}
+
+/// Returns the name of the container whose network namespace a task with these attachments uses.
+#[must_use]
+pub fn network_container(attachments: &[NetworkAttachment]) -> Option<&str> {
+    attachments.iter().find_map(NetworkAttachment::container)
 }
 
 /// Returns the overlay networks among these attachments.

@@ -36,7 +36,7 @@ impl EndpointModeFlag {
 /// The network flags of `service create`.
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct ServiceNetworkFlags {
-    /// Connect the tasks to a network: NAME, or name=NAME,alias=ALIAS
+    /// Connect the tasks to a network: NAME, name=NAME,alias=ALIAS, or container:NAME
     #[arg(long, value_name = "NETWORK")]
     network: Vec<String>,
     #[command(flatten)]
@@ -58,7 +58,7 @@ impl ServiceNetworkFlags {
 /// The network flags of `service update`.
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct ServiceNetworkEdits {
-    /// Add a network, or replace its aliases: NAME, or name=NAME,alias=ALIAS
+    /// Add a network, or replace its aliases: NAME, name=NAME,alias=ALIAS, or container:NAME
     #[arg(long, value_name = "NETWORK")]
     network_add: Vec<String>,
     /// Remove a network

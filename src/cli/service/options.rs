@@ -6,7 +6,7 @@ use std::fs;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use skep_proto::model::container::{Privileges, UNCONFINED};
+use skep_proto::model::container::{CONTAINER_PREFIX, Privileges, UNCONFINED};
 use skep_proto::model::{ContainerSpec, HealthCheck, HealthTest, Hook};
 
 use crate::cli::container::create::{HealthFlags, parse_swap};
@@ -64,12 +64,12 @@ struct PrivilegeFlags {
     /// Security options: no-new-privileges[=false], seccomp=unconfined|builtin|FILE, apparmor=PROFILE|unconfined, label=disable|default|PART:NAME
     #[arg(long, value_name = "OPTION", value_parser = parse_security_option)]
     security_opt: Vec<SecurityOption>,
-    /// PID namespace to use
-    #[arg(long, value_enum, value_name = "MODE")]
-    pid: Option<NamespaceArg>,
-    /// IPC namespace to use
-    #[arg(long, value_enum, value_name = "MODE")]
-    ipc: Option<NamespaceArg>,
+    /// PID namespace to use: private, host, or container:NAME for a container on the task's node
+    #[arg(long, value_name = "MODE", value_parser = parse_namespace)]
+    pid: Option<NamespaceChoice>,
+    /// IPC namespace to use: private, host, or container:NAME for a container on the task's node
+    #[arg(long, value_name = "MODE", value_parser = parse_namespace)]
+    ipc: Option<NamespaceChoice>,
     /// UTS namespace to use
     #[arg(long, value_enum, value_name = "MODE")]
     uts: Option<NamespaceArg>,
@@ -115,6 +115,22 @@ struct CgroupFlags {
 enum NamespaceArg {
     Private,
     Host,
+}
+
+/// A value of `--pid` or `--ipc`. The default value is a private namespace.
+#[derive(Clone, Debug, Default)]
+struct NamespaceChoice {
+    is_host: bool,
+    container: String,
+}
+
+fn parse_namespace(text: &str) -> Result<NamespaceChoice, String> {
+    match (text, text.strip_prefix(CONTAINER_PREFIX)) {
+        ("private", _) => Ok(NamespaceChoice::default()),
+        ("host", _) => Ok(NamespaceChoice { is_host: true, container: String::new() }),
+        (_, Some(name)) if !name.is_empty() => Ok(NamespaceChoice { is_host: false, container: name.to_owned() }),
+        _ => Err("the mode must be private, host or container:NAME".to_owned()),
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -198,8 +214,12 @@ impl PrivilegeFlags {
     fn apply(&self, privileges: &mut Privileges) {
         let is_host = |mode: Option<NamespaceArg>| mode.map(|mode| mode == NamespaceArg::Host);
         set(&mut privileges.privileged, self.privileged);
-        set(&mut privileges.host_pid, is_host(self.pid));
-        set(&mut privileges.host_ipc, is_host(self.ipc));
+        if let Some(pid) = self.pid.clone() {
+            (privileges.host_pid, privileges.pid_container) = (pid.is_host, pid.container);
+        }
+        if let Some(ipc) = self.ipc.clone() {
+            (privileges.host_ipc, privileges.ipc_container) = (ipc.is_host, ipc.container);
+        }
         set(&mut privileges.host_uts, is_host(self.uts));
         set(&mut privileges.host_cgroup, is_host(self.cgroupns));
         for option in self.security_opt.iter().cloned() {
@@ -301,5 +321,14 @@ mod tests {
         assert_eq!(spec.log_driver.options["max-size"], "1m");
         apply(&mut spec, "--log-driver journald");
         assert!(spec.log_driver.options.is_empty());
+    }
+
+    #[test]
+    fn namespace_mode_replaces_the_previous_mode() {
+        let mut spec = ContainerSpec::default();
+        apply(&mut spec, "--pid host --ipc container:db");
+        apply(&mut spec, "--pid container:web --ipc private");
+        assert_eq!(spec.privileges, Privileges { pid_container: "web".into(), ..Privileges::default() });
+        assert!(parse_namespace("container:").is_err() && parse_namespace("db").is_err());
     }
 }

@@ -1,6 +1,7 @@
 //! Converts a service's container spec to Docker API JSON.
 
 use serde_json::{Value, json};
+use skep_proto::model::container::CONTAINER_PREFIX;
 use skep_proto::pb;
 
 use super::parts::{
@@ -166,6 +167,10 @@ fn privileges(part: &pb::Privileges) -> Value {
     let device = |part: &pb::Device| json!({"PathOnHost": part.host_path, "PathInContainer": part.path, "CgroupPermissions": part.access});
     let label = |name: &str| part.selinux_options.iter().rev().find_map(|option| option.strip_prefix(name));
     let host = |is_shared: bool| is_shared.then_some("host");
+    let mode = |is_host: bool, container: &str| match container {
+        "" => json!(host(is_host)),
+        name => json!(format!("{CONTAINER_PREFIX}{name}")),
+    };
     object_or_null(json!({
         "NoNewPrivileges": true_or_null(part.no_new_privileges),
         "SELinuxContext": object_or_null(json!({
@@ -181,8 +186,8 @@ fn privileges(part: &pb::Privileges) -> Value {
         "Privileged": true_or_null(part.privileged),
         "Devices": each_or_null(&part.devices, device),
         "DeviceCgroupRules": or_null(part.device_rules.clone()),
-        "PidMode": host(part.host_pid),
-        "IpcMode": host(part.host_ipc),
+        "PidMode": mode(part.host_pid, &part.pid_container),
+        "IpcMode": mode(part.host_ipc, &part.ipc_container),
         "UTSMode": host(part.host_uts),
         "CgroupnsMode": host(part.host_cgroup),
     }))

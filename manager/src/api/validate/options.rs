@@ -4,6 +4,7 @@
 use skep_proto::model::container::{
     CgroupSettings, Device, Hook, LogDriver, PRE_START_STEPS_MAX, Privileges, UNCONFINED, Ulimit,
 };
+use skep_proto::model::network::network_container;
 use skep_proto::model::{ContainerSpec, HealthTest, TaskSpec};
 
 use super::at_most;
@@ -40,6 +41,7 @@ pub(super) fn options(task: &TaskSpec) -> Result<(), Invalid> {
     spec.sysctls.keys().try_for_each(|name| sysctl(name, &spec.privileges))?;
     spec.ulimits.iter().try_for_each(ulimit)?;
     privileges(spec)?;
+    shared_namespaces(task)?;
     cgroup(&spec.cgroup, task.limits.memory_bytes)?;
     cpu_quota(&spec.cgroup, task.limits.nano_cpus)?;
     disk_limits(&spec.cgroup)?;
@@ -95,6 +97,39 @@ fn privileges(spec: &ContainerSpec) -> Result<(), Invalid> {
         Some(rule) => refuse("a device rule", rule, "write the type, the numbers and the access, as in c 10:200 rwm"),
         None => Ok(()),
     }
+}
+
+/// Checks the namespaces that a task shares with other containers.
+fn shared_namespaces(task: &TaskSpec) -> Result<(), Invalid> {
+    let (spec, privileges) = (&task.container, &task.container.privileges);
+    for (field, name, is_host) in [
+        ("the container for the pid namespace", &privileges.pid_container, privileges.host_pid),
+        ("the container for the IPC namespace", &privileges.ipc_container, privileges.host_ipc),
+    ] {
+        if name.is_empty() {
+            continue;
+        }
+        if is_host {
+            return refuse(field, name, "the task already uses this namespace of the node");
+        }
+        container_name(field, name)?;
+    }
+    let Some(name) = network_container(&task.networks) else { return Ok(()) };
+    let field = "the container for the network";
+    if !spec.hostname.is_empty() || !spec.dns.is_empty() || !spec.hosts.is_empty() {
+        return refuse(field, name, "the task gets its hostname, DNS servers and hosts from that container; omit them");
+    }
+    container_name(field, name)
+}
+
+fn container_name(field: &'static str, name: &str) -> Result<(), Invalid> {
+    let is_valid = (2..=255).contains(&name.len())
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    if is_valid {
+        return Ok(());
+    }
+    refuse(field, name, "a name has 2 to 255 letters, digits, '_', '.' and '-', and begins with a letter or digit")
 }
 
 fn is_selinux_option(option: &str) -> bool {
@@ -233,6 +268,8 @@ fn hook(hook: &Hook) -> Result<(), Invalid> {
 
 #[cfg(test)]
 mod tests {
+    use skep_proto::model::NetworkAttachment;
+
     use super::*;
 
     type Edit = fn(&mut ContainerSpec);
@@ -302,6 +339,27 @@ mod tests {
         for (edit, reason) in cases {
             let error = with(edit).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
+        }
+    }
+
+    #[test]
+    fn namespaces_of_other_containers_are_checked() {
+        let check = |network: &str, edit: Edit| {
+            let networks = vec![NetworkAttachment { network: network.into(), ..Default::default() }];
+            let mut task = TaskSpec { networks, ..TaskSpec::default() };
+            edit(&mut task.container);
+            options(&task).map_err(|error| error.to_string())
+        };
+        assert_eq!(check("container:vpn", |spec| spec.privileges.pid_container = "db.1".into()), Ok(()));
+        let both: Edit = |spec| (spec.privileges.host_pid, spec.privileges.pid_container) = (true, "db".into());
+        let cases = [
+            (check("container:", |_| ()), "2 to 255"),
+            (check("container:vpn", |spec| spec.hostname = "web".into()), "omit them"),
+            (check("none", |spec| spec.privileges.ipc_container = "a b".into()), "2 to 255"),
+            (check("none", both), "namespace of the node"),
+        ];
+        for (result, reason) in cases {
+            assert!(result.as_ref().is_err_and(|error| error.contains(reason)), "{result:?} lacks {reason:?}");
         }
     }
 }

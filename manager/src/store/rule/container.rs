@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_proto::model::network::network_container;
 use skep_proto::model::{
     ContainerSpec, FileContent, Object, ObjectContent, ObjectId, RegistryLogin, Service, ServiceId, ServiceSpec,
     TaskSpec,
@@ -40,8 +41,11 @@ impl ApplyContext<'_> {
         let previous = before.and_then(|before| before.previous_spec.as_deref()).map(|spec| &spec.task);
         let known = || before.iter().flat_map(|before| before.revisions.values()).map(|it| &it.task).chain(previous);
         for option in denied.iter().filter(|option| option.is_used_by(&spec.task)) {
-            let is_same =
-                |task: &TaskSpec| option.is_used_by(task) && without_versions(task) == without_versions(&spec.task);
+            let is_same = |task: &TaskSpec| {
+                option.is_used_by(task)
+                    && without_versions(task) == without_versions(&spec.task)
+                    && network_container(&task.networks) == network_container(&spec.task.networks)
+            };
             if !known().any(|task| is_same(task)) {
                 return Err(Refusal::Denied { name: spec.name.to_string(), option });
             }

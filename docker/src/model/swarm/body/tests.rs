@@ -180,6 +180,15 @@ fn update_from_a_docker_client_keeps_skep_specific_settings() {
 }
 
 #[test]
+fn shared_namespace_is_shown_and_kept_in_an_update() {
+    let mut stored = spec_of_skep();
+    container(&mut stored).privileges.as_mut().unwrap().pid_container = "db".into();
+    let body = shown(&stored);
+    assert_eq!(body["TaskTemplate"]["ContainerSpec"]["Privileges"]["PidMode"], "container:db");
+    assert_eq!(applied(&body, &stored).unwrap(), stored);
+}
+
+#[test]
 fn unsupported_fields_are_refused() {
     let task = |task: Value| json!({"TaskTemplate": task});
     let container = |container: Value| task(json!({"ContainerSpec": container}));
