@@ -115,6 +115,7 @@ fn add_cgroup(resources: &mut Resources, wanted: &CgroupSettings) {
     resources.cpu_shares = wanted.cpu_shares;
     resources.cpuset_cpus.clone_from(&wanted.cpuset_cpus);
     resources.cpuset_mems.clone_from(&wanted.cpuset_mems);
+    resources.memory_reservation_bytes = wanted.memory_reservation_bytes;
     resources.memory_swap_bytes = wanted.memory_swap_bytes;
     resources.memory_swappiness = wanted.memory_swappiness.map(Into::into);
     resources.block_weight = wanted.blkio_weight;
@@ -250,11 +251,13 @@ mod tests {
         let config = config(|spec| {
             (spec.cgroup.cpu_quota_us, spec.cgroup.cpu_period_us) = (5_000, 20_000);
             spec.cgroup.device_write_bps = [("/dev/sda".into(), 7)].into();
+            spec.cgroup.memory_reservation_bytes = 9;
             spec.privileges.apparmor = "web".into();
         });
         let (resources, kind) = (&config.spec.resources, BlockLimitKind::WriteBytes);
         assert_eq!((resources.cpu_quota_us, resources.cpu_period_us), (5_000, 20_000));
         assert_eq!(resources.block_limits, [BlockLimit { device: "/dev/sda".into(), kind, value: 7 }]);
+        assert_eq!(resources.memory_reservation_bytes, 9);
         assert_eq!(config.spec.apparmor, "web");
     }
 

@@ -34,7 +34,8 @@ impl Converter<'_> {
         });
         task.reservations = Some(pb::Resources {
             nano_cpus: reservations.get("cpus").nano_cpus()?.unwrap_or(0),
-            memory_bytes: self.prefer(reservations.get("memory"), service.get("mem_reservation")).bytes()?.unwrap_or(0),
+            // `mem_reservation` is also the soft limit, so it has an effect if both keys are set.
+            memory_bytes: reservations.get("memory").or(service.get("mem_reservation")).bytes()?.unwrap_or(0),
             pids: 0,
         });
         let generic = reservations.get("generic_resources").items()?;
@@ -149,6 +150,7 @@ pub(super) fn cgroup(service: &Fields<'_>) -> Result<Option<pb::CgroupSettings>>
     Ok(unless_default(pb::CgroupSettings {
         cpu_shares: service.get("cpu_shares").number()?.unwrap_or(0),
         cpuset_cpus: service.get("cpuset").text()?,
+        memory_reservation_bytes: service.get("mem_reservation").bytes()?.unwrap_or(0),
         memory_swap_bytes: swap.unwrap_or(0),
         memory_swappiness: service.get("mem_swappiness").number()?,
         blkio_weight,

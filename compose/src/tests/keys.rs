@@ -61,6 +61,16 @@ fn namespaces_can_belong_to_another_container() {
 }
 
 #[test]
+fn mem_reservation_is_a_soft_limit_and_the_default_reservation() {
+    for (deploy, reserved) in [("", 8 << 20), ("\ndeploy: {resources: {reservations: {memory: 16m}}}", 16 << 20)] {
+        let stack = stack(&web(&format!("mem_reservation: 8m{deploy}")));
+        assert_eq!(stack.container("web").cgroup.as_ref().unwrap().memory_reservation_bytes, 8 << 20);
+        assert_eq!(stack.task("web").reservations.as_ref().unwrap().memory_bytes, reserved);
+        assert_eq!(stack.notices(), [""; 0]);
+    }
+}
+
+#[test]
 fn ports_are_read_in_short_and_long_syntax() {
     let stack =
         stack(&web("ports: [80, '22:22', '[::1]:53:53/udp', '[::]:22:22', '1-2:3-4', {target: 9, published: '10'}]"));

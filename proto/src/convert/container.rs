@@ -220,6 +220,7 @@ impl TryFrom<pb::CgroupSettings> for CgroupSettings {
             cpu_shares: part.cpu_shares,
             cpuset_cpus: part.cpuset_cpus,
             cpuset_mems: part.cpuset_mems,
+            memory_reservation_bytes: part.memory_reservation_bytes,
             memory_swap_bytes: part.memory_swap_bytes,
             memory_swappiness: part.memory_swappiness,
             blkio_weight: u16::try_from(part.blkio_weight).expect("the weight is at most 1,000"),
@@ -241,6 +242,7 @@ impl From<CgroupSettings> for pb::CgroupSettings {
             cpu_shares: part.cpu_shares,
             cpuset_cpus: part.cpuset_cpus,
             cpuset_mems: part.cpuset_mems,
+            memory_reservation_bytes: part.memory_reservation_bytes,
             memory_swap_bytes: part.memory_swap_bytes,
             memory_swappiness: part.memory_swappiness,
             blkio_weight: part.blkio_weight.into(),
@@ -327,7 +329,12 @@ mod tests {
                 devices: vec![device],
                 ..Privileges::default()
             },
-            cgroup: CgroupSettings { memory_swappiness: Some(0), blkio_weight: 10, ..CgroupSettings::default() },
+            cgroup: CgroupSettings {
+                memory_reservation_bytes: 9,
+                memory_swappiness: Some(0),
+                blkio_weight: 10,
+                ..CgroupSettings::default()
+            },
             log_driver: LogDriver { name: "none".into(), ..LogDriver::default() },
             pre_start: vec![PreStartStep { image: "tools".into(), hook: hook.clone() }],
             post_start: vec![hook.clone()],

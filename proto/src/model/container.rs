@@ -292,6 +292,9 @@ pub struct CgroupSettings {
     pub cpuset_cpus: String,
     /// Memory nodes that the container can use.
     pub cpuset_mems: String,
+    /// Soft limit in bytes. If the node is short of memory, the kernel first reclaims the memory
+    /// above this limit.
+    pub memory_reservation_bytes: u64,
     /// Limit in bytes for memory and swap together. -1: no limit.
     pub memory_swap_bytes: i64,
     /// Tendency of the kernel to swap out the container's memory, from 0 to 100.

@@ -89,6 +89,9 @@ struct CgroupFlags {
     /// MEMs in which to allow execution (0-3, 0,1)
     #[arg(long, value_name = "NODES")]
     cpuset_mems: Option<String>,
+    /// Memory soft limit; unlike --reserve-memory, it does not affect placement (0: none)
+    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
+    memory_reservation: Option<u64>,
     /// Limit for memory plus swap: '-1' to enable unlimited swap
     #[arg(long, value_name = "BYTES", value_parser = parse_swap, allow_negative_numbers = true)]
     memory_swap: Option<i64>,
@@ -251,6 +254,7 @@ impl CgroupFlags {
         set(&mut cgroup.cpu_shares, self.cpu_shares);
         set(&mut cgroup.cpuset_cpus, self.cpuset_cpus.clone());
         set(&mut cgroup.cpuset_mems, self.cpuset_mems.clone());
+        set(&mut cgroup.memory_reservation_bytes, self.memory_reservation);
         set(&mut cgroup.memory_swap_bytes, self.memory_swap);
         set(&mut cgroup.memory_swappiness, self.memory_swappiness.map(|value| value.try_into().ok()));
         set(&mut cgroup.blkio_weight, self.blkio_weight);
@@ -296,7 +300,9 @@ mod tests {
     fn update_flags_keep_unrelated_container_options() {
         let mut spec = ContainerSpec::default();
         apply(&mut spec, "--init --pid host --health-cmd 'curl x' --health-retries 2 --pre-stop 'sleep 1'");
+        apply(&mut spec, "--memory-reservation 1k");
         apply(&mut spec, "--init=false --health-interval 2s --security-opt no-new-privileges");
+        assert_eq!(spec.cgroup.memory_reservation_bytes, 1_024);
         assert_eq!((spec.init, spec.privileges.host_pid, spec.privileges.no_new_privileges), (false, true, true));
         let (test, interval) = (HealthTest::Shell("curl x".into()), Duration::from_secs(2));
         assert_eq!(spec.health, HealthCheck { test, interval, retries: 2, ..HealthCheck::default() });

@@ -199,6 +199,7 @@ fn cgroup(part: &pb::CgroupSettings) -> Value {
         "CpuShares": number_or_null(part.cpu_shares),
         "CpusetCpus": text_or_null(&part.cpuset_cpus),
         "CpusetMems": text_or_null(&part.cpuset_mems),
+        "MemoryReservation": number_or_null(part.memory_reservation_bytes),
         "MemorySwap": (part.memory_swap_bytes != 0).then_some(part.memory_swap_bytes),
         "MemorySwappiness": part.memory_swappiness,
         "BlkioWeight": number_or_null(part.blkio_weight.into()),

@@ -164,6 +164,10 @@ fn cgroup(settings: &CgroupSettings, memory_bytes: u64) -> Result<(), Invalid> {
             return refuse("a cpuset", set, "give numbers and ranges, as in 0-2,5");
         }
     }
+    if memory_bytes > 0 && settings.memory_reservation_bytes > memory_bytes {
+        let value = settings.memory_reservation_bytes.to_string();
+        return Err(Invalid::Number { field: "the soft memory limit", value, rule: "at most the memory limit" });
+    }
     let swap = settings.memory_swap_bytes;
     if swap < -1 || (swap > 0 && !(1..=swap.cast_unsigned()).contains(&memory_bytes)) {
         let rule = "-1, or at least the memory limit, which must be set too";
@@ -361,5 +365,11 @@ mod tests {
         for (result, reason) in cases {
             assert!(result.as_ref().is_err_and(|error| error.contains(reason)), "{result:?} lacks {reason:?}");
         }
+    }
+
+    #[test]
+    fn soft_memory_limit_must_not_exceed_the_memory_limit() {
+        let settings = CgroupSettings { memory_reservation_bytes: 9, ..Default::default() };
+        assert_eq!([0, 8, 9].map(|limit| cgroup(&settings, limit).is_ok()), [true, false, true]);
     }
 }
