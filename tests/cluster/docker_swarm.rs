@@ -124,6 +124,13 @@ fn docker_client_can_deploy_a_stack() {
     docker_update(&machine, "service rollback -d shop_web").ok();
     assert_eq!(docker(&machine, "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Env}} shop_web").ok(), "[]");
 
+    for message in ["second", "third"] {
+        let id = docker(&machine, &format!("import -m {message} busybox.tar busybox")).ok();
+        docker_update(&machine, "service update -d --image busybox shop_web").ok();
+        let pinned = "{{.Spec.TaskTemplate.ContainerSpec.ImageDigest}}";
+        assert_eq!(machine.column(&["service", "inspect", "shop_web"], pinned), [id]);
+    }
+
     docker(&machine, "stack rm --detach=false shop").ok();
     for list in ["service ls -q", "secret ls -q", "config ls -q", "network ls -q --filter name=shop"] {
         assert_eq!(docker(&machine, list).ok(), "", "{list}");

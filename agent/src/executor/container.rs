@@ -68,7 +68,7 @@ pub fn spec(order: &TaskOrder, node_hostname: &str) -> Result<ContainerSpec, Spe
     let env = task_env(order, node_hostname).into_iter().chain(own?).collect();
     Ok(ContainerSpec {
         name: order.name(),
-        image: wanted.image,
+        image: order.template.spec.container.fallback_image().to_owned(),
         entrypoint: wanted.command,
         args: wanted.args,
         env,

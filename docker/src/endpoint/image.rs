@@ -6,7 +6,7 @@ use http::StatusCode;
 use skep_engine::image::Images;
 use skep_image_reference::ImageReference;
 use skep_runtime::image::Image;
-use skep_runtime::image::oci::Platform;
+use skep_runtime::image::oci::{CONFIG_TYPES, Platform};
 
 use super::container_create::check_platform;
 use super::{Answer, blocking};
@@ -197,6 +197,11 @@ async fn search(_: Call) -> Answer {
 /// Asks the registry for the digest, the size and the platforms of an image.
 async fn describe_remote(call: Call) -> Answer {
     let name = parse_name(&call.name)?;
+    if let Some(descriptor) = loaded_descriptor(&call, &name).await {
+        // The list of platforms is empty, because the `docker` command would restrict the service
+        // to these platforms. Other nodes can have their own image with this name.
+        return Ok(Reply::json(&Distribution { descriptor, platforms: Vec::new() }));
+    }
     let credentials = call.registry_credentials();
     let image = call.api.config.images.registries().describe(&name, credentials.as_ref()).await?;
     let platforms = image.platforms.into_iter().map(|platform| DistributionPlatform {
@@ -212,6 +217,22 @@ async fn describe_remote(call: Call) -> Answer {
         },
         platforms: platforms.collect(),
     }))
+}
+
+/// Describes the configuration of an image that was loaded or created on this machine. Its digest
+/// is the id of the image. The `docker` command adds this digest to the image name of a service, so
+/// new content under the same name is an update.
+///
+/// Returns `None` for all other clients, because they may want to know whether the registry has the
+/// image.
+async fn loaded_descriptor(call: &Call, name: &ImageReference) -> Option<DistributionDescriptor> {
+    if name.digest().is_some() || !call.header("user-agent").starts_with("Docker-Client/") {
+        return None;
+    }
+    let id = call.api.config.images.registries().loaded_id(name).await?;
+    let (store, digest) = (call.api.config.images.store().clone(), id.to_string());
+    let config = blocking(move || store.config_document(&id)).await.ok()?;
+    Some(DistributionDescriptor { media_type: CONFIG_TYPES[0].to_owned(), digest, size: config.bytes().len() })
 }
 
 /// Returns the total size of all layers, and all images with their sizes.

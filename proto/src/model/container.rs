@@ -143,6 +143,16 @@ impl Default for ContainerSpec {
 }
 
 impl ContainerSpec {
+    /// Returns the image reference that a node uses if it lacks the pinned image. The `docker`
+    /// command appends the id of a loaded image to the name. The result does not contain this id.
+    #[must_use]
+    pub fn fallback_image(&self) -> &str {
+        match self.image.split_once('@') {
+            Some((name, digest)) if digest == self.image_digest => name,
+            _ => &self.image,
+        }
+    }
+
     /// Returns the references to all secrets and configs, each with the kind of its object.
     pub fn files(&self) -> impl Iterator<Item = (ObjectKind, &FileReference)> {
         let secrets = self.secrets.iter().map(|file| (ObjectKind::Secret, file));

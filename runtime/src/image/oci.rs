@@ -13,7 +13,7 @@ use super::error::{ImageError, printable};
 
 /// Media types of an image configuration. *Source:* the OCI image specification, and Docker's image
 /// manifest, version 2.
-pub(crate) const CONFIG_TYPES: [&str; 2] =
+pub const CONFIG_TYPES: [&str; 2] =
     ["application/vnd.oci.image.config.v1+json", "application/vnd.docker.container.image.v1+json"];
 /// Prefixes of the media types of layers.
 const LAYER_TYPES: [&str; 2] = ["application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs."];

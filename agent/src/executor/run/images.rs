@@ -16,7 +16,7 @@ impl RuntimeExecutor {
     /// used.
     pub(super) async fn fetch_one_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), ExecError> {
         let images = self.runtime.images();
-        let has_name = images.contains(&container.image);
+        let has_name = images.contains(container.fallback_image());
         let Some(name) = image_to_pull(container, has_name) else { return Ok(()) };
         if images.contains(&container.image_digest) {
             return Ok(());
@@ -67,7 +67,7 @@ fn image_to_pull(container: &ContainerSpec, has_name: bool) -> Option<Result<Ima
     match from_registry {
         Some(name) => Some(Ok(name)),
         None if has_name => None,
-        None => Some(parse_reference(&container.image)),
+        None => Some(parse_reference(container.fallback_image())),
     }
 }
 
@@ -96,6 +96,9 @@ mod tests {
         let exact = Some(format!("reg.io/web:latest@{digest}"));
         assert_eq!(pulled("reg.io/web:1", &content, true), exact);
         assert_eq!(pulled("reg.io/web:1", &content, false), exact);
+        let with_digest = format!("web:1@{digest}");
+        assert_eq!(pulled(&with_digest, &digest, false).as_deref(), Some("web:1"), "no registry knows an image id");
+        assert_eq!(pulled(&with_digest, "", false).as_deref(), Some(with_digest.as_str()));
         for loaded in ["", digest.as_str()] {
             assert_eq!(
                 pulled("web:1", loaded, true),

@@ -4,6 +4,7 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::container::generated_name;
 use skep_engine::registry::Credentials;
+use skep_image_reference::ImageReference;
 use skep_proto::pb;
 use tonic::{Code, Status};
 
@@ -91,13 +92,30 @@ fn container_of(spec: &mut pb::ServiceSpec) -> Option<&mut pb::ContainerSpec> {
 }
 
 /// Pins the image of the spec to a digest. Returns a warning if the digest cannot be found. Does
-/// nothing for API version 1.30 or later, because such clients pin the image themselves.
+/// not ask the registry for API version 1.30 or later, because such clients pin the image
+/// themselves.
 async fn pin_image(call: &Call, spec: &mut pb::ServiceSpec) -> Vec<String> {
-    let Some(container) = container_of(spec).filter(|_| call.version < ApiVersion(1, 30)) else { return Vec::new() };
+    let Some(container) = container_of(spec) else { return Vec::new() };
+    if let Some(id) = loaded_id_in_name(call, &container.image).await {
+        container.image_digest = id;
+        return Vec::new();
+    }
+    if call.version >= ApiVersion(1, 30) {
+        return Vec::new();
+    }
     let credentials = call.registry_credentials();
     let pinned = call.api.config.images.registries().pin(&container.image, credentials.as_ref(), true).await;
     container.image_digest = pinned.content;
     pinned.warning.into_iter().collect()
+}
+
+/// Returns the digest in an image name if it is the id of the image that was loaded on this node
+/// under that name. No registry knows such a digest, so the nodes must not try to pull it.
+async fn loaded_id_in_name(call: &Call, image: &str) -> Option<String> {
+    let name = ImageReference::parse(image).ok()?;
+    let digest = name.digest()?;
+    let id = call.api.config.images.registries().loaded_id(&name).await?.to_string();
+    (id == digest).then_some(id)
 }
 
 async fn has_service_named(daemon: &DaemonConnection, name: &str) -> bool {

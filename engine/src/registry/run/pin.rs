@@ -5,6 +5,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use skep_image_reference::ImageReference;
+use skep_runtime::image::Digest;
 use tokio::time::timeout;
 
 use super::registries::Registries;
@@ -25,6 +26,12 @@ pub struct PinnedImage {
 }
 
 impl Registries {
+    /// Returns the id of the local image with this name and tag, unless the image came from the
+    /// registry in the name. A digest in `name` is ignored.
+    pub async fn loaded_id(&self, name: &ImageReference) -> Option<Digest> {
+        Digest::parse(&self.pin(&name.familiar(), None, false).await.content).ok()
+    }
+
     /// Returns the exact image to which an image name currently refers. The local image is used in
     /// three cases: it did not come from a registry, `ask_registry` is false, or the registry does
     /// not answer.

@@ -10,6 +10,7 @@ use crate::image::config::Image;
 use crate::image::digest::Digest;
 use crate::image::document::{HistoryEntry, ImageDocument};
 use crate::image::error::ImageError;
+use crate::image::oci::Document;
 
 /// An image with all its stored details.
 #[derive(Clone, Debug)]
@@ -73,6 +74,14 @@ impl ImageStore {
             layers: catalogue.diff_ids(&id).map(|layer| (layer.clone(), catalogue.size(layer).file_bytes)).collect(),
             tagged_s: catalogue.entry(&id).map_or(0, |entry| entry.record.tagged_s),
         })
+    }
+
+    /// Returns the unchanged configuration of the image with this id.
+    ///
+    /// # Errors
+    /// If the image does not exist or is damaged.
+    pub fn config_document(&self, id: &Digest) -> Result<Document, ImageError> {
+        self.inner.dir.read_config(id)
     }
 
     /// Returns the disk usage of the images, and how many containers use each image.

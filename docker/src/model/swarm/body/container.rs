@@ -137,7 +137,7 @@ impl ContainerSpecBody {
 /// command may also add the digest, which Skep stores separately.
 fn is_same_image(stored: &pb::ContainerSpec, image: &str) -> bool {
     let (Ok(old), Ok(new)) = (ImageReference::parse(&stored.image), ImageReference::parse(image)) else { return false };
-    let pinned = stored.image_digest.split_once('@').map(|(_, digest)| digest);
+    let pinned = stored.image_digest.rsplit('@').next().filter(|digest| !digest.is_empty());
     old == new || (old.familiar() == new.familiar() && pinned.is_some() && pinned == new.digest())
 }
 

@@ -189,6 +189,20 @@ fn shared_namespace_is_shown_and_kept_in_an_update() {
 }
 
 #[test]
+fn loaded_image_changes_only_with_its_id() {
+    let [old, new] = ["1", "2"].map(|digit| format!("sha256:{}", digit.repeat(64)));
+    let mut stored = spec_of_skep();
+    container(&mut stored).image_digest.clone_from(&old);
+    let with_id = |id: &str| {
+        let mut body = shown(&stored);
+        body["TaskTemplate"]["ContainerSpec"]["Image"] = format!("web:latest@{id}").into();
+        applied(&body, &stored).unwrap()
+    };
+    assert_eq!(with_id(&old), stored);
+    assert_eq!(container(&mut with_id(&new)).image, format!("web:latest@{new}"));
+}
+
+#[test]
 fn unsupported_fields_are_refused() {
     let task = |task: Value| json!({"TaskTemplate": task});
     let container = |container: Value| task(json!({"ContainerSpec": container}));

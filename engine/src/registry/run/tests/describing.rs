@@ -39,6 +39,16 @@ async fn image_platforms_can_be_read_without_a_pull() {
 }
 
 #[tokio::test]
+async fn pulled_image_does_not_count_as_loaded() {
+    let (registry, node) = (FakeRegistry::start().await, Node::new());
+    registry.add_image("web", "latest", &[tar(1, 10)]);
+    let name = ImageReference::parse(&format!("{}/web", registry.address)).unwrap();
+    assert_eq!(node.registries.loaded_id(&name).await, None);
+    node.pull(&name.to_string()).await.unwrap();
+    assert_eq!(node.registries.loaded_id(&name).await, None);
+}
+
+#[tokio::test]
 async fn client_reads_all_pages_of_tags_and_skips_invalid_tags() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     registry.add("web/page2", json!({"tags": ["1", "5000/other", "", "2"]}).to_string().into_bytes());
