@@ -178,6 +178,8 @@ impl From<pb::Privileges> for Privileges {
             host_ipc: part.host_ipc,
             host_uts: part.host_uts,
             host_cgroup: part.host_cgroup,
+            pid_container: part.pid_container,
+            ipc_container: part.ipc_container,
             selinux_disabled: part.selinux_disabled,
             selinux_options: part.selinux_options,
         }
@@ -198,6 +200,8 @@ impl From<Privileges> for pb::Privileges {
             host_ipc: part.host_ipc,
             host_uts: part.host_uts,
             host_cgroup: part.host_cgroup,
+            pid_container: part.pid_container,
+            ipc_container: part.ipc_container,
             selinux_disabled: part.selinux_disabled,
             selinux_options: part.selinux_options,
         }
@@ -216,6 +220,7 @@ impl TryFrom<pb::CgroupSettings> for CgroupSettings {
             cpu_shares: part.cpu_shares,
             cpuset_cpus: part.cpuset_cpus,
             cpuset_mems: part.cpuset_mems,
+            memory_reservation_bytes: part.memory_reservation_bytes,
             memory_swap_bytes: part.memory_swap_bytes,
             memory_swappiness: part.memory_swappiness,
             blkio_weight: u16::try_from(part.blkio_weight).expect("the weight is at most 1,000"),
@@ -237,6 +242,7 @@ impl From<CgroupSettings> for pb::CgroupSettings {
             cpu_shares: part.cpu_shares,
             cpuset_cpus: part.cpuset_cpus,
             cpuset_mems: part.cpuset_mems,
+            memory_reservation_bytes: part.memory_reservation_bytes,
             memory_swap_bytes: part.memory_swap_bytes,
             memory_swappiness: part.memory_swappiness,
             blkio_weight: part.blkio_weight.into(),
@@ -317,8 +323,18 @@ mod tests {
                 start_interval: Duration::from_secs(5),
             },
             ulimits: vec![Ulimit { name: "nofile".into(), soft: 1, hard: -1 }],
-            privileges: Privileges { host_pid: true, devices: vec![device], ..Privileges::default() },
-            cgroup: CgroupSettings { memory_swappiness: Some(0), blkio_weight: 10, ..CgroupSettings::default() },
+            privileges: Privileges {
+                host_pid: true,
+                ipc_container: "db".into(),
+                devices: vec![device],
+                ..Privileges::default()
+            },
+            cgroup: CgroupSettings {
+                memory_reservation_bytes: 9,
+                memory_swappiness: Some(0),
+                blkio_weight: 10,
+                ..CgroupSettings::default()
+            },
             log_driver: LogDriver { name: "none".into(), ..LogDriver::default() },
             pre_start: vec![PreStartStep { image: "tools".into(), hook: hook.clone() }],
             post_start: vec![hook.clone()],

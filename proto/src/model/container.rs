@@ -143,6 +143,16 @@ impl Default for ContainerSpec {
 }
 
 impl ContainerSpec {
+    /// Returns the image reference that a node uses if it lacks the pinned image. The `docker`
+    /// command appends the id of a loaded image to the name. The result does not contain this id.
+    #[must_use]
+    pub fn fallback_image(&self) -> &str {
+        match self.image.split_once('@') {
+            Some((name, digest)) if digest == self.image_digest => name,
+            _ => &self.image,
+        }
+    }
+
     /// Returns the references to all secrets and configs, each with the kind of its object.
     pub fn files(&self) -> impl Iterator<Item = (ObjectKind, &FileReference)> {
         let secrets = self.secrets.iter().map(|file| (ObjectKind::Secret, file));
@@ -235,6 +245,9 @@ pub struct Ulimit {
 /// The value of `seccomp` and `apparmor` that turns the protection off.
 pub const UNCONFINED: &str = "unconfined";
 
+/// The prefix in `container:NAME`, which selects the namespace of another container.
+pub const CONTAINER_PREFIX: &str = "container:";
+
 /// Settings that change how a container is isolated from its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Privileges {
@@ -259,6 +272,10 @@ pub struct Privileges {
     pub host_uts: bool,
     /// Whether the container uses the cgroup namespace of the node.
     pub host_cgroup: bool,
+    /// Name of a container on the same node whose pid namespace the container uses, or empty.
+    pub pid_container: String,
+    /// Name of a container on the same node whose IPC namespace the container uses, or empty.
+    pub ipc_container: String,
     /// Whether the container gets no SELinux labels.
     pub selinux_disabled: bool,
     /// Parts of the SELinux labels that differ from the default, for example `type:spc_t`.
@@ -285,6 +302,9 @@ pub struct CgroupSettings {
     pub cpuset_cpus: String,
     /// Memory nodes that the container can use.
     pub cpuset_mems: String,
+    /// Soft limit in bytes. If the node is short of memory, the kernel first reclaims the memory
+    /// above this limit.
+    pub memory_reservation_bytes: u64,
     /// Limit in bytes for memory and swap together. -1: no limit.
     pub memory_swap_bytes: i64,
     /// Tendency of the kernel to swap out the container's memory, from 0 to 100.

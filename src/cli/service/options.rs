@@ -6,7 +6,7 @@ use std::fs;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use skep_proto::model::container::{Privileges, UNCONFINED};
+use skep_proto::model::container::{CONTAINER_PREFIX, Privileges, UNCONFINED};
 use skep_proto::model::{ContainerSpec, HealthCheck, HealthTest, Hook};
 
 use crate::cli::container::create::{HealthFlags, parse_swap};
@@ -64,12 +64,12 @@ struct PrivilegeFlags {
     /// Security options: no-new-privileges[=false], seccomp=unconfined|builtin|FILE, apparmor=PROFILE|unconfined, label=disable|default|PART:NAME
     #[arg(long, value_name = "OPTION", value_parser = parse_security_option)]
     security_opt: Vec<SecurityOption>,
-    /// PID namespace to use
-    #[arg(long, value_enum, value_name = "MODE")]
-    pid: Option<NamespaceArg>,
-    /// IPC namespace to use
-    #[arg(long, value_enum, value_name = "MODE")]
-    ipc: Option<NamespaceArg>,
+    /// PID namespace to use: private, host, or container:NAME for a container on the task's node
+    #[arg(long, value_name = "MODE", value_parser = parse_namespace)]
+    pid: Option<NamespaceChoice>,
+    /// IPC namespace to use: private, host, or container:NAME for a container on the task's node
+    #[arg(long, value_name = "MODE", value_parser = parse_namespace)]
+    ipc: Option<NamespaceChoice>,
     /// UTS namespace to use
     #[arg(long, value_enum, value_name = "MODE")]
     uts: Option<NamespaceArg>,
@@ -89,6 +89,9 @@ struct CgroupFlags {
     /// MEMs in which to allow execution (0-3, 0,1)
     #[arg(long, value_name = "NODES")]
     cpuset_mems: Option<String>,
+    /// Memory soft limit; unlike --reserve-memory, it does not affect placement (0: none)
+    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
+    memory_reservation: Option<u64>,
     /// Limit for memory plus swap: '-1' to enable unlimited swap
     #[arg(long, value_name = "BYTES", value_parser = parse_swap, allow_negative_numbers = true)]
     memory_swap: Option<i64>,
@@ -115,6 +118,22 @@ struct CgroupFlags {
 enum NamespaceArg {
     Private,
     Host,
+}
+
+/// A value of `--pid` or `--ipc`. The default value is a private namespace.
+#[derive(Clone, Debug, Default)]
+struct NamespaceChoice {
+    is_host: bool,
+    container: String,
+}
+
+fn parse_namespace(text: &str) -> Result<NamespaceChoice, String> {
+    match (text, text.strip_prefix(CONTAINER_PREFIX)) {
+        ("private", _) => Ok(NamespaceChoice::default()),
+        ("host", _) => Ok(NamespaceChoice { is_host: true, container: String::new() }),
+        (_, Some(name)) if !name.is_empty() => Ok(NamespaceChoice { is_host: false, container: name.to_owned() }),
+        _ => Err("the mode must be private, host or container:NAME".to_owned()),
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -198,8 +217,12 @@ impl PrivilegeFlags {
     fn apply(&self, privileges: &mut Privileges) {
         let is_host = |mode: Option<NamespaceArg>| mode.map(|mode| mode == NamespaceArg::Host);
         set(&mut privileges.privileged, self.privileged);
-        set(&mut privileges.host_pid, is_host(self.pid));
-        set(&mut privileges.host_ipc, is_host(self.ipc));
+        if let Some(pid) = self.pid.clone() {
+            (privileges.host_pid, privileges.pid_container) = (pid.is_host, pid.container);
+        }
+        if let Some(ipc) = self.ipc.clone() {
+            (privileges.host_ipc, privileges.ipc_container) = (ipc.is_host, ipc.container);
+        }
         set(&mut privileges.host_uts, is_host(self.uts));
         set(&mut privileges.host_cgroup, is_host(self.cgroupns));
         for option in self.security_opt.iter().cloned() {
@@ -231,6 +254,7 @@ impl CgroupFlags {
         set(&mut cgroup.cpu_shares, self.cpu_shares);
         set(&mut cgroup.cpuset_cpus, self.cpuset_cpus.clone());
         set(&mut cgroup.cpuset_mems, self.cpuset_mems.clone());
+        set(&mut cgroup.memory_reservation_bytes, self.memory_reservation);
         set(&mut cgroup.memory_swap_bytes, self.memory_swap);
         set(&mut cgroup.memory_swappiness, self.memory_swappiness.map(|value| value.try_into().ok()));
         set(&mut cgroup.blkio_weight, self.blkio_weight);
@@ -276,7 +300,9 @@ mod tests {
     fn update_flags_keep_unrelated_container_options() {
         let mut spec = ContainerSpec::default();
         apply(&mut spec, "--init --pid host --health-cmd 'curl x' --health-retries 2 --pre-stop 'sleep 1'");
+        apply(&mut spec, "--memory-reservation 1k");
         apply(&mut spec, "--init=false --health-interval 2s --security-opt no-new-privileges");
+        assert_eq!(spec.cgroup.memory_reservation_bytes, 1_024);
         assert_eq!((spec.init, spec.privileges.host_pid, spec.privileges.no_new_privileges), (false, true, true));
         let (test, interval) = (HealthTest::Shell("curl x".into()), Duration::from_secs(2));
         assert_eq!(spec.health, HealthCheck { test, interval, retries: 2, ..HealthCheck::default() });
@@ -301,5 +327,14 @@ mod tests {
         assert_eq!(spec.log_driver.options["max-size"], "1m");
         apply(&mut spec, "--log-driver journald");
         assert!(spec.log_driver.options.is_empty());
+    }
+
+    #[test]
+    fn namespace_mode_replaces_the_previous_mode() {
+        let mut spec = ContainerSpec::default();
+        apply(&mut spec, "--pid host --ipc container:db");
+        apply(&mut spec, "--pid container:web --ipc private");
+        assert_eq!(spec.privileges, Privileges { pid_container: "web".into(), ..Privileges::default() });
+        assert!(parse_namespace("container:").is_err() && parse_namespace("db").is_err());
     }
 }
