@@ -49,15 +49,25 @@ impl std::fmt::Debug for NodeKey {
 /// Never: secrets are much shorter than the GCM message size limit.
 #[must_use]
 pub fn seal(key: &[u8; KEY_LEN], purpose: &str, nonce: [u8; NONCE_LEN], secret: &[u8]) -> Vec<u8> {
-    let mut sealed = secret.to_vec();
-    // Reserve space for the tag that the encryption appends. Otherwise, the vector could be
-    // reallocated and leave a copy of the unencrypted secret in memory.
-    sealed.reserve_exact(AES_256_GCM.tag_len());
+    seal_parts(key, purpose, nonce, &[secret])
+}
+
+/// Does the same as [`seal`] for a secret that consists of several parts.
+///
+/// # Panics
+/// Never: secrets are much shorter than the GCM message size limit.
+#[must_use]
+pub fn seal_parts(key: &[u8; KEY_LEN], purpose: &str, nonce: [u8; NONCE_LEN], parts: &[&[u8]]) -> Vec<u8> {
+    // Allocate the whole size at once. A reallocation would leave an unencrypted copy in memory.
+    let length = parts.iter().map(|part| part.len()).sum::<usize>();
+    let mut sealed = Vec::with_capacity(NONCE_LEN + length + AES_256_GCM.tag_len());
+    sealed.extend_from_slice(&nonce);
+    parts.iter().for_each(|part| sealed.extend_from_slice(part));
     let unique = Nonce::assume_unique_for_key(nonce);
-    cipher(key)
-        .seal_in_place_append_tag(unique, Aad::from(purpose.as_bytes()), &mut sealed)
+    let tag = cipher(key)
+        .seal_in_place_separate_tag(unique, Aad::from(purpose.as_bytes()), &mut sealed[NONCE_LEN..])
         .expect("a secret is much shorter than the GCM message size limit");
-    sealed.splice(..0, nonce);
+    sealed.extend_from_slice(tag.as_ref());
     sealed
 }
 
