@@ -76,7 +76,7 @@ impl Files {
     ///
     /// # Errors
     /// If the disk is full or broken. After an error, the old list is still there.
-    pub fn write_list(&self, list: &TaskList) -> Result<(), AgentError> {
+    pub fn write_list(&self, list: &record::EncodedList) -> Result<(), AgentError> {
         let path = self.list_path();
         let bytes = self.encoder.lock().encode(list, &self.key, &random());
         exchange(&path, &bytes).map_err(|source| AgentError::Write { path, source })
@@ -254,7 +254,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(&Vault::at(dir.path()), NodeRole::Worker).unwrap();
         assert_eq!(files.read_list().unwrap(), TaskList::default());
-        files.write_list(&TaskList::default()).unwrap();
+        files.write_list(&record::EncodedList::default()).unwrap();
         assert_eq!(files.read_list().unwrap(), TaskList::default());
         fs::write(dir.path().join("agent/tasks"), b"garbage").unwrap();
         let text = skep_proto::chain::chain(&files.read_list().unwrap_err()).to_string();
@@ -307,7 +307,7 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(&Vault::at(dir.path()), NodeRole::Worker).unwrap();
-        files.write_list(&TaskList::default()).unwrap();
+        files.write_list(&record::EncodedList::default()).unwrap();
         let mode = |path: &str| fs::metadata(dir.path().join(path)).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode("agent"), mode("agent/tasks")), (0o700, 0o600));
     }

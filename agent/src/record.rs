@@ -74,16 +74,30 @@ fn derive(key: &[u8; KEY_LEN], salt: &[u8]) -> Zeroizing<[u8; KEY_LEN]> {
 /// # Panics
 /// Never: the length of the digest is constant.
 #[must_use]
-pub fn encode(list: &TaskList, key: &[u8; KEY_LEN], salt: &[u8; SALT_LEN]) -> Vec<u8> {
+pub fn encode(list: &EncodedList, key: &[u8; KEY_LEN], salt: &[u8; SALT_LEN]) -> Vec<u8> {
     ListEncoder::default().encode(list, key, salt)
 }
 
-/// The protobuf tag that precedes each task in a [`ListMessage`]: field 2, length-delimited.
-/// *Source:* the encoding of Protocol Buffers.
-const TASK_KEY: u8 = 2 << 3 | 2;
+/// A task list whose tasks are already encoded. The agent writes the whole list whenever a task
+/// changes, so the worker caches the bytes of each task.
+#[derive(Clone, Debug, Default)]
+pub struct EncodedList {
+    /// Templates that the tasks use.
+    pub(crate) templates: Vec<Arc<Template>>,
+    /// The results of [`encode_record`], concatenated.
+    pub(crate) records: Vec<u8>,
+}
 
-/// Estimated size of an encoded task in bytes.
-const TASK_BYTES: usize = 160;
+impl From<&TaskList> for EncodedList {
+    fn from(list: &TaskList) -> Self {
+        Self { templates: list.templates.clone(), records: list.records.iter().flat_map(encode_record).collect() }
+    }
+}
+
+/// Encodes one task as a part of a list.
+pub(crate) fn encode_record(record: &TaskRecord) -> Box<[u8]> {
+    ListMessage { templates: Vec::new(), tasks: vec![record.into()] }.encode_to_vec().into()
+}
 
 /// Encodes task lists. Caches the encoded templates, because templates are large and rarely change.
 #[derive(Default)]
@@ -98,24 +112,21 @@ impl fmt::Debug for ListEncoder {
 
 impl ListEncoder {
     /// Returns the same bytes as [`encode`].
-    pub(crate) fn encode(&mut self, list: &TaskList, key: &[u8; KEY_LEN], salt: &[u8; SALT_LEN]) -> Vec<u8> {
+    pub(crate) fn encode(&mut self, list: &EncodedList, key: &[u8; KEY_LEN], salt: &[u8; SALT_LEN]) -> Vec<u8> {
         self.update_templates(&list.templates);
-        let templates = || list.templates.iter().map(|template| &self.0[&template.key()].1);
-        let length = templates().map(|bytes| bytes.len()).sum::<usize>() + list.records.len() * TASK_BYTES;
         // Protobuf merges concatenated messages, so these parts decode as one list.
-        let mut clear = Zeroizing::new(Vec::with_capacity(length));
-        templates().for_each(|bytes| clear.extend_from_slice(bytes));
-        for record in &list.records {
-            clear.push(TASK_KEY);
-            RecordMessage::from(record).encode_length_delimited(&mut *clear).expect("a vector grows as needed");
-        }
+        let templates = self.0.values().map(|(_, bytes)| bytes.as_slice());
+        let parts: Vec<&[u8]> = templates.chain([list.records.as_slice()]).collect();
         // The key is used only once, so the nonce can be constant.
-        let body = seal::seal(&derive(key, salt), PURPOSE, [0; NONCE_LEN], &clear);
+        let body = seal::seal_parts(&derive(key, salt), PURPOSE, [0; NONCE_LEN], &parts);
         [MAGIC.as_slice(), salt, &(body.len() as u64).to_be_bytes(), &body].concat()
     }
 
     /// Adds new templates to the cache, and evicts unused ones.
     fn update_templates(&mut self, templates: &[Arc<Template>]) {
+        if self.0.values().map(|(known, _)| known.as_ptr()).eq(templates.iter().map(Arc::as_ptr)) {
+            return;
+        }
         let mut before = std::mem::take(&mut self.0);
         for template in templates {
             let known = before.remove(&template.key()).filter(|(old, _)| old.as_ptr() == Arc::as_ptr(template));
@@ -194,7 +205,7 @@ mod tests {
     const KEY: [u8; KEY_LEN] = [3; KEY_LEN];
 
     fn encoded(list: &TaskList) -> Vec<u8> {
-        encode(list, &KEY, &[9; SALT_LEN])
+        encode(&list.into(), &KEY, &[9; SALT_LEN])
     }
 
     fn list() -> TaskList {
@@ -227,7 +238,8 @@ mod tests {
     #[test]
     fn encoder_cache_drops_replaced_and_unused_templates() {
         let (mut encoder, mut list) = (ListEncoder::default(), list());
-        let mut round_trip = |list: &TaskList| decode(&encoder.encode(list, &KEY, &[9; SALT_LEN]), &KEY).unwrap();
+        let mut round_trip =
+            |list: &TaskList| decode(&encoder.encode(&list.into(), &KEY, &[9; SALT_LEN]), &KEY).unwrap();
         assert_eq!([round_trip(&list), round_trip(&list)], [list.clone(), list.clone()]);
         Arc::make_mut(&mut list.templates[0]).service_name = "other".to_owned();
         assert_eq!(round_trip(&list), list);

@@ -25,6 +25,7 @@ use crate::assignment::{Assignments, TaskAssignment};
 use crate::contact::LeaderContact;
 use crate::order::{Recovered, TaskOrder, Template, TemplateKey};
 use crate::task::{TaskEffect, TaskInput, TaskMachine};
+pub use list::{TaskList, TaskRecord};
 use unclaimed::Unclaimed;
 
 /// Maximum number of unused templates to keep during a session. A service that is updated every
@@ -62,29 +63,13 @@ pub enum WorkerEffect {
     Resync,
 }
 
-/// A task as it is stored on disk.
-#[derive(Clone, Debug, PartialEq)]
-pub struct TaskRecord {
-    /// The assignment.
-    pub assignment: TaskAssignment,
-    /// The last known status of the task.
-    pub status: TaskStatus,
-}
-
-/// The complete task list as it is stored on disk.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct TaskList {
-    /// Templates that the tasks use.
-    pub templates: Vec<Arc<Template>>,
-    /// The tasks.
-    pub records: Vec<TaskRecord>,
-}
-
 #[derive(Debug)]
 struct WorkerTask {
     machine: TaskMachine,
     slot: u32,
     template: TemplateKey,
+    /// The task as a part of the file with the task list. Each step of the task clears this cache.
+    encoded: Option<Box<[u8]>>,
 }
 
 #[derive(Debug)]
@@ -226,7 +211,8 @@ impl Worker {
         if let Some(spec) = self.specs.get_mut(&order.template) {
             spec.uses += 1;
         }
-        self.tasks.insert(order.task, WorkerTask { machine, slot: order.slot, template: order.template });
+        self.tasks
+            .insert(order.task, WorkerTask { machine, slot: order.slot, template: order.template, encoded: None });
         self.fence(order.task);
     }
 
@@ -245,6 +231,7 @@ impl Worker {
             return effects;
         }
         let Some(held) = self.tasks.get_mut(&id) else { return Vec::new() };
+        held.encoded = None;
         let effects = held.machine.step(now, input);
         effects.into_iter().filter_map(|effect| self.translate(id, effect)).collect()
     }
@@ -358,31 +345,10 @@ impl Worker {
     pub fn is_empty(&self) -> bool {
         self.tasks.is_empty() && self.unclaimed.is_empty()
     }
-
-    /// Returns the task list to write to disk. While the node is leaving the cluster, the list also
-    /// includes the tasks that were already removed. The managers still assign these tasks, so
-    /// after a crash they would otherwise start again.
-    #[must_use]
-    pub fn list(&self) -> TaskList {
-        let used = self.specs.values().filter(|spec| spec.uses > 0);
-        let mut templates: Vec<_> = used.filter_map(|spec| spec.body.as_ref().ok().cloned()).collect();
-        let mut records: Vec<_> = self.tasks.iter().map(|(id, held)| record(*id, held)).collect();
-        let is_unused = |old: &&Arc<Template>| self.specs.get(&old.key()).is_none_or(|spec| spec.uses == 0);
-        templates.extend(self.before_leaving.templates.iter().filter(is_unused).cloned());
-        let is_removed = |old: &&TaskRecord| !self.tasks.contains_key(&old.assignment.task);
-        records.extend(self.before_leaving.records.iter().filter(is_removed).cloned());
-        TaskList { templates, records }
-    }
-}
-
-fn record(task: TaskId, held: &WorkerTask) -> TaskRecord {
-    let WorkerTask { machine, slot, template } = held;
-    let (desired, generation) = (machine.desired(), machine.generation());
-    let assignment = TaskAssignment { task, template: *template, slot: *slot, desired, generation };
-    TaskRecord { assignment, status: machine.stored_status() }
 }
 
 mod fence;
+mod list;
 #[cfg(test)]
 mod tests;
 mod unclaimed;

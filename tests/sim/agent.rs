@@ -282,7 +282,8 @@ impl SimAgent {
             ctx.schedule_in(MS, SimEvent::ApplyRole(self.index));
             self.disk = AgentDisk { list: Vec::new(), managers: std::mem::take(&mut self.disk.managers) };
         } else {
-            self.disk.list = record::encode(&daemon.machine.worker().list(), &LIST_KEY, &[0; record::SALT_LEN]);
+            self.disk.list =
+                record::encode(&(&daemon.machine.worker().list()).into(), &LIST_KEY, &[0; record::SALT_LEN]);
         }
         self.executor.stop_daemon(ctx);
         ctx.close_all_conns(Side::Agent, self.index, true);

@@ -6,8 +6,8 @@ use skep_proto::model::{Moment, TaskId};
 
 use super::{NodeEffect, NodeMachine};
 use crate::order::{Fault, FaultKind};
+use crate::record::EncodedList;
 use crate::task::TaskInput;
-use crate::worker::TaskList;
 
 /// Delay before a failed write is retried.
 const REWRITE_DELAY: Duration = Duration::from_secs(1);
@@ -30,8 +30,8 @@ impl NodeMachine {
 
     /// Returns the list to write, if a write is due. The driver must report the result with
     /// [`NodeMachine::written`] before the next write can begin.
-    pub fn begin_write(&mut self, now: Moment) -> Option<TaskList> {
-        self.writes.begin(now).then(|| self.worker.list())
+    pub fn begin_write(&mut self, now: Moment) -> Option<EncodedList> {
+        self.writes.begin(now).then(|| self.worker.encoded_list())
     }
 
     /// Handles the end of a write. If the write failed, each task that waited for the write gets a

@@ -144,7 +144,7 @@ impl Driver {
             let now = self.advance_time();
             self.follow_up(now);
             if self.machine.has_ended(now, self.steps.is_idle() && self.link.is_idle()) {
-                let (list, count) = (self.machine.worker().list(), self.machine.worker().len());
+                let (list, count) = ((&self.machine.worker().list()).into(), self.machine.worker().len());
                 let result = self.storage.finish(list, count, self.machine.ending() == Some(true)).await;
                 if let Some(answer) = self.answer.take() {
                     let _ = answer.send(result);

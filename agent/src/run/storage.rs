@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 
 use crate::disk::Files;
 use crate::error::AgentError;
+use crate::record::EncodedList;
 use crate::sys::Executor;
-use crate::worker::TaskList;
 
 /// The result of writing the task list, and whether the disk has enough space for new tasks.
 pub(crate) struct Written {
@@ -46,7 +46,7 @@ impl AgentStorage {
     }
 
     /// Begins to write the task list. [`AgentStorage::next`] returns the result.
-    pub(crate) fn begin_write(&mut self, list: TaskList) {
+    pub(crate) fn begin_write(&mut self, list: EncodedList) {
         let files = self.files.clone();
         let write = move || Written {
             result: files.write_list(&list),
@@ -71,7 +71,7 @@ impl AgentStorage {
 
     /// Waits for the current write, and then writes the final task list, which has `count` tasks.
     /// If the node has left the cluster, deletes the agent's files instead.
-    pub(crate) async fn finish(&mut self, list: TaskList, count: usize, has_left: bool) -> Result<(), AgentError> {
+    pub(crate) async fn finish(&mut self, list: EncodedList, count: usize, has_left: bool) -> Result<(), AgentError> {
         if let Some(write) = self.write.take() {
             // Ignore the result, because the code below writes or removes the same file.
             let _ = write.await;
