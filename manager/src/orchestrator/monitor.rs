@@ -19,9 +19,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_proto::model::{
-    DesiredState, Moment, Node, NodeId, RestartCondition, Task, TaskFailure, TaskState, UpdateState,
-};
+use skep_proto::model::{DesiredState, Moment, NodeId, RestartCondition, Task, TaskFailure, TaskState, UpdateState};
 
 use super::restart;
 use super::update::under_way;
@@ -81,7 +79,7 @@ pub(super) fn deadline(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     if task.status.state >= TaskState::Running || task.desired != DesiredState::Running || view.is_outdated(task) {
         return None;
     }
-    if task.node.is_some() && !view.node_of(task).is_some_and(Node::accepts_tasks) {
+    if view.state.is_on_unavailable_node(task) {
         return None;
     }
     // Ignore a time in the future, because it comes from a leader with a fast clock.

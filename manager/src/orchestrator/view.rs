@@ -106,7 +106,8 @@ impl<'a> PlannerView<'a> {
     }
 
     pub(super) fn node_fit(&self, task: &Task) -> NodeFit {
-        if task.node.is_none() {
+        // Most tasks take this path, which needs no lookup of their node.
+        if task.node.is_none() || !(self.is_constrained || self.state.is_on_unavailable_node(task)) {
             return NodeFit::Suitable;
         }
         match self.node_of(task) {

@@ -31,6 +31,11 @@ impl State {
         }
         let entry = self.nodes.entry(id).or_default();
         entry.accepts_tasks = node.as_ref().is_some_and(|node| node.accepts_tasks());
+        if entry.accepts_tasks {
+            self.unavailable.remove(&id);
+        } else {
+            self.unavailable.insert(id);
+        }
         self.networks.update_node(entry.node.as_deref(), node.as_deref());
         let before = std::mem::replace(&mut entry.node, node);
         self.drop_unused_entry(id);
@@ -190,6 +195,9 @@ impl State {
     /// Updates one node's index entry after a task's [`Footprint`] has changed.
     fn update_node_entry(&mut self, handle: Handle, node: NodeId, before: Footprint, after: Footprint) {
         let entry = self.nodes.entry(node).or_default();
+        if entry.node.is_none() {
+            self.unavailable.insert(node);
+        }
         match (before.node, after.node) {
             (None, Some(_)) => {
                 entry.tasks.insert(handle);
@@ -231,6 +239,7 @@ impl State {
         let entry: Option<&NodeEntry> = self.nodes.get(&id);
         if entry.is_some_and(|entry| entry.node.is_none() && entry.tasks.is_empty()) {
             self.nodes.remove(&id);
+            self.unavailable.remove(&id);
         }
     }
 }

@@ -44,6 +44,8 @@ pub struct State {
     pub(super) globals: BTreeSet<ServiceId>,
     /// The nodes that are managers.
     pub(super) managers: BTreeSet<NodeId>,
+    /// The nodes that accept no tasks, including removed nodes that still have tasks.
+    pub(super) unavailable: BTreeSet<NodeId>,
     /// Pairs of lower-case stack name and service id, for each service that belongs to a stack.
     pub(super) stack_services: BTreeSet<(String, ServiceId)>,
     /// Hard anti-affinities. Each pair has the lower-case name of the avoided service, and the id
@@ -104,6 +106,13 @@ impl State {
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Arc<Node>> {
         self.nodes.get(&id)?.node.as_ref()
+    }
+
+    /// Returns whether a task of this state is on a node that accepts no tasks or was removed. This
+    /// is much faster than a lookup of the node, because most clusters have few such nodes.
+    #[must_use]
+    pub fn is_on_unavailable_node(&self, task: &Task) -> bool {
+        task.node.is_some_and(|node| self.unavailable.contains(&node))
     }
 
     /// Returns all nodes, ordered by id.

@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use proptest::sample::Index;
 
+use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::model::{
-    Availability, DesiredState, Mode, Moment, NodeId, NodeState, Protocol, PublishMode, Revision, ServiceId, Slot,
-    Task, TaskId, TaskState, TaskStatus,
+    Availability, DesiredState, ManagerStatus, Mode, Moment, NodeId, NodeState, Protocol, PublishMode, Revision,
+    ServiceId, Slot, Task, TaskId, TaskState, TaskStatus,
 };
 
 use super::super::chunk::{HeadChunks, StateBuilder, tasks};
@@ -33,6 +34,9 @@ struct StateContents {
     names: BTreeMap<String, ServiceId>,
     ports: BTreeSet<(Protocol, u16, ServiceId)>,
     host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
+    unavailable: BTreeSet<NodeId>,
+    managers: BTreeSet<NodeId>,
+    stack_services: BTreeSet<(String, ServiceId)>,
 }
 
 fn objects(state: &State) -> (Vec<String>, Vec<String>, Vec<Task>) {
@@ -58,6 +62,9 @@ fn contents(state: &State) -> StateContents {
         names: state.names.clone().into_iter().collect(),
         ports: state.ports.clone(),
         host_ports: state.host_ports.clone(),
+        unavailable: state.unavailable.clone(),
+        managers: state.managers.clone(),
+        stack_services: state.stack_services.clone(),
     }
 }
 
@@ -87,7 +94,12 @@ fn recounted(state: &State) -> StateContents {
         let (ports, id) = (State::host_ports(&service.spec.ports), service.id);
         ports.into_iter().map(move |(protocol, port)| (protocol, port, id))
     };
+    let known = state.nodes().map(|node| node.id).chain(state.tasks().filter_map(|task| task.node));
+    let stack = |service: &skep_proto::model::Service| stack_of(&service.spec.labels).map(str::to_ascii_lowercase);
     StateContents {
+        unavailable: known.filter(|id| !state.node(*id).is_some_and(|node| node.accepts_tasks())).collect(),
+        managers: state.nodes().filter(|node| node.manager.is_some()).map(|node| node.id).collect(),
+        stack_services: state.services().filter_map(|service| Some((stack(service)?, service.id))).collect(),
         objects: objects(state),
         slots: slots.into_iter().map(|(key, tasks)| (key, ids(tasks))).collect(),
         on: state.nodes().map(|node| (node.id, on(node.id).map(|task| task.id).collect())).collect(),
@@ -185,6 +197,7 @@ impl RandomChange {
         let mut put = node(self.node);
         put.meta.version = self.version(state.node(put.id).map(|it| it.meta.version));
         put.spec.availability = *self.choice.get(&[Availability::Active, Availability::Active, Availability::Drain]);
+        put.manager = (self.number == 0).then(|| ManagerStatus { raft_id: 7, address: "10.0.0.1:2377".to_owned() });
         Change::PutNode(Box::new(put))
     }
 
@@ -207,6 +220,7 @@ impl RandomChange {
         let mut made = service(self.service, "x");
         made.spec = spec(["one", "two"][self.choice.index(2)], mode);
         made.spec.ports = self.ports(0);
+        made.spec.labels.extend((self.node > 1).then(|| (NAMESPACE_LABEL.to_owned(), format!("Stack{}", self.node))));
         made.spec.task.reservations.nano_cpus = self.number.into();
         made.spec.task.reservations.memory_bytes = 1 << self.number;
         made
