@@ -45,6 +45,12 @@ within() {
   done
 }
 
+# Succeeds if the processors are idle for at least 85 % of the next half second.
+is_idle() {
+  { head -n 1 /proc/stat; sleep 0.5; head -n 1 /proc/stat; } |
+    awk '{ for (i = 2; i <= 9; i++) all[NR] += $i; idle[NR] = $5 } END { exit idle[2] - idle[1] < 0.85 * (all[2] - all[1]) }'
+}
+
 # Prints the resident memory of a process in KiB.
 rss_kib() { awk '/^VmRSS:/ { print $2 }' "/proc/$1/status"; }
 
