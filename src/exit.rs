@@ -11,11 +11,11 @@ pub enum Exit {
     Failed,
     /// The command line was wrong.
     Usage,
-    /// The command succeeded, but the update was rolled back.
+    /// The managers accepted the command, but then rolled the update back.
     RolledBack,
     /// The wait timed out. The work continues in the background.
     TimedOut,
-    /// The exit code of a program in a container, or one of the constants of this type.
+    /// The exit code of a program in a container, or one of the codes 125 to 127 defined below.
     Program(u8),
 }
 

@@ -19,9 +19,9 @@ use mimalloc::MiMalloc;
 /// and never changes afterwards.
 static USES_LIBC: AtomicBool = AtomicBool::new(false);
 
-/// A function that sets [`USES_LIBC`]. It runs before `main`, because the standard library already
-/// allocates memory before `main`. Only glibc passes the program's arguments to such a function. A
-/// process counts as a daemon if any argument is `daemon`. A wrong guess affects only the speed.
+/// A startup hook that sets [`USES_LIBC`]. It must run before `main`, because the standard library
+/// allocates memory before `main`. The hook needs the program's arguments, which only glibc passes.
+/// A process counts as a daemon if any argument is `daemon`. A wrong guess affects only the speed.
 #[cfg(target_env = "gnu")]
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -39,8 +39,8 @@ static CHOOSE: unsafe extern "C" fn(std::ffi::c_int, *const *const std::ffi::c_c
 /// Every block of mimalloc has at least this alignment.
 const BLOCK_ALIGN_MIN: usize = align_of::<usize>();
 
-// The `mimalloc` crate links `mi_malloc`, but always calls the aligned variant instead. That
-// variant is slower, and requests extra bytes for most blocks larger than a kilobyte.
+// Call `mi_malloc` directly. The `mimalloc` crate links it, but always calls the aligned variant,
+// which is slower and adds extra bytes to most blocks larger than a kilobyte.
 unsafe extern "C" {
     fn mi_malloc(size: usize) -> *mut c_void;
     fn mi_collect(force: bool);
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_memory_returns_to_the_kernel() {
+    fn freed_memory_is_returned_to_the_kernel() {
         let layout = Layout::from_size_align(16 << 20, 64 << 10).unwrap();
         // SAFETY: the size is not zero.
         let block = unsafe { MiMalloc.alloc(layout) };

@@ -11,10 +11,10 @@ use crate::order::{Template, TemplateKey};
 /// One message with assignments.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Assignments {
-    /// Whether the message is part of a complete set of all tasks. If `false`, the message contains
-    /// only changes.
+    /// Whether the message is part of a full sync, which lists all tasks of this node. If `false`,
+    /// the message contains only changes.
     pub complete: bool,
-    /// Whether this is the last message of the complete set.
+    /// Whether this is the last message of the full sync.
     pub complete_end: bool,
     /// Templates that are new in this session. An invalid template is stored as an error.
     pub templates: Vec<(TemplateKey, Result<Template, ConvertError>)>,

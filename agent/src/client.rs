@@ -48,8 +48,9 @@ const PING_MAX: Duration = Duration::from_secs(30);
 /// HTTP/2 flow control window of one call: the maximum number of unread bytes from the manager.
 const CALL_WINDOW: u32 = 1 << 20;
 
-/// HTTP/2 flow control window of the whole connection, in bytes. It is large enough for all tunnels
-/// of the node. So a container that does not read its input cannot block the session's messages.
+/// HTTP/2 flow control window of the whole connection, in bytes. The window is large enough for all
+/// tunnels of the node together. So session messages still arrive even if a container stops reading
+/// from its tunnel.
 const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 
 /// The reason why a connection to a manager failed.
@@ -124,7 +125,7 @@ impl Connect for TlsConnect {
     }
 }
 
-/// Connects with a TLS configuration. The transport library gets an `http` address, because this
+/// Connects with a TLS configuration. tonic gets an `http` address instead of `https`, because this
 /// module does the TLS handshake itself.
 ///
 /// # Errors

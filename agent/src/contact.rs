@@ -1,7 +1,7 @@
-//! Records when this node was last in contact with a leader. This time decides whether tasks with
-//! [`OnDisconnect::StopAfter`](skep_proto::model::OnDisconnect) may start and continue to run.
-//! [`skep_proto::model::disconnect`] explains why such a task never runs at the same time as its
-//! replacement.
+//! Records when this node was last in contact with a leader. Tasks with
+//! [`OnDisconnect::StopAfter`](skep_proto::model::OnDisconnect) may start and run only while that
+//! contact is recent. [`skep_proto::model::disconnect`] explains why such a task never runs at the
+//! same time as its replacement.
 //!
 //! All times are durations since boot. The boot clock keeps running while the machine is suspended,
 //! and cannot be set. A contact is a heartbeat that the leader has confirmed. The contact time is
@@ -27,9 +27,9 @@ pub struct LeaderContact {
 }
 
 impl LeaderContact {
-    /// Creates the state of a new process. `last` is the last contact of the previous process, and
-    /// `now` is the current time. Ignores `last` if it is later than `now`, because such a value
-    /// was stored before the machine's last boot.
+    /// Creates the state at process startup. `last` is the time of the previous process's last
+    /// contact. A `last` that is later than `now` is ignored, because it must have been stored
+    /// before the machine rebooted.
     #[must_use]
     pub fn restored(last: Option<Duration>, now: Duration) -> Self {
         Self { now, last: last.filter(|last| *last <= now), ..Self::default() }
@@ -66,23 +66,22 @@ impl LeaderContact {
         self.last
     }
 
-    /// Returns whether a task may continue to run. `after` is the time without contact after which
-    /// the task must stop.
+    /// Returns whether a task may continue to run. `after` is the task's disconnect timeout.
     #[must_use]
     pub fn allows_running(&self, after: Duration) -> bool {
         self.last.is_some_and(|last| self.now < last + after)
     }
 
-    /// Returns whether a task may start. `after` is the time without contact after which the task
-    /// must stop. A contact by an earlier process does not count, because this process may have
-    /// missed a decision of the managers since then.
+    /// Returns whether a task may start. `after` is the task's disconnect timeout. Only a contact
+    /// since this process started counts, because the managers may have made a decision that this
+    /// process has missed.
     #[must_use]
     pub fn allows_start(&self, after: Duration) -> bool {
         self.is_from_this_process && self.allows_running(after)
     }
 
-    /// Returns how long a task may continue to run without a new contact. `after` is the time
-    /// without contact after which the task must stop.
+    /// Returns how long a task may continue to run without a new leader contact. `after` is the
+    /// task's disconnect timeout.
     #[must_use]
     pub fn time_left(&self, after: Duration) -> Duration {
         self.last.map_or(Duration::ZERO, |last| (last + after).saturating_sub(self.now))
@@ -118,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_daemon_starts_no_task_until_the_leader_answers() {
+    fn no_task_starts_after_a_daemon_restart_until_the_leader_answers() {
         let mut contact = LeaderContact::restored(Some(SECOND * 90), SECOND * 100);
         assert!(contact.allows_running(AFTER) && !contact.allows_start(AFTER));
         let seq = contact.next_heartbeat();

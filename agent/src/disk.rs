@@ -32,9 +32,9 @@ const FILE_LEN_MAX: u64 = 256 << 20;
 /// before its program writes anything.
 const ROOM_MIN: u64 = 128 << 10;
 
-/// The disk counts as almost full if fewer bytes are available. This threshold is much higher than
-/// [`ROOM_MIN`], because a manager releases its reserved space on a full disk, and that raises the
-/// free space again.
+/// The disk counts as almost full below this many free bytes. A manager frees its reserved space
+/// when the disk fills up. This threshold is much higher than [`ROOM_MIN`], so that the disk still
+/// counts as almost full after that.
 const AVAILABLE_MIN: u64 = 32 << 20;
 
 /// The directory with the agent's files.
@@ -82,8 +82,8 @@ impl Files {
         exchange(&path, &bytes).map_err(|source| AgentError::Write { path, source })
     }
 
-    /// Returns an error if the disk has too little space to start a new task. Writing the task list
-    /// does not detect a full disk, because the list's files are preallocated.
+    /// Returns an error if the disk has too little space to start a new task. This separate check
+    /// is needed because the task list is preallocated, and can be written even on a full disk.
     ///
     /// # Errors
     /// If the disk is full.
@@ -183,8 +183,8 @@ const ALLOCATED_MIN: u64 = 64 << 10;
 /// lot. The function keeps two preallocated files, and swaps their names at each write. So a file
 /// can be longer than its content.
 ///
-/// The agent needs this function to record the end of a task on a full disk. The disk space of the
-/// task is freed only after the end is recorded.
+/// This lets the agent record the end of a task even on a full disk. That matters, because the
+/// task's disk space is freed only after its end is recorded.
 ///
 /// # Errors
 /// If a system call fails. The old content is then still there.
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn task_list_is_rewritten_without_using_more_disk_space() {
+    fn rewriting_the_task_list_reuses_its_disk_blocks() {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tasks");
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_epoch_and_manager_addresses_can_be_read_again() {
+    fn epoch_and_manager_addresses_are_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(&Vault::at(dir.path()), NodeRole::Worker).unwrap();
         assert!(files.read_managers().is_empty());

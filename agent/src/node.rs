@@ -30,8 +30,8 @@ use crate::task::TaskInput;
 use crate::worker::{TaskList, Worker, WorkerEffect};
 use crate::write_schedule::WriteSchedule;
 
-/// Minimum number of heartbeats within a task's disconnect timeout. With this number, the task
-/// keeps running even if two heartbeats and one confirmation are lost.
+/// Minimum number of heartbeats within a task's disconnect timeout. With four, the task keeps
+/// running even if two heartbeats and one confirmation are lost.
 const HEARTBEATS_MIN: u32 = 4;
 
 /// The state machine of one node.
@@ -142,8 +142,8 @@ impl NodeMachine {
         vec![NodeEffect::Send(ToManager::Description(Box::new((&self.description).into())))]
     }
 
-    /// Restores the time of the last contact with a leader. An earlier daemon has stored this time.
-    /// Both arguments are durations since the machine's boot. The driver must call this before
+    /// Restores the time of the last leader contact, as stored before the daemon restart. Both
+    /// arguments are durations since boot. The driver must call this before
     /// [`NodeMachine::restore`].
     pub fn restore_contact(&mut self, last: Option<Duration>, uptime: Duration) {
         self.worker.restore_contact(LeaderContact::restored(last, uptime));
@@ -188,10 +188,10 @@ impl NodeMachine {
     }
 
     /// Returns the time when [`NodeMachine::tick`] or [`NodeMachine::begin_write`] must be called next.
-    /// `parted` means that the node has no connection to a manager.
+    /// `is_disconnected` means that the node has no connection to a manager.
     #[must_use]
-    pub fn wake_at(&self, parted: bool) -> Option<Moment> {
-        let ending = self.ending.map(|ending| ending.finish_until.filter(|_| !parted).unwrap_or(ending.until));
+    pub fn wake_at(&self, is_disconnected: bool) -> Option<Moment> {
+        let ending = self.ending.map(|ending| ending.finish_until.filter(|_| !is_disconnected).unwrap_or(ending.until));
         let sends_heartbeats = self.ending.is_none_or(|ending| ending.finish_until.is_none() && self.session.is_open());
         let session = self.session.wake_at().filter(|_| sends_heartbeats);
         [self.worker.wake_at(), self.writes.wake_at(), session, ending].into_iter().flatten().min()
@@ -263,9 +263,9 @@ impl NodeMachine {
         [NodeEffect::StoreContact(contact)].into_iter().chain(self.apply_worker_effects(now, effects)).collect()
     }
 
-    /// Adjusts the heartbeat interval for tasks that must stop when the node is disconnected. These
-    /// tasks need several confirmed heartbeats within their disconnect timeout. Sends a heartbeat
-    /// immediately if a task is waiting for a confirmed heartbeat in order to start.
+    /// Adjusts the heartbeat interval, so that several heartbeats fit into each task's disconnect
+    /// timeout. Also sends a heartbeat immediately if a task cannot start until the leader confirms
+    /// one.
     fn request_contact(&mut self, now: Moment) -> Vec<NodeEffect> {
         self.session.set_max_period(now, self.worker.shortest_stop_after().map(|after| after / HEARTBEATS_MIN));
         if self.session.is_open() && self.worker.needs_contact() { vec![self.heartbeat()] } else { Vec::new() }
@@ -338,9 +338,9 @@ impl NodeMachine {
         effects
     }
 
-    /// Converts the effects of the worker into effects of the node. During shutdown, the agent
-    /// begins no new steps, but still writes the task list. If the node is leaving the cluster, the
-    /// agent also continues to remove tasks.
+    /// Converts worker effects into node effects. During shutdown, the agent begins no new steps,
+    /// but still writes the task list. As an exception, a node that is leaving the cluster
+    /// continues to remove its tasks.
     fn apply_worker_effects(&mut self, now: Moment, effects: Vec<WorkerEffect>) -> Vec<NodeEffect> {
         let stopping = self.ending.is_some_and(|ending| !ending.leaving);
         let mut out = Vec::new();
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn node_description_is_resent_after_a_change_during_the_handshake() {
+    fn node_resends_a_description_that_changed_during_the_handshake() {
         let (now, managers) = (Moment(0), vec!["a:1".to_owned()]);
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), managers, Seed::new(1), now);
         machine.set_description(description("old"));
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn description_update_keeps_the_reported_node_problem() {
+    fn updating_the_node_description_keeps_its_error_message() {
         let (now, managers) = (Moment(0), vec!["a:1".to_owned()]);
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), managers, Seed::new(1), now);
         assert!(machine.set_trouble("full".into()).is_empty(), "there is no session yet");
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn node_with_a_fenced_task_sends_heartbeats_more_often() {
+    fn node_sends_heartbeats_more_often_if_a_task_stops_on_disconnect() {
         let (mut machine, effects) = fenced();
         assert_eq!(heartbeats(&effects), [1], "immediately, because a task waits for the confirmation");
         machine.receive(Moment(0), FromManager::Heartbeat(pb::HeartbeatPeriod { heartbeat_ms: 600_000 }));

@@ -20,8 +20,8 @@ use crate::worker::{TaskList, TaskRecord};
 /// Magic number of the file. The digit is the version of the format.
 const MAGIC: &[u8; 8] = b"SKEPTL3\n";
 
-/// Magic number of the previous format, which had a checksum instead of encryption. The agent's
-/// first write replaces a file in the previous format.
+/// Magic number of the previous format, which had a checksum instead of encryption. The agent
+/// converts such a file to the current format on its first write.
 const MAGIC_2: &[u8; 8] = b"SKEPTL2\n";
 
 /// Length of the salt in bytes. Each write uses a new salt, and so a new key.
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn decoded_task_list_is_equal_to_the_encoded_list() {
+    fn task_list_survives_a_round_trip() {
         assert_eq!(decode(&encoded(&list()), &KEY).unwrap(), list());
         assert_eq!(decode(&encoded(&TaskList::default()), &KEY).unwrap(), TaskList::default());
     }
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn every_damaged_byte_of_the_task_list_is_detected() {
+    fn corruption_of_any_byte_in_the_task_list_is_detected() {
         let good = encoded(&list());
         for place in 0..good.len() {
             let mut bad = good.clone();

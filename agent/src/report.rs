@@ -9,8 +9,8 @@ use skep_proto::model::TaskId;
 /// all size limits.
 pub const BATCH_MAX: usize = 1_000;
 
-/// Maximum number of unacknowledged batches. At this limit, new changes wait and are merged, so
-/// that only the newest status of each task is sent. So a busy manager receives fewer messages.
+/// Maximum number of unacknowledged batches. At this limit, new changes are held back, and only the
+/// newest status of each task is kept. This reduces the number of messages to a busy manager.
 pub const UNACKNOWLEDGED_MAX: u64 = 4;
 
 /// The content of one report message.
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn task_status_is_reported_only_after_the_disk_write() {
+    fn task_status_is_reported_only_after_it_is_persisted() {
         let mut reporter = Reporter::default();
         reporter.status_changed(id(1), 7);
         reporter.status_changed(id(1), 0);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn all_stored_task_statuses_are_reported_in_a_new_session() {
+    fn new_session_resends_all_persisted_task_statuses() {
         let mut reporter = Reporter::default();
         reporter.status_changed(id(1), 0);
         reporter.status_changed(id(2), 9);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn unacknowledged_report_batches_are_limited() {
+    fn number_of_unacknowledged_report_batches_is_limited() {
         let mut reporter = Reporter::default();
         for n in 0..10_000 {
             reporter.status_changed(id(n), 0);

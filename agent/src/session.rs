@@ -8,8 +8,8 @@
 //! - Otherwise it tries each known manager once, in random order. So a thousand agents that lost
 //!   the same leader do not all connect to the same manager.
 //! - After all managers have failed, a new round begins. The delay between rounds doubles each
-//!   time. The new round includes the addresses from the configuration, because such an address may
-//!   still be correct after all managers have changed their addresses.
+//!   time. The new round also tries the configured addresses, because they may still work when all
+//!   stored manager addresses are stale.
 //! - The delay stays short if a manager answered that there is no leader. No backoff is needed,
 //!   because that manager has already waited for an election before it answered.
 
@@ -47,14 +47,14 @@ pub const REDIRECTS_MAX: u32 = 3;
 /// ignored.
 pub const MANAGERS_MAX: usize = 64;
 
-/// Minimum number of unanswered heartbeats before the manager is considered dead. The limit is two,
-/// because a suspended agent sends one late heartbeat when it resumes. That heartbeat alone must
-/// not end the session.
+/// Minimum number of unanswered heartbeats before the manager is considered dead. One would be too
+/// few: an agent that resumes from suspend sends one late heartbeat, and that must not end the
+/// session.
 const UNANSWERED_MAX: u32 = 2;
 
 /// Minimum time without a message before a manager is considered dead, even with a short heartbeat
-/// interval. The value is a trade-off. It must be long, because a manager with thousands of new
-/// connections answers slowly. It must be short, because a new leader marks the node as down after
+/// interval. A lower value would give up on a manager that is only busy with thousands of new
+/// connections. A higher value would be too late, because a new leader marks the node as down after
 /// three seconds. In a large swarm, both the agent and the leader wait longer.
 const SILENCE_MIN: Duration = Duration::from_millis(2_900);
 

@@ -103,8 +103,8 @@ pub trait Executor: Send + Sync + 'static {
     async fn free_disk_space(&self) {}
 
     /// Stores the time of the last leader contact, as a duration since boot. The container
-    /// watchdogs read this time. They stop tasks that must not run on a disconnected node, even if
-    /// the daemon dies or hangs. This call must be fast: at most the time to write a small file.
+    /// watchdogs use this time to enforce each task's disconnect timeout, even if the daemon dies
+    /// or hangs. This call must not take longer than writing a small file.
     ///
     /// # Errors
     /// If the time cannot be stored. The watchdogs will then stop their containers.

@@ -27,10 +27,10 @@ use crate::order::{Recovered, TaskOrder, Template, TemplateKey};
 use crate::task::{TaskEffect, TaskInput, TaskMachine};
 use unclaimed::Unclaimed;
 
-/// Maximum number of unused templates to keep during a session. A service that is updated every
-/// minute reaches this limit after four hours. The worker then drops the templates of the oldest
-/// spec versions. If the manager refers to a dropped template, the agent begins a new session to
-/// get the template again.
+/// Maximum number of unused templates to keep during a session. Above this limit, the worker evicts
+/// the templates with the oldest spec versions. A service that is updated every minute reaches the
+/// limit after four hours. If the manager refers to an evicted template, the agent begins a new
+/// session to get it again.
 pub const IDLE_TEMPLATES_MAX: usize = 256;
 
 /// An action for a task.
@@ -56,9 +56,9 @@ pub enum WorkerEffect {
     /// Write the task list. If the value is `true`, write as soon as possible, because a report is
     /// waiting for the write.
     Persist(bool),
-    /// Begin a new session, because a task refers to an unknown template. If the task is part of a
-    /// complete set of assignments, the worker refuses the task instead, because a new session
-    /// would send the same set again.
+    /// Begin a new session, because a task refers to an unknown template. This is not requested
+    /// during a full sync of the assignments, because a new session would send the same data again.
+    /// In that case, the worker refuses the task.
     Resync,
 }
 
@@ -160,7 +160,7 @@ impl Worker {
         effects
     }
 
-    /// Begins a new session. The first assignments of the session belong to a new complete set.
+    /// Begins a new session. The session starts with a full sync of the assignments.
     pub fn begin_session(&mut self) {
         self.listed = None;
         self.specs.retain(|_, spec| spec.uses > 0);
@@ -237,9 +237,9 @@ impl Worker {
         ids.into_iter().flat_map(|id| self.step(now, id, TaskInput::Forget(true))).collect()
     }
 
-    /// Passes an input to a task. Ignores inputs for unknown tasks, which were already removed. A
-    /// step result for an unclaimed container (see `unclaimed.rs`) never reaches a task, even if a
-    /// new task has the same id.
+    /// Passes an input to a task. Ignores inputs for tasks that were already removed. Step results
+    /// for leftover containers are handled separately (see `unclaimed.rs`), so they never reach a
+    /// new task with the same id.
     pub fn step(&mut self, now: Moment, id: TaskId, input: TaskInput) -> Vec<WorkerEffect> {
         if let Some(effects) = self.unclaimed_step(id, &input) {
             return effects;
@@ -359,9 +359,9 @@ impl Worker {
         self.tasks.is_empty() && self.unclaimed.is_empty()
     }
 
-    /// Returns the task list to write to disk. While the node is leaving the cluster, the list also
-    /// includes the tasks that were already removed. The managers still assign these tasks, so
-    /// after a crash they would otherwise start again.
+    /// Returns the task list to write to disk. While the node is leaving the cluster, the list
+    /// keeps the tasks that were already removed. Otherwise these tasks would start again after a
+    /// crash, because the managers still assign them.
     #[must_use]
     pub fn list(&self) -> TaskList {
         let used = self.specs.values().filter(|spec| spec.uses > 0);

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use skep_proto::model::Moment;
 
-/// Maximum delay of a write if no report is waiting for the write. If the daemon dies during this
-/// delay, the next daemon gets the same information from the containers. After a power failure
-/// during this delay, a task that had just started may be started again.
+/// Maximum delay of a write that no report is waiting for. A daemon crash during this delay loses
+/// nothing, because the containers hold the same information. But after a power failure during this
+/// delay, a task that had just started may be started again.
 pub const LAZY_DELAY: Duration = Duration::from_millis(500);
 
 /// Schedules and counts the writes of the task list. The writes are numbered from 1, and only one
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn change_during_a_disk_write_is_part_of_the_next_write() {
+    fn change_made_during_a_disk_write_is_saved_by_the_next_write() {
         let mut schedule = WriteSchedule::default();
         schedule.mark_changed(Moment(1), true);
         schedule.mark_changed(Moment(1), true);

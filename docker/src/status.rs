@@ -239,8 +239,8 @@ fn registry_error(error: &RegistryError) -> HttpError {
             RegistryError::NotFound { .. } => {
                 HttpError::not_found(format!("manifest for {image} not found: manifest unknown: manifest unknown"))
             }
-            // A search error states only the cause, so use the outer error, which also names the
-            // operation.
+            // Use the message of the outer error, which names the failed operation. The inner
+            // search error states only the cause.
             RegistryError::Search(_) => other(registry_error(source).status, error),
             source => registry_error(source),
         },

@@ -77,7 +77,7 @@ impl ImageReference {
         format!("{}:{}", self.repository(), self.tag)
     }
 
-    /// Returns the name in short form, without the tag. The short form names the same image.
+    /// Returns the shortest unambiguous form of the name, without the tag.
     #[must_use]
     pub fn repository(&self) -> String {
         // Keep `docker.io` in `docker.io/a.io/web`, or `a.io` would be parsed as the registry.
@@ -85,7 +85,8 @@ impl ImageReference {
             return format!("{}/{}", self.registry, self.path);
         }
         let bare = self.path.strip_prefix(DEFAULT_PATH);
-        // Omit `library/` only if no other slash follows: `library/a/b` is not the same as `a/b`.
+        // Keep the prefix `library/` if the rest contains a slash: `library/a/b` is not the same as
+        // `a/b`.
         bare.filter(|name| !name.contains('/') && !is_id(name)).unwrap_or(&self.path).to_owned()
     }
 }

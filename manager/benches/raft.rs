@@ -22,7 +22,7 @@ fn create_node(id: NodeId) -> Transaction {
     };
     let status = NodeStatus::new(NodeState::Ready, "", "");
     let (description, role) = (NodeDescription::default(), NodeRole::Worker);
-    // This makes an entry about as large as the entries in etcd's benchmark.
+    // Pad the node, so that its log entry is about as large as the entries in etcd's benchmark.
     let certificate = "x".repeat(256);
     let node = Node {
         id,

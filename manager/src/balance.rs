@@ -5,8 +5,9 @@
 //! the individual nodes. A task moves between two branches of one level if their task counts differ
 //! by at least two. Such a move never unbalances a higher level, so the rebalancing terminates.
 //!
-//! A move creates a new task on the target node. The field `replaces` of the new task refers to the
-//! old task. The orchestrator stops the old task when the new task has run for the monitor time.
+//! A move creates a new task on the target node, with the old task's id in its `replaces` field.
+//! The orchestrator stops the old task once the new task has run for the update's monitoring
+//! period.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -18,8 +19,8 @@ use skep_proto::model::{
 
 use crate::store::{Change, ResolvedAffinity, State, Transaction};
 
-/// Maximum number of moves that one call returns. The search for each move reads all nodes. A later
-/// call returns the remaining moves.
+/// Maximum number of moves that one call returns, because finding each move scans all nodes. A
+/// later call returns the remaining moves.
 pub const MOVES_MAX: usize = 256;
 
 /// A running task, and the node to which the task should move.
@@ -81,8 +82,8 @@ pub fn unfinished(state: &State, service: &Service) -> usize {
     state.tasks_of(service.id).filter(|task| task.is_move && is_wanted(task)).filter(has_old_task).count()
 }
 
-/// Returns at most `limit` moves, sorted by importance. Nodes that became ready after `ready_by`
-/// get no tasks.
+/// Returns at most `limit` moves, most important first. A node gets tasks only if it has been ready
+/// since the time `ready_by` or earlier.
 #[must_use]
 pub fn moves<'a>(state: &'a State, service: &'a Service, limit: usize, ready_by: Moment) -> Vec<Move<'a>> {
     let mut shares = shares(state, service, ready_by);
@@ -100,7 +101,8 @@ pub fn moves<'a>(state: &'a State, service: &'a Service, limit: usize, ready_by:
 /// Returns the transaction that begins these moves, or `None` if `moves` is empty.
 #[must_use]
 pub fn begin(state: &State, service: &Service, moves: &[Move<'_>], now: Moment, mut seed: Seed) -> Option<Transaction> {
-    // A new task must be the newest one of its slot, even if this leader's clock is behind.
+    // Make sure that the new task sorts after all other tasks of its slot, even if this leader's
+    // clock is behind.
     let newest =
         moves.iter().flat_map(|it| state.slot(service.id, it.task.slot)).map(|task| task.meta.created_at).max()?;
     let at = now.max(newest + Duration::from_millis(1));
@@ -184,7 +186,8 @@ fn room(state: &State, service: &Service, node: &Node, neighbors: &[ResolvedAffi
 /// A branch of the node tree: the number of tasks, the index of the first node, and the nodes.
 type BalanceBranch<'s, 'a> = (u64, usize, &'s [Share<'a>]);
 
-/// Divides nodes into the branches of one level. `first` is the index of the first node.
+/// Groups the nodes by their value for the spread preference at `level`. Each group is one branch
+/// of the tree. The argument `first` is the index of the first node.
 fn branches<'s, 'a>(
     shares: &'s [Share<'a>],
     mut first: usize,

@@ -76,7 +76,7 @@ pub enum CallerError {
     /// This manager has no cluster state yet.
     #[error("accept the call: this manager has no cluster state yet; try again in a moment")]
     NoState,
-    /// The certificate belongs to another cluster that has the same root certificate.
+    /// The certificate has a trusted root, but contains the id of another cluster.
     #[error("accept node {node}: its certificate belongs to another swarm, {theirs}")]
     OtherCluster {
         /// The calling node.

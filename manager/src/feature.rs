@@ -4,14 +4,14 @@
 //! applied it differently, the managers' states would diverge. So the cluster object contains a
 //! feature level, and `apply` follows the rules of that level:
 //!
-//! - A new version of skep knows the current level and the next one. While any manager runs the old
-//!   version, the level does not change, and the new managers write only log entries that the old
-//!   version knows. So an operator can still downgrade.
+//! - A new version of skep supports both the current level and the next one. While any manager runs
+//!   the old version, the level stays the same. The upgraded managers then write only log entries
+//!   that the old version understands, so an operator can still downgrade.
 //! - Once every manager supports the next level, the leader raises the level with a log entry (see
 //!   [`crate::membership`]). All later entries may use the new features.
 //! - A manager refuses to start if its version does not support the cluster's level. A running
-//!   manager stops before it applies an entry that sets an unsupported level or contains an unknown
-//!   kind of change.
+//!   manager stops if the next log entry sets an unsupported level or contains an unknown kind of
+//!   change. It does not apply that entry.
 //! - Managers exchange their levels at the beginning of each stream, snapshot and join request.
 //!
 //! `CONTRIBUTING.md` explains how a developer adds a feature level. Workers do not use feature
@@ -94,8 +94,8 @@ pub enum IncompatibleLevels {
     },
 }
 
-/// Checks that a manager supports the feature level `level`. `newest` is the highest level that the
-/// manager supports.
+/// Checks that a manager supports the given feature level. The argument `newest` is the highest
+/// level that the manager supports.
 ///
 /// # Errors
 /// If the manager does not support the level.
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn both_managers_must_support_the_current_feature_level() {
+    fn peer_check_requires_both_sides_to_support_the_current_feature_level() {
         assert_eq!(check_peer(levels(1, 2), levels(1, 1)), Ok(()), "the old version is not yet replaced");
         assert_eq!(check_peer(levels(1, 1), levels(1, 2)), Ok(()));
         assert_eq!(check_peer(levels(2, 2), levels(1, 2)), Ok(()), "the other manager has not yet applied the change");

@@ -20,8 +20,8 @@ pub struct Leadership {
     /// manager wins an election, its own id appears here only after all earlier log entries are
     /// applied.
     pub leader: Option<u64>,
-    /// The last leader that this manager followed before this manager was elected. `None` if this
-    /// manager is not the leader.
+    /// The previous leader: the last one that this manager followed before its own election. `None`
+    /// if this manager is not the leader.
     pub before: Option<Predecessor>,
 }
 
@@ -63,12 +63,12 @@ pub struct MemberView {
     pub newest_level: Option<FeatureLevel>,
 }
 
-/// Raft ids of the managers that sent this manager a Raft message within the last election timeout,
-/// plus this manager's own id. On the leader, these are all reachable members. On a follower, the
-/// leader may be the only other entry.
+/// Raft ids of the managers that this manager can reach, including itself. A manager is reachable
+/// if it sent a Raft message within the last election timeout. On the leader, the set contains all
+/// reachable members. On a follower, it may contain only the follower and the leader.
 ///
-/// The set is empty while this manager does not know which managers are reachable. If there is no
-/// leader, this manager finds that out when it requests their votes.
+/// An empty set means that reachability is not known yet. Without a leader, this manager learns
+/// which managers are reachable when it requests their votes.
 pub type Reachability = watch::Receiver<BTreeSet<u64>>;
 
 /// A change to the membership of the Raft group. Each change is idempotent.

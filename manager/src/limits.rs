@@ -13,17 +13,17 @@
 //! The store's `apply` function enforces [`ATTACHMENTS_MAX`], [`NETWORKS_MAX`] and
 //! [`OBJECTS_BYTES_MAX`]. So changing one of these limits needs a new feature level.
 //!
-//! The valid range of a single value is not a limit in this sense. Such ranges, for example for a
-//! signal number or an amount of memory, are defined beside their checks in `api::validate`.
+//! This file does not define the valid ranges of single values, such as a signal number or an
+//! amount of memory. Those are defined beside their checks in `api::validate`.
 
 use std::time::Duration;
 
 // Limits on connections to the managers' port.
 
-/// Maximum number of TLS handshakes in progress. If a manager fails, thousands of agents connect to
-/// the other managers at the same time. A handshake takes a millisecond. Each connection needs
-/// [`HANDSHAKE_BYTES_MAX`] plus a few kilobytes, so all of them need at most 50 MB of memory. At
-/// the limit, a new connection evicts the oldest handshake from the busiest address.
+/// Maximum number of TLS handshakes in progress. At the limit, a new connection evicts the oldest
+/// handshake from the busiest address. The limit is high because thousands of agents reconnect at
+/// once when a manager fails. Each handshake takes a millisecond, and needs [`HANDSHAKE_BYTES_MAX`]
+/// plus a few kilobytes of memory (at most 50 MB in total).
 pub const HANDSHAKES_MAX: usize = 2_048;
 
 /// Time limit for a TLS handshake, including the wait for its first byte. A distant node on a slow
@@ -34,15 +34,15 @@ pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 /// KB, and each certificate of a chain has 1 to 2 KB.
 pub const HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 
-/// Rate limit cost of a handshake that fails or presents no certificate. The cost is added to the
-/// client address's debt, which decreases as time passes. While the debt is above [`ALLOWANCE`],
-/// new handshakes from this address wait. This allows a burst of 200 handshakes, and then 20 a
-/// second. A joining machine needs two. A handshake with a certificate resets the debt.
+/// Rate limit cost of a handshake that fails or presents no certificate. This allows each address a
+/// burst of 200 handshakes, and then 20 a second. A joining machine needs two. The costs add up in
+/// a leaky bucket, and new handshakes wait while it is above [`ALLOWANCE`]. A handshake with a
+/// certificate empties the bucket.
 pub const HANDSHAKE_PRICE: Duration = Duration::from_millis(50);
 
 /// Maximum time that the rate limit ([`HANDSHAKE_PRICE`]) delays a handshake. A real node may share
-/// its address with an attacker, and must still connect within its two-second timeout. The attacker
-/// then gets one handshake a second per connection.
+/// its address with an attacker, and must still connect within its two-second timeout. This cap
+/// lets the attacker make one handshake a second per connection.
 pub const HANDSHAKE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of connections without a certificate. Only a joining machine needs such a
@@ -81,8 +81,8 @@ pub const FILES_RESERVED: usize = 1_024;
 pub const STREAMS_MAX: u32 = 1_024;
 
 /// Maximum number of forwarded calls on one connection to the leader. At the limit, the manager
-/// opens another connection. [`STREAMS_MAX`] is twice as high, so a forwarded call never has to
-/// wait until another call ends.
+/// opens another connection. This is half of [`STREAMS_MAX`], so a forwarded call never has to wait
+/// for a free HTTP/2 stream.
 pub const FORWARDED_CALLS_MAX: usize = 512;
 
 /// Maximum number of connections to the leader. If all of them are full, further calls are refused.
@@ -92,10 +92,10 @@ pub const FORWARD_CONNECTIONS_MAX: usize = 8;
 /// Maximum number of bytes that a node may send in one call before the manager reads them.
 pub const CALL_WINDOW: u32 = 1 << 20;
 
-/// Maximum number of unread bytes across all calls on a node's connection. If a user is slow, the
-/// manager stops reading the log lines or tunnel data for that user. A node has at most 64 log
-/// readers and [`TUNNELS_MAX`] tunnels. So these calls can never fill the whole window and block
-/// the node's heartbeats.
+/// Maximum number of unread bytes across all calls on a node's connection. Log and tunnel data
+/// stays unread while its user is slow. The window is large enough for all 64 log readers and
+/// [`TUNNELS_MAX`] tunnels of a node. So slow users can never fill it and block the node's
+/// heartbeats.
 pub const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 
 /// Maximum number of open connections between users and tasks. A command such as `exec` needs one
@@ -112,7 +112,7 @@ pub const NETWORK_REPORT_BYTES_MAX: usize = 1 << 20;
 pub const IMAGE_COPIES_MAX: usize = 32;
 
 /// Maximum number of images that one node receives at the same time. An agent copies one image at a
-/// time, but the leader may not have noticed the end of the previous copy yet.
+/// time. The limit is two because the leader may still count the previous copy as running.
 pub const IMAGE_COPIES_PER_NODE_MAX: usize = 2;
 
 /// Time limit for copying one image, so that a slow sender cannot delay a task forever. This time
@@ -126,13 +126,13 @@ pub const TUNNEL_MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// makes one call at a time.
 pub const ANONYMOUS_STREAMS_MAX: u32 = 4;
 
-/// On a connection without a certificate, the first `ANONYMOUS_CALLS_FREE` calls are answered
-/// without delay. A joining machine makes only one call on each connection.
+/// Number of calls that are answered without delay on a connection without a certificate. A joining
+/// machine makes only one call on each connection.
 pub const ANONYMOUS_CALLS_FREE: usize = 4;
 
 /// Delay for each call on a connection without a certificate, after the first
-/// [`ANONYMOUS_CALLS_FREE`] calls. This limits all such connections to 2,000 calls a second in
-/// total.
+/// [`ANONYMOUS_CALLS_FREE`] calls. With this delay, all such connections together can make at most
+/// 2,000 calls a second.
 pub const ANONYMOUS_PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum number of bytes that a caller without a certificate may send before the manager reads
@@ -153,18 +153,17 @@ pub const JOIN_BYTES_MAX: usize = 32 << 10;
 pub const WORKER_REQUESTS_MAX: usize = 1_024;
 
 /// Maximum number of certificate or membership requests that are read from one node at the same
-/// time. Further requests from the node must wait. An agent makes one request at a time, but its
-/// requests on broken connections may still count. With this limit, an attacker must control at
-/// least 256 nodes to delay the other nodes.
+/// time. Further requests must wait. An agent needs only one, but its old requests on broken
+/// connections may still be counted. With this limit, an attacker must control at least 256 nodes
+/// to delay the other nodes.
 pub const WORKER_REQUESTS_PER_NODE_MAX: usize = 4;
 
 /// Timeout for receiving a complete certificate or membership request.
 pub const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Default maximum size of a request in bytes, as in the gRPC library. Every valid service update
-/// is smaller: see `api::validate`. When a manager forwards a request, it buffers a copy for
-/// retries until the leader's response starts. A streaming request that exceeds this size is not
-/// buffered.
+/// is smaller: see `api::validate`. This also limits the copy of a forwarded request that a manager
+/// keeps for retries until the leader responds. A larger streaming request is not buffered.
 pub const REQUEST_BYTES_MAX: usize = 4 << 20;
 
 // Limits on strings in requests.
@@ -177,9 +176,8 @@ pub const SIGNING_REQUEST_BYTES_MAX: usize = 8 << 10;
 /// 4096-bit RSA key has 2,000 bytes.
 pub const PEM_LEN_MAX: usize = 64 * 1024;
 
-// Limits on messages from agents. The limits on the strings in these messages are defined in the
-// model, because the agents need these limits too. Each agent shortens long strings before it sends
-// them.
+// Limits on messages from agents. The string length limits are defined in the model instead,
+// because agents use them to shorten long strings before sending.
 
 pub use skep_proto::model::text::{ENGINE_LABELS_BYTES_MAX, NAME_BYTES_MAX, REASON_BYTES_MAX};
 
@@ -219,11 +217,11 @@ pub const TUNNEL_ACCEPT_TIME_MAX: Duration = Duration::from_secs(10);
 pub const NETWORK_REPORT_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum number of other nodes that a node asks for one image. If none of them has the image, the
-/// task fails. With a higher limit, the user would wait longer for this error.
+/// task fails. The limit is low so that the user sees this error soon.
 pub const IMAGE_SOURCES_MAX: usize = 8;
 
-/// Maximum number of tasks that the leader scans when it searches for an image. The same limit
-/// applies to nodes. Any node can start a search, so the cost must not grow with the cluster size.
+/// Maximum number of tasks, and of nodes, that the leader scans to find a source for an image. Any
+/// node can start a search, so the cost must not grow with the cluster size.
 pub const IMAGE_SEARCH_MAX: usize = 2_000;
 
 // Limits on the streams of agents and managers.
@@ -253,9 +251,9 @@ pub const RAFT_MESSAGE_BYTES_MAX: usize = 40 << 20;
 /// But after a leader change, the transfers from the old and the new leader can overlap.
 pub const RECEIVED_SNAPSHOTS_MAX: usize = 2;
 
-/// Maximum number of managers that are contacted to verify a node's claim that the cluster has a
-/// later epoch. Together with a pause after each claim, this limits the work that false claims can
-/// cause.
+/// Maximum number of managers that are contacted when a node reports a newer cluster epoch (a
+/// recovery of the cluster). This limit and a pause after each report bound the work that false
+/// reports can cause.
 pub const CLAIM_MANAGERS_MAX: usize = 16;
 
 // Rate limits on the work that one node can cause for the leader. Each message has a cost, measured
@@ -268,14 +266,15 @@ pub const CLAIM_MANAGERS_MAX: usize = 16;
 /// example ten changes for each of 1,000 tasks.
 pub const ALLOWANCE: Duration = Duration::from_secs(10);
 
-/// Rate limit cost of each message. It allows 2,000 messages a second. An agent sends one heartbeat
-/// a second, or up to 20 if it has tasks that stop when the node is disconnected.
+/// Rate limit cost of each message from an agent. It allows 2,000 messages a second. An agent
+/// normally sends one heartbeat a second. It sends up to 20 if it has tasks that must stop when the
+/// node is disconnected.
 pub const MESSAGE_PRICE: Duration = Duration::from_micros(500);
 
 /// Additional rate limit cost per KiB of a message. It allows 2 MiB a second.
 pub const KIB_PRICE: Duration = Duration::from_micros(500);
 
-/// Additional cost of each task in a report. This cost allows 10,000 tasks a second. A machine
+/// Additional rate limit cost of each task in a report. It allows 10,000 tasks a second. A machine
 /// starts a few hundred containers a second, and reports each of them up to five times.
 pub const TASK_PRICE: Duration = Duration::from_micros(100);
 
@@ -284,13 +283,13 @@ pub const TASK_PRICE: Duration = Duration::from_micros(100);
 /// agent sends its description once a minute, and whenever it has a problem.
 pub const ENTRY_PRICE: Duration = Duration::from_millis(500);
 
-/// Additional cost of a message that the leader partly rejects. The leader logs a line for each
-/// rejection.
+/// Additional rate limit cost of a message that the leader partly rejects, because each rejection
+/// writes a log line.
 pub const REFUSAL_PRICE: Duration = Duration::from_millis(100);
 
-/// Rate limit cost of connecting a container to an attachable network, or of disconnecting it. Each
-/// call writes a Raft log entry. These calls have a separate rate limit, and are refused while
-/// their debt is above [`ALLOWANCE`]. This allows a burst of 500 calls, and then 50 a second.
+/// Rate limit cost of attaching a container to a network, or of detaching it. This allows a burst
+/// of 500 calls, and then 50 a second. Each call writes a Raft log entry. These calls have their
+/// own leaky bucket, and are refused while it is above [`ALLOWANCE`].
 pub const ATTACHMENT_PRICE: Duration = Duration::from_millis(20);
 
 /// Rate limit cost of a request to find or copy an image. Each copy writes a log message. These
@@ -353,12 +352,13 @@ pub const DISKS_MAX: usize = 64;
 /// every node.
 pub const CONSTRAINT_VALUES_MAX: usize = 1_000;
 
-/// Maximum number of slots (replicas) that have their own volumes. The service object records the
-/// node for each such slot, and must fit into one message.
+/// Maximum number of replicas in a service with per-replica volumes. The service object records the
+/// node of each such replica, and must fit into one message.
 pub const VOLUME_SLOTS_MAX: u32 = 10_000;
 
-/// Maximum number of services in one stack deploy. The same limit applies separately to the other
-/// objects. A larger stack is refused, because the state stays locked while a deploy is planned.
+/// Maximum number of services in one stack deploy. The stack's other objects have a separate limit
+/// of the same size. A larger stack is refused, because the state stays locked while a deploy is
+/// planned.
 pub const STACK_PARTS_MAX: usize = 1_024;
 
 /// Maximum size of a registry login in bytes. The tokens of some cloud registries have a few
@@ -386,6 +386,6 @@ pub const BACKUPS_MAX: usize = 2;
 /// running forever.
 pub const BACKUP_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// Maximum number of pending nodes that the progress output of a root rotation lists. Further nodes
-/// are only counted, because most terminals cannot show more lines.
+/// Maximum number of nodes listed as pending in the progress output of a root rotation. Further
+/// nodes are only counted, because most terminals cannot show more lines.
 pub const WAITING_NODES_SHOWN_MAX: usize = 64;

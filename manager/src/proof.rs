@@ -1,10 +1,10 @@
 //! Creates signed proofs that this manager holds the cluster state, and adds them to messages.
 //! [`skep_proto::proof`] explains these proofs.
 //!
-//! Every manager has the key of the cluster's root certificate in its state, so every manager can
-//! create a proof at any time. Proofs are not stored. Each new proof is signed with the newest root
-//! key. [`Store::accept_epoch_claim`] and [`Store::accept_removal`] check proofs. Only a valid
-//! proof can make a manager leave its Raft group.
+//! Every manager's state contains the key of the cluster's root certificate, so a manager can
+//! create a proof whenever it needs one. Proofs are not stored. Each new proof is signed with the
+//! newest root key. [`Store::accept_epoch_claim`] and [`Store::accept_removal`] check proofs. Only
+//! a valid proof can make a manager leave its Raft group.
 
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use skep_proto::model::{Cluster, NodeId};
@@ -18,10 +18,10 @@ use crate::store::Store;
 /// a certificate.
 const SUBJECT: &str = "skep-epoch";
 
-/// A statement that a proof can confirm.
+/// A statement that a manager can sign. The signed statement is called a proof.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// The cluster's current epoch is the one in this manager's state.
+    /// States that the epoch in this manager's state is the cluster's current epoch.
     ClusterEpoch,
     /// Like [`Claim::ClusterEpoch`], and also states that the given node holds the cluster state.
     Holder(NodeId),
@@ -32,7 +32,8 @@ pub enum Claim {
     RemovedManager(NodeId, u64),
 }
 
-/// Returns a proof of the claim. The proof is empty if this manager has no state yet.
+/// Signs the statement `claim` and returns the result, which is called a proof. Returns an empty
+/// string if this manager has no state yet.
 #[must_use]
 pub fn proof(store: &Store, claim: Claim) -> String {
     // Clone the cluster object first, so that the lock is not held during the slow signing.
@@ -40,9 +41,9 @@ pub fn proof(store: &Store, claim: Claim) -> String {
     cluster.and_then(|cluster| sign(&cluster, claim).ok()).unwrap_or_default()
 }
 
-/// Signs a claim. While the root certificate is being replaced, the new root is used for signing.
-/// The certificate chain then also leads to the old root, so that nodes accept the proof even if
-/// they trust only the old root.
+/// Signs the statement `claim`. During a root certificate rotation, the new root signs it. The
+/// certificate chain then also leads to the old root, so nodes that trust only the old root accept
+/// the signature too.
 fn sign(cluster: &Cluster, claim: Claim) -> Result<String, rcgen::Error> {
     let (root, epoch) = (Root::of(cluster), epoch_name(cluster.id, cluster.epoch));
     let mut params = CertificateParams::new(match claim {
@@ -61,14 +62,15 @@ fn sign(cluster: &Cluster, claim: Claim) -> Result<String, rcgen::Error> {
     Ok(params.signed_by(&KeyPair::from_pem(root.key)?, &issuer)?.pem() + root.chain)
 }
 
-/// Adds a proof to the gRPC metadata of a request or response.
+/// Adds a proof (a statement signed with the root key) to the gRPC metadata of a request or
+/// response.
 pub fn attach(metadata: &mut MetadataMap, proof: &str) {
     if !proof.is_empty() {
         metadata.insert_bin(PROOF_HEADER, MetadataValue::from_bytes(proof.as_bytes()));
     }
 }
 
-/// Returns the proof from the metadata, or an empty string if there is no proof.
+/// Returns the signed statement that [`attach`] added to the metadata, or an empty string.
 #[must_use]
 pub fn attached(metadata: &MetadataMap) -> String {
     let bytes = metadata.get_bin(PROOF_HEADER).and_then(|value| value.to_bytes().ok());
@@ -104,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn proof_is_valid_only_for_its_own_claim() {
+    fn signed_proof_is_valid_only_for_the_statement_it_was_issued_for() {
         let (ours, other) = (cluster(u64::MAX), cluster(7));
         let (own, another) = (NodeId::new(1), NodeId::new(2));
         let epoch = |epoch| epoch_name(ours.id, ClusterEpoch(epoch));
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn proof_is_valid_for_both_roots_during_a_rotation() {
+    fn signed_proof_is_valid_under_both_root_certificates_during_rotation() {
         let before = cluster(7);
         let (certificate, key) = generate_root().unwrap();
         let cross_signed = cross_sign(&Root::of(&before), &certificate, &key, sys::now()).unwrap();

@@ -16,8 +16,8 @@ use crate::limits::ALLOWANCE;
 pub struct RateLimit<K> {
     /// For each caller, the time at which its debt is zero.
     clear_at: BTreeMap<K, Moment>,
-    /// When the map grows beyond this size, callers with no debt are removed. The threshold is
-    /// twice the size after the last cleanup, so the amortized cost per call is small.
+    /// Map size above which callers with no debt are removed. It is twice the size after the last
+    /// cleanup, so the amortized cost per call is small.
     cleanup_above: usize,
 }
 
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn caller_over_the_limit_gets_a_bounded_delay() {
+    fn rate_limit_delay_is_capped() {
         let (mut limit, now) = (RateLimit::default(), Moment(5_000));
         let mut delay_after = |count| {
             (0..count).for_each(|_| limit.charge("flooder", now, PRICE, SECOND));

@@ -39,8 +39,8 @@ impl From<CallerError> for Status {
             | CallerError::NotAManager { .. } => Code::PermissionDenied,
         };
         match error {
-            // Tag this error so that clients can recognize it. A demoted manager's users get this
-            // error until that manager learns of its new role.
+            // Tag this error so that clients can recognize it. Users get it from a manager that was
+            // demoted but does not know its new role yet.
             CallerError::NotAManager { .. } => Reason::NotAManager.add_to(status(code, &error)),
             _ => status(code, &error),
         }

@@ -78,8 +78,8 @@ pub fn thread_time() -> Duration {
 }
 
 /// Measures the CPU time of consecutive steps. There must be no `await` between the steps. Short
-/// steps are measured with the wall clock, because [`thread_time`] is a system call that costs as
-/// much as such a step.
+/// steps are measured with the wall clock, because the system call in [`thread_time`] would take as
+/// long as the step itself.
 #[derive(Debug)]
 pub struct StepTimer {
     step_began: Instant,

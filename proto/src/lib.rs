@@ -10,7 +10,7 @@
 //! - [`certificate`]: reads the certificates of nodes.
 //! - [`tls`]: configures connections to managers.
 //! - [`trust_mismatch`]: detects managers that do not trust each other's certificates.
-//! - [`proof`]: proofs that only managers can create.
+//! - [`proof`]: signed statements that only managers can create.
 //! - [`reason`]: machine-readable reasons for refused calls.
 //! - [`sys`]: ends the process if an essential part panics.
 //!

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Merges the items of several sources in chronological order.
 ///
-/// An item is returned only when no source can still deliver an older item. A source has *caught
-/// up* when it has delivered all its existing items. The merge does not wait for such a source,
-/// because all future items of this source will be newer.
+/// The merge holds an item back while any source could still deliver an older one. A source has
+/// *caught up* when it has delivered all its existing items. The merge does not wait for such a
+/// source, because all future items of this source will be newer.
 #[derive(Debug)]
 pub struct Merge<K, T> {
     sources: BTreeMap<K, Source<T>>,

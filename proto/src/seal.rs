@@ -8,8 +8,8 @@ use zeroize::{Zeroize, Zeroizing};
 /// Length of a key in bytes.
 pub const KEY_LEN: usize = 32;
 
-/// Length in bytes of the random nonce of each encryption. A node encrypts only a few hundred times
-/// in its life, so a repeated nonce is extremely unlikely.
+/// Length of the random nonce in bytes. A node performs only a few hundred encryptions in its
+/// lifetime, so a repeated nonce is extremely unlikely.
 pub const NONCE_LEN: usize = aead::NONCE_LEN;
 
 /// The key that encrypts the secrets of one node. On disk, this key is itself encrypted with the

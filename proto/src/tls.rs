@@ -127,8 +127,8 @@ pub(crate) fn certificates(pem: &str, what: &'static str) -> Result<Vec<Certific
     read.map_err(|source| TlsError::Pem { what, source })
 }
 
-/// Clamps `now` to the certificate's validity period. An expired certificate passes verification
-/// with the returned time.
+/// Clamps `now` to the certificate's validity period. Verifying at the returned time lets an
+/// expired certificate pass.
 #[must_use]
 pub fn nearest_valid_time(certificate: &CertificateDer<'_>, now: UnixTime) -> UnixTime {
     let Some((from, until)) = validity(certificate) else { return now };
@@ -136,8 +136,9 @@ pub fn nearest_valid_time(certificate: &CertificateDer<'_>, now: UnixTime) -> Un
     UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
-/// Accepts only managers of one cluster. If a manager of this cluster has a certificate from an
-/// unknown root, the error is an [`UntrustedManager`] that contains this certificate.
+/// A TLS verifier that accepts only the managers of one cluster. If such a manager presents a
+/// certificate from an unknown root, the verifier returns an [`UntrustedManager`] error with that
+/// certificate.
 #[derive(Debug)]
 struct ManagerVerifier {
     inner: Arc<WebPkiServerVerifier>,

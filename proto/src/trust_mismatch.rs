@@ -105,8 +105,9 @@ fn is_tls_mismatch(error: &rustls::Error) -> bool {
     }
 }
 
-/// Returns whether `text` is the message of one of the [`ALERTS`]. In TLS 1.3, these alerts arrive
-/// after HTTP/2 has started. The HTTP/2 library keeps only the error text, not the error type.
+/// Returns whether `text` is the message of one of the [`ALERTS`]. Comparing text is the only
+/// option: in TLS 1.3 these alerts arrive after HTTP/2 has started, and the HTTP/2 library discards
+/// the error type.
 fn is_alert_text(text: &str) -> bool {
     ALERTS.iter().any(|alert| rustls::Error::AlertReceived(*alert).to_string() == text)
 }
@@ -120,7 +121,7 @@ mod tests {
     struct ConnectFailure(#[source] io::Error);
 
     #[test]
-    fn error_for_an_unknown_root_certificate_is_recognized() {
+    fn unknown_root_certificate_error_is_recognized() {
         let outer = |error: rustls::Error| ConnectFailure(io::Error::new(io::ErrorKind::InvalidData, error));
         for alert in ALERTS.map(rustls::Error::AlertReceived) {
             let as_text = ConnectFailure(io::Error::new(io::ErrorKind::InvalidData, alert.to_string()));

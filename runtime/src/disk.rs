@@ -62,10 +62,10 @@ impl Drop for TempPath {
     }
 }
 
-/// Removes files on a separate thread, because removing a directory with 100,000 files can take
-/// minutes. The queue stays short, because it contains only one path for each removed layer or
-/// container. When this value is dropped, the thread empties the queue and then ends. If the
-/// process exits first, the caller must remove the remaining files at its next start.
+/// Removes files on a background thread, because removing a directory with 100,000 files can take
+/// minutes. The queue stays short: it holds one path per removed layer or container. After this
+/// value is dropped, the thread finishes the queued work and exits. If the process exits first, the
+/// caller must remove the leftover files at its next start.
 #[derive(Debug)]
 pub struct BackgroundRemover {
     queue: Sender<Vec<TempPath>>,

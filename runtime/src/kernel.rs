@@ -1,6 +1,7 @@
 //! Checks whether the kernel is new enough to run containers.
 
-/// The oldest supported Linux version. This is the Debian 12 kernel, which `tests/vm` runs.
+/// The oldest supported Linux version. This is the Debian 12 kernel, which the tests in `tests/vm`
+/// use.
 ///
 /// Linux 5.12 already has all needed system calls (the newest is `mount_setattr`). But Skep is not
 /// tested on such old kernels, and a missing feature could silently weaken the isolation.

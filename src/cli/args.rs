@@ -162,7 +162,7 @@ enum ClientCommand {
 /// Returns the error of the command.
 pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
     let host = arguments.host.unwrap_or(arguments.socket);
-    // An empty `SKEP_HOST` counts as unset.
+    // Treat an empty `SKEP_HOST` as unset.
     let host = if host.is_empty() { HOST_DEFAULT.to_owned() } else { host };
     match arguments.command {
         Command::Daemon(options) => crate::daemon::run::main(&options),

@@ -26,8 +26,8 @@ use super::output::print;
 use super::{network, object, service, volume};
 use crate::exit::Exit;
 
-/// Time limit for the daemon to return the names of objects. The limit is short, because the shell
-/// shows nothing while it waits.
+/// Timeout for fetching object names from the daemon. It is short, because the shell shows nothing
+/// while it waits.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bash splits words at these characters, so `web:1.0` arrives as three pieces.
@@ -99,8 +99,8 @@ pub(crate) async fn complete(flags: &CompleteFlags) -> anyhow::Result<Exit> {
     Ok(if completions.is_file { Exit::Failed } else { Exit::Done })
 }
 
-/// Joins the pieces from bash into whole words. Also returns the byte offset of the last piece
-/// within the last word. The offset is needed because bash replaces only the last piece.
+/// Rejoins the words that bash has split at `:` and `=`. Also returns the byte offset of the last
+/// piece within the last word, because bash replaces only that piece.
 fn joined(pieces: &[String]) -> (Vec<String>, usize) {
     let (mut words, mut goes_on, mut shown_from) = (Vec::<String>::new(), false, 0);
     for piece in pieces {

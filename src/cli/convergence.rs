@@ -26,8 +26,8 @@ pub(crate) struct ConvergenceTarget {
     pub(crate) id: String,
     /// Name of the service.
     pub(crate) name: String,
-    /// The spec version that this command created. The command keeps waiting if only an older
-    /// version has converged.
+    /// The spec version that this command created. The command waits until this version or a newer
+    /// one has converged.
     spec_version: u64,
     global: bool,
     /// How long a new task must run before it counts as updated.
@@ -72,8 +72,8 @@ pub(crate) fn phase(progress: &pb::ServiceProgress, target: &ConvergenceTarget) 
     }
 }
 
-/// Returns whether each slot has a running or completed task of the target version, and all old
-/// tasks have stopped. Ignores how long the tasks have been running.
+/// Returns whether every replica slot has a running or completed task of the target version, and
+/// all old tasks have stopped. Ignores how long the tasks have been running.
 pub(crate) fn all_run(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> bool {
     let served = progress.running + progress.done;
     progress.spec_version >= target.spec_version && served == progress.desired && progress.leftover == 0
@@ -157,8 +157,8 @@ pub(crate) fn snapshot(
     ProgressSnapshot { overall: tasks, slots: (1..=shown).map(slot).collect(), phase }
 }
 
-/// Assigns slot N to display line N. After a scale-down, a slot number can exceed the number of
-/// lines. Such a slot gets an unused line.
+/// Assigns each replica slot to a line of the progress display. Slot N normally gets line N. After
+/// a scale-down, a slot number can exceed the number of lines. Such a slot gets an unused line.
 fn slots_by_line(progress: &pb::ServiceProgress, shown: u32) -> BTreeMap<u32, &pb::SlotProgress> {
     let (own, beyond): (Vec<_>, Vec<_>) = progress.slots.iter().partition(|slot| slot.slot <= shown);
     let mut lines: BTreeMap<u32, &pb::SlotProgress> = own.into_iter().map(|slot| (slot.slot, slot)).collect();
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_shows_a_slot_whose_number_exceeds_the_replica_count() {
+    fn progress_still_shows_slots_numbered_above_the_replica_count() {
         let slots = [4, 2].map(|number| slot(number, pb::TaskState::Running, "")).to_vec();
         let progress = pb::ServiceProgress { desired: 2, running: 2, slots, ..Default::default() };
         let drawn = lines(&snapshot(&progress, &target(0, false), WaitPhase::Working));

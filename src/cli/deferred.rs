@@ -30,8 +30,8 @@ impl<T> Deref for Deferred<T> {
     }
 }
 
-/// Applies `define` to a command, but keeps the description of the command. Otherwise the doc
-/// comment of the Rust type would replace the description.
+/// Calls `define` to add the flags or subcommands to a command. Restores the command's help text
+/// afterwards, because `define` overwrites it with the doc comment of the Rust type.
 fn complete(command: Command, define: fn(Command) -> Command) -> Command {
     let about = Resettable::from(command.get_about().cloned());
     let long_about = Resettable::from(command.get_long_about().cloned());

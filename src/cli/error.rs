@@ -24,7 +24,7 @@ impl fmt::Display for CommandError {
 
 impl Error for CommandError {}
 
-/// Returns an error for wrong usage that clap cannot detect.
+/// Returns a usage error, for a command-line mistake that clap cannot detect.
 pub(crate) fn usage(message: impl Into<String>) -> anyhow::Error {
     CommandError { exit: Exit::Usage, message: message.into() }.into()
 }

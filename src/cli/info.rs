@@ -161,8 +161,8 @@ fn swarm_lines(lines: &mut Vec<String>, info: &pb::InfoReply) {
         return;
     }
     lines.push(format!("  NodeID: {}", id_text(&info.node_id)));
-    // A locked manager reports that it is not a manager. Omit this line, because it would
-    // confuse the user.
+    // A locked manager reports that it is not a manager, which would confuse the user. So omit this
+    // line while the manager is locked.
     if info.swarm() != pb::SwarmState::Locked {
         lines.push(format!("  Is Manager: {}", info.manager));
     }

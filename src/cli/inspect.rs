@@ -65,7 +65,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &InspectArguments) -> anyhow::Re
 enum Miss {
     /// No object of this kind has this name or id.
     NotFound,
-    /// The objects of this kind cannot be searched.
+    /// The lookup could not be performed for this kind of object.
     Unavailable(anyhow::Error),
 }
 
@@ -85,9 +85,9 @@ async fn find(daemon: &Daemon, name: &str, flags: &InspectArguments) -> anyhow::
     Err(not_found_error(name, unavailable.as_ref()))
 }
 
-/// Decides whether an error ends the search. Returns a [`Miss`] if the search can continue with the
-/// next kind of object. Otherwise returns the error. For example, the search skips swarm objects if
-/// this machine is not a manager, is locked, or finds no leader.
+/// Returns a [`Miss`] if the search can continue with the next kind of object despite this error.
+/// Otherwise returns the error. For example, the search skips swarm objects if this machine is not
+/// a manager, is locked, or finds no leader.
 fn miss(error: anyhow::Error) -> Result<Miss, anyhow::Error> {
     let unavailable = [Code::FailedPrecondition, Code::Unavailable, Code::PermissionDenied, Code::Unimplemented];
     match (error.downcast_ref::<Status>().map(Status::code), status(&error)) {
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_says_why_the_swarm_was_not_searched() {
+    fn not_found_error_says_why_swarm_objects_could_not_be_searched() {
         assert!(not_found_error("web", None).to_string().contains("service, node, task, config or secret"));
         let locked = miss(Status::failed_precondition("this manager is locked: ...").into());
         let Ok(Miss::Unavailable(locked)) = locked else { panic!("{locked:?}") };

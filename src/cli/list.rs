@@ -27,7 +27,7 @@ pub(crate) struct ListFlags {
 }
 
 impl ListFlags {
-    /// Parses the values of `--filter`. `known` contains the names of all filters that the command
+    /// Parses the values of `--filter`. The parameter `known` lists the filters that the command
     /// supports.
     ///
     /// # Errors
@@ -133,8 +133,8 @@ impl PrettyFlags {
         Ok(())
     }
 
-    /// Prints the objects that were found. Then returns the errors for the objects that were not
-    /// found. Each object is formatted by `page` if `--pretty` is set, and otherwise by `json`.
+    /// Prints the objects that were found, then returns an error for each missing object. Formats
+    /// with the callback `page` if `--pretty` is set, and otherwise with the callback `json`.
     ///
     /// # Errors
     /// Same as [`InspectFlags::show`].

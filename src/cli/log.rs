@@ -107,15 +107,15 @@ impl LineAssembler {
 #[derive(Debug)]
 pub(crate) struct Tail<T> {
     most: usize,
-    /// Lines written at or after this time are never dropped, even if there are more than `most`
-    /// lines.
+    /// Start time of new lines. Lines written at or after this time are always kept, even if this
+    /// exceeds the line limit.
     new_from: u64,
     held: VecDeque<(u64, T)>,
 }
 
 impl<T> Tail<T> {
-    /// Creates an empty tail. `most` is the number of lines to keep. Lines that were written at or
-    /// after `new_from` are always kept.
+    /// Creates an empty buffer. The parameter `most` is the number of lines to keep. Lines written
+    /// at or after the time `new_from` are kept even beyond this limit.
     pub(crate) fn new(most: usize, new_from: u64) -> Self {
         Self { most, new_from, held: VecDeque::new() }
     }
@@ -146,7 +146,8 @@ pub(crate) fn formatted_line(stamp: Option<u64>, prefix: &str, data: &[u8]) -> V
     [stamp.as_bytes(), prefix.as_bytes(), data, b"\n"].concat()
 }
 
-/// Formats a timestamp with nine digits after the point, as Docker does. So the lines are aligned.
+/// Formats a timestamp with nine decimal places, as Docker does. The fixed width keeps the lines
+/// aligned.
 fn stamp_text(ms: u64) -> String {
     let whole = i64::try_from(ms / 1000).ok().and_then(|seconds| Timestamp::from_second(seconds).ok());
     let whole = whole.unwrap_or_default().strftime("%Y-%m-%dT%H:%M:%S").to_string();
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_option_does_not_drop_new_log_lines() {
+    fn tail_option_limits_only_existing_log_lines() {
         let kept = |new_from| {
             let mut tail = Tail::new(2, new_from);
             (1..=5).for_each(|at| tail.push(at, at));

@@ -91,8 +91,8 @@ fn usage(error: &clap::Error) -> ExitCode {
     use clap::error::ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand, DisplayVersion};
     match error.kind() {
         DisplayHelp | DisplayVersion | DisplayHelpOnMissingArgumentOrSubcommand => {
-            // Printing fails only if the output is closed. Then the user cannot read an error
-            // message either.
+            // Ignore errors: printing fails only if the output is closed, so the failure cannot be
+            // reported.
             let _ = error.print();
         }
         _ => {

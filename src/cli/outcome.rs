@@ -29,9 +29,9 @@ pub(crate) fn failed_task(name: &str, failure: &pb::SlotProgress) -> String {
     format!("task {task}{at}{} did not keep running: {}", failure.node_name, failure.error)
 }
 
-/// Appends the scheduler's reason to the error of a task that could not be scheduled. The managers
-/// delete such a task, so `service ps` cannot show the reason later. `reason` stores the last known
-/// reason between calls.
+/// If a task failed because it could not be scheduled, appends the scheduler's explanation to its
+/// error. The user cannot get it from `service ps`, because the managers delete the task. The
+/// parameter `reason` keeps the last explanation between calls.
 pub(crate) fn explain_missing_node(progress: &mut pb::ServiceProgress, reason: &mut Option<String>) {
     let is_pending = |slot: &&pb::SlotProgress| slot.state() == pb::TaskState::Pending && !slot.error.is_empty();
     let has_failed = progress.failure.is_some() || progress.rollback_cause.is_some();
@@ -46,7 +46,7 @@ pub(crate) fn explain_missing_node(progress: &mut pb::ServiceProgress, reason: &
     }
 }
 
-/// Returns an error if waiting for this service version is pointless. This is the case if the
+/// Returns an error if the requested service version can no longer converge. This happens if the
 /// service was removed, or if the update was rolled back, was paused, or ended with failures.
 pub(crate) fn error(progress: &pb::ServiceProgress, asked: &pb::Service) -> Option<anyhow::Error> {
     let name = service::name(asked);
@@ -90,8 +90,8 @@ fn rolls_back(service: &pb::Service) -> bool {
     config.is_some_and(|config| config.failure_action() == pb::FailureAction::Rollback)
 }
 
-/// Checks that a newer service version still contains the change that this command made. `asked` is
-/// the version that this command created.
+/// Checks that a newer service version still contains this command's change. The parameter `asked`
+/// is the version that this command created.
 ///
 /// # Errors
 /// If another user has overwritten this change.
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn command_has_a_special_exit_code_if_the_update_was_rolled_back() {
+    fn rolled_back_update_has_its_own_exit_code() {
         let done = rolled_back(pb::UpdateState::RollbackCompleted);
         let exits = [2, 3, 4, 5].map(|version| ending(&done, version).map(|(exit, _)| exit));
         assert_eq!(exits, [None, Some(Exit::RolledBack), Some(Exit::RolledBack), None]);

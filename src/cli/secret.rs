@@ -12,8 +12,8 @@ use super::output::{print_to_stderr, prompt};
 /// Maximum number of bytes that are read from a pipe. Keys have about fifty characters.
 const INPUT_LEN_MAX: u64 = 4096;
 
-/// Reads a secret from standard input. If the input is a terminal, prints `question` first. `what`
-/// is the name of the secret in error messages.
+/// Reads a secret from standard input. On a terminal, first prints the prompt `question`. The
+/// parameter `what` names the secret in error messages.
 ///
 /// # Errors
 /// If the input is empty or cannot be read.
@@ -50,7 +50,7 @@ fn read(what: &str, from_person: bool) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// While this value exists, the terminal does not show typed text.
+/// A guard that turns off terminal echo until it is dropped.
 struct HiddenInput(Termios);
 
 impl HiddenInput {

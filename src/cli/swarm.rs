@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn swarm_settings_are_refused_when_forcing_a_new_cluster() {
+    fn force_new_cluster_flag_conflicts_with_swarm_setting_flags() {
         let SwarmCommand::Init(flags) = parsed("init --force-new-cluster --advertise-addr 10.0.0.9") else { panic!() };
         assert!(flags.request().force_new_cluster);
         for flag in ["--autolock", "--cert-expiry 2h", "--availability drain", "--task-history-limit 3"] {

@@ -28,8 +28,8 @@ pub(crate) fn exit(tree: &Command, words: &[OsString]) -> Exit {
     if ["run", "exec"].iter().any(|name| path.ends_with(&format!(" {name}"))) { Exit::NOT_STARTED } else { Exit::Usage }
 }
 
-/// Returns the message for an error in the command line. `words` is the command line without the
-/// program's name.
+/// Returns the message for a usage error. The parameter `words` holds the command line arguments,
+/// without the program name.
 pub(crate) fn message(error: &clap::Error, tree: &Command, words: &[OsString]) -> String {
     let path = path(tree, words);
     let text = |kind| error.get(kind).map(plain).unwrap_or_default();

@@ -1,13 +1,13 @@
 //! Waits until a service has converged, which means that its running tasks match its spec.
 //!
 //! The wait succeeds when the daemon reports that the requested service version has converged. The
-//! managers watch each new task for the monitor time of the service. If a task fails during this
-//! time, the command exits with code 1. If no node is suitable for a task, the command says so and
-//! keeps waiting. The deadline of the task, `--timeout` or Ctrl-C ends this wait. If the update is
-//! rolled back, the command waits for the end of the rollback and exits with code 3.
+//! managers watch each new task for the monitor time. If a task fails during this time, the command
+//! exits with code 1. If a task cannot be scheduled, the command prints the reason. It then keeps
+//! waiting until the task's deadline, `--timeout` or Ctrl-C. If the update is rolled back, the
+//! command waits for the end of the rollback and exits with code 3.
 //!
-//! After Ctrl-C, the command prints the same text as Docker, but exits with code 1. Docker exits
-//! with code 0, although the service has not converged.
+//! After Ctrl-C, the command prints the same text as Docker. Unlike Docker, it exits with code 1
+//! instead of 0, because the service has not converged.
 
 use std::time::Duration;
 
@@ -145,7 +145,7 @@ struct ServiceWait {
     quiet: bool,
     screen: Screen,
     target: ConvergenceTarget,
-    /// The version of the service that this command has stored.
+    /// The service version that this command created and is waiting for.
     asked: pb::Service,
     last: Option<pb::ServiceProgress>,
     /// The most recent reason why a task could not be scheduled.
@@ -233,7 +233,7 @@ async fn follow_removal(daemon: &Daemon, id: &str, last: &mut Option<pb::Service
     }
 }
 
-/// Why a watch has ended before the wait was over.
+/// The error that ended a watch early.
 pub(crate) enum WatchError {
     /// The connection or the daemon has failed.
     Daemon(Status),

@@ -47,9 +47,9 @@ fn parse(text: &str, port: u16) -> Option<SocketAddr> {
     text.parse().ok().or_else(ip)
 }
 
-/// Returns the address that this node advertises to the other nodes. The first choice is `asked`
-/// (`IP|INTERFACE[:PORT]`), then the listen address, then the only address of the machine. An IPv6
-/// address is chosen automatically only on a machine without IPv4.
+/// Returns the address that this node advertises to the other nodes. In order of preference: the
+/// user's choice (`IP|INTERFACE[:PORT]`), the listen address, or the machine's only address. An
+/// IPv6 address is chosen automatically only on a machine without IPv4.
 ///
 /// # Errors
 /// In three cases: `asked` is neither an IP address nor an interface with an IP address; the node
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_an_ambiguous_address_contains_all_candidates() {
+    fn ambiguous_address_error_lists_all_candidates() {
         let two = [candidate("eth0", "10.0.0.5"), candidate("eth1", "10.0.1.5")];
         let error = advertise("", any(), &two).unwrap_err().to_string();
         assert!(error.contains("10.0.0.5 on eth0") && error.contains("--advertise-addr"), "{error}");

@@ -13,8 +13,8 @@ use tonic::codegen::http;
 
 use super::gate::{ResponseFuture, refuse};
 
-/// Starts a call with `start`, and cancels the call when its time limit has passed. Refuses the
-/// call if the time limit is malformed.
+/// Runs a gRPC call, and cancels it when its `grpc-timeout` expires. Rejects the call if this
+/// header is malformed.
 pub(super) fn with_deadline(
     request: http::Request<Body>,
     start: impl FnOnce(http::Request<Body>) -> ResponseFuture,

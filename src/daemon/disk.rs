@@ -36,7 +36,8 @@ pub(crate) struct SwarmFile {
     /// Address for the traffic of containers between nodes. `None`: the advertised address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_path: Option<IpAddr>,
-    /// Election timeout of the swarm. A manager records it here before it archives its state.
+    /// Raft election timeout of the swarm. A manager saves it here before it archives its Raft
+    /// state, because `--force-new-cluster` still needs the value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub election_ms: Option<u64>,
 }

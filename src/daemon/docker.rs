@@ -70,9 +70,9 @@ pub(crate) struct DockerServer {
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
-/// Creates the handler for tunnel connections to tasks. The agent needs this handler before the
-/// Docker API exists. So the function also returns a sender, through which the caller provides the
-/// Docker API later. Until then, tunnel connections wait.
+/// Creates the handler for tunnel connections to tasks. The handler needs the Docker API, but the
+/// agent needs the handler before that API exists. So the caller provides the API later through the
+/// returned sender. Until then, tunnel connections wait.
 pub(super) fn guest_api(mesh: Mesh) -> (watch::Sender<Option<DockerApi>>, GuestApi) {
     let (sender, receiver) = watch::channel(None::<DockerApi>);
     let api = GuestApi(Arc::new(move |stream: UnixStream, offer: pb::TunnelOffer| {
@@ -108,8 +108,8 @@ impl DockerOptions {
     pub(crate) async fn listen(&self, run_dir: &Path) -> anyhow::Result<DockerListeners> {
         let unix = match self.socket(run_dir) {
             Some(path) => {
-                // A socket in the run directory needs no check, because this daemon has locked that
-                // directory.
+                // Only a socket outside the run directory can belong to another daemon, because
+                // this daemon has locked the run directory.
                 if !path.starts_with(run_dir) {
                     check_is_unused(&path)?;
                 }

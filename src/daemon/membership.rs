@@ -1,12 +1,11 @@
 //! The state of this machine in a swarm, and the operations that change it: init, join, leave,
 //! unlock and restore.
 //!
-//! Two things on disk show that the machine is part of a swarm: an identity under `certificates/`,
-//! and `swarm.json`. Joining writes `swarm.json` as its last step. Leaving removes the file as its
-//! last step. If a crash interrupts a join, the daemon finishes the join at its next start
+//! A machine is part of a swarm if it has an identity under `certificates/` and the file
+//! `swarm.json`. Joining writes this file as its last step, and leaving removes it as its last
+//! step. If a crash interrupts a join, the daemon finishes the join at its next start
 //! ([`pending_join`]). After a crash in any other operation, the machine is either outside the
-//! swarm or can leave it again. Only one operation runs at a time. The next operation waits until
-//! the current one has ended.
+//! swarm or can still run `swarm leave`. Operations run one at a time.
 
 mod agent_watch;
 mod autolock;
@@ -108,8 +107,8 @@ pub(crate) struct Membership {
     config: MembershipConfig,
     vault: Vault,
     state: Mutex<MembershipState>,
-    /// This lock is held while the node becomes a manager in the background, and while the node
-    /// leaves the swarm. Take this lock before the lock of `state`.
+    /// Held while the node becomes a manager in the background, and while it leaves the swarm. Lock
+    /// order: first this lock, then `state`.
     role_lock: Mutex<()>,
 }
 
@@ -130,8 +129,8 @@ struct Active {
     identity: Identity,
     agent: Agent,
     manager: Option<Manager>,
-    /// Latest cluster epoch that is known to this node. It can be newer than the epoch of the
-    /// agent's last session.
+    /// Latest cluster epoch that this node has heard of. It can be newer than the epoch in which
+    /// the agent last connected to a manager.
     known_epoch: ClusterEpoch,
     /// Whether the node has received manager addresses for the epoch `known_epoch`.
     has_new_managers: bool,
@@ -171,8 +170,8 @@ impl Membership {
         matches!(state, MembershipState::Failed(_))
     }
 
-    /// Retries the start in the background. The cause of the failure may disappear, for example a
-    /// full disk, or an address that the machine does not have yet.
+    /// Keeps trying to start the node in the background. The failure may be temporary, such as a
+    /// full disk or an IP address that is not configured yet.
     fn retry_start(self: &Arc<Self>) {
         let membership = Arc::downgrade(self);
         tokio::spawn(essential("the retry of this node's start in the swarm", async move {

@@ -9,7 +9,8 @@
 //!   SIGINT. It runs containers through the runtime.
 //! - **Startup order**: The daemon locks its directories. It starts the runtime, which takes over
 //!   the containers of the previous daemon. Then it opens the local socket, and starts the node in
-//!   its swarm. The socket opens first, so that `skep info` can show why the node could not start.
+//!   its swarm. The socket opens before the node starts, so that `skep info` can show a start
+//!   error.
 //! - **Shutdown order**: The agent reports the shutdown. The manager transfers its leadership to
 //!   another manager and writes its files. Then the socket closes. The containers continue to run,
 //!   because each has its own shim.

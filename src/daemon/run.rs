@@ -58,8 +58,8 @@ const SOCKET_PATH_MAX: usize = 107;
 /// message, and an object can be large.
 const MESSAGE_LEN_MAX: usize = 72 << 20;
 
-/// Name, address and prefix length of the bridge for the containers of this node. These values can
-/// be constant, because several daemons on one machine run in separate network namespaces.
+/// Name, address and prefix length of the container bridge. Fixed values cause no conflict, because
+/// each daemon on a machine has its own network namespace.
 const BRIDGE_NAME: &str = "skep0";
 const BRIDGE_ADDRESS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 30, 0, 1), 16);
 
@@ -81,7 +81,8 @@ pub(crate) fn main(options: &DaemonOptions) -> anyhow::Result<Exit> {
     skep_runtime::kernel::check_release(&system.release().to_string_lossy())?;
     if options.background {
         // Detach from the terminal's session, so that the node survives when the terminal closes.
-        // `setsid` fails only for a process group leader, and such a process has already detached.
+        // Ignore errors: `setsid` fails only for a process group leader, which has already
+        // detached.
         let _ = nix::unistd::setsid();
     }
     telemetry::install(options.log_format);
@@ -323,8 +324,8 @@ pub(super) async fn delay_after_error<T>(accepted: std::io::Result<T>) -> std::i
     accepted
 }
 
-/// Serves the local socket until `stop` is cancelled. Avoids tonic's server, because its router and
-/// middleware take more time than validating a typical call.
+/// Serves the local socket until the token `stop` is cancelled. Does not use tonic's server for
+/// performance reasons: its router and middleware take longer than validating a typical call.
 async fn serve(socket: UnixListener, local: LocalService, gate: Gate, stop: CancellationToken) {
     let local = LocalServer::new(local).max_decoding_message_size(MESSAGE_LEN_MAX);
     while let Some(accepted) = stop.run_until_cancelled(socket.accept()).await {

@@ -1,9 +1,9 @@
 //! Publishes the changes of services, nodes, configs, secrets and networks as events, for
 //! `skep events` and `docker events`.
 //!
-//! Each manager compares its own copy of the state with the objects that it saw before. So an
-//! election does not interrupt the events. But several quick changes of one object can be merged
-//! into one event.
+//! Each manager detects changes by comparing its own copy of the state with what it saw before. So
+//! events continue during an election. The drawback is that several quick changes to one object can
+//! be merged into one event.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -39,10 +39,10 @@ pub(crate) struct SwarmEvents {
 /// An object as this manager last saw it.
 #[derive(Debug)]
 enum SeenObject {
-    /// A service, shared with the cluster state through an `Arc`. Most notifications concern only
-    /// its tasks, so a pointer comparison usually shows that the service is unchanged.
+    /// A service, shared with the cluster state through an `Arc`. This makes the check for changes
+    /// cheap: usually only tasks have changed, and the pointer is still the same.
     Service(Arc<Service>),
-    /// Only a summary of other objects is kept, because they can contain keys.
+    /// Any other object. Only a summary is kept, because the object can contain secret keys.
     Other(Box<ObjectSummary>),
 }
 
@@ -59,7 +59,7 @@ impl SeenObject {
 #[derive(Debug, PartialEq)]
 struct ObjectSummary {
     name: String,
-    /// A new version causes an event, even if all `values` stay the same.
+    /// Version of the object. A new version causes an event, even if no value has changed.
     version: u64,
     /// Pairs of a name and a value. If a value changes, the event contains the old and the new
     /// value.
@@ -132,7 +132,8 @@ fn all_keys(state: &State) -> Vec<ObjectKey> {
     keys
 }
 
-/// Looks up an object. Returns `None` if it does not exist or is a service being removed.
+/// Looks up an object. Returns `None` if it does not exist. A service that is being removed counts
+/// as nonexistent.
 fn find(state: &State, (kind, id): ObjectKey) -> Option<SeenObject> {
     let summary = match kind {
         EventKind::Service => {

@@ -13,8 +13,8 @@ use tokio::runtime::{Builder, Runtime};
 /// threads would only need more memory, because no call needs a CPU for long.
 const THREADS: usize = 2;
 
-/// Idle time after which a blocking thread exits and releases its memory. Work is distributed
-/// round-robin, so with a longer time, a few periodic checks would keep many threads alive.
+/// Idle time after which a blocking thread exits and releases its memory. It must be short: work is
+/// distributed round-robin, so even a few periodic checks could keep many threads alive.
 const UNUSED_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Interval at which the async worker threads return their free memory to the kernel.

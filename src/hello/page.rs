@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hello_page_shows_all_its_values() {
+    fn hello_page_shows_the_task_slot_node_and_request_count() {
         let values = PageValues { task: "hello.2.<x>".into(), slot: "2".into(), node: "one".into(), requests: 7 };
         for part in ["hello.2.<x>", "slot:     2", "node:     one", "requests: 7"] {
             assert!(text(&values).contains(part), "{part}");

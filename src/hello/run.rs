@@ -45,7 +45,7 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
 /// immediately, a request in flight could be lost.
 const LAST_REQUEST_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Idle timeout of a connection. Closing an idle connection allows a waiting client to connect.
+/// Idle timeout of a connection. Closing an idle connection makes room for a waiting client.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Serves on port 80 until SIGTERM or SIGINT.
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn client_gets_a_response_after_an_early_half_close() {
+    async fn server_responds_after_the_client_half_closes_the_connection() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let client = tokio::spawn(ask(listener.local_addr().unwrap()));
         let (stream, _) = listener.accept().await.unwrap();

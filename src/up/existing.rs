@@ -43,8 +43,8 @@ impl ExistingNode {
     }
 }
 
-/// Returns the error message for `skep down` if the machine has a node that `skep up` did not
-/// create. Returns `None` if there is no node.
+/// Returns the error with which `skep down` refuses to remove a node that `skep up` did not create.
+/// Returns `None` if the machine has no node.
 pub(super) fn refusal(data_dir: &Path, run_dir: &Path) -> Option<anyhow::Error> {
     if !has_files(data_dir) && !has_files(run_dir) {
         return None;
@@ -63,7 +63,7 @@ pub(super) fn refusal(data_dir: &Path, run_dir: &Path) -> Option<anyhow::Error> 
     ))
 }
 
-/// Returns an error if the nodes have named volumes, because their data would be lost. Ignores
+/// Fails if a node has named volumes, because removing the node would delete their data. Ignores
 /// anonymous volumes, because each of them belongs to one container.
 pub(super) fn check_volumes<'a>(data_dirs: impl Iterator<Item = &'a Path>) -> anyhow::Result<()> {
     let dirs = data_dirs.filter_map(|dir| fs::read_dir(dir.join("volumes")).ok());

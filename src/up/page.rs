@@ -127,7 +127,8 @@ pub(super) fn hello_spec(published: u16) -> pb::ServiceSpec {
     }
 }
 
-/// Prints a line. Ignores a broken pipe, so that `skep down | head -1` still removes everything.
+/// Prints a line. Ignores a broken pipe, so that a command such as `skep down | head -1` still
+/// finishes its cleanup.
 pub(super) fn report(line: &str) {
     let _ = crate::cli::output::print(&format!("{line}\n"));
 }

@@ -80,8 +80,8 @@ impl UpNode {
     }
 }
 
-/// Plans `count` nodes under the two directories. The first node uses the default socket, so that
-/// the `skep` command without options connects to it.
+/// Plans the given number of nodes, with their files below the two directories. The first node uses
+/// the default socket, so that `skep` connects to it by default.
 ///
 /// # Errors
 /// If `count` is out of range.
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn single_node_uses_the_network_of_the_machine() {
+    fn single_node_uses_the_host_network() {
         let nodes = planned(1);
         assert_eq!((nodes.len(), nodes[0].network.clone()), (1, None));
         assert_eq!(nodes[0].host(), "unix:///run/s/skep.sock");

@@ -336,8 +336,8 @@ async fn deploy(plan: &UpPlan, manager: &Daemon) -> anyhow::Result<pb::Service> 
     service::get(manager, SERVICE).await
 }
 
-/// Returns a port on which no process of this machine listens. Nodes in namespaces can use any
-/// port.
+/// Returns a free port for the example service. If the nodes run in their own network namespaces,
+/// every port counts as free.
 fn free_port(plan: &UpPlan) -> u16 {
     let own_network = plan.nodes.iter().any(|node| node.network.is_none());
     let free = |port: &u16| !own_network || TcpListener::bind(("0.0.0.0", *port)).is_ok();
@@ -354,8 +354,9 @@ async fn remove_node(node: &UpNode, existing: ExistingNode) -> anyhow::Result<()
     if let Ok(daemon) = Daemon::connect(&node.host()).await {
         let is_member = is_member(&daemon).await;
         let left = daemon.local().swarm_leave(pb::SwarmLeaveRequest { force: true }).await;
-        // A failure to leave the swarm matters only if the daemon belongs to the user. Otherwise,
-        // the code below stops the daemon and removes its files anyway.
+        // If the daemon existed before `skep up`, it keeps running, so report a failure to leave.
+        // Any other daemon is stopped and its files are removed below, so the failure does not
+        // matter.
         if existing.daemon {
             return if is_member? { left.map(drop).map_err(Into::into) } else { Ok(()) };
         }
@@ -410,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_mount_point_only_deletes_its_content() {
+    fn remove_dir_empties_a_mount_point_instead_of_failing() {
         if !nix::unistd::geteuid().is_root() {
             assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs root");
             println!("SKIP: this test needs root");
@@ -430,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn running_up_twice_keeps_the_nodes_connected() {
+    fn second_up_command_keeps_the_nodes_connected() {
         if !nix::unistd::geteuid().is_root() {
             assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs root");
             println!("SKIP: this test needs root");

@@ -79,7 +79,7 @@ const CREATED: (&str, u16, &str) =
     ("POST /containers/create", 201, r#"{"Id":"ab12","Warnings":["Your kernel is old."]}"#);
 
 #[test]
-fn run_command_returns_the_result_of_the_program() {
+fn run_command_forwards_the_program_output_and_exit_code() {
     let fake = fake(&[
         CREATED,
         ("POST /containers/ab12/attach", 101, "\x01\0\0\0\0\0\0\x04out\n\x02\0\0\0\0\0\0\x04err\n"),

@@ -44,8 +44,7 @@ pub(crate) struct DaemonState {
     pub(crate) uploaded: (pb::ImageUploadHeader, Vec<u8>),
     /// Predefined responses of the fake Docker API.
     pub(crate) docker: Vec<DockerAnswer>,
-    /// Calls that the Docker API has received. The first string contains the method, the path and
-    /// the query. The second string is the body.
+    /// Calls that the Docker API has received, each as (method with path and query, request body).
     pub(crate) docker_calls: Vec<(String, String)>,
 }
 

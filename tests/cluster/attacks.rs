@@ -31,8 +31,8 @@ use tokio_util::sync::CancellationToken;
 use crate::support::swarm::{Swarm, statuses};
 use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for, write_script};
 
-/// Duration of the first attack round, counted from when the attack reaches full load. It is long
-/// enough for a node to be marked down if the attack disconnects it.
+/// Duration of the first attack round, from when the attack reaches full load. If the attack
+/// disconnects a node, this is long enough for the managers to mark the node as down.
 const ATTACK: Duration = Duration::from_secs(8);
 
 /// Time after which the test starts no more rounds.
@@ -81,9 +81,9 @@ impl AttackTest {
         Self { swarm }
     }
 
-    /// Runs an attack from another machine. During the attack, all nodes must stay ready. The
-    /// managers must answer within twice their normal time, and must not use much more memory.
-    /// `meanwhile` runs once during the attack.
+    /// Runs an attack from another machine. All nodes must stay ready. The managers' latency may at
+    /// most double, and their memory use must not grow much. The callback `meanwhile` runs once
+    /// during the attack.
     pub(crate) fn assert_withstands<A>(&mut self, attack: A, meanwhile: impl FnOnce(&mut Swarm))
     where
         A: AsyncFn(Target) + Sync,
@@ -96,8 +96,8 @@ impl AttackTest {
         }
     }
 
-    /// Measures the baseline latency of a command, then runs the attack for at least `length`.
-    /// Returns whether the median latency during the attack is at most twice the baseline.
+    /// Measures the baseline latency of a command, then runs the attack for at least the given
+    /// time. Returns whether the median latency during the attack is at most twice the baseline.
     fn round<A>(&mut self, attack: &A, length: Duration, meanwhile: impl FnOnce(&mut Swarm)) -> bool
     where
         A: AsyncFn(Target) + Sync,

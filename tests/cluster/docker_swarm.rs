@@ -6,7 +6,8 @@ use std::process::{Command, Stdio};
 
 use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for};
 
-/// Time limit for one `docker` command in seconds. Its progress display has no limit of its own.
+/// Time limit for one `docker` command in seconds. Without it, `docker` could wait forever for a
+/// service to converge.
 const COMMAND_SECONDS_MAX: &str = "120";
 
 const STACK: &str = r#"

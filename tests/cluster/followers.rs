@@ -58,8 +58,8 @@ impl MixedSwarm {
 }
 
 impl MixedSwarm {
-    /// Returns the state of the worker and the version of its node object. The version changes
-    /// whenever the state changes, so the test also notices a short change.
+    /// Returns the state of the worker and the version of its node object. Each state change
+    /// increases the version, so the test notices even a brief change.
     fn worker_version(&self, at: &Machine) -> Vec<String> {
         at.column(&["node", "inspect", "m4"], "{{.Status.State}} {{.Version.Index}}")
     }
@@ -157,7 +157,8 @@ fn killing_the_leader_does_not_interrupt_a_service() {
     wait_for_change(at, "after");
     eprintln!("leader killed to a change made through a follower: {:?}", killed.elapsed());
 
-    // Keep following the log until the new leader's grace period for the worker has passed.
+    // Keep following the log until the new leader's grace period has passed. By then, the leader
+    // would have marked the worker as down if it had not reconnected.
     let (mut gap, until) = (Duration::ZERO, Instant::now() + Duration::from_secs(7));
     while Instant::now() < until {
         let waited = Instant::now();

@@ -22,8 +22,8 @@ enum KillTime {
     After(Duration),
 }
 
-/// Adds a machine with its files on the real disk. In memory, the steps of a join would follow each
-/// other too quickly for a kill between them.
+/// Adds a machine with its files on the real disk. With in-memory files, the join would be too fast
+/// to kill the daemon between two steps.
 fn new_joiner(network: &TestNetwork) -> Machine {
     network.machine_with(Machine::use_real_disk)
 }
@@ -191,8 +191,8 @@ fn node_with_an_unfinished_join_can_join_another_swarm() {
     });
     assert_no_join_files(&joiner);
     joiner.skep(&["swarm", "leave"]).ok();
-    // An unfinished join can also end in two other ways. The node finishes the join when a manager
-    // is back, or the user cancels the join.
+    // Test the two other ways in which an unfinished join can end: the node finishes it when a
+    // manager is back, or the user cancels it.
     manager.start();
     kill_both_during_join(&mut joiner, &mut manager, &first);
     joiner.start();

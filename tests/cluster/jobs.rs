@@ -18,7 +18,7 @@ fn sorted_logs(machine: &Machine, service: &str) -> Vec<String> {
 }
 
 #[test]
-fn create_command_exit_code_reflects_the_job_result() {
+fn create_command_succeeds_only_if_the_job_succeeds() {
     if !can_run() {
         return;
     }
@@ -49,7 +49,7 @@ fn create_command_exit_code_reflects_the_job_result() {
 }
 
 #[test]
-fn backup_example_of_the_documentation_works() {
+fn backup_example_in_the_docs_works() {
     if !can_run() {
         return;
     }
@@ -66,7 +66,7 @@ fn backup_example_of_the_documentation_works() {
     let run = |block: &str| machine.run(&["sh", "-ec", &format!("{setup}{block}")]);
     let created = run(blocks[0]);
     assert!(created.status.success(), "{created:?}");
-    // `service run` is refused if the test happens to run at the scheduled time.
+    // Retry, because `service run` is refused if a scheduled run happens to be active.
     wait_for("a backup that contains the orders", SOON, || {
         let tried = run(blocks[1]);
         (tried.status.success() && String::from_utf8_lossy(&tried.stdout).contains("./orders")).then_some(())
@@ -74,7 +74,7 @@ fn backup_example_of_the_documentation_works() {
 }
 
 #[test]
-fn task_takes_a_gpu_from_a_task_with_lower_priority() {
+fn high_priority_task_preempts_another_task_to_get_its_gpu() {
     if !can_run() {
         return;
     }

@@ -16,8 +16,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// Returns the machine's files that contain one of these secrets. Skips images and containers,
-/// because one image contains the `skep` binary, which itself contains the text of `CLEAR`.
+/// Returns the machine's files that contain one of these secrets. Skips images and containers: one
+/// image contains the `skep` binary, which would match the PEM header [`CLEAR`].
 fn files_with(machine: &Machine, secrets: &[&[u8]]) -> Vec<PathBuf> {
     let all = ["agent", "certificates", "manager"].iter().flat_map(|dir| files(&machine.data_dir().join(dir)));
     let own =
@@ -142,7 +142,7 @@ fn all_logs(machines: &[&Machine]) -> Vec<String> {
 }
 
 #[test]
-fn manager_that_missed_a_key_rotation_accepts_the_old_unlock_key() {
+fn manager_accepts_the_old_unlock_key_if_it_missed_the_rotation() {
     if !can_run() {
         return;
     }
@@ -200,9 +200,9 @@ fn key_files(machine: &Machine) -> [PathBuf; 3] {
     ["lock.json", "certificates/node.pem", "manager/key"].map(|name| machine.data_dir().join(name))
 }
 
-/// Enables autolock, and kills the daemon before all key files are encrypted. To stop the
-/// encryption, creates a directory at the path `obstacle`, where the daemon must write a file.
-/// Returns the unlock key.
+/// Enables autolock, and kills the daemon before all key files are encrypted. Returns the unlock
+/// key. To block the encryption, creates a directory at `obstacle`, a path where the daemon must
+/// write a file.
 pub(crate) fn kill_during_autolock(machine: &mut Machine, obstacle: &Path) -> String {
     fs::create_dir(obstacle).unwrap();
     let key = std::thread::scope(|scope| {
@@ -221,8 +221,8 @@ pub(crate) fn kill_during_autolock(machine: &mut Machine, obstacle: &Path) -> St
     key
 }
 
-/// Waits until the machine has replaced its TLS key, because the old key was on disk without
-/// encryption.
+/// Waits until the machine has replaced its TLS key. The daemon replaces the key because it was
+/// stored unencrypted.
 pub(crate) fn wait_for_new_tls_key(machine: &Machine) {
     let pair = machine.data_dir().join("certificates/node.pem");
     wait_for("another TLS key", SOON, || (!fs::read_to_string(&pair).unwrap().contains("Lay-In-Clear")).then_some(()));
@@ -287,8 +287,8 @@ fn daemon_finishes_disabling_autolock_after_a_crash() {
     machine.skep(&["swarm", "update", "--autolock=false"]).ok();
     wait_until_clear(&machine);
     let clear = paths.clone().map(|path| fs::read(path).ok());
-    // When autolock is turned off, the files are decrypted in reverse order. Each round simulates a
-    // crash after `written` files were decrypted.
+    // When autolock is turned off, the files are decrypted in reverse order. Simulate a crash after
+    // one decrypted file, and then after two.
     for written in [1, 2] {
         machine.kill();
         for (place, path) in paths.iter().enumerate().rev() {

@@ -38,7 +38,7 @@ pub(crate) fn names(machine: &Machine) -> Vec<String> {
 }
 
 #[test]
-fn all_managers_use_the_raft_timing_of_the_swarm() {
+fn all_managers_use_the_configured_raft_timeouts() {
     if !can_run() {
         return;
     }
@@ -69,7 +69,7 @@ fn slot(name: &str) -> String {
     name.rsplit_once('.').unwrap().0.to_owned()
 }
 
-/// Swarm rule 40.
+/// Swarm rule 40: after a leader change, nodes get extra time to reconnect, so no task moves.
 #[test]
 fn tasks_on_healthy_nodes_keep_running_after_a_leader_change() {
     if !can_run() {
@@ -123,7 +123,8 @@ fn tasks_keep_running_after_quorum_loss() {
         let parts = ["2 of its 3 managers do not answer", "start the missing managers"];
         parts.iter().all(|part| sentence.contains(part)).then_some(())
     });
-    // A task of the first manager may have moved here before the quorum was lost.
+    // The last manager may run additional tasks now, because tasks may have moved here from the
+    // first manager before the quorum was lost.
     let now = all[last].container_pids();
     assert!(!pids.is_empty() && pids.iter().all(|task| now.contains(task)), "tasks must continue: {pids:?} {now:?}");
     all[first].start();
@@ -189,8 +190,8 @@ fn role_of_a_node_can_be_changed() {
     assert!(refused.contains("is a manager"), "{refused}");
     second.skep(&["swarm", "leave", "--force"]).ok();
     wait_for_status(&third, "m2 Down");
-    // The second manager may have been the leader. Even then, the other managers must know that it
-    // has left, without waiting for missing heartbeats.
+    // The other managers must know that the second manager has left, without waiting for a
+    // heartbeat timeout. This must hold even if it was the leader.
     let why = third.skep(&["node", "inspect", "m2", "--format", "{{.Status.Message}}"]).ok();
     assert_eq!(why.trim(), "the node has left the swarm");
     wait_for_status(&third, "m3 Ready Leader");

@@ -29,7 +29,7 @@ macro_rules! run_scenarios {
 }
 
 #[test]
-fn networks_of_five_nodes_survive_known_outages() {
+fn five_node_swarm_keeps_its_networks_working_in_fault_scenarios() {
     if !can_run() {
         return;
     }

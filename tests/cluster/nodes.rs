@@ -132,7 +132,7 @@ fn node_is_shown_as_down_immediately_after_leaving() {
     wait_for("all tasks to run on the manager", SOON, || (manager.container_pids().len() == 3).then_some(()));
 }
 
-/// Swarm rule 41.
+/// Swarm rule 41: the managers tell the nodes the heartbeat period, so it can change at runtime.
 #[test]
 fn heartbeat_period_can_be_changed_at_runtime() {
     if !can_run() {
@@ -146,8 +146,8 @@ fn heartbeat_period_can_be_changed_at_runtime() {
     manager.skep(&["swarm", "update", "--dispatcher-heartbeat", "200ms", "--task-history-limit", "2"]).ok();
     let info = manager.skep(&["info"]).ok();
     assert!(info.contains("Task History Retention Limit: 2"), "{info}");
-    // The manager may still detect the first disconnection with the old time limit of 5.8
-    // seconds. After that, the new limit of 0.6 seconds applies.
+    // Retry, because the old heartbeat timeout of 5.8 seconds may still apply to the first
+    // disconnection. After that, the new timeout of 0.6 seconds applies.
     wait_for("the short time limit", SOON, || {
         network.cable(&workers[0], false);
         let noticed = wait_for("the node to be down", SOON, || {

@@ -103,7 +103,7 @@ fn services_are_reachable_from_other_nodes() {
 }
 
 #[test]
-fn overlay_mtu_must_fit_the_node_network() {
+fn overlay_mtu_is_limited_by_the_host_network_mtu() {
     if !can_run() {
         return;
     }

@@ -170,7 +170,7 @@ fn node_pulls_a_private_image_with_the_service_credentials() {
 }
 
 #[test]
-fn no_files_remain_after_a_pull_to_a_full_disk() {
+fn pull_that_fails_on_a_full_disk_leaves_no_files() {
     if !can_run_registry() {
         return;
     }

@@ -24,7 +24,7 @@ fn wait_until_back(machine: &Machine, at: &Machine, managers: usize) {
 }
 
 #[test]
-fn manager_rejoins_after_two_role_changes_while_offline() {
+fn manager_rejoins_after_being_demoted_and_promoted_while_offline() {
     if !can_run() {
         return;
     }
@@ -45,7 +45,7 @@ fn manager_rejoins_after_two_role_changes_while_offline() {
     wait_until_back(&all[1], &all[0], 3);
     let after = [member(&all[1]), member(&all[2])];
     assert!(before[0] != after[0] && before[1] != after[1], "{before:?} {after:?}");
-    // All three managers must be voters. So the swarm must still work after one manager stops.
+    // Check that all three managers are voters: the swarm must still work after one of them stops.
     all[0].kill();
     wait_for_change(&all[1], "without-m1");
 }
@@ -159,8 +159,8 @@ fn former_manager_can_recover_the_cluster_from_its_archived_state() {
         names(&all[1]).contains(&"kept".to_owned()).then_some(())
     });
     all.iter_mut().for_each(Machine::kill);
-    // Create the files of a manager that has archived its state. A manager does this when it learns
-    // of a later epoch, or that it is no longer a manager.
+    // Arrange the files as if the manager had archived its Raft state. A manager does this after
+    // another manager has forced a new cluster, or after its own removal.
     let data = all[1].data_dir();
     fs::rename(data.join("manager"), data.join("manager.before")).unwrap();
     let settings = fs::read_to_string(data.join("swarm.json")).unwrap();

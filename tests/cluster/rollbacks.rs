@@ -16,7 +16,7 @@ fn service(machine: &Machine, line: &str) -> CommandResult {
     machine.skep(&["service"].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
 }
 
-/// Weakness O22.
+/// Docker Swarm exits with code 0 after an automatic rollback (weakness O22).
 #[test]
 fn failed_update_is_rolled_back_with_exit_code_3() {
     if !can_run() {
@@ -51,7 +51,7 @@ fn failed_update_is_rolled_back_with_exit_code_3() {
 }
 
 #[test]
-fn scaling_does_not_restart_a_failed_update() {
+fn scaling_does_not_resume_a_failed_update() {
     if !can_run() {
         return;
     }

@@ -27,7 +27,7 @@ fn stack(machine: &Machine, (verb, example): (&str, &str), services: [&str; 2], 
 }
 
 #[test]
-fn example_stack_for_a_shop_works() {
+fn example_shop_stack_works() {
     if !can_run() {
         return;
     }
@@ -52,7 +52,8 @@ fn example_stack_for_a_shop_works() {
     assert_eq!(machine.skep(&["stack", "rm", "shop"]).err, "Nothing found in stack: shop\n");
 }
 
-/// Weakness O20.
+/// In Docker Swarm, secrets are immutable, so redeploying a stack with a changed secret fails
+/// (weakness O20).
 #[test]
 fn services_and_secrets_of_a_stack_are_updated_together() {
     if !can_run() {
@@ -84,8 +85,8 @@ fn services_and_secrets_of_a_stack_are_updated_together() {
     assert_eq!(machine.skep(&["secret", "ls", "-q"]).ok(), "");
 }
 
-/// A stack with two services. `once` runs its pre-start step as a job. `each` runs two pre-start
-/// steps inside its task.
+/// A stack with two services. The service `once` runs its pre-start step as a job. The service
+/// `each` runs two pre-start steps inside its task.
 const PRE_START_STACK: &str = r#"
 x-quick: &quick {update_config: {monitor: 1ms}, rollback_config: {monitor: 1ms}}
 services:

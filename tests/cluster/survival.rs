@@ -144,7 +144,8 @@ fn tasks_of_a_dead_worker_move_to_another_node() {
 /// new file. Each version has different bytes appended to the program, so a test can distinguish
 /// the versions.
 fn install(path: &Path, version: &str) {
-    // A child process writes the file, for the same reason as in `write_script`.
+    // Write the file in a child process. Otherwise, another test's child could inherit the open
+    // file, and the kernel would refuse to execute it.
     let script = r#"cp "$0" "$1.new" && printf %s "$2" >>"$1.new" && mv "$1.new" "$1""#;
     assert!(Command::new("sh").args(["-c", script, SKEP]).arg(path).arg(version).status().unwrap().success());
 }

@@ -6,7 +6,8 @@ use std::fs;
 use crate::support::swarm::Swarm;
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 
-/// Runs `skep` with the words of `line` as arguments, followed by `rest`.
+/// Runs `skep`. The arguments are the space-separated words in `line`, followed by the elements of
+/// the slice `rest`.
 fn run(machine: &Machine, line: &str, rest: &[&str]) -> String {
     machine.skep(&[&line.split_whitespace().collect::<Vec<_>>(), rest].concat()).ok()
 }
@@ -83,7 +84,8 @@ fn task_can_share_the_namespaces_of_another_container() {
     run(&machine, "rm -f vpn", &[]);
 }
 
-/// Swarm rule 11.
+/// Swarm rule 11: a task is RUNNING only after a successful health check, and fails if it becomes
+/// unhealthy.
 #[test]
 fn health_check_keeps_working_after_a_daemon_restart() {
     if !can_run() {

@@ -43,7 +43,7 @@ fn files(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn machine_is_clean_after_leaving_the_swarm() {
+fn leave_command_cleans_up_the_machine() {
     if !can_run() {
         return;
     }

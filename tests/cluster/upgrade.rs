@@ -95,9 +95,9 @@ impl Load {
     }
 }
 
-/// Restarts one manager with the old or the new version. The swarm must acknowledge a write while
-/// the manager is down, which proves that the swarm has a quorum. The swarm must acknowledge
-/// another write after the restart. Returns whether the manager was the leader.
+/// Restarts one manager with the old or the new version, and returns whether it was the leader. To
+/// prove that the quorum holds, waits for a successful write while the manager is down, and for
+/// another one after the restart.
 fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, is_old: bool) -> bool {
     let was_leader = swarm.leader() == index;
     let machine = &mut swarm.machines[index];
@@ -141,8 +141,8 @@ fn acknowledged_changes_survive_a_rolling_upgrade() {
         return;
     }
     let mut swarm = Swarm::with(3, 2, |machine| install(machine, true));
-    // A stopped node counts as down after a few seconds. Run the maximum number of replicas on
-    // every node, so that its tasks cannot move elsewhere.
+    // A stopped node counts as down after a few seconds. To keep its tasks from moving, fill every
+    // node up to its replica limit.
     let full = ["--replicas", "5", "--replicas-max-per-node", "1", "skep/hello"];
     swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();
     let containers = |swarm: &Swarm| swarm.machines.iter().map(Machine::container_pids).collect::<Vec<_>>();

@@ -8,8 +8,8 @@ use super::{report, root};
 /// The only source of dependencies.
 const SOURCE: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
-/// The advisories that `deny.toml` ignores. Each entry contains the id of the advisory, the
-/// affected package, and the beginning of the affected version numbers.
+/// The security advisories that `deny.toml` ignores, each as (advisory id, package, prefix of the
+/// affected versions).
 const IGNORED_ADVISORIES: [(&str, &str, &str); 2] =
     [("RUSTSEC-2024-0437", "protobuf", "2."), ("RUSTSEC-2025-0057", "fxhash", "")];
 
@@ -42,7 +42,7 @@ fn all_dependencies_come_from_one_registry() {
 }
 
 #[test]
-fn every_ignored_security_advisory_still_affects_a_dependency() {
+fn deny_toml_ignores_no_obsolete_security_advisories() {
     let (packages, rules) = (packages(), fs::read_to_string(root().join("deny.toml")).unwrap());
     let mut ignored: Vec<&str> = rules.split('"').filter(|text| text.starts_with("RUSTSEC-")).collect();
     ignored.sort_unstable();

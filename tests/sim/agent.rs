@@ -303,8 +303,8 @@ impl SimAgent {
         self.run_machine(ctx, |machine, now| machine.written(now, !failed))
     }
 
-    /// Finishes a step of the executor. `files` are the secrets and configs that the managers have
-    /// sent for this step.
+    /// Finishes an executor step, such as starting a container. The parameter `files` holds the
+    /// secrets and configs that the managers have sent for this step.
     pub(crate) fn finish_step(
         &mut self,
         ctx: &mut SimContext,
@@ -371,7 +371,8 @@ impl SimAgent {
     pub(crate) fn crash(&mut self, ctx: &mut SimContext, is_power_cut: bool) -> Vec<Observation> {
         let Some(daemon) = self.daemon.take() else { return Vec::new() };
         ctx.log(format_args!("agent {} {}", self.index, if is_power_cut { "loses its power" } else { "is killed" }));
-        // In half of the cases, the interrupted write has replaced the old file.
+        // If the crash interrupts a write of the task list, the write takes effect in half of the
+        // cases.
         let bytes = daemon.list_in_write.filter(|_| ctx.rng.chance(500));
         bytes.into_iter().for_each(|bytes| self.disk.list = bytes);
         self.incarnation += 1;

@@ -14,7 +14,8 @@ use super::time::{MS, Micros};
 /// Probability that a response is lost, in permille.
 const LOST_ANSWERS_PERMILLE: u64 = 30;
 
-/// Probability that a request is sent together with others for the same object, in permille.
+/// Probability that a request is sent concurrently with other requests for the same object, in
+/// permille.
 const CONCURRENT_PERMILLE: u64 = 250;
 
 impl Simulation {
@@ -105,9 +106,8 @@ impl Simulation {
         }
     }
 
-    /// Handles the result of a change. A refused change will never be committed, so the user gets
-    /// an error. After any other failure, the change may still be committed, so the user gets no
-    /// answer.
+    /// Handles the result of a proposed change. If the change was refused, the user gets an error.
+    /// After any other failure, the user gets no answer, because the change may still be committed.
     pub(super) fn handle_change_result(&mut self, number: u64, result: ProposalResult) {
         let outcome = match result {
             Ok(outcomes) => outcomes.into_iter().next(),

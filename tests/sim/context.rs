@@ -15,7 +15,7 @@ use super::time::Micros;
 const LINES_MAX: usize = 400;
 
 /// The log of all events in a simulation. Two simulations are equal if their logs have the same
-/// hash. The log contains text only if `is_enabled` is set.
+/// hash. The text of the events is stored only if `is_enabled` is set.
 #[derive(Debug, Default)]
 pub(crate) struct EventLog {
     pub(crate) is_enabled: bool,

@@ -51,7 +51,7 @@ pub(crate) struct FakeContainer {
 }
 
 impl FakeContainer {
-    /// Returns a running container with these files. Used to test the invariants.
+    /// Returns a running container with these secrets and configs, for the tests of the invariants.
     pub(crate) fn running_with(files: Vec<pb::TaskFile>) -> Self {
         let image = STEADY.to_owned();
         Self { phase: Phase::Running, image, has_health_check: false, files, single: None, kill_at: None }
@@ -168,7 +168,8 @@ impl FakeExecutor {
         ctx.schedule_in(delay, SimEvent::StepFinished(self.agent, self.incarnation, self.steps_started));
     }
 
-    /// Lets the agent wait for the exit of a task.
+    /// Records that the agent waits for a task to exit. Reports the exit at once if the task is not
+    /// running.
     pub(crate) fn wait(&mut self, ctx: &mut SimContext, task: TaskId) {
         self.awaited.insert(task);
         if self.containers.get(&task).is_none_or(|container| container.phase != Phase::Running) {
@@ -191,8 +192,8 @@ impl FakeExecutor {
         }
     }
 
-    /// Finishes an executor step and returns its result, or `None` if the step was dropped because
-    /// the agent's process ended. The `TaskInput` is `None` while a started task still waits for
+    /// Finishes an executor step and returns its result. Returns `None` if the step was dropped
+    /// because the agent's process ended. The result has no `TaskInput` while the task waits for
     /// its health check.
     pub(crate) fn finish_step(
         &mut self,
@@ -217,8 +218,8 @@ impl FakeExecutor {
         Some((task, Some(input), StepOutcome::Other))
     }
 
-    /// Starts the program, unless it was already started. That happens if the previous agent
-    /// process died while waiting for the health check.
+    /// Starts the program, unless it is already running. It can already be running if the previous
+    /// agent process died while waiting for the health check.
     fn finish_start(
         &mut self,
         ctx: &mut SimContext,

@@ -180,8 +180,8 @@ impl Simulation {
         usize::try_from(self.ctx.rng.below(count)).expect("few agents")
     }
 
-    /// Returns a random agent that is writing its task list. Returns `None` if there is no such
-    /// agent, and also at random in half of the calls.
+    /// In half of the calls, returns a random agent that is writing its task list, if there is one.
+    /// Otherwise returns `None`.
     fn random_writing_agent(&mut self) -> Option<usize> {
         let writes = |agent: &&SimAgent| agent.daemon.as_ref().is_some_and(AgentDaemon::is_writing);
         let writing: Vec<usize> = self.agents.iter().filter(writes).map(|agent| agent.index).collect();

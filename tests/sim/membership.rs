@@ -119,8 +119,8 @@ impl Simulation {
         open.into_iter().any(|call| matches!(call.request, ApiRequest::Role(_, NodeRole::Worker)))
     }
 
-    /// Returns whether a voter has lost its data and is not replaced yet. During this time, a group
-    /// of three cannot tolerate the loss of another voter.
+    /// Returns whether a voter has lost its data and is not replaced yet. Until it is replaced, a
+    /// group of three cannot tolerate the loss of another voter.
     pub(super) fn is_replacing_voter(&self) -> bool {
         let groups = self.managers.iter().filter_map(|manager| Some(manager.daemon.as_ref()?.raft.group()));
         let is_gone = |id: u64| manager_index(id).is_some_and(|index| self.managers[index].is_retired);
@@ -138,9 +138,8 @@ impl Simulation {
         }
     }
 
-    /// Gives the current manager addresses to agents that know none of the current managers. This
-    /// is needed if all managers were replaced while a node was disconnected. In a real cluster, an
-    /// operator does this.
+    /// Gives the current manager addresses to agents whose addresses are all stale, as an operator
+    /// would. This is needed if all managers were replaced while a node was disconnected.
     pub(super) fn update_manager_addresses(&mut self) {
         let address = |manager: &SimManager| format!("m{}", manager.index);
         let addresses: Vec<String> = self.managers.iter().filter(|manager| !manager.is_retired).map(address).collect();
@@ -233,8 +232,8 @@ impl Simulation {
         }
     }
 
-    /// After convergence, the Raft group must consist of exactly the nodes whose role is "manager".
-    /// Each of these nodes must run a manager, and no other node may run a manager.
+    /// After convergence, the Raft members must be exactly the nodes whose role is "manager". These
+    /// nodes, and no others, must run a manager process.
     pub(super) fn invariant_raft_group_matches_node_roles(&self, leader: usize) -> Verdict {
         const NAME: &str = "raft_group_matches_node_roles";
         let Some(daemon) = &self.managers[leader].daemon else { return Ok(()) };
@@ -267,8 +266,8 @@ impl Simulation {
     }
 }
 
-/// A damaged log may lack acknowledged entries. If a member started from such a log, the other
-/// members could lose these entries, too.
+/// A member must refuse to start from a damaged log. The log may lack acknowledged entries, and the
+/// other members could then lose these entries too.
 fn invariant_damaged_log_is_refused(manager: usize, outcome: BitFlipOutcome, bit: u64) -> Verdict {
     match outcome {
         BitFlipOutcome::Detected => Ok(()),

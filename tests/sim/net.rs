@@ -169,8 +169,8 @@ impl SimContext {
         if conn.is_open[side_index(at)] {
             return Some(packet);
         }
-        // This side has closed the connection. The other side learns this now, unless it has also
-        // closed the connection.
+        // The receiver has already closed the connection. Notify the sender, unless it has closed
+        // the connection too.
         self.disconnect_within(id, opposite(at), 5 * MS);
         None
     }
@@ -186,8 +186,8 @@ impl SimContext {
         self.net.remove_if_closed(id);
     }
 
-    /// Schedules an event that tells `side` that the connection is broken. The delay is random, and
-    /// at most `within`.
+    /// Schedules an event that tells one side that the connection is broken. The parameter `within`
+    /// is the upper limit of the random delay.
     pub(crate) fn disconnect_within(&mut self, id: ConnId, side: Side, within: Micros) {
         if self.net.is_open(id, side) {
             let delay = self.rng.between(0, within);
@@ -215,8 +215,9 @@ impl SimContext {
         }
     }
 
-    /// Cuts the link between an agent and a manager for a time. The sides in `to` receive no
-    /// packets during the cut. A side closes its connections if the cut is longer than its timeout.
+    /// Temporarily cuts the link between an agent and a manager. The parameter `to` lists the sides
+    /// that receive no packets. A side closes its connections if the cut is longer than its
+    /// timeout.
     pub(crate) fn cut_link(&mut self, agent: usize, manager: usize, to: &[Side], span: Micros) {
         let until = self.now + span;
         for side in to {

@@ -93,8 +93,7 @@ pub(crate) enum SimEvent {
     ExitReported(usize, u32, TaskId),
     /// The program of a task exits by itself. Fields: agent, task.
     ProgramExit(usize, TaskId),
-    /// An agent asks for the new versions of the secrets and configs of a task. Fields: agent,
-    /// task.
+    /// An agent asks for new versions of a task's secrets and configs. Fields: agent, task.
     FollowFiles(usize, TaskId),
     /// The next packet of a connection arrives at the given side.
     PacketArrived(ConnId, Side),

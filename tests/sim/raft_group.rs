@@ -147,8 +147,8 @@ impl Simulation {
         Ok(())
     }
 
-    /// Sends a Raft message. It can be lost, or arrive twice. `sender` is the incarnation of the
-    /// manager that sends it.
+    /// Sends a Raft message, which can be lost or duplicated. The parameter `sender` is the
+    /// incarnation (restart count) of the sending manager.
     fn send_raft_packet(&mut self, packet: RaftPacket, sender: u32) {
         let lost = self.ctx.rng.chance(self.ctx.faults.losses);
         let delay = self.random_latency();
@@ -206,8 +206,8 @@ impl Simulation {
         }
     }
 
-    /// Transfers the leadership `times` times. The pauses between the transfers are very short. So
-    /// a manager can lose the leadership and get it back before its loops notice the loss.
+    /// Transfers the leadership the given number of times, in quick succession. So a manager can
+    /// lose the leadership and get it back before its loops notice the loss.
     pub(super) fn transfer_leadership(&mut self, times: u32) {
         for index in (0..self.managers.len()).filter(|_| times > 0) {
             self.managers[index].send_to_raft(&mut self.ctx, RaftInput::Transfer, false);

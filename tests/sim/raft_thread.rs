@@ -62,8 +62,8 @@ pub(crate) struct RaftRound {
 pub(crate) struct SimRaftThread {
     member: MemoryMember,
     inputs: Vec<RaftInput>,
-    /// While the disk is read-only, the leadership state that the member reports. `None` if the
-    /// disk is writable.
+    /// The leadership that the member reports while its disk is read-only. `None` if the disk is
+    /// writable.
     read_only: Option<Leadership>,
     pending: Vec<PendingProposal>,
     /// An unfinished change of the Raft members, with the term in which the change was requested.
@@ -83,8 +83,8 @@ impl SimRaftThread {
         self.member.into_disk()
     }
 
-    /// Adds an input to the next round. Several waiting ticks are merged into one tick, as on a
-    /// real thread that is too slow.
+    /// Queues an input for the next round. Queued ticks are merged into one, because a real thread
+    /// also misses ticks when it is slow.
     pub(crate) fn add_input(&mut self, input: RaftInput) {
         let is_tick = matches!(input, RaftInput::Tick);
         if !is_tick || !self.inputs.iter().any(|input| matches!(input, RaftInput::Tick)) {
@@ -190,8 +190,8 @@ impl SimRaftThread {
         drop(self.member.change(change));
     }
 
-    /// Stores the newest feature level that a connected member supports, or `None` if its
-    /// connection is broken.
+    /// Stores the newest feature level that another member supports. A level of `None` means that
+    /// the connection to that member is broken.
     pub(crate) fn set_newest_level(&mut self, id: u64, level: Option<FeatureLevel>) {
         self.member.set_newest_level(id, level);
     }
@@ -211,7 +211,7 @@ impl SimRaftThread {
         self.member.is_alone()
     }
 
-    /// Returns this member's view of who the leader is.
+    /// Returns the current leader, as far as this member knows.
     pub(crate) fn leadership(&self) -> Leadership {
         self.read_only.unwrap_or_else(|| self.member.leadership())
     }

@@ -30,8 +30,8 @@ pub(crate) enum ApiRequest {
     Edit(ServiceId, SpecEdit),
     /// Pauses, resumes, aborts or rolls back a service update.
     UpdateAction(ServiceId, UpdateAction),
-    /// A rollback, the autoscaler or a new version of a secret has changed the spec of the service.
-    /// This variant is not a real request.
+    /// Not a real request. It records that a rollback, the autoscaler or a new secret version has
+    /// changed the service spec.
     SpecChanged(ServiceId, Box<ServiceSpec>),
     Remove(ServiceId),
     Availability(NodeId, Availability),
@@ -243,8 +243,8 @@ pub(crate) fn changes(
         ApiRequest::AddVersion(id, version) => {
             let object = object(state, *id).ok_or(ApiAnswer::Refused)?;
             let planned = plan_version(state, object, &secrets::content(&object.spec.name, *version)).ok();
-            // The content contains the expected version number. So fail the request if another
-            // request has added that version first.
+            // The secret's content was generated for a specific version number. Fail if a
+            // concurrent request has already taken that number.
             let (changes, reply) = planned.filter(|(_, reply)| reply.version == *version).ok_or(ApiAnswer::Failed)?;
             ctx.scenarios.count("secret versions");
             ctx.scenarios.count_if(!reply.rolled.is_empty(), "secret versions that roll");
@@ -274,8 +274,8 @@ fn change(request: &ApiRequest, state: &State, group: &Group, now: Moment) -> Re
             let service = state.service(*id).filter(|service| !service.removing).ok_or(refused)?;
             let is_paused = service.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Paused);
             let change = match steering {
-                // Pausing an already paused update writes nothing. So there is no new version that
-                // later reads must return.
+                // Pausing an already paused update writes nothing. Report it as failed, so that the
+                // checks do not expect a new version in later reads.
                 UpdateAction::Pause if is_paused => return Err(ApiAnswer::Failed),
                 UpdateAction::Pause => rollout::pause(state, service, now),
                 UpdateAction::Resume => rollout::resume(service, now),
@@ -300,8 +300,8 @@ fn change(request: &ApiRequest, state: &State, group: &Group, now: Moment) -> Re
         ApiRequest::AddNode(id) => Ok(Change::PutNode(Box::new(new_node(*id)))),
         ApiRequest::RemoveNode(id) => {
             let node = state.node(*id).ok_or(refused)?;
-            // Use force only if the node is not down. Forcing the removal of a down node declares
-            // that its machine is switched off, which the simulated user cannot know.
+            // Never force the removal of a node that is down. That would tell the managers that the
+            // machine is switched off, which the simulated user cannot know.
             check_removal(state, node, node.status.state != NodeState::Down).map_err(|_| ApiAnswer::Failed)?;
             Ok(Change::RemoveNode { node: *id, if_version: node.meta.version })
         }

@@ -11,7 +11,7 @@ pub(crate) struct SimRng {
 }
 
 impl SimRng {
-    /// Creates the generator for a seed. Even seeds that differ by 1 give unrelated numbers.
+    /// Creates the generator for a seed. Consecutive seeds give unrelated numbers.
     pub(crate) fn new(seed: u64) -> Self {
         let mut first = Seed::new(u128::from(seed) ^ (u128::from(seed) << 64));
         Self { seed: Seed::new(first.draw()) }
@@ -26,13 +26,13 @@ impl SimRng {
         Seed::new(self.seed.draw())
     }
 
-    /// Returns a number from 0 to `bound` - 1, or 0 if `bound` is 0.
+    /// Returns a random number in `0..bound`, or 0 if this range is empty.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         let drawn = self.bits().checked_rem(u128::from(bound));
         drawn.and_then(|drawn| u64::try_from(drawn).ok()).unwrap_or(0)
     }
 
-    /// Returns a number from `low` to `high`, including both.
+    /// Returns a random number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
     }
@@ -48,8 +48,8 @@ impl SimRng {
         values.get(index).copied()
     }
 
-    /// Returns a delay. It is normally up to `usual` and sometimes up to `worst`, as on a busy
-    /// machine.
+    /// Returns a random delay. The upper limit is normally the parameter `usual`. Sometimes it is
+    /// the parameter `worst`, to simulate a busy machine.
     pub(crate) fn delay(&mut self, usual: Micros, worst: Micros) -> Micros {
         if self.chance(20) { self.between(usual, worst) } else { self.between(usual / 4, usual) }
     }

@@ -18,8 +18,8 @@ use super::simulation::Simulation;
 use super::time::{MS, Micros};
 use super::user::{random_creation, random_object};
 
-/// Maximum number of versions of one secret or config. The managers retain this many versions, so a
-/// slot can always return to an earlier spec.
+/// Maximum number of versions that the user creates for one secret or config. The managers retain
+/// this many versions, so a rollback always finds the version that it needs.
 const VERSIONS_MAX: u32 = 5;
 
 /// Delay before an agent asks again for the new versions of a task's files.
@@ -94,8 +94,8 @@ impl Simulation {
         (is_reachable && manager.daemon.as_ref()?.term.is_some()).then_some(index)
     }
 
-    /// Fetches the secrets and configs that an executor step needs. Also sends unauthorized
-    /// requests: for the other tasks of the slot, and in the name of another node.
+    /// Fetches the secrets and configs that an executor step needs. To test access control, also
+    /// requests the files of the slot's other tasks, and impersonates another node.
     pub(super) fn fetch_files(&mut self, agent: usize, step: u64) -> Option<Vec<pb::TaskFile>> {
         let task = self.agents[agent].executor.task_that_needs_files(step)?;
         let store = self.managers[self.reachable_leader(agent)?].daemon.as_ref()?.store.clone();

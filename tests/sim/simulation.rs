@@ -157,8 +157,8 @@ impl Simulation {
         self.ctx.schedule_in(2 * SECOND, SimEvent::NextUpgrade);
     }
 
-    /// Returns the error of a machine's clock in parts per million. The error is either zero, or
-    /// the largest allowed value (too fast or too slow).
+    /// Returns a random clock drift in parts per million. The drift is either zero or the maximum
+    /// allowed, in either direction.
     pub(super) fn random_clock_error(&mut self) -> i64 {
         let max = i64::from(CLOCK_ERROR_PERCENT_MAX) * 10_000;
         self.ctx.rng.pick(&[0, max, -max]).unwrap_or(0)

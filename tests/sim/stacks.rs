@@ -21,8 +21,8 @@ use super::workload::add_health_check;
 /// Name of the only stack.
 pub(crate) const STACK: &str = "shop";
 
-/// An environment variable of every service in the stack. Its value equals the secret's content in
-/// the same Compose file, so a check can tell whether a task got the right secret.
+/// An environment variable of every service in the stack. It has the same value as the secret in
+/// the same Compose file. So a check can tell whether a task got the right secret.
 pub(crate) const KEY_VARIABLE: &str = "KEY=";
 
 const NETWORK: &str = "shop_net";
@@ -98,7 +98,8 @@ fn random_service(rng: &mut SimRng, name: &str, key: &str) -> ServiceSpec {
     };
     let failure_action = if rng.chance(300) { FailureAction::Rollback } else { FailureAction::Pause };
     spec.update = UpdateConfig { failure_action, ..spec.rollback };
-    // If two services get this port, the deploy is refused. The port can also move between them.
+    // This port tests two cases: a deploy is refused if two services publish it, and a later deploy
+    // can move it to another service.
     spec.ports.extend(rng.chance(150).then(|| port(9_100, PublishMode::Ingress)));
     add_health_check(rng, &mut spec);
     spec

@@ -40,8 +40,8 @@ pub(crate) fn monotonic(now: Micros) -> Duration {
     Duration::from_micros(now)
 }
 
-/// Returns the true time at which a timer fires. `at` is the deadline on the machine's clock, and
-/// `here` is the current time on that clock. A timer never fires early.
+/// Returns the simulation time at which a timer fires. The deadline (`at`) and the current time
+/// (`here`) are both read from the machine's own clock. A timer never fires early.
 pub(crate) fn timer_time(now: Micros, here: Moment, at: Moment) -> Micros {
     now + micros(at.since(here)) + MS
 }
@@ -69,7 +69,8 @@ impl BootClock {
         Duration::from_micros(u64::try_from(shown).unwrap_or(0))
     }
 
-    /// Returns the true time at which a timer for the uptime `at` fires. A timer never fires early.
+    /// Returns the simulation time at which a timer fires. The deadline is given as the machine's
+    /// uptime. A timer never fires early.
     pub(crate) fn timer_time(self, now: Micros, at: Duration) -> Micros {
         let left = i128::from(micros(at.saturating_sub(self.uptime(now))));
         let real = left * 1_000_000 / i128::from(1_000_000 + self.error_ppm);

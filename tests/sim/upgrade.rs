@@ -20,8 +20,7 @@ use super::time::{MS, Micros, SECOND};
 /// The newest feature level that the old version supports.
 pub(super) const OLD: FeatureLevel = FeatureLevel(NEWEST.0 - 1);
 
-/// Maximum time that a manager needs to notice that another manager has stopped, if the link
-/// between the two is cut.
+/// Maximum time until a manager notices that a peer has stopped while the link between them is cut.
 const NOTICE_MAX: Micros = 5 * SECOND;
 
 /// Maximum time until the operator upgrades a manager that is too old.

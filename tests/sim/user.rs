@@ -21,7 +21,7 @@ use super::workload::Workload;
 /// Maximum number of services at the same time.
 const SERVICES_MAX: usize = 8;
 
-/// The overlay networks of a cluster that begins at the newest feature level.
+/// The overlay networks. They exist only in clusters that start at the newest feature level.
 const NETWORKS: [ObjectId; 2] = [ObjectId::new(1), ObjectId::new(2)];
 /// Maximum number of configs and secrets at the same time.
 const OBJECTS_MAX: usize = 4;
@@ -32,8 +32,8 @@ const MANAGERS_MAX: usize = 5;
 /// The minimum version of each object that later reads must return.
 pub(crate) type MinVersions = BTreeMap<StoredId, u64>;
 
-/// The newest versions that were acknowledged or read, and the ids of all objects whose removal was
-/// requested.
+/// What the user knows about past writes: the newest acknowledged or read version of each object,
+/// and the objects that the user has asked to remove.
 #[derive(Debug, Default)]
 pub(crate) struct WriteHistory {
     pub(crate) min_versions: MinVersions,
@@ -145,7 +145,7 @@ fn random_request(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
     let nodes: Vec<NodeId> = state.nodes().map(|node| node.id).collect();
     let (service, node) = (rng.pick(&services), rng.pick(&nodes));
     let has_rollbacks = state.feature_level() >= skep_manager::feature::WORKLOADS;
-    if let Some(request) = random_steering(rng, state) {
+    if let Some(request) = random_update_action(rng, state) {
         return request;
     }
     let draw = rng.below(100);
@@ -257,7 +257,7 @@ fn random_edit(rng: &mut SimRng, has_rollbacks: bool) -> SpecEdit {
         3 => SpecEdit::ForceUpdate,
         4 => SpecEdit::Env(rng.below(3)),
         5 => SpecEdit::Zone(rng.pick(&[None, Some("a"), Some("b")]).flatten()),
-        6 if has_rollbacks => SpecEdit::Rollout(random_reaction(rng, true)),
+        6 if has_rollbacks => SpecEdit::Rollout(random_update_config(rng, true)),
         6 => SpecEdit::Rollout(random_rollout(rng)),
         7 => SpecEdit::Memory(rng.below(4) << 30),
         8 => SpecEdit::HostPort(rng.pick(&[0, 8_080, 8_081]).unwrap_or(0)),
@@ -282,7 +282,7 @@ fn random_rollout(rng: &mut SimRng) -> UpdateConfig {
 
 /// Returns random settings for an update or a rollback. The settings include a failure action and a
 /// short deadline.
-fn random_reaction(rng: &mut SimRng, may_roll_back: bool) -> UpdateConfig {
+fn random_update_config(rng: &mut SimRng, may_roll_back: bool) -> UpdateConfig {
     use FailureAction::{Continue, Pause, Rollback};
     let actions: &[FailureAction] =
         if may_roll_back { &[Pause, Continue, Rollback, Rollback] } else { &[Pause, Continue] };
@@ -296,7 +296,7 @@ fn random_reaction(rng: &mut SimRng, may_roll_back: bool) -> UpdateConfig {
 
 /// Adds failure actions and rollback settings to a spec, and sometimes autoscaling.
 fn add_reactions(rng: &mut SimRng, spec: &mut ServiceSpec) {
-    (spec.update, spec.rollback) = (random_reaction(rng, true), random_reaction(rng, false));
+    (spec.update, spec.rollback) = (random_update_config(rng, true), random_update_config(rng, false));
     spec.update.start_first &= !spec.task.is_single_writer();
     spec.rollback.start_first &= !spec.task.is_single_writer();
     spec.task.restart.max_delay = Duration::from_secs(rng.between(1, 8));
@@ -316,7 +316,7 @@ fn add_reactions(rng: &mut SimRng, spec: &mut ServiceSpec) {
 
 /// Sometimes pauses, resumes, aborts or rolls back the update of a service. Prefers unfinished
 /// updates.
-fn random_steering(rng: &mut SimRng, state: &State) -> Option<ApiRequest> {
+fn random_update_action(rng: &mut SimRng, state: &State) -> Option<ApiRequest> {
     use requests::UpdateAction::{Abort, Pause, Resume, Rollback};
     let updated: Vec<&Service> = requests::services(state).filter(|it| it.spec_version > 1).collect();
     let service = rng.pick(&updated)?;

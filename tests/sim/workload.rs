@@ -68,8 +68,8 @@ pub(crate) fn add_health_check(rng: &mut SimRng, spec: &mut ServiceSpec) {
     }
 }
 
-/// Often returns a request to create a service while there are fewer than three, because the
-/// placement features need several services.
+/// If there are fewer than three services, returns a request to create one in half of the calls.
+/// The placement features need several services.
 fn random_placement_request(rng: &mut SimRng, state: &State, number: u64) -> Option<ApiRequest> {
     (requests::services(state).count() < 3 && rng.chance(500)).then(|| super::user::random_creation(rng, state, number))
 }
@@ -82,7 +82,8 @@ fn add_placement_rules(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) 
     if spec.mode != Mode::Global && !spec.task.is_single_writer() && rng.chance(400) {
         return add_rebalancing(rng, state, spec);
     }
-    // Only one such task fits on a node, so the services compete for the nodes.
+    // A reservation of 5 GiB allows only one such task per node, so the services compete for the
+    // nodes.
     if rng.chance(500) {
         spec.task.reservations.memory_bytes = 5 << 30;
         spec.task.placement.priority = rng.pick(&[0, 1, 2]).unwrap_or(0);
@@ -94,8 +95,8 @@ fn add_placement_rules(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) 
     }
 }
 
-/// Gives a service one healthy task per node. After a node fails and returns, it has no task while
-/// another node has two. So rebalancing must move a task.
+/// Configures a service so that rebalancing is needed after a node failure. The service has one
+/// replica per node. When a failed node returns, it has no task while another node has two.
 fn add_rebalancing(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) {
     let replicas = u32::try_from(state.nodes().count()).unwrap_or(u32::MAX).min(8);
     spec.mode = Mode::Replicated { replicas };

@@ -9,8 +9,8 @@ use std::process::Command;
 #[derive(Debug)]
 pub(crate) struct Disk {
     at: PathBuf,
-    /// The file that contains the file system. `None` if it is in memory. Only a file system in a
-    /// file can be frozen.
+    /// The backing file of the file system, or `None` if it is in memory. Freezing requires a
+    /// backing file.
     image: Option<tempfile::NamedTempFile>,
 }
 

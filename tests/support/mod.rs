@@ -76,8 +76,8 @@ pub(crate) fn wait_for<T>(what: &str, bound: Duration, condition: impl FnMut() -
     poll(what, bound, PAUSE_MAX, condition)
 }
 
-/// Does the same as [`wait_for`], but always with the shortest pause. Use it if each call of `step`
-/// makes progress, or if the condition is true only for a short time.
+/// Like [`wait_for`], but without backoff between the attempts. Use it if each attempt makes
+/// progress, or if the condition is true only for a short time.
 #[track_caller]
 pub(crate) fn repeat_until<T>(what: &str, bound: Duration, step: impl FnMut() -> Option<T>) -> T {
     poll(what, bound, PAUSE_MIN, step)
@@ -106,9 +106,9 @@ pub(crate) fn wait_for_value<T: PartialEq<E> + Debug, E: Debug>(what: &str, expe
     });
 }
 
-/// Writes an executable script by running `sh`. The test process must not open the file itself. A
-/// child process of another test could inherit the file descriptor, and the kernel would then
-/// refuse to execute the script.
+/// Writes an executable script by running `sh`. If the test process opened the file itself, a child
+/// process of another test could inherit the file descriptor. The kernel would then refuse to
+/// execute the script.
 pub(crate) fn write_script(path: &Path, text: &str) {
     let status =
         Command::new("sh").args(["-c", r#"printf %s "$1" >"$0" && chmod 755 "$0""#]).arg(path).arg(text).status();
@@ -181,7 +181,7 @@ impl TestNetwork {
         machine
     }
 
-    /// Runs a command in the network between the machines, where an external client would run.
+    /// Runs a command in the network that connects the machines, like an external client.
     pub(crate) fn run(&self, command: &[&str]) -> Output {
         in_namespace(&self.name, command).output().expect("run a command")
     }
@@ -191,8 +191,8 @@ impl TestNetwork {
         in_namespace(&self.name, command)
     }
 
-    /// Returns the namespace of the network between the machines, as a file that a thread can
-    /// enter.
+    /// Returns the path of the network namespace that connects the machines. A thread can use it to
+    /// enter the namespace.
     pub(crate) fn namespace(&self) -> PathBuf {
         Path::new("/run/netns").join(&self.name)
     }
@@ -394,8 +394,8 @@ impl Machine {
         self.skep_with(arguments, b"")
     }
 
-    /// Runs `skep` with this machine's daemon. Retries while the command fails because of an
-    /// election, so the command must be idempotent.
+    /// Runs `skep` with this machine's daemon, and retries if the command fails because of an
+    /// election. The command must be idempotent.
     #[track_caller]
     pub(crate) fn skep_during_election(&self, arguments: &[&str]) -> CommandResult {
         let begun = Instant::now();
@@ -513,8 +513,8 @@ impl Drop for Machine {
     }
 }
 
-/// Kills the processes in the cgroup `parent` of each hierarchy, and removes the cgroups. `skep
-/// down` cannot do this if the test has damaged or replaced the directories of the daemon.
+/// Kills all processes below this parent cgroup and removes the cgroups, in every hierarchy. `skep
+/// down` cannot do this if the test has damaged or replaced the daemon's directories.
 fn remove_cgroups(parent: &str) {
     let root = Path::new("/sys/fs/cgroup");
     let hierarchies = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());

@@ -48,7 +48,7 @@ impl Swarm {
         self.machines.iter().filter(move |machine| machine.runs() && hangs.as_ref() != Some(&machine.name))
     }
 
-    /// Waits until the output of `node ls` on any manager satisfies the predicate `holds`. Each
+    /// Waits until the output of `node ls` on at least one manager satisfies the predicate. Each
     /// line contains hostname, status and manager status.
     #[track_caller]
     pub(crate) fn wait_until(&self, what: &str, holds: impl Fn(&[String]) -> bool) {
@@ -73,7 +73,8 @@ impl Swarm {
         })
     }
 
-    /// Retries a write to the cluster through machine `at` until the write succeeds.
+    /// Writes to the cluster through the machine with this index, and retries until the write
+    /// succeeds.
     pub(crate) fn change(&self, at: usize, name: &str) {
         wait_for_change(&self.machines[at], name);
     }
@@ -101,7 +102,8 @@ pub(crate) fn voters(lines: &[String]) -> usize {
     lines.iter().filter(|line| line.ends_with(" Leader") || line.ends_with(" Reachable")).count()
 }
 
-/// Lets `machine` join the swarm of `at` as a manager.
+/// Joins `machine` to a swarm as a manager. The parameter `at` is an existing manager of that
+/// swarm.
 pub(crate) fn join_as_manager(machine: &Machine, at: &Machine) -> CommandResult {
     let token = at.skep(&["swarm", "join-token", "-q", "manager"]).ok();
     machine.skep(&["swarm", "join", "--token", token.trim(), &format!("{}:2377", at.address)])

@@ -96,9 +96,9 @@ fn target() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("target")
 }
 
-/// Returns the path of the binary with the container tests of the runtime. Builds the binary if
-/// necessary. The build selects the whole workspace, because a single crate would get other
-/// features and recompile everything.
+/// Builds the runtime's container tests if necessary, and returns the path of their binary. Builds
+/// with the whole workspace selected. Selecting one crate would change the Cargo features and
+/// recompile everything.
 pub(crate) fn container_tests() -> PathBuf {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = Command::new(cargo);

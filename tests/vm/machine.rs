@@ -57,8 +57,8 @@ pub(crate) fn run(files: &VmFiles, guest: &Guest<'_>) -> Transcript {
     let root = tempfile::NamedTempFile::new().expect("make a file");
     write_root(files, guest, root.reopen().expect("open the file")).expect("write the first root filesystem");
     let mut command = files.emulator();
-    // The emulator does not use KVM, because KVM is not available on every test host. Without KVM,
-    // all hosts test the same virtual machine.
+    // Do not use KVM. It is not available on every test host, and all hosts should test the same
+    // virtual machine.
     command.args(["-M", "q35", "-accel", "tcg", "-cpu", "max", "-smp", "2", "-m", MEMORY_MIB]);
     command.args(["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio", "-append", KERNEL_ARGUMENTS]);
     command.arg("-kernel").arg(&files.kernel).arg("-initrd").arg(root.path());

@@ -39,8 +39,8 @@ const WANTED: &[&str] = &[
     "virtio_blk",
 ];
 
-/// Returns the files of the wanted modules below `root`. Each module comes after its dependencies.
-/// A module without a file is built into the kernel.
+/// Returns the paths of the [`WANTED`] modules below `root`, with dependencies first. Modules
+/// without a file are skipped, because they are built into the kernel.
 pub(crate) fn in_order(root: &Path) -> Vec<PathBuf> {
     let mut known = BTreeMap::new();
     collect(root, &mut known);

@@ -23,7 +23,7 @@ pub struct CdiDevice {
     pub name: String,
     /// Whether the device is an alias for one or more other devices in the file.
     pub is_alias: bool,
-    /// Whether the file asks for hooks, which Skep does not run.
+    /// Whether the CDI file defines hooks. Skep does not run CDI hooks.
     pub has_hooks: bool,
     env: Vec<String>,
     groups: Vec<String>,

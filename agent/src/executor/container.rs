@@ -33,8 +33,8 @@ pub enum SpecError {
 /// Prefix of the labels that Docker adds to the containers of tasks.
 const LABEL_PREFIX: &str = "com.docker.swarm.";
 
-/// Returns the id of a task's container. Earlier Skep versions used the task id as the container
-/// id. Such containers keep running after an upgrade, so that id is tried first.
+/// Returns the id of a task's container. Checks the legacy format first: earlier Skep versions used
+/// the task id as the container id, and their containers keep running after an upgrade.
 ///
 /// # Panics
 /// Never: the old and the new id format are both valid (at most 32 characters of 0-9 and a-z).
@@ -50,7 +50,8 @@ pub fn container_id(runtime: &Runtime, task: TaskId) -> ContainerId {
 #[must_use]
 pub fn task_id(info: &ContainerInfo) -> Option<TaskId> {
     let task: TaskId = info.spec.labels.get(&format!("{LABEL_PREFIX}task.id"))?.parse().ok()?;
-    // A user can forge the label on a standalone container, but cannot choose the container id.
+    // Check the id as well as the label. A user can forge the label on a standalone container, but
+    // cannot choose the container id.
     (info.id.as_str() == task.container_id() || info.id.as_str() == task.to_string()).then_some(task)
 }
 
@@ -125,9 +126,9 @@ fn limits(limits: Resources) -> skep_runtime::Resources {
     skep_runtime::Resources { nano_cpus, memory_bytes, pids, ..Default::default() }
 }
 
-/// Returns the watchdog configuration of a task, or `None` if the task keeps running on a
-/// disconnected node. The watchdog's deadline is slightly later than the agent's own deadline. So
-/// normally the agent stops the task first, and can report why the task was stopped.
+/// Returns the configuration of the watchdog that stops a task on a disconnected node, or `None` if
+/// the task may keep running. The watchdog's deadline is slightly later than the agent's. So
+/// normally the agent stops the task first, and can report the reason.
 fn watchdog(spec: &TaskSpec) -> Option<Watchdog> {
     let after = spec.on_disconnect.stops_after()?;
     Some(Watchdog { after: after + WATCHDOG_DELAY, grace: spec.container.stop_grace })
@@ -267,7 +268,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn node_reports_automatically_chosen_port_numbers() {
+    fn node_reports_dynamically_allocated_host_ports() {
         let port = |published| PublishedPort { published, target: 80, ..PublishedPort::default() };
         let spec = ContainerSpec { ports: vec![port(8080), port(0)], ..ContainerSpec::default() };
         let running = ContainerInfo {

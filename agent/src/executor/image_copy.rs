@@ -45,7 +45,7 @@ pub(super) enum CopyError {
 }
 
 impl CopyError {
-    /// Returns whether it is pointless to try another node after this error.
+    /// Returns whether to give up after this error instead of trying another node.
     fn is_final(&self) -> bool {
         match self {
             Self::Manager(status) => matches!(status.code(), Code::FailedPrecondition | Code::ResourceExhausted),

@@ -20,8 +20,8 @@ use super::tunnel::{self, GuestApi};
 /// Delay before a call is retried after the connection to the manager was lost.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Delay before a long-lived stream is reopened. Without a delay, the agent would retry in a busy
-/// loop, because older versions of the manager refuse every attempt.
+/// Delay before a long-lived stream is reopened. Older managers reject these streams every time, so
+/// without a delay the agent would retry in a busy loop.
 const LISTEN_DELAY: Duration = Duration::from_secs(5);
 
 /// Maximum number of unread file change notices per task. On overflow, the task fetches its files
@@ -62,9 +62,10 @@ impl FileNotices {
 /// The connection to the manager, while there is a session.
 #[derive(Debug)]
 pub(super) struct ManagerLink {
-    /// The connection of the newest session. It is valid only while `serve` runs for this session.
+    /// The number and connection of the newest session. The connection is valid only while `serve`
+    /// runs for that session.
     session: watch::Sender<(u64, Option<Channel>)>,
-    /// Whether a task of this node has ever waited for new versions of its files.
+    /// Whether any task on this node has ever subscribed to updates of its secrets or configs.
     has_followers: watch::Sender<bool>,
     /// The notices about changed secrets and configs.
     file_changes: broadcast::Sender<Arc<pb::FileChanges>>,

@@ -5,8 +5,8 @@
 //! task's container without a lookup table, which could get lost. The agent ignores containers with
 //! other ids, because it did not create them.
 //!
-//! - Templates in the environment and the hostname are expanded by the executor and not by the
-//!   managers, because only the node knows its hostname.
+//! - The executor expands the placeholders in the environment and the hostname. The managers cannot
+//!   do this, because only the node knows its own hostname.
 //! - An earlier attempt to prepare a task may have left a container behind. The executor removes
 //!   this container before it creates the new one. A started container is never created again.
 //! - The container publishes the host-mode ports, and [`crate::network`] publishes the ingress

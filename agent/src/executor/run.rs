@@ -205,8 +205,8 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn wait_until_ready(&self, task: TaskId) -> Result<(), Exited> {
-        // A restarted daemon forwards connections to every running program, ready or not. Close the
-        // task's ports until the task is ready.
+        // After a restart, the daemon forwards connections to every running task, even if the task
+        // is not ready. So close this task's ports until it is ready.
         self.networks.close_ports(task);
         let ready = tokio::select! {
             biased;

@@ -65,7 +65,7 @@ pub(super) struct Supervisor {
     pub(super) settings: TaskSettings,
     pub(super) manager: ManagerLink,
     /// This lock is held while the [`TaskMetadata`] of any task are changed.
-    notes_lock: Mutex<()>,
+    metadata_lock: Mutex<()>,
 }
 
 fn fault(action: &'static str, kind: FaultKind, source: impl Into<Box<dyn Error + Send + Sync>>) -> ExecError {
@@ -74,22 +74,22 @@ fn fault(action: &'static str, kind: FaultKind, source: impl Into<Box<dyn Error 
 
 impl Supervisor {
     pub(super) fn new(containers: Containers, settings: TaskSettings) -> Self {
-        Self { containers, settings, manager: ManagerLink::default(), notes_lock: Mutex::default() }
+        Self { containers, settings, manager: ManagerLink::default(), metadata_lock: Mutex::default() }
     }
 
     fn dir(&self, task: TaskId) -> TaskDir {
         TaskDir::new(&self.settings.dir, task)
     }
 
-    fn edit_notes(&self, task: TaskId, edit: impl FnOnce(&mut TaskMetadata)) -> io::Result<()> {
-        let _lock = self.notes_lock.lock();
-        self.dir(task).edit_notes(edit)
+    fn edit_metadata(&self, task: TaskId, edit: impl FnOnce(&mut TaskMetadata)) -> io::Result<()> {
+        let _lock = self.metadata_lock.lock();
+        self.dir(task).edit_metadata(edit)
     }
 
-    /// Updates the [`TaskMetadata`] of a task. An error is not fatal, because the notes are needed
-    /// only after a restart of the daemon.
+    /// Updates the [`TaskMetadata`] of a task. An error is not fatal, because the metadata is
+    /// needed only after a daemon restart.
     fn note(&self, task: TaskId, edit: impl FnOnce(&mut TaskMetadata)) {
-        if let Err(error) = self.edit_notes(task, edit) {
+        if let Err(error) = self.edit_metadata(task, edit) {
             tracing::warn!(task.id = %task, %error, "the notes of a task cannot be written");
         }
     }
@@ -148,14 +148,14 @@ impl Supervisor {
             follows_files: container.files().any(|(_, file)| matches!(file.on_change, OnChange::Signal(_))),
             ..TaskMetadata::default()
         };
-        self.edit_notes(order.task, |old| *old = notes).map_err(|error| fault(action, FaultKind::Node, error))?;
+        self.edit_metadata(order.task, |old| *old = notes).map_err(|error| fault(action, FaultKind::Node, error))?;
         let files = (0..container.files().count()).map(|position| self.dir(order.task).file(position)).collect();
         let node = NodeFacts { hostname, gateway: self.settings.gateway, image_layers, files };
         add_options(config, order, &node).map_err(|error| fault(action, FaultKind::Task, error))
     }
 
-    /// Unmounts the secrets and configs from the host after an attempt to create the container.
-    /// They stay mounted if the task may get new versions of these files.
+    /// Unmounts a task's secrets and configs from the host. Call this after trying to create the
+    /// container. The files stay mounted if the container exists and gets live updates of them.
     pub(super) fn created(&self, task: TaskId, has_container: bool) {
         if !has_container || !self.dir(task).notes().follows_files {
             self.dir(task).detach_files();
@@ -193,8 +193,7 @@ impl Supervisor {
         }
     }
 
-    /// Corrects the recovered state of a task after a restart of the daemon, using the
-    /// [`TaskMetadata`].
+    /// Uses the [`TaskMetadata`] to correct the task state that was found after a daemon restart.
     pub(super) fn complete(&self, task: TaskId, found: Recovered) -> Recovered {
         let has_check = self.containers.has_health_check(container_id(self.containers.runtime(), task).as_str());
         match found {
@@ -236,7 +235,7 @@ impl Supervisor {
         }
     }
 
-    /// Records why the caller is about to stop a task.
+    /// Records the reason for a task's failure, before the caller stops the task.
     pub(super) fn note_failure(&self, task: TaskId, reason: &str) {
         tracing::warn!(task.id = %task, reason, "a task has failed; stopping its container");
         self.note(task, |notes| reason.clone_into(&mut notes.failure));
@@ -294,7 +293,7 @@ impl Supervisor {
             let Some(file) = self.dir(task).open_if_changed(*position as usize, data)? else { continue };
             // Before changing the file, record the signal that must be sent to the program. So the
             // program gets the signal even if the daemon crashes.
-            self.edit_notes(task, |notes| {
+            self.edit_metadata(task, |notes| {
                 notes.signals.extend((!notes.signals.contains(signal)).then(|| signal.clone()))
             })?;
             if !overwrite(file, data, READERS_WAIT_MAX).await? {
@@ -335,7 +334,7 @@ fn find_source(source: &str, may_create: bool) -> Result<(), String> {
     }
 }
 
-/// Returns the error message of an unhealthy task. It begins like Docker's message.
+/// Returns the error message for an unhealthy task. The message has the same prefix as Docker's.
 fn unhealthy(health: &HealthState) -> String {
     let text = format!("unhealthy container: the health check failed {} times in a row", health.failing_streak);
     with_output(text, health.log.last().map_or("", |result| &result.output))

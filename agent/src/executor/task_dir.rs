@@ -67,13 +67,13 @@ impl TaskDir {
         entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 
-    /// Returns the notes of the task. Returns empty notes if none were written.
+    /// Returns the task's metadata, or empty metadata if none was written.
     pub(super) fn notes(&self) -> TaskMetadata {
         fs::read(self.0.join("notes")).ok().and_then(|bytes| TaskMetadata::decode(&*bytes).ok()).unwrap_or_default()
     }
 
-    /// Changes the notes. The caller must prevent concurrent calls.
-    pub(super) fn edit_notes(&self, edit: impl FnOnce(&mut TaskMetadata)) -> io::Result<()> {
+    /// Changes the task's metadata. The caller must prevent concurrent calls.
+    pub(super) fn edit_metadata(&self, edit: impl FnOnce(&mut TaskMetadata)) -> io::Result<()> {
         let before = self.notes();
         let mut notes = before.clone();
         edit(&mut notes);
@@ -116,8 +116,8 @@ impl TaskDir {
     }
 
     /// Opens a file for [`overwrite`] if its content differs from `data`. Returns `None` if the
-    /// tmpfs is no longer mounted, because the secret would then be written to the underlying
-    /// directory.
+    /// tmpfs is no longer mounted, so that a secret is never written to the directory under the
+    /// mount point.
     pub(super) fn open_if_changed(&self, position: usize, data: &[u8]) -> io::Result<Option<File>> {
         let file = OpenOptions::new().write(true).open(self.file(position))?;
         let is_mounted = rustix::fs::fstat(&file)?.st_dev != rustix::fs::stat(&self.0)?.st_dev;
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn open_file_is_overwritten_after_a_timeout() {
+    async fn overwrite_stops_waiting_for_a_reader_after_a_timeout() {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let (_reader, writer) = opened_twice(dir.path());
         assert!(!overwrite(writer, b"new", Duration::from_millis(10)).await.unwrap());

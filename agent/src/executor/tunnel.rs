@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// Maximum number of bytes in one message of a tunnel. The managers accept twice as many bytes.
+/// Maximum number of bytes in one tunnel message. This is half of the managers' limit.
 const PART_BYTES_MAX: usize = 32 << 10;
 
 /// Maximum number of tunnel messages in the send queue. If the queue is full, the socket is not

@@ -227,9 +227,9 @@ mod tests {
         }
     }
 
-    /// Swarm weakness S10.
+    /// Docker Swarm has no device or GPU flags for services (weakness S10).
     #[test]
-    fn task_gets_only_unused_units_of_a_generic_resource() {
+    fn task_gets_only_gpus_that_are_not_in_use() {
         let (units, mut spec) = (units(&["licence=4"]).unwrap(), ContainerSpec::default());
         let used = BTreeSet::from(["gpu=example.com/gpu=0".to_owned()]);
         let wanted = |gpus| [GenericResource::counted("GPU", gpus), GenericResource::counted("licence", 2)];

@@ -55,8 +55,8 @@ impl Identity {
         let period = validity(&first_certificate(&self.certificate)?);
         let (from, until) = period.ok_or(problem("it is not an X.509 certificate"))?;
         let at = |seconds: i64| Moment(u64::try_from(seconds).unwrap_or(0) * 1000);
-        // Another Skep version may issue a certificate whose lifetime is shorter than `BACKDATE`.
-        // Clamp `from`, so that it is never later than `until`.
+        // Clamp `from`, so that it is never later than `until`. This is needed if another Skep
+        // version issues a certificate whose lifetime is shorter than `BACKDATE`.
         Ok(Validity { from: (at(from) + BACKDATE).min(at(until)), until: at(until) })
     }
 }

@@ -113,8 +113,8 @@ async fn ask_to_join(order: &JoinOptions) -> Result<IssuedIdentity, IdentityErro
         attempt: order.attempt.to_bytes(),
     };
     let reply = client.join(message).await.map_err(|status| not_admitted(&order.address, &status))?.into_inner();
-    // The manager was verified with the root certificate whose digest is in the token. So the other
-    // root certificates from this manager are trusted too.
+    // Trust all root certificates that this manager sends. That is safe, because the manager was
+    // verified against the root digest in the join token.
     let trust = if reply.trust.is_empty() { root } else { reply.trust };
     issued(Identity::new(reply.certificate, key, trust)?, reply.lock)
 }
@@ -207,7 +207,7 @@ fn refused(address: &str, status: &Status) -> IdentityError {
 }
 
 /// Converts the manager's rejection into an error. The manager's message explains the problem with
-/// the token. Its prefix is stripped, because the returned error adds the same prefix again.
+/// the token. The message prefix is stripped, because the returned error would repeat it.
 fn not_admitted(address: &str, status: &Status) -> IdentityError {
     let said = status.message();
     let reason = said.strip_prefix("failed to join: ").unwrap_or(said).to_owned();

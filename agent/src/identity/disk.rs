@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn previously_unencrypted_key_is_marked_as_exposed() {
+    fn key_is_marked_as_exposed_if_it_was_ever_stored_unencrypted() {
         let dir = tempfile::tempdir().unwrap();
         let vault = Vault::at(dir.path());
         store(&vault, &identity("one", "a")).unwrap();

@@ -48,7 +48,7 @@ pub enum IdentityError {
         /// Whether a repeated request would have the same result.
         is_final: bool,
     },
-    /// The manager has rejected a request. A rejected join request is `NotAdmitted` instead.
+    /// The manager has rejected a request other than a join. For joins, see `NotAdmitted`.
     #[error("join the swarm: the manager at {address} says: {reason}")]
     Refused {
         /// Address of the manager, as HOST:PORT.

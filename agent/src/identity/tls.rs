@@ -50,9 +50,9 @@ pub fn check_trust(roots: &str) -> Result<(), IdentityError> {
     Ok(())
 }
 
-/// Describes the certificates of a node for the managers. The field `root` is the digest of the
-/// root certificate that has directly signed the node's certificate. The field `trust` is the
-/// digest of all trusted root certificates together.
+/// Returns the digests that tell the managers which certificates this node has. `root` is the
+/// digest of the root certificate that directly signed the node's certificate. `trust` is one
+/// digest over all trusted root certificates.
 #[must_use]
 pub fn credentials(identity: &Identity) -> pb::Credentials {
     let roots: Vec<CertificateDer<'_>> =

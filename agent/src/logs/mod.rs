@@ -1,9 +1,9 @@
 //! Sends the output of tasks to the managers, for `skep service logs`.
 //!
 //! This component stores nothing. The manager sends the log subscriptions for this node, and the
-//! agent answers each subscription with a stream of lines. The agent reads lines from the executor
-//! only as fast as the manager accepts them. The channel between the executor and the manager holds
-//! only a few batches. So if a reader is slow, the agent waits and does not fill the memory.
+//! agent answers each one with a stream of lines. The stream has backpressure: only a few batches
+//! are buffered between the executor and the manager. So if a reader is slow, the agent waits
+//! instead of filling its memory.
 //!
 //! - A subscription ends when all its lines are sent, when the manager closes the subscription, or
 //!   when the connection is lost. After the last line, the agent closes the stream.

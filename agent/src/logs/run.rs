@@ -177,8 +177,8 @@ struct OutgoingLines<'a> {
 }
 
 impl OutgoingLines<'_> {
-    /// Adds lines from the log of a task. If `items` contains no lines, the function gives `log`
-    /// back, and the caller must read `log` again immediately.
+    /// Adds lines from a task's log. If `items` is an empty batch, returns `log`, which the caller
+    /// must read again immediately.
     async fn take(&mut self, mut log: TaskLog, items: Items) -> Result<Option<TaskLog>, Closed> {
         let task = log.task;
         let Some(items) = items else {

@@ -1,4 +1,4 @@
-//! Decides when a task that is stopping has answered all its requests.
+//! Decides when a task has answered all its open requests and can be stopped.
 //!
 //! The agent does not wait for idle connections, because clients keep them open for minutes. Only
 //! the task's program can close such a connection without losing a request. The program does that
@@ -13,8 +13,8 @@ use super::sockets::TcpSocket;
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 
 /// Minimum time for a program to exit after its stop signal, even if draining has used up the grace
-/// period. The managers wait for a safety margin before they start a replacement task. This time
-/// must be much shorter than that margin.
+/// period. This time must be much shorter than the safety margin that the managers wait before they
+/// start a replacement task.
 const EXIT_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// Returns how long a program may run between its stop signal and SIGKILL. `drained` is the part of
@@ -26,12 +26,13 @@ pub(super) fn rest_of_grace(grace: Duration, drained: Duration) -> Duration {
 /// The requests that were in flight when a task stopped getting new connections.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
-    /// Bytes received per connection, at the moment when the agent first saw the task respond.
+    /// For each connection, the number of bytes received when the agent first saw the task respond.
     answered: BTreeMap<u64, u64>,
-    /// Bytes sent per connection, at the moment when the agent first saw the connection.
+    /// For each connection, the number of bytes sent when the agent first saw the connection.
     first_sent: BTreeMap<u64, u64>,
-    /// Bytes sent per connection, at the moment when a new request directly followed a response.
-    /// The agent must remember such a request, because a later TCP keepalive probe would hide it.
+    /// For each connection, the number of bytes sent when a new request directly followed a
+    /// response. This is recorded because such a request can no longer be detected after a TCP
+    /// keepalive probe.
     followed: BTreeMap<u64, u64>,
 }
 
@@ -66,11 +67,12 @@ impl OpenRequests {
 }
 
 /// Returns whether a new request arrived just after the last response, within the same kernel clock
-/// tick. The timestamps alone look the same as for a request that got a fast response.
+/// tick. Timestamps alone cannot tell this case from a request that was answered within one tick.
 ///
-/// The TCP ACK shows the difference. A busy client sends the ACK for a response together with its
-/// next request. If it has no next request, the ACK comes a few ticks later. Other clients always
-/// send the ACK immediately. For them the order is unknown, and their connections count as idle.
+/// The time of the TCP ACK tells the two cases apart. A busy client acknowledges a response
+/// together with its next request, or a few ticks later if it has no next request. Other clients
+/// always acknowledge immediately. For those clients the order is unknown, so their connections
+/// count as idle.
 fn request_followed_response(socket: &TcpSocket) -> bool {
     let acknowledgements = socket.packets_received.saturating_sub(socket.data_packets_received);
     let is_busy_client = acknowledgements < socket.data_packets_received / 2;

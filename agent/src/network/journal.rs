@@ -1,9 +1,9 @@
 //! Decides what to write to the file that stores the network view.
 //!
 //! The file contains a snapshot of the network view, followed by the pages (messages) of later
-//! updates. Each page has a length prefix. A new snapshot is written only when the pages together
-//! are as large as the last snapshot. So the average cost of a change is independent of the view's
-//! size.
+//! updates. Each page has a length prefix. A new snapshot is written only when the appended pages
+//! have grown as large as the last snapshot. So the average cost of a change does not depend on the
+//! view's size.
 
 use prost::Message;
 use skep_proto::pb;
@@ -41,7 +41,7 @@ impl ViewJournal {
     }
 
     /// Returns the data that must be written to bring the file up to date with `view`. If the write
-    /// fails, the caller must replace the journal with a new journal.
+    /// fails, the caller must discard this journal and create a new one.
     pub(super) fn next_write(&mut self, view: &NetworkView) -> JournalWrite {
         if self.room.is_some() {
             return JournalWrite { replaces: false, pages: std::mem::take(&mut self.waiting) };
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn growing_network_view_is_rarely_written_in_full() {
+    fn journal_appends_most_updates_instead_of_rewriting_the_view() {
         let mut stored = StoredView::default();
         (0..5_000).for_each(|number| stored.add_peer(number, false));
         assert_eq!(stored.copies, 4);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn update_with_several_pages_is_restored_atomically() {
+    fn multi_page_update_is_restored_atomically() {
         let mut stored = StoredView::default();
         stored.add_peer(1, true);
         stored.add_peer(2, false);

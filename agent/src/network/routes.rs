@@ -24,7 +24,8 @@ pub(super) struct LocalTask {
     /// was created.
     pub(super) targets: BTreeMap<(Protocol, u16), u16>,
     /// Whether the task is about to stop. Other nodes may still forward connections to this node.
-    /// The task gets these connections only if its service has no other task on this node.
+    /// Such connections go to the service's other local tasks, and to this task only if there are
+    /// none.
     pub(super) is_leaving: bool,
 }
 
@@ -294,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn port_with_two_addresses_becomes_one_ingress_port() {
+    fn ipv4_and_ipv6_bindings_are_merged_into_one_ingress_port() {
         let ports = ["127.0.0.1", "::1"].map(|address| PortConfig { bind_address: address.parse().ok(), ..PORT });
         let service = pb::IngressService { service_id: WEB.to_bytes(), ports: ports.iter().map(Into::into).collect() };
         let mut view = view();

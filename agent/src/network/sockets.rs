@@ -6,7 +6,7 @@ use std::time::Duration;
 
 const NLMSG_DONE: u16 = 3;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-/// `NLM_F_REQUEST | NLM_F_DUMP`.
+/// The netlink flags that request a dump: `NLM_F_REQUEST | NLM_F_DUMP`.
 const DUMP: u16 = 0x301;
 const HEADER_LEN: usize = 16;
 /// Length of `struct inet_diag_msg`.
@@ -18,8 +18,8 @@ const IPPROTO_UDP: u8 = 17;
 /// The state of a UDP socket that is not connected.
 const CLOSE: u8 = 7;
 const LISTEN: u8 = 10;
-/// ESTABLISHED, SYN_RECV, CLOSE_WAIT and LISTEN. In all other states, the program has closed the
-/// socket.
+/// Bit mask of the TCP states to query: ESTABLISHED, SYN_RECV, CLOSE_WAIT and LISTEN. In all other
+/// states, the program has closed the socket.
 const STATES: u32 = (1 << 1) | (1 << 3) | (1 << 8) | (1 << LISTEN);
 /// `AF_INET` and `AF_INET6`.
 pub(super) const FAMILIES: [u8; 2] = [2, 10];
@@ -34,7 +34,7 @@ pub(super) struct TcpSocket {
     /// Whether the socket is bound to all addresses.
     pub(super) is_wildcard: bool,
     pub(super) port: u16,
-    /// Bytes that the other side has not acknowledged yet.
+    /// Number of bytes that the peer has not acknowledged yet.
     pub(super) unsent: u32,
     pub(super) bytes_sent: u64,
     pub(super) bytes_received: u64,

@@ -67,7 +67,7 @@ impl NetworkView {
         true
     }
 
-    /// Returns an update from which [`NetworkView::receive`] restores this view.
+    /// Serializes this view as an update. [`NetworkView::receive`] can restore the view from it.
     #[must_use]
     pub fn to_update(&self) -> pb::NetworkUpdate {
         let mut changes: Vec<Change> = self.data_path.iter().cloned().map(Change::DataPath).collect();
@@ -105,7 +105,7 @@ impl NetworkView {
         containers.map(|(endpoint, id)| (endpoint.container_id.clone(), id)).collect()
     }
 
-    /// Returns the key of the endpoint that has the same id and the same addresses as `like`.
+    /// Finds the endpoint whose id and addresses match the argument `like`, and returns its key.
     pub(super) fn find_endpoint(&self, network: ObjectId, like: &pb::NetworkEndpoint) -> Option<(ServiceId, TaskId)> {
         let (network, task) = (self.networks.get(&network)?, TaskId::from_bytes(&like.task_id).ok()?);
         let service = *network.owners.get(&task)?;

@@ -10,7 +10,7 @@ use skep_proto::pb::agent_message::Message as ToManager;
 use super::{NodeEffect, NodeMachine};
 
 /// Maximum time that the agent waits for steps and disk writes during shutdown. If a step takes
-/// longer, the next daemon finds the result of the step.
+/// longer, the daemon picks up its result after the next start.
 pub(super) const STOP_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum time for the manager to close the stream after the goodbye message. A working manager

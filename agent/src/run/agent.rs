@@ -212,8 +212,8 @@ impl Agent {
         let _ = self.commands.send(AgentCommand::Renew).await;
     }
 
-    /// Adds a manager (HOST:PORT). The agent tries this manager next, and again whenever all other
-    /// managers have failed.
+    /// Adds a manager (HOST:PORT). The agent tries this manager next. It also retries this manager
+    /// whenever all other managers have failed.
     pub async fn add_manager(&self, manager: String) {
         // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.

@@ -31,9 +31,9 @@ use crate::task::TaskInput;
 /// timed out. Even a busy agent has only a few queued messages.
 const CATCH_UP_MAX: usize = 64;
 
-/// Minimum interval between reports while tasks are being prepared or started. Each report can
-/// cause a Raft log entry and network updates for all nodes. The report for the last starting task
-/// is never delayed.
+/// Minimum interval between status reports while tasks are being prepared or started. Each report
+/// can cause a Raft log entry and network updates for all nodes. Once the last task has started,
+/// the report is sent immediately.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An event of the loop.
@@ -82,7 +82,7 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Reads the task list, lists the containers, and continues where the last daemon ended.
+    /// Reads the task list and lists the containers, to resume the work from before the restart.
     pub(crate) async fn open(
         config: AgentConfig,
         executor: Arc<dyn Executor>,

@@ -289,8 +289,9 @@ impl SessionLink {
     }
 }
 
-/// Removes unproven claims from a manager's message. A message may claim that there is a newer
-/// epoch, or that this node was removed. Such a claim is ignored unless it has a valid proof.
+/// Removes unauthenticated statements from a manager's message. Two statements need a proof, which
+/// is a signature by the cluster's root key: that there is a newer epoch, and that this node was
+/// removed. Without a valid proof, they are ignored.
 ///
 /// A removed manager still has its certificate, but only current managers can create proofs.
 /// Without this check, a removed manager could make this node ignore all other managers or

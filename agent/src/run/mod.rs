@@ -10,8 +10,8 @@
 //! - **Start:** the agent reads the task list and lists the existing containers. If the task list
 //!   or the containers cannot be read, the agent does not start.
 //! - **Crash:** the task list shows which tasks were accepted, and the containers show the progress
-//!   of these tasks. If a step was in progress, the next daemon repeats the step or finds that it
-//!   was completed.
+//!   of these tasks. After the restart, the daemon repeats any step that was interrupted before it
+//!   completed.
 //! - **Leader change:** the stream closes, the session's state machine finds another manager, and
 //!   the agent sends all statuses again. Tasks are not affected.
 //! - **Stop:** the agent sends a goodbye message, waits for steps that change containers, and

@@ -48,8 +48,8 @@ pub(crate) struct Renewal {
 }
 
 impl Renewal {
-    /// Creates the renewal state. An identity without a readable certificate is never renewed,
-    /// because it is used only for connections without TLS.
+    /// Creates the renewal state. If the identity has no readable certificate, it is never renewed:
+    /// such an identity is used only for connections without TLS.
     pub(crate) fn new(vault: Vault, identity: Arc<Identity>) -> Self {
         let (due, until) = (due(&identity), until(&identity));
         let credentials = tls::credentials(&identity);
@@ -168,9 +168,9 @@ impl Renewal {
                 if !renewed {
                     return true;
                 }
-                // If this machine's clock is far ahead, every certificate seems to be expired. So
-                // the next renewal waits at least `RETRY_MAX`. Without this delay, the node would
-                // request certificates all the time.
+                // Wait at least `RETRY_MAX` before the next renewal. If this machine's clock is far
+                // ahead, every certificate looks expired, and the node would otherwise renew in a
+                // tight loop.
                 (self.due, self.failures) = (due(&self.identity).map(|due| due.max(now + RETRY_MAX)), 0);
                 // If the role has changed again during the request, another certificate is needed.
                 if self.role.is_some_and(|role| role != self.identity.role) {

@@ -17,9 +17,9 @@ use crate::order::{Exited, Fault, FaultKind, Started, TaskOrder};
 use crate::sys::{ExecError, Executor};
 use crate::task::TaskInput;
 
-/// Maximum number of containers that are created at the same time. Half of the creation time is
-/// spent waiting for the kernel, so eight containers keep a machine with two cores busy. Additional
-/// containers would only wait for the same locks in the kernel.
+/// Maximum number of containers that are created at the same time. Eight are enough to keep two
+/// cores busy, although half of the creation time is spent waiting for the kernel. More would only
+/// contend for the same kernel locks.
 const PREPARES_MAX: usize = 8;
 
 /// Result of a step.
@@ -104,8 +104,8 @@ impl Steps {
         self.spawn(task, TaskInput::Removed, async move { executor.remove(task).await });
     }
 
-    /// Begins to wait for the end of a task's program. This function spawns no tokio task, so even
-    /// a million running programs need only a list of futures.
+    /// Begins to wait for a task's program to exit. The future is added to a list instead of being
+    /// spawned as a tokio task, so that even a million running programs are cheap.
     pub(crate) fn wait(&mut self, task: TaskId) {
         let executor = Arc::clone(&self.executor);
         let wait = async move { (task, TaskInput::Exited(executor.wait(task).await)) };

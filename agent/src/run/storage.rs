@@ -36,7 +36,7 @@ pub(crate) struct AgentStorage {
     files: Files,
     executor: Arc<dyn Executor>,
     write: Option<JoinHandle<Written>>,
-    /// The last call of [`Executor::free_disk_space`].
+    /// Handle of the last background call to [`Executor::free_disk_space`].
     freeing: Option<JoinHandle<()>>,
 }
 
@@ -86,8 +86,8 @@ impl AgentStorage {
         self.files.remove()
     }
 
-    /// Stores the time of the last leader contact for the watchdogs of containers. If the write
-    /// fails, the watchdogs eventually stop their containers. That is the safe outcome, because a
+    /// Stores the time of the last leader contact. The container watchdogs read this time, so if
+    /// the write fails, they eventually stop their containers. That is the safe outcome, because a
     /// task must never run at the same time as its replacement.
     pub(crate) fn store_contact(&self, contact: Duration) {
         if let Err(error) = self.executor.keep_contact(contact) {

@@ -57,9 +57,9 @@ const TROUBLED_CALLS: usize = 4;
 /// before it tries all managers again.
 const GOAL_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum time from a broken connection to the next connection attempt. An agent that misses the
-/// failure would still reconnect after its heartbeat timeout. But that takes at least 2.4 seconds,
-/// so such an agent fails the test.
+/// Maximum time from a broken connection to the next connection attempt. This limit is shorter than
+/// the heartbeat timeout (at least 2.4 seconds). So the test fails if the agent notices the broken
+/// connection only through that timeout.
 const RECONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum time for a clean stop. The steps in progress take a few milliseconds.
@@ -230,7 +230,8 @@ impl Connect for Bed {
         }
         let (ours, theirs) = tokio::io::duplex(64 << 10);
         let coming = futures_util::stream::iter([Ok::<DuplexStream, std::io::Error>(theirs)]);
-        // The server keeps serving this connection even after `coming` has ended.
+        // The server keeps serving this connection even after the stream of incoming connections
+        // has ended.
         let serving = Server::builder().add_service(DispatcherServer::new(self.clone())).serve_with_incoming(coming);
         tokio::spawn(serving);
         let mut ours = Some(TokioIo::new(ours));

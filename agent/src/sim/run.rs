@@ -186,7 +186,7 @@ impl Executor for SimExecutor {
         Ok(NodeDescription { hostname, platform, resources, ..NodeDescription::default() })
     }
 
-    /// Simulated tasks have no load.
+    /// Measures a simulated task. Simulated tasks have no load.
     async fn measure(&self, _: &skep_proto::pb::UsageProbe) -> Option<skep_proto::pb::TaskUsage> {
         None
     }

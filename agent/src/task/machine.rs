@@ -161,8 +161,8 @@ impl TaskMachine {
     }
 
     /// Reports a new state. A final state is written to disk before the report, because the task
-    /// must never run again. Other states can be written later, because a restarted daemon can read
-    /// them from the container.
+    /// must never run again. Other states can be written after the report, because a restarted
+    /// daemon can read them from the container.
     fn report_change(&self, effects: &mut Vec<TaskEffect>) {
         if self.state >= TaskState::Running {
             effects.push(TaskEffect::Persist(self.state.is_terminal()));

@@ -28,8 +28,8 @@ pub enum TaskInput {
     Removed(Result<(), Fault>),
     /// The container's state after a restart of the daemon. `None` if there is no container.
     Recovered(Option<Recovered>),
-    /// Whether the task may start now. Only tasks that must stop on a disconnected node receive
-    /// this input. Other tasks may always start.
+    /// Whether the task may start now. This input is sent only to tasks that have a disconnect
+    /// timeout. Other tasks may always start.
     StartAllowed(bool),
     /// The node was disconnected for too long, so the task must stop, even if the node has
     /// reconnected since. The text is the explanation for the user.

@@ -8,9 +8,8 @@
 //!
 //! - At most one step (prepare, start, stop, remove) is in progress. If a stop is requested during
 //!   a step, the task stops after this step has ended.
-//! - The observed state never returns to an earlier state; the code panics if it does. The desired
-//!   state never returns to an earlier state either, so an assignment with an older generation is
-//!   ignored.
+//! - The observed state only moves forward; the code panics otherwise. The desired state also only
+//!   moves forward, so an assignment with an older generation is ignored.
 //! - A container is removed only after the task has stopped and the managers no longer need the
 //!   task. Until then, the container's log can be read.
 //! - The start step lasts until the task is ready, so RUNNING means healthy.

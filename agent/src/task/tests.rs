@@ -135,7 +135,7 @@ fn new_task_is_prepared_before_it_is_started() {
     assert_eq!((task.status().exit_code, &*task.status().error), (Some(0), ""));
 }
 
-/// Swarm rule 4.
+/// The desired state READY means "prepare, but do not start" (Swarm rule 4).
 #[test]
 fn prepared_task_is_not_started_until_the_managers_request_it() {
     let mut task = TaskMachine::new(DesiredState::Ready, 1, NOW);
@@ -260,7 +260,7 @@ fn stop_request_cancels_a_pending_retry() {
 }
 
 #[test]
-fn agent_retries_stopping_a_task_with_growing_delays() {
+fn agent_retries_a_failed_stop_with_backoff() {
     let mut task = at(TaskState::Running);
     task.step(NOW, TaskInput::Desired(DesiredState::Shutdown, 6));
     let (mut now, mut delays) = (NOW, Vec::new());
@@ -327,7 +327,7 @@ fn task_state_is_restored_from_the_container() {
 }
 
 #[test]
-fn restarted_daemon_continues_to_stop_a_task() {
+fn agent_resumes_stopping_a_task_after_a_daemon_restart() {
     let status = TaskStatus::new(TaskState::Running, NOW, "");
     let mut task = TaskMachine::restored(DesiredState::Shutdown, 5, &status);
     let effects = task.step(NOW, TaskInput::Recovered(Some(Recovered::Running(started()))));

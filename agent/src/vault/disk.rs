@@ -19,7 +19,7 @@ use super::error::VaultError;
 use super::file::{LockFile, SealedKey};
 use crate::disk::read_bounded;
 
-/// The vault of a machine. Clones share the same state.
+/// The vault, which encrypts this machine's keys while autolock is on. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Vault {
     data_dir: PathBuf,

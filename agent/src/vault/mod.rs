@@ -1,16 +1,16 @@
 //! Encrypts the keys of a manager on its disk while autolock is on.
 //!
-//! - **State:** this component owns `DATA/lock.json`, and the node key in memory. The node key
-//!   consists of 32 random bytes. The node key encrypts this manager's TLS key
-//!   (`certificates/node.pem`) and, in the manager crate, the key of the Raft log. `lock.json`
-//!   contains the node key, encrypted with the swarm's unlock key.
+//! - **State:** this component owns `DATA/lock.json` and holds the node key (32 random bytes) in
+//!   memory. There are two levels of encryption. The swarm's unlock key encrypts the node key,
+//!   which is stored in `lock.json`. The node key encrypts this manager's TLS key
+//!   (`certificates/node.pem`) and, in the manager crate, the key of the Raft log.
 //! - **Input and output:** an operator enters the unlock key after a restart. The managers send
 //!   changes of the unlock key ([`Vault::apply_lock`], [`Vault::remove_lock`]). The vault returns
 //!   the node key as soon as this key is known.
 //! - **Why a separate node key:** the secret keys are in two files, which cannot be re-encrypted
-//!   atomically. With a node key in between, a new unlock key changes only `lock.json`. So a single
-//!   unlock key always opens all secrets. `lock.json` contains the id of that unlock key
-//!   ([`KeyId`](skep_proto::model::KeyId)).
+//!   atomically. With an intermediate node key, rotating the unlock key changes only `lock.json`.
+//!   So all secrets can always be decrypted with one unlock key. `lock.json` contains the id of
+//!   that key ([`KeyId`](skep_proto::model::KeyId)).
 //! - **Order:** when autolock is turned on, the encrypted node key is on disk before anything is
 //!   encrypted with the node key. When autolock is turned off, everything is decrypted before the
 //!   node key is deleted. After a crash between these steps, some secrets are encrypted and others

@@ -17,7 +17,7 @@ impl Worker {
         self.contact = contact;
     }
 
-    /// Marks a task as fenced if the task's template requires fencing. A fenced task cannot start
+    /// Marks a task as fenced if its template has a disconnect timeout. A fenced task cannot start
     /// before the next contact with a leader.
     pub(super) fn fence(&mut self, id: TaskId) {
         if self.stops_after(id).is_some() {
@@ -76,7 +76,7 @@ impl Worker {
         self.stops_after(id).is_none_or(|after| self.contact.allows_start(after))
     }
 
-    /// Returns the shortest time without contact after which a fenced task stops.
+    /// Returns the shortest disconnect timeout of all tasks.
     #[must_use]
     pub fn shortest_stop_after(&self) -> Option<Duration> {
         self.fenced.iter().filter_map(|id| self.stops_after(*id)).min()
@@ -96,8 +96,7 @@ impl Worker {
         begun.filter_map(|id| self.stops_after(*id)).map(|after| self.contact.time_left(after)).min()
     }
 
-    /// Returns the time without contact after which the task stops. Returns `None` if the task is
-    /// not fenced or has ended.
+    /// Returns the task's disconnect timeout. Returns `None` if the task has none or has ended.
     pub(super) fn stops_after(&self, id: TaskId) -> Option<Duration> {
         let held = self.tasks.get(&id).filter(|held| !held.machine.state().is_terminal())?;
         self.template(held)?.spec.on_disconnect.stops_after()
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn fenced_task_does_not_start_without_leader_contact() {
+    fn stop_on_disconnect_task_does_not_start_without_leader_contact() {
         let mut worker = prepared(false);
         let effects = worker.step(NOW, TASK, TaskInput::Prepared(Ok(())));
         assert!(!effects.contains(&WorkerEffect::Start(TASK)) && worker.needs_contact());
@@ -198,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn fenced_task_stops_after_a_long_disconnection() {
+    fn stop_on_disconnect_task_stops_after_the_disconnect_timeout() {
         let mut worker = running();
         assert_eq!((worker.shortest_stop_after(), worker.next_stop_in()), (Some(SECOND * 30), Some(SECOND * 30)));
         assert!(worker.advance_uptime(NOW, SECOND * 129).is_empty());
@@ -214,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn fenced_task_keeps_running_while_heartbeats_are_confirmed() {
+    fn stop_on_disconnect_task_runs_while_heartbeats_are_confirmed() {
         let mut worker = running();
         for second in 101..400 {
             let seq = worker.next_heartbeat();
@@ -225,13 +224,13 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_begins_at_the_disconnect_deadline() {
+    fn stop_grace_period_begins_when_the_disconnect_timeout_expires() {
         assert_eq!(stops(&running().advance_uptime(NOW, SECOND * 134)), [SECOND * 6]);
         assert_eq!(stops(&running().advance_uptime(NOW, SECOND * 9_000)), [Duration::ZERO]);
     }
 
     #[test]
-    fn starting_task_stops_after_a_long_disconnection() {
+    fn disconnect_timeout_also_stops_a_task_that_is_still_starting() {
         let mut worker = prepared(true);
         worker.step(NOW, TASK, TaskInput::Prepared(Ok(())));
         assert!(stops(&worker.advance_uptime(NOW, SECOND * 131)).is_empty(), "one step at a time");
@@ -265,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn fenced_task_waits_for_the_leader_after_a_daemon_restart() {
+    fn stop_on_disconnect_task_waits_for_the_leader_after_a_daemon_restart() {
         let list = prepared(true).list();
         let mut worker = Worker::new(NodeId::new(9));
         worker.restore_contact(LeaderContact::restored(Some(SECOND * 100), SECOND * 101));
@@ -276,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn task_stopped_by_the_managers_has_no_error_message() {
+    fn shutdown_requested_by_the_managers_is_not_reported_as_an_error() {
         let mut worker = running();
         worker.receive(NOW, assignments(DesiredState::Shutdown));
         worker.advance_uptime(NOW, SECOND * 200);

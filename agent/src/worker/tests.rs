@@ -83,7 +83,7 @@ fn new_task_is_written_to_disk_before_it_is_reported() {
 }
 
 #[test]
-fn task_is_stopped_if_the_managers_consider_it_ended() {
+fn worker_stops_a_task_that_the_managers_list_as_ended() {
     let mut worker = running(&[task(1, 1)]);
     worker.begin_session();
     let set = Assignments { kept: vec![TaskId::new(1)], ..page(1, &[], true) };
@@ -95,9 +95,9 @@ fn task_is_stopped_if_the_managers_consider_it_ended() {
     assert!(worker.receive(NOW, set).is_empty(), "it has ended");
 }
 
-/// Swarm rule 12.
+/// An agent stops a task that is no longer in its assignments (Swarm rule 12).
 #[test]
-fn worker_removes_tasks_missing_from_the_complete_assignment_set() {
+fn full_sync_removes_tasks_that_are_no_longer_assigned() {
     let mut worker = running(&[task(1, 1), task(2, 1), task(3, 1)]);
     worker.begin_session();
     let first = worker.receive(NOW, page(1, &[task(1, 1)], false));
@@ -122,7 +122,7 @@ fn ended_task_is_kept_until_the_managers_delete_it() {
 }
 
 #[test]
-fn incomplete_set_of_assignments_does_not_remove_tasks() {
+fn interrupted_full_sync_does_not_remove_tasks() {
     let mut worker = running(&[task(1, 1), task(2, 1)]);
     worker.begin_session();
     worker.receive(NOW, page(1, &[task(1, 1)], false));
@@ -139,7 +139,7 @@ fn incremental_update_removes_only_the_listed_tasks() {
 }
 
 #[test]
-fn repeated_set_of_assignments_has_no_effect() {
+fn repeated_full_sync_has_no_effect() {
     let mut worker = running(&[task(1, 1)]);
     worker.begin_session();
     assert_eq!(worker.receive(NOW, page(1, &[task(1, 1)], true)), []);
@@ -265,7 +265,7 @@ fn crash_while_leaving_the_swarm_does_not_restart_tasks() {
 }
 
 #[test]
-fn running_task_reports_its_host_mode_ports() {
+fn host_mode_ports_are_reported_when_a_task_runs() {
     let mut worker = Worker::new(NODE);
     let mut assignments = page(1, &[task(1, 1)], true);
     let port = |mode| PortConfig::new(Protocol::Tcp, 80, 8080, mode);

@@ -14,8 +14,9 @@ use skep_proto::model::TaskId;
 use super::{Worker, WorkerEffect};
 use crate::task::{TaskEffect, TaskInput};
 
-/// The unclaimed containers that still exist, by task id. A new task with the same id must wait
-/// until the container is removed. The map value is the new task's postponed step, if any.
+/// The leftover containers whose task was not in the task list at startup, by task id. A new task
+/// with the same id must wait until the container is removed. The map value is the new task's
+/// postponed step, if any.
 pub(super) type Unclaimed = BTreeMap<TaskId, Option<TaskEffect>>;
 
 impl Worker {
@@ -26,8 +27,8 @@ impl Worker {
         WorkerEffect::Stop(id, Duration::ZERO)
     }
 
-    /// Handles the result of a step for an unclaimed container. Returns `None` if the input is not
-    /// for this container but for a new task with the same id.
+    /// Handles the result of a step for an unclaimed container. Returns `None` if the input belongs
+    /// to a new task with the same id instead.
     pub(super) fn unclaimed_step(&mut self, id: TaskId, input: &TaskInput) -> Option<Vec<WorkerEffect>> {
         self.unclaimed.get(&id)?;
         match input {

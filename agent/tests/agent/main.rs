@@ -28,7 +28,8 @@ static ROOT: LazyLock<(rcgen::KeyPair, String)> = LazyLock::new(|| {
     (key, root)
 });
 
-/// Signs a proof with the root certificate's private key, as a manager does.
+/// Creates a proof for the statement `name`, as a manager does. The proof is a certificate that is
+/// signed with the root key.
 fn proof_of(name: String) -> String {
     let root = rcgen::CertificateParams::default();
     let issuer = rcgen::Issuer::from_params(&root, &ROOT.0);
@@ -116,7 +117,7 @@ async fn slow_image_download_does_not_delay_other_tasks() {
     wait_for("the unwanted tasks are gone", || view.borrow().tasks == 2).await;
     session.send(set("endless", &ids(30..31), DesiredState::Running)).await;
     session.until(ids(30..31), TaskState::Preparing).await;
-    // Shutdown must cancel the download: this timeout is shorter than the wait for steps.
+    // Shutdown must cancel the download. If it waited for the download, this timeout would expire.
     tokio::time::timeout(Duration::from_secs(4), agent.shutdown(false)).await.unwrap().unwrap();
 }
 
@@ -154,7 +155,7 @@ async fn failed_tasks_report_readable_reasons() {
 }
 
 #[tokio::test]
-async fn manager_receives_all_task_statuses_again_in_a_new_session() {
+async fn agent_resends_all_task_statuses_in_a_new_session() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor = Arc::default();
     let tasks = ids(1..4);
@@ -280,7 +281,7 @@ async fn agent_removes_its_containers_only_when_leaving_the_swarm() {
     let executor: Arc<SimExecutor> = Arc::default();
     for leaving in [false, true] {
         let (agent, mut session) = running(dir.path(), &mut manager, &executor, &ids(1..4)).await;
-        let parted = tokio::spawn(async move {
+        let is_disconnected = tokio::spawn(async move {
             loop {
                 if let Some(FromAgent::Goodbye(goodbye)) = session.receive().await {
                     return goodbye.leaving;
@@ -288,18 +289,19 @@ async fn agent_removes_its_containers_only_when_leaving_the_swarm() {
             }
         });
         agent.shutdown(leaving).await.unwrap();
-        assert_eq!(parted.await.unwrap(), leaving);
+        assert_eq!(is_disconnected.await.unwrap(), leaving);
         assert_eq!(executor.containers().is_empty(), leaving);
     }
     assert!(!dir.path().join("agent").exists());
 }
 
 #[tokio::test]
-async fn agent_ignores_a_node_removal_without_a_valid_proof() {
+async fn agent_ignores_a_removal_notice_without_a_valid_signature() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..2)).await;
-    // A removed manager has a certificate but no proof.
+    // Act like a removed manager: it still has a certificate, but cannot sign a proof for this
+    // message.
     session.send(ToAgent::EndSession(pb::EndSession { removed: true, ..pb::EndSession::default() })).await;
     let session = manager.session().await;
     let mut view = agent.view();
@@ -312,7 +314,7 @@ async fn agent_ignores_a_node_removal_without_a_valid_proof() {
 }
 
 #[tokio::test]
-async fn newer_epoch_without_a_valid_proof_is_ignored() {
+async fn agent_ignores_a_newer_epoch_without_a_valid_signature() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let agent = start(dir.path(), &manager, &Arc::default()).await;
     let mut view = agent.view();

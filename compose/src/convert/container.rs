@@ -61,8 +61,8 @@ impl Converter<'_> {
         })
     }
 
-    /// Returns the image name. If the service has only `build`, returns the name under which
-    /// `docker compose build` stores the image.
+    /// Returns the image name. If the service has `build` but no `image`, returns the name that
+    /// `docker compose build` gives to the image.
     fn image(&mut self, service: &Fields<'_>) -> Result<String> {
         let (image, build) = (service.get("image"), service.get("build"));
         if image.is_set() {

@@ -41,8 +41,9 @@ impl Converter<'_> {
         Ok(all)
     }
 
-    /// Sets the restart condition `on-failure` for each service that must complete before another
-    /// service starts. With the default condition, such a service would restart forever.
+    /// Sets the restart condition `on-failure` for services that others wait for with
+    /// `service_completed_successfully`. With the default condition, such a service would restart
+    /// forever.
     pub(super) fn end_awaited_services(
         &mut self,
         fields: &[Fields<'_>],

@@ -17,7 +17,7 @@ use crate::yaml::{Value, YamlNode};
 /// at the first line of the list or mapping.
 const ENTRIES_MAX: usize = 100;
 
-/// Maximum number of invalid services for which the exact line is searched. Further errors are
+/// Maximum number of invalid services whose errors are traced to an exact line. Further errors are
 /// reported at the first line of their service.
 const SERVICES_MAX: usize = 8;
 
@@ -70,9 +70,9 @@ impl Project {
                     suspects.push((left.is_none(), place, position));
                 }
             }
-            // Removing an entry may replace the error with a different one. That error was either
-            // hidden before, or caused by the removal. So blame such an entry only if it is the
-            // only suspect.
+            // Prefer an entry whose removal makes the spec valid. If a removal only leads to a
+            // different error, that error may have been hidden before, or may be caused by the
+            // removal. So blame such an entry only if there is no other suspect.
             let is_only = suspects.len() == 1;
             match suspects.into_iter().max() {
                 Some((is_solved, place, position)) if is_solved || is_only => {

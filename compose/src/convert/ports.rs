@@ -13,8 +13,8 @@ use crate::remark::{Place, Remarks, Result};
 /// too, because a few large port ranges could otherwise fill the memory.
 const PORTS_MAX: usize = 1_024;
 
-/// The source line of each port of a service, keyed by protocol and published port. A port without
-/// a published number is keyed by its target port.
+/// The source line of each port of a service. The key is the protocol and the published port, or
+/// the target port if no published port is set.
 pub(super) type PortPlaces = BTreeMap<(i32, u32), Place>;
 
 pub(super) fn ports(field: Field<'_>, remarks: &mut Remarks) -> Result<(Vec<pb::PortConfig>, PortPlaces)> {

@@ -50,8 +50,8 @@ impl Converter<'_> {
     }
 }
 
-/// Reads `pid` or `ipc`. Returns whether the tasks use the namespace of their node, and the name of
-/// the container whose namespace they use. The name is empty if there is no such container.
+/// Reads `pid` or `ipc`, and returns two values: whether the tasks share the host's namespace, and
+/// the name of the container whose namespace they share (empty if none).
 fn shared_namespace(field: Field<'_>) -> Result<(bool, String)> {
     let text = field.text()?;
     match text.strip_prefix(CONTAINER_PREFIX) {

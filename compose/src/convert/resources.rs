@@ -34,7 +34,8 @@ impl Converter<'_> {
         });
         task.reservations = Some(pb::Resources {
             nano_cpus: reservations.get("cpus").nano_cpus()?.unwrap_or(0),
-            // `mem_reservation` is also the soft limit, so it has an effect if both keys are set.
+            // If both keys are set, `mem_reservation` still has an effect: it is also the soft
+            // memory limit.
             memory_bytes: reservations.get("memory").or(service.get("mem_reservation")).bytes()?.unwrap_or(0),
             pids: 0,
         });
@@ -131,7 +132,7 @@ fn disk_limits(list: Field<'_>, unit: &'static str) -> Result<std::vec::IntoIter
     Ok(limits.into_iter())
 }
 
-/// Returns the cgroup settings that the scheduler does not use.
+/// Returns the cgroup settings that apply only on the node and do not affect scheduling.
 pub(super) fn cgroup(service: &Fields<'_>) -> Result<Option<pb::CgroupSettings>> {
     let block_io = service.get("blkio_config").fields()?;
     let blkio_weight = block_io.get("weight").number()?.unwrap_or(0);

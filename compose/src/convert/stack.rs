@@ -163,7 +163,7 @@ impl<'a> Converter<'a> {
         Ok(pb::StackService { spec: Some(spec), dependencies })
     }
 
-    /// Returns the cluster-wide name of the object that has this key in the Compose file.
+    /// Returns the cluster-wide name for an object's key in the Compose file.
     pub(super) fn scoped(&self, key: &str) -> String {
         format!("{}_{key}", self.project.name)
     }

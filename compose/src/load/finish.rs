@@ -33,7 +33,7 @@ impl Loader<'_> {
     }
 
     /// Copies the content of env files and label files into the services. A variable without a
-    /// value inherits it from the project variable with the same name. If the project has no such
+    /// value takes the value of the project variable with the same name. If the project has no such
     /// variable, the variable is removed from the service.
     pub(super) fn read_service_files(&mut self, document: &mut YamlNode, variables: &Variables) -> Result<()> {
         if self.options.keeps_variables {

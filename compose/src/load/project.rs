@@ -19,8 +19,8 @@ pub const STANDARD_INPUT: &str = "-";
 /// Maximum length of a chain of `extends` or `include`. A longer chain is refused.
 const CHAIN_MAX: usize = 32;
 
-/// Minimum number of bytes that each file costs in the memory budget. This limits a project to a
-/// few thousand file reads, even if small files include each other many times.
+/// Minimum number of bytes that each file is charged against the memory budget. This limits a
+/// project to a few thousand file reads, even if small files include each other many times.
 const FILE_BYTES_MIN: usize = 16 << 10;
 
 /// Access to the files of the machine on which the user runs the command.

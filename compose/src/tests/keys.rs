@@ -50,7 +50,7 @@ fn non_swarm_compose_keys_are_converted_to_swarm_settings() {
 }
 
 #[test]
-fn namespaces_can_belong_to_another_container() {
+fn service_can_share_the_namespaces_of_another_container() {
     let keys = "pid: container:one\nipc: container:two\nnetwork_mode: container:vpn";
     let stack = stack(&(web(keys) + "  other: {image: o, links: ['web:www']}\n"));
     let container = stack.container("web");
@@ -61,7 +61,7 @@ fn namespaces_can_belong_to_another_container() {
 }
 
 #[test]
-fn mem_reservation_is_a_soft_limit_and_the_default_reservation() {
+fn mem_reservation_sets_the_soft_limit_and_the_default_reservation() {
     for (deploy, reserved) in [("", 8 << 20), ("\ndeploy: {resources: {reservations: {memory: 16m}}}", 16 << 20)] {
         let stack = stack(&web(&format!("mem_reservation: 8m{deploy}")));
         assert_eq!(stack.container("web").cgroup.as_ref().unwrap().memory_reservation_bytes, 8 << 20);
@@ -106,7 +106,7 @@ fn ignored_compose_keys_are_reported_as_notices() {
 }
 
 #[test]
-fn service_that_must_complete_restarts_only_on_failure() {
+fn dependency_that_must_complete_is_restarted_only_on_failure() {
     let stack =
         stack(&(web("depends_on: {init: {condition: service_completed_successfully}}") + "  init: {image: i}\n"));
     let condition = |key| stack.task(key).restart.as_ref().unwrap().condition();
@@ -137,7 +137,7 @@ fn default_network_can_be_configured_without_a_declaration() {
 }
 
 #[test]
-fn restart_condition_accepts_unless_stopped_and_no() {
+fn compose_restart_values_are_accepted_as_restart_conditions() {
     for (word, wanted) in [("unless-stopped", pb::RestartCondition::Any), ("no", pb::RestartCondition::None)] {
         let stack = stack(&web(&format!("deploy: {{restart_policy: {{condition: {word}}}}}")));
         assert_eq!(stack.task("web").restart.as_ref().unwrap().condition(), wanted);
@@ -154,7 +154,7 @@ fn external_secret_can_have_a_fixed_version() {
 }
 
 #[test]
-fn pre_start_steps_of_a_single_replica_run_inside_the_task() {
+fn single_replica_service_runs_pre_start_steps_inside_its_task() {
     let stack = stack(&web("pre_start: [{command: a b, environment: [TAG]}, {image: tools}]"));
     let steps = &stack.container("web").pre_start;
     let first = steps[0].hook.as_ref().unwrap();
@@ -163,7 +163,7 @@ fn pre_start_steps_of_a_single_replica_run_inside_the_task() {
 }
 
 #[test]
-fn pre_start_steps_become_jobs_with_several_replicas() {
+fn multi_replica_service_runs_pre_start_steps_as_jobs() {
     let keys = "scale: 2\nuser: app\nentrypoint: serve\nports: [80]\nlabels: [proxy=yes]\ndepends_on: [db]\n\
                 pre_start: [{command: migrate}, {image: tools}, {command: warm, per_replica: true}]";
     let stack = stack(&(web(keys) + "  db: {image: db}\n"));
@@ -203,7 +203,7 @@ fn volumes_from_copies_the_mounts_of_other_services() {
 }
 
 #[test]
-fn on_change_sets_how_a_service_handles_secret_updates() {
+fn on_change_key_controls_how_a_service_handles_secret_updates() {
     let keys = "secrets: [{source: a, x-skep: {on_change: roll}}, {source: b, x-skep: {on_change: 'signal:USR1'}}]";
     let stack = stack(&(web(keys) + "secrets: {a: {external: true}, b: {content: x}}\n"));
     let reactions: Vec<_> = stack.container("web").secrets.iter().map(|it| (it.roll, it.signal.as_str())).collect();

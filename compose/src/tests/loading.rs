@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[test]
-fn variables_are_replaced_in_all_forms() {
+fn all_forms_of_variable_interpolation_are_supported() {
     let cases = [
         ("$TAG.${TAG}", "2.2"),
         ("$$TAG $ $1 5$", "$TAG $ $1 5$"),
@@ -50,7 +50,7 @@ fn environment_of_a_service_overrides_its_env_files() {
 }
 
 #[test]
-fn hook_inherits_variable_values_from_the_project() {
+fn lifecycle_hook_takes_missing_env_values_from_the_project() {
     let hooks =
         "post_start: [{command: a, environment: [TAG, UNSET]}]\npre_stop: [{command: b, environment: {TAG: null}}]";
     let stack = stack(&web(hooks));
@@ -101,7 +101,7 @@ fn later_file_overrides_a_secret_or_config_with_the_same_target() {
 }
 
 #[test]
-fn bind_volume_device_is_relative_to_the_compose_file() {
+fn bind_volume_path_is_relative_to_the_compose_file() {
     let volumes = "volumes:\n  a: {driver_opts: {type: none, o: bind, device: ./data}}\n  \
                    b: {driver_opts: {type: tmpfs, o: size=1m, device: tmpfs}}\n";
     let stack = stack(&(web("volumes: ['a:/a', 'b:/b']") + volumes));
@@ -136,7 +136,7 @@ fn service_is_skipped_unless_its_profile_is_active() {
 }
 
 #[test]
-fn stack_is_unchanged_after_printing_and_reloading_the_project() {
+fn project_survives_a_round_trip_through_yaml() {
     let text = web(
         "command: echo $$HOME \"a b\"\nports: ['127.0.0.1:80:80/udp']\nenvironment: {A: 'no', B: 007, C: '', D: \"a\\nb\"}\n\
          volumes: ['./x:/x:ro']\nsecrets: [{source: key, mode: 0440}]\nentrypoint: []",

@@ -7,7 +7,7 @@ fn refusal(files: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn invalid_service_key_error_shows_the_line_number() {
+fn error_for_an_invalid_service_setting_shows_the_line_number() {
     let cases = [
         ("enviroment: {}", 4, "\"web\" has no key \"enviroment\"; write \"environment\""),
         ("deploy:\n  replica: 2", 5, "\"deploy\" has no key \"replica\"; write \"replicas\""),
@@ -74,7 +74,7 @@ fn validation_error_shows_the_line_in_the_compose_file() {
 }
 
 #[test]
-fn port_error_from_the_managers_shows_the_line_of_the_port() {
+fn port_error_from_the_managers_shows_the_compose_file_line() {
     let stack = stack(&web("ports:\n  - 81:80\n  - 2376-2378:90-92\n  - 2377:53/udp\n  - 99"));
     let (tcp, udp) = (pb::Protocol::Tcp, pb::Protocol::Udp);
     for (protocol, port, line) in [(tcp, 2377, 6), (udp, 2377, 7), (tcp, 99, 8), (pb::Protocol::Unspecified, 0, 2)] {
@@ -85,7 +85,7 @@ fn port_error_from_the_managers_shows_the_line_of_the_port() {
 }
 
 #[test]
-fn invalid_alias_error_shows_the_line_of_the_alias() {
+fn invalid_alias_error_shows_the_compose_file_line() {
     fn check(spec: &skep_proto::model::ServiceSpec) -> Option<String> {
         let mut aliases = spec.task.networks.iter().flat_map(|attachment| &attachment.aliases);
         aliases.any(|alias| alias == "a b").then(|| "use the alias".to_owned())
@@ -100,7 +100,7 @@ fn invalid_alias_error_shows_the_line_of_the_alias() {
 }
 
 #[test]
-fn cycle_error_lists_all_members() {
+fn cycle_error_shows_the_whole_cycle() {
     let waiting = "services:\n  a: {image: a, depends_on: [b]}\n  b: {image: b, links: [a]}\n";
     assert!(refusal(&[("compose.yaml", waiting)]).contains(":2: \"depends_on\" has a cycle: a -> b -> a"));
     let extending = "services:\n  a: {extends: b}\n  b: {extends: a}\n";
@@ -131,7 +131,7 @@ fn secret_that_is_too_large_is_refused() {
 }
 
 #[test]
-fn dependency_on_a_disabled_health_check_is_refused() {
+fn service_cannot_wait_for_a_dependency_with_a_disabled_health_check() {
     let text =
         web("depends_on: {db: {condition: service_healthy}}") + "  db: {image: d, healthcheck: {disable: true}}\n";
     let error = refusal(&[("compose.yaml", &text)]);

@@ -2,8 +2,8 @@
 
 use super::tree::{Value, YamlNode};
 
-/// Formats a document as YAML. If `escapes_dollars` is set, each `$` in a value is doubled. The
-/// values then stay the same when the output is interpolated again.
+/// Formats a document as YAML. If `escapes_dollars` is set, each `$` in a value is written as `$$`,
+/// so that interpolating the output again does not change the values.
 pub(crate) fn write(document: &YamlNode, escapes_dollars: bool) -> String {
     lines(document, escapes_dollars).into_iter().map(|line| line + "\n").collect()
 }

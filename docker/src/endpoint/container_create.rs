@@ -40,7 +40,7 @@ async fn create(mut call: Call) -> Answer {
     Ok(Reply::json_with(StatusCode::CREATED, &ContainerCreated { id: container.id, warnings }))
 }
 
-/// Changes HTTP status 404 to 400. `docker run` interprets every 404 as a missing image: it would
+/// Changes HTTP status 404 to 400. On a 404, `docker run` would assume that the image is missing,
 /// hide the error message and pull the image.
 fn missing_is_invalid(error: HttpError) -> HttpError {
     if error.status == StatusCode::NOT_FOUND { HttpError::invalid(error.message) } else { error }

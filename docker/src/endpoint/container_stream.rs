@@ -37,8 +37,8 @@ routes! {
     POST "/containers/{}/wait" => wait,
 }
 
-/// Sends the response headers immediately, and the exit code later. `docker run` starts the
-/// container only after it has received the headers.
+/// Sends the response headers immediately, and the exit code later. The headers must come first,
+/// because `docker run` waits for them before it starts the container.
 async fn wait(call: Call) -> Answer {
     let condition = match call.query.text("condition") {
         "" | "not-running" => WaitCondition::NotRunning,

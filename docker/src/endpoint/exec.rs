@@ -49,8 +49,8 @@ async fn start(mut call: Call) -> Answer {
     let body: ExecStart = call.json_or_default().await?;
     let (containers, id, size) = (call.api.config.containers.clone(), call.name.clone(), body.terminal_size());
     let spec = containers.startable_exec(&id)?.spec;
-    // Check the privileges again, because another client may have created this exec. The swarm may
-    // also have forbidden privileged programs since then.
+    // Check the privileges again, because another client may have created this exec. Also, the
+    // swarm may have forbidden privileged programs after the exec was created.
     call.guest.iter().try_for_each(|guest| guest.admit_program(spec.privileged))?;
     if body.detach {
         containers.start_exec(&id, true, size).await?;

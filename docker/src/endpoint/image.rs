@@ -198,8 +198,8 @@ async fn search(_: Call) -> Answer {
 async fn describe_remote(call: Call) -> Answer {
     let name = parse_name(&call.name)?;
     if let Some(descriptor) = loaded_descriptor(&call, &name).await {
-        // The list of platforms is empty, because the `docker` command would restrict the service
-        // to these platforms. Other nodes can have their own image with this name.
+        // Return no platforms, because the `docker` command would restrict the service to the
+        // listed ones. A node with another platform may have its own local image with this name.
         return Ok(Reply::json(&Distribution { descriptor, platforms: Vec::new() }));
     }
     let credentials = call.registry_credentials();
@@ -219,12 +219,13 @@ async fn describe_remote(call: Call) -> Answer {
     }))
 }
 
-/// Describes the configuration of an image that was loaded or created on this machine. Its digest
-/// is the id of the image. The `docker` command adds this digest to the image name of a service, so
-/// new content under the same name is an update.
+/// Returns a descriptor for an image that was loaded or created locally instead of pulled. The
+/// descriptor refers to the image configuration, so its digest is the image id. The `docker`
+/// command pins a service's image to this digest. So loading new content under the same name causes
+/// a service update.
 ///
-/// Returns `None` for all other clients, because they may want to know whether the registry has the
-/// image.
+/// Returns `None` for clients other than the `docker` command, because they may want to know
+/// whether the registry has the image.
 async fn loaded_descriptor(call: &Call, name: &ImageReference) -> Option<DistributionDescriptor> {
     if name.digest().is_some() || !call.header("user-agent").starts_with("Docker-Client/") {
         return None;

@@ -32,7 +32,8 @@ pub(crate) struct ImageSummary {
 }
 
 impl ImageSummary {
-    /// `containers` is the number of containers that use the image.
+    /// Creates the summary of an image. `containers` is the number of containers that use the
+    /// image.
     pub(crate) fn new(version: ApiVersion, image: Image, containers: usize) -> Self {
         let (mut tags, mut digests) = (Some(image.references), Some(image.repo_digests));
         let is_empty = |list: &Option<Vec<String>>| list.as_ref().is_none_or(Vec::is_empty);

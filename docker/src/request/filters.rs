@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn label_filter_compares_the_name_and_optionally_the_value() {
+    fn label_filter_matches_a_key_or_a_key_value_pair() {
         let labels = BTreeMap::from([("a".to_owned(), "b=c".to_owned()), ("x".to_owned(), String::new())]);
         for (text, expected) in [
             ("{}", true),

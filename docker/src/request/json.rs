@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn json_error_contains_the_name_of_the_wrong_field() {
+    fn json_error_names_the_invalid_field() {
         for (text, expected) in [
             ("", "invalid JSON: got EOF while reading request body"),
             (" \n", "invalid JSON: got EOF while reading request body"),

@@ -3,9 +3,9 @@
 
 use percent_encoding::percent_decode_str;
 
-/// Returns the decoded part of the path that matches the placeholder, or `None` if the path does
-/// not match. Returns an empty string if the pattern has no placeholder. The placeholder also
-/// matches slashes, because image names can contain them.
+/// Matches a path against a pattern, and returns the decoded value of the placeholder (empty if the
+/// pattern has none). Returns `None` if the path does not match. The placeholder also matches
+/// slashes, because image names can contain them.
 pub(crate) fn match_path(pattern: &str, path: &str) -> Option<String> {
     let Some((start, end)) = pattern.split_once("{}") else {
         return (pattern == path).then(String::new);

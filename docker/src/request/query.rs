@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn boolean_query_parameter_has_several_spellings() {
+    fn boolean_query_parameter_accepts_several_spellings() {
         for (text, expected) in [
             ("1", true),
             ("true", true),

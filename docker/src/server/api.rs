@@ -51,7 +51,7 @@ pub(crate) struct ApiState {
     pub(crate) started_ns: u64,
     /// Cancelled when the API closes. All streams end then.
     pub(crate) stop: CancellationToken,
-    /// The tasks of all connections, calls and streams.
+    /// Tracks the tokio tasks of all connections, calls and streams.
     pub(crate) tasks: TaskTracker,
 }
 

@@ -24,8 +24,8 @@ use crate::request::DetachKeys;
 /// Maximum number of bytes in one read. This is half of the usual capacity of a pipe.
 const READ_BYTES_MAX: usize = 32 << 10;
 
-/// Maximum number of bytes for one write to a terminal. The kernel accepts this number of bytes
-/// without blocking if the terminal has any free space.
+/// Maximum number of bytes in one write to a terminal. A write of this size never blocks, as long
+/// as the terminal's buffer is not completely full.
 const TERMINAL_WRITE_BYTES_MAX: usize = 512;
 
 /// Polling interval while the input buffer of a terminal is full. The buffer is full only if the
@@ -60,8 +60,9 @@ pub(crate) enum AttachEnd {
 /// Forwards the input and output until the program closes its output, or until the client detaches
 /// or disconnects. Then closes the connection.
 ///
-/// After the program has closed its output, the connection stays open until `ended` completes. This
-/// is needed because some clients ask for the exit code as soon as the connection closes.
+/// After the program has closed its output, the connection stays open until the future `ended`
+/// completes. This is needed because some clients ask for the exit code as soon as the connection
+/// closes.
 ///
 /// # Errors
 /// If this process has no free file descriptor, or if an output of the program is not a pipe.

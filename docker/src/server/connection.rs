@@ -57,8 +57,8 @@ pub(super) async fn serve(api: Arc<ApiState>, stream: impl ClientStream, guest: 
     hand_over(ClientConnection::new(parts.io.into_inner(), parts.read_buf), takeover).await;
 }
 
-/// Answers one request. If the call hijacks the connection, this future never completes: [`serve`]
-/// takes the connection away from hyper, which drops the future.
+/// Answers one request. If the call hijacks the connection, this future never completes. Instead,
+/// hyper drops it when [`serve`] takes over the connection.
 async fn answer(
     api: Arc<ApiState>,
     request: Request<Incoming>,

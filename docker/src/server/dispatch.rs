@@ -31,7 +31,8 @@ pub(super) async fn dispatch(
         Err(error) => return with_headers(Reply::error(&error)),
     };
     let Some((handler, name)) = endpoint::find(&head.method, path) else {
-        // Omit the usual API headers. Clients recognize an unknown path by their absence.
+        // Omit the usual API headers. From the missing headers, clients can tell that the path is
+        // unknown.
         return Reply::error(&HttpError::not_found("page not found"));
     };
     let name = match &guest {
@@ -40,7 +41,7 @@ pub(super) async fn dispatch(
     };
     let query = Query::parse(head.uri.query().unwrap_or_default());
     let call = Call { api: Arc::clone(api), version, name, query, headers: head.headers, body, guest };
-    // The call has its own task, so it continues if the client disconnects.
+    // Run the call in its own tokio task, so that it continues if the client disconnects.
     let result = api.tasks.spawn(handler(call)).await;
     let result = result.unwrap_or_else(|error| {
         tracing::error!(%error, method = %head.method, path, "a call of a Docker client has crashed");

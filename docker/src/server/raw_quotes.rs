@@ -1,9 +1,9 @@
 //! Accepts quotation marks in a URL, as in `curl -g '/tasks?filters={"service":["web"]}'`.
 //!
 //! Docker accepts such a URL, but hyper rejects it. So the quotes are percent-encoded before hyper
-//! reads them. Only request lines may change, so this module tracks where each request begins.
-//! Tracking stops at a chunked body or at a call that can hijack the connection. All later data
-//! passes through unchanged.
+//! reads them. Headers and bodies must stay unchanged, so this module tracks where each request
+//! line begins. Tracking stops at a chunked body or at a call that can hijack the connection. All
+//! later data passes through unchanged.
 
 use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_quotes_in_request_lines_are_encoded() {
+    async fn quotes_are_percent_encoded_only_in_the_http_request_line() {
         // In these cases, `'` stands for a `"` that must be encoded.
         let cases = [
             "GET /a?b={'c':['']} HTTP/1.1\r\nA: \"b\"\r\n\r\n\r\nGET /a?'b' HTTP/1.1\r\n\r\n",

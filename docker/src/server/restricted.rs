@@ -61,7 +61,8 @@ impl RestrictedClient {
         let container = CONTAINER_CALLS.iter().find_map(|call| match_path(&format!("/containers/{{}}/{call}"), path));
         let exec = || EXEC_CALLS.iter().find_map(|call| match_path(&format!("/exec/{{}}/{call}"), path));
         let is_own = |name: String| name == self.task.container_id() || name == self.task.to_string();
-        // `DELETE /containers/NAME` would also match these paths, because a name can contain slashes.
+        // Reject `DELETE` explicitly. A name can contain slashes, so these paths would also match
+        // the route `DELETE /containers/NAME`.
         method != Method::DELETE && container.or_else(|| container_of(&exec()?)).is_some_and(is_own)
     }
 }
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tunnel_client_can_use_only_one_container() {
+    fn tunnel_client_can_access_only_the_container_of_its_task() {
         let guest = RestrictedClient { task: TaskId::new(77), user: "root@m1".into(), denies_privileges: false };
         let may_call = |method, path: &str| {
             let path = path.replace("own", &guest.task.container_id()).replace("task", &guest.task.to_string());

@@ -111,8 +111,8 @@ fn channel() -> (StreamSender, mpsc::Receiver<Result<Bytes, Interrupted>>) {
 }
 
 impl Call {
-    /// Answers immediately with the status 200, and then sends the data from `produce`. The future
-    /// of `produce` is dropped when the client disconnects or the API closes.
+    /// Responds immediately with status 200, and then streams the data from the callback `produce`.
+    /// The callback's future is dropped when the client disconnects or the API closes.
     pub(crate) fn stream<F, Work>(&self, kind: &'static str, produce: F) -> Reply
     where
         F: FnOnce(StreamSender) -> Work,

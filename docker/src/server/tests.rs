@@ -354,7 +354,7 @@ async fn hijacked_connection_still_sends_output_after_its_input_ends() {
 /// If output arrives together with the head, docker-py loses it. *Source:* the buffer of
 /// `http.client` in Python.
 #[tokio::test]
-async fn output_is_sent_after_the_client_has_read_the_response_head() {
+async fn attach_output_waits_until_the_client_has_read_the_headers() {
     let mut session = Session::begin().await;
     session.send(post("/test/attach", "Connection: Upgrade\r\nUpgrade: tcp\r\n", "")).await;
     session.client.readable().await.unwrap();
@@ -389,8 +389,8 @@ async fn client_can_detach_from_a_terminal() {
     assert!(ENDS.lock().unwrap().contains(&AttachEnd::Detached));
 }
 
-/// A client without input closes its sending side at once. So the server cannot rely on EOF to
-/// detect a disconnect.
+/// A client that has no input half-closes its connection immediately. So the server cannot rely on
+/// EOF to detect a disconnect.
 #[tokio::test]
 async fn server_notices_that_an_idle_attached_client_has_disconnected() {
     let mut session = Session::begin().await;

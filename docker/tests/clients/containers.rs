@@ -189,7 +189,8 @@ fn container_errors_have_the_same_text_as_in_docker(env: &TestEnv) {
         assert!(message.contains(expected), "docker {args:?}: {message}");
     }
     // These errors must not have status 404, or the client would pull the image instead of showing
-    // the message. Docker has this bug, so skip the rest for Docker.
+    // the message. Docker does return 404 here (a bug), so the remaining checks run only against
+    // Skep.
     if !env.is_skep() {
         return;
     }

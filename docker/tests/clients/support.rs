@@ -111,8 +111,8 @@ impl TestEnv {
         matches!(self.daemon, TestDaemon::Skep { .. })
     }
 
-    /// Calls `start`, which can serve the API in another way, for example over TLS. Returns the
-    /// result of `start`.
+    /// Passes the API to the callback `start`, and returns its result. A test can use this to serve
+    /// the API in another way, for example over TLS.
     pub(crate) fn serve<T>(&self, start: impl AsyncFnOnce(DockerApi) -> T) -> T {
         let TestDaemon::Skep { api, .. } = &self.daemon else { panic!("only Skep has an API in this process") };
         self.tokio.block_on(start(api.clone()))

@@ -84,7 +84,7 @@ pub struct VolumeMount {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
-    /// Never.
+    /// The container never restarts automatically.
     #[default]
     No,
     /// Restart only if the exit code is not 0.
@@ -95,7 +95,8 @@ pub enum RestartPolicy {
     /// The container always restarts, except after `docker stop`. After a reboot, even a stopped
     /// container starts again.
     Always,
-    /// Always, except after `docker stop`. A stopped container stays stopped after a reboot.
+    /// The container always restarts, except after `docker stop`. A stopped container stays stopped
+    /// after a reboot.
     UnlessStopped,
 }
 

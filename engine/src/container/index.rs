@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_ignores_a_reserved_id_without_a_container() {
+    fn lookup_ignores_an_id_that_is_only_reserved() {
         let mut index = index();
         assert!(index.reserve_id("abc2") && !index.reserve_id("abc2") && !index.reserve_id("f0"));
         assert!(index.find("abc2").is_err());

@@ -1,9 +1,8 @@
 //! The state of a container, and the rules by which it changes.
 //!
-//! A container is between two runs in two cases: the restart policy waits before the next start, or
-//! `docker restart` has stopped the container and not started it yet. Both cases have the state
-//! [`ContainerState::Restarting`] here. In the second case, the field `end_reason` is
-//! [`EndReason::Restart`].
+//! [`ContainerState::Restarting`] covers two cases here. Either the restart policy is waiting
+//! before the next start, or `docker restart` has stopped the container and not started it yet. In
+//! the second case, the field `end_reason` is [`EndReason::Restart`].
 
 use std::time::Duration;
 
@@ -205,8 +204,8 @@ impl Lifecycle {
         }
     }
 
-    /// Updates the state that the previous daemon has stored. `run` is the runtime's information
-    /// about the container. `is_first` is true for the first daemon after a reboot.
+    /// Reconciles the stored state with the runtime after a daemon restart. `run` is the runtime's
+    /// information about the container. `is_first` is true for the first daemon start since boot.
     pub(super) fn recover(
         &mut self,
         run: Option<&ContainerInfo>,

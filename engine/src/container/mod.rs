@@ -14,23 +14,23 @@
 //! Their records are in `RUN/engine`, which is empty after a reboot. The runtime gives them a
 //! temporary home directory, so creating them does not wait for the disk.
 //!
-//! The runtime deletes the temporary home directory together with the run. So a finished run stays
-//! in the runtime until the container is removed. If a user starts a transient container again, its
-//! files move to `DATA/engine/transient/ID`. For a swarm task, the run is created together with the
-//! container, so that the start is fast.
+//! The runtime deletes the temporary home directory together with the run. To keep the files, a
+//! finished run stays in the runtime until the container is removed. If a user starts a transient
+//! container again, its files move to `DATA/engine/transient/ID`. For a swarm task, the run is
+//! created together with the container, so that the start is fast.
 //!
-//! **States** (`lifecycle.rs`): created → running ⇄ paused → exited → running …, and removing at
-//! the end. While a restart policy waits for its next try, the container is restarting.
+//! **States** (`lifecycle.rs`): created → running ⇄ paused → exited → running …, and finally
+//! `Removing`. The state is `Restarting` while a restart policy waits before the next attempt.
 //!
-//! **Calls** (`run/containers.rs`). Each container has a lock for changes. A call holds the lock
-//! while it starts, signals or removes the container, but not while it waits for the program. So
-//! two calls never change a container at the same time, and `kill` can end a slow `stop`. A change
+//! **Calls** (`run/containers.rs`). Each container has a lock, so two calls never change it at the
+//! same time. A call holds the lock while it starts, signals or removes the container. It releases
+//! the lock while it waits for the program to exit, so `kill` can interrupt a slow `stop`. A change
 //! continues if its client disconnects. `get` and `list` read data in memory, so they never wait
 //! for the disk.
 //!
-//! **Background tasks.** One tokio task for each run waits for the exit, records it, publishes the
-//! events in Docker's order, and asks `policy.rs` whether the container starts again. Another task
-//! runs the health checks.
+//! **Background tasks.** Each run has a tokio task that waits for the exit. This task records the
+//! exit, publishes the events in Docker's order, and asks `policy.rs` whether to restart the
+//! container. Another task runs the health checks.
 //!
 //! **Invariants**
 //! - A name belongs to one container.
@@ -47,9 +47,9 @@
 //! not run yet. Skep counts this failure as an exit, so the restart policy tries again. Docker
 //! gives up, and the container stays down.
 //!
-//! **Crash of the daemon**: containers continue to run. The next daemon reads the records, adopts
-//! the runs from the runtime, and handles exits that happened meanwhile. It also adopts runs that
-//! have no record because an older version of Skep started them.
+//! **Daemon crash**: containers continue to run. The next daemon reads the records, adopts the runs
+//! from the runtime, and handles exits that happened meanwhile. It also adopts runs that were
+//! started by an older Skep version, although they have no record.
 //!
 //! **Reboot**: all runs and all transient containers are gone. Containers that were running get the
 //! exit code 255, and the restart policy decides whether they start.

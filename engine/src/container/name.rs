@@ -1,6 +1,6 @@
 //! Checks the names of containers, and generates names for containers without one.
 
-/// Maximum length of a name in bytes. It is also the maximum length of a file name.
+/// Maximum length of a container name in bytes. This matches the limit for file names.
 const BYTES_MAX: usize = 255;
 
 /// Number of attempts to generate an unused name without a numeric suffix. Later attempts add such

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn link_gives_a_container_the_address_of_another_container() {
+    fn link_adds_a_hosts_entry_and_environment_variables() {
         let env = vec!["PATH=/bin".to_owned(), "USER=me".to_owned()];
         let config = ContainerConfig {
             spec: ContainerSpec { env, ..ContainerSpec::default() },

@@ -91,7 +91,8 @@ impl Record {
             propagation: Propagation::default(),
         });
         spec.mounts.extend(volumes);
-        // As in Docker, SELinux lets all containers use a volume, unless the user has written `:Z`.
+        // As in Docker, give a volume the shared SELinux label, which lets all containers use it.
+        // The mount option `:Z` overrides this default.
         for volume in &self.config.volumes {
             spec.relabel.entry(clean(&volume.target)).or_insert(Relabel::Shared);
         }
@@ -106,8 +107,8 @@ impl Record {
         self.config.spec.labels.clone().into_iter().chain(own).collect()
     }
 
-    /// Returns whether the engine prepares the run when it creates the container. This is true for
-    /// swarm tasks. For other containers, the engine prepares the run when the container starts.
+    /// Returns whether the engine creates the runtime's container (the run) in advance, at
+    /// `create`. This is true for swarm tasks. Other containers get their run at `start`.
     pub(super) fn has_early_run(&self) -> bool {
         self.is_transient && !self.config.auto_remove
     }
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_record_can_be_read_again() {
+    fn container_record_survives_a_round_trip() {
         let text = serde_json::to_string(&record()).unwrap();
         let read: Record = serde_json::from_str(&text).unwrap();
         assert_eq!((read.config, read.name), (record().config, record().name));

@@ -55,8 +55,8 @@ impl Events {
         let _ = log.sender.send(event);
     }
 
-    /// Publishes an event for an image. `name` is the affected image name. If the event affects the
-    /// whole image, `name` is the image id.
+    /// Publishes an event for an image. Pass the affected image name as `name`, or the image id if
+    /// the event affects the whole image.
     pub fn publish_image(&self, action: &str, id: &str, name: &str, labels: &BTreeMap<String, String>) {
         let mut attributes = labels.clone();
         attributes.insert("name".to_owned(), name.to_owned());

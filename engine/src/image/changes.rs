@@ -58,7 +58,7 @@ fn logical_lines(changes: &[String]) -> Vec<String> {
 
 struct ChangedConfig {
     config: ImageConfig,
-    /// Whether an earlier instruction has set the command.
+    /// Whether an earlier instruction has set the image's command (`CMD`).
     has_command: bool,
 }
 
@@ -103,7 +103,7 @@ impl ChangedConfig {
         words::expand(word, &self.config.env)
     }
 
-    /// Parses a command: a JSON list of strings, or a text for the shell.
+    /// Parses a command, which is either a JSON list of strings or a shell command line.
     fn command(&self, text: &str) -> Result<Vec<String>, &'static str> {
         if let Some(list) = json_list(text)? {
             return Ok(list);

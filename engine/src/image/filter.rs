@@ -11,7 +11,7 @@ pub struct PruneFilter {
     pub until_s: Option<i64>,
     /// Only images with all these labels match. Each label is `KEY` or `KEY=VALUE`.
     pub labels: Vec<String>,
-    /// An image that has all these labels does not match. An empty list has no effect.
+    /// Excludes the images that have all these labels. An empty list excludes nothing.
     pub without_labels: Vec<String>,
 }
 

@@ -7,8 +7,8 @@ use super::ImageHistoryEntry;
 /// The id shown for a build step whose image is not on this machine. *Source:* `docker history`.
 const MISSING: &str = "<missing>";
 
-/// Returns the build steps of an image, newest first. `parents` contains the ancestors of the
-/// image, nearest first. Each ancestor is the result of one earlier build step.
+/// Returns the build steps of an image, newest first. `parents` lists the image's parent, then its
+/// grandparent, and so on. Each of these images is the result of one earlier build step.
 pub(super) fn history(image: &StoredImage, parents: &[StoredImage]) -> Vec<ImageHistoryEntry> {
     let mut sizes = image.layers.iter().map(|(_, size_bytes)| *size_bytes);
     let steps = image.history.iter().map(|step| ImageHistoryEntry {
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn each_history_step_has_the_size_of_its_layer() {
+    fn image_history_shows_the_layer_size_of_each_step() {
         let web = image("web", &[("ADD", false), ("ENV", true), ("RUN", false)], &[10, 20]);
         let steps = history(&web, &[image("base", &[], &[])]);
         let rows: Vec<_> = steps.iter().map(|it| (it.id.as_str(), it.created_by.as_str(), it.size_bytes)).collect();

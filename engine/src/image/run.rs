@@ -132,9 +132,9 @@ impl Images {
         Ok(())
     }
 
-    /// Removes a name of an image. If the image has no other name, also removes the image. For an
-    /// image that is still in use, [`conflict_text`](super::conflict_text) returns Docker's error
-    /// message.
+    /// Removes an image name (untags the image). If this was the last name, also removes the image.
+    /// For an image that is still in use, [`conflict_text`](super::conflict_text) returns Docker's
+    /// error message.
     ///
     /// # Errors
     /// If the image does not exist, or if a container uses it.
@@ -145,10 +145,9 @@ impl Images {
         Ok(removed)
     }
 
-    /// Removes images that no container uses. Images with a name are removed only if `all` is set.
-    /// Images for which `keep` returns true are not removed; see
-    /// [`PruneFilter`](super::PruneFilter) for Docker's filters. Returns the removed images and the
-    /// number of freed bytes.
+    /// Removes images that no container uses. Removes named images only if the flag `all` is set.
+    /// Skips an image if the callback `keep` returns true; see [`PruneFilter`](super::PruneFilter)
+    /// for Docker's filters. Returns the removed images and the number of freed bytes.
     ///
     /// # Errors
     /// If the disk fails.
@@ -188,8 +187,8 @@ impl Images {
         Ok(())
     }
 
-    /// Publishes the events for removed images. `before` lists the images that existed before the
-    /// removal.
+    /// Publishes the events for removed images. The list `before` contains the images that existed
+    /// before the removal.
     fn publish_removal(&self, before: &[Image], removed: &[RemovedImage]) {
         for item in removed {
             let image = before.iter().find(|image| match item {
@@ -228,9 +227,9 @@ impl Images {
         Ok(loaded)
     }
 
-    /// Creates an image from a tar archive with the files of a root filesystem.
-    /// [`changes::apply`](super::changes::apply) returns the configuration for the instructions of
-    /// `docker import --change`. `comment` appears in the history of the image.
+    /// Creates an image from a tar archive of a root filesystem. For `docker import --change`,
+    /// first build the configuration with [`changes::apply`](super::changes::apply). `comment`
+    /// appears in the image history.
     ///
     /// # Errors
     /// If the archive is refused, or if the name is invalid.
@@ -315,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn image_push_future_is_send() {
+    async fn image_push_future_implements_send() {
         let (_directory, images) = images();
         fn movable<T: Send>(future: T) -> T {
             future

@@ -48,7 +48,7 @@ struct Expansion<'a> {
 }
 
 impl Expansion<'_> {
-    /// Reads until an unquoted `end`, or until the end of the text.
+    /// Reads up to the first unquoted occurrence of the character `end`, or else the whole text.
     fn until(&mut self, end: Option<char>) -> Result<String, &'static str> {
         let mut result = String::new();
         while let Some(letter) = self.letters.next() {

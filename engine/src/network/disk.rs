@@ -30,8 +30,8 @@ impl NetworksDir {
         let mut networks = Vec::new();
         for path in entries.flatten().map(|entry| entry.path()) {
             if path.extension().is_some_and(|extension| extension == "new") {
-                // A leftover from a network creation that was interrupted before it was
-                // acknowledged.
+                // This file is left over from an interrupted network creation, which was never
+                // reported as successful.
                 let _ = fs::remove_file(&path);
                 continue;
             }

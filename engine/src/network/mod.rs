@@ -16,7 +16,7 @@
 //!
 //! **Containers refer to networks by name** ([`NetworkRequest`]). As in Docker, a network can be
 //! removed while stopped containers refer to it. Unlike in Docker, these containers can start again
-//! when a new network has the same name.
+//! once a network with the same name is created.
 //!
 //! **Crash.** The bridge is created before the record and removed after the record. The runtime
 //! removes bridges that have no record, so a crash between the two steps leaves nothing behind.

@@ -37,7 +37,8 @@ pub(super) struct UsedAddresses<'a> {
     pub(super) routes: &'a [IpNet],
 }
 
-/// Returns the record of a new network. `id` has 64 random hex digits.
+/// Validates the request and returns the record for the new network. `id` must consist of 64 random
+/// hex digits.
 pub(super) fn plan(request: NewNetwork, id: String, used: &UsedAddresses<'_>) -> Result<LocalNetwork, NetworksError> {
     let invalid = |reason| NetworksError::Invalid { name: request.name.clone(), reason };
     check_name(&request.name).map_err(invalid)?;
@@ -156,8 +157,8 @@ fn ipv4_pool() -> impl Iterator<Item = IpNet> {
     parts.flatten().map(IpNet::V4)
 }
 
-/// Returns the pool of IPv6 subnets for a network. They share a unique local prefix, whose 40
-/// random bits come from the network's id. *Source:* RFC 4193.
+/// Returns the pool of IPv6 subnets for a network. All of them are in one unique local address
+/// (ULA) prefix. The prefix's 40 random bits come from the network id. *Source:* RFC 4193.
 fn ipv6_pool(id: &str) -> impl Iterator<Item = IpNet> + use<> {
     let random = id.get(..10).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
     let prefix = Ipv6Net::new(Ipv6Addr::from_bits((0xfd << 120) | (random << 80)), 48);
@@ -177,8 +178,8 @@ impl UsedAddresses<'_> {
     }
 
     /// Refuses a subnet that overlaps with another network, or that conflicts with a route of the
-    /// machine. The subnet may be part of a larger routed range, because the kernel prefers the
-    /// route with the longer prefix.
+    /// machine. A route to a larger range that contains the subnet is no conflict, because the
+    /// kernel prefers the more specific route.
     fn check(&self, subnet: IpNet, driver: &NetworkDriver) -> Result<(), NetworksError> {
         let network = self.network_at(&subnet).map(|network| format!("network {}", network.name));
         let route = self.routes.iter().find(|to| *driver == NetworkDriver::Bridge && subnet.contains(*to));

@@ -45,9 +45,8 @@ impl NetworkRequest {
         Self { network: network.to_owned(), ..Self::default() }
     }
 
-    /// Returns whether the request refers to `network`. Usually, `self.network` is the name of a
-    /// network. If `self.network_id` is empty, `self.network` can also be the id of an overlay
-    /// network.
+    /// Returns whether this request refers to the given network. Networks are matched by name. If
+    /// `self.network_id` is empty, an overlay network is also matched by its id.
     #[must_use]
     pub fn is_for(&self, network: &NetworkSpec) -> bool {
         let can_be_id = self.network_id.is_empty() && network.driver == NetworkDriver::Overlay;

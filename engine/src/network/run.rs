@@ -200,7 +200,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A machine that only remembers the ids of its bridges.
+    /// A fake host that only records the ids of the bridges that exist.
     #[derive(Debug, Default)]
     pub(crate) struct FakeHost(Mutex<BTreeSet<String>>);
 

@@ -1,4 +1,4 @@
-//! Parses the header `WWW-Authenticate`, with which a registry says how to authenticate.
+//! Parses the `WWW-Authenticate` header, which tells the client how to authenticate to a registry.
 
 /// An authentication method.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -9,7 +9,8 @@ pub(super) enum Challenge {
     Bearer {
         /// URL of the token service.
         realm: String,
-        /// The name of the registry at the token service. This is often the registry's host name.
+        /// The name by which the token service knows the registry. This is often the registry's
+        /// host name.
         service: String,
     },
 }

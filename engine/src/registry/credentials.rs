@@ -13,7 +13,7 @@ use super::settings::DOCKER_HUB;
 
 /// The key for Docker Hub in `config.json`. It is a URL of an older registry protocol.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
-/// User name that marks a secret as an identity token.
+/// If an entry has this user name, its secret is an identity token instead of a password.
 const TOKEN_USER: &str = "<token>";
 
 /// Credentials for one registry.
@@ -41,8 +41,8 @@ impl fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Returns the value of the header `Authorization`, or `None` for an identity token, which only
-    /// a token service accepts.
+    /// Returns the `Authorization` header value for Basic authentication. Returns `None` for an
+    /// identity token, because only a token service accepts such a token.
     pub(super) fn basic(&self) -> Option<String> {
         match self {
             Self::Password { username, password } => {
@@ -52,7 +52,7 @@ impl Credentials {
         }
     }
 
-    /// Returns a value that identifies the credentials without containing them.
+    /// Returns a hash that identifies the credentials without revealing them.
     pub(super) fn fingerprint(&self) -> Digest {
         match self {
             Self::Password { username, password } => Digest::of(format!("p{username}:{password}").as_bytes()),

@@ -111,7 +111,8 @@ pub enum RegistryError {
         /// Description of the violation.
         reason: &'static str,
     },
-    /// The token service is untrusted: sending the credentials could expose them to an attacker.
+    /// The token service is not trusted with the credentials, because an attacker could intercept
+    /// them.
     #[error(
         "send the password to {service}: {server} names this token service, but one of the two connections is not encrypted, so an attacker could get the password"
     )]

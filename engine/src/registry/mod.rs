@@ -37,10 +37,10 @@
 //! and the manifest last. So the name never refers to an incomplete image.
 //!
 //! **Why not `oci-client`?** It would add 55 crates, while hyper and rustls are in the binary
-//! anyway. It leaves the name lookup to `reqwest`, so the rule for unencrypted connections could
-//! not be enforced. It sends passwords to any token service, and it neither repeats failed requests
-//! nor continues interrupted downloads. It would save only little code, because pulls and pushes
-//! need only a few kinds of requests.
+//! anyway. It leaves DNS lookups to `reqwest`, so Skep could not limit unencrypted connections to
+//! allowed addresses. It sends passwords to any token service. It does not retry requests or resume
+//! downloads. It would save little code, because pulls and pushes need only a few kinds of
+//! requests.
 //!
 //! **Why not one HTTP/2 connection?** All downloads from one server would share the flow control of
 //! this connection. With HTTP/1.1, each layer has its own connection. So a layer that is unpacked

@@ -15,13 +15,13 @@ pub struct LayerProgress {
     /// Digest of the compressed layer. In a push, it is the digest of the unpacked layer, as in
     /// Docker.
     pub digest: Digest,
-    /// Size of the compressed layer in bytes. In a push, it is the size of the unpacked layer until
-    /// the layer is compressed.
+    /// Size of the compressed layer in bytes. A push reports the unpacked size until the layer has
+    /// been compressed.
     pub size_bytes: u64,
     /// State of the layer.
     pub state: LayerState,
-    /// In the state [`LayerState::Mounted`], the repository from which the registry has copied the
-    /// layer, for example `library/web`.
+    /// The repository from which the registry has copied the layer, for example `library/web`. Set
+    /// only in the state [`LayerState::Mounted`].
     pub mounted_from: Option<String>,
 }
 

@@ -20,9 +20,9 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
-    /// Returns the delay before the next attempt, or `None` if the caller must give up. `demanded`
-    /// is the delay that the registry demands. `chance` is a random number for jitter, so that many
-    /// nodes do not retry at the same moment.
+    /// Returns the delay before the next attempt, or `None` if the caller must give up. The
+    /// argument `demanded` is the registry's `Retry-After` delay. The random number `chance` adds
+    /// jitter, so that nodes do not all retry at the same moment.
     pub(super) fn next(&mut self, demanded: Option<Duration>, chance: u8) -> Option<Duration> {
         self.failures += 1;
         if self.failures >= ATTEMPTS_MAX || demanded.is_some_and(|demanded| demanded > RETRY_AFTER_MAX) {
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn registry_can_ask_for_a_short_delay_before_a_retry() {
+    fn retry_after_header_is_honored_up_to_a_limit() {
         let after = |text| Backoff::default().next(retry_after(text), 0);
         assert_eq!(after("30"), Some(Duration::from_secs(30)));
         assert_eq!(after("0"), Some(DELAY_MIN));

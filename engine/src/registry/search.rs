@@ -7,9 +7,9 @@ use serde::de::IgnoredAny;
 use skep_runtime::image::oci::{Descriptor, Document, OciIndex, OciManifest, Platform};
 use skep_runtime::image::{Digest, ImageError};
 
-/// Maximum number of documents that are read for one image. An index with one nested index and a
-/// few candidate manifests needs five. The limit is needed because an index can refer to itself or
-/// to thousands of other documents.
+/// Maximum number of manifests and indexes that are read for one image. Five are enough even with a
+/// nested index and a few candidate manifests. The limit is needed because an index can refer to
+/// itself or to thousands of other documents.
 const DOCUMENTS_MAX: usize = 16;
 
 /// Build tools use this annotation to mark an index entry as an attestation. An attestation is not
@@ -38,7 +38,7 @@ pub enum SearchError {
         /// The platforms of the image, separated by commas.
         present: String,
     },
-    /// The name belongs to a signature or another artifact.
+    /// The image name refers to a signature or another artifact, not to an image.
     #[error("it is a signature or another artifact, not an image")]
     NotAnImage,
     /// The manifest has an old format, which Docker abandoned in 2017.
@@ -55,7 +55,8 @@ pub enum SearchError {
     Document(#[from] ImageError),
 }
 
-/// The fields that show the type of a document. The media type is optional and can be wrong.
+/// The fields that show whether a document is an index or a manifest. The media type alone is not
+/// enough, because it can be missing or wrong.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct DocumentKind {
@@ -114,8 +115,9 @@ impl ManifestSearch {
         self.next_candidate()
     }
 
-    /// Adds the index entries that match the requested platform. Entries without a platform, such
-    /// as nested indexes, are tried last, because their platform is known only after fetching them.
+    /// Adds the index entries that match the requested platform to the candidates. Entries without
+    /// a platform, such as nested indexes, are tried last. They must be fetched to find out their
+    /// platform.
     fn add_candidates(&mut self, index: OciIndex) {
         let mut fitting = Vec::new();
         for descriptor in index.manifests {
@@ -184,8 +186,8 @@ mod tests {
             self.add(&json!({"schemaVersion": 2, "config": config, "layers": []}))
         }
 
-        /// Searches for a manifest. Returns the manifest's test `number`, and how many documents
-        /// were read. The tests store `number` in the size field of the configuration.
+        /// Searches for a manifest. Returns the number that the test gave to the found manifest
+        /// (stored as its configuration size), and how many documents were read.
         fn search(&self, first: &Digest, wanted: &str) -> Result<(u64, usize), SearchError> {
             let mut search = ManifestSearch::new(Platform::parse(wanted).unwrap());
             let mut step = search.read(&self.0[first])?;

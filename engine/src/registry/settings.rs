@@ -1,4 +1,4 @@
-//! The operator's settings for registries, and the rule for unencrypted connections.
+//! The operator's registry settings, including which registries may be used without encryption.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -34,8 +34,8 @@ pub struct RegistrySettings {
     insecure_hosts: Vec<String>,
     /// Networks in which all servers may be unencrypted or have an invalid certificate.
     insecure_networks: Vec<IpNet>,
-    /// Folders with one subfolder HOST or HOST:PORT for each registry. The files `*.crt` in a
-    /// subfolder are trusted root certificates for this registry, but not for other registries.
+    /// Folders with extra root certificates. Each registry has its own subfolder, named HOST or
+    /// HOST:PORT. The `*.crt` files in a subfolder are trusted only for that registry.
     pub certificate_dirs: Vec<PathBuf>,
     /// Maximum time to wait for the next data from a server. Tests use a shorter time.
     pub(super) read_timeout: Duration,
@@ -133,9 +133,9 @@ impl RegistrySettings {
     /// Returns whether connections to a server may be unencrypted or have an invalid certificate.
     /// `server` is HOST or HOST:PORT, and `addresses` are the addresses of the next connection.
     ///
-    /// A server is insecure if the operator has listed its name. Otherwise, *every* address must be
-    /// a loopback address or belong to a listed network. One such address is not enough, because a
-    /// DNS server could then disable the encryption by adding a loopback address to its answer.
+    /// A server counts as insecure if the operator has listed its name, or if *all* its addresses
+    /// are loopback addresses or in a listed network. If one such address were enough, a DNS server
+    /// could disable encryption by adding a loopback address to its answer.
     pub(super) fn is_insecure(&self, server: &str, addresses: &[IpAddr]) -> bool {
         let is_listed = |address: &IpAddr| {
             let address = address.to_canonical();
@@ -170,8 +170,8 @@ mod tests {
         texts.iter().map(|text| text.parse().unwrap()).collect()
     }
 
-    /// If a name has a loopback address and another address, TLS is still required
-    /// (CVE-2026-92543).
+    /// TLS is still required if a host name resolves to both a loopback address and a remote
+    /// address (CVE-2026-92543).
     #[test]
     fn only_local_or_listed_registries_may_be_unencrypted() {
         let settings = settings(&[], &["reg.lan:5000", "10.0.0.0/8"]).unwrap();

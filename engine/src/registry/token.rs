@@ -16,7 +16,8 @@ use super::url::{is_encrypted, same_host};
 /// Specification" of the distribution project.
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(60);
 
-/// A token is treated as expired this much earlier, to allow for clock skew and request latency.
+/// Safety margin that is subtracted from a token's lifetime, to allow for clock skew and request
+/// latency.
 const MARGIN: Duration = Duration::from_secs(10);
 
 /// Maximum number of cached tokens. Each token has a few kilobytes. A full cache evicts the token
@@ -97,8 +98,8 @@ impl TokenReply {
     }
 }
 
-/// The cache key of a token. It includes the credentials, so that a token is never used for a
-/// caller with other credentials.
+/// The cache key of a token. It includes the credentials, so callers with different credentials
+/// never share a token.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TokenKey {
     /// HOST or HOST:PORT of the registry.

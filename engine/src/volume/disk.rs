@@ -110,8 +110,8 @@ impl VolumesDir {
             file.sync_all()
         });
         written.map_err(file_error("write", &path))?;
-        // Sync the directories too. Most filesystems write them together with the file, but some
-        // filesystems do not.
+        // Sync the directories too, because some filesystems do not persist them when the file is
+        // synced.
         sync_directory(&volume).and_then(|()| sync_directory(&self.root))
     }
 

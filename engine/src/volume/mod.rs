@@ -10,13 +10,13 @@
 //! and does not need the program `mount`. *Source:* Docker's local driver.
 //!
 //! **Invariants**
-//! - A volume that a container refers to, running or not, cannot be removed.
+//! - A volume cannot be removed while any container refers to it, even a stopped one.
 //! - A named volume is removed only if a user requests this. An anonymous volume can also be
 //!   removed together with its container, if the user asks for this.
 //! - A removal never deletes the files of another mount, such as a file server or a second disk.
 //! - An acknowledged volume creation survives a power loss.
-//! - A new volume gets the files that the container's image has at the mount point. It gets either
-//!   all of these files or none.
+//! - A new volume is filled with the image's files at the mount point. The copy is atomic: the
+//!   volume gets all files or none.
 //!
 //! **Events**: `create`, `destroy` and `prune`. The component `container` publishes `mount` and
 //! `unmount`, because it knows the mount point.

@@ -51,8 +51,8 @@ impl VolumeRecord {
         self.labels.contains_key(ANONYMOUS)
     }
 
-    /// Returns whether a request to create a volume matches this existing volume. The labels are
-    /// ignored, as in Docker. A request without options matches every volume.
+    /// Returns whether this existing volume satisfies a create request. The labels are ignored, as
+    /// in Docker. A request without options matches every volume.
     pub(super) fn fits(&self, request: &NewVolume) -> bool {
         request.options.is_empty() || request.options == self.options
     }

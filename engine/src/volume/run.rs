@@ -27,7 +27,8 @@ pub struct Volumes {
 struct VolumesInner {
     dir: VolumesDir,
     events: Events,
-    /// Never held during disk I/O. [`Volumes::lock`] serializes operations on one volume instead.
+    /// This mutex is never held during disk I/O. Slow operations on a volume hold the per-volume
+    /// lock ([`Volumes::lock`]) instead.
     state: Mutex<VolumesState>,
     /// Wakes the threads that wait for the lock of a volume.
     unlocked: Condvar,
@@ -92,8 +93,8 @@ impl Volumes {
         Ok(opened)
     }
 
-    /// Creates a volume, or returns the existing one with the same name, driver and options. A
-    /// request without options also returns an existing volume that has options.
+    /// Creates a volume. If a volume with the same name, driver and options exists, returns that
+    /// volume. If the request has no options, the options are not compared.
     ///
     /// # Errors
     /// If a value is invalid, or if the volume exists with other options.
@@ -151,8 +152,8 @@ impl Volumes {
         }
     }
 
-    /// Removes unused anonymous volumes. If `all` is set, also removes unused named volumes. Keeps
-    /// the volumes for which `keep` returns true. If a volume cannot be removed, logs a warning and
+    /// Removes unused anonymous volumes, and also unused named volumes if the flag `all` is set.
+    /// Skips a volume if the callback `keep` returns true. If a removal fails, logs a warning and
     /// continues. Returns the names of the removed volumes and the number of freed bytes.
     ///
     /// # Errors
@@ -248,7 +249,7 @@ impl Volumes {
         self.inner.state.lock().volumes.get(name).cloned()
     }
 
-    /// Returns the names of the volumes for which `selects` returns true.
+    /// Returns the names of the volumes that match the predicate.
     fn names(&self, selects: impl Fn(&StoredVolume) -> bool) -> Vec<String> {
         let state = self.inner.state.lock();
         state.volumes.iter().filter(|(_, volume)| selects(volume)).map(|(name, _)| name.clone()).collect()

@@ -58,9 +58,9 @@ fn with_checksums(bytes: &[u8]) -> Vec<u8> {
     archive
 }
 
-/// Builds an archive from lines of the form `TYPE NAME VALUE`. `VALUE` is the target for a link,
-/// and the content for any other entry. `@` stands for the path `outside`. With this format, small
-/// mutations create new combinations of links and files.
+/// Builds an archive from lines of the form `TYPE NAME VALUE`. `VALUE` is the link target or, for
+/// other entries, the content. `@` stands for the path of a directory outside the root. With this
+/// format, small mutations create new combinations of links and files.
 fn from_lines(lines: &[u8], outside: &str) -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
     for line in String::from_utf8_lossy(lines).replace('@', outside).lines() {

@@ -1,5 +1,5 @@
-//! Parses the JSON documents of an image, as in an archive load and as in a registry pull. The
-//! input lines are: the configuration, the manifest, and the index or Docker's `manifest.json`.
+//! Parses an image's JSON documents in two ways: by loading an archive, and as in a registry pull.
+//! The input lines are: the configuration, the manifest, and the index or Docker's `manifest.json`.
 //!
 //! A fuzzer cannot guess digests. So `$L`, `$C` and `$M` stand for the digests of the layer, the
 //! configuration and the manifest, and `#L`, `#C` and `#M` for their sizes. `sandbox.rs` has the

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use skep_runtime::image::oci::Platform;
 use skep_runtime::image::{Image, ImageError, ImageStore};
 
-/// Has a directory `outside` with one file, `secret`. No input may change either of them.
+/// A temporary directory for one fuzz input. It contains the file `outside/secret`. No input may
+/// change this file or its directory.
 pub(super) struct Sandbox {
     dir: tempfile::TempDir,
     before: Vec<String>,
@@ -50,9 +51,9 @@ impl Sandbox {
     /// Checks the store in `data` after it has read an input. Returns whether the store accepted
     /// the input.
     ///
-    /// A rejected input must leave the store empty, and its error must be safe to print in a
-    /// terminal. An accepted image must contain no dangerous device, and another store must be able
-    /// to load it after a save.
+    /// If the input was rejected, the store must be empty and the error must be safe to print in a
+    /// terminal. If it was accepted, the image must contain no dangerous device. It must also be
+    /// possible to save the image and load it into another store.
     pub(super) fn check_store(&self, store: &ImageStore, outcome: Result<Vec<Image>, ImageError>) -> bool {
         self.assert_outside_is_unchanged();
         assert_eq!(names(&self.path("data")), ["images"]);
@@ -88,8 +89,8 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 /// Checks a layer for dangerous devices. Only whiteouts (device number 0) and the standard
-/// container devices are allowed. The depth is limited, because deeper paths can be too long for
-/// the kernel.
+/// container devices are allowed. Skips deeply nested directories, because their paths can exceed
+/// the kernel's length limit.
 fn assert_no_device(dir: &Path, depth: usize) {
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let file = entry.metadata().unwrap();

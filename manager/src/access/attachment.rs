@@ -8,7 +8,7 @@ use super::AccessError;
 use crate::limits::{ATTACHMENT_NAMES_BYTES_MAX, ATTACHMENT_NAMES_MAX, ATTACHMENT_TEXT_LEN_MAX};
 use crate::store::State;
 
-/// Converts a request into an attachment.
+/// Parses a node's request to attach a container to a network.
 ///
 /// # Errors
 /// If the network does not exist, or if the request is malformed or too large.

@@ -46,7 +46,7 @@ pub enum AccessError {
     /// The request for an attachment is malformed or too large.
     #[error("connect the container: it can have 64 names (253 bytes each, 1024 in all) and one address of each family")]
     Attachment,
-    /// The node has changed too many attachments in a short time.
+    /// The node has exceeded its rate limit for attaching and detaching containers.
     #[error("connect the container: this node has changed too many connections just now; try again in a few seconds")]
     TooFrequent,
     /// The attachment was not stored.
@@ -58,7 +58,7 @@ pub enum AccessError {
         /// Maximum number of tunnels.
         max: usize,
     },
-    /// The task does not use an image with the requested digest.
+    /// The requested image digest does not match the task's image.
     #[error("copy an image for task {task}: the task has no image with this digest")]
     OtherImage {
         /// The task.

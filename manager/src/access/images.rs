@@ -1,4 +1,5 @@
-//! Decides which images a node may fetch from other nodes, from which nodes, and when.
+//! Decides whether and when a node may fetch an image from another node, and chooses the source
+//! nodes.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +14,9 @@ use crate::limits::{
 use crate::rate_limit::RateLimit;
 use crate::store::State;
 
-/// Maximum number of source nodes that are chosen because they have run a task with the image. The
-/// source list also contains managers and other nodes, because an operator may have pulled the
-/// image there.
+/// The list of image sources starts with at most this many nodes that have run a task with the
+/// image. The rest of the list is for managers and other nodes, because an operator may have pulled
+/// the image there.
 const USERS_MAX: usize = 4;
 
 /// Returns whether a container spec refers to the image with this registry digest.
@@ -41,9 +42,9 @@ pub fn permit<'a>(state: &'a State, node: NodeId, image: &pb::TaskImage) -> Resu
     state.task(id).filter(names_image).ok_or(AccessError::OtherImage { task: id })
 }
 
-/// Returns the nodes that may have the image of a task. The managers do not know which images a
-/// node has. So the list begins with nodes that have run the service with this image. Managers
-/// follow, and then other nodes.
+/// Returns the nodes that may have a task's image, most likely first. This is a guess, because the
+/// managers do not know which images a node has. Nodes that have run the service with this image
+/// come first, then managers, then other nodes.
 #[must_use]
 pub fn sources(state: &State, task: &Task, digest: &str) -> Vec<NodeId> {
     let platform = task.node.and_then(|id| state.node(id)).map(|node| &node.description.platform);
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn node_gets_images_only_for_its_own_active_tasks() {
+    fn node_can_fetch_images_only_for_its_own_active_tasks() {
         let (mut world, [task, ..]) = world();
         let ask = |world: &World, node, digest: &str| {
             let image = pb::TaskImage { task: task.to_bytes(), digest: digest.to_owned() };
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn node_with_the_image_is_asked_first() {
+    fn node_that_has_the_image_is_preferred_as_the_copy_source() {
         let (mut world, [task, _, running]) = world();
         world.report(running, TaskState::Running);
         world.set_node_state(2, NodeState::Down);
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn node_can_copy_only_a_few_images_at_once() {
+    fn concurrent_image_copies_are_limited_per_node() {
         let mut limits = CopyLimits::default();
         let begun = |limits: &mut CopyLimits, node| (0..9).filter(|_| limits.begin(node_id(node)).is_ok()).count();
         assert_eq!(begun(&mut limits, 1), IMAGE_COPIES_PER_NODE_MAX);

@@ -3,9 +3,9 @@
 //! - **Owns** the open tunnels. A tunnel carries one connection between a user and the Docker API
 //!   on a task's node. The managers only relay its bytes. A tunnel can also carry a node's report
 //!   for `network doctor`.
-//! - **Input and output.** A node asks for the secrets, configs or registry login of a task when it
-//!   needs them. When a user opens a tunnel, the node gets an offer on a stream that it keeps open.
-//!   The node accepts the offer by opening a new stream.
+//! - **Input and output.** A node asks for a task's secrets, configs or registry login when it
+//!   needs them. Each node keeps one stream open to receive tunnel offers. When a user opens a
+//!   tunnel, the node gets an offer, and accepts it by opening a new stream.
 //! - **Attachable networks.** When a user connects a container to an attachable network, the node
 //!   asks for the container's addresses ([`attachment`]). The store keeps these addresses.
 //! - **Images.** If a node cannot reach a registry, it opens a tunnel to another node that may have
@@ -17,8 +17,8 @@
 //!   All tunnels break, and their users get an error.
 //! - **Why are secrets not sent with the assignments?** The agent would have to hold them in
 //!   memory, separate from its task list. Large files would also delay the session's heartbeats.
-//! - **Why do the managers expand the templates?** They can then refuse a service with a broken
-//!   template, and a node gets only the results.
+//! - **Why do the managers expand the templates?** This lets them refuse a service with a broken
+//!   template. Also, a node gets only the expanded result.
 //!
 //! Read next: [`rules`] (access rules), then [`service`] (the RPCs).
 

@@ -106,8 +106,9 @@ pub fn denies_privileges(state: &State) -> bool {
     denied.iter().any(|option| matches!(option, DangerousOption::Privileged | DangerousOption::Capabilities))
 }
 
-/// Returns the task with this id or name. `SERVICE.SLOT` and `SERVICE.NODE` mean the newest running
-/// task in that slot or on that node. If no task runs, they mean the newest task that has a node.
+/// Returns the task with this id or name. A name such as `SERVICE.SLOT` or `SERVICE.NODE` selects
+/// the newest running task in that slot or on that node. If none is running, it selects the newest
+/// task that was assigned to a node.
 ///
 /// # Errors
 /// If there is no such task.
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn task_can_be_found_by_slot_or_node_or_id() {
+    fn task_lookup_accepts_a_slot_a_node_or_a_task_id() {
         let (world, task) = world();
         let name = &world.service(task.service).spec.name;
         let node = task.node.unwrap();
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_told_only_about_changed_secrets_and_configs() {
+    fn change_notices_are_sent_only_for_secrets_and_configs() {
         let id = ObjectId::new(1);
         let notice = |kind, all| {
             let changed = ChangedObjects { objects: [(kind, id)].into(), all, ..ChangedObjects::default() };

@@ -62,7 +62,7 @@ struct TunnelTable {
     offered: BTreeMap<(NodeId, Vec<u8>), OfferedTunnel>,
 }
 
-/// A tunnel that its node has not accepted yet.
+/// A tunnel that was offered to a node and is waiting for the node to accept it.
 struct OfferedTunnel {
     from_user: Replies<pb::TunnelPart>,
     /// Receives the stream of the node.
@@ -106,8 +106,7 @@ impl Drop for OfferListener {
     fn drop(&mut self) {
         self.offers.close();
         let mut table = self.table.lock();
-        // If the sender in the table is still open, it belongs to a newer stream of the node and
-        // must stay.
+        // Remove only a closed sender. An open one belongs to the node's newer stream.
         if table.listeners.get(&self.node).is_some_and(mpsc::Sender::is_closed) {
             table.listeners.remove(&self.node);
         }
@@ -145,8 +144,8 @@ impl AccessService {
         self.store.read().node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
     }
 
-    /// Writes a log line about a new tunnel. Returns the node of the target task, and the offer to
-    /// send to that node.
+    /// Admits and logs a new tunnel. Returns the node of the target task, and the offer to send to
+    /// that node.
     fn admit(&self, start: &pb::TunnelStart, manager: NodeId) -> Result<(NodeId, pb::TunnelOffer), AccessError> {
         let task = TaskId::from_bytes(&start.task)?;
         let found = {
@@ -381,7 +380,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tunnel_with_incomplete_data_ends_with_an_error() {
+    async fn truncated_tunnel_stream_ends_with_an_error() {
         let stop = CancellationToken::new();
         let successes = |parts: Vec<Result<pb::TunnelPart, Status>>| {
             relayed(stream::iter(parts), &stop).map(|part| part.is_ok()).collect::<Vec<_>>()

@@ -6,15 +6,15 @@
 //! ports. So a task waits only for a node, never for a port.
 //!
 //! **Invariants.** Two services never have the same ingress port, unless one of them is being
-//! removed. `apply` refuses a second service with the same port, so simultaneous proposals do no
+//! removed. The store refuses a second service with the same port, so concurrent proposals do no
 //! harm. A service keeps its port number after an update, unless the update requests another one.
 //!
 //! **Crash and leader change.** The allocator has no stored data of its own. The state shows which
 //! ports are taken and which services need a port.
 //!
-//! **Why does the API not choose the port when a user creates a service?** A port that is free when
-//! the API checks the request can be taken when the change is applied. So two simultaneous requests
-//! could choose the same port, and one of them would fail although its user made no mistake.
+//! **Why does the API not choose the port when a user creates a service?** Another change can take
+//! the port between the API's check and the commit. So two concurrent requests could choose the
+//! same port, and one of them would fail although its user made no mistake.
 //!
 //! **Read next**: [`port`].
 

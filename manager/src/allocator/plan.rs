@@ -30,8 +30,8 @@ pub fn services_without_ports(state: &State) -> impl Iterator<Item = &Service> {
     state.services().map(AsRef::as_ref).filter(|service| !service.removing && !service.ports_allocated())
 }
 
-/// Plans the ports of one service. The transaction contains the version of the service, and `apply`
-/// refuses a port that was taken meanwhile.
+/// Plans the ports of one service. The store refuses the transaction if the service has changed or
+/// a port was taken in the meantime.
 #[must_use]
 pub fn plan(state: &State, service: &Service, now: Moment) -> PortPlan {
     if service.removing || service.ports_allocated() {
@@ -66,7 +66,7 @@ pub struct AllocatorPass {
 }
 
 impl AllocatorPass {
-    /// Starts a pass over the changed services. If `changed` is `None`, the pass covers all
+    /// Starts a pass over the changed services. Without a list of changes, the pass covers all
     /// services that need a port.
     #[must_use]
     pub fn new(state: &State, changed: Option<ChangedObjects>) -> Self {
@@ -147,10 +147,10 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Each service has a number of ports to allocate, and may ask for a fixed port in the
-        /// allocator's range.
+        /// Each generated service needs some dynamic ports, and may also request a fixed port from
+        /// the dynamic range.
         #[test]
-        fn one_pass_gives_all_services_different_ports(services in prop::collection::vec((0u16..4, any::<bool>()), 1..8)) {
+        fn allocator_never_assigns_the_same_port_twice_in_one_pass(services in prop::collection::vec((0u16..4, any::<bool>()), 1..8)) {
             let mut world = World::new(1);
             for (number, &(count, has_fixed)) in (0u16..).zip(&services) {
                 let mut spec = replicated(1);

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn port_without_a_number_gets_the_lowest_free_number() {
+    fn allocator_picks_the_lowest_free_port_if_none_is_requested() {
         let wanted = [ingress(80, 0), ingress(81, 30_001), ingress(82, 0)];
         let given = assign(&wanted, &[], |_, number| number == 30_000).unwrap();
         assert_eq!(given, [ingress(80, 30_002), ingress(81, 30_001), ingress(82, 30_003)]);

@@ -42,8 +42,8 @@ async fn allocate(store: &Store) {
     }
 }
 
-/// Plans the changed services, or all services if `changed` is `None`. Returns the time until the
-/// next full scan, or `None` to keep the current timer.
+/// Plans the changed services, or all services if no list of changes is given. Returns the time
+/// until the next full scan, or `None` to keep the current timer.
 async fn run_pass(store: &Store, changed: Option<ChangedObjects>) -> Result<Option<Duration>, ProposeError> {
     let mut pass = AllocatorPass::new(&store.read(), changed);
     loop {
@@ -72,7 +72,7 @@ mod tests {
     use crate::fixture::{port, replicated};
 
     #[tokio::test]
-    async fn allocator_loop_chooses_missing_port_numbers() {
+    async fn allocator_loop_assigns_a_published_port_if_none_is_requested() {
         let mut spec = replicated(1);
         spec.ports = vec![port(80, 0, PublishMode::Ingress)];
         let running = RunningLoop::start(1, spec, run).await;

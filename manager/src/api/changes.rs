@@ -33,8 +33,9 @@ pub fn login_change(
     Ok(Some(Change::SetRegistryLogin { service, login: Box::new(stored.into()) }))
 }
 
-/// Returns the changes that add a new version of the object, and the reply for the user. If a service
-/// uses the object with `OnChange::Roll`, the changes also start its rolling update.
+/// Returns the changes that add a new version of a secret or config, and the reply for the user.
+/// The changes also start a rolling update of each service that uses the object with
+/// `OnChange::Roll`.
 ///
 /// # Errors
 /// If the data is empty or too large.

@@ -87,7 +87,8 @@ pub enum ApiError {
         /// The state of the node.
         state: NodeState,
     },
-    /// The node is down, but single-writer tasks may still run there.
+    /// The node is down, but its single-writer tasks (which must never run twice) may still be
+    /// running.
     #[error(
         "remove node {node}: {count} of its tasks must never run twice, and they may still be running there; wait \
          until `skep node ps` shows none of them as unknown, or use --force if the machine is off"
@@ -98,7 +99,7 @@ pub enum ApiError {
         /// Number of single-writer tasks that may still run on the node.
         count: usize,
     },
-    /// The node is running and has single-writer tasks.
+    /// The node is still up and has single-writer tasks, which must never run twice.
     #[error(
         "remove node {node}: it runs {count} tasks that must never run twice; drain it first, so that they stop \
          before their replacements start"
@@ -109,7 +110,7 @@ pub enum ApiError {
         /// Number of single-writer tasks on the node.
         count: usize,
     },
-    /// The node is a manager. A manager can be removed only with force, and only if it is down.
+    /// The node is a manager. Removing a manager requires `force`, and the manager must be down.
     #[error(
         "remove node {node}: it is a manager; demote it first with `skep node demote`; if its machine is lost, wait \
          until it is down and use --force"
@@ -145,10 +146,11 @@ pub enum ApiError {
         /// Maximum number of uses.
         max: u32,
     },
-    /// An additional join token was requested without a time limit or a usage limit.
+    /// A request for an additional join token has neither a time limit nor a usage limit.
     #[error("make another join token: the standard one already has no limits; use --expires or --uses")]
     TokenUnlimited,
-    /// The cluster already has too many valid join tokens with a time limit or a usage limit.
+    /// The cluster already has the maximum number of valid additional join tokens (tokens with a
+    /// time limit or a usage limit).
     #[error(
         "make another join token: {count} with limits are still valid; wait until some expire, or replace all of them \
          with --rotate"

@@ -1,5 +1,5 @@
-//! Finds objects by a name or id that the user gave (`word`). The lookup tries the word first as a
-//! full id, then as a name, and then as an id prefix.
+//! Finds objects by user input (the argument `word`). The input is tried first as a full id, then
+//! as a name, and then as an id prefix.
 
 use skep_proto::model::id::{prefix_range, to_text};
 use skep_proto::model::{Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task, TaskId};
@@ -94,7 +94,7 @@ pub fn task<'a>(state: &'a State, word: &str) -> Result<&'a Task, LookupError> {
     only_match("task", word, with_id_prefix(word, state.tasks().map(|task| (task.id.bits(), task))))
 }
 
-/// Returns the objects whose id has this prefix. `all` must be ordered by id.
+/// Returns the objects whose id has this prefix. The iterator must be sorted by id.
 fn with_id_prefix<'a, T>(word: &str, all: impl Iterator<Item = (u128, &'a T)>) -> Vec<(u128, &'a T)> {
     let Some((low, high)) = prefix_range(word) else { return Vec::new() };
     all.skip_while(|(id, _)| *id < low).take_while(|(id, _)| *id <= high).collect()

@@ -1,5 +1,5 @@
-//! Checks that the networks and published ports of a service do not conflict with each other or
-//! with the state. Also replaces network names with network ids.
+//! Checks a service's networks and published ports for conflicts, both within the spec and with the
+//! cluster state. Also replaces network names with network ids.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -106,7 +106,8 @@ fn broken_attachment_rule(attachment: &NetworkAttachment, count: usize) -> Optio
     Some(match () {
         () if count > SERVICE_NETWORKS_MAX => "a service has at most 64 networks",
         () if attachment.aliases.len() > ALIASES_MAX => "a service has at most 64 aliases on one network",
-        // Docker ignores all other driver options, so these only cause a warning.
+        // Refuse only `com.docker.*` options. Other driver options just cause a warning, because
+        // Docker ignores them too.
         () if options.keys().any(|key| key.starts_with("com.docker.")) => "driver options are not supported; omit them",
         () if options.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > 1_024 => {
             "the driver options have more than 1,024 bytes; omit them"

@@ -69,9 +69,9 @@ impl<'a> NodeProgressBuilder<'a> {
         (next.is_live() && next.status.state < TaskState::Running).then_some(next)
     }
 
-    /// Reports the replacement task `next`, whose old task has already left the drained node. If no
-    /// other node is suitable for `next`, the drain still counts as converged, because waiting
-    /// would not help.
+    /// Reports a replacement task (`next`) whose old task has already left the drained node. If no
+    /// node can take the replacement, the drain still counts as complete, because waiting would not
+    /// help.
     fn add_moved(&mut self, next: &Task) {
         match self.waiting(next) {
             Some(reason) => {
@@ -103,9 +103,9 @@ impl<'a> NodeProgressBuilder<'a> {
             self.state.slot(task.service, task.slot).skip_while(|other| other.id != task.id).skip(1).collect();
         let next = newer.iter().rev().find(|next| next.is_live());
         let failed = newer.iter().rev().find(|ended| ended.status.state.is_failure());
-        // Usually the old task stops as soon as its replacement runs. The service's minimum of
-        // running tasks is a reason to wait only if the replacement has no node, or if an earlier
-        // replacement has failed.
+        // Mention the service's minimum of running tasks only if it can be what keeps the old task
+        // here: the replacement has no node, or an earlier one has failed. Otherwise the old task
+        // stops as soon as its replacement runs.
         let is_held = failed.is_some() || next.is_none_or(|next| next.node.is_none());
         let minimum = if is_held { self.minimum_reason(task) } else { None };
         let failed = failed.map(|ended| format!("its replacement failed: {}", ended.status.error));
@@ -126,8 +126,8 @@ impl<'a> NodeProgressBuilder<'a> {
         }
     }
 
-    /// Returns a message if this task must continue to run, because the service would otherwise
-    /// have fewer running tasks than its minimum.
+    /// Returns a message if stopping this task would take the service below its minimum number of
+    /// running tasks.
     fn minimum_reason(&self, task: &Task) -> Option<String> {
         let service = self.state.service(task.service)?;
         let Mode::Replicated { replicas } = service.spec.mode else { return None };
@@ -139,7 +139,7 @@ impl<'a> NodeProgressBuilder<'a> {
         })
     }
 
-    /// Adds to the report the global tasks that are not running on the node yet.
+    /// Reports the tasks of global services that are not running on the node yet.
     fn add_global_tasks(&mut self) {
         let wanted = |service: &&std::sync::Arc<Service>| {
             let wants = service.spec.mode == Mode::Global && !service.removing && service.ports_allocated();
@@ -151,9 +151,8 @@ impl<'a> NodeProgressBuilder<'a> {
             let newest = self.state.slot(service.id, Slot::Node(self.node.id)).last();
             match newest {
                 Some(task) if task.status.state == TaskState::Running && task.desired.is_live() => {}
-                // This task has ended and will not be replaced. Otherwise the replacement would
-                // already exist, because the orchestrator stops a task and replaces it in one
-                // transaction.
+                // This task has ended and will never be replaced. The orchestrator stops and
+                // replaces a task in one transaction, so any replacement would already exist.
                 Some(task) if task.status.state.has_ended_by_itself() => {}
                 Some(task) if task.is_live() => {
                     let why = self.waiting(task);

@@ -36,8 +36,8 @@ pub enum RolloutError {
     RollingBack(String),
 }
 
-/// Returns the change that rolls a service back to spec version `to`. If `to` is `None`, the target
-/// is the previous spec.
+/// Returns the change that rolls a service back to the given spec version. Without a version, the
+/// target is the previous spec.
 ///
 /// # Errors
 /// If the service has no previous spec.
@@ -76,12 +76,12 @@ pub fn resume(service: &Service, now: Moment) -> Result<Change, RolloutError> {
     ))
 }
 
-/// Returns the change that scales a service without creating a spec version. This applies only if a
-/// failure has paused the update and `spec` changes just the replica count. Otherwise returns
-/// `None`.
+/// Scales a service whose update was paused by a failure, without creating a new spec version.
+/// Returns `None` if the update is in another state, or if `spec` changes more than the replica
+/// count.
 ///
-/// A new spec version would restart the failed update. That update would stop one more running
-/// task, and use the failed spec for the new slots.
+/// A new spec version must be avoided because it would restart the failed update. That would stop
+/// one more running task, and use the failed spec for the new slots.
 #[must_use]
 pub fn scale_in_pause(state: &State, service: &Service, if_version: u64, spec: &ServiceSpec) -> Option<Change> {
     let Mode::Replicated { replicas } = spec.mode else { return None };

@@ -144,9 +144,8 @@ impl<'a> ServiceProgressBuilder<'a> {
         task.desired == DesiredState::Running && task.status.state == TaskState::Running && self.is_current(task)
     }
 
-    /// Returns whether the task still runs but must stop or be replaced. An outdated global task on
-    /// a paused node does not count, because this task is replaced only after the node accepts
-    /// tasks again.
+    /// Returns whether the task still runs but must stop or be replaced. Ignores an outdated global
+    /// task on a paused node, because it cannot be replaced until the node accepts tasks again.
     fn is_leftover(&self, slot: Slot, task: &Task) -> bool {
         let state = task.status.state;
         let exists = task.node.is_some() && state >= TaskState::Assigned && !state.is_terminal();
@@ -165,9 +164,9 @@ impl<'a> ServiceProgressBuilder<'a> {
         self.freshness.is_current(task, || node_of(self.state, task))
     }
 
-    /// Explains why a task does not run. Uses the task's own error if there is one, then the reason
-    /// why the task waits, and finally the error of the slot's previous task. The previous task
-    /// matters in a crash loop, where the newest task is often just starting and has no error yet.
+    /// Explains why a task does not run. Returns the first available of these: the task's own
+    /// error, the reason why it waits, or the error of the slot's previous task. The last one helps
+    /// in a crash loop, where the newest task is often just starting and has no error yet.
     fn error<'b>(&'b self, task: &'b Task, slot_tasks: &[&'b Task]) -> &'b str {
         let status = self.leader_state.status(task);
         if !status.error.is_empty() || status.state >= TaskState::Running {
@@ -219,8 +218,8 @@ fn node_problem<'a>(state: &'a State, task: &Task) -> Option<&'a str> {
     trouble.filter(|trouble| !trouble.is_empty())
 }
 
-/// Returns whether the task's node is connected to the managers. Otherwise they cannot know whether
-/// the task runs.
+/// Returns whether the task's node is connected to the managers. Without a connection, the managers
+/// cannot know whether the task runs.
 fn has_contact(state: &State, task: &Task) -> bool {
     node_of(state, task).is_some_and(Node::has_contact)
 }
@@ -236,7 +235,8 @@ fn to_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// Returns a message if the task was preempted, or if it waits for the node that has its volumes.
+/// Returns a message if the task was preempted, or if it must wait for the node where its volumes
+/// are stored.
 #[must_use]
 pub fn placement_reason(state: &State, task: &Task) -> Option<String> {
     if task.is_preempted {

@@ -6,8 +6,8 @@ use skep_proto::model::{DesiredState, Node, NodeId, NodeRole, NodeState, Task};
 use super::error::ApiError;
 use crate::store::State;
 
-/// Returns a message if a prepared task must not start yet. This is the case if an older task in
-/// the same slot may still be running on a node that is down.
+/// Returns a message if a prepared task must wait for an older task in the same slot. The older
+/// task is on a node that is down, so it may still be running.
 #[must_use]
 pub fn wait_reason(state: &State, task: &Task) -> Option<String> {
     if task.desired != DesiredState::Ready {
@@ -32,8 +32,8 @@ pub fn count_single_writers(state: &State, node: NodeId) -> usize {
 ///
 /// Without `force`, the node must be down, and all its single-writer tasks must have stopped.
 /// Otherwise the node's containers could continue to run while their replacements start on other
-/// nodes. With `force`, the operator confirms that the machine is off. But a connected node is
-/// clearly not off. So a connected node with single-writer tasks is not removed, even with `force`.
+/// nodes. With `force`, the operator confirms that the machine is off. That cannot be true of a
+/// connected node. So even `force` does not remove a connected node that has single-writer tasks.
 ///
 /// A manager can be removed only if it is down, and only with `force`. The caller must also check
 /// that the remaining managers keep a quorum.
@@ -53,7 +53,7 @@ pub fn check_removal(state: &State, node: &Node, force: bool) -> Result<(), ApiE
     }
 }
 
-/// Returns whether the task is a single writer that may still run.
+/// Returns whether the task may still be running and is a single writer (must never run twice).
 fn may_still_write(state: &State, task: &Task) -> bool {
     task.holds_resources() && state.service(task.service).is_some_and(|service| service.is_single_writer(task))
 }
@@ -68,7 +68,7 @@ mod tests {
     use crate::fixture::{World, node_id, pending, replicated};
 
     #[test]
-    fn running_manager_cannot_be_removed() {
+    fn manager_cannot_be_removed_while_it_is_running() {
         let mut world = World::new(1);
         world.edit_node(1, |node| node.role = NodeRole::Manager);
         let may =
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_reason_names_the_node_that_blocks_a_single_writer() {
+    fn wait_reason_names_the_down_node_that_blocks_a_single_writer_task() {
         let mut world = World::new(2);
         let mut spec = replicated(1);
         spec.task.on_disconnect = OnDisconnect::StopAfter(Duration::from_secs(30));

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn standard_join_token_can_have_limits() {
+    fn join_token_can_have_an_expiry_and_a_usage_limit() {
         let mut cluster = cluster();
         options(1_000, 2).unwrap().rotate(&mut cluster, TokenSecret::new(13), NOW).unwrap();
         let grant = cluster.grants.iter().find(|grant| grant.token == cluster.worker_token).unwrap();

@@ -77,8 +77,9 @@ fn task(spec: &TaskSpec) -> Result<(), Invalid> {
     restart(&spec.restart)
 }
 
-/// Checks that a task can reach its restart limit. Only restarts within the window count for the
-/// limit. So the limit is unreachable if the sum of the restart delays is longer than the window.
+/// Checks that the restart limit can be reached. Only restarts within the policy's time window
+/// count towards the limit. So the limit is unreachable if the restart delays add up to more than
+/// the window.
 fn restart(policy: &RestartPolicy) -> Result<(), Invalid> {
     let attempts = policy.max_attempts.unwrap_or(0);
     if attempts > RESTART_ATTEMPTS_MAX {
@@ -120,8 +121,8 @@ fn ports(ports: &[PortConfig]) -> Result<(), Invalid> {
 fn host_ports(spec: &ServiceSpec) -> Result<(), Invalid> {
     let host = spec.ports.iter().find(|port| port.mode == PublishMode::Host && port.published != 0);
     let Some(PortConfig { published: port, .. }) = host.copied() else { return Ok(()) };
-    // The autoscaler does not validate the spec again, so validate it with the maximum replica
-    // count.
+    // Validate the spec with the autoscaler's maximum replica count, because it is not validated
+    // again when the service scales up.
     let mode = spec.autoscale.as_ref().map_or(spec.mode, |it| Mode::Replicated { replicas: it.max_replicas });
     match (mode, spec.task.placement.max_replicas_per_node) {
         (Mode::Replicated { replicas }, Some(per_node)) if per_node > 1 && replicas > 1 => {

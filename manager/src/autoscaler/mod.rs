@@ -3,10 +3,10 @@
 //!
 //! - **Owns** the replica count of each autoscaled service. The orchestrator creates and removes
 //!   the tasks.
-//! - **Input and output.** The loop works in rounds. Each round reads the measurements that the
-//!   previous round requested from the agents, proposes new replica counts, and requests new
-//!   measurements. Requests and answers pass through the leader state of the store. Agents measure
-//!   only on request, so a cluster without autoscaled services has no extra work.
+//! - **Input and output.** The loop works in rounds. Each round reads the agents' measurements,
+//!   proposes new replica counts, and requests measurements for the next round. Requests and
+//!   answers pass through the leader's in-memory state. Agents measure only on request, so a
+//!   cluster without autoscaled services has no extra work.
 //! - **Invariants.** The replica count stays between its minimum and maximum. It grows only if two
 //!   rounds in a row need more replicas. It shrinks only if every round in the quiet period (the
 //!   scale-down delay) needs fewer replicas. A task without a measurement never causes a change.

@@ -16,8 +16,8 @@ pub const PERIOD: Duration = Duration::from_secs(3);
 /// may only show a short spike, such as a program's startup.
 const ROUNDS_MIN: u32 = 2;
 
-/// One scaling step may add this many replicas or double the service, whichever is more. The limit
-/// prevents one wrong measurement from filling the cluster.
+/// One scaling step may add this many replicas or double the replica count, whichever adds more.
+/// The limit prevents one wrong measurement from filling the cluster.
 const SCALE_UP_STEP: u32 = 4;
 
 /// The data that the autoscaler keeps between two rounds.
@@ -29,7 +29,7 @@ pub struct Autoscaler {
     trends: BTreeMap<ServiceId, Trend>,
 }
 
-/// A series of recent rounds that all need a change in the same direction.
+/// A series of consecutive rounds that all want to scale up, or all want to scale down.
 #[derive(Debug)]
 struct Trend {
     /// The service's spec version and replica count during the trend.
@@ -93,9 +93,9 @@ impl Autoscaler {
         self.trends.retain(|id, _| plan.loads.contains_key(id));
     }
 
-    /// Adds the replica count that this round needs to the service's trend. Returns the new replica
-    /// count if the trend has lasted long enough. If the store refuses the change, the next round
-    /// retries.
+    /// Records the replica count that this round needs. Returns a new replica count once enough
+    /// consecutive rounds want to scale in the same direction. If the store refuses the change, the
+    /// next round retries.
     fn follow(
         &mut self,
         service: &Service,

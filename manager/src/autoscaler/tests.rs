@@ -19,8 +19,8 @@ struct ScaledWorld {
     rounds: u64,
 }
 
-/// Returns settings for 2 to 20 replicas with a target of 10 for the metric. The quiet period has
-/// five rounds.
+/// Returns settings for 2 to 20 replicas with a target of 10 for the metric. The scale-down delay
+/// is five rounds.
 fn settings() -> Autoscale {
     let metric = Some(MetricTarget { port: 80, path: "/queue".to_owned(), target_millis: 10_000 });
     Autoscale { min_replicas: 2, max_replicas: 20, cpu_percent: None, memory_percent: None, metric, quiet: 4 * PERIOD }
@@ -91,7 +91,7 @@ fn serving(millis: u64) -> pb::TaskUsage {
     pb::TaskUsage { metric_millis: Some(millis), ..pb::TaskUsage::default() }
 }
 
-/// Weakness O18.
+/// Docker Swarm has no autoscaling (weakness O18).
 #[test]
 fn scaling_up_is_faster_than_scaling_down() {
     let mut scaled = ScaledWorld::with_metric(2);
@@ -105,7 +105,7 @@ fn scaling_up_is_faster_than_scaling_down() {
 }
 
 #[test]
-fn one_scaling_step_at_most_doubles_the_replicas() {
+fn autoscaler_limits_the_size_of_each_scale_up_step() {
     let mut scaled = ScaledWorld::with_metric(2);
     assert_eq!([(); 6].map(|()| scaled.round_with_load(9_000)), [2, 6, 6, 12, 12, 20]);
 }
@@ -119,7 +119,7 @@ fn load_near_the_target_causes_no_scaling() {
 }
 
 #[test]
-fn tasks_without_a_measurement_cause_no_change() {
+fn missing_metrics_do_not_trigger_scaling() {
     let mut scaled = ScaledWorld::with_metric(6);
     let broken = pb::TaskUsage { metric_error: "connection refused".to_owned(), ..pb::TaskUsage::default() };
     assert!((0..10).all(|_| scaled.round(|_, _| Some(broken.clone())) == 6));
@@ -131,7 +131,7 @@ fn tasks_without_a_measurement_cause_no_change() {
 }
 
 #[test]
-fn new_leader_waits_a_whole_quiet_period_before_scaling_down() {
+fn leader_change_restarts_the_scale_down_delay() {
     let mut scaled = ScaledWorld::with_metric(6);
     for _ in 0..3 {
         assert!((0..4).all(|_| scaled.round_with_load(0) == 6));

@@ -1,5 +1,5 @@
 //! Creates root certificates and node certificates. Callers pass in the current time. Signatures
-//! contain randomness from the signing library, but no code here depends on it.
+//! are randomized, but no code here depends on their exact bytes.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use super::error::CaError;
 use super::root::name_of;
 use crate::limits::SIGNING_REQUEST_BYTES_MAX;
 
-/// Name of the root certificate. The certificates of managers contain this name too, because every
-/// manager can sign certificates.
+/// Name of the root certificate. Manager certificates contain this name too, because every manager
+/// can act as the CA.
 pub const CA_NAME: &str = "skep-ca";
 
 /// Lifetime of a root certificate. Docker uses the same value. Replacing the root affects every
@@ -40,9 +40,9 @@ pub struct Root<'a> {
     pub certificate: &'a str,
     /// PEM of the root's private key.
     pub key: &'a str,
-    /// PEM of the cross-signed certificates that link this root to an older root. Some nodes may
-    /// still trust the older root. This chain is appended to each signed certificate. It is empty
-    /// unless the root is being replaced.
+    /// Cross-signed certificates (PEM) that are appended to each issued certificate. They link this
+    /// root to an older root, which some nodes may still trust. Empty unless the root is being
+    /// replaced.
     pub chain: &'a str,
     /// Lifetime of the certificates that this root signs.
     pub life: Duration,
@@ -61,8 +61,8 @@ impl<'a> Root<'a> {
     }
 }
 
-/// Signs a certificate for the key in the request, and returns it as PEM. The subject of the
-/// certificate is `subject`. The subject in the request is ignored.
+/// Signs a certificate for the key in the signing request, and returns it as PEM. Uses the given
+/// subject, and ignores the subject in the request.
 ///
 /// # Errors
 /// If the request or the root cannot be used.
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_certificate_contains_the_ca_name() {
+    fn manager_certificate_has_the_ca_name_as_an_alternative_name() {
         let der = issue(NodeRole::Manager);
         let (_, parsed) = X509Certificate::from_der(&der).unwrap();
         let names = format!("{:?}", parsed.subject_alternative_name().unwrap().unwrap().value);

@@ -63,7 +63,7 @@ pub enum CaError {
     /// The request for a new root contains only the certificate or only the key.
     #[error("use the new root: give its certificate and its key, both or neither")]
     IncompleteRoot,
-    /// The node cannot be abandoned (skipped by the root rotation), because it does not exist, is
+    /// The root rotation cannot skip (abandon) this node, because the node does not exist, is
     /// connected, or is a manager.
     #[error("abandon node {node}: {why}")]
     CannotAbandon {
@@ -72,7 +72,7 @@ pub enum CaError {
         /// The reason.
         why: &'static str,
     },
-    /// Nodes can be abandoned only while the root certificate is being replaced.
+    /// The request tells the root rotation to skip (abandon) nodes, but no rotation is running.
     #[error("abandon nodes: the root certificate is not being replaced; see `swarm ca --rotate`")]
     NoRotation,
     /// The certificate could not be signed.

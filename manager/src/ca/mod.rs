@@ -14,8 +14,8 @@
 //!   time.
 //! - **Crash and leader change.** The module keeps no data in memory. If a manager crashes during a
 //!   join, a node object without a machine may remain. This node has the state `Unknown` and can be
-//!   removed. A node gets its certificate only after the commit, so the cluster state contains
-//!   every certificate.
+//!   removed. A certificate is handed out only after the commit, so the cluster state contains
+//!   every issued certificate.
 //! - **Rejected alternative.** In other systems, a loop signs the certificates for new node
 //!   objects. The joining machine must then poll, and a join takes a second instead of one disk
 //!   write. Signing takes less than a millisecond, so here the RPC does it directly.

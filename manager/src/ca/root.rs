@@ -55,8 +55,8 @@ fn spki(pem: &str) -> Option<Vec<u8>> {
     X509Certificate::from_der(&der).ok().map(|(_, read)| read.public_key().raw.to_vec())
 }
 
-/// Returns the subject of a certificate. Returns `None` if the subject cannot be read, or cannot be
-/// copied unchanged to another certificate.
+/// Returns the subject of a certificate. Returns `None` if the subject cannot be parsed, or would
+/// change when it is copied to another certificate.
 #[must_use]
 pub fn name_of(pem: &str) -> Option<DistinguishedName> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;

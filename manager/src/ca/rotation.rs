@@ -3,9 +3,9 @@
 //!
 //! The order of the steps makes the rotation safe:
 //!
-//! 1. From the start, the new root signs all certificates. Each new certificate comes with the
-//!    cross-signed certificate of the new root. So nodes that trust only the old root accept the
-//!    new certificates.
+//! 1. From the start of the rotation, the new root signs all certificates. The old root cross-signs
+//!    the new root, and this cross-signed certificate is appended to each new certificate. So nodes
+//!    that trust only the old root accept the new certificates.
 //! 2. Each node is told to trust both roots. When a node trusts both roots, it is told to renew its
 //!    certificate. The number of nodes that renew at the same time is limited.
 //! 3. When all nodes have new certificates, the old root and its join tokens are removed.
@@ -41,14 +41,14 @@ pub struct RotationNode {
     pub is_abandoned: bool,
 }
 
-/// The next rotation steps that the caller must take.
+/// What the caller must do next to advance the root rotation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RotationPlan {
     /// Nodes that must renew their certificates now. The value is the time at which the node was
     /// told to renew.
     pub renewing: BTreeMap<NodeId, Moment>,
-    /// Whether the rotation is complete. It is complete when the new root has signed a certificate
-    /// for every node that is not abandoned.
+    /// Whether the rotation is complete: every node has a certificate from the new root, except for
+    /// nodes that the rotation has skipped (abandoned).
     pub is_done: bool,
     /// The progress of the rotation, which administrators can watch.
     pub progress: RotationProgress,
@@ -83,7 +83,8 @@ pub fn rotation_nodes(state: &State, leader_state: &LeaderState, goal: &Rotation
     state.nodes().map(|node| rotation_node(node)).collect()
 }
 
-/// Plans the next step. For `renewing`, pass [`RotationPlan::renewing`] from the previous plan.
+/// Plans the next step of the root rotation. The argument `renewing` is [`RotationPlan::renewing`]
+/// from the previous plan.
 #[must_use]
 pub fn plan(nodes: &[RotationNode], renewing: &BTreeMap<NodeId, Moment>, now: Moment) -> RotationPlan {
     let ready = |node: &&RotationNode| node.trusts && !node.is_certified && !node.is_down;
@@ -113,17 +114,17 @@ fn progress(nodes: &[RotationNode]) -> RotationProgress {
     }
 }
 
-/// Returns the cluster object as it must be after the rotation, or `None` if no rotation is
-/// running. The new root replaces the old root. All join tokens become invalid, because they
-/// contain the old root's digest. So `worker_token` and `manager_token` replace the standard
-/// tokens, and the additional tokens that have limits are removed.
+/// Returns the cluster object with the rotation finished, or `None` if no rotation is running. The
+/// new root replaces the old root. All join tokens become invalid, because they contain the old
+/// root's digest. So the given tokens replace the standard tokens, and all additional tokens are
+/// removed.
 #[must_use]
 pub fn finished(cluster: &Cluster, worker_token: String, manager_token: String) -> Option<Cluster> {
     let mut after = cluster.clone();
     let next = after.rotation.take()?;
     let replaced = std::mem::replace(&mut after.root_certificate, next.certificate);
-    // An administrator can rotate back to an earlier root. That root becomes the current root, so
-    // remove it from `past_roots`.
+    // `past_roots` must not contain the current root. It could be there if an administrator has
+    // rotated back to an earlier root.
     after.past_roots.retain(|root| *root != after.root_certificate && *root != replaced);
     after.past_roots.insert(0, replaced);
     after.past_roots.truncate(PAST_ROOTS_MAX);

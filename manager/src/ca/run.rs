@@ -98,10 +98,10 @@ impl InitialCluster {
     }
 }
 
-/// Renews the certificate of this manager if the certificate expires soon. The manager signs the
-/// new certificate itself. This is necessary after the cluster was off for months: no manager then
-/// has a valid certificate, so no manager can ask another one for a renewal. Returns `None` if the
-/// certificate does not expire soon, or if the state does not contain this manager.
+/// Lets this manager renew its own certificate if it expires soon. This is needed after the cluster
+/// was off for months: all manager certificates have then expired, so no manager can ask another
+/// one for a renewal. Returns `None` if no renewal is needed, or if this manager is not in the
+/// state.
 ///
 /// # Errors
 /// If the key or the root cannot be used.

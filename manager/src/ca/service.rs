@@ -78,8 +78,8 @@ impl CaService {
         let written = self.store.propose(Transaction { changes, at: sys::now() }).await;
         match written {
             Ok(_) => Ok(()),
-            // `check_token` accepted the token, but another machine has used up the token since
-            // then. Return the error that `check_token` would return now.
+            // Another machine has used up the token since `check_token` accepted it. Return the
+            // same error that `check_token` would return now.
             Err(ProposeError::Refused(Refusal::Token(error))) => Err(error.into()),
             Err(ProposeError::Refused(Refusal::NoToken)) => Err(CaError::WrongSecret),
             Err(error) => Err(CaError::Write(error)),

@@ -15,8 +15,8 @@ pub enum StreamAdmission {
     Served(NodeId),
     /// This manager does not serve the node, but another manager may.
     Redirected,
-    /// The node was removed, so no manager serves it. The manager must confirm that it is still the
-    /// leader, and then send the contained message to the node.
+    /// The node was removed from the cluster. Before this manager sends the contained message to
+    /// the node, it must confirm that it is still the leader.
     Refused(NodeId, pb::EndSession),
 }
 

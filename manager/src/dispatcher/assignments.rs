@@ -1,5 +1,5 @@
-//! Compares the tasks of a node with the assignments that were already sent to the node. Creates
-//! messages that contain the differences. The size of each message is limited.
+//! Computes the assignment messages for a node. The messages contain only the task changes that
+//! were not sent yet, and their size is limited.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -126,7 +126,8 @@ impl SentAssignments {
         match instruction {
             TaskInstruction::Remove => {}
             TaskInstruction::KeepLogs if self.complete => {
-                // If the task was never sent, the agent has no logs for this task.
+                // Nothing to do for a task that was never sent to the agent, because the agent has
+                // no logs for it.
                 if self.tasks.remove(&task.id).is_some() {
                     self.kept.insert(task.id);
                     // If the agent has not reported the end of the task, the task may still run on

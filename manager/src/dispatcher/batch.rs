@@ -11,9 +11,9 @@ use crate::store::{Change, ObservedStatus, ProposeError, Transaction};
 /// milliseconds later.
 pub const BATCH_MAX: usize = 4_096;
 
-/// Approximate maximum size of one proposal in bytes. The last report in a proposal can exceed this
-/// limit by up to 4 MiB, the maximum gRPC message size. That is safe, because a Raft log entry can
-/// hold 32 MiB.
+/// Soft limit on the size of one proposal in bytes. The last report in a proposal can exceed it by
+/// up to 4 MiB, the maximum gRPC message size. That is safe, because a Raft log entry can hold 32
+/// MiB.
 pub const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// A change that must be committed.
@@ -27,8 +27,8 @@ pub enum PendingWrite {
         reported: Vec<ObservedStatus>,
     },
     /// Task statuses that need no acknowledgement, for example for tasks that stopped on an
-    /// unreachable node. Writes must stay in order, because these statuses must be committed before
-    /// a later write marks the node as ready.
+    /// unreachable node. They must be committed before any later write that marks the node as
+    /// ready.
     Statuses(Vec<ObservedStatus>),
     /// The status of a node. The newest status replaces earlier ones in the same proposal.
     Node {
@@ -59,8 +59,8 @@ pub struct Batch {
     writes: Vec<PendingWrite>,
     items: usize,
     bytes: usize,
-    /// Maximum number of writes in the next proposal. Set after a proposal was too large for the
-    /// Raft log. `None` means no limit.
+    /// Maximum number of writes in the next proposal, or `None` for no limit. A limit is set when a
+    /// proposal turns out to be too large for the Raft log.
     part: Option<usize>,
 }
 
@@ -85,8 +85,8 @@ impl Batch {
     }
 
     /// Returns the transactions to propose. All task statuses share one transaction, because the
-    /// store skips outdated statuses and accepts the others. Each node status has its own
-    /// transaction, because the store rejects the whole transaction if the node was removed.
+    /// store skips an outdated status without failing the transaction. Each node status gets its
+    /// own transaction, because a status for a removed node fails the whole transaction.
     #[must_use]
     pub fn transactions(&self, at: Moment) -> Vec<Transaction> {
         let (mut all, mut nodes) = (Vec::new(), BTreeMap::new());
@@ -147,7 +147,7 @@ impl Batch {
         let Some(first) = self.writes.first_mut() else { return ProposalOutcome::Smaller };
         let outcome = match first {
             PendingWrite::Report { reported, .. } | PendingWrite::Statuses(reported) if reported.len() > 1 => {
-                // The report is acknowledged only after its second half was committed.
+                // Split the report in two. Acknowledge it only when the second half is committed.
                 let second = reported.split_off(reported.len() / 2);
                 let half = std::mem::replace(reported, second);
                 self.writes.insert(0, PendingWrite::Statuses(half));

@@ -18,7 +18,7 @@ const STALL: Duration = Duration::from_millis(1_000);
 /// How late the leader's check for missed heartbeats is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockLag {
-    /// All messages that arrived before this time were read.
+    /// The cutoff time of the check: the leader has read every message that arrived before it.
     pub as_of: Moment,
     /// Time from the planned start of the check until all waiting messages were read.
     late: Duration,
@@ -31,8 +31,8 @@ impl ClockLag {
         Self { as_of: now, late: Duration::ZERO }
     }
 
-    /// Returns the lag of a check. `due` is the planned time of the check. `began` and `ended` say
-    /// when the leader began and finished reading the waiting messages.
+    /// Returns the lag of a heartbeat check that was planned for the time `due`. The other two
+    /// arguments are the times when the leader started and finished reading the waiting messages.
     #[must_use]
     pub fn measured(due: Moment, began: Moment, ended: Moment) -> Self {
         Self { as_of: began, late: ended.since(due) }
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lag_over_one_second_is_too_long() {
+    fn deadline_check_is_too_late_if_it_lags_by_over_one_second() {
         let quick = ClockLag::measured(Moment(3_000), Moment(3_001), Moment(3_002));
         assert_eq!((quick.as_of, quick.is_too_long()), (Moment(3_001), false));
         let busy = ClockLag::measured(Moment(3_000), Moment(3_100), Moment(4_000));

@@ -1,9 +1,9 @@
 //! Measures the difference between a node's clock and the leader's clock.
 //!
-//! Each heartbeat contains the time at which it was sent, and its expected network delay. A
-//! heartbeat can arrive later than expected, but never earlier. So the fastest of the last few
-//! heartbeats gives the most accurate result. If a heartbeat is late, the node's clock appears to
-//! be behind. So the leader needs at least two heartbeats before it reports that a clock is behind.
+//! Each heartbeat contains its send time and its expected network delay. A heartbeat can arrive
+//! later than expected, but never earlier. So the fastest of the last few heartbeats gives the most
+//! accurate result. One late heartbeat looks the same as a clock that is behind. So the leader
+//! reports such a clock only after at least two heartbeats.
 
 use std::collections::VecDeque;
 
@@ -20,8 +20,8 @@ const STEP_MS: u64 = 100;
 /// A clock is out of sync if it differs from the leader's clock by at least this much. Log
 /// timestamps from different nodes are then no longer comparable.
 const OFF_MS: u64 = 1_000;
-/// A clock is in sync again when the skew falls below this value. The value is lower than
-/// [`OFF_MS`], to avoid repeated reports about a clock near that limit.
+/// A clock counts as in sync again when the skew falls below this value. The gap between this value
+/// and [`OFF_MS`] prevents repeated reports when the skew stays near the limit.
 const IN_SYNC_MS: u64 = 500;
 
 /// The measured difference between one node's clock and the leader's clock.

@@ -7,11 +7,11 @@
 //! the managers' part: it records how long each node was silent. If a node is down and was silent
 //! for a task's fence time, the module reports the task as stopped.
 //!
-//! The orchestrator waits for this report before it starts a replacement. The report is final,
-//! because the node can never start the task again. To start a task, the node needs a confirmed
-//! heartbeat. The leader confirms heartbeats only after the node is marked ready again. In the Raft
-//! log, the report comes before the entry that marks the node ready. So the node is told to remove
-//! the task before any heartbeat is confirmed.
+//! The orchestrator waits for this report before it starts a replacement. The node can never start
+//! the old task again, for the following reason. To start the task, the node needs the leader to
+//! confirm a heartbeat. The leader does that only after the node is marked ready again. In the Raft
+//! log, the report comes before that entry. So the node is told to remove the task before any
+//! heartbeat is confirmed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use crate::store::{ObservedStatus, State};
 /// Delay before a task status is proposed again if it has not yet appeared in the cluster state.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Timers that expire when the tasks of an unreachable node have certainly stopped. For each node,
-/// `heard` is the time of its last message, and `due` is when to check its tasks next.
+/// Timers that expire when the tasks of an unreachable node have certainly stopped. The map `heard`
+/// stores the time of each node's last message. The map `due` stores when to check its tasks next.
 #[derive(Clone, Debug, Default)]
 pub struct FenceTimers {
     heard: BTreeMap<NodeId, Moment>,
@@ -33,8 +33,8 @@ pub struct FenceTimers {
 }
 
 impl FenceTimers {
-    /// Starts the timers of a node that is down. `heard` must be at or after the time when any
-    /// leader last received a message from the node.
+    /// Starts the timers of a node that is down. The argument `heard` is the time of the node's
+    /// last message to any leader. A later time is safe, but an earlier one is not.
     pub fn start(&mut self, state: &State, node: NodeId, heard: Moment) {
         self.heard.insert(node, heard);
         let first = fenced_tasks(state, node).map(|(_, fence)| heard + fence).min();
@@ -44,8 +44,8 @@ impl FenceTimers {
         };
     }
 
-    /// Restarts a node's timers. Call this after the node's "down" status is committed, because
-    /// more tasks may have been assigned to the node before that commit.
+    /// Recomputes a node's timers. Call this once the node's "down" status is committed, because
+    /// the node may have received more tasks until then.
     pub fn restart(&mut self, state: &State, node: NodeId) {
         if let Some(&heard) = self.heard.get(&node) {
             self.start(state, node, heard);
@@ -99,9 +99,9 @@ fn has_left(state: &State, node: NodeId) -> bool {
     state.node(node).is_some_and(|node| node.has_left())
 }
 
-/// Returns the tasks that stop when this node loses contact. Each task comes with its fence time:
-/// the time without contact after which it has certainly stopped. If the node has left the swarm,
-/// returns all of its tasks with a fence time of zero.
+/// Returns the node's tasks that are configured to stop when it loses contact with the managers.
+/// Each task comes with its fence time: how long after the loss of contact it has certainly
+/// stopped. If the node has left the swarm, returns all its tasks with a fence time of zero.
 fn fenced_tasks(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, Duration)> {
     let left = has_left(state, node);
     state.tasks_on(node).filter(|task| task.holds_resources()).filter_map(move |task| {
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn committed_task_status_is_not_written_again() {
+    fn task_is_not_reported_as_stopped_again_after_the_commit() {
         let (mut world, task) = world();
         let (mut fences, heard) = (FenceTimers::default(), world.now);
         fences.start(&world.state, node_id(1), heard);

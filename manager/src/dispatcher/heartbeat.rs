@@ -29,14 +29,14 @@ const DEADLINE_STEP_MS: u64 = 50;
 /// An agent notices a dead manager when a ping times out. The ping timeout and the election
 /// together fit into this time.
 const RETURN_TIME_MIN: Duration = Duration::from_millis(2_900);
-/// Time that a new leader needs per reconnecting agent: one TLS handshake, and sending one complete
-/// set of assignments.
+/// Time that a new leader needs for each reconnecting agent, to do the TLS handshake and send all
+/// assignments.
 const RETURN_COST: Duration = Duration::from_millis(2);
 
-/// Returns the heartbeat period for all nodes, without jitter. This is `wanted` if the leader can
-/// handle that heartbeat rate. Otherwise it is the smallest multiple of `wanted` that is long
-/// enough. Rounding to a multiple keeps changes rare, which matters because each change must be
-/// sent to every node.
+/// Returns the heartbeat period for all nodes, without jitter. In a large cluster, the configured
+/// period (`wanted`) is multiplied by the smallest whole number that keeps the heartbeat rate
+/// within the limit. With whole numbers, the period rarely changes. This matters because each
+/// change must be sent to every node.
 #[must_use]
 pub fn scaled_period(wanted: Duration, nodes: usize) -> Duration {
     let least = nodes.saturating_mul(1_000) / HEARTBEATS_PER_SECOND_MAX;
@@ -74,8 +74,8 @@ impl HeartbeatSettings {
         Self { period, previous_grace: None }
     }
 
-    /// Changes the heartbeat period. If the grace period gets shorter, the old grace period applies
-    /// one last time, because the nodes need time to learn the new heartbeat period.
+    /// Changes the heartbeat period. If the grace period gets shorter, the old one stays in effect
+    /// for one more grace period, so that the nodes have time to learn of the change.
     pub fn set_period(&mut self, period: Duration, now: Moment) {
         let grace = self.grace(now);
         if std::mem::replace(&mut self.period, period) != period {
@@ -98,8 +98,8 @@ impl HeartbeatSettings {
 }
 
 /// Returns how long the nodes have to connect to a new leader: the grace period, plus the time that
-/// the leader needs to accept all agents. Docker doubles the grace period instead. In a small
-/// cluster, doubling would only delay replacing the tasks that ran on the old leader's machine.
+/// the leader needs to accept all agents. Docker allows twice the grace period. A small cluster
+/// does not need that long, and the old leader's tasks would be replaced later than necessary.
 #[must_use]
 pub fn return_grace(period: Duration, nodes: usize) -> Duration {
     grace(period).max(RETURN_TIME_MIN) + RETURN_COST.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX))
@@ -140,10 +140,10 @@ impl Deadlines {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// Checks the nodes whose deadline has passed. Returns the nodes that were silent for the whole
-    /// grace period, and stops watching them. The other nodes get a new deadline. No node expires
-    /// if the leader itself was delayed for too long. The callback `heard` returns the time of a
-    /// node's last message, or `None` if the node has no session.
+    /// Returns the nodes that were silent for the whole grace period, and stops watching them.
+    /// Other nodes whose deadline has passed get a new deadline. Returns no nodes if the leader
+    /// itself was delayed for too long. The callback `heard` returns the time of a node's last
+    /// message, or `None` if the node has no session.
     pub fn expire(&mut self, lag: ClockLag, grace: Duration, heard: impl Fn(NodeId) -> Option<Moment>) -> Vec<NodeId> {
         let now = lag.as_of;
         let mut silent = Vec::new();
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn every_message_restarts_the_node_grace_period() {
+    fn every_message_from_a_node_restarts_its_grace_period() {
         let mut deadlines = Deadlines::default();
         deadlines.set(NodeId::new(1), Moment(3_000));
         let now = ClockLag::none(Moment(3_000));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_get_a_new_grace_period_after_the_leader_was_suspended() {
+    fn grace_periods_restart_after_the_leader_process_was_suspended() {
         let mut deadlines = Deadlines::default();
         deadlines.set(NodeId::new(1), Moment(3_000));
         let suspended = ClockLag::measured(Moment(3_000), Moment(60_000), Moment(60_001));

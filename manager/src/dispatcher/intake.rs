@@ -1,10 +1,10 @@
 //! Checks each message from an agent when it arrives, before its strings are stored in memory or in
 //! the Raft log.
 //!
-//! An error message or a hostname that is too long is shortened in the middle. Other strings, such
-//! as a container id, would be useless if shortened. If such a string is too long, only the item
-//! that contains it is refused. A long string never ends a session, because the agent would
-//! reconnect and send the same string.
+//! An error message or hostname that is too long is shortened in the middle. Other strings, such as
+//! a container id, would be useless if shortened. So the item that contains such a string is
+//! refused, and the rest of the message is accepted. A long string never ends a session, because
+//! the agent would reconnect and send the same string.
 
 use std::fmt;
 

@@ -41,11 +41,11 @@
 //!   leader, describe themselves and report every task again. The new leader keeps the stored node
 //!   states, so that they do not flap. All agents connect to the new leader at once. So the leader
 //!   waits long enough for thousands of TLS handshakes before it marks a node as down.
-//! - **Why there is no message for each change:** only the current state matters. After a wake-up,
-//!   a session compares its node's tasks with the assignments that were already sent. So startup,
-//!   normal operation and recovery use the same code. A wake-up says which tasks have changed
-//!   ([`crate::store::ChangedTasks`]), because checking all tasks of a node would take too long. A
-//!   session that missed too many changes checks all tasks.
+//! - **Why there is no message for each change:** only the current state matters. When a session
+//!   wakes up, it compares its node's tasks with the assignments that it has already sent. So
+//!   startup, normal operation and recovery use the same code. To save time, the session compares
+//!   only the tasks that have changed ([`crate::store::ChangedTasks`]). If it has missed too many
+//!   changes, it compares all tasks.
 //!
 //! Read next: [`session`] (the state machine of one session), [`session_queue`] (the order of its
 //! messages), [`node_monitor`] (which nodes are alive), [`run`] (the leader's loops).

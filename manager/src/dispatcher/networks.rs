@@ -36,10 +36,10 @@ pub struct SentNetworks {
 }
 
 impl SentNetworks {
-    /// Adds the node's network changes to the assignments in `pages`, and records the changes as
-    /// sent. The network changes come first, because the agent needs the networks of a task to
-    /// prepare the task. Network changes do not have their own message type, because older agents
-    /// ignore unknown fields but not unknown messages.
+    /// Adds the node's network changes to the assignment messages (`pages`), and records them as
+    /// sent. Network changes come first, because the agent needs a task's networks to prepare the
+    /// task. They are a field of the assignment message, because older agents ignore unknown fields
+    /// but not unknown message types.
     pub fn add_to(&mut self, mut pages: Vec<pb::Assignments>, node: NodeId, state: &State) -> Vec<pb::Assignments> {
         let mut updates = self.update(node, state);
         let Some(last) = updates.pop() else { return pages };
@@ -78,7 +78,7 @@ impl SentNetworks {
 
     fn add_facts(&mut self, state: &State, seen: Option<u64>, needs_peers: bool, changes: &mut Vec<Change>) {
         let had_peers = std::mem::replace(&mut self.has_peers, needs_peers);
-        let changed = seen.filter(|_| had_peers && needs_peers).and_then(|seen| state.networks().facts_since(seen));
+        let changed = seen.filter(|_| had_peers && needs_peers).and_then(|seen| state.networks().settings_since(seen));
         match changed {
             Some(changed) => changes.extend(changed.into_iter().map(|key| fact(state, key))),
             None => {

@@ -18,17 +18,17 @@ use super::settings::{SessionSettings, read_settings};
 use crate::group::Predecessor;
 use crate::store::{ChangedObjects, State};
 
-/// Minimum grace period after an agent's `Goodbye` message. The normal grace period applies if it
-/// is longer. Afterwards the node is marked down, and its tasks are replaced on other nodes. An
-/// agent restart during an upgrade takes less time than this.
+/// Minimum time from an agent's `Goodbye` message until its node is marked down and its tasks are
+/// replaced. The normal grace period applies if it is longer. This is enough time for an agent to
+/// restart during an upgrade.
 const GOODBYE_GRACE_MIN: Duration = Duration::from_secs(3);
 
 /// Status message of a node whose agent has stopped.
 const STOPPED: &str = "the node was stopped";
 
-/// Minimum time before a new leader marks the previous leader's node as down. This minimum applies
-/// even if that node was silent for a long time before the election. If the node is still alive,
-/// its agent finds the new leader within this time.
+/// A new leader waits at least this long before it marks the previous leader's node as down, even
+/// if that node was silent long before the election. If the node is still alive, its agent finds
+/// the new leader within this time.
 const COME_BACK_MIN: Duration = Duration::from_millis(500);
 
 /// A change of a node's session.
@@ -95,7 +95,7 @@ pub struct NodeMonitor {
     /// write may not be committed yet.
     written_states: BTreeMap<NodeId, NodeState>,
     /// For each node without a session, the time of its last message. If the exact time is unknown,
-    /// the value is an upper bound.
+    /// this is the latest possible time.
     heard: BTreeMap<NodeId, Moment>,
     fence: FenceTimers,
 }
@@ -168,8 +168,8 @@ impl NodeMonitor {
     ) -> Vec<MonitorEffect> {
         self.heard.insert(node, now);
         match end {
-            // The grace period starts with the last message of the node. Heartbeats do not move the
-            // deadline, so the deadline must be set here.
+            // Move the deadline to one grace period after the node's last message. The stored
+            // deadline can be earlier than that, because heartbeats do not update it.
             SessionEnd::Lost | SessionEnd::Closed(_) => {
                 if self.deadlines.watches(node) {
                     self.deadlines.set(node, heard + self.heartbeat.grace(now));
@@ -190,9 +190,9 @@ impl NodeMonitor {
     }
 
     /// Marks nodes as down if they were silent for too long. Also reports the tasks that have
-    /// certainly stopped because their node has no contact (see [`fence`]). `heard` returns the
-    /// time of a node's last message if the node has a session. `heard` must reflect all messages
-    /// that arrived before `lag.as_of`.
+    /// certainly stopped because their node has no contact (see [`fence`]). The callback `heard`
+    /// returns the time of a connected node's last message. It must reflect all messages that
+    /// arrived before `lag.as_of`.
     pub fn check_deadlines(
         &mut self,
         state: &State,
@@ -278,8 +278,8 @@ impl NodeMonitor {
 }
 
 /// Returns the write that marks a node as ready and stores its description. Returns `None` if the
-/// write would change nothing. `is_latest` must be false if an earlier write for this node may
-/// still be uncommitted.
+/// write would change nothing. Set `is_latest` only if all earlier writes for this node are known
+/// to be committed.
 fn ready_write(
     known: Option<&Arc<Node>>,
     is_latest: bool,
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_marks_nodes_that_never_connect_as_down() {
+    fn new_leader_marks_a_node_as_down_if_it_never_connects() {
         let (mut world, mut monitor) = two_nodes();
         world.wait(Duration::from_millis(2_800));
         assert!(monitor.check_deadlines(&world.state, ClockLag::none(world.now), |_| None).is_empty());
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_leader_node_gets_a_shorter_grace_period() {
+    fn former_leader_gets_a_shorter_grace_period() {
         let (mut world, _) = two_nodes();
         world.edit_node(1, |node| node.manager = Some(ManagerStatus { raft_id: 7, address: "a:1".into() }));
         for (silent, left) in [(0, 2_910), (2_000, 910), (60_000, 500)] {
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn stopped_node_grace_period_grows_with_the_heartbeat_period() {
+    fn grace_period_after_an_agent_shutdown_scales_with_the_heartbeat() {
         let (mut world, mut monitor) = two_nodes();
         monitor.heartbeat = HeartbeatSettings::new(SECOND * 10);
         let stopped = SessionEvent::Ended { node: node_id(2), end: SessionEnd::Goodbye, heard: world.now };
@@ -483,7 +483,7 @@ mod tests {
                 SessionEvent::Started { node, address, description: Box::default() },
             );
         }
-        // The node deadlines are about to expire, because heartbeats do not extend them.
+        // Wait until just before the stored deadlines expire. Heartbeats do not extend them.
         world.wait(Duration::from_millis(2_800));
         let heard = world.now;
         let lost = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Lost, heard };
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_node_is_immediately_marked_as_down() {
+    fn node_is_marked_as_down_immediately_when_it_leaves() {
         let (mut world, mut monitor) = two_nodes();
         let left = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Leaving, heard: world.now };
         assert_eq!(written(&monitor.handle_event(&world.state, world.now, left)), [(node_id(1), NodeState::Down)]);
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn new_tasks_of_a_leaving_node_are_reported_as_stopped() {
+    fn tasks_assigned_to_a_node_as_it_leaves_are_reported_as_stopped() {
         let (mut world, mut monitor, _) = nodes_with_fenced_tasks();
         let left = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Leaving, heard: world.now };
         assert_eq!(stopped_count(&monitor.handle_event(&world.state, world.now, left)), 1);

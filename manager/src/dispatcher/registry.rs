@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::rate_limiter::RateLimiter;
 
-/// Special value of [`SessionHandle::last_heard_ms`] that means that the session has paused
-/// reading. The node does not count as silent during the pause.
+/// [`SessionHandle::last_heard_ms`] has this value while the session has paused reading. The node
+/// cannot miss its heartbeat deadline during the pause.
 const NOT_READING: u64 = u64::MAX;
 
 /// The handle through which the leader's loops communicate with a session.
@@ -120,8 +120,8 @@ pub struct Registry(Arc<Mutex<Sessions>>);
 #[derive(Debug, Default)]
 struct Sessions {
     open: BTreeMap<NodeId, Arc<SessionHandle>>,
-    /// The rate limit state of nodes that have no session. An entry can be removed once the node's
-    /// debt is zero (see [`RateLimiter`]).
+    /// The rate limiters of nodes that have no session. An entry can be removed once the node's
+    /// rate limit has fully recovered (see [`RateLimiter`]).
     debts: BTreeMap<NodeId, RateLimiter>,
 }
 
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn node_counts_as_alive_while_the_leader_pauses_reading() {
+    fn node_does_not_time_out_while_the_leader_is_not_reading_its_messages() {
         let handle = SessionHandle::new(SessionId::new(1), Moment(1));
         handle.pause_silence();
         assert_eq!(handle.last_heard(Moment(99)), Moment(99));

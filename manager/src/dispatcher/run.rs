@@ -25,8 +25,8 @@ const WRITES_MAX: usize = 1_024;
 /// Maximum number of events that wait for the node monitor. Above the limit, sessions wait for the
 /// monitor. The monitor never waits for sessions, so there is no deadlock.
 const EVENTS_MAX: usize = 1_024;
-/// Maximum number of heartbeats that wait for a confirmation. Further heartbeats are not confirmed.
-/// Their agents ask again with the next heartbeat.
+/// Maximum number of heartbeats that wait for the leader to confirm that it is still the leader. If
+/// the queue is full, a heartbeat is not confirmed, and its agent asks again with the next one.
 const CONFIRMATIONS_MAX: usize = 4_096;
 /// Delay before a failed proposal is retried. It gives the Raft log time to recover, and this
 /// manager time to learn of a new leader.
@@ -179,8 +179,8 @@ impl MonitorLoop {
         }
     }
 
-    /// Reads all waiting messages, and then marks silent nodes as down. A session can end in the
-    /// meantime, so the waiting session events are handled before the check.
+    /// Reads all waiting messages, and then marks silent nodes as down. Between these steps,
+    /// handles the queued session events, because a session may have ended during the reading.
     async fn check_silence(
         &mut self,
         due: Moment,
@@ -208,8 +208,8 @@ impl MonitorLoop {
             MonitorEffect::EndSession(node, end_session) => self.dispatcher.registry.end(node, end_session),
             MonitorEffect::Write(write) => {
                 self.log_change(&write);
-                // If this manager has lost leadership, the channel is closed. The next leader then
-                // detects the same change by itself.
+                // Ignore an error: it means that this manager has lost leadership. The next leader
+                // will detect the same node change.
                 let _ = self.writes.send(write).await;
             }
         }

@@ -37,9 +37,9 @@ use open_session::OpenSession;
 /// Maximum number of messages in the send queue of one connection. Further messages wait in the
 /// session. The session computes no new messages until all waiting messages are sent.
 const OUT_MAX: usize = 4;
-/// Maximum time that a stream waits for a new leader, so that agents do not keep reconnecting
-/// during an election. It is longer than an election, and shorter than the agent's timeout for the
-/// `Welcome` message.
+/// Maximum time that an agent's stream is kept open while there is no leader. This stops agents
+/// from reconnecting repeatedly during an election. It is longer than an election, and shorter than
+/// the agent's timeout for the `Welcome` message.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The sending side of a stream to an agent.
@@ -93,10 +93,9 @@ impl Dispatcher {
     /// Confirms that this manager is still the leader, and then decides whether to serve the
     /// stream.
     ///
-    /// Admits a caller after a quorum has confirmed that this manager is still the leader. A former
-    /// leader must not open a session, because its state is stale. It could restart a task that has
-    /// ended, or wrongly tell a new node that it was removed. Concurrent streams share one
-    /// confirmation.
+    /// A quorum must confirm the leadership, because a former leader has a stale state. It could
+    /// restart a task that has ended, or wrongly tell a new node that it was removed. Concurrent
+    /// streams share one confirmation.
     async fn admit_as_leader(&self, caller: Caller) -> Result<StreamAdmission, DispatchError> {
         match self.store.barrier().await {
             Ok(()) => self.admit(caller, true),
@@ -255,8 +254,8 @@ impl AgentStream {
         let seen = self.peer.map(|peer| peer.0.ip().to_string()).unwrap_or_default();
         let address = if hello.address.is_empty() { seen } else { hello.address.clone() };
         let started = SessionEvent::Started { node: self.node, address, description: hello.description.clone() };
-        // If this manager has lost leadership, the channel is closed. The session then ends by
-        // itself.
+        // Ignore an error: it means that this manager has lost leadership, so the session will end
+        // anyway.
         let _ = self.channels.events.send(started).await;
     }
 }
@@ -267,15 +266,16 @@ fn close(out: &Outgoing, end_session: pb::EndSession) -> SessionEnd {
     SessionEnd::Closed(end_session)
 }
 
-/// Adds a proof of removal to a message that tells a node that it was removed. Agents require the
-/// proof, because a removed manager still has its certificate and could forge the message.
+/// If the message tells a node that it was removed, adds a proof that is signed with the root key.
+/// Agents require this proof, because a removed manager still has its certificate and could forge
+/// the message.
 fn with_removal_proof(store: &Store, node: NodeId, end_session: pb::EndSession) -> pb::EndSession {
     let proof = if end_session.removed { proof(store, Claim::Removed(node)) } else { String::new() };
     pb::EndSession { proof, ..end_session }
 }
 
-/// Adds a proof of the current cluster epoch to the `Welcome` message, if the agent's epoch is
-/// older.
+/// Adds a signed proof of the current cluster epoch to the `Welcome` message, if the agent knows
+/// only an older epoch.
 fn with_epoch_proof(store: &Store, mut message: pb::ManagerMessage, known: ClusterEpoch) -> pb::ManagerMessage {
     if let Some(ToAgent::Welcome(welcome)) = &mut message.message
         && known < ClusterEpoch(welcome.epoch)

@@ -144,8 +144,8 @@ impl NodeSession {
         certificate_policy.into_iter().chain(pages).map(say).collect()
     }
 
-    /// Returns the node's certificate policy if the policy has changed since it was last sent. New
-    /// root certificates are sent only to an agent that has reported which roots it trusts.
+    /// Returns the node's certificate policy if it has changed since it was last sent. The policy
+    /// includes new root certificates only after the agent has reported which roots it trusts.
     fn certificate_policy(&mut self, state: &State) -> Option<pb::CertificatePolicy> {
         let role = state.node(self.node)?.role;
         let other = self.credentials.as_ref().is_some_and(|credentials| credentials.trust != self.trust.digest);
@@ -186,10 +186,10 @@ impl NodeSession {
         }
     }
 
-    /// Returns the messages that confirm heartbeat `seq`: first all changes that the node has not
-    /// received yet, then the confirmation itself. It says that this manager was still the leader
-    /// after it received the heartbeat. Returns nothing if the node is not ready, because the
-    /// node's tasks may already have replacements.
+    /// Returns the messages that confirm heartbeat `seq`: first all unsent changes for the node,
+    /// then the confirmation. The confirmation says that this manager was still the leader after
+    /// the heartbeat arrived. Returns nothing if the node is not ready, because its tasks may
+    /// already have been replaced.
     pub fn confirm_leadership(&mut self, seq: u64, state: &State) -> Vec<pb::ManagerMessage> {
         if state.node(self.node).is_none_or(|node| node.status.state != NodeState::Ready) {
             return Vec::new();
@@ -242,11 +242,11 @@ impl NodeSession {
     /// Splits a report into statuses that must be committed and statuses that stay in the leader's
     /// memory.
     ///
-    /// Skips unknown tasks, and skips states that are already stored, because an agent reports
-    /// every task again in each new session. Refuses an invalid item, but accepts the rest of the
-    /// report. Ending the session would not help, because the agent would send the same item again.
-    /// Even a correct agent can report a task of another node: after the cluster was restored from
-    /// a backup, the managers may have placed the task on that other node.
+    /// Skips unknown tasks and already stored states, because an agent reports every task again in
+    /// each new session. An invalid item is refused, but the rest of the report is accepted. Ending
+    /// the session would not help, because the agent would send the same item again. Also, a
+    /// correct agent can send an invalid item: after a restore from a backup, its task may belong
+    /// to another node.
     fn sort_report(&mut self, reports: Vec<pb::TaskReport>, state: &State) -> SortedReport {
         let mut sorted = SortedReport::default();
         for report in reports {

@@ -67,8 +67,8 @@ pub struct SessionQueue {
     report: Option<PendingWrite>,
     /// The settings that were last sent to the agent.
     sent_settings: SessionSettings,
-    /// The last autoscaler round in which the agent was asked to measure its tasks. `None` if the
-    /// agent cannot measure tasks.
+    /// The last autoscaler round in which the agent was asked for the load of its tasks. `None` if
+    /// the agent cannot measure load.
     usage_round: Option<u64>,
 }
 
@@ -108,8 +108,8 @@ impl SessionQueue {
         self.outgoing.pop_front()
     }
 
-    /// Returns the waiting report. The caller must first reserve space for it in the Raft write
-    /// queue.
+    /// Removes and returns the report that is waiting to be written. The caller must first reserve
+    /// space for it in the Raft write queue.
     pub fn take_report(&mut self) -> Option<PendingWrite> {
         self.report.take()
     }

@@ -158,7 +158,8 @@ fn frame(part: BodyPart) -> Frame<Bytes> {
 }
 
 /// Relays the leader's response to the caller. If the connection breaks, the error is sent in the
-/// trailers, where gRPC clients expect it. Keeps `held` alive until the response has ended.
+/// trailers, where gRPC clients expect it. The value in the field `held` is dropped only after the
+/// response has ended.
 #[derive(Debug)]
 pub struct ResponseRelay<T> {
     leader: String,
@@ -225,8 +226,8 @@ impl<F: Future<Output = ()>> HttpBody for WhileLeading<F> {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Some(inner) = self.inner.as_mut() else { return Poll::Ready(None) };
-        // Send all available data before the error, so that the caller still gets the reply if its
-        // change succeeded.
+        // Send all available data before the leadership error. If the caller's change has
+        // succeeded, the caller then still gets the reply.
         if let Poll::Ready(frame) = Pin::new(inner).poll_frame(cx) {
             return Poll::Ready(frame);
         }

@@ -58,8 +58,8 @@ struct Pool {
 #[derive(Clone, Debug)]
 pub struct LeaderConnection {
     sender: SendRequest<AttemptBody>,
-    /// Its reference count tracks how many calls use the connection: each call holds one reference,
-    /// and the pool holds one more.
+    /// Counts the calls on this connection through its reference count. Each call holds one
+    /// reference, and the pool holds one more.
     load: Arc<()>,
 }
 
@@ -87,7 +87,7 @@ impl LeaderConnections {
     }
 
     /// Returns a connection that can take another call. If a connection is already being opened,
-    /// waits for it instead of opening a second one. Returns an error if that connection fails.
+    /// waits for that attempt and shares its result, including an error.
     ///
     /// # Errors
     /// If the leader cannot be reached, or if all connections are at their call limit.

@@ -28,7 +28,7 @@ pub enum ForwardError {
         #[source]
         source: Arc<DialError>,
     },
-    /// Even after several attempts, the called manager was not the leader.
+    /// The call was retried several times, but the receiving manager was never the leader.
     #[error(
         "find the leader of the swarm: {asked} does not lead it any more; nothing was changed; try again in a moment"
     )]
@@ -64,8 +64,8 @@ pub enum ForwardError {
         /// The maximum number of calls.
         max: usize,
     },
-    /// Another manager forwarded the call to this manager, but this manager is not the leader. A
-    /// response header tells the forwarding manager so.
+    /// This manager received a forwarded call, but is not the leader. A response header reports
+    /// this to the sender.
     #[error("answer the call: this manager does not lead the swarm")]
     NotLeading {
         /// Raft id of the leader, or 0 if it is unknown.

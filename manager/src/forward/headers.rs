@@ -13,8 +13,8 @@ use crate::store::State;
 
 /// Header that identifies the original caller of a forwarded request. Only managers may set it.
 pub const CALLER: HeaderName = HeaderName::from_static("skep-caller");
-/// Response header from a manager that is not the leader and has not executed the call. The value
-/// is the leader's Raft id, or 0 if the leader is unknown.
+/// Response header that declines a forwarded call: the manager is not the leader and did not
+/// execute the call. The value is the leader's Raft id, or 0 if the leader is unknown.
 pub const NOT_LEADING: HeaderName = HeaderName::from_static("skep-not-leading");
 
 /// Value of the caller header for a caller without a certificate.
@@ -38,10 +38,10 @@ pub struct RequestOrigin {
 }
 
 impl RequestOrigin {
-    /// Returns the origin of a request, and removes the caller header. If the sender has the
-    /// certificate of a manager, the header identifies the original caller.
-    /// [`RequestOrigin::admit`] checks later whether that manager is in the cluster state. For any
-    /// other sender, the header is ignored, and the sender itself is the caller.
+    /// Returns the origin of a request, and removes the caller header. The header is trusted only
+    /// if the sender has a manager certificate. Any other sender counts as the caller itself.
+    /// [`RequestOrigin::admit`] checks later whether the forwarding manager is in the cluster
+    /// state.
     ///
     /// # Errors
     /// If a manager sent a header that this version of Skep cannot read. If the header were

@@ -2,8 +2,8 @@
 //!
 //! - **Owns** the connections to the leader. If a follower receives a call, this component sends
 //!   the call to the leader. The component sees each call before the manager's services do, both on
-//!   the manager's port and on the daemon's socket. It reads only the path and the headers of a
-//!   call, not the messages. So no RPC needs its own code here.
+//!   the manager's port and on the daemon's socket. It reads only a call's path and headers, so it
+//!   needs no code for individual RPCs.
 //! - **Input and output.** The component receives requests, and looks up the current leader and its
 //!   address. If this manager is the leader, its own services answer. Otherwise the component
 //!   returns the leader's response. Headers, body and trailers are streamed in both directions. If

@@ -7,9 +7,9 @@ use skep_proto::pb::{authority_server, ca_server, control_server, membership_ser
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::store::State;
 
-/// Calls that any manager answers itself, although the rest of their gRPC service needs the leader.
-/// A joining node may ask any manager for the root certificate, because all managers know it. A
-/// probe checks the manager that receives it.
+/// Exceptions in gRPC services that otherwise need the leader: any manager answers these calls
+/// itself. Every manager can give the root certificate to a joining node. A probe is meant to check
+/// the manager that receives it.
 const ANSWERED_BY_ALL: [(&str, &str); 2] =
     [(ca_server::SERVICE_NAME, "GetRoot"), (membership_server::SERVICE_NAME, "Probe")];
 
@@ -62,9 +62,8 @@ pub fn is_read_only(path: &str) -> bool {
 }
 
 /// Returns whether a manager may answer the call from its own, possibly stale state while there is
-/// no leader. This is true only for reading the unlock key. Users need that key most when so many
-/// managers are locked that there is no quorum. The key has an id, so the caller can check that it
-/// got the right key.
+/// no leader. Only reading the unlock key is allowed, because users need that key when locked
+/// managers prevent a quorum. The caller can detect a stale key by its id.
 #[must_use]
 pub fn allows_stale_read(path: &str) -> bool {
     parts(path) == (control_server::SERVICE_NAME, "GetUnlockKey")
@@ -193,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn method_name_shows_whether_a_call_is_read_only() {
+    fn read_only_calls_are_recognized_by_method_name() {
         for path in ["/skep.v1.Control/GetNode", "/skep.v1.Control/ListTasks", "/skep.v1.Control/ServiceLogs"] {
             assert!(is_read_only(path), "{path}");
         }

@@ -51,9 +51,8 @@ impl QuorumStatus {
     }
 
     /// Records which managers have missed a root rotation and still use the old root certificate.
-    /// Such a manager is reachable, but its TLS handshakes fail. `trust_mismatch` is true if this
-    /// manager has missed the rotation. `behind` contains the Raft ids of the other managers that
-    /// have missed it.
+    /// Such a manager is reachable, but its TLS handshakes fail. `trust_mismatch` says whether this
+    /// manager is affected. The set `behind` contains the Raft ids of the other affected managers.
     #[must_use]
     pub fn trust_mismatch(self, trust_mismatch: bool, behind: &BTreeSet<u64>) -> Self {
         let (behind, silent) = self.silent.into_iter().partition::<Vec<_>, _>(|(id, _)| behind.contains(id));
@@ -119,8 +118,8 @@ impl QuorumStatus {
         [silent, behind].into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns the two ways to get a leader again: start the missing managers, or continue with one
-    /// manager. Only the operator knows which way is right.
+    /// Returns advice on the two ways to restore a leader: start the missing managers, or continue
+    /// with one manager. Only the operator knows which way is right.
     fn solutions(&self) -> String {
         let unlock = if self.locking { " and unlock them with `skep swarm unlock` there" } else { "" };
         let behind = match self.behind.as_slice() {

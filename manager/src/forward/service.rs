@@ -41,8 +41,9 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Delay before another attempt if the leader did not answer, or if the state does not contain the
 /// leader yet.
 const RECHECK_DELAY: Duration = Duration::from_millis(100);
-/// After an election, this manager waits this long for late responses from the former leader. If
-/// the former leader is alive, it learns of the election at the same time and ends its calls.
+/// After an election, this manager waits this long for late responses from the former leader. A
+/// short time is enough: if the former leader is alive, it also learns of the election now and ends
+/// its calls.
 const LATE_ANSWER_TIME_MAX: Duration = Duration::from_millis(300);
 /// Maximum number of attempts for a read-only call that loses its connection to the leader.
 const LOSSES_MAX: u32 = 3;
@@ -54,8 +55,8 @@ pub struct ForwardContext {
     pub store: Store,
     /// This manager's Raft id.
     pub own: u64,
-    /// Raft id of the leader, if known. If this manager is elected, its own id appears here only
-    /// after all entries of earlier terms are applied.
+    /// Raft id of the leader, if known. When this manager wins an election, its id appears here
+    /// only after it has applied all log entries of earlier terms.
     pub leader: watch::Receiver<Option<u64>>,
     /// The managers that Raft can reach.
     pub reachable: Reachability,
@@ -155,8 +156,8 @@ impl Forwarder {
         let (caller, peer) = (Caller::of(request.extensions()), PeerAddress::of(request.extensions()));
         check_caller(caller, request.uri().path())?;
         let origin = RequestOrigin::of(caller, peer, request.headers_mut())?;
-        // Only a forwarded request needs this. Other requests already carry their origin in their
-        // extensions.
+        // Store the original caller of a forwarded request. A direct request already has the right
+        // caller in its extensions.
         if origin.is_forwarded() {
             origin.write_to(request.extensions_mut());
         }
@@ -166,7 +167,8 @@ impl Forwarder {
         }
         if needs_leader(request.uri().path()) {
             let (head, body) = request.into_parts();
-            // Box the call, because each nested future would otherwise contain its own copy.
+            // Box the call, because each nested future would otherwise contain its own copy of this
+            // struct.
             let call = Box::new(LeaderCall { forwarder: self, origin, head, body: ReplayBody::new(body) });
             return call.run(services).await;
         }
@@ -208,8 +210,8 @@ impl Forwarder {
         let _ = leader.wait_for(|seen| *seen != Some(raft_id)).await;
     }
 
-    /// Waits until a manager other than `raft_id` is the leader, and then for another
-    /// [`LATE_ANSWER_TIME_MAX`].
+    /// Waits until another manager has replaced the leader `raft_id`. Then waits
+    /// [`LATE_ANSWER_TIME_MAX`] longer, for late responses.
     async fn until_replaced(&self, raft_id: u64) {
         let mut leader = self.context.leader.clone();
         if leader.wait_for(|seen| seen.is_some_and(|id| id != raft_id)).await.is_err() {

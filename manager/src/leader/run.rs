@@ -20,9 +20,9 @@ use crate::{allocator, api, ca, membership, orchestrator, scheduler};
 /// leadership.
 const RESTART_DELAY: Duration = Duration::from_millis(50);
 
-/// How many times the leader waits [`END_WAIT`] for its loops to end. Normally they end within a
-/// second. A loop that still runs after ten seconds is stuck in a computation. The process must
-/// then exit, because that is the only way to stop the loop.
+/// Number of [`END_WAIT`] timeouts after which the leader stops waiting for its loops to end.
+/// Normally they end within a second. A loop that still runs after ten seconds is stuck in a
+/// computation. The process must then exit, because that is the only way to stop the loop.
 const END_WAITS: u32 = 10;
 const END_WAIT: Duration = Duration::from_secs(1);
 
@@ -76,8 +76,8 @@ async fn run_term(
     }
     token.cancel();
     for _ in 0..END_WAITS {
-        // Use several short timeouts instead of a long one. If the whole machine is paused, only
-        // one timeout expires, and the loops still have time to end.
+        // Use several short timeouts instead of one long timeout. A pause of the whole machine then
+        // uses up only one of them, and the loops still have time to end.
         if timeout(END_WAIT, join_all(&mut loops)).await.is_ok() {
             return;
         }
@@ -91,8 +91,8 @@ async fn join_all(loops: &mut JoinSet<()>) {
     }
 }
 
-/// Starts all loops, in the order that [`super`] explains. After this term, the store refuses their
-/// proposals. So a loop that ends late cannot interfere with the loops of the next term.
+/// Starts all loops, in the order that [`super`] explains. The store accepts their proposals only
+/// in this term. So a loop that ends late cannot interfere with the loops of the next term.
 fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken) -> JoinSet<()> {
     let store = context.store.in_term(won.term);
     let mut loops = JoinSet::new();

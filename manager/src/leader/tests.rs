@@ -158,7 +158,8 @@ fn demoted_leader_transfers_leadership_despite_any_interruption() {
         .run(TestBed::has_handed_over);
 }
 
-/// Simulates the managers of an earlier epoch. They accept every epoch that the leader announces.
+/// Simulates former managers, which were left out when the cluster was recovered. They accept every
+/// cluster epoch that the leader announces.
 struct Former(TestBed);
 
 #[async_trait]
@@ -169,7 +170,7 @@ impl Probe for Former {
 }
 
 #[test]
-fn leader_informs_all_former_managers_despite_any_interruption() {
+fn leader_notifies_all_former_managers_despite_any_interruption() {
     Trial::new("former managers", |bed| {
         membership::run::former_managers::run(bed.store(), Former(bed.clone()), OWN, bed.stop())
     })
@@ -233,7 +234,7 @@ fn leader_replaces_the_root_certificate_despite_any_interruption() {
         .run(|bed| bed.store.read().cluster().unwrap().root_certificate == roots()[1].0);
 }
 
-/// Returns a dialer that is never used, because there are no former managers.
+/// Returns a dummy dialer. It is never used, because the test has no former managers to call.
 fn dialer() -> Dialer {
     static DIALER: OnceLock<Dialer> = OnceLock::new();
     let draw = || {

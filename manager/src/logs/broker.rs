@@ -99,8 +99,8 @@ impl LogBroker {
         let Some(subscription) = state.subscriptions.remove(&id) else { return };
         if let Some(listener) = state.listeners.get(&subscription.node) {
             let close = pb::LogSubscription { id: id.to_be_bytes().to_vec(), close: true, ..Default::default() };
-            // If the agent's queue is full, this message is dropped. The agent then gets an error
-            // when it sends its next lines.
+            // If the agent's queue is full, the close message is dropped. The agent still stops,
+            // because it gets an error when it sends its next lines.
             let _ = listener.try_send(Ok(close));
         }
     }

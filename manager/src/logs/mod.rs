@@ -8,14 +8,14 @@
 //!   warnings.
 //! - **Subscriptions.** A subscription asks one node for the logs of some tasks. A reader with the
 //!   option `follow` also wants all future lines. So the broker adds subscriptions when the
-//!   services of this reader get new tasks.
+//!   selected services get new tasks.
 //! - **Invariants.** A node can publish lines only for the tasks in its subscriptions. The node's
 //!   certificate proves that the lines come from this node. Every queue is bounded, and a slow
 //!   reader slows down only the agents from which it reads. If a node is down or does not answer,
 //!   the reader gets a warning and the lines of the other nodes.
-//! - **Reconnects.** If the stream of a node breaks, a reader with `follow` gets the next lines as
-//!   soon as the node answers again. No line is lost or repeated. For each task, the broker
-//!   remembers the timestamp of the last line, and how many lines had this timestamp.
+//! - **Reconnects.** If a node's stream breaks, a reader with `follow` continues as soon as the
+//!   node answers again. No line is lost or repeated: for each task, the broker remembers the
+//!   timestamp of the last line, and how many lines had this timestamp.
 //! - **Order.** Agents send their lines sorted by timestamp. The reader gets the lines of all nodes
 //!   merged in the same order. A reader with `follow` gets all existing lines first, then a marker,
 //!   and then new lines. The reader's stream ends when the services are removed. A silent node

@@ -24,8 +24,8 @@ pub struct ReadProgress {
     positions: BTreeMap<TaskId, ReadPosition>,
     /// Tasks whose names were sent to the reader.
     announced: BTreeSet<TaskId>,
-    /// Tasks that existed when the reader started. For tasks that were created later, the reader
-    /// wants all lines. `None` before the first call of [`ReadProgress::next`].
+    /// Tasks that existed when the reader started. Any later task's log is read from its beginning.
+    /// `None` before the first call of [`ReadProgress::next`].
     initial_tasks: Option<BTreeSet<TaskId>>,
 }
 
@@ -36,8 +36,9 @@ struct ReadPosition {
     at: u64,
     /// Number of received lines whose timestamp equals `at`.
     lines: usize,
-    /// Number of lines with the timestamp [`ReadPosition::at`] that must still be skipped, because
-    /// the reader already has them. Set only while the task's log is read again after a failure.
+    /// Number of duplicate lines that must still be skipped. These lines have the timestamp
+    /// [`ReadPosition::at`], and the reader already has them. Set only while the task's log is read
+    /// again after a failure.
     skip: Option<usize>,
 }
 
@@ -92,8 +93,7 @@ impl ReadProgress {
         self.services.iter().all(|&id| state.service(id).is_none()) && unfinished(state, self.tasks.clone()).is_empty()
     }
 
-    /// Returns whether some lines cannot be read at the moment. The node that has these lines may
-    /// send them later.
+    /// Returns whether some log lines are temporarily unavailable. Their node may send them later.
     #[must_use]
     pub fn has_missing(&self) -> bool {
         !self.missing.is_empty()
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_requests_the_same_logs_if_no_line_arrived() {
+    fn log_subscription_is_retried_unchanged_if_no_line_arrived() {
         let (world, service) = running();
         let mut progress = follow(service, 0);
         let first = progress.next(&world.state).subscriptions.remove(0);

@@ -40,8 +40,8 @@ const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
 /// How often to check whether the nodes still answer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A search for new tasks that takes this long is slow, and the next search is postponed until the
-/// next periodic check. This avoids scanning all tasks of a very large service after every change.
+/// If a search for new tasks takes at least this long, the next search waits until the next
+/// periodic check. This avoids scanning all tasks of a very large service after every change.
 const SLOW_SEARCH: Duration = Duration::from_millis(1);
 
 /// Sends replies to the reader.
@@ -90,15 +90,15 @@ struct Reader {
     progress: ReadProgress,
     replies: ReplySender,
     open: BTreeMap<SubscriptionId, OpenSubscription>,
-    /// Nodes that are not connected to the broker. The reader has not been warned about them yet,
-    /// because nodes need a moment to connect after a leader change.
+    /// Nodes that are not connected to the broker. The warning about them is delayed, because nodes
+    /// need a moment to reconnect after a leader change.
     absent: BTreeMap<NodeId, AbsentNode>,
     /// Futures that wait for the next event of each subscription.
     next_events: FuturesUnordered<BoxFuture<'static, NextEvent>>,
     /// Lines that are not sent yet, because other nodes may still send older lines.
     merge: Merge<SubscriptionId, pb::LogLine>,
-    /// Whether the reader has received all lines that existed at the start. After that, lines are
-    /// sent as they arrive, without waiting for older lines from other nodes.
+    /// Whether the reader has caught up with all lines that existed at the start. From then on,
+    /// lines are sent as they arrive, without waiting for older lines from other nodes.
     is_live: bool,
 }
 
@@ -270,9 +270,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Sends the lines that are ready. A line is ready once no node can send an older line. After
-    /// the last line that existed at the start, sends a one-time marker that the reader has caught
-    /// up.
+    /// Sends the lines that are ready. A line is ready once no node can send an older line. Also
+    /// sends the "caught up" marker, once, when all lines that existed at the start have been sent.
     async fn send_ready_lines(&mut self) -> Result<(), ReaderGone> {
         // Wait for nodes that are not connected yet, because they may have older lines.
         if !self.is_live && !self.absent.is_empty() {
@@ -362,7 +361,7 @@ impl Reader {
     async fn abort(&mut self, id: SubscriptionId, why: &str) -> Result<(), ReaderGone> {
         self.broker.close(id);
         if self.progress.follows() {
-            // The next subscription requests the discarded lines again.
+            // Discard the buffered lines. The next subscription will fetch them again.
             self.merge.discard(id);
         } else {
             self.merge.close(id);

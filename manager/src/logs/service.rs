@@ -76,8 +76,7 @@ impl log_broker_server::LogBroker for LogBroker {
     async fn listen(&self, request: Request<pb::ListenRequest>) -> Result<Response<Self::ListenStream>, Status> {
         let node = self.identify_node(&request)?;
         let (sender, receiver) = mpsc::channel(LOG_SUBSCRIPTIONS_MAX);
-        // This call drops the sender of the node's previous `Listen` stream, which closes the
-        // previous stream.
+        // This also closes the node's previous `Listen` stream, by dropping its sender.
         self.set_listener(node, sender);
         let stream = ReceiverStream::new(receiver).take_until(self.stop.clone().cancelled_owned());
         Ok(Response::new(stream.boxed()))

@@ -1,5 +1,5 @@
-//! Decides when to call former managers (the managers of earlier cluster epochs), and interprets
-//! their replies.
+//! Decides when to call former managers, and interprets their replies. A former manager was left
+//! out when the cluster was recovered and started a new epoch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use std::time::Duration;
 use skep_proto::model::{ClusterEpoch, Moment};
 
 /// Initial delay before a manager that did not answer is called again. The delay doubles after each
-/// call, up to one minute. So a machine that never returns causes only one call a minute. A machine
-/// that returns after years still learns of the new epoch within a minute.
+/// call, up to one minute. This keeps the cost low if the machine never returns. If it does return,
+/// even years later, it learns of the new epoch within a minute.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
@@ -41,8 +41,8 @@ impl CallSchedule {
         former.iter().map(|address| self.at(address)).min()
     }
 
-    /// Schedules the next call to this address, with backoff. This is needed until the manager at
-    /// this address has joined the current epoch.
+    /// Schedules the next call to this address, with backoff. The calls repeat until that manager
+    /// has joined the current epoch.
     pub fn postpone(&mut self, address: &str, now: Moment) {
         let wait = self.0.get(address).map_or(RETRY_DELAY, |(_, wait)| (*wait * 2).min(RETRY_DELAY_MAX));
         self.0.insert(address.to_owned(), (now + wait, wait));
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_epoch_is_classified_as_earlier_same_or_later() {
+    fn peer_epoch_is_classified_as_older_equal_or_newer() {
         for (theirs, means) in [
             (None, EpochRelation::Earlier),
             (Some(ClusterEpoch(4)), EpochRelation::Earlier),

@@ -10,8 +10,8 @@
 //! - **Joining.** A new manager gets its certificate first, and becomes a voter last. After the
 //!   node is promoted in the state, it renews its certificate, opens its port, and asks to join
 //!   with a random Raft id. The leader first connects to the given address, so that a wrong address
-//!   is detected early. The manager then becomes a learner. When it has caught up, it becomes a
-//!   voter. So the group never waits for a member with an empty log.
+//!   is detected early. The new manager then becomes a learner, and a voter once it has caught up.
+//!   So the group never waits for a member with an empty log.
 //! - **Leaving.** A manager first stops being a voter, and only then loses the manager role in its
 //!   certificate. So every voter has the rights of a manager. If the leader itself must leave, it
 //!   first transfers leadership. The new leader then removes the old leader.
@@ -27,15 +27,15 @@
 //!   all changes.
 //! - **Cluster epochs.** A cluster starts a new epoch when it is recovered with one manager or from
 //!   a backup ([`recovery`]). The first change in the new Raft log makes one manager the only
-//!   voter. A former manager learns of the new epoch from any manager or agent that knows it. The
-//!   former manager then archives its log and joins again. But it might never contact such a node.
-//!   So the state keeps the addresses of the former managers, and the leader calls each address
-//!   until that manager has joined the new epoch ([`former_managers`]). Former managers must join
-//!   even if they still have a quorum, because the operator's latest decision wins.
+//!   voter. The others become former managers. When a former manager learns of the new epoch from
+//!   any manager or agent, it archives its log and joins again. It must do so even if the former
+//!   managers still have a quorum, because the operator's latest decision wins. A former manager
+//!   might never contact a node that knows the new epoch. So the leader also calls the stored
+//!   address of each former manager until that manager has joined ([`former_managers`]).
 //! - **Removed while disconnected.** Raft does not tell a disconnected manager that it was removed
-//!   from the group. This is true even if its node was added again later. So a manager without a
-//!   leader asks other managers whether it is still a member. If its Raft id was removed, the
-//!   manager archives its log and joins again.
+//!   from the group, even if its node later becomes a manager again. So a manager without a leader
+//!   asks other managers whether it is still a member. If its Raft id was removed, the manager
+//!   archives its log and joins again.
 //! - **Feature level.** The leader raises the feature level once every manager supports the next
 //!   one ([`feature_level`]).
 //!

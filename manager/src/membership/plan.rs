@@ -17,7 +17,7 @@ pub enum MembershipStep {
     Nothing,
     /// Change the Raft group.
     Group(MemberChange),
-    /// Transfer leadership, because this manager must leave.
+    /// Transfer leadership, because this manager is the leader and must leave the Raft group.
     TransferLeadership,
     /// Write the result of a membership change to the state.
     Write(Box<Change>),

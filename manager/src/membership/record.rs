@@ -34,10 +34,10 @@ pub fn demotion_change(state: &State, node: NodeId) -> Option<Change> {
     (there.spec.role != NodeRole::Worker).then_some(change)
 }
 
-/// Returns whether a node is still a Raft member with this Raft id, as far as the leader knows. The
-/// node counts as a member if either the state or the Raft group contains the id, because a new
-/// manager is recorded in the state before it joins the group. The caller must add a proof (see
-/// [`crate::proof`]) to the reply.
+/// Returns whether a node is still a Raft member with this Raft id, as far as the leader knows. It
+/// is enough if either the state or the Raft group contains the id, because a new manager appears
+/// in the state before it joins the group. The caller must add a signed proof to the reply (see
+/// [`crate::proof`]).
 #[must_use]
 pub fn raft_membership(state: &State, group: &Group, node: NodeId, raft_id: u64) -> pb::RaftMembershipReply {
     let there = state.node(node);

@@ -12,19 +12,18 @@ const FORMER_MAX: usize = 64;
 /// Status message of every node after a cluster recovery, until the node reconnects.
 const NOT_CONNECTED: &str = "not connected since the swarm was recreated";
 
-/// Returns the first transaction of the new epoch. The transaction makes this node the only
-/// manager. The other managers keep their node objects and their role, but lose their Raft
-/// membership. If such a manager comes back, it joins again like a manager that lost its log. An
-/// operator must demote and remove the nodes that will never come back. Returns `None` if there is
-/// no cluster, or if the state does not contain this node.
+/// Returns the transaction that makes this node the only manager and starts a new epoch. Returns
+/// `None` if there is no cluster, or if this node is not in the state. The other managers lose
+/// their Raft membership, but keep their node objects and their role. If one comes back, it rejoins
+/// as if it had lost its log. An operator must demote and remove those that never come back.
 #[must_use]
 pub fn force_new_cluster(state: &State, node: NodeId, status: &ManagerStatus, now: Moment) -> Option<Transaction> {
     let own = as_manager(state.node(node)?, status);
     new_epoch(state, own, now)
 }
 
-/// Returns the first transaction of a cluster that is restored from a backup. `newcomer` is a new
-/// node, which becomes the only manager.
+/// Returns the first transaction of a cluster that is restored from a backup. The new node
+/// `newcomer` becomes the only manager.
 #[must_use]
 pub fn restore_backup(state: &State, newcomer: &Node, status: &ManagerStatus, now: Moment) -> Option<Transaction> {
     new_epoch(state, as_manager(newcomer, status), now)
@@ -33,8 +32,8 @@ pub fn restore_backup(state: &State, newcomer: &Node, status: &ManagerStatus, no
 fn new_epoch(state: &State, own: Node, now: Moment) -> Option<Transaction> {
     let cluster = state.cluster()?;
     let epoch = cluster.epoch.next(now);
-    // Former managers may have changed their unlock key. Raise the version of the autolock
-    // settings, so that they switch to the recovered cluster's key.
+    // Raise the version of the autolock settings, so that former managers switch to the recovered
+    // cluster's unlock key. They may have changed their own key in the meantime.
     let lock = cluster.lock.in_epoch(epoch);
     let others = || state.managers().filter(|other| other.id != own.id);
     let former_managers = former_addresses(others().filter_map(|other| other.manager.as_ref()), cluster, &own);
@@ -138,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn node_missing_from_the_state_cannot_start_a_new_epoch() {
+    fn node_unknown_to_the_store_cannot_force_a_new_cluster() {
         let state = manager_state(&[(1, "10.0.0.1:2377")]);
         assert_eq!(force_new_cluster(&state, node_id(99), &status(), Moment(1)), None);
         assert_eq!(force_new_cluster(&State::default(), node_id(1), &status(), Moment(1)), None);

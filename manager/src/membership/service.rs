@@ -113,9 +113,8 @@ impl MembershipService {
             can_go?;
         }
         self.write(|state| Ok(demotion_change(state, node))).await?;
-        // The membership loop removes the leaving manager from the voters as soon as the remaining
-        // managers have a quorum. If they have none now, fail instead of waiting, because the
-        // missing managers may never come back.
+        // Fail if the remaining managers have no quorum. The membership loop cannot remove the
+        // voter until they have one, and the missing managers may never come back.
         can_go?;
         self.wait_until(|group, state| {
             let stays = state.node(node).is_some_and(|node| node.manager.is_some());
@@ -124,8 +123,8 @@ impl MembershipService {
         .await
     }
 
-    /// Calls `change` with the current state, and writes the returned change. Retries after a write
-    /// conflict.
+    /// Computes a change from the current state with the given callback, and writes it. Retries
+    /// after a write conflict.
     async fn write(
         &self,
         change: impl Fn(&State) -> Result<Option<Change>, MembershipError>,
@@ -215,9 +214,9 @@ impl Membership for MembershipService {
         Ok(Response::new(pb::RaftMembershipReply { proof: proof(&self.store, claim), ..reply }))
     }
 
-    /// Returns this manager's identity and epoch. Until this manager has joined, it has no node
-    /// list to check callers against. So it answers any node whose certificate was signed by the
-    /// cluster's root.
+    /// Returns this manager's identity and epoch. A manager that has not joined yet has no node
+    /// list to check callers against. So it answers any node with a certificate from the cluster's
+    /// root.
     async fn probe(&self, request: Request<pb::RaftProbeRequest>) -> Result<Response<pb::RaftProbeReply>, Status> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
@@ -255,8 +254,9 @@ impl MembershipService {
     }
 }
 
-/// Checks whether a caller may probe this manager. All nodes of the cluster may. So may an unknown
-/// node that has proven a later epoch, because it may have joined in that epoch.
+/// Checks whether a caller may probe this manager. Any node of the cluster is allowed. An unknown
+/// node is allowed if it has proven a later cluster epoch, because it may have joined in that
+/// epoch.
 fn may_probe(caller: Caller, has_proven_epoch: bool, state: &State) -> Result<(), CallerError> {
     match caller.require_node(state) {
         Ok(_) | Err(CallerError::NoState) => Ok(()),
@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn caller_ip_is_used_if_the_address_has_no_host() {
+    fn caller_ip_is_used_if_the_advertised_address_has_no_host() {
         let peer = Some(PeerAddress("10.0.0.7:41234".parse().unwrap()));
         for (given, expected) in [
             (":2377", "10.0.0.7:2377"),

@@ -14,8 +14,8 @@ use crate::store::{Change, State};
 /// late learns that it was removed.
 const FIRST_CONNECTION_TIME_MAX: Duration = Duration::from_secs(3600);
 
-/// For each node that has never connected, the time when this leader first saw the node. Time
-/// before this leader's election does not count, because the cluster may have had no leader for
+/// For each node that has never connected, the time when this leader first saw the node. The
+/// timeout runs from this time, not from the join, because the cluster may have had no leader for
 /// hours.
 #[derive(Debug, Default)]
 pub struct UnconnectedNodes(BTreeMap<NodeId, Moment>);

@@ -92,13 +92,14 @@ impl Dialer {
 
 async fn connect_tls(address: String, config: Arc<ClientConfig>) -> std::io::Result<TokioIo<TlsStream<TcpStream>>> {
     let mut stream = handshake(connect_tcp(&address).await?, config).await?;
-    // In TLS 1.3, the server checks our certificate after our side of the handshake has ended. The
-    // server then sends either its HTTP/2 settings or an alert. Wait for this answer, because the
-    // HTTP/2 library often reports only a closed connection instead of the alert.
+    // Wait for the server's first message, to find out whether it accepted our certificate. In TLS
+    // 1.3, it checks the certificate after our side of the handshake has ended, and then sends
+    // either its HTTP/2 settings or an alert. The HTTP/2 library would often report such an alert
+    // only as a closed connection.
     let failure = stream.fill_buf().await.err();
     match failure {
         Some(error) if is_trust_mismatch(&error) => Err(error),
-        // Ignore other errors here. They make the first call on this connection fail.
+        // Ignore other errors here. They will show up in the first call on this connection.
         _ => Ok(TokioIo::new(stream)),
     }
 }

@@ -110,8 +110,8 @@ pub struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    /// Derives the connection limits from the process's open file limit. If that is too low for all
-    /// connections, all connection limits are scaled down proportionally.
+    /// Derives the connection limits from the process's open file limit. If there are too few file
+    /// descriptors, all connection limits are scaled down proportionally.
     #[must_use]
     pub fn within(files: u64) -> Self {
         let files = usize::try_from(files).unwrap_or(usize::MAX);

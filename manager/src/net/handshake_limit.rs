@@ -2,7 +2,7 @@
 //!
 //! A handshake is the most expensive work that a client without a certificate can cause. The
 //! manager learns only at the end of a handshake whether the client has a certificate. So it counts
-//! finished handshakes, and delays the next ones of the same address.
+//! such handshakes afterwards, and delays later handshakes from the same address.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -40,8 +40,8 @@ impl HandshakeLimit {
     }
 
     /// Resets an address's rate limit after a node has connected from it with a certificate. Every
-    /// machine does that right after it joins, so thousands of machines behind one address can join
-    /// without a delay.
+    /// machine connects this way right after it joins. So thousands of machines behind one NAT
+    /// address can join without a delay.
     pub fn clear(&self, address: IpAddr) {
         self.addresses.lock().clear(&address);
     }

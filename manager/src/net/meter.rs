@@ -18,8 +18,8 @@ pub struct Metered<S> {
 }
 
 impl<S> Metered<S> {
-    /// Wraps a connection. Until [`Metered::lift`] is called, the client may send at most `allowed`
-    /// bytes.
+    /// Wraps a connection. The client may send at most the given number of bytes until
+    /// [`Metered::lift`] is called.
     #[must_use]
     pub fn new(stream: S, allowed: usize) -> Self {
         Self { stream, allowed: Some(allowed) }

@@ -185,8 +185,8 @@ struct Incoming {
     permit: ConnectionPermit<IpAddr>,
 }
 
-/// Runs the handshakes of all clients in one async task. So even a flood of handshakes gets only as
-/// much CPU time as any other async task of the manager.
+/// Runs the handshakes of all clients in one async task. So even a flood of handshakes gets only
+/// one async task's share of the CPU time.
 async fn run_handshakes<S: RequestHandler>(
     mut incoming: mpsc::Receiver<Incoming>,
     context: ConnectionContext<S>,
@@ -264,7 +264,7 @@ async fn handshake(stream: TcpStream, from: IpAddr, tls: &TlsSlot, limit: &Hands
         stream.readable().await?;
         let delay = limit.delay(from);
         if !delay.is_zero() {
-            // This address has made many handshakes without a certificate. The wait slows it down.
+            // Slow down this address, because it has made many handshakes without a certificate.
             sleep(delay).await;
         }
         tls.acceptor().accept(Metered::new(stream, HANDSHAKE_BYTES_MAX)).await
@@ -296,7 +296,8 @@ struct Connection {
 }
 
 impl Connection {
-    /// Answers calls until the client disconnects, `closing` resolves, or the manager stops.
+    /// Answers calls until the client disconnects, the future `closing` completes, or the manager
+    /// stops.
     async fn serve<S: RequestHandler>(
         self,
         builder: &http2::Builder<TokioExecutor>,

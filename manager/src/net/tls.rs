@@ -22,8 +22,8 @@ pub fn verify_chain(chain: &str, roots: &str, now: Moment) -> bool {
     verify_chain_as(MANAGER_OU, chain, roots, now)
 }
 
-/// Like [`verify_chain`], but for a certificate with another organizational unit (OU). The certificate
-/// must be valid for the server name `ou`.
+/// Like [`verify_chain`], but for any organizational unit (OU), not only for managers. The
+/// certificate must contain `ou` as a server name.
 #[must_use]
 pub fn verify_chain_as(ou: &'static str, chain: &str, roots: &str, now: Moment) -> bool {
     skep_proto::proof::verify_chain(ou, chain, roots, now)

@@ -3,13 +3,13 @@
 //!
 //! A slot is displaced in three cases:
 //! - The slot never had a task on a node.
-//! - The slot's last task lost its node. If the update had already stopped that task, the slot is
-//!   displaced only if its new task would fit on the lost node.
-//! - A slot that was not running has taken the capacity that this slot's last task used. So the
-//!   service has as many running tasks as before.
+//! - The slot's last task lost its node. Exception: the update had already stopped that task, and
+//!   the new task would not fit on the lost node either.
+//! - Another slot, which was not running before, has taken the capacity of this slot's last task.
+//!   So the service has as many running tasks as before.
 //!
-//! The rules are strict because a new spec may fit on no node. An update to such a spec must not
-//! stop more running tasks than its parallelism allows.
+//! These cases are narrow on purpose, because a new spec may fit on no node. If such slots counted
+//! as displaced, the update would stop more running tasks than its parallelism allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +18,8 @@ use skep_proto::model::{DesiredState, Moment, NodeId, Slot, Task, TaskState, Upd
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{monitor, room};
 
-/// Returns which of the `unplaced` slots are displaced. A slot is unplaced if the scheduler found
-/// no node for the slot's newest task.
+/// Returns the displaced slots: those that lack capacity for a reason other than the update. The
+/// argument `unplaced` lists the slots for whose newest task the scheduler found no node.
 pub(super) fn among(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>]) -> BTreeSet<Slot> {
     if unplaced.is_empty() {
         return BTreeSet::new();
@@ -40,10 +40,9 @@ fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arriva
     (lost_its_node(view, last) && is_lost()) || arrivals.has_taken_room_of(view, last)
 }
 
-/// Returns whether this stopped task must stay in the history until the update is complete. If the
-/// update has moved a slot to another node, this task is the only record of the capacity that the
-/// slot freed. Without it, the moved slot would look like a new slot that has displaced another
-/// one.
+/// Returns whether this stopped task must stay in the history until the update is complete. It must
+/// stay if the update has moved its slot to another node, because it is the only record of the
+/// move. Without it, the slot would look like a new slot that has taken another slot's capacity.
 pub(super) fn needs(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     let status = view.service.update_status.as_ref();
     let is_open = status.is_some_and(|status| status.replaces && status.state != UpdateState::Completed);
@@ -91,9 +90,9 @@ impl<'a> Arrivals<'a> {
         arrivals
     }
 
-    /// Returns whether a slot that was not running has taken the capacity that the ended task
-    /// `last` freed. If the capacity went to a slot that the update has moved, follows the chain:
-    /// repeats the check for the capacity that this slot's old task freed.
+    /// Returns whether the capacity of the ended task (`last`) went to a slot that was not running
+    /// before. It may first have gone to a slot that the update moved here from another node. In
+    /// that case, the check is repeated for the capacity that this move freed on the other node.
     ///
     /// Uses both timestamps and versions to order the events. Timestamps alone are unreliable,
     /// because they come from different leaders' clocks. Versions alone are unreliable, because
@@ -117,7 +116,8 @@ impl<'a> Arrivals<'a> {
     }
 }
 
-/// Returns whether the managers stopped the task although its node was fine, as an update does.
+/// Returns whether the managers stopped the task while its node was healthy, for example during an
+/// update.
 fn was_stopped(view: &PlannerView<'_>, task: &Task) -> bool {
     !task.desired.is_live()
         && matches!(task.status.state, TaskState::Running | TaskState::Shutdown)
@@ -125,8 +125,9 @@ fn was_stopped(view: &PlannerView<'_>, task: &Task) -> bool {
         && !lost_its_node(view, task)
 }
 
-/// Returns the time when the task started to run on its node. If the task never ran there, returns
-/// the time when it was marked as orphaned. If the task may still start, returns the current time.
+/// Returns the time when the task started to run on its node. For an orphaned task that never ran,
+/// returns the time when it was marked as orphaned. For a task that may still start, returns the
+/// current time.
 fn arrived_at(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let status = &task.status;
     let removed = (status.state == TaskState::Orphaned).then_some(status.applied_at);

@@ -10,8 +10,8 @@
 //!
 //! **The minimum.** An old task may stop before its replacement runs, but only if the service keeps
 //! its minimum number of running tasks. Each plan counts the running tasks again, and subtracts the
-//! tasks that the plan stops. A replacement may fail while the old task must keep running because
-//! of this minimum. Another replacement is then created after the restart delay.
+//! tasks that the plan stops. If a replacement fails and the minimum keeps the old task running,
+//! another replacement is created after the restart delay.
 
 use std::time::Duration;
 
@@ -22,9 +22,9 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{restart, room};
 use crate::store::Change;
 
-/// How long a replacement may wait for a node before the orchestrator checks whether it fits on any
-/// node. If it fits nowhere, the old task may stop first. The scheduler assigns thousands of tasks
-/// a second, so a task that fits waits this long only during an election or a slow commit.
+/// Time for which a replacement may wait for a node. After that, the orchestrator checks whether it
+/// fits anywhere. If not, the old task may stop first. A task that fits is normally assigned much
+/// sooner (the scheduler handles thousands a second), except during an election or a slow commit.
 pub const PLACEMENT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Minimum delay before a failed replacement is retried, even if the restart delay is shorter.
@@ -45,8 +45,8 @@ pub(super) fn allowed_stops<'a>(view: &PlannerView<'_>, slots: impl Iterator<Ite
     available.saturating_sub(usize::try_from(demand.of(replicas.saturating_sub(finished))).unwrap_or(usize::MAX))
 }
 
-/// Returns whether the slot's last task has ended and will not be restarted. Such a slot does not
-/// count when the minimum number of running tasks is a percentage.
+/// Returns whether the slot's last task has ended and will not be restarted. If the minimum number
+/// of running tasks is given as a percentage, such slots are left out of the total.
 fn is_finished(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> bool {
     tasks.head().is_none() && tasks.newest().is_some_and(|last| restart::is_finished(view, last))
 }
@@ -150,7 +150,7 @@ fn should_stop_old(
 }
 
 /// Returns whether this task and its replacement must not run at the same time, because one of them
-/// is a single writer.
+/// is configured as a single writer.
 fn is_exclusive(view: &PlannerView<'_>, task: &Task) -> bool {
     view.service.is_single_writer(task) || view.service.current().task.is_single_writer()
 }

@@ -1,10 +1,10 @@
 //! Decides what an update does when its new tasks fail.
 //!
-//! **A slot has failed** in an update if one of the slot's new tasks did not keep running
-//! ([`monitor::has_failed`]), or did not start before the deadline ([`monitor::is_overdue`]). A slot
-//! counts only once, even if its task is restarted many times. The update status holds no list of
-//! these slots, because a service can have a million of them. Instead, the successor of a failed
-//! task records the update in which the slot failed ([`SlotFailures`]).
+//! **A slot has failed** in an update if one of its new tasks did not keep running
+//! ([`monitor::has_failed`]), or missed the start deadline ([`monitor::is_overdue`]). A slot counts
+//! only once, even if its task is restarted many times. The failure is recorded in the task that
+//! replaces the failed one ([`SlotFailures`]). A list in the update status would be too large,
+//! because a service can have a million slots.
 //!
 //! **The failure action** is applied when a task fails and the share of failed slots exceeds the
 //! limit in the spec. Until then, the restart policy handles the failed tasks, and their slots do
@@ -29,8 +29,8 @@ use super::view::{PlannerView, SlotTasks};
 use super::{displaced, monitor};
 use crate::store::Change;
 
-/// Records a failure of a new task, or applies the failure action. Returns `true` if a change was
-/// added to the plan. The caller must then add no other change.
+/// Records the failure of a new task, or pauses or rolls back the update. Returns `true` if a
+/// change was added to the plan. The caller must then add no other change.
 pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut PlanDraft) -> bool {
     let status = view.service.update_status.as_ref();
     let decision = match under_way(view) {
@@ -47,8 +47,8 @@ pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut
     true
 }
 
-/// Looks for a new task that has just failed. Returns the resulting change (pause, roll back, or
-/// just record the failure) and the task's failure.
+/// Looks for a new task that has just failed. Returns the failure, and the change that handles it:
+/// a pause, a rollback, or just a record of the failure.
 fn judge_update(
     view: &PlannerView<'_>,
     status: &UpdateStatus,
@@ -88,8 +88,8 @@ pub(super) fn name(status: &UpdateStatus) -> &'static str {
     if status.rollback.is_some() { "rollback" } else { "update" }
 }
 
-/// Returns the slots whose new task has missed its deadline because of the new spec. Skips
-/// displaced slots, which would lack capacity even without the update.
+/// Returns the slots whose new task has missed its start deadline because of the new spec. Skips
+/// the slots that would lack capacity even without the update (displaced slots).
 fn overdue_slots<'a>(view: &PlannerView<'_>, slots: &'a [SlotTasks<'a>]) -> Vec<&'a SlotTasks<'a>> {
     let is_overdue = |tasks: &&SlotTasks<'_>| tasks.head().is_some_and(|head| monitor::is_overdue(view, head));
     let mut overdue: Vec<&SlotTasks<'_>> = slots.iter().filter(is_overdue).collect();

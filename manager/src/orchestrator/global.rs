@@ -73,16 +73,17 @@ fn reconcile_slot<'a>(
     if eligibility == Eligibility::Eligible || node.is_some_and(|node| keeps_its_place(view, node, tasks)) {
         rollout.add(view, tasks, phase);
     } else if node.is_some_and(|node| is_awaited(view, node)) && is_starting(tasks) {
-        // An earlier update may have stopped this slot's old task. So the slot still counts towards
-        // the parallelism, even though the spec has changed again.
+        // This slot's task is still starting, and an earlier update may have stopped its old task.
+        // So the slot counts towards the update parallelism, even though the spec has changed
+        // again.
         rollout.add_changing(view, tasks);
     }
     phase
 }
 
-/// Returns whether the slot of a disconnected node counts towards the update's parallelism. The
-/// slot counts if it already has its new task. The update then waits, because the node will soon
-/// return or be marked down.
+/// Returns whether the slot of a disconnected node counts towards the update parallelism. It counts
+/// if it already has a task with the new spec. The update then waits for the node, which will soon
+/// reconnect or be marked down.
 fn keeps_its_place(view: &PlannerView<'_>, node: &Node, tasks: &SlotTasks<'_>) -> bool {
     is_awaited(view, node) && tasks.head().is_some_and(|head| !view.is_outdated(head))
 }
@@ -97,8 +98,8 @@ fn is_starting(tasks: &SlotTasks<'_>) -> bool {
     tasks.head().is_some_and(|head| head.status.state < TaskState::Running)
 }
 
-/// Stops the tasks on a node that must have no task of this service. If the node was removed from
-/// the cluster, deletes these tasks.
+/// Stops the service's tasks on an ineligible node. If the node was removed from the cluster,
+/// deletes these tasks.
 fn stop(tasks: &SlotTasks<'_>, is_known: bool, draft: &mut PlanDraft) -> bool {
     if !is_known {
         return slot::remove_tasks(tasks, draft);

@@ -6,9 +6,9 @@
 //! this time is also called the *trial*.
 //!
 //! **Failure.** A task of the newest spec fails if it ends within its monitor time. It also fails
-//! if it ends later with an error and is not restarted. Three cases are not failures: the task ends
-//! with code 0 and needs no restart, the task was moved, or one node rejected the task but another
-//! node may accept it.
+//! if it ends later with an error and is not restarted. There are three exceptions. A task does not
+//! fail if it exits with code 0 and needs no restart, if it was moved, or if one node rejected it
+//! but another may accept it.
 //!
 //! **Deadline.** A new task also fails if it should run but does not start within the deadline of
 //! the update. This can happen if the task fits on no node, if its image cannot be pulled, or if it
@@ -31,19 +31,19 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 /// because an image can be missing on two nodes and exist on a third.
 const REFUSALS_MAX: usize = 3;
 
-/// Returns the time when the monitor time of a running task ends, or `None` if the monitor time is
-/// over.
+/// Returns when an update stops monitoring this running task for failures, or `None` if that time
+/// has passed.
 pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let since = task.status.running_since.unwrap_or(task.status.applied_at);
-    // A start time in the future comes from a leader with a fast clock. In that case, start the
-    // monitor time at the current leader's election.
+    // A start time in the future was recorded by an earlier leader whose clock was ahead. In that
+    // case, start monitoring at the current leader's election.
     let since = if since > view.now { view.led_since } else { since.max(view.led_since) };
     let end = since + view.service.rollout().monitor;
     (end > view.now).then_some(end)
 }
 
-/// In an update with `start-first`, the old task must run until the monitor time of the new task
-/// ends. Returns that time, or `None` if the old task may stop now.
+/// Returns the time when the old task may stop in a `start-first` update, or `None` if it may stop
+/// now. The old task must keep running while the new task is being monitored for failures.
 pub(super) fn old_task_stop_time(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Task) -> Option<Moment> {
     let is_newest = tasks.head().is_some_and(|head| head.id == new.id);
     if !view.service.rollout().start_first || !is_newest {
@@ -52,8 +52,8 @@ pub(super) fn old_task_stop_time(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, 
     old_beside(view, tasks, new).filter(|old| !view.service.is_single_writer(old)).and_then(|_| end(view, new))
 }
 
-/// Returns the slot's outdated task if that task is still running on a suitable node. Never returns
-/// `new`.
+/// Returns the slot's outdated task if that task is still running on a suitable node. Ignores the
+/// task passed as `new`.
 pub(super) fn old_beside<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>, new: &Task) -> Option<&'a Task> {
     let serves = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     tasks.wanted().filter(serves).find(|task| task.id != new.id && view.is_outdated(task))
@@ -84,7 +84,7 @@ pub(super) fn deadline(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     if task.node.is_some() && !view.node_of(task).is_some_and(Node::accepts_tasks) {
         return None;
     }
-    // Ignore a time in the future, because it comes from a leader with a fast clock.
+    // Ignore a time in the future. It was recorded by an earlier leader whose clock was ahead.
     let resumed_at = under_way(view).map(|status| status.started_at);
     let starts = resumed_at.into_iter().chain([task.meta.updated_at]).filter(|at| *at <= view.now);
     Some(starts.fold(view.led_since, Moment::max) + view.service.rollout().deadline)
@@ -166,8 +166,8 @@ pub(super) fn fallback<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> Opt
     tasks.all.iter().rev().copied().filter(served).find(known)
 }
 
-/// Returns whether the slot would return to this task's spec if the update failed. Such a task is
-/// kept until the new task has run for the monitor time.
+/// Returns whether this task is the slot's rollback target if the update fails. Such a task is kept
+/// until the new task has passed its monitoring period.
 pub(super) fn is_fallback(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     let is_open = view.service.update_status.as_ref().is_some_and(|status| status.state != UpdateState::Completed);
     let on_trial =

@@ -1,5 +1,5 @@
-//! Plans the tasks of one service. Also defines the types for a plan and for its draft. The other
-//! planners add their changes to the draft.
+//! Plans the tasks of one service. Also defines [`TaskPlan`] and [`PlanDraft`], the unfinished plan
+//! to which the other planners add their changes.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use crate::store::{Change, State, Transaction};
 pub const PROPOSED_MAX: usize = 4_096;
 
 /// Maximum number of changes in one plan. The next plan contains the remaining changes. A plan may
-/// span several proposals, because each plan reads the whole service. With a million tasks, that
-/// takes longer than creating a few thousand tasks.
+/// fill several proposals, because planning is expensive: it reads the whole service. With a
+/// million tasks, that takes longer than creating a few thousand tasks.
 pub const CHANGES_MAX: usize = 8 * PROPOSED_MAX;
 
 /// Maximum number of explanations in one plan. They are only logged, and nobody would read a longer
@@ -28,8 +28,8 @@ pub struct TaskPlan {
     /// Each transaction is applied completely or not at all. A transaction is refused if one of its
     /// objects has changed in the meantime.
     pub transactions: Vec<Transaction>,
-    /// When the service must be planned again even if no object changes. This is the current time
-    /// if some changes did not fit into the plan.
+    /// When the service must be planned again even if no object changes. If some changes did not
+    /// fit into the plan, the value is the current time.
     pub wake_at: Option<Moment>,
     /// One sentence that explains each decision of the plan, for log messages.
     pub reasons: Vec<String>,
@@ -149,9 +149,9 @@ impl PlanDraft {
         self.plan.wake_at = Some(self.plan.wake_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Returns the change that creates a task. The task has the newest spec, unless `from`
-    /// specifies another version. It starts in the state PENDING (waiting for a node), because the
-    /// service's ports are already allocated.
+    /// Returns the change that creates a task. The task has the newest spec, unless the argument
+    /// `from` specifies another version. The task starts in the state PENDING (waiting for a node),
+    /// because the service's ports are already allocated.
     pub(super) fn new_task(
         &mut self,
         service: &Service,

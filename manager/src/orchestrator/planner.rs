@@ -23,8 +23,8 @@ pub struct Planner {
     /// When this leader started its first round.
     led_since: Option<Moment>,
     /// Whether this manager's disk may be full. With a full disk, a manager refuses proposals that
-    /// add tasks, but accepts other changes. So new tasks are then proposed separately from other
-    /// changes.
+    /// add tasks, but accepts other changes. So while this flag is set, new tasks are proposed
+    /// separately from other changes.
     is_disk_full: bool,
 }
 
@@ -71,7 +71,8 @@ impl Planner {
         self.queue.due(now)
     }
 
-    /// Begins a planning round. If the check for long-down nodes is due, plans it first.
+    /// Begins a planning round. If it is time to check for nodes that have been down for too long,
+    /// plans that check first.
     pub fn begin_round(&mut self, state: &State, now: Moment, seed: Seed) -> PlanningRound {
         self.led_since.get_or_insert(now);
         self.queue.add_due(state, now);
@@ -131,8 +132,8 @@ impl Planner {
     }
 
     /// Handles a batch that was refused because the disk is full. From now on, new tasks go into
-    /// separate batches. Returns `true` if the batch only added tasks, so the loop can continue
-    /// with the next batch. If it returns `false`, all services must be planned again.
+    /// separate batches. Returns `true` if the batch only added tasks: the loop can then continue
+    /// with the next batch. Otherwise all services must be planned again.
     pub fn handle_full_disk(&mut self, batch: &TransactionBatch, now: Moment) -> bool {
         self.is_disk_full = true;
         if batch.has_only_additional_tasks {
@@ -200,7 +201,7 @@ mod tests {
     use crate::fixture::{World, replicated};
 
     #[test]
-    fn full_disk_blocks_only_new_tasks() {
+    fn full_disk_blocks_task_creation_but_not_task_removal() {
         let mut world = World::new(1);
         let other = ServiceSpec { name: ServiceName::new("other").unwrap(), ..replicated(1) };
         let services = [replicated(1), other].map(|spec| world.create(spec));

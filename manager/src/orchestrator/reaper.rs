@@ -48,8 +48,9 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
     draft.add_atomic(gone, || format!("{:?} has old tasks to delete", tasks.slot));
 }
 
-/// Returns whether this task is the only record of which node holds the slot's volumes. After a
-/// cancelled move, the service object names the wrong node until the slot's next task is assigned.
+/// Returns whether this task is the only record of which node holds the slot's volumes. This
+/// happens after a cancelled move: the service object then names the wrong node until the slot's
+/// next task is assigned.
 fn records_volume_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     task.desired != DesiredState::Remove
         && task.status.running_since.is_some()
@@ -95,8 +96,9 @@ pub fn plan_nodes(state: &State, now: Moment, seed: Seed) -> TaskPlan {
     draft.finish()
 }
 
-/// Marks the node's tasks as orphaned, except single-writer tasks. The dispatcher handles those: it
-/// knows when the node was last connected, and so when they have certainly stopped.
+/// Marks the node's tasks as orphaned. Skips single-writer tasks, which the dispatcher handles. The
+/// dispatcher knows when the node was last connected, so it can tell when these tasks have
+/// certainly stopped.
 fn orphan(state: &State, node: &Node, now: Moment, draft: &mut PlanDraft) {
     let is_single = |task: &Task| state.service(task.service).is_some_and(|service| service.is_single_writer(task));
     let lost = state.tasks_on(node.id).filter(|task| task.holds_resources() && !is_single(task));

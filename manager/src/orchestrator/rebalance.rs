@@ -47,8 +47,8 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
     let Some(new) = tasks.head().filter(|head| head.is_move) else { return false };
     let serves = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let old = tasks.wanted().filter(serves).find(|task| Some(task.id) == new.replaces);
-    // If the old task is gone and the new task has a node, the usual slot rules apply. A new task
-    // without a node is deleted instead, because it could run only on the target node of the move.
+    // If the old task is gone and the new task has a node, the usual slot rules apply. If the new
+    // task has no node yet, it is deleted, because it is bound to the move's target node.
     if old.is_none() && new.status.state != TaskState::Pending {
         return false;
     }

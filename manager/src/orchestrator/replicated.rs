@@ -65,11 +65,11 @@ fn reconcile_if_needed(phase: SlotPhase, tasks: &SlotTasks<'_>, view: &PlannerVi
     !at_rest && slot::reconcile(view, tasks, draft)
 }
 
-/// Marks tasks as REJECTED if a node label change makes them violate their placement constraints.
-/// They are then replaced like other ended tasks, and users see the reason. Single-writer tasks are
-/// moved as in a drain instead, because a rejected task counts as ended before it has stopped. If
-/// the user changes the service's constraints, this function does not apply: the tasks become
-/// outdated, and the update replaces them.
+/// Marks tasks as REJECTED if their node's labels have changed and now violate the placement
+/// constraints. These tasks are then replaced like other ended tasks, and users see the reason.
+/// There are two exceptions. Single-writer tasks are moved as in a drain, because a rejected task
+/// counts as ended while it may still run. If the user changes the service's constraints, the tasks
+/// become outdated, and the update replaces them.
 fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     if !view.is_constrained {
         return false;
@@ -96,8 +96,8 @@ fn verdict(view: &PlannerView<'_>, task: &Task) -> ObservedStatus {
 }
 
 /// Removes the slots that the service no longer needs, and returns their indexes. These are the
-/// surplus slots after a scale-down, and vacant slots that will get no new task. If the vacant
-/// slots stayed, their old tasks would exist as long as the service exists.
+/// surplus slots after a scale-down, and slots with only old tasks that will get no new task.
+/// Otherwise those old tasks would stay as long as the service exists.
 fn shrink(
     view: &PlannerView<'_>,
     slots: &[SlotTasks<'_>],
@@ -123,8 +123,9 @@ fn shrink(
     ended
 }
 
-/// Returns the vacant slots that will not be filled. `missing` is the number of tasks that the
-/// service lacks. New tasks fill the slots with the lowest free numbers.
+/// Returns the vacant slots (slots with no task that should run) that will get no new task.
+/// `missing` is the number of tasks that the service lacks. New tasks fill the slots with the
+/// lowest free numbers.
 fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: usize) -> Vec<usize> {
     let (mut free, mut last, mut surplus_free_slots) = (0, 0, Vec::new());
     for (index, tasks) in slots.iter().enumerate() {
@@ -139,10 +140,10 @@ fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: us
     surplus_free_slots
 }
 
-/// Sorts the slots so that a scale-down removes the last ones. The nodes with the most tasks must
-/// lose tasks first. So each slot is ranked within its node (running slots first), and all slots
-/// are sorted by rank. Slots without a node or with several tasks come last, because removing them
-/// has the least effect.
+/// Sorts the slots for a scale-down, which removes slots from the end of the list. The nodes with
+/// the most tasks must lose tasks first. So the slots of each node are ranked 1, 2, 3 and so on
+/// (running slots first), and the list is sorted by rank. Slots without a node or with several
+/// tasks come last, because removing them has the least effect.
 fn scale_down_order(slots: &[SlotTasks<'_>], mut indexes: Vec<usize>) -> Vec<usize> {
     indexes.sort_by_key(|&index| !runs(&slots[index]));
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();

@@ -28,8 +28,8 @@ pub(super) enum RestartDecision {
 /// Decides whether a task that has ended gets a successor.
 ///
 /// A task that had to leave its node always gets a successor. This does not count as a restart,
-/// because the program did not fail. The successor skips the restart delay, except after the
-/// managers have rejected the task. In that case, the delay gives the old container time to stop.
+/// because the program did not fail, and the successor normally skips the restart delay. But if the
+/// managers rejected the task, the delay applies, to give the old container time to stop.
 pub(super) fn decide(view: &PlannerView<'_>, task: &Task) -> RestartDecision {
     let policy = &view.next_revision(task).task.restart;
     let mut restarts = counted_restarts(view, policy, task);

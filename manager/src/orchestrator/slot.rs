@@ -135,7 +135,7 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
 
 /// Stops all tasks of the slot except `keeper`. Older tasks stay in the history. Newer tasks are
 /// deleted, because they were created to replace `keeper` and are no longer needed. Exception: a
-/// newer task that failed with an outdated spec stays, so that users can read its logs.
+/// newer task is kept if it has failed and its spec is outdated, so that users can read its logs.
 fn keep_only(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, keeper: &Task, draft: &mut PlanDraft) -> bool {
     let place = tasks.all.iter().position(|task| task.id == keeper.id).unwrap_or(0);
     let has_failed = |task: &Task| task.status.state.has_ended_by_itself() && view.is_outdated(task);
@@ -163,8 +163,9 @@ fn replace_when_due(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, 
 }
 
 /// Marks an ended task as stopped and creates its successor. Both happen in one transaction, so
-/// exactly one of the two tasks is supposed to run at any time. If there is no successor, also
-/// stops the older tasks on lost nodes that the ended task was replacing.
+/// there is never a moment when both tasks or neither task should run. The ended task may itself
+/// have been a replacement for tasks on lost nodes. If it gets no successor, those tasks are
+/// stopped too.
 fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) {
     let mut changes: Vec<Change> = stop_task(head, DesiredState::Shutdown).into_iter().collect();
     if view.is_paused() && monitor::has_failed(view, head) && roll_back(view, tasks, head, draft) {
@@ -213,10 +214,10 @@ fn roll_back(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: 
     true
 }
 
-/// Stops the slot's older tasks that are no longer needed. This applies to a task that has ended,
-/// or if a newer task runs on a suitable node. It also applies to a task on a lost or drained node
-/// that is not running. A task on a drained node also stops if another task is running: `head` on a
-/// drained node, or any task on a suitable node.
+/// Stops the slot's older tasks that are no longer needed. A task is not needed if it has ended, or
+/// if a newer task runs on a suitable node. On a lost or drained node, a task that is not running
+/// is stopped too. On a drained node, a running task is stopped once another task serves the slot:
+/// any task on a suitable node, or the newest task (`head`) on a drained node.
 fn stop_superseded(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let last = tasks.wanted().rfind(runs).map(|task| task.id);
@@ -319,17 +320,17 @@ pub(super) fn start_prepared(
     true
 }
 
-/// Returns the latest start time of a prepared task. After this time, the task no longer waits for
-/// the stopping tasks in its slot.
+/// Returns the deadline for starting a prepared task (desired state READY). After this time, the
+/// task no longer waits for the stopping tasks in its slot.
 fn start_at(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> Moment {
     let others = blockers(view, tasks).filter(|task| task.id != head.id);
     let stopped = others.map(|task| stop_deadline(view, task)).max();
     delay_end(view, head).max(stopped).unwrap_or(Moment(0))
 }
 
-/// Returns the time when the start delay of a task ends, or `None` if the delay is over. If the
-/// remaining delay is longer than the restart policy allows, the start time was set by a leader
-/// with a fast clock. The delay then counts as over, so that the task does not wait far too long.
+/// Returns the time when a task's start delay ends, or `None` if the delay is over. A remaining
+/// delay that is longer than the restart policy allows also counts as over. Such a delay comes from
+/// a leader with a fast clock, and would make the task wait far too long.
 pub(super) fn delay_end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let longest = view.now + view.service.current().task.restart.delay_after(task.failures.in_a_row);
     task.start_after.filter(|due| *due > view.now && *due <= longest)
@@ -356,8 +357,8 @@ fn stop_deadline(view: &PlannerView<'_>, task: &Task) -> Moment {
     task.meta.updated_at + grace + STOP_MARGIN
 }
 
-/// Returns the change that creates a task in a vacant slot. The task waits if an earlier task of
-/// the slot is still stopping.
+/// Returns the change that creates a task in a slot with no task that should run. The new task
+/// waits if an earlier task of the slot is still stopping.
 pub(super) fn fill(view: &PlannerView<'_>, slot: Slot, tasks: Option<&SlotTasks<'_>>, draft: &mut PlanDraft) -> Change {
     let stopping = tasks.and_then(|tasks| blockers(view, tasks).last());
     let desired = if stopping.is_some() { DesiredState::Ready } else { DesiredState::Running };

@@ -5,16 +5,16 @@
 //!
 //! **Places.** An update has `parallelism` places, which work like the permits of a semaphore. A
 //! slot takes a place when its old task is stopped. It releases the place when its new task has run
-//! for the monitor time ([`monitor`]) and the update delay is over. The update status stores how many
-//! slots were running when the update started. If fewer are running now, each missing slot also
-//! takes a place. So if the new tasks do not run, the update stops at most `parallelism` old tasks.
-//! There is one exception: a slot that lost its task to a move or a node failure, not to the
-//! update. If its new task fits on no node, that slot releases its place, and the update continues
-//! without it.
+//! for the monitor time ([`monitor`]) and the update delay is over. The update status stores how
+//! many slots were running when the update started. If fewer are running now, each missing slot
+//! also takes a place. So if the new tasks do not run, the update stops at most `parallelism` old
+//! tasks. There is one exception. A slot may have lost its task to a move or a node failure instead
+//! of the update. If the new task of such a slot fits on no node, the slot releases its place, and
+//! the update continues without that slot.
 //!
 //! **Slots without a running task** get the new spec immediately. This stops no running task, and
-//! shows early whether the new spec works. While its new task starts, each of these slots takes a
-//! place.
+//! shows early whether the new spec works. Each of these slots counts towards the parallelism while
+//! its new task starts.
 //!
 //! **Failed slots** do not count towards the parallelism if the update continues despite failures
 //! ([`failure`]). The update then completes with a failure in its status. This failure is cleared
@@ -52,13 +52,13 @@ pub(super) struct Rollout<'a> {
     placed: usize,
     /// Slots that have no running task, and whose newest task was not assigned to a node.
     unplaced: Vec<&'a SlotTasks<'a>>,
-    /// Number of slots in `unplaced` that lost their running task, but not because of the update
-    /// ([`displaced`]).
+    /// Number of slots in `unplaced` that cannot run because the cluster lacks capacity, rather
+    /// than because of the update ([`displaced`]).
     displaced: usize,
     /// The earliest time at which the update may be able to move on to the next slot.
     place_free_at: Option<Moment>,
     /// When the monitor time of the last new task ends.
-    tried_until: Option<Moment>,
+    monitor_ends_at: Option<Moment>,
     /// Number of slots whose newest task does not run yet.
     open: usize,
     /// Number of slots that have failed in this update, and whose newest task has not run for the
@@ -162,9 +162,9 @@ impl<'a> Rollout<'a> {
     /// Checks the slots whose new task has no node yet. If that task fits on a node, its slot
     /// counts as starting.
     fn check_unplaced(&mut self, view: &PlannerView<'_>) {
-        // A slot that is displaced (it lacks capacity even without the update) and has missed its
-        // deadline must not count as running. Otherwise the update would exceed its parallelism by
-        // one task.
+        // Some slots have missed their deadline because the cluster lacks capacity even without the
+        // update. Do not count these slots as running. Otherwise the update would exceed its
+        // parallelism by one task.
         self.displaced = displaced::among(view, &self.overdue).len();
         self.running -= self.displaced;
         let waits = |tasks: &SlotTasks<'_>| tasks.head().is_some_and(|head| room::will_get_node(view, tasks, head));
@@ -181,7 +181,7 @@ impl<'a> Rollout<'a> {
     fn add_settled(&mut self, view: &PlannerView<'_>, tasks: &SlotTasks<'_>, since: Moment) {
         let Some(head) = tasks.head() else { return };
         let tried = monitor::end(view, head);
-        self.tried_until = self.tried_until.max(tried);
+        self.monitor_ends_at = self.monitor_ends_at.max(tried);
         let until = tried.max(delay_end(view, head, since));
         self.taken_places += usize::from(until.is_some());
         self.wake_by(until);
@@ -204,9 +204,9 @@ impl<'a> Rollout<'a> {
             }
             return;
         }
-        // When a new service starts, its update replaces no tasks, so a failed task does not pause
-        // it. But a lost node can return later with an outdated task. If there was a failure,
-        // replace that task only after all new tasks have run for the monitor time.
+        // The first rollout of a new service replaces no tasks, so a failed task does not pause it.
+        // But a lost node can return later with an outdated task. If any task has failed, wait
+        // until all new tasks have run for the monitor time before replacing the outdated one.
         let has_failed = status.is_some_and(|status| {
             status.state == UpdateState::Updating && !status.replaces && status.failure.is_some()
         });
@@ -246,9 +246,9 @@ impl<'a> Rollout<'a> {
         places.saturating_sub(self.taken_places + missing.max(self.starting + self.idle.len()))
     }
 
-    /// Returns how many slots are expected to run, as the baseline for the parallelism limit. This
-    /// is the count stored in the update status or, if higher, the number of slots with a running
-    /// or assigned task. Displaced slots do not count.
+    /// Returns how many slots are expected to run. The parallelism limit is measured against this
+    /// number. It is the larger of two counts: the one stored in the update status, and the slots
+    /// with a running or assigned task. Slots for which the cluster lacks capacity are excluded.
     fn expected(&self, view: &PlannerView<'_>) -> usize {
         let ran = under_way(view).map_or(0, |status| usize::try_from(status.running).unwrap_or(usize::MAX));
         ran.max(self.running + self.placed).min(self.slots - self.displaced)
@@ -256,9 +256,9 @@ impl<'a> Rollout<'a> {
 
     /// Returns the change that records the update's start and the number of running slots
     /// ([`Self::expected`]), or `None` if both are up to date. The number must grow when more slots
-    /// run. Otherwise the update could stop all tasks of a service that was down when the update
-    /// began. The number must shrink when slots lose their node, because these slots may take the
-    /// capacity that the update frees.
+    /// run. Otherwise, if the service was down when the update began, the update could later stop
+    /// all its tasks at once. The number must shrink when slots lose their node, because these
+    /// slots may take the capacity that the update frees.
     fn begin(&self, view: &PlannerView<'_>) -> Option<Change> {
         let running = u32::try_from(self.expected(view)).unwrap_or(u32::MAX);
         match under_way(view) {
@@ -271,10 +271,10 @@ impl<'a> Rollout<'a> {
     /// Returns whether every new task has run for the monitor time. If not, the service is planned
     /// again at the end of this time.
     fn is_proven(&self, draft: &mut PlanDraft) -> bool {
-        if let Some(until) = self.tried_until {
+        if let Some(until) = self.monitor_ends_at {
             draft.wake_at(until);
         }
-        self.open == 0 && self.tried_until.is_none()
+        self.open == 0 && self.monitor_ends_at.is_none()
     }
 
     /// Completes the update if every slot has a new task, and each new task has failed or has run

@@ -33,8 +33,8 @@ pub(super) struct PlannerView<'a> {
     pub(super) state: &'a State,
     pub(super) service: &'a Service,
     pub(super) now: Moment,
-    /// When this manager became the leader. Some tasks may have ended before this time without a
-    /// report.
+    /// When this manager became the leader. Tasks may have ended before this time without being
+    /// reported yet.
     pub(super) led_since: Moment,
     /// Whether any revision of the service has placement constraints.
     pub(super) is_constrained: bool,
@@ -138,9 +138,9 @@ impl<'a> PlannerView<'a> {
         if stays { task.spec_version } else { self.service.spec_version }
     }
 
-    /// Returns the spec version for a task in an empty slot, or `None` for the newest version.
-    /// While a failure has paused the update, this is the last working version, provided that some
-    /// task still uses it.
+    /// Returns the spec version for a task in an empty slot. Normally returns `None`, which means
+    /// the newest version. If a failure has paused the update and some task still uses the last
+    /// working version, returns that version.
     pub(super) fn fill_version(&self) -> Option<u64> {
         self.service.update_status.as_ref().filter(|status| self.is_paused() && status.failure.is_some())?;
         let good = self.service.past_spec(self.service.last_good_version()?)?;
@@ -158,10 +158,10 @@ impl<'a> PlannerView<'a> {
         self.service.revision_of(task).map(AsRef::as_ref)
     }
 
-    /// Returns whether the task must leave its node because of the constraints. The node must
-    /// violate both the task's own constraints and the service's current constraints. Always
-    /// returns `false` if the node is not active: tasks on paused nodes stay there, and tasks on
-    /// drained nodes are moved anyway.
+    /// Returns whether the task must leave its node because of placement constraints. This is the
+    /// case if the node violates both the task's own constraints and the service's current ones.
+    /// Always returns `false` for a paused node, which keeps its tasks, and for a drained node,
+    /// whose tasks are moved anyway.
     pub(super) fn is_misplaced(&self, task: &Task) -> bool {
         let active = |node: &&Node| node.spec.availability == Availability::Active;
         let Some(node) = self.node_of(task).filter(|node| self.is_constrained && active(node)) else { return false };

@@ -21,8 +21,8 @@ pub const COOLDOWN_FACTOR: u32 = 8;
 /// cooldown can delay the orchestrator's reaction by this time.
 pub const COOLDOWN_MAX: Duration = Duration::from_secs(2);
 
-/// Only a plan that takes at least this long causes a cooldown. For a faster plan, the cooldown
-/// would be below the timer resolution.
+/// Minimum planning time that causes a cooldown. For a faster plan, the cooldown would be below the
+/// timer resolution.
 pub const COOLDOWN_FROM: Duration = Duration::from_millis(1);
 
 /// The queue of services that must be planned. It also stores when the nodes must be checked.
@@ -111,9 +111,9 @@ impl WorkQueue {
         self.nodes_at = Some(self.nodes_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Starts the cooldown of a service if the planning took long. The cooldown begins when the
-    /// cooldowns of all other services end. So a hundred large services that change at the same
-    /// time cause no more work than one large service.
+    /// Starts a service's cooldown (a pause before its next plan) if planning took long. Cooldowns
+    /// run one after another across all services. So a hundred large services that change at the
+    /// same time cause no more load than one large service.
     pub(super) fn start_cooldown(&mut self, service: ServiceId, took: Duration, now: Moment) {
         if took >= COOLDOWN_FROM {
             self.cooldowns_end = self.cooldowns_end.max(now) + took * COOLDOWN_FACTOR;
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn service_scheduled_many_times_is_planned_once_at_the_earliest_time() {
+    fn duplicate_queue_entries_are_merged_at_the_earliest_time() {
         let (mut queue, state, service) = (WorkQueue::default(), State::default(), ServiceId::new(1));
         queue.add_due(&state, Moment(0));
         assert!(queue.pop_nodes(Moment(0)));

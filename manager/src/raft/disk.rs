@@ -103,8 +103,8 @@ impl RaftDir {
         Ok(dir)
     }
 
-    /// Runs one file operation for writing a snapshot or cleaning up after it. Adds `action` and
-    /// `path` to any error.
+    /// Runs one file operation that is part of writing a snapshot or of the cleanup afterwards.
+    /// Adds `action` and `path` to any error.
     fn call<T>(&self, action: &'static str, path: &Path, call: impl FnOnce() -> io::Result<T>) -> Result<T, RaftError> {
         #[cfg(all(test, feature = "trials"))]
         if let Some(FileCallHook(hook)) = &self.hook {
@@ -136,10 +136,9 @@ impl RaftDir {
         Arc::clone(&self.key_ring.lock().keys)
     }
 
-    /// Stores the data key. If `sealed` is `true`, the data key is encrypted with the node key.
-    /// Otherwise it is stored unencrypted. When encryption is turned on, a new data key replaces
-    /// the old one, and the function returns `true`. The caller must then start a new log file and
-    /// write a new snapshot.
+    /// Stores the data key, encrypted with the node key if `sealed` is `true`, and unencrypted
+    /// otherwise. If this call turns encryption on, it also replaces the data key and returns
+    /// `true`. The caller must then start a new log file and write a new snapshot.
     pub(super) fn set_key_sealed(&self, node_key: &NodeKey, sealed: bool) -> Result<bool, RaftError> {
         let mut key_ring = self.key_ring.lock();
         let replaced = if sealed { key::replace(&self.path, node_key)? } else { None };

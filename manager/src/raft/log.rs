@@ -10,8 +10,8 @@ use raft::{Error, StorageError};
 
 use super::record::LogRecord;
 
-/// Maximum total size in bytes of the entries that stay in memory although the last snapshot covers
-/// them. Members that need older entries receive the snapshot.
+/// Maximum total size in bytes of the entries from before the last snapshot that stay in memory.
+/// Members that need older entries receive the snapshot.
 const TRAILING_BYTES_MAX: u64 = 8 << 20;
 
 /// The part of the Raft log that is kept in memory. All these entries are also on disk.
@@ -129,8 +129,8 @@ impl Log {
         metadata
     }
 
-    /// Stores the metadata of a new durable snapshot and drops the entries that it covers, except
-    /// for at most `kept` of them.
+    /// Stores the metadata of a new durable snapshot and drops the entries that it covers. The
+    /// argument `kept` is the maximum number of covered entries that stay in memory.
     pub(super) fn compact(&mut self, snapshot: SnapshotMetadata, kept: u64) {
         let covered = self.entries.iter().take_while(|entry| entry.index <= snapshot.index);
         self.bytes_since_snapshot -= covered.filter(|entry| entry.index > self.snapshot.index).map(size).sum::<u64>();
@@ -230,9 +230,9 @@ impl Storage for Log {
     }
 }
 
-/// The log of a new cluster starts after this index. No entry exists at this index, which forces
-/// every new member to receive a snapshot first. That is needed because no log entry adds the
-/// cluster's first manager to the group: only the snapshot lists it as a member.
+/// The log of a new cluster starts after this index. No entry exists at this index, so every new
+/// member must receive a snapshot first. This is intended: only the snapshot lists the cluster's
+/// first manager as a member, because no log entry adds that manager.
 const FIRST_INDEX: u64 = 1;
 
 /// Returns the snapshot metadata with which the log of a new cluster starts. The cluster's first
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn outdated_snapshot_triggers_a_new_one_before_sending() {
+    fn new_snapshot_is_requested_if_the_current_one_is_too_old_to_send() {
         let mut log = Log::new(new_cluster_base(1));
         assert!(log.append(vec![entry(2, 1)]));
         assert!(log.snapshot(0, 1).is_err() && log.wants_snapshot());

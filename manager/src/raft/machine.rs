@@ -39,9 +39,9 @@ pub(super) struct RaftMachine {
     ticks: u64,
     /// For each other member, the tick at which its last message arrived.
     last_heard: BTreeMap<u64, u64>,
-    /// The raft crate's election timer after the last input. A lower value now means that the crate
-    /// has reset the timer and chosen a random timeout. This module then replaces that timeout with
-    /// a deterministic one from the seed.
+    /// The raft crate's election timer after the previous input. If the timer is later found below
+    /// this value, the crate has reset it and chosen a random timeout. This module then replaces
+    /// that timeout with a deterministic one from the seed.
     last_elapsed: usize,
     /// Acknowledged entries that this member's disk has lost. This field stays set until the leader
     /// has sent these entries again.
@@ -83,8 +83,8 @@ impl std::fmt::Debug for RaftMachine {
 }
 
 impl RaftMachine {
-    /// Creates the state machine with this log. The store already contains all entries up to
-    /// `applied`.
+    /// Creates the state machine with this log. The store already contains all entries up to the
+    /// index `applied`.
     pub(super) fn new(
         config: &Config,
         log: Log,
@@ -204,8 +204,8 @@ impl RaftMachine {
     }
 
     /// Steps down as leader after this member was removed. A removed member can win an election
-    /// before it learns of its removal. The raft crate would keep this member as leader, but refuse
-    /// all proposals.
+    /// before it learns of its removal. Without this step, the raft crate would keep this member as
+    /// leader, but refuse all proposals.
     fn step_down(&mut self) {
         if let Some(to) = self.successor() {
             self.transfer(to);
@@ -213,8 +213,8 @@ impl RaftMachine {
         self.raw.raft.become_follower(self.term(), raft::INVALID_ID);
     }
 
-    /// Asks the other members to confirm that this member is still the leader. Once they have,
-    /// [`MachineOutput::reads`] contains the read round `number`.
+    /// Asks the other members to confirm that this member is still the leader. `number` identifies
+    /// this request, and appears in [`MachineOutput::reads`] after the confirmation.
     pub(super) fn request_read(&mut self, number: u64) {
         self.raw.read_index(number.to_be_bytes().to_vec());
     }

@@ -68,7 +68,7 @@ pub(super) struct LocalMember {
 }
 
 impl LocalMember {
-    /// Creates a member. Its state already contains all entries up to `applied`.
+    /// Creates a member. Its state already contains all entries up to `applied` (index and term).
     pub(super) fn new(id: u64, machine: RaftMachine, store: Store, applied: (u64, u64)) -> Self {
         let (batch, pending, reads) = (EntryBatch::default(), PendingEntries::default(), PendingReads::default());
         let changed_objects = ChangedObjects::default();
@@ -260,10 +260,10 @@ impl LocalMember {
         Ok(())
     }
 
-    /// Applies an entry that contains transactions. Every manager skips an entry that cannot be
-    /// decoded. If the entry contains a kind of change that only a newer version of Skep knows,
-    /// this method returns an error and applies nothing. If this member proposed the entry, `kept`
-    /// holds its original messages, so it need not be decoded.
+    /// Applies an entry that contains transactions. If the entry cannot be decoded, every manager
+    /// skips it. But if it contains a kind of change from a newer Skep version, this method fails
+    /// and applies nothing. If this member proposed the entry, the argument `kept` has the original
+    /// messages, which saves decoding.
     fn apply_data(
         &mut self,
         entry: &Entry,

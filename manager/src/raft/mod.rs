@@ -36,9 +36,9 @@
 //!   the manager drops it when it starts.
 //! - If a damaged record is followed by a valid record or by another file, the damaged record was
 //!   acknowledged. The manager then refuses to start and does not change the files.
-//! - No two records are encrypted with the same key and nonce, because nothing is appended to an
-//!   existing file after a restart or a failed write (`seal.rs`). The header of a new file contains
-//!   the ordinal (sequence number) of its first record. Records in older files with this or a later
+//! - No two records are encrypted with the same key and nonce, because the log continues in a new
+//!   file after each restart or failed write (`seal.rs`). The header of a new file contains the
+//!   ordinal (sequence number) of its first record. Records in older files with this or a later
 //!   ordinal are ignored.
 //! - If a data key was stored unencrypted, it is replaced by a new key when autolock is enabled
 //!   (`disk/key.rs`). The log then continues in a new file. The old key is kept until a snapshot

@@ -45,8 +45,8 @@ impl EntryBatch {
         Ok(bytes)
     }
 
-    /// Returns whether the batch is full. A full batch must be appended to the log before another
-    /// proposal is added.
+    /// Returns whether the batch is full. The caller must append a full batch to the log before
+    /// adding another proposal.
     pub(super) fn is_full(&self) -> bool {
         self.data.len() >= ENTRY_BYTES
     }
@@ -178,8 +178,8 @@ impl PendingReads {
         Some(self.rounds)
     }
 
-    /// Handles the confirmation of a round, which also confirms all earlier rounds. The reads of
-    /// these rounds can be answered once the entry `index` is applied.
+    /// Handles the leadership confirmation for a round of reads, which also confirms all earlier
+    /// rounds. These reads can be answered once the log entry at `index` is applied.
     pub(super) fn confirm(&mut self, round: u64, index: u64) {
         let later = self.unconfirmed.split_off(&(round + 1));
         let rounds = std::mem::replace(&mut self.unconfirmed, later);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_transactions_match_the_encoded_entry() {
+    fn cached_transactions_equal_those_decoded_from_the_log_entry() {
         let proposal = |levels: &[u32]| {
             let raise = |level: &u32| Change::RaiseFeatureLevel(FeatureLevel(*level));
             let transactions = levels.iter().map(|level| Transaction { changes: vec![raise(level)], at: Moment(1) });

@@ -73,8 +73,8 @@ pub(super) struct SegmentDamage {
     pub(super) offset: usize,
 }
 
-/// Finds the valid records of a file. `limit` is the first ordinal of the next file, or `None` for
-/// the last file.
+/// Finds the valid records of a file. `limit` is the number (ordinal) of the next file's first
+/// record, or `None` for the last file.
 ///
 /// Every file except the last one must contain all its records. In the last file, the log ends at
 /// the first invalid data. But if a valid record follows the invalid data, the file is damaged.

@@ -18,8 +18,8 @@ pub(super) const HEADER_LEN: usize = 64;
 
 const MAGIC: &[u8; 8] = b"skepsnp1";
 
-/// A snapshot is due after this many snapshot intervals, even if the log is much smaller than the
-/// state.
+/// Maximum number of snapshot intervals between two snapshots. After that, a snapshot is due even
+/// if the log is much smaller than the state.
 const INTERVALS_MAX: u64 = 10;
 
 /// A snapshot is due when the log reaches this size or the size of the last snapshot, whichever is
@@ -63,8 +63,8 @@ pub(super) struct LogSinceSnapshot {
 
 impl LogSinceSnapshot {
     /// Returns whether a new snapshot is due. A small state gets a snapshot every `interval`
-    /// entries. A larger state waits until the log has grown more. So snapshots write at most a few
-    /// times as many bytes as the log.
+    /// entries. For a larger state, the log must grow more first. This limits the bytes written for
+    /// snapshots to a few times the bytes written for the log.
     pub(super) fn is_due(&self, interval: u64) -> bool {
         let is_log_larger = self.bytes >= self.snapshot_bytes;
         self.entries > 0

@@ -20,8 +20,8 @@ use raft::Config;
 /// vote. The last of seven voters starts its election after 1.5 seconds.
 const VOTER_OFFSETS: usize = 12;
 
-/// Returns the configuration of the raft crate. There are `heartbeat_tick` ticks between two
-/// heartbeats. A member starts an election after `heartbeats` missing heartbeats.
+/// Returns the configuration of the raft crate. `heartbeat_tick` is the number of ticks between two
+/// heartbeats. `heartbeats` is the number of missed heartbeats that starts an election.
 pub(super) fn config(raft_id: u64, heartbeat_tick: usize, heartbeats: usize) -> Config {
     Config {
         id: raft_id,
@@ -53,8 +53,8 @@ pub(super) fn election_timeout(election: usize, voters_before: usize, random: u1
 const SLOW_WRITE_SHARE: u32 = 4;
 
 /// The leader transfers leadership after this many slow writes in a row. A single slow write is
-/// normal on a busy machine. A transfer after each slow write would do more harm than good, because
-/// the next leader may share the same machine or disk.
+/// normal on a busy machine. Transferring after each one would often not help, because the next
+/// leader may share the same machine or disk.
 const SLOW_WRITES_MAX: u32 = 3;
 
 /// Minimum time between two leadership transfers that are caused by a slow disk. If this member is

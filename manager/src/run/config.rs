@@ -49,8 +49,8 @@ pub struct ManagerConfig {
     pub managers: Vec<String>,
     /// The key that encrypts this node's own keys, if autolock is on.
     pub node_key: Option<NodeKey>,
-    /// The latest cluster epoch that this node knows. The node refuses to join a cluster with an
-    /// older epoch.
+    /// The latest cluster epoch that this node knows. The node refuses to join a cluster whose
+    /// epoch is older.
     pub epoch: ClusterEpoch,
     /// The newest feature level that this manager supports, usually [`crate::feature::NEWEST`].
     pub newest_level: FeatureLevel,

@@ -12,8 +12,8 @@ use crate::group::{Group, Leadership};
 /// Publishes the leader and the reachable members until Raft stops.
 ///
 /// A follower that loses its leader does not know which members are reachable until they answer its
-/// vote requests. So it publishes an empty set for `election_time`. A former leader need not wait,
-/// because it has contacted all members recently.
+/// vote requests. So it publishes an empty set until `election_time` has passed. A former leader
+/// need not wait, because it has contacted all members recently.
 pub(super) async fn watch_leader(
     (mut leadership, mut group): (watch::Receiver<Leadership>, watch::Receiver<Group>),
     leader_sender: watch::Sender<Option<u64>>,
@@ -72,8 +72,8 @@ mod tests {
         Leadership { leader, is_leader: leader == Some(1), ..Leadership::default() }
     }
 
-    /// Simulates that member 1 hears from member 2 and then loses its leader. Returns the members
-    /// that member 1 then reports as reachable.
+    /// Simulates a scenario in which member 1 hears from member 2 and then loses its leader.
+    /// Returns the members that member 1 then reports as reachable.
     async fn reachable_after(leader: u64, election_time: Duration) -> BTreeSet<u64> {
         let (lead_in, leadership) = watch::channel(led_by(Some(leader)));
         let (group_in, groups) = watch::channel(group(&[1, 2]));
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn follower_needs_time_to_learn_which_members_are_reachable() {
+    async fn follower_reports_reachable_members_only_after_a_delay() {
         assert_eq!(reachable_after(2, LONG).await, BTreeSet::new());
         assert_eq!(reachable_after(2, Duration::ZERO).await, BTreeSet::from([1]));
         assert_eq!(reachable_after(1, LONG).await, BTreeSet::from([1]), "a former leader knows its reachable members");

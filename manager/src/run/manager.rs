@@ -43,8 +43,8 @@ pub struct Manager {
     pub(super) config: ManagerConfig,
     /// Publishes the leader and the reachable members.
     leader_watch: JoinHandle<()>,
-    /// Async tasks that report this manager's address, check whether this manager was removed, and
-    /// check whether there is a later cluster epoch.
+    /// Background tasks. They report this manager's address, and detect this manager's removal or a
+    /// later cluster epoch.
     background_tasks: Vec<AbortOnDropHandle<()>>,
 }
 
@@ -301,10 +301,9 @@ impl Manager {
         self.store.read().cluster().map(|cluster| cluster.worker_token.clone())
     }
 
-    /// If this node's certificate expires soon, signs a new certificate and returns the updated
-    /// identity. This is necessary if no other manager could renew the certificate in time. Returns
-    /// `None` if the certificate is still valid for long enough. Call [`Manager::use_identity`] to
-    /// use the new certificate.
+    /// Signs a new certificate for this node if the current one expires soon, and returns the
+    /// updated identity. Otherwise returns `None`. This is the fallback if no other manager could
+    /// renew the certificate in time. Call [`Manager::use_identity`] to use the new certificate.
     ///
     /// # Errors
     /// If the key or the root certificate cannot be used.
@@ -344,8 +343,8 @@ impl Manager {
     async fn end(self) {
         for task in self.background_tasks {
             task.abort();
-            // Wait until the async task has ended, because this task uses the state directory, and
-            // the next start needs that directory.
+            // Wait until the async task has ended. It uses the state directory, which a restarted
+            // manager will need.
             drop(task.await);
         }
         self.server.close().await;

@@ -238,8 +238,8 @@ impl ManagerClient {
     }
 
     /// Probes each known address to find out which manager is there now. This is necessary if all
-    /// managers have new addresses, because the addresses in the cluster state are then stale. The
-    /// probe also tells each manager this manager's address.
+    /// managers have new addresses, because the addresses in the cluster state are then stale. Each
+    /// probe also carries this manager's own address.
     async fn probe_addresses(&self) {
         for address in self.addresses() {
             match tokio::time::timeout(PROBE_TIME_MAX, self.probe(&address)).await {
@@ -255,7 +255,7 @@ impl ManagerClient {
     }
 
     /// Returns whether another manager has a newer root certificate than this manager. Asks all
-    /// managers concurrently. Retries a request if the connection breaks before it delivers the
+    /// managers concurrently. Retries a request if the connection breaks too early to show a
     /// certificate error.
     pub(super) async fn has_trust_mismatch(&self) -> bool {
         let addresses = self.other_addresses();

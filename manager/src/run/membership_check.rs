@@ -20,9 +20,9 @@ use crate::limits::CLAIM_MANAGERS_MAX;
 use crate::store::EpochClaim;
 use crate::sys::Consensus as _;
 
-/// Time without a leader, or as a learner, after which this manager asks whether it is still a
-/// member. It is long enough for several elections. The delay doubles after each attempt, because
-/// the other managers may have no leader either.
+/// A manager asks whether it is still a member after it has had no leader, or has been a learner,
+/// for this long. The time covers several elections. It doubles after each attempt, because the
+/// other managers may have no leader either.
 const LEADERLESS_TIME: Duration = Duration::from_secs(2);
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(24);
 
@@ -102,10 +102,10 @@ impl ManagerClient {
         Ok(EpochClaim { epoch, managers, proof: reply.proof })
     }
 
-    /// Asks the other managers whether this manager was removed or belongs to an earlier epoch. One
-    /// answer that proves this is enough to return true, even if other answers disagree. Answers
-    /// without a proof are ignored, because they could come from a removed manager that still has
-    /// its old certificate.
+    /// Asks the other managers whether this manager was removed or belongs to an earlier epoch.
+    /// Returns true if any answer confirms this with a signed proof, even if other answers
+    /// disagree. Answers without a proof are ignored, because they could come from a removed
+    /// manager that still has its old certificate.
     pub(super) async fn was_removed(&self) -> bool {
         let addresses = self.other_addresses();
         // Ask all managers at the same time, because some addresses may be outdated.
@@ -151,9 +151,9 @@ impl ManagerClient {
     }
 }
 
-/// Returns whether this member would notice its own removal. A voter with a leader notices, because
-/// it loses that leader. A learner does not notice: it never starts an election, so it never
-/// forgets its last leader.
+/// Returns whether this member would notice its own removal. A voter that has a leader would
+/// notice, because it would lose that leader. A learner would not: it never starts an election, so
+/// it never forgets its last leader.
 fn notices_removal(group: &Group, own: u64) -> bool {
     group.leadership.leader.is_some() && group.member(own).is_some_and(|member| member.is_voter)
 }
@@ -186,7 +186,7 @@ mod tests {
     use crate::group::{Leadership, MemberView};
 
     #[test]
-    fn only_a_voter_with_a_leader_notices_its_removal() {
+    fn only_a_voter_with_a_leader_can_detect_its_own_removal() {
         let member = |is_voter| MemberView { id: 1, is_voter, matched: 0, is_reachable: true, newest_level: None };
         let group = |leader, members| {
             let leadership = Leadership { leader, ..Leadership::default() };

@@ -84,9 +84,9 @@ impl Manager {
         Ok((Self::open(config).await?, identity))
     }
 
-    /// Calls each manager that is listed in `state`, and returns the hostnames and addresses of
-    /// those that are alive. This includes managers whose root certificate was rotated after
-    /// `state` was saved.
+    /// Calls each manager that is listed in `state`, and returns the hostnames and addresses of the
+    /// running ones. A manager is detected even if its root certificate was rotated after `state`
+    /// was saved.
     ///
     /// # Errors
     /// If the state belongs to no cluster, or its keys are invalid.

@@ -1,5 +1,5 @@
-//! Ensures that a scheduling pass places no more tasks than the overlay networks have free
-//! addresses. The addresses are assigned later, when the store applies the placements.
+//! Limits a scheduling pass to the number of free addresses in the overlay networks. The addresses
+//! are assigned later, when the store applies the placements.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,8 @@ pub(super) struct AddressBudget {
 }
 
 impl AddressBudget {
-    /// Truncates `tasks` to the number for which every network of the revision has free addresses.
+    /// Truncates `tasks`, so that each remaining task can get an address on every network of the
+    /// revision.
     pub(super) fn limit<'a>(
         &self,
         state: &State,

@@ -1,6 +1,6 @@
-//! Gives a penalty to nodes on which tasks of a service have failed recently. A node on which tasks
-//! fail immediately always has the fewest tasks. So without a penalty, the scheduler would place
-//! every replacement on that node again.
+//! Gives a penalty to nodes on which a service's tasks have failed recently. If tasks fail
+//! immediately on a node, that node always has the fewest tasks. So without a penalty, the
+//! scheduler would place every replacement there again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -19,14 +19,14 @@ pub(super) struct TaskRequirements<'a> {
     pub(super) priority: u32,
     pub(super) revision: &'a Revision,
     pub(super) placement: &'a Placement,
-    /// The affinities to other services. Each is paired with the nodes on which this pass has
-    /// placed tasks of that service.
+    /// The affinities to other services. Each entry also lists the nodes that got tasks of the
+    /// other service in this pass.
     pub(super) neighbors: Vec<(ResolvedAffinity<'a>, BTreeSet<usize>)>,
 }
 
 /// The reason why a node cannot run a task. The variants are listed in the order of the checks, and
-/// the first failed check is reported. Permanent reasons come before those that go away when other
-/// tasks end.
+/// the first failed check is reported. Permanent reasons come before temporary ones, which go away
+/// when other tasks end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rejection<'a> {
     /// The node does not accept tasks.
@@ -133,7 +133,7 @@ impl<'a> TaskRequirements<'a> {
     }
 }
 
-/// Returns how many times `need` fits into `free`, or `None` if `free` is smaller than `need`.
+/// Returns `free / need`, rounded down, or `None` if the result would be zero.
 fn fitting(free: u64, need: u64) -> Option<u32> {
     match free.checked_div(need) {
         None => Some(u32::MAX),

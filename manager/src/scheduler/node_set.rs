@@ -75,8 +75,8 @@ impl<'a> NodeSet<'a> {
     }
 
     /// Selects the service to schedule next, and counts its live tasks on each node. If the service
-    /// has more tasks than there are nodes, reading the store's counters is faster. A pass handles
-    /// one service at a time, so only one set of counts is kept.
+    /// has more tasks than there are nodes, reads the store's per-node counters instead, which is
+    /// faster. A pass handles one service at a time, so only one set of counts is kept.
     pub(super) fn select_service(&mut self, service: ServiceId) {
         if self.service.replace(service) == Some(service) {
             return;

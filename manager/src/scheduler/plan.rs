@@ -112,8 +112,9 @@ impl<'a> PassBuilder<'a> {
                 return false;
             }
         }
-        // An earlier group waits because it has an affinity to another service. This pass may have
-        // placed tasks of that service, so run another pass immediately.
+        // A group that was handled earlier may be waiting for a task of another service (an
+        // affinity). This pass may have placed such a task since then, so run another pass
+        // immediately.
         if waits_for_neighbor && !self.plan.placed.is_empty() {
             self.wake_at(self.now);
         }
@@ -123,8 +124,8 @@ impl<'a> PassBuilder<'a> {
     /// Places the tasks of one group. Tasks that are bound to a specific node are placed first.
     fn place_group(&mut self, service: &Service, need: &TaskRequirements<'_>, tasks: &BTreeSet<TaskId>) -> Unplaced {
         let (state, mut left, mut free) = (self.state, Unplaced::default(), Vec::new());
-        // A task with per-slot volumes is bound to the node that has them, so it must be placed
-        // before the tasks that can run anywhere. Finding these tasks is cheap, because the API
+        // A task with per-slot volumes must run on the node that has these volumes. So place it
+        // before the tasks that can run anywhere. Finding such tasks is cheap, because the API
         // limits the number of slots with volumes.
         let has_volumes = !service.placement_status.volume_nodes.is_empty() && need.revision.task.has_slot_volumes();
         for task in tasks.iter().filter_map(|id| state.task(*id)) {

@@ -24,7 +24,7 @@ use crate::store::{Change, State};
 /// pass, which continues the work.
 const VICTIMS_MAX: usize = 1_024;
 
-/// Maximum number of tasks that are examined when searching for victims for one group. The search
+/// Maximum number of tasks that are examined to find tasks to preempt for one group. The search
 /// begins at a random node, so later passes examine other nodes.
 pub(super) const SEARCHED_TASKS_MAX: u32 = 20_000;
 
@@ -35,17 +35,17 @@ const READ_TASKS_MAX: u32 = 3 * SEARCHED_TASKS_MAX;
 
 type Amounts = BTreeMap<Resource, u64>;
 
-/// A node's rank as a target for preemption. Smaller is better. The fields are: the highest victim
-/// priority, the number of victims, the waiting service's task count on the node, and the node
-/// index.
+/// A node's rank as a target for preemption. Smaller is better. The fields are: the highest
+/// priority among the tasks to stop, the number of these tasks, the waiting service's task count on
+/// the node, and the node index.
 type PreemptionRank = Reverse<(Option<u32>, usize, u32, usize)>;
 
 /// The preemptions of one pass.
 #[derive(Debug)]
 pub(super) struct Preemption<'a> {
     state: &'a State,
-    /// For each node that was examined: the resources that stopping tasks will release and that are
-    /// not yet reserved for a waiting task.
+    /// For each examined node: the resources that stopping tasks will release, minus those already
+    /// reserved for waiting tasks.
     released: BTreeMap<usize, Amounts>,
     victims: BTreeSet<TaskId>,
     /// For each service that has a minimum number of running tasks: how many more of its tasks may
@@ -65,7 +65,7 @@ impl<'a> Preemption<'a> {
         self.read = 0;
     }
 
-    /// Returns the changes that stop the victims.
+    /// Returns the changes that stop the preempted tasks.
     pub(super) fn into_changes(self) -> Vec<Change> {
         let victims = self.victims.iter().filter_map(|id| self.state.task(*id));
         victims.map(|task| Change::PreemptTask { task: task.id, if_version: task.meta.version }).collect()
@@ -85,8 +85,8 @@ impl<'a> Preemption<'a> {
         let mut found = 0;
         while found < count && self.victims.len() < VICTIMS_MAX {
             let Some(Reverse((.., index))) = offers.pop() else { break };
-            // Recompute the victims. Preemptions on other nodes may have reduced a service to its
-            // minimum number of running tasks since this node was ranked.
+            // Choose the tasks to preempt again. Since this node was ranked, preemptions on other
+            // nodes may have reduced a service to its minimum number of running tasks.
             let Some(victims) = self.victims_on(nodes, need, index, READ_TASKS_MAX) else { continue };
             self.reserve(nodes, need, index, &victims);
             found += 1;
@@ -156,8 +156,8 @@ impl<'a> Preemption<'a> {
         if !covers(&freed) {
             return None;
         }
-        // Preempting a large task may free so much that earlier victims can stay. Remove these from
-        // the list, highest priority first.
+        // A large preempted task may free so much that tasks chosen earlier need not be preempted.
+        // Remove those tasks from the list, highest priority first.
         for place in (0..victims.len()).rev() {
             let task = victims.remove(place);
             if !covers(&total(state, victims.iter().copied())) {

@@ -46,7 +46,8 @@ struct RankedNode {
 struct Fill(u64);
 
 impl Fill {
-    /// Returns how full the node would be with `more` additional tasks of the group.
+    /// Returns how full the node would be with additional tasks of the group. The argument `more`
+    /// is the number of these tasks.
     fn of(nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, more: u32) -> Self {
         let (node, is_binpack) = (nodes.get(index), need.placement.strategy == Strategy::Binpack);
         let count = |tasks: u32| u64::from(tasks + more).min((1 << 24) - 1);

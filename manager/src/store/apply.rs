@@ -1,9 +1,10 @@
 //! Applies one log entry to the state. Each transaction is applied completely or not at all.
 //!
 //! Each change first checks its conditions and then writes, so a refused change has written
-//! nothing. Earlier changes in the same transaction are undone, using copies of the old objects.
-//! The last change of a transaction needs no copies, because no later change can be refused. Nearly
-//! all transactions have only one change, so a batch of 100,000 placements copies nothing.
+//! nothing. If a change is refused, the earlier changes in its transaction are undone, using copies
+//! of the old objects. The last change of a transaction needs no copies, because it is never
+//! undone. Nearly all transactions have only one change, so a batch of 100,000 placements copies
+//! nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,12 +48,12 @@ pub(super) struct ApplyContext<'a> {
     /// Whether resources of a node became free. This matters only if a task is still waiting for
     /// the scheduler after the transaction.
     pub(super) freed: bool,
-    /// In a stack deployment, the services that this transaction has not updated yet. Their ports
-    /// count as free for other services. This is safe: if one of them keeps a port that was taken,
-    /// its own update is refused.
+    /// In a stack deployment, the services that this transaction has not updated yet. Other
+    /// services may take their ports. This is safe: if a service in this set still wants such a
+    /// port, its own update is refused later.
     pub(super) updated_later: BTreeSet<ServiceId>,
-    /// The last service that was marked as changed. A batch often has many tasks of one service in
-    /// a row. This field avoids marking that service again for each task.
+    /// The last service that was marked as changed. A batch often has many consecutive tasks of one
+    /// service, and this field avoids marking the service again for each of them.
     last_service: Option<ServiceId>,
     undo_log: Vec<UndoEntry>,
     /// Whether another change follows in the transaction. If that change is refused, the current
@@ -91,7 +92,7 @@ impl State {
             Ok(index)
         };
         let results: Vec<_> = transactions.into_iter().map(apply).collect();
-        let audience = self.networks.take_audience();
+        let audience = self.networks.take_nodes_to_notify();
         if results.iter().any(Result::is_ok) {
             effects.changed.traffic.extend(audience);
         }

@@ -156,8 +156,8 @@ pub enum Change {
         spec: Box<ServiceSpec>,
     },
     /// Starts a rollback: an earlier spec is stored as a new version, as with
-    /// [`Change::UpdateService`]. If that spec is no longer valid, an automatic rollback (`cause`
-    /// is set) pauses the update instead.
+    /// [`Change::UpdateService`]. If the rollback is automatic (`cause` is set) and that spec is no
+    /// longer valid, the update is paused instead.
     RollbackService {
         /// The service.
         service: ServiceId,
@@ -215,7 +215,7 @@ pub enum Change {
         /// The new status, with the job's runs.
         status: Box<JobStatus>,
     },
-    /// Records that moving a task to another node has started or failed.
+    /// Records that a task's move to another node has started or failed.
     SetMoveStatus {
         /// The service.
         service: ServiceId,
@@ -224,8 +224,8 @@ pub enum Change {
         /// The new status of the move.
         status: MoveStatus,
     },
-    /// Stops a task to free resources for a task that has a higher priority. Skipped if the task to
-    /// stop has changed.
+    /// Stops a low-priority task to free resources for a higher-priority one. Skipped if the
+    /// low-priority task has changed.
     PreemptTask {
         /// The task.
         task: TaskId,

@@ -11,8 +11,8 @@ use skep_proto::model::{NodeId, ObjectId, ObjectKind, ServiceId, TaskId};
 pub struct ChangedObjects {
     /// Services whose spec or tasks changed, or whose tasks run on a changed node.
     pub services: BTreeSet<ServiceId>,
-    /// Nodes whose agent must be notified, because the node's assignments or role changed. An
-    /// agent's own report does not add its node, because the agent already knows what it reported.
+    /// Nodes whose agent must be notified, because the node's assignments or role changed. A node
+    /// is not added for changes that its own agent reported, because the agent already knows them.
     pub assignments: BTreeSet<NodeId>,
     /// For each node, the tasks whose assignments have changed. This list is delivered only to
     /// per-node watchers (`Watch`), not to subscriptions.

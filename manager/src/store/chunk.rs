@@ -52,8 +52,8 @@ pub(super) struct HeadChunks {
 }
 
 impl HeadChunks {
-    /// Takes the objects of a frozen state. The iterator converts these objects later, one chunk at
-    /// a time.
+    /// Takes the objects from a point-in-time view of the state. The iterator converts them later,
+    /// one chunk at a time.
     pub(super) fn new(frozen: FrozenState) -> Self {
         let FrozenState { cluster, nodes, services, objects, .. } = frozen;
         Self { cluster, nodes: nodes.into_iter(), services: services.into_iter(), objects: objects.into_iter() }

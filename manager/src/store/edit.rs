@@ -98,8 +98,8 @@ impl State {
         }
     }
 
-    /// Replaces a service when the resources or ports of its tasks change. First subtracts the old
-    /// values from the usage of the nodes, and then adds the new values.
+    /// Replaces a service whose tasks now use different resources or ports. Updates each node's
+    /// usage by subtracting the old values and adding the new ones.
     fn replace_and_recount(&mut self, service: &Arc<Service>) {
         let handles: Vec<Handle> = self.tasks_of(service.id).filter_map(|task| self.tasks.find(task.id)).collect();
         let nothing = |at: Footprint| Footprint { holds: false, active: false, ..at };
@@ -240,8 +240,8 @@ fn job_slot(task: &Task) -> Option<(ServiceId, Slot)> {
     (task.job_iteration != 0).then_some((task.service, task.slot))
 }
 
-/// Returns whether the resources or ports of an existing revision change. This happens only when
-/// the allocator chooses the ports of this revision.
+/// Returns whether an existing revision has different resources or ports in the new service object.
+/// This happens only when the allocator chooses the revision's ports.
 fn changes_usage(before: &Service, after: &Service) -> bool {
     let differs = |(version, old): (&u64, &Arc<skep_proto::model::Revision>)| {
         after.revisions.get(version).is_some_and(|new| !Arc::ptr_eq(old, new) && old != new)

@@ -44,8 +44,9 @@ pub enum Refusal {
     /// The task does not exist.
     #[error("find task {0}")]
     NoTask(TaskId),
-    /// Invalid change to the cluster object: the cluster does not exist yet, it already exists and
-    /// cannot be created again, or the new feature level is not higher.
+    /// Invalid change to the cluster object. Possible causes: updating a cluster that does not
+    /// exist, creating it twice, or setting a feature level that is not higher than the current
+    /// one.
     #[error("write the cluster: {0}")]
     Cluster(&'static str),
     /// The join token has expired, was used up or was replaced.
@@ -164,9 +165,9 @@ pub enum ProposeError {
          made; check this before you try again"
     )]
     NotLeader,
-    /// The Raft log cannot be written, so the change was not applied. The failed write may still
-    /// have reached the disk. In that case, the change may be applied after a restart, if this
-    /// manager is killed before its next successful write.
+    /// The Raft log cannot be written, so the change was not applied. But the failed write may have
+    /// reached the disk. If this manager is then killed before its next successful write, it may
+    /// apply the change after the restart.
     #[error("write the change: this manager is read-only: {0}; free space on its disk, and it accepts changes again")]
     ReadOnly(String),
     /// The change is larger than a log entry can be. Nothing was changed.

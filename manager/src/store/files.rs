@@ -211,9 +211,9 @@ impl State {
         }
     }
 
-    /// Returns the services that still need an object, each with its reference to the object. Three
-    /// kinds of specs count: the current spec, older specs whose tasks should still run, and the
-    /// spec to which an unfinished update may roll back.
+    /// Returns the services that still need an object, each with its reference to the object. A
+    /// service needs the object if one of these specs refers to it: the current spec, an older spec
+    /// whose tasks should still run, or the rollback target of an unfinished update.
     pub fn file_users(&self, id: ObjectId) -> Vec<(&Arc<Service>, &FileReference)> {
         let is_wanted = |(_, file): &(ObjectKind, &FileReference)| file.id == Some(id);
         let mut users = Vec::new();

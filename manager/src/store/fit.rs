@@ -41,7 +41,7 @@ impl VolumeBinding {
 
 impl State {
     /// Returns the affinities of a service. An anti-affinity applies in both directions, so the
-    /// result also includes the services that avoid this service.
+    /// result also includes other services' anti-affinities against this service.
     #[must_use]
     pub fn neighbors<'a>(&'a self, service: &Service, placement: &'a Placement) -> Vec<ResolvedAffinity<'a>> {
         let own = placement.affinities.iter().map(|rule| ResolvedAffinity {
@@ -77,8 +77,8 @@ impl State {
         neighbors.iter().all(|neighbor| neighbor.is_soft || self.satisfies(node, neighbor))
     }
 
-    /// Returns how many more tasks of revision `wanted` fit into the generic resources of a node.
-    /// If `held` is given, assumes that one task of revision `held` has stopped.
+    /// Returns how many more tasks of the `wanted` revision fit into a node's generic resources. If
+    /// `held` is `Some`, assumes that one task of that revision has stopped.
     #[must_use]
     pub fn room_for_units(&self, node: &Node, wanted: &Revision, held: Option<&Revision>) -> u64 {
         let rooms = wanted.task.generic_reservations.iter().map(|need| {
@@ -114,8 +114,9 @@ impl State {
         (!is_empty).then_some(found.node)
     }
 
-    /// Returns the node where the predecessor of a waiting task used the volumes. This differs from
-    /// the recorded volume node if the slot began to move, but its old node came back in time.
+    /// Returns the node on which the slot's previous task used the volumes. Usually this is the
+    /// recorded volume node. The two differ if a move to another node was cancelled because the old
+    /// node came back.
     fn previous_volume_node(&self, service: &Service, task: &Task) -> Option<NodeId> {
         let Slot::Replica(number) = task.slot else { return None };
         service.placement_status.volume_nodes.get(&number)?;

@@ -13,8 +13,8 @@ use skep_proto::model::{Cluster, Node, Object, Service, Task};
 use super::state::State;
 use super::task_table::Handle;
 
-/// Identifies one frozen state. Ids are compared by pointer, so they stay unique even if an
-/// installed snapshot replaces the whole state. A counter in the state would be reset in that case.
+/// Identifies one frozen state (a point-in-time view). Ids are compared by pointer. A counter in
+/// the state would not stay unique, because installing a snapshot would reset it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FrozenId(Arc<()>);
 
@@ -83,9 +83,9 @@ impl State {
         Some(self.frozen.remove(position))
     }
 
-    /// Reads `count` positions of a frozen task table, starting at `from`. Returns the tasks, and
-    /// the next position if there is one. Returns `None` if the frozen state no longer exists,
-    /// because a snapshot from another manager has replaced the state.
+    /// Reads `count` positions of a frozen task table, starting at the position `from`. Returns the
+    /// tasks, and the next position if there is one. Returns `None` if a snapshot from another
+    /// manager has replaced the state, which removes all frozen states.
     pub(super) fn frozen_tasks(&self, id: &FrozenId, from: usize, count: usize) -> Option<(Vec<&Task>, Option<usize>)> {
         let frozen = self.frozen.iter().find(|frozen| frozen.id == *id)?;
         let end = from.saturating_add(count).min(frozen.positions);
@@ -96,8 +96,8 @@ impl State {
         Some((tasks.collect(), (end < frozen.positions).then_some(end)))
     }
 
-    /// Keeps the current record of a task for all frozen states. Must be called before the record
-    /// changes.
+    /// Saves a copy of a task's current record for all unfinished snapshots and backups. Must be
+    /// called before the record changes.
     pub(super) fn preserve(&mut self, handle: Handle) {
         for frozen in self.frozen.iter_mut().filter(|frozen| handle.position() < frozen.positions) {
             let now = || self.tasks.at_position(handle.position()).map(|task| Box::new(task.clone()));

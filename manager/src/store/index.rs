@@ -85,10 +85,10 @@ pub(super) struct Footprint {
 }
 
 impl Footprint {
-    /// The footprint of a task that does not exist.
+    /// The value for a task that does not exist and therefore affects no index.
     pub(super) const NONE: Self = Self { node: None, waits: false, holds: false, active: false };
 
-    /// Returns the footprint of a task.
+    /// Extracts the properties of a task that affect the indexes.
     pub(super) fn of(task: &Task) -> Self {
         let holds = task.holds_resources();
         Self { node: task.node, waits: waits(task), holds, active: holds && task.desired.is_live() }
@@ -113,9 +113,9 @@ pub(super) fn host_ports(ports: &[PortConfig]) -> impl Iterator<Item = (Protocol
 }
 
 impl NodeUsage {
-    /// Adds the resources and ports that a task uses. On overflow the sums wrap around, so that
-    /// [`NodeUsage::sub`] always restores the old value. Real sums are far below 2^64, because the
-    /// scheduler never assigns more resources than the machine has.
+    /// Adds the resources and ports that a task uses. The sums use wrapping arithmetic, which lets
+    /// [`NodeUsage::sub`] restore the old value even after an overflow. Real sums are far below
+    /// 2^64, because the scheduler never assigns more resources than the machine has.
     pub(super) fn add(&mut self, service: ServiceId, footprint: Footprint, revision: &Revision) {
         if footprint.holds {
             let reserved = &revision.task.reservations;

@@ -8,34 +8,34 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::{Task, TaskState};
 
-/// The open and the closed slots of one job.
+/// A job's slots, divided into open (unfinished) and closed (successfully finished) slots.
 #[derive(Clone, Debug, Default)]
 pub struct JobIndex {
     open: BTreeSet<u32>,
-    /// For each job run, the closed slots in which the run has succeeded. A run without such slots
-    /// has no entry.
+    /// For each job run, the closed (finished) slots in which the run has succeeded. A run without
+    /// such slots has no entry.
     closed: BTreeMap<u64, NumberRanges>,
 }
 
 impl JobIndex {
-    /// Returns the numbers of the open slots, in order.
+    /// Returns the numbers of the open (unfinished) slots, in order.
     pub fn open_slots(&self) -> impl Iterator<Item = u32> {
         self.open.iter().copied()
     }
 
-    /// Returns the runs that have tasks in closed slots.
+    /// Returns the job runs that have tasks in closed (finished) slots.
     pub fn runs(&self) -> impl Iterator<Item = u64> {
         self.closed.keys().copied()
     }
 
-    /// Returns how many closed slots have a successful task of this job run.
+    /// Returns how many closed (finished) slots have a successful task of this job run.
     #[must_use]
     pub fn successes(&self, run: u64) -> u32 {
         self.closed.get(&run).map_or(0, |slots| slots.count)
     }
 
-    /// Returns the slot numbers from 1 to `total`. Skips the closed slots that have a successful
-    /// task of this job run.
+    /// Returns the slot numbers from 1 to `total`, except the closed (finished) slots in which this
+    /// job run has succeeded.
     pub fn remaining_slots(&self, run: u64, total: u32) -> impl Iterator<Item = u32> {
         let closed = self.closed.get(&run);
         let first_from = move |number: u32| match closed.and_then(|slots| slots.range_of(number)) {
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_with_unfinished_work_stays_open() {
+    fn job_slot_stays_open_while_it_has_unfinished_work() {
         let success = ended(1, TaskState::Complete, DesiredState::Shutdown);
         for (other, is_closed) in [
             (ended(1, TaskState::Failed, DesiredState::Shutdown), true),

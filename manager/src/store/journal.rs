@@ -28,8 +28,8 @@ impl<K: Copy + Ord> Journal<K> {
     }
 
     /// Adds a change, and drops the oldest changes if the journal is too long. `keys` is the total
-    /// number of keys, and limits the length: sending all keys is cheaper than replaying a longer
-    /// journal.
+    /// number of keys. A journal need not be longer than that, because sending all keys would be
+    /// cheaper than replaying it.
     pub(super) fn add(&mut self, position: u64, key: K, keys: usize) {
         self.entries.push_back((position, key));
         while self.entries.len() > JOURNAL_MIN.max(keys) {

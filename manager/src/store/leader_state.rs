@@ -99,8 +99,8 @@ impl LeaderState {
         Some(task.service)
     }
 
-    /// Drops the in-memory status of each task in `advanced` if the replicated status has caught up
-    /// with it.
+    /// Drops the in-memory statuses that are no longer ahead of the replicated status. Checks only
+    /// the tasks in the list `advanced`.
     pub(super) fn drop_outdated(&mut self, state: &State, advanced: &[TaskId]) {
         let is_outdated =
             |id: &TaskId, status: &TaskStatus| state.task(*id).is_none_or(|t| t.status.state >= status.state);

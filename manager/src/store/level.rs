@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn service_with_a_new_setting_needs_the_new_feature_level() {
+    fn newer_service_settings_need_a_higher_feature_level() {
         let edits: [fn(&mut pb::ServiceSpec); 6] = [
             |spec| {
                 let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn setting_a_node_name_needs_the_new_feature_level() {
+    fn setting_a_node_name_needs_a_higher_feature_level() {
         for (name, level) in [("", None), ("first", Some(feature::WORKLOADS))] {
             let spec = pb::NodeSpec { name: name.to_owned(), availability: 1, role: 1, ..Default::default() };
             let change = Change::SetNodeSpec { node: NodeId::new(1), if_version: 1, spec: spec.try_into().unwrap() };

@@ -40,10 +40,10 @@
 //! log. The leader state is lost when the leader changes, and the agents send their reports again.
 //!
 //! # Rejected alternatives
-//! - *A copy-on-write snapshot for every plan*: a million tasks cannot be copied for each plan, and
-//!   a persistent tree makes every lookup slower. Instead, readers hold a read guard for a short
-//!   time, and never across an await. A version check detects objects that change between the plan
-//!   and `apply`. Only snapshots and backups need an unchanged state for seconds; `freeze.rs`
+//! - *A copy-on-write snapshot for every plan*: copying a million tasks for each plan is too slow,
+//!   and a persistent tree makes every lookup slower. Instead, readers hold a read guard for a
+//!   short time, and never across an await. A version check detects objects that change between the
+//!   plan and `apply`. Only snapshots and backups need an unchanged state for seconds; `freeze.rs`
 //!   preserves the old records for them.
 //! - *Events that say what happened*: if an event were lost, the loop would never react to it.
 //!   [`ChangedObjects`] only says which objects to read.

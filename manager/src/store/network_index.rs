@@ -110,13 +110,13 @@ struct NodesToNotify {
 }
 
 impl NetworkIndex {
-    /// Returns the current position in the journals, which is the total number of changes so far.
+    /// Returns the total number of changes so far, which is the current position in the journals.
     #[must_use]
     pub fn position(&self) -> u64 {
         self.position
     }
 
-    /// Returns the addresses that are in use on a network and have the same IP version as `like`.
+    /// Returns the used addresses of a network. The argument `like` selects the IP version.
     #[must_use]
     pub fn taken(&self, network: ObjectId, like: IpAddr) -> &BTreeSet<IpAddr> {
         static NONE: BTreeSet<IpAddr> = BTreeSet::new();
@@ -179,7 +179,7 @@ impl NetworkIndex {
     /// Returns the [`SharedSetting`]s that changed after `position`, or `None` if the journal has
     /// already dropped some of these changes.
     #[must_use]
-    pub fn facts_since(&self, position: u64) -> Option<BTreeSet<SharedSetting>> {
+    pub fn settings_since(&self, position: u64) -> Option<BTreeSet<SharedSetting>> {
         self.shared.since(position)
     }
 
@@ -227,7 +227,7 @@ impl NetworkIndex {
     }
 
     /// Returns the nodes that must be told about the changes since the last call.
-    pub(super) fn take_audience(&mut self) -> BTreeSet<NodeId> {
+    pub(super) fn take_nodes_to_notify(&mut self) -> BTreeSet<NodeId> {
         let NodesToNotify { is_everybody, networks, mut nodes } = std::mem::take(&mut self.audience);
         if is_everybody {
             return self.numbers.keys().copied().collect();

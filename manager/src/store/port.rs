@@ -31,9 +31,9 @@ pub(super) fn fixed_host_ports(service: &Service) -> Vec<(Protocol, u16)> {
     host_ports(&service.spec.ports).collect()
 }
 
-/// Returns the ports of a new spec. An ingress port without a published number reuses its number
-/// from the old ports in `before`. Returns an empty list if any port is still without a number,
-/// which the allocator must then choose.
+/// Returns the ports of a new spec. An ingress port without a published number reuses the number
+/// that it had in the old ports (`before`). If any port still has no number, returns an empty list,
+/// and the allocator must choose the number.
 pub(super) fn resolve_ports(wanted: &[PortConfig], before: &[PortConfig]) -> Vec<PortConfig> {
     let named = |port: &PortConfig| wanted.iter().any(|w| (w.protocol, w.published) == (port.protocol, port.published));
     let mut left: Vec<PortConfig> = before.iter().filter(|port| !named(port)).copied().collect();
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn host_port_with_two_addresses_counts_once() {
+    fn host_port_bound_to_two_addresses_is_counted_once() {
         let on = |address: &str| PortConfig { bind_address: address.parse().ok(), ..port(80, 81, PublishMode::Host) };
         for ports in [vec![on("::1")], vec![on("::1"), on("127.0.0.1")]] {
             assert_eq!(Vec::from_iter(host_ports(&ports)), [(Protocol::Tcp, 81)]);

@@ -17,7 +17,8 @@ pub enum RetiredReason {
 }
 
 impl RetiredReason {
-    /// Returns `new` if it should replace the stored reason `before`, or `None` otherwise.
+    /// Returns the `new` reason if it should replace the stored one (`before`), or `None`
+    /// otherwise.
     ///
     /// `NewerEpoch` replaces `Removed`, because an operator may then want to inspect the old
     /// cluster's data. A `NewerEpoch` with manager addresses replaces one without addresses,
@@ -40,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn merge_keeps_the_most_useful_retirement_reason() {
+    fn more_informative_retirement_reason_wins_a_merge() {
         let with_managers =
             || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: vec!["10.0.0.9:2377".to_owned()] };
         let without_managers = || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: Vec::new() };

@@ -93,9 +93,10 @@ struct Inner {
     /// Wakes its receivers when the credentials of a node change.
     credentials: watch::Sender<()>,
     rotation: watch::Sender<Option<RotationProgress>>,
-    /// A later epoch that was reported without a proof, and HOST:PORT of managers in that epoch.
+    /// A later epoch that a node reported without a signed proof, and HOST:PORT of managers in that
+    /// epoch.
     unproven_epoch: watch::Sender<Option<(ClusterEpoch, Vec<String>)>>,
-    /// The reason why this manager is retired. `None` if it is not retired.
+    /// The reason why this manager has retired (stopped permanently), or `None` if it is active.
     retired: watch::Sender<Option<RetiredReason>>,
 }
 
@@ -218,10 +219,10 @@ impl Store {
         self.submit(Vec::new(), true).await.map(drop)
     }
 
-    /// Sets whether [`Store::barrier`] may skip its round trip. This is safe if this manager is the
-    /// only manager, is the leader, and has applied all earlier entries. Called by `raft`, which
-    /// must set `false` before another manager can be elected. Otherwise a barrier could miss
-    /// writes that the new leader has acknowledged.
+    /// Sets whether [`Store::barrier`] may skip its round trip to the other managers. Skipping is
+    /// safe if this manager is the only manager, is the leader, and has applied all earlier
+    /// entries. The `raft` module must set `false` before another manager can be elected. Otherwise
+    /// a barrier could miss writes that the new leader has acknowledged.
     pub fn set_sole_manager(&self, is_sole: bool) {
         self.inner.is_sole.store(is_sole, Ordering::Release);
     }

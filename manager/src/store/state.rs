@@ -35,8 +35,8 @@ pub struct State {
     pub(super) networks: NetworkIndex,
     /// Lower-case names of services that are not being removed.
     pub(super) names: Names,
-    /// Ingress ports of services that are not being removed. A port has one service, except
-    /// temporarily inside a transaction in which two services swap ports.
+    /// Ingress ports of services that are not being removed. Each port belongs to one service. It
+    /// can briefly have two, inside a transaction in which two services swap ports.
     pub(super) ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// Host-mode ports that have a fixed number. Services that are being removed are not included.
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
@@ -54,7 +54,7 @@ pub struct State {
     pub(super) files: BTreeSet<(ObjectId, ServiceId)>,
     /// Tasks that wait for the scheduler, by service and spec version.
     pub(super) waiting: BTreeMap<(ServiceId, u64), BTreeSet<TaskId>>,
-    /// Frozen states of unfinished snapshots and backups, the oldest first.
+    /// Point-in-time views for unfinished snapshots and backups, the oldest first.
     pub(super) frozen: Vec<FrozenState>,
 }
 
@@ -243,8 +243,8 @@ impl State {
         users_of(&self.ports, protocol, port).next()
     }
 
-    /// Returns a service other than `except` that already uses this port, either as an ingress port
-    /// or as a host-mode port.
+    /// Returns a service that already uses this port as an ingress port or a host-mode port. The
+    /// service in the argument `except` is ignored.
     #[must_use]
     pub fn port_taken_by(&self, protocol: Protocol, port: u16, except: ServiceId) -> Option<ServiceId> {
         self.port_conflicts(protocol, port, PublishMode::Ingress).find(|by| *by != except)

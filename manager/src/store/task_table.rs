@@ -88,7 +88,7 @@ impl TaskTable {
         self.record(handle).younger
     }
 
-    /// Returns the task at `oldest`, followed by all newer tasks in the same slot.
+    /// Returns the task with the handle `oldest`, followed by all newer tasks in the same slot.
     pub(super) fn linked_from(&self, oldest: Handle) -> impl Iterator<Item = &Task> {
         let some = |handle: Handle| (handle != Handle::NONE).then_some(handle);
         let handles = std::iter::successors(some(oldest), move |&handle| some(self.younger(handle)));

@@ -224,7 +224,7 @@ fn last_manager_cannot_be_demoted() {
     assert_eq!(store.state.node(node_id(2)).unwrap().spec.role, NodeRole::Manager);
 }
 
-/// Weakness O23.
+/// In Docker Swarm, two concurrent requests can both pass the port conflict check (weakness O23).
 #[test]
 fn two_services_cannot_have_the_same_ingress_port() {
     let mut store = TestStore::with_running_task();
@@ -326,7 +326,7 @@ fn tasks_of_a_removed_node_become_orphaned() {
 }
 
 #[test]
-fn desired_state_of_a_task_never_goes_back() {
+fn desired_task_state_never_moves_backwards() {
     let mut store = TestStore::with_running_task();
     store.apply(vec![store.set_desired(1, DesiredState::Shutdown)]);
     let version = store.version(1);
@@ -335,8 +335,8 @@ fn desired_state_of_a_task_never_goes_back() {
     assert_eq!(store.apply_refused(vec![store.set_desired(1, DesiredState::Running)]), Refusal::Backward(task_id(1)));
 }
 
-/// A function that makes a placement of task 2 stale by changing the store, and returns that
-/// placement.
+/// A function that returns a placement of task 2, and changes the store to make that placement
+/// stale.
 type Prepare = fn(&mut TestStore) -> Change;
 
 #[test]
@@ -370,7 +370,7 @@ fn outdated_placement_of_a_task_is_ignored() {
 
 /// Swarm rule 2.
 #[test]
-fn observed_state_of_a_task_never_goes_back() {
+fn observed_task_state_never_moves_backwards() {
     let cases = [
         (1, Some(1), TaskState::Failed, true),
         (1, Some(1), TaskState::Running, false),

@@ -95,7 +95,7 @@ impl TryFrom<pb::UpdateStatus> for UpdateStatus {
                 pb::UpdateState::Unspecified if part.completed => UpdateState::Completed,
                 pb::UpdateState::Unspecified => UpdateState::Updating,
             },
-            // A missing state means that an older Skep version stored this update. Those versions
+            // If `state` is unspecified, an older Skep version stored this update. Those versions
             // stored only updates that replace tasks, so `replaces` is true.
             replaces: part.replaces || state == pb::UpdateState::Unspecified,
             started_at: Moment(part.started_at),
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn service_message_contains_the_newest_revision_only_once() {
+    fn service_message_does_not_duplicate_the_current_revision() {
         let mut service = service();
         assert!(pb::Service::from(&service).revisions.is_empty());
         let mut older = Revision::clone(service.current());

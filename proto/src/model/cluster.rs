@@ -15,8 +15,8 @@ use super::subnet::OverlaySettings;
 /// managers that missed a root rotation. A manager with an even older root is not recognized.
 pub const PAST_ROOTS_MAX: usize = 8;
 
-/// A certificate's validity starts this long before its creation, so that a machine whose clock is
-/// behind still accepts it. The lifetime is still counted from the creation time.
+/// Time by which a certificate's start of validity is backdated. This lets a machine whose clock is
+/// behind accept a new certificate. The lifetime is still counted from the creation time.
 pub const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// The cluster object. The managers' state contains exactly one.
@@ -159,8 +159,8 @@ pub struct ClusterSpec {
 /// Decides when a manager writes a snapshot, and how much of the older log it keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotSettings {
-    /// A snapshot is due after this many log entries, if the log is at least as large as the last
-    /// snapshot. Otherwise it is due after ten times as many entries.
+    /// Number of log entries after which a snapshot is due. If the log is still smaller than the
+    /// last snapshot, the manager waits for up to ten times as many entries.
     pub interval: u64,
     /// Maximum number of log entries from before the last snapshot that stay in memory. A manager
     /// that is slightly behind can catch up from these entries, which is cheaper than a snapshot.

@@ -16,7 +16,8 @@ pub struct Constraint {
     /// Property of the node, such as `node.labels.zone`, `node.hostname`, `node.role` or
     /// `node.platform.os`.
     pub key: String,
-    /// Whether the property must match the operand (`==`, `in`, `exists`), or must not match it.
+    /// `true` if the property must match the operand (`==`, `in`, `exists`), and `false` if it must
+    /// not match.
     pub equal: bool,
     /// The values with which the property is compared.
     pub operand: Operand,
@@ -336,7 +337,7 @@ mod tests {
         }
     }
 
-    /// Swarm weakness S2.
+    /// Docker Swarm's constraints support only `==` and `!=` (weakness S2).
     #[test]
     fn every_constraint_operator_is_supported() {
         let table = [

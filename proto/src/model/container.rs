@@ -143,8 +143,8 @@ impl Default for ContainerSpec {
 }
 
 impl ContainerSpec {
-    /// Returns the image reference that a node uses if it lacks the pinned image. The `docker`
-    /// command appends the id of a loaded image to the name. The result does not contain this id.
+    /// Returns the image reference that a node uses if it lacks the pinned image. For a loaded
+    /// image, the `docker` command appends the image id to the name. This function strips that id.
     #[must_use]
     pub fn fallback_image(&self) -> &str {
         match self.image.split_once('@') {

@@ -74,7 +74,7 @@ impl DangerousOption {
 }
 
 /// Returns whether a mount gives access to files of the node. The volume driver `local` can mount
-/// any path or disk, so only network and memory filesystems count as harmless.
+/// any path or disk. So with this driver, only network and memory filesystems count as harmless.
 fn reaches_the_node(mount: &Mount) -> bool {
     match &mount.kind {
         MountKind::Bind(_) => true,
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn namespace_of_another_container_is_treated_as_a_host_namespace() {
+    fn sharing_another_containers_namespace_counts_as_host_access() {
         let edits: [fn(&mut TaskSpec); 3] = [
             |task| task.container.privileges.pid_container = "db".into(),
             |task| task.container.privileges.ipc_container = "db".into(),

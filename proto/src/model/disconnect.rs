@@ -34,11 +34,11 @@
 //! least `W / 1.01`. So `W` is longer, because `1.025 / 1.01 > 1 / 0.99`. The assumption is safe: a
 //! quartz clock errs by about 0.01%, and the kernel adjusts it by at most 0.05%.
 //!
-//! *A new leader.* Let `e` be the time when the term of a new leader begins. The new leader counts
-//! `W` from `e`. A majority of the managers confirmed the old leader after `a`. At least one of
-//! these managers voted for the new leader later, so `a < e`. The Raft log of the new leader
-//! contains all decisions of earlier leaders. The new leader applies these decisions before it
-//! acknowledges a heartbeat.
+//! *A new leader.* Let `e` be the time when the term of a new leader begins. The new leader
+//! measures the wait `W` from the time `e`. A majority of the managers confirmed the old leader
+//! after the time `a`. At least one of these managers voted for the new leader later, so `a < e`.
+//! The Raft log of the new leader contains all decisions of earlier leaders. The new leader applies
+//! these decisions before it acknowledges a heartbeat.
 //!
 //! *Decisions during the disconnection.* Suppose that the managers declare a task stopped. First
 //! they write this decision to the Raft log. Then the node becomes ready again, and gets the
@@ -98,9 +98,9 @@ impl OnDisconnect {
         }
     }
 
-    /// Returns how long after the last contact with a node the managers can be sure that its task
-    /// has stopped. `stop_grace` is the task's stop grace period. Returns `None` if the node never
-    /// stops the task by itself.
+    /// Returns how long the managers must wait after their last contact with a node, to be sure
+    /// that the node has stopped the task. `stop_grace` is the task's stop grace period. Returns
+    /// `None` if the node never stops the task by itself.
     #[must_use]
     pub fn fence(self, stop_grace: Duration) -> Option<Duration> {
         let gone = self.stops_after()? + WATCHDOG_DELAY + stop_grace + KILL_TIME;
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn keep_policy_needs_no_wait_before_a_replacement() {
+    fn keep_on_disconnect_policy_does_not_delay_task_replacement() {
         assert_eq!(OnDisconnect::Keep.fence(Duration::ZERO), None);
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A template can contain comments, Go's trim markers `{{-` and `-}}`, the placeholders of
 //! [`template`](super::template), and the functions `secret`, `config` and `env`. As in Docker,
-//! `secret` and `config` insert the data of another file of the same container unchanged. Their
-//! argument is the target path of that file.
+//! `secret` and `config` take the target path of another file in the same container. They insert
+//! that file's data unchanged.
 
 use std::collections::BTreeMap;
 
@@ -116,8 +116,8 @@ fn action(text: &str) -> Option<Action> {
     }
 }
 
-/// Appends the value of an action. `variables` caches the expanded variables, because a template
-/// can use one large variable thousands of times.
+/// Appends the value of a template action (`{{…}}`) to `out`. `variables` caches the expanded
+/// environment variables, because a template can use one large variable thousands of times.
 fn append(
     out: &mut Vec<u8>,
     action: Action,

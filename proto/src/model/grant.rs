@@ -5,8 +5,8 @@ use super::moment::Moment;
 use super::node::NodeRole;
 use std::time::Duration;
 
-/// Maximum number of stored grants. Grants of invalid tokens are kept only for better error
-/// messages, so they are deleted first.
+/// Maximum number of stored [`Grant`]s (join token limits). Grants of invalid tokens are deleted
+/// first, because they only serve to improve error messages.
 pub const GRANTS_MAX: usize = 64;
 
 /// The limits of one join token (expiry time and number of uses), and whether the token was
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn each_token_limit_has_its_own_error_message() {
+    fn expired_used_up_and_rotated_tokens_give_different_errors() {
         let timed = grant(Some(NOW), None);
         assert_eq!(timed.check(Moment(NOW.0 - 1)), Ok(()));
         let late = timed.check(NOW + Duration::from_secs(7_300)).unwrap_err().to_string();

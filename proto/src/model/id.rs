@@ -61,9 +61,9 @@ pub fn prefix_range(prefix: &str) -> Option<(u128, u128)> {
     Some((fill(0), fill(35)))
 }
 
-/// The bits of an id as two `u64` values. The upper half is first, so that the derived comparison
-/// gives the numeric order. A `u128` needs an alignment of 16 bytes, and would add 40 bytes of
-/// padding to each task. That matters in a cluster with a million tasks.
+/// The 128 bits of an id as two `u64` values. The upper half comes first, so the derived `Ord`
+/// sorts numerically. A single `u128` would need 16-byte alignment and add 40 bytes of padding to
+/// each task. That matters in a cluster with a million tasks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Halves(u64, u64);
 
@@ -161,8 +161,8 @@ typed_id!(
 );
 
 impl TaskId {
-    /// Returns the id of the task's container. It differs from the text of the task id, because
-    /// `docker inspect` looks for a container before it looks for a task.
+    /// Returns the id of the task's container. The two ids must differ as text: otherwise `docker
+    /// inspect TASK_ID` would find the container instead of the task.
     #[must_use]
     pub fn container_id(self) -> String {
         format!("{:032x}", self.bits())

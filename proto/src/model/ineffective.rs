@@ -21,13 +21,13 @@ pub struct IneffectiveSetting {
 impl ServiceSpec {
     /// Returns a sentence for the user about each setting that has no effect.
     #[must_use]
-    pub fn idle_warnings(&self) -> Vec<String> {
+    pub fn ineffective_warnings(&self) -> Vec<String> {
         let idle = self.ineffective_settings(None).into_iter();
         idle.map(|idle| format!("{} has no effect on service {}: {}", idle.setting, self.name, idle.reason)).collect()
     }
 
-    /// Returns the settings that have no effect. Skips a setting if it has its default value, or
-    /// the same value as in the previous spec `before`.
+    /// Returns the settings that have no effect. Skips settings that have their default value or
+    /// are unchanged from `before`, the previous spec.
     #[must_use]
     pub fn ineffective_settings(&self, before: Option<&Self>) -> Vec<IneffectiveSetting> {
         let (is_job, is_global) = (self.mode.is_job(), self.mode.is_global());

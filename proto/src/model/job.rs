@@ -10,8 +10,8 @@ use super::spec::{Mode, ServiceSpec};
 /// Default number of runs that a job keeps.
 pub const JOB_HISTORY_DEFAULT: u32 = 5;
 
-/// Maximum number of concurrent runs of one job. At this limit, a new run is refused or skipped. So
-/// the cluster cannot fill up with runs that never end.
+/// Maximum number of concurrent runs of one job. Further runs are refused or skipped. The limit
+/// keeps hanging runs from filling up the cluster.
 pub const ACTIVE_RUNS_MAX: usize = 10;
 
 /// The settings that only jobs have.
@@ -21,7 +21,7 @@ pub struct JobSettings {
     pub backoff_limit: Option<u32>,
     /// A run fails if it takes longer than this. `None`: no limit.
     pub time_limit: Option<Duration>,
-    /// Delay after the last run ends until the service is removed automatically. `None`: the
+    /// How long after its last run has ended the service is removed automatically. `None`: the
     /// service is never removed.
     pub remove_after: Option<Duration>,
     /// Number of runs in the job's history. The tasks of these runs are kept too. `None`:
@@ -205,8 +205,8 @@ impl JobStatus {
         }
     }
 
-    /// Starts a run with this spec and spec version. The caller must check [`JobStatus::obstacle`]
-    /// first. A run after a spec change does not need this check.
+    /// Starts a run with this spec and spec version. The caller must first check
+    /// [`JobStatus::obstacle`], unless a spec change caused the run.
     pub fn begin_run(&mut self, (spec, spec_version): (&ServiceSpec, u64), cause: RunCause, now: Moment) {
         let iteration = self.runs.last().map_or(0, |run| run.iteration) + 1;
         if cause == RunCause::Change || spec.job.concurrency == ConcurrencyPolicy::Replace {

@@ -18,8 +18,8 @@ pub const UNLOCK_PREFIX: &str = "SWMKEY-1-";
 pub const UNLOCK_KEY_LEN: usize = 32;
 
 /// Maximum number of previous unlock keys that the swarm stores. A manager that was offline during
-/// a key rotation needs the previous key. If the swarm no longer has that key and the operator has
-/// no copy, the manager must join again.
+/// a key rotation can only be unlocked with its old key. If neither the swarm nor the operator
+/// still has that key, the manager must join again.
 const PREVIOUS_KEYS_MAX: usize = 8;
 
 /// The key that unlocks managers. The key is erased from memory on drop. `Debug` prints only the

@@ -4,8 +4,8 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-/// Maximum number of registries for which a service keeps a login. Older logins are needed only for
-/// a rollback to an image from another registry.
+/// Maximum number of registry logins that a service keeps. Older logins are needed only for a
+/// rollback to an image from another registry.
 const REGISTRIES_MAX: usize = 4;
 
 /// A user name with a password, or an identity token.

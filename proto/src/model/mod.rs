@@ -98,8 +98,8 @@ pub use token::{JoinToken, RootDigest, TokenError, TokenSecret, TokenText};
 /// The metadata that all stored objects have, in addition to their id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
-    /// Raft index of the last write. An update contains the version that it is based on. The update
-    /// is refused if the object has changed since that version.
+    /// Raft index of the last write, used for optimistic locking. An update states the version that
+    /// it is based on, and is refused if the object has changed since then.
     pub version: u64,
     /// Creation time, by the clock of the leader that created the object.
     pub created_at: Moment,

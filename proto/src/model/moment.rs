@@ -1,5 +1,5 @@
-//! Times and random numbers as values. Only I/O code reads a clock or a random generator. The I/O
-//! code passes the result to the code that makes decisions.
+//! Timestamps and random seeds as plain values. Only I/O code reads a clock or a random generator,
+//! and it passes the values to the decision logic.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -57,9 +57,9 @@ impl Seed {
         Self(bits)
     }
 
-    /// Returns the next 128 bits. The generator applies two rounds of the SplitMix64 finalizer to
-    /// each half of a Weyl sequence. The result is not secret, but it is distributed well enough
-    /// for ids.
+    /// Returns the next 128 pseudorandom bits. They are predictable, but distributed well enough
+    /// for ids. The generator applies two rounds of the SplitMix64 finalizer to each half of a Weyl
+    /// sequence.
     ///
     /// *Source*: Steele, Lea, Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014,
     /// section 4.

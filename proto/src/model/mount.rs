@@ -14,7 +14,7 @@ pub struct Mount {
     pub target: String,
     /// Whether the mount is read-only.
     pub read_only: bool,
-    /// Path within the volume or image that is mounted. Empty: the whole source is mounted.
+    /// The path to mount, relative to the volume or image. Empty: the whole source is mounted.
     pub subpath: String,
 }
 
@@ -53,7 +53,7 @@ impl MountKind {
 /// Options of a volume. The labels and the driver apply only when the node creates the volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeOptions {
-    /// Whether an empty volume stays empty. Otherwise, it is filled from the image.
+    /// If `true`, an empty volume stays empty. If `false`, it is filled with files from the image.
     pub no_copy: bool,
     /// Labels of the volume. Their values can contain placeholders.
     pub labels: BTreeMap<String, String>,

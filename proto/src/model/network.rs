@@ -258,7 +258,8 @@ impl NetworkAttachment {
     }
 }
 
-/// Returns the name of the container whose network namespace a task with these attachments uses.
+/// Returns `NAME` if one of the attachments is `container:NAME`. The task then shares the network
+/// namespace of that container.
 #[must_use]
 pub fn network_container(attachments: &[NetworkAttachment]) -> Option<&str> {
     attachments.iter().find_map(NetworkAttachment::container)
@@ -304,8 +305,8 @@ pub struct AttachedContainer {
 }
 
 impl AttachedContainer {
-    /// Returns a key that identifies the container wherever a task id is expected. The key is a
-    /// hash, so a node cannot forge the id of a real task.
+    /// Returns a key that can be used in place of a task id for this container. The key is a hash,
+    /// so a node cannot make it equal to the id of a real task.
     #[must_use]
     pub fn key(&self, node: NodeId) -> u128 {
         let digest = Sha256::new().chain_update(node.to_bytes()).chain_update(&self.id).finalize();

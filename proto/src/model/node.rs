@@ -139,8 +139,8 @@ pub struct NodeDescription {
     pub data_path_address: Option<IpAddr>,
     /// The node's public key for encrypted networks.
     pub data_path_key: Option<[u8; 32]>,
-    /// The routable IPv6 addresses of the machine. If the list is empty, other nodes forward IPv6
-    /// clients to this node over IPv4.
+    /// The routable IPv6 addresses of the machine. If the list is empty, other nodes use IPv4 to
+    /// forward traffic from IPv6 clients to this node.
     pub ipv6_addresses: Vec<Ipv6Addr>,
 }
 
@@ -212,8 +212,8 @@ pub struct ManagerStatus {
     pub address: String,
 }
 
-/// Status message of a node that has left the swarm. The message is stored with the node, so that
-/// every leader knows that the node has left.
+/// Status message of a node that has left the swarm. The message is persisted with the node, so
+/// future leaders also know that the node has left.
 pub const NODE_LEFT: &str = "the node has left the swarm";
 
 impl Node {

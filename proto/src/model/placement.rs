@@ -39,8 +39,9 @@ pub struct Placement {
     /// Priority of the tasks. If a task fits on no node, it can preempt tasks with a lower
     /// priority.
     pub priority: u32,
-    /// How long a slot waits if the node with its volumes is unavailable. After this timeout, the
-    /// task starts on another node, with empty volumes. `None`: the slot waits forever.
+    /// How long a slot waits for the node that holds its volumes, if that node is unavailable.
+    /// After this timeout, the task starts on another node, with empty volumes. `None`: the slot
+    /// waits forever.
     pub volume_move_after: Option<Duration>,
     /// Minimum time between two automatic rebalancing moves. `None`: tasks are not moved
     /// automatically.
@@ -96,8 +97,8 @@ pub struct PlacementStatus {
 pub struct VolumeNode {
     /// The node.
     pub node: NodeId,
-    /// The slot's first task on this node. If the node rejected this task, the volumes are still
-    /// empty.
+    /// The slot's first task on this node. It shows whether the volumes may hold data: if the node
+    /// rejected the task, they are still empty.
     pub first_task: TaskId,
 }
 
@@ -128,7 +129,8 @@ impl Placement {
         self.platforms.is_empty() || self.platforms.iter().any(|wanted| wanted.includes(&node.description.platform))
     }
 
-    /// Returns whether [`Placement::allows`] can refuse a node.
+    /// Returns whether there are any constraints or platforms. Without them, [`Placement::allows`]
+    /// accepts every node.
     #[must_use]
     pub fn is_constrained(&self) -> bool {
         !self.constraints.is_empty() || !self.platforms.is_empty()
@@ -141,15 +143,16 @@ impl Placement {
 }
 
 impl TaskSpec {
-    /// Returns whether each slot has its own volume on a node, such as `data-{{.Task.Slot}}`.
+    /// Returns whether the task mounts a per-slot volume, such as `data-{{.Task.Slot}}`, that is
+    /// local to a node.
     #[must_use]
     pub fn has_slot_volumes(&self) -> bool {
         self.container.mounts.iter().any(is_slot_volume)
     }
 }
 
-/// Returns whether the mount is a volume that belongs to exactly one slot. All tasks of this slot
-/// use the same volume. A volume on a file server does not count, because every node can mount it.
+/// Returns whether the mount is a per-slot volume, which the successive tasks of one slot share. A
+/// volume on a file server does not count, because every node can mount it.
 fn is_slot_volume(mount: &Mount) -> bool {
     let MountKind::Volume(options) = &mount.kind else { return false };
     let is_remote = options.driver_options.get("type").is_some_and(|kind| REMOTE_FILESYSTEMS.contains(&kind.as_str()));

@@ -11,9 +11,8 @@ use super::spec::{RestartPolicy, ServiceSpec, UpdateConfig};
 /// Default timeout for a new task to start running. It is long enough to pull a large image.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(600);
 
-/// Default maximum for the restart delay. Example: a program keeps crashing while its database is
-/// down. With this maximum, the program restarts at most one minute after the database is available
-/// again.
+/// Default upper limit for the restart delay. For example, if a program keeps crashing while its
+/// database is down, it restarts at most one minute after the database is back.
 pub const RESTART_MAX_DELAY_DEFAULT: Duration = Duration::from_secs(60);
 
 /// The restart backoff of a slot is reset after a task has run for this long.
@@ -35,8 +34,8 @@ pub enum FailureAction {
     Rollback,
 }
 
-/// The fraction of a service's slots in which new tasks may fail. The fraction is stored in
-/// millionths to avoid rounding errors: 7 of 10 slots are exactly 0.7.
+/// The fraction of a service's slots in which new tasks may fail. It is stored in millionths to
+/// avoid rounding errors, so that 7 failures in 10 slots equal exactly 0.7.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FailureRatio(u32);
 
@@ -80,8 +79,8 @@ pub struct Rollback {
 pub struct SlotFailures {
     /// Number of consecutive tasks that failed soon after they started.
     pub in_a_row: u32,
-    /// Identifies the update in which a task of this slot failed. The value is the start time of
-    /// that update. Zero: no task has failed in an update.
+    /// Start time of the update during which a task of this slot failed. The time identifies that
+    /// update. Zero: no task has failed during an update.
     pub in_update: Moment,
 }
 
@@ -178,9 +177,9 @@ impl Service {
         record.map(|record| &record.spec).or(previous)
     }
 
-    /// Returns the spec version to restore if an update fails. The last completed update defines
-    /// the good task spec and ports. The result is the newest past version that has these values
-    /// and has not failed. So a rollback keeps a recent change of the replica count. If no update
+    /// Returns the spec version to restore if an update fails. This is the newest past version that
+    /// has not failed and has the same task spec and ports as the last completed update. Other
+    /// settings may differ, so a rollback keeps a recent change of the replica count. If no update
     /// has ever completed, returns the previous version.
     #[must_use]
     pub fn last_good_version(&self) -> Option<u64> {
@@ -200,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_exactly_at_the_allowed_ratio_are_tolerated() {
+    fn update_tolerates_failures_up_to_the_max_failure_ratio() {
         let exceeds = |share: f32, failed| FailureRatio::new(share.into()).unwrap().is_exceeded(failed, 10);
         assert!(!exceeds(0.0, 0) && exceeds(0.0, 1));
         assert!(!exceeds(0.7, 7) && exceeds(0.7, 8));

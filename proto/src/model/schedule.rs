@@ -20,7 +20,7 @@ use super::moment::Moment;
 /// weekday, even February 29.
 const SEARCHED_DAYS: usize = 41 * 366;
 
-/// Maximum size of a clock change in hours, for example for daylight saving time.
+/// Maximum number of hours by which local time can jump, for example for daylight saving time.
 const SHIFT_HOURS_MAX: i8 = 3;
 
 /// Maximum length of a cron expression or a time zone rule in bytes. This is enough even for an
@@ -61,7 +61,7 @@ pub struct Cron {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Times {
-    /// Fires at a fixed interval in milliseconds, counted from the Unix epoch.
+    /// Fires at every multiple of this interval (in milliseconds) since the Unix epoch.
     Every(u64),
     Calendar(Calendar),
 }
@@ -106,8 +106,8 @@ impl Schedule {
     /// supported range of dates.
     ///
     /// Daylight saving time can skip or repeat an hour. A run in a skipped hour is delayed by the
-    /// length of the gap. A run in a repeated hour starts only at the first occurrence of that
-    /// hour. A job that runs every hour starts at both occurrences.
+    /// length of the gap. A run in a repeated hour starts only the first time. The exception is a
+    /// job that runs every hour, which starts both times.
     #[must_use]
     pub fn next_after(&self, after: Moment) -> Option<Moment> {
         match self.cron.times {
@@ -143,7 +143,8 @@ impl Calendar {
         })
     }
 
-    /// Converts a local time to the timestamps at which the job runs. A repeated hour can give two.
+    /// Converts a local time to the timestamps at which the job runs. There can be two timestamps
+    /// if daylight saving time repeats the hour.
     fn instants(&self, local: DateTime, zone: &TimeZone) -> [Option<Timestamp>; 2] {
         let found = zone.to_ambiguous_timestamp(local);
         let is_repeated = matches!(found.offset(), AmbiguousOffset::Fold { .. }) && self.hours == ALL_HOURS;
@@ -373,7 +374,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn schedule_returns_the_earliest_future_time(
+        fn next_run_is_the_earliest_future_time_that_matches_the_schedule(
             cron in "(\\*|[0-5]?[0-9](/[1-9])?) (\\*|[0-9]|1-3) (\\*|[1-3][0-1]) (\\*|[1-9]) (\\*|[0-7])",
             after in 0_u64..4_000_000_000_000,
             part in 0_u64..100,

@@ -89,8 +89,8 @@ enum Difference {
 pub struct UpdateStatus {
     /// State of the update.
     pub state: UpdateState,
-    /// Whether the update had to replace older tasks. Docker's API reports an update only in this
-    /// case.
+    /// Whether the update had to replace older tasks. If not, Docker's API does not report the
+    /// update.
     pub replaces: bool,
     /// Time when the first slot was changed.
     pub started_at: Moment,
@@ -102,8 +102,8 @@ pub struct UpdateStatus {
     pub running: u32,
     /// The first task of the newest spec that failed to start or to keep running.
     pub failure: Option<TaskFailure>,
-    /// Whether the update stopped an old task before it started the new task, although the spec
-    /// says `start-first`. This happens if the new task cannot start while the old task is running.
+    /// Whether the update fell back from `start-first` to `stop-first`. This happens if the new
+    /// task cannot start while the old task is running.
     pub stopped_first: bool,
     /// Set if the update is a rollback.
     pub rollback: Option<Rollback>,
@@ -114,9 +114,9 @@ pub struct UpdateStatus {
 pub enum UpdateState {
     /// New tasks are starting, or are still in their monitoring period.
     Updating,
-    /// New tasks have failed, or a user has paused the update. No further task is replaced until a
-    /// user resumes the update or changes the task spec. If a failure caused the pause, any new
-    /// service spec ends the pause.
+    /// New tasks have failed, or a user has paused the update. No more tasks are replaced until a
+    /// user resumes the update or changes the task spec. After a failure, any other change to the
+    /// service spec also resumes the update.
     Paused,
     /// Every slot has a task with the newest spec. If no failure is recorded, these tasks have also
     /// run for the whole monitoring period.
@@ -202,9 +202,9 @@ impl Service {
 }
 
 impl Freshness<'_> {
-    /// Returns whether the task is up to date. If only the placement rules have changed, the task
-    /// is up to date if its node satisfies the new rules. `node` returns the node of the task, and
-    /// is called only in that case.
+    /// Returns whether the task is up to date. If only the placement rules have changed, it is
+    /// enough that the task's node satisfies the new rules. The callback `node` looks up that node,
+    /// and is called only in this case.
     pub fn is_current<'n>(&self, task: &Task, node: impl FnOnce() -> Option<&'n Node>) -> bool {
         match self.by_spec_version.get(&task.spec_version) {
             Some(Difference::Same) => true,

@@ -131,8 +131,9 @@ impl TaskSpec {
         self.on_disconnect != OnDisconnect::Keep
     }
 
-    /// Returns the fencing delay: this long after the last contact with its node, the task has
-    /// certainly stopped. Returns `None` if the task keeps running on a disconnected node.
+    /// Returns the fencing delay: the time after which the task is guaranteed to have stopped if
+    /// its node loses contact with the managers. Returns `None` if the task keeps running on a
+    /// disconnected node.
     #[must_use]
     pub fn fence(&self) -> Option<Duration> {
         self.on_disconnect.fence(self.container.stop_grace)
@@ -197,7 +198,7 @@ pub struct RestartPolicy {
     pub delay: Duration,
     /// Upper limit for the growing restart delay.
     pub max_delay: Duration,
-    /// Maximum number of restarts of a slot under one spec version. `None`: no limit.
+    /// Maximum number of restarts per slot and spec version. `None`: no limit.
     pub max_attempts: Option<u32>,
     /// Time after which a restart no longer counts towards `max_attempts`. `None`: all restarts
     /// count.
@@ -237,8 +238,8 @@ pub struct PortConfig {
     pub protocol: Protocol,
     /// Port in the container. Never 0.
     pub target: u16,
-    /// Port outside the container. Zero in a spec means that the port is chosen automatically: by
-    /// the allocator in ingress mode, and by the node in host mode.
+    /// Port outside the container. In a spec, zero means "choose automatically". The allocator then
+    /// chooses the port in ingress mode, and the node chooses it in host mode.
     pub published: u16,
     /// Nodes that accept connections to the port.
     pub mode: PublishMode,

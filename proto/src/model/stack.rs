@@ -30,13 +30,13 @@ pub fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(NAMESPACE_LABEL).map(String::as_str)
 }
 
-/// Returns whether two names refer to the same image. `written` is the name in the Compose file.
-/// `stored` and `labels` come from the existing service. The names can differ, because the `docker`
-/// command adds the default tag and a digest.
+/// Returns whether two names refer to the same image. The argument `written` is the name in the
+/// Compose file. The arguments `stored` and `labels` are the image name and labels of the existing
+/// service. The names can differ, because the `docker` command adds the default tag and a digest.
 #[must_use]
 pub fn is_same_image_name(labels: &BTreeMap<String, String>, stored: &str, written: &str) -> bool {
-    // Ignore the digest only if the label matches `written`. Otherwise, the digest may come from an
-    // earlier version of the Compose file.
+    // Ignore the digest only if the service was deployed with the same image name. If the name was
+    // different, the digest may come from an earlier version of the Compose file.
     let was_written = labels.get(IMAGE_LABEL).is_some_and(|label| label == written);
     let name = stored.split_once('@').filter(|_| was_written).map_or(stored, |(name, _)| name);
     stored == written || name == written || name.strip_suffix(":latest") == Some(written)
@@ -68,9 +68,9 @@ impl StackContent {
         self.revisions.last().map(pb::StackRevision::state)
     }
 
-    /// Returns the stack's first deploy, but only if that deploy failed and was rolled back. The
-    /// stack then has no services. Later deploys are never returned, because their rollback adds a
-    /// new revision.
+    /// Returns the stack's first deploy if it failed and was rolled back, which leaves the stack
+    /// without services. Later deploys are never returned, because rolling them back adds a new
+    /// revision.
     #[must_use]
     pub fn undone_deploy(&self) -> Option<&pb::StackRevision> {
         self.revisions.last().filter(|newest| newest.state() == pb::StackState::RolledBack)
@@ -106,7 +106,7 @@ impl StackContent {
         }
     }
 
-    /// Returns the content that is sent to clients, without the specs stored in each revision.
+    /// Returns the content to send to clients. It omits the specs that are stored in each revision.
     #[must_use]
     pub fn without_snapshots(&self) -> pb::StackContent {
         let mut content = pb::StackContent::from(self);

@@ -50,8 +50,8 @@ impl Subnet {
         size - reserved.len() as u128
     }
 
-    /// Returns how many addresses can still be allocated. Ignores addresses in `taken` that are
-    /// outside `range`. Users can assign such addresses manually.
+    /// Returns how many addresses can still be allocated. Used addresses (`taken`) outside the
+    /// allocation range do not count. They exist because users can assign addresses manually.
     #[must_use]
     pub fn free(&self, taken: &BTreeSet<IpAddr>) -> u128 {
         let (first, size) = self.span();
@@ -144,9 +144,9 @@ impl OverlaySettings {
     }
 }
 
-/// Returns the first /64 subnet in the cluster's IPv6 pool that is free. `taken` contains the
-/// subnets that are in use. The pool is a /48 of unique local addresses. The random part of the
-/// pool's prefix comes from the cluster's id. *Source*: RFC 4193.
+/// Returns the first free /64 subnet in the cluster's IPv6 pool. `taken` lists the subnets in use.
+/// The pool is a /48 of unique local addresses, whose random bits come from the cluster id.
+/// *Source*: RFC 4193.
 #[must_use]
 pub fn free_ipv6(cluster: ClusterId, taken: &[IpNet]) -> Option<IpNet> {
     let prefix = (0xfd << 120) | ((cluster.bits() & 0xff_ffff_ffff) << 80);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn ipv6_subnets_depend_on_the_cluster() {
+    fn ipv6_subnet_is_derived_from_the_cluster_id() {
         let first = free_ipv6(ClusterId::new(0x12_3456_789a), &[]).unwrap();
         assert_eq!(first, net("fd12:3456:789a::/64"));
         assert_eq!(free_ipv6(ClusterId::new(0x12_3456_789a), &[first]), Some(net("fd12:3456:789a:1::/64")));

@@ -157,8 +157,8 @@ pub enum Slot {
 pub struct Task {
     /// Id of the task.
     pub id: TaskId,
-    /// Version, creation time, and time of the last change. The version also serves as the
-    /// generation number of the task's assignment to its node.
+    /// Version, creation time, and time of the last change. The version is also used as the
+    /// generation number when the task is sent to its node.
     pub meta: Meta,
     /// The service of the task.
     pub service: ServiceId,
@@ -184,15 +184,15 @@ pub struct Task {
     pub desired: DesiredState,
     /// The last stored status.
     pub status: TaskStatus,
-    /// Earliest time at which the task may start. Applies only while `desired` is `Ready`.
+    /// Earliest time at which the task may start. Applies only while the desired state is `Ready`.
     pub start_after: Option<Moment>,
-    /// The predecessor of this task. While `desired` is `Ready`, this task must not run before its
-    /// predecessor has stopped.
+    /// The task that this task replaces. While its desired state is `Ready`, the new task must wait
+    /// for the old task to stop.
     pub replaces: Option<TaskId>,
     /// Restart times of this slot with this spec version, oldest first. Only restarts within the
     /// restart policy's window are kept.
     pub restarts: Vec<Moment>,
-    /// The failures of the slot's earlier tasks under this spec version.
+    /// The failures of earlier tasks with the same slot and spec version.
     pub failures: SlotFailures,
 }
 
@@ -254,8 +254,8 @@ impl Task {
         self.desired.is_live() && !self.status.state.is_terminal()
     }
 
-    /// Returns whether the task uses resources of its node. This is true from the moment when the
-    /// task is assigned until the agent reports that the task has ended.
+    /// Returns whether the task uses resources on its node. A task uses them from its assignment
+    /// until the agent reports that it has ended.
     #[must_use]
     pub fn holds_resources(&self) -> bool {
         self.node.is_some() && self.status.state >= TaskState::Assigned && !self.status.state.is_terminal()

@@ -9,8 +9,8 @@ use super::moment::Moment;
 /// move the wall clock by years.
 const STEP_MIN: Duration = Duration::from_secs(1);
 
-/// A clock that follows the machine's wall clock forward, but not back. If the wall clock is set
-/// back, `SteadyTime` continues at the normal speed. So timers stay correct and events stay in
+/// A clock that follows the machine's wall clock but never goes backwards. If the wall clock is set
+/// back, `SteadyTime` keeps advancing at normal speed. So timers stay correct and events stay in
 /// order.
 #[derive(Clone, Copy, Debug)]
 pub struct SteadyTime {
@@ -50,9 +50,9 @@ pub struct ClockOffset {
 /// Compares our clock with a peer's clock, using one request and its answer. Returns `None` if the
 /// peer does not know the time.
 ///
-/// `sent` is when we sent the request, and `round` is the round-trip time. Both come from our
-/// clock. `received` is when the peer got the request, and `answered` is when the peer replied.
-/// Both come from the peer's clock.
+/// Our clock provides `sent` (when we sent the request) and `round` (the round-trip time). The
+/// peer's clock provides `received` (when the request arrived) and `answered` (when the peer
+/// replied).
 ///
 /// *Source*: RFC 5905, section 8.
 #[must_use]

@@ -18,8 +18,8 @@ pub const DIGEST_TEXT_LEN: usize = 50;
 
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
-/// SHA-256 of a root certificate in DER format. PEM is not suitable, because one certificate can
-/// have several PEM encodings.
+/// SHA-256 of a root certificate in DER format. The hash is not taken over PEM, because one
+/// certificate can have several PEM encodings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RootDigest([u8; 32]);
 

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Possible mount points of the cgroup hierarchy, each with its file for the CPU time. On cgroup
+/// Possible cgroup mount points, each with the name of the file that reports CPU time. On cgroup
 /// v1, the file contains nanoseconds. On v2, one line of the file contains microseconds.
 const TREES: [(&str, &str); 3] = [
     ("/sys/fs/cgroup/cpuacct", "cpuacct.usage"),

@@ -1,10 +1,10 @@
 //! Runs containers with another OCI runtime, so that its times can be compared with ours.
 //!
 //! The OCI bundle of the other runtime has the same settings as our containers: namespaces, mounts,
-//! devices, files, masked and read-only paths, capabilities and cgroup parent. The bundle allows
-//! the same system calls as our filter, but does not check their arguments, and does not allow the
-//! newest calls. Two other differences make the other runtime faster: its root filesystem is a
-//! directory and not an overlay, and no process supervises the container or stores its output.
+//! devices, files, masked and read-only paths, capabilities and cgroup parent. Its seccomp filter
+//! allows the same system calls as ours, except for the newest ones, and does not check arguments.
+//! Two more differences favor the other runtime. Its root filesystem is a plain directory instead
+//! of an overlay, and no process supervises the container or stores its output.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -64,8 +64,8 @@ pub enum InvalidLimit {
     },
 }
 
-/// Returns a cgroup controller that one of the limits needs but this machine lacks. For example,
-/// the kernel may have been booted without this controller.
+/// Returns a cgroup controller that the limits need but that is missing on this machine. For
+/// example, the kernel may have been booted without it.
 #[must_use]
 pub fn missing_controller(hierarchies: &[Hierarchy], resources: &Resources) -> Option<&'static str> {
     let Resources { nano_cpus, cpu_quota_us, cpu_period_us, cpu_shares, .. } = resources;
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_cgroup_controller_for_a_limit_is_detected() {
+    fn check_finds_the_missing_controller_that_a_limit_needs() {
         let tree =
             |version, name: &str| Hierarchy { version, controllers: vec![name.to_owned()], mount: PathBuf::new() };
         let trees = [tree(Version::V1, "cpu"), tree(Version::V1, "blkio"), tree(Version::V2, "pids")];

@@ -1,6 +1,5 @@
-//! Describes the cgroup files for three purposes: to suspend a group, to count out-of-memory kills,
-//! and to set the cpuset of the parent group. The files for limits are in the module
-//! [`limits`](super::limits).
+//! The cgroup files that are used to suspend a group, to count out-of-memory kills, and to set the
+//! parent group's cpuset. The files for limits are in the module [`limits`](super::limits).
 //!
 //! The two cgroup versions have different files for most controllers.
 
@@ -66,9 +65,9 @@ pub fn is_frozen(text: &str) -> bool {
     text.lines().any(|line| line == "FROZEN" || line == "frozen 1")
 }
 
-/// Returns the v1 setting that makes each new child group inherit the parent's cpuset. Processes
-/// cannot join a v1 group whose cpuset is empty. So the runtime first copies [`CPUSET_FILES`] from
-/// the root group to the parent group.
+/// Returns the cgroup v1 setting that makes new child groups inherit the parent's cpuset. This is
+/// needed because processes cannot join a v1 group with an empty cpuset. The runtime first fills
+/// the parent's cpuset by copying [`CPUSET_FILES`] from the root group.
 #[must_use]
 pub fn cpuset_inheritance() -> Vec<Setting> {
     vec![Setting::required("cgroup.clone_children", 1)]
@@ -90,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn same_cgroup_file_is_used_to_freeze_and_to_resume() {
+    fn freeze_and_resume_write_to_the_same_cgroup_file() {
         for version in [Version::V1, Version::V2] {
             assert_eq!(freeze(version, true).file, freeze(version, false).file);
             assert_ne!(freeze(version, true).value, freeze(version, false).value);

@@ -1,10 +1,10 @@
 //! Computes the device rules of containers that can use more than the standard devices.
 //!
-//! On cgroup v1, a group can never allow more devices than its parent. The usual parent group
-//! allows only the standard devices. So a container that needs more devices is placed below a
-//! second parent group, which has no device rules. This affects only the devices controller. The
-//! second parent has the name of the usual parent plus the suffix `.devices`. Container ids contain
-//! no dot, so the name cannot collide with the group of a container.
+//! On cgroup v1, a group can never allow more devices than its parent, and the usual parent group
+//! allows only the standard devices. So a container that needs more devices gets a second,
+//! unrestricted parent group, but only in the `devices` hierarchy. That parent is named like the
+//! usual parent, plus the suffix `.devices`. Container ids contain no dot, so the name cannot
+//! collide with a container's group.
 
 use std::path::PathBuf;
 
@@ -39,8 +39,8 @@ pub fn parse_access(text: &str) -> Option<u32> {
     text.chars().try_fold(0, |bits, letter| Some(bits | bit(letter)?))
 }
 
-/// Parses a device rule in the format of cgroup v1, for example `c 10:200 rwm`. The kind `a` means
-/// block and character devices, so the result has two rules in this case.
+/// Parses a device rule in the cgroup v1 format, for example `c 10:200 rwm`. The device type `a`
+/// (all) yields two rules: one for block devices and one for character devices.
 #[must_use]
 pub fn parse_rule(text: &str) -> Option<Vec<DeviceRule>> {
     let number = |text: &str| match text {
@@ -61,7 +61,7 @@ pub fn parse_rule(text: &str) -> Option<Vec<DeviceRule>> {
     }
 }
 
-/// Combines the rules for the standard devices with the rules in `more`, and removes duplicates.
+/// Combines the standard device rules with the extra rules (`more`), and removes duplicates.
 #[must_use]
 pub fn all_rules(more: &[DeviceRule]) -> Vec<DeviceRule> {
     let mut rules = ALLOWED.to_vec();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn separate_parent_cgroup_has_no_device_rules() {
+    fn parent_cgroup_for_custom_device_rules_has_no_rules_itself() {
         let mut parents = [group(Version::V1, "cpu", "/c/cpu/a/b"), group(Version::V1, "devices", "/c/devices/a/b")];
         parents[1].settings =
             vec![Setting::required("cgroup.clone_children", 1), Setting::required("devices.deny", "a")];

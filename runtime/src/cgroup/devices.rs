@@ -27,10 +27,10 @@ pub struct DeviceRule {
     pub access: u32,
 }
 
-/// The device rules of all containers. The first two rules allow a container to create any device
-/// node. This is safe, because the rules do not allow opening the node. The other rules allow a
-/// container to use these devices: `null`, `zero`, `full`, `random`, `urandom`, `tty`, `console`,
-/// `ptmx`, the pseudoterminals in `/dev/pts`, and the TUN device.
+/// The device rules of all containers. The first two rules allow creating any device node. This is
+/// safe, because they do not allow opening it. The remaining rules allow using these devices:
+/// `null`, `zero`, `full`, `random`, `urandom`, `tty`, `console`, `ptmx`, the pseudoterminals in
+/// `/dev/pts`, and the TUN device.
 pub const ALLOWED: [DeviceRule; 12] = [
     DeviceRule { block: false, major: None, minor: None, access: CREATE },
     DeviceRule { block: true, major: None, minor: None, access: CREATE },
@@ -63,9 +63,9 @@ impl DeviceRule {
     }
 }
 
-/// Returns the device rule settings for the v1 parent group. The container groups inherit these
-/// rules. The kernel refuses a rule if a higher group denies the device. Ignoring this error is
-/// safe: containers then simply cannot use the device.
+/// Returns the device rules for the v1 parent group, which the container groups inherit. The kernel
+/// refuses a rule if an ancestor group denies the device. That error is safe to ignore: containers
+/// then simply cannot use the device.
 #[must_use]
 pub fn parent_rules() -> Vec<Setting> {
     let deny = Setting::required("devices.deny", "a");

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_cgroup_does_not_enable_missing_controllers() {
+    fn parent_cgroup_enables_only_available_controllers() {
         let trees = [tree(Version::V2, &["memory", "hugetlb"], "/c")];
         assert_eq!(parents(&trees, "skep")[0].settings, [Setting::optional("cgroup.subtree_control", "+memory")]);
     }

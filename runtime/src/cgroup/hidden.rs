@@ -19,11 +19,11 @@ pub struct HiddenHierarchy {
     pub options: String,
 }
 
-/// Returns the hierarchies that must be mounted. If a needed controller exists but is not mounted,
-/// the result contains all hierarchies of the machine. Otherwise the result is empty.
+/// Returns the cgroup hierarchies to mount: either all or none. All are mounted if a needed
+/// controller exists in the kernel but is not mounted.
 ///
-/// `found` contains the hierarchies that are already mounted. `memberships` is the text of
-/// `/proc/self/cgroup`, which lists every hierarchy in use, even if it is not mounted here.
+/// The argument `found` lists the hierarchies that are already mounted. `memberships` is the text
+/// of `/proc/self/cgroup`, which lists every hierarchy in use, even if it is not mounted here.
 #[must_use]
 pub fn hidden_hierarchies(found: &[Hierarchy], memberships: &str) -> Vec<HiddenHierarchy> {
     let old: Vec<&str> = memberships.lines().filter_map(controllers).filter(|names| !names.is_empty()).collect();

@@ -18,9 +18,9 @@ pub enum Version {
 pub struct Hierarchy {
     /// Cgroup version of the hierarchy.
     pub version: Version,
-    /// Names of the controllers, for example `memory`. For a v1 hierarchy without controllers, the
-    /// list contains the name of the hierarchy instead, for example `name=systemd`. For a v2
-    /// hierarchy, the list is empty if v1 uses all controllers.
+    /// Names of the controllers, for example `memory`. A v1 hierarchy without controllers lists its
+    /// own name instead, for example `name=systemd`. A v2 hierarchy has an empty list if all
+    /// controllers are attached to v1.
     pub controllers: Vec<String>,
     /// Mount point of the hierarchy.
     pub mount: PathBuf,
@@ -39,8 +39,8 @@ const MOUNT_OPTIONS: [&str; 8] =
     ["rw", "ro", "noprefix", "clone_children", "cpuset_v2_mode", "xattr", "favordynmods", "none"];
 
 /// Finds every hierarchy in the text of `/proc/self/mountinfo`. The callback `read_controllers`
-/// must return the content of `cgroup.controllers` at a mount point. For a v1 hierarchy, it must
-/// return an empty string. If another mount hides the hierarchy, it must return `None`.
+/// gets a mount point and returns the content of its `cgroup.controllers` file. The callback
+/// returns an empty string for a v1 hierarchy, and `None` if another mount hides the hierarchy.
 ///
 /// If a hierarchy is mounted twice, only the first mount is returned. *Source:* proc(5),
 /// `mountinfo`.
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_cgroup_hierarchy_is_ignored() {
+    fn cgroup_hierarchy_hidden_by_another_mount_is_ignored() {
         let found = find_hierarchies(HYBRID, &|mount| (mount == "/mnt/again").then(String::new));
         assert_eq!(found.iter().map(|h| h.mount.clone()).collect::<Vec<_>>(), [PathBuf::from("/mnt/again")]);
     }

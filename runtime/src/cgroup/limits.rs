@@ -29,8 +29,8 @@ pub struct Limits<'a> {
 /// Reads a file in the group's directory. Returns an empty string if the file does not exist.
 pub type ReadFile<'a> = &'a dyn Fn(&str) -> String;
 
-/// The setting for one limit. If the container does not have this limit, the setting contains the
-/// value for "unlimited".
+/// The cgroup setting for one resource limit. If the limit is not set, the setting writes the value
+/// that means "unlimited".
 struct LimitSetting {
     is_limited: bool,
     setting: Setting,
@@ -126,8 +126,8 @@ fn cpu(version: Version, resources: &Resources) -> Vec<LimitSetting> {
 }
 
 /// Converts v1 CPU shares (2 to 262,144, default 1,024) to a v2 weight (1 to 10,000, default 100).
-/// The formula converts the minimum, default and maximum shares exactly to the minimum, default and
-/// maximum weight. *Source:* `ConvertCPUSharesToCgroupV2Value` of runc.
+/// The formula maps the minimum, default and maximum of v1 exactly to those of v2. *Source:*
+/// `ConvertCPUSharesToCgroupV2Value` of runc.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -141,8 +141,8 @@ fn cpu_weight(shares: u64) -> u64 {
     (10_f64.powf(exponent) - 1e-6).ceil() as u64
 }
 
-/// Returns the settings for the CPUs and memory nodes. To remove the limit, v1 needs the parent's
-/// value and v2 needs an empty line.
+/// Returns the cpuset settings (CPUs and memory nodes). To remove such a limit, the runtime writes
+/// the parent's value on cgroup v1, and an empty line on v2.
 fn cpuset(version: Version, resources: &Resources, read: ReadFile<'_>) -> [LimitSetting; 2] {
     [("cpuset.cpus", &resources.cpuset_cpus), ("cpuset.mems", &resources.cpuset_mems)].map(|(file, list)| {
         let unlimited = match version {
@@ -267,7 +267,8 @@ fn io_weight(weight: u64) -> u64 {
 }
 
 /// Returns the names of the limits that would have no effect on this machine. The callback `exists`
-/// must return whether a parent group has the given file and the kernel enforces its value.
+/// must return true if the parent group has the given file and the kernel enforces that file's
+/// value.
 #[must_use]
 pub fn unsupported(
     parents: &[ControlGroup],

@@ -1,27 +1,27 @@
 //! Creates the control groups of each container, which enforce its limits.
 //!
-//! **Groups.** This component owns one group for each container in every hierarchy of this machine:
-//! `MOUNT/PARENT/ID`. All these groups are below one parent group. The runtime creates the parent
-//! group with the first container, and recreates it if it was deleted. [`remove_parent`] removes
-//! it. From the kernel's mount table and [`crate::Resources`], the component computes a list of
-//! [`ControlGroup`] values. The shim creates these groups before it clones the init process.
+//! **Groups.** Each container has one group in every hierarchy of this machine: `MOUNT/PARENT/ID`.
+//! The runtime creates the common parent group with the first container, and recreates it if it was
+//! deleted. [`remove_parent`] removes it. This component computes the list of [`ControlGroup`]
+//! values from the kernel's mount table and [`crate::Resources`]. The shim creates these groups
+//! before it clones the init process.
 //!
-//! **Limits** are checked first ([`check`]) and then converted to settings ([`limits`]). A limit
-//! whose controller is missing is an error. The files of some limits, such as the swappiness, exist
-//! only on some kernels or in one cgroup version. If the file is missing, the limit is ignored, as
-//! in Docker, and [`unsupported_limits`] reports it.
+//! **Limits** are checked first ([`check`]) and then converted to settings ([`limits`]). It is an
+//! error if the controller for a limit is missing. Some limits, such as swappiness, exist only on
+//! some kernels or in one cgroup version. Where such a limit does not exist, it is ignored, as in
+//! Docker, and [`unsupported_limits`] reports it.
 //!
 //! **Each controller has its own cgroup version.** Some machines use both versions: most
 //! controllers are in v1 hierarchies, and the v2 hierarchy has few controllers or none. So
 //! [`find_hierarchies`] lists every hierarchy with its controllers, and [`controllers`] and
 //! [`devices`] return the files and values for both versions.
 //!
-//! **A process must join its group quickly.** Writing a process id to `cgroup.procs` takes a global
-//! kernel lock. On an idle machine, the write also waits 7 to 12 ms for an RCU grace period. The
-//! kernel skips this lock in two cases: when a thread moves only itself (it writes `0` to a v1
-//! `tasks` file), and when a process starts in its group (`CLONE_INTO_CGROUP`, v2 only). The
-//! container's init process has only one thread, so it can use the first method on v1 and the
-//! second on v2. *Source:* `cgroup_procs_write_start` in the kernel, and cgroups(7).
+//! **A process must join its group quickly.** Writing a process id to `cgroup.procs` is slow: it
+//! takes a global kernel lock, and on an idle machine it waits 7 to 12 ms for an RCU grace period.
+//! Two methods avoid this lock. On v1, a thread can move itself by writing `0` to the `tasks` file.
+//! On v2, a process can start directly in its group (`CLONE_INTO_CGROUP`). Both work for the
+//! container's init process, because it has only one thread. *Source:* `cgroup_procs_write_start`
+//! in the kernel, and cgroups(7).
 //!
 //! **Common settings are written once.** On v1, a container's group inherits the device rules and
 //! the cpuset of the parent group. This saves about twenty writes for each container. On v2, there
@@ -31,12 +31,11 @@
 //! restrict processes that belong to no container. Containers with other device rules are described
 //! in [`device_access`].
 //!
-//! **Processes in a parent group are moved.** A v2 group can enable controllers for its children
-//! only while the group itself contains no processes. This rule does not apply to the root group.
-//! The parent group contains processes if the daemon runs in a container, or if the parent group
-//! belongs to the daemon's service unit. The runtime moves these processes to a group beside the
-//! containers, and moves them back when it removes the parent group. The runtime never kills
-//! processes that belong to no container.
+//! **Processes in a parent group are moved.** A v2 group (except the root) must contain no
+//! processes when it enables controllers for its children. But the parent group does contain
+//! processes if the daemon runs in a container, or if the group belongs to the daemon's service
+//! unit. The runtime moves these processes to a separate child group, and moves them back when it
+//! removes the parent group. The runtime never kills processes outside containers.
 //!
 //! **No containers without device rules.** Sometimes no hierarchy is mounted for the daemon, for
 //! example if it was started with `ip netns exec`. The daemon then mounts the hierarchies in its

@@ -102,8 +102,8 @@ fn ensure(group: &ControlGroup, mount: &Path) -> Result<(), CgroupError> {
     if group.version == Version::V2 {
         return enable_controllers(&group.dir, &group.settings);
     }
-    // Write the rules only if they are missing, because the kernel refuses a deny rule for a group
-    // with children. Even an existing group can lack the rules: an earlier daemon may have been
+    // Write the rules only if they are missing, because the kernel refuses deny rules once a group
+    // has children. Checking that the group exists is not enough: an earlier daemon may have been
     // killed right after it created the group.
     if group.has("devices") {
         let path = group.dir.join(devices::LIST_FILE);
@@ -121,12 +121,12 @@ const HOST_GROUP: &str = "skep.host";
 
 /// Maximum number of attempts to move all processes out of a group. One attempt may not be enough,
 /// because processes can fork in the meantime. If processes remain, the kernel refuses to enable
-/// the controllers. Containers that need these controllers then cannot be created.
+/// the controllers, and containers that need them cannot be created.
 const MOVES_MAX: u32 = 100;
 
-/// Enables controllers for the children of a v2 group. For this, the kernel requires every group
-/// except the root to be free of processes. But the group does contain processes if the daemon runs
-/// in a container, or if the group belongs to the daemon's service unit.
+/// Enables controllers for the children of a v2 group. The kernel requires that the group contains
+/// no processes, unless it is the root. But the group does contain processes if the daemon runs in
+/// a container, or if the group belongs to the daemon's service unit.
 ///
 /// So this function first moves these processes to [`HOST_GROUP`]. Otherwise the kernel would
 /// accept some controllers and turn the group into a threaded group, which no process can leave.
@@ -155,10 +155,9 @@ fn move_members(from: &Path, to: &Path) {
     }
 }
 
-/// Undoes [`enable_controllers`]: disables the controllers, and moves the processes from
-/// [`HOST_GROUP`] back to `group`. A controller stays enabled if another group still uses it.
-/// Returns true if [`HOST_GROUP`] existed. The caller must then keep `group`, because the runtime
-/// did not create it.
+/// Undoes [`enable_controllers`]: disables the controllers that no other group uses, and moves the
+/// processes from [`HOST_GROUP`] back to `group`. Returns true if [`HOST_GROUP`] existed. In that
+/// case another program created `group`, so the caller must not remove it.
 fn disable_controllers(group: &Path, settings: &[Setting]) -> bool {
     let host_group = group.join(HOST_GROUP);
     if !host_group.exists() {
@@ -299,9 +298,9 @@ pub fn children(parents: &[ControlGroup]) -> Vec<String> {
     names
 }
 
-/// Removes the parent groups. If a parent group has a nested name such as `a/b`, also removes its
-/// empty ancestors. Keeps a parent group that directly contains processes. These processes are not
-/// killed, because they belong to other programs, such as this daemon.
+/// Removes the parent groups. For a nested name such as `a/b`, also removes the empty ancestors. A
+/// parent group stays if it directly contains processes. They are not killed, because they belong
+/// to programs outside containers, such as this daemon.
 ///
 /// # Errors
 /// Returns the same errors as [`remove`].
@@ -333,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_file_of_an_optional_setting_is_ignored() {
+    fn optional_setting_is_skipped_if_its_cgroup_file_is_missing() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("web");
         fs::create_dir(&dir).unwrap();
@@ -388,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_for_host_processes_is_removed_with_its_parent() {
+    fn removing_the_parent_cgroup_also_removes_the_host_process_cgroup() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("unit");
         fs::create_dir_all(dir.join(HOST_GROUP)).unwrap();

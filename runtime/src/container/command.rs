@@ -13,9 +13,9 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 /// Docker.
 pub const TERM: &str = "TERM=xterm";
 
-/// Returns the program and its arguments. If the spec has an entrypoint, the image's entrypoint and
-/// command are both ignored, as in Docker. If the spec's entrypoint is a single empty string, the
-/// spec's arguments are the whole command.
+/// Returns the program and its arguments. As in Docker, an entrypoint in the spec replaces both the
+/// image's entrypoint and the image's command. With the entrypoint `[""]`, the spec's arguments are
+/// the whole command.
 #[must_use]
 pub fn command(spec: &ContainerSpec, image: &ImageConfig) -> Vec<String> {
     if spec.entrypoint == [""] {

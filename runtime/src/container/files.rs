@@ -21,15 +21,15 @@ pub fn own_lines(hostname: &str, addresses: impl Iterator<Item = IpAddr>, spec: 
     addresses.map(|address| format!("{address}\t{names}\n")).collect()
 }
 
-/// Returns the endpoint addresses to list in `/etc/hosts`. Omits addresses on the gateway network
-/// and IPv6 addresses on the default network. Other containers cannot reach these addresses, so the
-/// container's name must not resolve to them.
+/// Returns the endpoint addresses to list in `/etc/hosts`. The container's name must resolve only
+/// to addresses that other containers can reach. This excludes the gateway network, and IPv6 on the
+/// default network.
 pub fn named_addresses(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
     let (network, has_names) = (endpoint.network(), endpoint.network().has_names());
     endpoint.addresses().filter(move |address| has_names || (network.id != GATEWAY_NETWORK && address.is_ipv4()))
 }
 
-/// Returns the `/etc/hosts` content `text` without the lines for the addresses of `endpoint`.
+/// Removes the lines with the addresses of `endpoint` from the content of an `/etc/hosts` file.
 #[must_use]
 pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
     let is_kept = |line: &&str| {
@@ -39,9 +39,9 @@ pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
     text.split_inclusive('\n').filter(is_kept).collect()
 }
 
-/// Returns the text of `/etc/resolv.conf` for a container that uses the name server of the daemon.
-/// `machine` is the text of the machine's file. The option `ndots:0` makes programs look up a short
-/// name unchanged before they append the search domains. *Source:* Docker.
+/// Returns the text of `/etc/resolv.conf` for a container that uses the daemon's name server. The
+/// argument `machine` is the host's `resolv.conf`. The option `ndots:0` makes programs try a short
+/// name as it is, before they append the search domains. *Source:* Docker.
 #[must_use]
 pub fn resolv_conf_with_names(spec: &ContainerSpec, machine: &str) -> String {
     let spec = ContainerSpec {
@@ -64,9 +64,9 @@ pub fn resolv_conf_with_fallback(spec: &ContainerSpec, machine: [&str; 2]) -> St
     if spec.dns.is_empty() { format!("nameserver {DNS_ADDRESS}\n{text}") } else { text }
 }
 
-/// Returns whether the machine has a name server to which the daemon can forward queries. `own` and
-/// `upstream` are the contents of the two files described at [`resolv_conf`]. `is_listening` checks
-/// whether a server runs on a loopback address.
+/// Returns whether the machine has a name server to which the daemon can forward queries. The first
+/// argument holds the contents of two host files (see [`resolv_conf`]). The callback `is_listening`
+/// checks whether a server runs on a loopback address.
 #[must_use]
 pub fn has_name_server([own, upstream]: [&str; 2], is_listening: impl Fn(IpAddr) -> bool) -> bool {
     const SYSTEMD_RESOLVED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
@@ -79,8 +79,8 @@ pub fn has_name_server([own, upstream]: [&str; 2], is_listening: impl Fn(IpAddr)
     if servers.peek().is_none() { works(Ipv4Addr::LOCALHOST.into()) } else { servers.any(works) }
 }
 
-/// Returns the text of `/etc/hosts` for a container that uses the network of the machine or of
-/// another container. `text` is the content of the `/etc/hosts` file of that machine or container.
+/// Returns the text of `/etc/hosts` for a container that shares the network of the machine or of
+/// another container. The argument `text` is the `/etc/hosts` of the network's owner.
 #[must_use]
 pub fn inherited_hosts(text: &str, spec: &ContainerSpec) -> String {
     let mut text = text.to_owned();
@@ -108,9 +108,9 @@ fn own_names(hostname: &str, domainname: &str) -> String {
 /// contents of two host files: `/etc/resolv.conf`, and the upstream server list of
 /// systemd-resolved.
 ///
-/// The name servers, search domains and options of the spec take precedence. If the spec does not
-/// have one of these settings, the setting is copied from `machine`. The name servers are copied
-/// from the first file that contains a server reachable from containers.
+/// Name servers, search domains and options come from the spec if it sets them, and otherwise from
+/// the host files. The first host file with a server that containers can reach provides the name
+/// servers.
 #[must_use]
 pub fn resolv_conf(spec: &ContainerSpec, machine: [&str; 2]) -> String {
     let source = machine.into_iter().find(|text| reachable(text).next().is_some());
@@ -118,9 +118,9 @@ pub fn resolv_conf(spec: &ContainerSpec, machine: [&str; 2]) -> String {
     with_settings(spec, source, reachable(source))
 }
 
-/// Returns the text of `/etc/resolv.conf` for a container that uses the network of the machine or
-/// of another container. `text` is the content of the `/etc/resolv.conf` file of that machine or
-/// container. The new container can reach all servers in this file.
+/// Returns the text of `/etc/resolv.conf` for a container that shares the network of the machine or
+/// of another container. The argument `text` is the `/etc/resolv.conf` of the network's owner. The
+/// new container can reach all servers in that file.
 #[must_use]
 pub fn inherited_resolv_conf(spec: &ContainerSpec, text: &str) -> String {
     with_settings(spec, text, name_servers(text))
@@ -151,9 +151,9 @@ fn name_servers(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next())
 }
 
-/// Parses the text of a `resolv.conf` file and returns the name servers that a container can reach.
-/// Skips IPv6 (not every container has it) and loopback addresses (they point to the container).
-/// *Source:* Docker.
+/// Returns the name servers in a `resolv.conf` file that a container can reach. Skips IPv6
+/// addresses, because not every container has IPv6. Skips loopback addresses, because they would
+/// point to the container itself. *Source:* Docker.
 fn reachable(text: &str) -> impl Iterator<Item = &str> {
     let servers = name_servers(text).filter_map(|server| Some((server, server.parse::<Ipv4Addr>().ok()?)));
     servers.filter(|(_, address)| !address.is_loopback() && !address.is_unspecified()).map(|(text, _)| text)
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn default_network_falls_back_to_the_host_name_servers() {
+    fn default_network_uses_the_host_name_servers_as_a_fallback() {
         let (plain, machine) = (ContainerSpec::default(), "nameserver 10.1.1.1\nsearch lan\n");
         assert_eq!(resolv_conf_with_fallback(&plain, [machine, ""]), format!("nameserver 127.0.0.11\n{machine}"));
         assert_eq!(resolv_conf_with_fallback(&plain, ["nameserver 127.0.0.1\n", ""]), "nameserver 127.0.0.11\n");

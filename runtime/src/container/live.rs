@@ -18,9 +18,9 @@ pub struct StreamSelection {
     pub stderr: bool,
 }
 
-/// The caller's descriptors for the standard streams of a program. All descriptors are pipes, with
-/// one exception: if the program runs in a terminal, `stdin` is this terminal. The pipes are in
-/// blocking mode. The terminal is in non-blocking mode, because all clients share its mode.
+/// The caller's descriptors for the standard streams of a program. They are blocking pipes, with
+/// one exception: if the program runs in a terminal, `stdin` is that terminal. The terminal is
+/// non-blocking, and this mode is shared by all clients.
 ///
 /// If the caller reads the output too slowly, the program waits, as with a pipe in a shell. If the
 /// caller drops an output stream, the program continues to run.

@@ -1,11 +1,11 @@
 //! Creates, runs and removes containers.
 //!
-//! **Files.** Each container has two directories. `RUN/containers/ID` contains the state of the
-//! container and the socket of its shim. A reboot deletes this directory. `DATA/containers/ID`
-//! contains the writable layer and the logs, unless the container has a home directory. A home
-//! directory belongs to the caller and is never removed. The runtime creates a container from a
-//! [`ContainerSpec`] and an image. [`ContainerInfo`] describes the current state of a container,
-//! and [`ContainerExit`] describes how its program ended.
+//! **Files.** Each container has two directories. `RUN/containers/ID` holds its state and its
+//! shim's socket, and is deleted by a reboot. `DATA/containers/ID` holds the writable layer and the
+//! logs. The caller can instead supply its own directory for these files (a home directory), which
+//! the runtime never removes. The runtime creates a container from a [`ContainerSpec`] and an
+//! image. [`ContainerInfo`] describes the current state of a container, and [`ContainerExit`]
+//! describes how its program ended.
 //!
 //! **States.** A container is created, then running, then exited, and finally removed. Its state is
 //! in files of the run directory, not in the memory of the daemon. The file `record` contains the

@@ -147,8 +147,8 @@ pub enum StdinMode {
     Null,
     /// A pipe that stays open when a client detaches.
     Open,
-    /// A pipe for the first client that attaches to standard input. The pipe is closed when this
-    /// client detaches. Later clients can write input only if the program runs in a terminal.
+    /// A pipe that is closed when the first client detaches from standard input. Later clients can
+    /// write input only if the program runs in a terminal.
     Once,
 }
 

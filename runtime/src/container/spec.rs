@@ -43,8 +43,8 @@ pub struct RuntimeConfig {
 }
 
 /// Returns the default hostname of a container: the first 12 characters of its id, as in Docker. If
-/// these are all digits, the name is extended up to the first letter. Otherwise resolvers would
-/// parse the name as an IP address.
+/// they are all digits, resolvers would parse the name as an IP address. In that case, the name is
+/// extended up to the first letter in the id.
 #[must_use]
 pub fn default_hostname(id: &str) -> &str {
     const USUAL_LENGTH: usize = 12;
@@ -308,8 +308,8 @@ pub struct PublishedPort {
     /// of a service, because these tasks share their ports.
     #[serde(default)]
     pub is_exclusive: bool,
-    /// The end of a port range that begins at `published`. On each container start, the runtime
-    /// chooses the first free port in the range. Ignored if it is not above `published`.
+    /// The last port of a range that begins at `published`. On each container start, the runtime
+    /// chooses the first free port in the range. Ignored unless it is greater than `published`.
     #[serde(default)]
     pub last_choice: u16,
 }
@@ -369,8 +369,8 @@ pub struct ContainerInfo {
     pub created_ms: u64,
     /// Start time of the program in Unix milliseconds. `None` if it was not started.
     pub started_ms: Option<u64>,
-    /// Published ports, in the same order as in the spec. A port 0 in the spec is replaced by the
-    /// port that the runtime assigned when it started the container.
+    /// Published ports, in the same order as in the spec. Where the spec has port 0, this list has
+    /// the port that the runtime assigned at container start.
     pub ports: Vec<PublishedPort>,
     /// The result of the program. `None` if the program has not ended.
     pub exit: Option<ContainerExit>,

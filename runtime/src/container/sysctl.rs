@@ -37,9 +37,9 @@ pub fn parameters(
     wanted.iter().map(parameter).collect()
 }
 
-/// Converts a sysctl name to a path. If the first separator in the name is a dot, dots and slashes
-/// are swapped. In such a name, the interface `eth0.5` must be written as `eth0/5`. *Source:*
-/// sysctl(8).
+/// Converts a sysctl name to a path. In a dot-separated name, dots become slashes and slashes
+/// become dots, so the interface `eth0.5` must be written as `eth0/5`. A name whose first separator
+/// is a slash is already a path. *Source:* sysctl(8).
 fn path(name: &str) -> Option<String> {
     let exchanged = |c| match c {
         '.' => '/',

@@ -5,9 +5,10 @@
 //! directories at the same time. Deeper directories are moved to the top of the tree and removed
 //! later.
 //!
-//! A removal never enters another mount, and never removes a mount point. Otherwise it could delete
-//! files on a disk or file server that is mounted inside the tree. The kernel protects only the
-//! mount points in the caller's own mount namespace, not those in a container's namespace.
+//! A removal never enters another mount and never removes a mount point. Otherwise it could delete
+//! files on a disk or file server that is mounted inside the tree. The kernel's protection is not
+//! enough: it covers the mount points in the caller's mount namespace, but not those in a
+//! container's namespace.
 
 use std::ffi::CStr;
 use std::io;
@@ -135,9 +136,8 @@ fn leave(open: &mut Vec<OpenDirectory>) -> io::Result<()> {
     }
 }
 
-/// Moves a directory to the top of the tree. The new name of the directory is its inode number. If
-/// the top directory already has an entry with this name, the directory is not moved, and the next
-/// pass tries again.
+/// Moves a directory to the top of the tree, using its inode number as the new name. If that name
+/// is taken, the directory stays where it is, and the next pass tries again.
 fn move_up(from: BorrowedFd<'_>, name: &CStr, top: BorrowedFd<'_>, inode: u64) -> io::Result<()> {
     match renameat_with(from, name, top, format!("{inode}"), RenameFlags::NOREPLACE) {
         Ok(()) | Err(Errno::EXIST | Errno::NOENT) => Ok(()),

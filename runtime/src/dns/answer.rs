@@ -56,8 +56,8 @@ pub enum Resolution {
     Ignore,
 }
 
-/// Decides how the server handles a message from a container that is connected to `networks`. The
-/// list of addresses in the answer is rotated by `rotation`. This spreads the load, because most
+/// Decides how to handle a DNS message from a container that is connected to `networks`. The
+/// addresses in the answer are rotated by `rotation` positions. This spreads the load, because most
 /// clients use only the first address.
 #[must_use]
 pub fn resolve(
@@ -242,7 +242,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn addresses_in_an_answer_are_rotated() {
+    fn dns_answers_rotate_the_address_order() {
         assert_eq!(texts(&answer(&query("my_web", TYPE::A), QueryTransport::Udp, 3)), ["10.0.0.3", "10.0.0.2"]);
     }
 

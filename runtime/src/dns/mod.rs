@@ -15,15 +15,16 @@
 //!   requested type.
 //! - Each container has its own limits for connections and forwarded queries. So a slow or dead
 //!   upstream server does not delay queries for known names, or queries from other containers.
-//! - There is also a total limit for the forwarded queries of all containers. Each container has a
-//!   small reserve outside this limit, so other containers cannot block all its queries.
+//! - A total limit applies to the forwarded queries of all containers. Each container also has a
+//!   small reserve of its own, so it can still forward queries when other containers have used up
+//!   the total.
 //! - A container can use port 53 itself. The server's sockets use another port, and two firewall
 //!   rules in the namespace redirect the queries to that port (`network/port_alias.rs`).
 //!
-//! **Crash and restart.** The sockets close when the daemon exits. On networks with DNS names, UDP
-//! queries are then dropped silently, so the client times out and retries. Other containers get an
-//! error, so they immediately try the next server in their `resolv.conf`. The next daemon reopens
-//! the sockets, and the owners set their records again.
+//! **Crash and restart.** The sockets close when the daemon exits. For containers on networks with
+//! DNS names, UDP queries are then dropped silently, so the client times out and retries. All other
+//! containers get an error and immediately try the next server in their `resolv.conf`. After the
+//! restart, the daemon reopens the sockets and the records are registered again.
 //!
 //! **Why not `/etc/hosts`?** Each name change would require a file write in every container on the
 //! network, and many programs read this file only once.

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// A name with its addresses. If several owners register the same name, the name resolves to the
-/// addresses of all these owners.
+/// A DNS name with its addresses. If several owners (such as containers) register the same name, it
+/// resolves to all their addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NameRecord {
     /// The name without a final dot. Case does not matter.
     pub name: String,
-    /// The addresses. The list can be empty. The name then still exists, so queries for the name
-    /// are not forwarded.
+    /// The addresses. With an empty list, the name still exists, so queries for it are not
+    /// forwarded.
     pub addresses: Vec<IpAddr>,
     /// Whether a reverse lookup of the addresses returns this name.
     pub has_reverse: bool,
@@ -43,7 +43,7 @@ struct NetworkRecords {
 }
 
 impl Records {
-    /// Replaces all records of one owner on one network.
+    /// Replaces all records that one owner (such as a container) has on one network.
     pub fn set(&mut self, network: &str, owner: &str, mut records: Vec<NameRecord>) {
         records.iter_mut().for_each(|record| record.name.make_ascii_lowercase());
         let zone = self.zones.entry(network.to_owned()).or_default();
@@ -152,7 +152,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn shared_name_resolves_to_the_addresses_of_all_owners() {
+    fn name_shared_by_containers_resolves_to_all_their_addresses() {
         let (mut records, front) = (Records::default(), [network("Front")]);
         records.set("front", "a", vec![record("Web", &["10.0.0.3"]), record("a", &["10.0.0.3"])]);
         records.set("front", "b", vec![record("web", &["10.0.0.2"])]);

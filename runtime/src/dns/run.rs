@@ -34,8 +34,8 @@ const SOCKET_PORT: u16 = 61_053;
 /// for unknown names fail immediately.
 const FORWARDED_MAX: usize = 256;
 
-/// Number of in-flight queries to upstream servers that are reserved for each container. So a
-/// container can still resolve names when other containers have reached the shared limit.
+/// Number of in-flight upstream queries that are reserved for each container. The reserve lets a
+/// container resolve names even when other containers have used up the shared limit.
 const FORWARDED_RESERVED: usize = 4;
 
 /// Limit for in-flight upstream queries, shared by all containers. Reserved queries do not count.
@@ -105,8 +105,8 @@ struct Resolver {
     records: Arc<RwLock<Records>>,
     view: RwLock<DnsView>,
     namespace: Arc<OwnedFd>,
-    /// Limits for the forwarded queries. The first semaphore belongs to this container. All
-    /// containers share the second semaphore.
+    /// Limits for forwarded queries: first this container's own semaphore, then the semaphore that
+    /// all containers share.
     permits: [Arc<Semaphore>; 2],
 }
 
@@ -117,7 +117,8 @@ impl NameServer {
         Self::default()
     }
 
-    /// Replaces all records of one owner on one network. An empty list removes the owner's records.
+    /// Replaces all records that one owner (such as a container) has on one network. An empty list
+    /// removes them.
     pub fn set_records(&self, network_id: &str, owner: &str, records: Vec<NameRecord>) {
         self.records.write().set(network_id, owner, records);
     }
@@ -176,9 +177,9 @@ impl Resolver {
     }
 }
 
-/// Opens the sockets in the thread's network namespace. `has_names` is true if the container is on
-/// a network with DNS names. Such a container has no fallback name server, so its queries must not
-/// be refused while the daemon restarts.
+/// Opens the DNS sockets in the thread's network namespace. Set `has_names` if the container is on
+/// a network with DNS names. Such a container has no fallback name server, so during a daemon
+/// restart its queries are dropped (and retried) instead of refused.
 fn open_sockets(has_names: bool) -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
     let address = SocketAddr::from((DNS_ADDRESS, SOCKET_PORT));
     let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);

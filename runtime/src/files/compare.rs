@@ -50,9 +50,8 @@ pub(super) fn change(new: &Fingerprint, old: Option<&Fingerprint>) -> Option<Cha
     }
 }
 
-/// The paths at which the engine mounts something. If the image has no file or directory at such a
-/// path, the engine creates an empty file or directory. Such a mount point is not reported as a
-/// change.
+/// The mount points of a container. If the image lacks a mount point, the engine creates an empty
+/// file or directory there. These empty entries are not reported as changes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MountPoints {
     /// Relative paths without a slash at the end.

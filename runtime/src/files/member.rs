@@ -127,8 +127,8 @@ fn fits(text: &[u8], length_max: usize) -> bool {
     text.len() <= length_max && text.is_ascii()
 }
 
-/// Writes the name to the header, if necessary in two parts. Returns false if the name needs a pax
-/// record. The header then contains only the beginning of the name.
+/// Writes the name to the tar header, in two parts if necessary. Returns false if the name does not
+/// fit. The header then holds only its beginning, and the full name needs a pax record.
 fn set_name(header: &mut Header, name: &[u8]) -> bool {
     let Some(ustar) = header.as_ustar_mut() else { return false };
     let split = if fits(name, NAME_BYTES) { Some((&b""[..], name)) } else { split_name(name) };
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn header_with_short_values_needs_one_block() {
+    fn tar_header_with_short_values_fits_in_one_block() {
         let member = NewMember { name: b"a/b/".to_vec(), uid: 7, mode: 0o40_755, ..NewMember::default() };
         assert_eq!(member.encode().len(), 512);
         assert_eq!(decoded(&member), (b"a/b/".to_vec(), None, 7, 0));

@@ -16,13 +16,13 @@ pub struct ContainerFiles {
     pub home: PathBuf,
     /// Volumes and other mounts. A mount comes before the mounts that are nested in it.
     pub mounts: Vec<Mount>,
-    /// The working directory, set if the container was never started. The directory is created at
-    /// the first start, but users can copy files into it earlier, as in Docker.
+    /// The working directory of a container that was never started, otherwise `None`. The directory
+    /// is created at the first start, but as in Docker, users can copy files into it before that.
     pub workdir: Option<String>,
     /// Whether the root filesystem is read-only.
     pub is_read_only: bool,
-    /// Process id of the container's init process. `None` if the container is not running. The
-    /// caller must then keep the container stopped until the operation has finished.
+    /// Process id of the container's init process, or `None` if the container is stopped. A stopped
+    /// container must not be started until the file operation has finished.
     pub pid: Option<u32>,
 }
 

@@ -81,9 +81,8 @@ pub(crate) struct ArchiveLimits {
     /// Maximum total number of archive members in all layers. This includes implied directories,
     /// which appear only in the paths of other members.
     pub(crate) members: u64,
-    /// Maximum size of the metadata in memory, in bytes. For a layer, this counts the paths and
-    /// attributes of its directories. For the archive of a saved image, this counts the paths and
-    /// links.
+    /// Maximum size of the metadata in memory, in bytes. For a layer, the metadata is the paths and
+    /// attributes of its directories. For a saved image, it is the paths and links in the archive.
     pub(crate) metadata_bytes: u64,
     /// Maximum ratio of unpacked to compressed bytes. This limit applies only to archives with more
     /// than `bomb_free_bytes` unpacked bytes.
@@ -102,12 +101,12 @@ pub(crate) struct ArchiveLimits {
 impl ArchiveLimits {
     /// The default limits.
     ///
-    /// The limits for bytes and members are high enough for the largest public images (for machine
-    /// learning), which have layers of 5 to 15 GB and about 300,000 files. Harmless data can have a
-    /// high compression ratio: 20 for text, and 1,000 for empty disk images. So the ratio is
-    /// checked only above 1 GiB of unpacked data. Every node can store this amount. JSON documents
-    /// usually have a few KiB, and registries accept at most 4 MiB. Docker's builder accepts at
-    /// most 127 layers, and overlayfs accepts 500.
+    /// The byte and member limits allow the largest public images (for machine learning), with
+    /// layers of 5 to 15 GB and about 300,000 files. The compression ratio is checked only above 1
+    /// GiB, an amount that every node can store. The reason is that harmless data can have a high
+    /// ratio too: 20 for text, and 1,000 for empty disk images. JSON documents usually have a few
+    /// KiB, and registries accept at most 4 MiB. Docker's builder accepts at most 127 layers, and
+    /// overlayfs accepts 500.
     pub(crate) const DEFAULT: Self = Self {
         layer_bytes: 20 << 30,
         image_bytes: 40 << 30,
@@ -132,8 +131,7 @@ pub(crate) struct BudgetUsage {
 }
 
 impl BudgetUsage {
-    /// Adds the bytes and members of one layer. `before` is the total before that layer was
-    /// unpacked, and `after` is the total afterwards.
+    /// Adds the bytes and members of one layer, given as the usage before and after unpacking it.
     pub(crate) fn add(&mut self, before: Self, after: Self) {
         self.image_bytes += after.image_bytes.saturating_sub(before.image_bytes);
         self.members += after.members.saturating_sub(before.members);
@@ -216,14 +214,14 @@ impl<'a> Budget<'a> {
 const PATH_BYTES_MAX: usize = 4096;
 /// Maximum length of a file name in bytes. *Source:* `NAME_MAX` of the common filesystems.
 const NAME_BYTES_MAX: usize = 255;
-/// Maximum number of directories in a path. Real images have paths with up to about 30 directories.
-/// While a layer is unpacked, one descriptor is open for each directory of the current path, and a
-/// process can usually have at most 1,024 open descriptors.
+/// Maximum number of directories in a path. Real images have up to about 30. The limit exists
+/// because unpacking keeps one descriptor open per directory in the path, and a process can usually
+/// open only 1,024.
 pub(crate) const DEPTH_MAX: usize = 128;
 
 /// A relative path without `..`, so it cannot lead outside its base directory. The root is the
-/// empty path. The whole path is stored as one byte string. A list of names would need much more
-/// memory, and an archive can have a million paths.
+/// empty path. To save memory, the path is one byte string instead of a list of names, because an
+/// archive can have a million paths.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct MemberPath {
     joined: Vec<u8>,
@@ -272,8 +270,8 @@ impl MemberPath {
         Some(slash.map_or((&b""[..], &self.joined[..]), |at| (&self.joined[..at], &self.joined[at + 1..])))
     }
 
-    /// Returns the sorted range of all paths below this path. For `a`, the range is `a/` to `a0`,
-    /// because `0` follows `/` in ASCII. Must not be called on the root path.
+    /// Returns the key range that covers all paths below this path. For `a`, the range is `a/` to
+    /// `a0`, because `0` follows `/` in ASCII. Must not be called on the root path.
     pub(crate) fn descendants(&self) -> Range<Self> {
         let end = |byte| Self { joined: [&self.joined[..], &[byte]].concat() };
         end(b'/')..end(b'/' + 1)
@@ -375,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn sibling_with_a_similar_name_is_not_a_descendant() {
+    fn sibling_path_with_the_same_prefix_is_not_a_descendant() {
         let path = |text: &str| MemberPath::parse(text.as_bytes()).unwrap();
         let content = path("a").descendants();
         assert!(["a/b", "a/0", "a/\u{ff}/c"].iter().all(|below| content.contains(&path(below))));

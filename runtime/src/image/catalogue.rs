@@ -92,7 +92,7 @@ pub(crate) struct ImageRecord {
     pub(crate) tagged_s: u64,
 }
 
-/// The id of the built-in image, and the stamp of the executable in that image.
+/// The id of the built-in image, and the file attributes that identify its executable.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Builtin {
     pub(crate) image: Digest,
@@ -198,9 +198,9 @@ impl Catalogue {
         self.removed.insert(id, CatalogueEntry { record, oci_config });
     }
 
-    /// Removes an image and its names. The layers and blobs of the image stay until
-    /// [`Self::remove_unused_content`] is called. Containers that need the image can still use it,
-    /// but users can no longer find the image.
+    /// Removes an image and its names, so that users can no longer find it. If `is_needed` is true,
+    /// existing containers can still use the image. Its layers and blobs stay until
+    /// [`Self::remove_unused_content`] is called.
     pub(crate) fn remove_image(&mut self, id: &Digest, is_needed: bool) {
         if let Some(mut entry) = self.images.remove(id) {
             if is_needed {
@@ -220,9 +220,9 @@ impl Catalogue {
         }
     }
 
-    /// Removes unused layers and blobs, except the digests in `kept`. A compressed layer stays
-    /// while its unpacked layer exists, because the compressed layer may be the only copy of the
-    /// original archive.
+    /// Removes unused layers and blobs, except the digests in the map `kept`. A compressed layer
+    /// stays as long as its unpacked form exists, because it may be the only copy of the original
+    /// archive.
     pub(crate) fn remove_unused_content(&mut self, kept: &BTreeMap<Digest, usize>) {
         let entries = || self.images.values().chain(self.removed.values());
         let used = used_layers(entries().map(|entry| &*entry.oci_config));
@@ -378,9 +378,9 @@ impl From<IndexVersion> for u32 {
     }
 }
 
-/// Returns the layers of an image, lowest first, and removes duplicates. Images often contain the
-/// empty layer several times, but overlayfs accepts each directory only once. If a layer occurs
-/// several times, only the highest occurrence is kept, because it overrides the lower ones.
+/// Returns the layers of an image, lowest first, without duplicates. Images often repeat the empty
+/// layer, but overlayfs accepts each directory only once. Only the highest occurrence is kept,
+/// because it overrides the lower ones.
 pub(crate) fn distinct_layers<'a>(diff_ids: impl IntoIterator<Item = &'a Digest>) -> Vec<&'a Digest> {
     let mut seen = BTreeSet::new();
     let mut layers: Vec<&Digest> = diff_ids.into_iter().collect();

@@ -255,9 +255,9 @@ impl OciConfig {
         }
     }
 
-    /// Returns the image's platform if the image cannot run on the platform `wanted`, and `None`
-    /// otherwise. An image without a platform can run everywhere. The processor variant is ignored,
-    /// because it is not reliable in image configurations.
+    /// Checks for a platform mismatch. Returns `None` if the image can run on the wanted platform,
+    /// and the image's own platform otherwise. An image without a platform runs everywhere. The
+    /// processor variant is ignored, because it is unreliable in image configurations.
     pub(crate) fn other_platform(&self, wanted: &Platform) -> Option<Platform> {
         let or_wanted = |said: &String, wanted: &String| if said.is_empty() { wanted.clone() } else { said.clone() };
         let platform = Platform {

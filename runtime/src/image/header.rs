@@ -167,8 +167,8 @@ impl Extensions {
         Ok(())
     }
 
-    /// Returns the size of the member's content. `header` is the size in the header, which an
-    /// extended header can override.
+    /// Returns the size of the member's content: the size from an extended header if there is one,
+    /// and otherwise the argument `header`.
     pub(crate) fn size_or(&self, header: u64) -> u64 {
         self.size.unwrap_or(header)
     }
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn time_before_1970_has_positive_nanoseconds() {
+    fn negative_timestamp_is_parsed_with_positive_nanoseconds() {
         assert_eq!(parse_time(b"-1.25"), Ok((-2, 750_000_000)));
         assert_eq!(parse_time(b"1600000000.123456789123"), Ok((1_600_000_000, 123_456_789)));
         assert_eq!(parse_time(b"x"), Err(ArchiveRefusal::OutOfRange));

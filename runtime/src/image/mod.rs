@@ -27,16 +27,15 @@
 //!
 //! A crash cannot damage the store. The store writes new content to a temporary directory, syncs
 //! it, and moves it to its final path. Then it replaces the index with one rename. The next start
-//! removes all content to which the index does not refer. The list of containers that use an image
-//! is kept only in memory. So after a restart, the caller must register the containers again before
-//! it removes images ([`ImageStore::pin`], [`ImageStore::keep_for_container`]).
+//! removes all content that is not in the index. Which containers use an image is recorded only in
+//! memory. So after a restart, the caller must register its containers again ([`ImageStore::pin`],
+//! [`ImageStore::keep_for_container`]) before it removes any image.
 //!
 //! Archives are untrusted. `archive.rs` has the rules and limits for archives, and
 //! `disk/layer_writer.rs` cannot write outside its directory. The manifest is usually at the end of
-//! an archive, so the store unpacks the layers before it knows the manifest. If it waited for the
-//! manifest, it would have to write the layers to disk twice. After it has read the manifest, the
-//! store removes the layers that no image uses. If a layer has a wrong digest, the store refuses
-//! the whole archive.
+//! an archive, so the store unpacks the layers first. Waiting for the manifest would mean writing
+//! the layers to disk twice. After reading the manifest, the store removes the layers that no image
+//! uses. If a layer has a wrong digest, the store refuses the whole archive.
 //!
 //! Why are layers stored as directories, and not as tar files or disk images? With directories, a
 //! container starts with one mount, and containers share the page cache.

@@ -178,8 +178,8 @@ impl Document {
         serde_json::from_slice(&self.bytes).map_err(invalid)
     }
 
-    /// Checks the platform in an image configuration. Returns the image's platform if the image
-    /// cannot run on `wanted`, and `None` if it can.
+    /// Checks an image configuration for a platform mismatch. Returns `None` if the image can run
+    /// on the wanted platform, and the image's own platform otherwise.
     ///
     /// # Errors
     /// If the document is not an image configuration.
@@ -233,9 +233,9 @@ impl Platform {
         Ok(Self { os, architecture, variant })
     }
 
-    /// Returns how well an image for the platform `offered` fits this platform. Lower is better,
-    /// and 0 is best. Returns `None` if the image does not run on this platform. A processor also
-    /// runs programs for older versions of its architecture.
+    /// Returns how well the offered image platform matches this platform. Lower is better, and 0 is
+    /// best. Returns `None` if the image cannot run on this platform. Images for older versions of
+    /// the same architecture can run.
     ///
     /// *Source*: the OCI image specification, "Platform Variants".
     #[must_use]

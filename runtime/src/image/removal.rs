@@ -96,8 +96,9 @@ impl Catalogue {
         }
     }
 
-    /// Returns the untagged images, and also the tagged images if `all` is true. Skips untagged
-    /// images that have children, because they are removed with their last child.
+    /// Returns the images to prune: the untagged ones, plus the tagged ones if the flag `all` is
+    /// set. Skips untagged images with children, because they are removed together with their last
+    /// child.
     pub(crate) fn prunable(&self, all: bool) -> Vec<Digest> {
         let is_prunable = |id: &&Digest| (all && !self.names_of(id).is_empty()) || self.is_dangling(id);
         self.images.keys().filter(is_prunable).cloned().collect()
@@ -122,7 +123,7 @@ impl Catalogue {
         self.names_of(id).is_empty() && !self.has_children(id)
     }
 
-    /// Forgets the removed images that no container uses any more.
+    /// Forgets images that a user has removed, once no container needs them any more.
     pub(crate) fn drop_removed(&mut self, users: &ImageUsers) {
         self.removed.retain(|id, _| users.contains(id));
     }
@@ -207,8 +208,8 @@ impl Catalogue {
         }
     }
 
-    /// Inserts the deleted `layers` into the image list `removed`. Each layer comes after the first
-    /// deleted image that contained it. `self` must be the catalogue from before the removal.
+    /// Adds the deleted layers to the removal report (`removed`). Each layer is listed after the
+    /// first deleted image that contained it. Call this on the catalogue from before the removal.
     pub(crate) fn with_layers(&self, removed: Vec<RemovedImage>, layers: &[Digest]) -> Vec<RemovedImage> {
         let mut left: BTreeSet<&Digest> = layers.iter().collect();
         let mut result = Vec::new();
@@ -361,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn images_with_a_local_name_are_not_removed_automatically() {
+    fn automatic_cleanup_keeps_images_that_cannot_be_pulled_again() {
         let by_digest = format!("web@{}", digest("a"));
         let images = catalogue(&[
             ("a", None, &["web:1", &by_digest]),

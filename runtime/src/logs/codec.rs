@@ -163,14 +163,15 @@ impl Default for FileLimits {
 }
 
 impl FileLimits {
-    /// Returns whether `adding` more bytes would push a log file of `size` bytes over its limit. An
+    /// Returns whether the new bytes (`adding`) would make a log file exceed its size limit. An
     /// empty file accepts any number of bytes.
     #[must_use]
     pub fn is_file_full(&self, size: u64, adding: u64) -> bool {
         size > 0 && size.saturating_add(adding) > self.file_bytes
     }
 
-    /// Returns whether log file `number` must be deleted when the writer rotates to file `newest`.
+    /// Returns whether the log file with this number must be deleted when the writer starts the
+    /// file with the number `newest`.
     #[must_use]
     pub fn is_expired(&self, number: u64, newest: u64) -> bool {
         number.saturating_add(self.files.max(1)) <= newest
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn three_newest_log_files_are_kept() {
+    fn log_rotation_keeps_only_the_newest_files() {
         let kept = |files, newest| {
             let limits = FileLimits { files, ..FileLimits::default() };
             (1..=newest).filter(|number| !limits.is_expired(*number, newest)).collect::<Vec<u64>>()
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn old_log_record_timestamps_are_read_as_milliseconds() {
+    fn timestamps_in_the_old_log_format_are_read_as_milliseconds() {
         let mut record = Vec::new();
         encode(&mut record, 1_700_000_000_123_456_789, Stream::Stderr, b"x", false);
         let Decoded::Record(line, _) = decode(&record) else { panic!("this is a record") };

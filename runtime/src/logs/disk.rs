@@ -20,9 +20,9 @@ pub struct LogWriter {
 }
 
 impl LogWriter {
-    /// Opens the log in `dir`, which must exist. Writing continues in the newest file, unless that
-    /// file ends with an incomplete record, for example after a power failure. In that case the
-    /// writer begins a new file, because readers cannot read past an incomplete record.
+    /// Opens the log in `dir`, which must exist. Writing normally continues in the newest file. If
+    /// that file ends with an incomplete record, for example after a power failure, the writer
+    /// starts a new file. The reason is that readers cannot read past an incomplete record.
     #[must_use]
     pub fn open(dir: &Path, limits: FileLimits) -> Self {
         let number = file_numbers(dir).last().copied().unwrap_or(1);
@@ -129,8 +129,9 @@ impl LogReader {
     /// empty list if there are no more lines at this time.
     pub fn next_lines(&mut self) -> Vec<LogLine> {
         while self.until.is_none_or(|until| (self.number, self.at) < until) {
-            // Look for the next file before the read, to avoid a race with the writer: if the next
-            // file already exists, the current file is complete.
+            // Look for the next file before reading the current one, to avoid a race with the
+            // writer. If the next file already exists, the read is guaranteed to see the complete
+            // current file.
             let successor = file_numbers(&self.dir).into_iter().find(|n| *n > self.number);
             let (lines, used) = self.read_chunk();
             self.at += used as u64;
@@ -183,9 +184,8 @@ fn log_end(dir: &Path, numbers: &[u64]) -> (u64, u64) {
 /// long line count as one line.
 fn tail_start(dir: &Path, numbers: &[u64], query: &LogQuery, newest: (u64, u64)) -> Option<(u64, u64)> {
     let (mut start, mut missing) = (None, query.tail?);
-    // One flag each for stdout and stderr, set once the loop has seen a record of that stream. The
-    // loop reads backwards, so any partial record that it sees afterwards belongs to a line that
-    // was already counted.
+    // Whether the loop has already seen a record of stdout and of stderr. The loop reads backwards,
+    // so from then on a partial record of that stream belongs to a line that was already counted.
     let mut is_continued = [false; 2];
     for number in numbers.iter().rev() {
         let mut bytes = fs::read(dir.join(codec::file_name(*number))).unwrap_or_default();

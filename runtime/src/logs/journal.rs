@@ -18,8 +18,7 @@ pub fn field_name(text: &str) -> Option<String> {
     (!name.is_empty()).then(|| name.chars().take(NAME_MAX).collect())
 }
 
-/// Returns the journal entry for a log line. The entry also contains `fields`. `at` is the time of
-/// the line.
+/// Returns the journal entry for a log line, with the given extra fields and the timestamp `at`.
 #[must_use]
 pub fn entry(fields: &[(String, String)], line: &LogLine, at: Timestamp) -> Vec<u8> {
     let priority = match line.stream {

@@ -17,12 +17,12 @@ use rustix::net::{AddressFamily, SendFlags, SocketAddrUnix, SocketFlags, SocketT
 use super::codec::{self, Decoded};
 use super::{LogLine, LogOptionError, ReceiverConfig, SyslogServer, journal, syslog};
 
-/// Maximum time for which a stalled receiver can block the program. After this time, the receiver
-/// is treated as unavailable.
+/// How long a stalled log receiver (syslog or the journal) may block the container's program. After
+/// this time, the receiver is treated as unavailable.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long lines are dropped after the receiver has become unavailable. After this time, the shim
-/// tries again with the next line.
+/// Delay before reconnecting to an unavailable log receiver. Lines are dropped during the delay,
+/// and the first line after it triggers the reconnect.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// Connect timeout for each syslog server address during a container start.
@@ -31,9 +31,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Socket of the journal. *Source:* "Native Journal Protocol" of systemd.
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 
-/// Sends log lines to a receiver without blocking. Lines that the receiver cannot accept
-/// immediately stay in a queue. The caller must not push more lines until the queue is empty. So
-/// the queue contains at most the lines from one call of [`Self::push`].
+/// Sends log lines to a receiver (syslog or the journal) without blocking. Lines that it cannot
+/// accept immediately are queued. The caller must wait for an empty queue before it pushes more
+/// lines, so the queue never holds more than one call of [`Self::push`] has added.
 #[derive(Debug)]
 pub struct LogReceiver {
     config: ReceiverConfig,
@@ -191,8 +191,8 @@ pub fn check_receiver(config: &ReceiverConfig) -> Result<(), LogOptionError> {
     connected.map(drop).map_err(|error| LogOptionError::Unreachable { receiver, reason: error.to_string() })
 }
 
-/// Connects to the receiver. If the receiver has several addresses, `failures` selects the address
-/// that is tried first.
+/// Connects to the receiver. If it has several addresses, the number of past failures decides which
+/// one is tried first.
 fn connect(config: &ReceiverConfig, failures: usize) -> io::Result<OwnedFd> {
     match config {
         ReceiverConfig::Journald { .. } => connect_unix(Path::new(JOURNAL_SOCKET)),
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_syslog_server_gets_the_next_line() {
+    fn syslog_client_reconnects_after_a_server_restart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let first = UnixDatagram::bind(&path).unwrap();

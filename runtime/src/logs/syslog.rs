@@ -96,9 +96,8 @@ pub fn field(text: &str) -> String {
     text.chars().map(|c| if c.is_whitespace() || c.is_control() { '_' } else { c }).collect()
 }
 
-/// Formats a log line as a syslog message. `at` is the line's timestamp in local time. `pid` is the
-/// process id that appears in the message. The message ends with a newline, which separates
-/// messages on a stream.
+/// Formats a log line as a syslog message, with the local timestamp `at` and the process id `pid`.
+/// The message ends with a newline, which separates messages on a stream.
 #[must_use]
 pub fn message(config: &SyslogConfig, line: &LogLine, at: &Zoned, pid: u32) -> Vec<u8> {
     let severity = match line.stream {

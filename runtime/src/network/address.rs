@@ -17,7 +17,7 @@ pub struct Lease {
 }
 
 /// Manages the addresses of a subnet. A released address is reused as late as possible, because
-/// other machines may still send packets for the old container to this address.
+/// other machines may still send packets that are meant for its previous owner.
 #[derive(Debug)]
 pub(crate) struct AddressPool {
     subnet: Subnet,
@@ -93,13 +93,13 @@ mod tests {
     }
 
     #[test]
-    fn special_subnet_addresses_are_never_leased() {
+    fn reserved_subnet_addresses_are_never_leased() {
         assert_eq!(rest(&mut pool("10.9.0.1/29")), [2, 3, 4, 5, 6]);
         assert_eq!(rest(&mut pool("fd00::1/126")), [2, 3]);
     }
 
     #[test]
-    fn freed_address_is_reused_last() {
+    fn freed_address_is_reused_only_after_all_other_addresses() {
         let mut pool = pool("10.9.0.1/29");
         let first = pool.lease().unwrap();
         pool.free(first);

@@ -31,8 +31,8 @@ const VXLAN_BYTES: u32 = 50;
 /// The IPv6 address family (`AF_INET6`), as stored in the first byte of a netlink message.
 pub(crate) const FAMILY_IPV6: u8 = 10;
 
-/// A suffix in the alias of a bridge. The suffix means that Skep has enabled IPv6 forwarding for
-/// this bridge.
+/// A suffix in a bridge's alias (its description in the kernel). It records that IPv6 forwarding
+/// was off until Skep enabled it for this bridge.
 pub(crate) const IPV6_MARK: &str = "; IPv6 forwarding was off";
 
 /// The desired state of a bridge.
@@ -40,8 +40,8 @@ pub(crate) const IPV6_MARK: &str = "; IPv6 forwarding was off";
 pub(crate) struct Bridge {
     /// Name of the bridge, at most 15 bytes.
     pub(crate) name: String,
-    /// The subnets, IPv4 first. Each value also contains the bridge's address in that subnet, which
-    /// containers use as their gateway. The bridge of an overlay has no such address.
+    /// The subnets, IPv4 first. Each value also contains the bridge's own address, which containers
+    /// use as their gateway. An overlay network's bridge has no address of its own.
     pub(crate) subnets: Vec<IpNet>,
     /// Whether the bridge belongs to an overlay. The machine then has no address on the bridge, and
     /// does not take part in the overlay's traffic.
@@ -94,8 +94,9 @@ impl Bridge {
         self.addresses().any(|address| address.addr().is_ipv6())
     }
 
-    /// Returns the MTU of the bridge and its veth pairs. `outside` is the MTU of the machine's
-    /// default route. `current`, if set, overrides the MTU that an overlay was created with.
+    /// Returns the MTU of the bridge and its veth pairs. The argument `outside` is the MTU of the
+    /// machine's default route. If the argument `current` is set, it overrides the MTU that an
+    /// overlay network was created with.
     pub(crate) fn mtu(&self, outside: u32, current: Option<u32>) -> u32 {
         let default = if self.is_overlay { outside.saturating_sub(VXLAN_BYTES) } else { outside };
         let mtu = current.or(self.chosen_mtu).unwrap_or(default);
@@ -113,8 +114,8 @@ impl Bridge {
     }
 }
 
-/// Returns the alias of a bridge. The alias contains `main`, which is the name of the default
-/// network's bridge. A restarted daemon uses the alias to find its own bridges.
+/// Returns the alias (the description in the kernel) by which a restarted daemon recognizes its own
+/// bridges. The alias contains the name of the default network's bridge (`main`).
 pub(crate) fn alias(main: &str, has_ipv6_mark: bool) -> String {
     format!("skep: a network beside {main}{}", if has_ipv6_mark { IPV6_MARK } else { "" })
 }
@@ -148,10 +149,10 @@ pub(crate) fn next_change(
     mtu: u32,
 ) -> Option<BridgeChange> {
     let Some(have) = have else {
-        // A bridge follows the smallest MTU of its ports (1500 without ports) until a request
-        // changes the MTU. An overlay needs a fixed MTU, because its VXLAN device copies the value.
-        // So create the bridge with a wrong MTU on purpose: the step that corrects the MTU also
-        // stops the automatic changes.
+        // Create an overlay's bridge with a wrong MTU on purpose, so that a later step sets the MTU
+        // explicitly. Only an explicit change stops a bridge from following the smallest MTU of its
+        // ports (1500 without ports). An overlay needs a fixed MTU, because its VXLAN device copies
+        // the value.
         let first_mtu = mtu.saturating_add(want.is_overlay.into());
         return Some(BridgeChange { action: "create", message: create(want, first_mtu) });
     };
@@ -174,10 +175,9 @@ pub(crate) fn next_change(
     (!have.up).then(|| BridgeChange { action: "switch on", message: link::set_link_up(have.index) })
 }
 
-/// Returns the request that creates the bridge with a fixed hardware address. By default, a bridge
-/// uses the lowest hardware address of its ports, which can change when a container starts or ends.
-/// The other containers would then use an outdated address for their gateway until their ARP
-/// entries expire.
+/// Returns the request that creates the bridge with a fixed MAC address. By default, a bridge uses
+/// the lowest MAC address of its ports, which can change when a container starts or stops. The
+/// other containers would then have stale ARP entries for their gateway until the entries expire.
 fn create(want: &Bridge, mtu: u32) -> Message {
     let info = Attributes::new().text(IFLA_INFO_KIND, "bridge");
     let attributes = Attributes::new()
@@ -273,9 +273,9 @@ pub(crate) fn from_octets(bytes: &[u8]) -> Option<IpAddr> {
     ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// Creates a request that looks up the route to the Internet. The request asks for the route to a
-/// single address, so that the kernel does not return the whole routing table. This address is
-/// reserved for documentation (RFC 5737), so no machine has a special route for it.
+/// Creates a request that looks up the route to the Internet. It asks about a single address, to
+/// avoid reading the whole routing table. The address is reserved for documentation (RFC 5737), so
+/// no machine has a special route for it.
 pub(crate) fn default_route() -> Message {
     let attributes = Attributes::new().bytes(RTA_DST, &[192, 0, 2, 1]);
     Message::new(RTM_GETROUTE, 0, &[AF_INET, 32, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], &attributes)
@@ -286,9 +286,9 @@ pub(crate) fn parse_route(body: &[u8]) -> Option<u32> {
     number(attribute(body.get(12..)?, RTA_OIF)?)
 }
 
-/// Returns the hardware address for an IPv4 address: the byte 02 (locally administered), the letter
-/// "S", and the IPv4 address. So if a new container reuses the IPv4 address of an earlier
-/// container, the neighbour entries (the ARP caches) for this address stay valid.
+/// Derives a MAC address from an IPv4 address: the byte 02 (locally administered), the letter "S",
+/// and the four address bytes. This keeps ARP caches valid when a new container reuses the IPv4
+/// address of an earlier one.
 #[must_use]
 pub fn hardware_address(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn local_addresses_are_parsed_as_route_destinations() {
+    fn route_parser_accepts_local_routes_and_skips_broadcast_routes() {
         const RTN_BROADCAST: u8 = 3;
         let destination = |kind: u8| {
             let head = [AF_INET, 32, 0, 0, 0, 0, 0, kind, 0, 0, 0, 0];

@@ -1,7 +1,8 @@
 //! Finds out from kernel notifications which interfaces have changed.
 //!
-//! Each new container causes notifications. Listing all interfaces each time would take 50 ms on a
-//! machine with a thousand containers. So only the interfaces in the notifications are read.
+//! Only the interfaces that the notifications mention are read. Each new container causes
+//! notifications, and listing all interfaces would take 50 ms on a machine with a thousand
+//! containers.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ const NETCONFA_IFINDEX: u16 = 1;
 /// The indexes of the interfaces that the kernel reported as changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ChangedLinks {
-    /// Interfaces that every notification reported as up.
+    /// Interfaces that a notification reported as up.
     pub(super) up: BTreeSet<u32>,
     /// Interfaces that were down or removed, or whose routes or settings have changed.
     pub(super) others: BTreeSet<u32>,
@@ -67,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn global_or_address_change_forces_a_full_comparison() {
+    fn global_setting_route_or_address_change_forces_a_full_resync() {
         for (kind, body) in [(RTM_NEWNETCONF, setting_of(-1)), (RTM_NEWROUTE, vec![0; 12]), (RTM_NEWADDR, vec![0; 8])] {
             let mut changed = ChangedLinks::default();
             changed.add(kind, &body);

@@ -1,10 +1,10 @@
 //! Deletes stale connections from the kernel's connection tracking.
 //!
-//! NAT rules apply only to the first packet of a connection. If a UDP client always uses the same
-//! source port, the kernel treats all its packets as one connection. This causes two problems. The
-//! client would still reach a container that no longer publishes the port. And a client that began
-//! before the port was published would never reach a container. So such connections are deleted.
-//! TCP connections are kept, because they end by themselves.
+//! NAT rules apply only to the first packet of a connection. If a UDP client keeps its source port,
+//! the kernel treats all its packets as one connection. Such a client would still reach a container
+//! that no longer publishes the port. And if it started before the port was published, it would
+//! never reach a container. So these UDP connections are deleted. TCP connections are kept, because
+//! they end by themselves.
 //!
 //! A connection is also stale if a container opened it while the NAT rules were missing. All its
 //! packets would keep the container's source address, and get no reply. This affects TCP, too.
@@ -50,9 +50,8 @@ pub(crate) struct StaleConnections {
     /// Ports that were just published. Older UDP connections to these ports are stale, because they
     /// are not forwarded to a container.
     pub(crate) new_ports: Vec<PortKey>,
-    /// Subnets whose NAT rules were just restored. A connection from such a subnet is stale if it
-    /// got no reply and NAT was not applied to it. After the deletion, its next packet starts a new
-    /// connection.
+    /// Subnets whose NAT rules were just restored. Their connections that have neither NAT nor a
+    /// reply are stale. Deleting such a connection makes its next packet start a new one.
     pub(crate) repaired_subnets: Vec<IpNet>,
 }
 
@@ -78,8 +77,8 @@ impl StaleConnections {
         let (IpAddr::V4(called), IpAddr::V4(address)) = (call.destination.0, answer.source.0) else { return false };
         let is_called = |key: &PortKey| key.includes(Protocol::Udp, (called, call.destination.1));
         let by = PortBackend { address, port: answer.source.1 };
-        // Also compare the client address: source NAT marks an outgoing connection from a
-        // container, which must be kept.
+        // Compare the client address too. If it was translated (source NAT), this is a container's
+        // outgoing connection, which must be kept.
         let is_untranslated = answer.source == call.destination && answer.destination == call.source;
         self.removed_backends.iter().any(|(key, backend)| *backend == by && is_called(key))
             || (is_untranslated && self.new_ports.iter().any(is_called))
@@ -185,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn repair_deletes_only_unreplied_connections_without_nat() {
+    fn repair_deletes_only_connections_with_no_reply_and_no_nat() {
         let is_deleted = |subnet: &str, protocol, status: u32| {
             let stale = StaleConnections { repaired_subnets: vec![subnet.parse().unwrap()], ..Default::default() };
             let status = Attributes::new().bytes(CTA_STATUS, &status.to_be_bytes());
@@ -197,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn publishing_a_port_deletes_older_udp_connections() {
+    fn publishing_a_port_deletes_its_stale_udp_connections() {
         let stale = StaleConnections { new_ports: vec![DNS], ..Default::default() };
         assert!(delete_if_stale(&connection((HOST, 53), 17), &stale).is_some());
         assert!(delete_if_stale(&connection((CONTAINER, 5353), 17), &stale).is_none());
@@ -212,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn repair_deletes_ipv6_connections_without_nat() {
+    fn repair_deletes_ipv6_connections_that_have_no_nat() {
         let one_way = |from: &str, to: &str| {
             let [from, to] = [from, to].map(|text| text.parse::<Ipv6Addr>().unwrap().octets());
             let ip = Attributes::new().bytes(CTA_IP_V6_SRC, &from).bytes(CTA_IP_V6_DST, &to);

@@ -23,9 +23,9 @@ fn setting_path(family: &str, interface: &str, name: &str) -> PathBuf {
     Path::new("/proc/sys/net").join(family).join("conf").join(interface).join(name)
 }
 
-/// Settings for a container's new network namespace. They are written before any interface exists,
-/// so that new interfaces inherit them. Changing each interface later would take a global kernel
-/// lock. IPv4 redirects must be disabled in both `default` and `all`.
+/// Sysctl settings for a container's new network namespace. They are written first, so that all
+/// interfaces inherit them. Changing each interface later would take a global kernel lock. IPv4
+/// redirects must be disabled for both the `default` and the `all` pseudo-interface.
 const NAMESPACE_SETTINGS: [(&str, &str, &str, &str); 3] = [
     ("ipv6", "default", "disable_ipv6", "1"),
     ("ipv4", "default", "accept_redirects", "0"),
@@ -56,14 +56,14 @@ pub(super) fn configure_bridge(bridge: &Bridge) -> Result<(), NetworkError> {
         // same address as the machine.
         set("ipv4", "arp_ignore", "8")
     } else {
-        // Programs on this machine can then reach published ports at 127.0.0.1.
+        // This setting lets programs on this machine reach published ports at 127.0.0.1.
         set("ipv4", "route_localnet", "1")
     }
 }
 
-/// The open sysctl files of a bridge, each with the first byte of its last known value. The files
-/// stay open, because opening is slow: the kernel compares the path with the entries of every
-/// network namespace. With a thousand containers, this takes a millisecond per file.
+/// A bridge's sysctl files, kept open to detect changes. Each file has the first byte of its last
+/// known value. Reopening would be slow (a millisecond per file with a thousand containers),
+/// because the kernel compares the path with the entries of every network namespace.
 #[derive(Debug, Default)]
 pub(super) struct WatchedSettings(Vec<(Option<u8>, File)>);
 
@@ -105,8 +105,8 @@ pub(super) fn is_forwarding_ipv6() -> bool {
 }
 
 /// Enables IPv6 forwarding for the whole machine. First changes `accept_ra` from 1 to 2 on each
-/// interface. Otherwise, the machine would ignore router advertisements while it forwards packets,
-/// and would lose its default route. A later call repeats this change for new interfaces.
+/// interface. With the value 1, a forwarding machine ignores router advertisements and loses its
+/// default route. Calling this again also updates new interfaces.
 pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str>) -> Result<(), NetworkError> {
     for path in interfaces.map(|interface| setting_path("ipv6", interface, "accept_ra")) {
         if fs::read(&path).is_ok_and(|value| value.trim_ascii() == b"1") {
@@ -138,8 +138,8 @@ fn ignore_missing(result: Result<(), NetworkError>) -> Result<(), NetworkError> 
     }
 }
 
-/// Returns whether an interface forwards packets. `all` is the setting of the whole machine, and
-/// `default` applies to new interfaces.
+/// Returns whether an interface forwards packets. The special name `all` means the whole machine,
+/// and `default` means new interfaces.
 pub(super) fn is_forwarding(interface: &str) -> bool {
     fs::read(setting_path("ipv4", interface, "forwarding")).is_ok_and(|value| value.trim_ascii() == b"1")
 }
@@ -196,8 +196,8 @@ fn used_legacy_programs() -> impl Iterator<Item = &'static str> {
     })
 }
 
-/// Runs a legacy iptables command and returns whether it succeeded. Also returns `true` if the
-/// command is not installed, because then there is no way to change the rules.
+/// Runs a legacy iptables command and returns whether it succeeded. A command that is not installed
+/// counts as a success, because the rules cannot be changed without it.
 fn run_legacy(program: &str, arguments: &[String]) -> io::Result<bool> {
     let status =
         Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();

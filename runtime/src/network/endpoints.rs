@@ -29,7 +29,7 @@ pub(crate) struct EndpointTable {
 }
 
 impl EndpointTable {
-    /// Creates a table with one network. This network is not removed when it has no endpoints.
+    /// Creates a table with one permanent network, which stays even if it has no endpoints.
     pub(crate) fn with_kept(spec: &NetworkSpec) -> Self {
         let mut table = Self::default();
         table.network(spec).is_kept = true;
@@ -72,8 +72,8 @@ impl EndpointTable {
         self.networks.get_mut(id).into_iter().for_each(|network| network.is_kept = is_kept);
     }
 
-    /// Removes the networks that have no endpoints, unless they are marked as kept. Returns whether
-    /// any network was removed.
+    /// Removes the networks without endpoints, except those protected by [`Self::keep_network`].
+    /// Returns whether any network was removed.
     pub(crate) fn remove_unused(&mut self) -> bool {
         let before = self.networks.len();
         self.networks.retain(|_, network| network.is_kept || !network.macs.is_empty());
@@ -95,9 +95,9 @@ impl EndpointTable {
         self.containers.iter().flat_map(|(id, endpoints)| endpoints.iter().map(move |endpoint| (id, endpoint)))
     }
 
-    /// Adds an endpoint to a container, and chooses its addresses and interface name. `later` lists
-    /// the endpoints that will be added next, so that the interface names they request stay free.
-    /// After an error, nothing is leased.
+    /// Adds an endpoint to a container, and chooses its addresses and interface name. Avoids the
+    /// interface names requested by the endpoints that will be added next (`later`). After an
+    /// error, nothing is leased.
     pub(crate) fn lease(
         &mut self,
         id: &ContainerId,
@@ -206,7 +206,8 @@ impl NodeNetworkEntry {
     }
 }
 
-/// Leases the address `wanted`, or any free address. An address of the pool has `N` bytes.
+/// Leases the requested address, or any free address if none is requested. `N` is the address
+/// length in bytes.
 fn take<const N: usize, A: From<[u8; N]>>(
     pool: &mut AddressPool,
     wanted: Option<IpAddr>,
@@ -225,9 +226,9 @@ fn take<const N: usize, A: From<[u8; N]>>(
     bytes.map(A::from).ok_or_else(|| NetworkError::Exhausted { network: network() })
 }
 
-/// Returns an error message if the subnets of `new` and `old` overlap, so that a container cannot
-/// join both. This can happen because the managers choose overlay subnets without knowing a node's
-/// local networks.
+/// Returns an error message if the subnets of the two networks overlap. A container cannot join
+/// both networks in that case. Overlaps can occur because the managers choose overlay subnets
+/// without knowing a node's local networks.
 fn overlap(new: &NetworkSpec, old: &NetworkSpec) -> Option<String> {
     let mut pairs = new.subnets().flat_map(|own| old.subnets().map(move |other| (own.net, other.net)));
     let (own, other) = pairs.find(|(own, other)| own.contains(other) || other.contains(own))?;

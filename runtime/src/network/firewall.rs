@@ -21,7 +21,7 @@ use super::nftables::wire::{
 pub(crate) const TABLE: &str = "filter";
 /// The chain for forwarded packets in [`TABLE`].
 pub(crate) const CHAIN: &str = "FORWARD";
-/// Docker's chain for the administrator's rules. Docker runs this chain before its own rules.
+/// The chain that Docker provides for the administrator's own rules. It runs before Docker's rules.
 const ADMINISTRATOR: &str = "DOCKER-USER";
 
 /// Returns the comment that marks our firewall rules in chains of other programs.
@@ -43,9 +43,9 @@ fn own_rules<'a>(rules: &'a [ListedRule], bridge: &str) -> impl Iterator<Item = 
     rules.iter().filter(move |rule| rule.comment == tag)
 }
 
-/// Returns the requests that add our two rules, or an empty list if both rules exist. Our rules are
-/// inserted after the jump to the administrator's chain, so that the administrator's rules are
-/// checked first. If there is no such jump, our rules are inserted at the start of the chain.
+/// Returns the requests that add our two rules, or an empty list if both rules exist. Our rules go
+/// after the jump to the [`ADMINISTRATOR`] chain, because the administrator's rules must be checked
+/// first. Without such a jump, our rules go at the start of the FORWARD chain.
 pub(crate) fn repair(rules: &[ListedRule], bridge: &str) -> Vec<Message> {
     if own_rules(rules, bridge).count() == 2 {
         return Vec::new();

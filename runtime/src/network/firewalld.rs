@@ -41,18 +41,18 @@ pub(crate) fn parse_interface(body: &[u8]) -> Option<String> {
     let key = NFT_META_IIFNAME.to_be_bytes();
     expressions.find(|expression| field(expression, "meta", NFTA_META_KEY) == Some(key.as_slice()))?;
     let name = attribute(field(expressions.next()?, "cmp", NFTA_CMP_DATA)?, NFTA_DATA_VALUE)?;
-    // Without the final zero byte, the kernel compares only the start of the name.
+    // A name without a final zero byte is a wildcard: the kernel matches it as a prefix.
     Some(if name.contains(&0) { text(name).to_owned() } else { format!("{}{WILDCARD}", text(name)) })
 }
 
-/// Returns an attribute of an expression, if the expression has this name.
+/// Returns the attribute `kind` of an nftables expression, if the expression is called `name`.
 fn field<'a>(expression: &'a [u8], name: &str, kind: u16) -> Option<&'a [u8]> {
     attribute(expression, NFTA_EXPR_NAME).filter(|found| text(found) == name)?;
     attribute(attribute(expression, NFTA_EXPR_DATA)?, kind)
 }
 
-/// Returns the names and wildcards to add to the firewalld zone for these interfaces. The wildcard
-/// for the main bridge also covers the devices that connect nodes, which share its name prefix.
+/// Returns the names and wildcards to add to the firewalld zone for these interfaces. The names of
+/// the mesh devices start with the main bridge's name, so one wildcard covers them all.
 pub(crate) fn zone_names(main_bridge: &str, interfaces: &BTreeSet<String>) -> BTreeSet<String> {
     if interfaces.is_empty() {
         return BTreeSet::new();
@@ -65,7 +65,7 @@ pub(crate) fn zone_names(main_bridge: &str, interfaces: &BTreeSet<String>) -> BT
 }
 
 /// Returns the arguments for each necessary `firewall-cmd` call. `found` lists the interfaces in
-/// firewalld's rules. It is empty only if firewalld is not running, because a running firewalld
+/// firewalld's rules. An empty `found` means that firewalld is not running, because firewalld
 /// always has a rule for `lo`.
 pub(crate) fn calls(
     found: &BTreeSet<String>,

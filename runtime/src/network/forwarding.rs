@@ -10,9 +10,9 @@
 //! If `ip_forward` is already on, the operator or another program uses this machine as a router. In
 //! this case, Skep drops no packets between other interfaces.
 //!
-//! The alias text of the bridge stores which interfaces forwarded packets before. With this list, a
-//! restarted daemon or the command that removes the network can restore the old settings. The
-//! kernel removes the text together with the bridge.
+//! Skep stores the list of interfaces that already had forwarding enabled in the bridge's alias (a
+//! free text field). A restarted daemon, or the command that removes the network, uses this list to
+//! restore the old settings. The kernel removes the alias together with the bridge.
 
 use std::collections::BTreeSet;
 
@@ -26,8 +26,8 @@ pub(crate) struct ForeignTraffic {
     /// Interfaces that already forwarded packets before Skep changed the settings. All packets from
     /// these interfaces are allowed.
     pub(crate) before: BTreeSet<String>,
-    /// Other bridges of the machine, for example of virtual machines. Frames within such a bridge
-    /// are allowed.
+    /// Bridges that do not belong to Skep, for example bridges for virtual machines. Frames within
+    /// such a bridge are allowed.
     pub(crate) bridges: BTreeSet<String>,
 }
 
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forwarding_interfaces_are_stored_in_the_bridge_alias() {
+    fn bridge_alias_stores_which_interfaces_had_forwarding_enabled() {
         for names in [&[][..], &["eth1"], &["eth1", "wg0"]] {
             let before: BTreeSet<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let bridge = Link { alias: to_alias(&before), ..Link::default() };

@@ -18,8 +18,8 @@ pub(crate) const PREFIX_LEN: u8 = 64;
 /// The range that contains all subnets.
 pub(crate) const OWN_RANGE: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd73, 0x6b65, 0, 0, 0, 0, 0, 0), 32);
 
-/// Returns the IPv6 address with host part `host`, in the subnet that is derived from the IPv4
-/// network `network`.
+/// Returns an IPv6 address whose subnet is derived from the IPv4 address `network`, and whose host
+/// part is `host`.
 pub(crate) fn own_address(network: Ipv4Addr, host: u32) -> Ipv6Addr {
     Ipv6Addr::from_bits(OWN_RANGE.addr().to_bits() | (u128::from(network.to_bits()) << 64) | u128::from(host))
 }
@@ -31,8 +31,8 @@ pub(crate) fn is_routable(address: Ipv6Addr) -> bool {
 }
 
 impl NetworkSpec {
-    /// Adds the IPv6 subnet to a built-in network. Only endpoints with the returned spec get an
-    /// IPv6 address. Call [`super::Network::use_ipv6`] first.
+    /// Adds the IPv6 subnet to the spec of a built-in network. An endpoint gets an IPv6 address
+    /// only if it uses the returned spec. Call [`super::Network::use_ipv6`] first.
     #[must_use]
     pub fn with_own_ipv6(self) -> Self {
         let Some(IpAddr::V4(gateway)) = self.ipv4.gateway else { return self };

@@ -1,12 +1,12 @@
 //! Manages the networks of one node: bridges, the endpoints of containers, and published ports.
 //!
 //! **Networks and endpoints.** A container has any number of endpoints, each on a different
-//! network. An endpoint contains the whole description of its network ([`EndpointSpec`]). So this
-//! component stores nothing on disk: a network exists while it has an endpoint, or while a caller
-//! keeps it with [`Network::add_network`]. Two networks are built in. The default network is for
-//! containers whose spec lists no network. The gateway network gives a default route and published
-//! ports to containers on overlay networks. Containers cannot reach each other on the gateway
-//! network.
+//! network. This component stores nothing on disk, because each endpoint contains the whole
+//! description of its network ([`EndpointSpec`]). A network exists while it has an endpoint, or
+//! while a caller keeps it with [`Network::add_network`]. Two networks are built in. The default
+//! network is for containers whose spec lists no network. The gateway network gives a default route
+//! and published ports to containers on overlay networks. Containers cannot reach each other on the
+//! gateway network.
 //!
 //! **Kernel objects.** This component creates and removes these objects in the network namespace of
 //! the daemon:
@@ -16,8 +16,8 @@
 //!   network uses IPv6,
 //! - two rules for each bridge in the FORWARD chain of the machine's own firewall,
 //! - one or two bound sockets for each published port, for IPv4 and IPv6,
-//! - the `forwarding` setting of each interface, if the machine is not already a router (see
-//!   `forwarding`), and IPv6 forwarding of the whole machine while a network has IPv6.
+//! - the `forwarding` setting of each interface, unless the machine is already a router (see
+//!   `forwarding`). IPv6 forwarding is on for the whole machine while a network has IPv6.
 //!
 //! **Calls.** Each call is for one container: lease, attach, publish, unpublish, detach and
 //! release. `endpoints` stores the networks and the endpoints, and `ports` stores the published
@@ -32,13 +32,13 @@
 //!   possible.
 //! - Two networks reach each other only through published ports. The machine forwards nothing to or
 //!   from an internal network, and exchanges no packets at all with an overlay network.
-//! - A change of a port is one atomic batch. A packet goes either to the old or to the new
-//!   containers of the port (its backends). The size of the batch does not depend on the number of
-//!   other ports. But the kernel checks all jumps of the table for each batch, which takes about
-//!   0.6 us for each published port.
+//! - A port is changed with one atomic batch. So a packet goes either to the port's old backends
+//!   (containers) or to its new ones. The batch size does not depend on the number of other ports.
+//!   But the kernel checks all jumps in the table for each batch, which takes about 0.6 us per
+//!   published port.
 //! - New connections are distributed over the backends by round robin, and never go to an
 //!   unpublished container. Existing TCP connections continue until the container ends. UDP
-//!   connections have no end, so the component deletes the UDP connections of an unpublished port.
+//!   connections are never closed, so this component deletes them when their port is unpublished.
 //! - After a failed call, the published ports are as before: the kernel rejects a batch as a whole,
 //!   and the state in memory is restored.
 //! - Packets from outside reach a container only through a published port, or as replies. A
@@ -81,11 +81,11 @@
 //! An administrator who drops packets in another table must allow the bridge there.
 //!
 //! **Why not a proxy process for each port?** Such a process needs memory, copies all data, and
-//! hides the client's address. Only the relay for IPv6 connections has these disadvantages. **Why
-//! not IPVS?** Many kernels do not have this module, and it needs other tools than the firewall.
-//! **Why not the programs `ip`, `nft` and `iptables`?** Each call of such a program takes 9 ms
-//! instead of 0.1 ms, and it may not be installed. But the rules of legacy iptables are changed
-//! with the program `iptables-legacy`, and the zones of firewalld with `firewall-cmd`.
+//! hides the client's address. In Skep, only the relay for IPv6 connections has these drawbacks.
+//! **Why not IPVS?** Many kernels lack this module, and it needs separate tools. **Why not the
+//! programs `ip`, `nft` and `iptables`?** They may not be installed, and each call takes 9 ms
+//! instead of 0.1 ms with netlink. There are two exceptions: Skep runs `iptables-legacy` for legacy
+//! iptables rules, and `firewall-cmd` for firewalld zones.
 //!
 //! [`mesh`] connects the networks and ports of several machines.
 //!

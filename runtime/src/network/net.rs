@@ -134,9 +134,9 @@ pub(crate) fn switch_on_loopback() -> io::Result<()> {
     Socket::open(Family::Route)?.request(&link::set_link_up(veth::LOOPBACK))
 }
 
-/// Makes `port` on a loopback address also reachable as port `alias`, in this thread's network
-/// namespace. Does nothing if the alias already exists. If `is_silent` is true, UDP clients get no
-/// "connection refused" error while nothing listens on the port.
+/// Makes `port` on a loopback address also reachable under the second port number `alias`, in this
+/// thread's network namespace. Does nothing if the alias already exists. `is_silent` suppresses the
+/// "connection refused" error that UDP clients get if nothing listens on the port.
 pub(crate) fn add_port_alias(address: std::net::Ipv4Addr, alias: u16, port: u16, is_silent: bool) -> io::Result<()> {
     let messages: Vec<_> =
         super::port_alias::messages(address, alias, port, is_silent).into_iter().enumerate().collect();

@@ -41,12 +41,12 @@ const QUOTED_PORT: HeaderField = (2, 30);
 const SOURCE: (HeaderField, HeaderField) = ((1, 12), (2, 0));
 const DESTINATION: (HeaderField, HeaderField) = ((1, 16), (2, 2));
 
-/// The register that holds each field. The other numeric constants in this file are attribute types
-/// from `linux/netfilter/nf_tables.h`.
+/// The register into which the rules load each packet field. The other numeric constants in this
+/// file are attribute types from `linux/netfilter/nf_tables.h`.
 const REGISTER: u32 = 1;
 
 /// Returns the messages that create the table. The kernel rejects them if the table already exists.
-/// If `is_silent` is true, UDP clients get no "connection refused" error while nothing listens on
+/// `is_silent` suppresses the "connection refused" error that UDP clients get if nothing listens on
 /// the port.
 pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16, is_silent: bool) -> Vec<Message> {
     let table = message(NFT_MSG_NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, &Attributes::new().text(NFTA_TABLE_NAME, TABLE));

@@ -6,7 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::container::{ContainerId, Protocol, PublishedPort};
 
-/// A port of this machine on one address, or on all addresses of one family.
+/// Identifies a published port. The port is bound to one address of this machine, or to all
+/// addresses of one IP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PortKey {
     /// Transport protocol.
@@ -60,7 +61,7 @@ pub(crate) struct Publication {
 }
 
 impl Publication {
-    /// Returns each published port with its backend in this container.
+    /// Returns each published port, paired with the container's address and target port.
     pub(crate) fn backends(&self) -> impl Iterator<Item = (PortKey, PortBackend)> {
         let backend = |port: &PublishedPort| PortBackend { address: self.address, port: port.target };
         self.ports.iter().flat_map(move |port| PortKey::of(port).map(move |key| (key, backend(port))))
@@ -119,9 +120,9 @@ impl Ports {
         self.backends.keys().copied()
     }
 
-    /// Returns whether another container prevents the use of `port`. `own` is the address of the
-    /// container that wants the port. Two containers can share a port on the same address only if
-    /// neither needs the port exclusively.
+    /// Returns whether `port` conflicts with a port of another container. `own` is the address of
+    /// the container that wants the port. Two containers can share a port on the same address,
+    /// unless one of them needs the port exclusively.
     pub(crate) fn is_taken(&self, port: &PublishedPort, own: Ipv4Addr) -> bool {
         if port.published == 0 || port.last_choice > port.published {
             return false;
@@ -161,7 +162,7 @@ impl Ports {
     }
 }
 
-/// Returns the ports of a publication. Duplicates are removed.
+/// Returns the keys of all ports that a container publishes, without duplicates.
 pub(crate) fn port_keys(publication: &Publication) -> BTreeSet<PortKey> {
     publication.ports.iter().flat_map(PortKey::of).collect()
 }
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn exclusive_port_is_reserved_only_on_its_own_address() {
+    fn exclusive_port_does_not_block_the_same_port_on_another_address() {
         let port = |last, is_exclusive| {
             let address = Some([127, 0, 0, last].into());
             PublishedPort { published: 80, target: 80, address, is_exclusive, ..PublishedPort::default() }
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn publishing_replaces_the_earlier_ports_of_a_container() {
+    fn publishing_again_replaces_a_containers_previous_ports() {
         let mut ports = Ports::default();
         ports.set(&id("a"), publication(2, &[(80, 8080), (80, 8080)]));
         ports.set(&id("a"), publication(2, &[(81, 8080)]));

@@ -38,11 +38,10 @@ pub struct NetworkSpec {
     pub ipv4: Subnet,
     /// The IPv6 addresses.
     pub ipv6: Option<Subnet>,
-    /// Whether the containers of the network have no external access.
+    /// Whether the network is internal: its containers cannot reach other networks.
     pub is_internal: bool,
-    /// The MTU in bytes. `None` means the MTU of the machine's default route. For an overlay
-    /// network, the size of the VXLAN headers is subtracted from this default, and the mesh
-    /// replaces the value later.
+    /// The MTU in bytes. `None` means the MTU of the machine's default route. An overlay network
+    /// starts with that MTU minus the VXLAN headers, until the mesh computes the final value.
     pub mtu: Option<u32>,
     /// Whether containers reach each other only through published ports.
     pub isolates_containers: bool,
@@ -50,7 +49,7 @@ pub struct NetworkSpec {
     pub keeps_source_address: bool,
     /// Name of the bridge. If this is `None`, the name is derived from the id.
     pub bridge_name: Option<String>,
-    /// The default host address for ports that are published without an address. `None` means all
+    /// The host address to use if a published port does not specify one. `None` means all
     /// addresses.
     pub host_address: Option<Ipv4Addr>,
 }
@@ -62,8 +61,8 @@ pub enum NetworkDriver {
     /// A bridge whose gateway is this machine.
     #[default]
     Bridge,
-    /// The local part of a network that spans several nodes. This is a bridge on which the machine
-    /// has no address. The caller chooses the addresses of the containers.
+    /// The local part of a network that spans several nodes. It is a bridge without a host IP
+    /// address. The caller chooses the addresses of the containers.
     Overlay,
     /// Each container has its own hardware address on an interface of the machine.
     Macvlan {
@@ -98,7 +97,7 @@ pub enum MacvlanMode {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Subnet {
-    /// The addresses that containers reach directly.
+    /// The subnet. Containers reach its addresses directly, without a router.
     #[serde(with = "super::subnet_text::required")]
     pub net: IpNet,
     /// Address of the router. On a bridge network, the router is this machine.
@@ -122,7 +121,7 @@ pub struct EndpointSpec {
     pub ipv6: Option<Ipv6Addr>,
     /// Further addresses of the interface, from 169.254.0.0/16 or fe80::/10.
     pub link_local: Vec<IpAddr>,
-    /// Hardware address. `None` means [`super::hardware_address`] of the IPv4 address.
+    /// Hardware address. If `None`, [`super::hardware_address`] derives it from the IPv4 address.
     pub mac: Option<[u8; 6]>,
     /// DNS names of the container on this network. The names resolve only while the container runs.
     pub names: Vec<String>,
@@ -295,9 +294,9 @@ impl Endpoint {
     }
 }
 
-/// Returns the endpoint that has the default route of a container. Considers only networks for
-/// which `is_wanted` returns true. If several endpoints have the same priority, the first endpoint
-/// wins, so that a new endpoint does not move the route.
+/// Returns the endpoint that provides a container's default route. Considers only networks for
+/// which `is_wanted` returns true. If several endpoints have the same priority, the first one wins.
+/// So adding an endpoint with equal priority does not change the route.
 pub(crate) fn gateway_endpoint(endpoints: &[Endpoint], is_wanted: impl Fn(&NetworkSpec) -> bool) -> Option<&Endpoint> {
     let usable =
         endpoints.iter().filter(|endpoint| endpoint.network().has_default_route() && is_wanted(endpoint.network()));
@@ -361,7 +360,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn endpoint_with_the_highest_priority_gets_the_published_ports() {
+    fn published_ports_go_to_the_highest_priority_endpoint() {
         let open = network("a", "10.0.0.1/24");
         let internal = NetworkSpec { is_internal: true, ..open.clone() };
         let last = |endpoints: &[Endpoint]| port_address(endpoints).map(|address| address.octets()[3]);

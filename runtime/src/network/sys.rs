@@ -26,8 +26,8 @@ use crate::container::Protocol;
 /// reconcile tries again.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum size of a batch in bytes. A batch for 5,000 ports with 10 backends per port needs a
-/// quarter of this size. The kernel refuses a larger batch with the error "message too long".
+/// Maximum size of a netlink batch in bytes. 5,000 ports with 10 backends each need a quarter of
+/// this size. The kernel refuses a batch above the limit with the error "message too long".
 const SEND_BUFFER: usize = 16 << 20;
 
 /// Receive buffer size for notifications in bytes, enough for about a hundred new containers. After
@@ -65,8 +65,8 @@ pub(super) fn netlink(family: Family) -> io::Result<OwnedFd> {
 }
 
 /// Runs `work` in the network namespace `netns`. Normally, the calling thread enters `netns`
-/// temporarily, which is much cheaper than a new thread. A new thread is used only if the calling
-/// thread lacks the permission to re-enter its original namespace.
+/// temporarily, which is much cheaper than starting a thread. If the calling thread would not be
+/// allowed to return to its original namespace, `work` runs on a new thread instead.
 pub(crate) fn in_namespace<T: Send>(
     netns: BorrowedFd<'_>,
     work: impl FnOnce() -> io::Result<T> + Send,
@@ -163,7 +163,7 @@ pub(super) fn reserve(protocol: Protocol, address: SocketAddr) -> io::Result<Own
             // The socket never reads data, so it needs almost no buffer.
             set_socket_recv_buffer_size(&fd, 1)?;
         }
-        return bind_silent(fd, protocol, address);
+        return bind_without_listening(fd, protocol, address);
     }
     let fd = rustix::net::socket_with(AddressFamily::INET6, kind, flags, number)?;
     set_ipv6_v6only(&fd, true)?;
@@ -178,10 +178,10 @@ pub(super) fn reserve(protocol: Protocol, address: SocketAddr) -> io::Result<Own
     Ok(fd)
 }
 
-/// Binds a socket that will not listen. The first attempt fails if connections of a previous server
-/// still exist (`TIME_WAIT`). The second attempt therefore allows address reuse. After the bind,
-/// address reuse is disabled again, so that no other server can bind the same port.
-fn bind_silent(fd: OwnedFd, protocol: Protocol, address: SocketAddr) -> io::Result<OwnedFd> {
+/// Binds a socket that only reserves a port and never listens. If the bind fails, retries with
+/// address reuse, because a previous server may have left connections in `TIME_WAIT`. Address reuse
+/// is then disabled again, so that no other server can bind the same port.
+fn bind_without_listening(fd: OwnedFd, protocol: Protocol, address: SocketAddr) -> io::Result<OwnedFd> {
     match rustix::net::bind(&fd, &address) {
         Err(Errno::ADDRINUSE) if protocol == Protocol::Tcp => {
             set_socket_reuseaddr(&fd, true)?;

@@ -21,9 +21,10 @@ use crate::image::digest::Digest;
 /// Index of the loopback interface, which is the first interface of every namespace.
 pub(crate) const LOOPBACK: u32 = 1;
 
-/// Maximum number of names that are tried for a host end. A hash collision between two containers
-/// is very unlikely (1 in 2^44). But an old pair that is being removed may still have the name. If
-/// all names are taken, the container gets no network, and the error is "File exists".
+/// Maximum number of names to try for a veth host end. Retries are needed because an old pair may
+/// still have the name while it is being removed. A hash collision between two containers is very
+/// unlikely (1 in 2^44). If all names are taken, the container gets no network, and the error is
+/// "File exists".
 pub(crate) const NAME_ATTEMPTS: u8 = 8;
 
 /// The interface group for interfaces that will be removed: "sk" in ASCII. Removing a whole group
@@ -114,10 +115,10 @@ pub(crate) fn delete(name: &str) -> Message {
     Message::new(RTM_DELLINK, 0, &link::header(0, false), &Attributes::new().text(IFLA_IFNAME, name))
 }
 
-/// Returns the request that sets the alias and the `group` of the host end, connects the host end
-/// to the bridge, and brings the host end up. The host end gets no IPv6 address. With an address,
-/// the host end would send router solicitations and multicast listener reports to all other
-/// containers. The kernel refuses this setting for an interface that has no IPv6 at all.
+/// Returns the request that connects a veth host end to the bridge, brings it up, and sets its
+/// alias and `group`. The request also disables automatic IPv6 addresses. With an address, the host
+/// end would send router solicitations and multicast listener reports to all containers. Set
+/// `has_ipv6` to false if the interface has no IPv6, because the kernel then refuses this setting.
 pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str, has_ipv6: bool) -> Message {
     let quiet = Attributes::new().u8(IFLA_INET6_ADDR_GEN_MODE, IN6_ADDR_GEN_MODE_NONE);
     let families = Attributes::new().nest(AF_INET6, &quiet);
@@ -127,10 +128,10 @@ pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str, 
     Message::new(RTM_NEWLINK, 0, &link::header(index, true), &attributes)
 }
 
-/// Returns the request that allows the bridge to send a frame back through the port on which the
-/// frame arrived. This is needed when a container connects to its own published port and the
-/// firewall rewrites bridged frames (`bridge-nf-call-iptables`). The interface must already be a
-/// port of the bridge.
+/// Returns the request that enables hairpin mode: the bridge may send a frame back out of the port
+/// where it arrived. With `bridge-nf-call-iptables`, the firewall rewrites bridged frames, and a
+/// container then needs hairpin mode to reach its own published port. The interface must already be
+/// a port of the bridge.
 pub(crate) fn enable_hairpin(index: u32) -> Message {
     let data = Attributes::new().u8(IFLA_BRPORT_MODE, 1);
     let info = Attributes::new().text(IFLA_INFO_SLAVE_KIND, "bridge").nest(IFLA_INFO_SLAVE_DATA, &data);

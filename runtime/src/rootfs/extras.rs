@@ -17,8 +17,8 @@ pub struct RootExtras {
     pub sysctls: Vec<(String, String)>,
     /// Size of `/dev/shm` in bytes. 0 means the default.
     pub shm_bytes: u64,
-    /// Whether the container uses the network namespace of the machine or of another container. The
-    /// runtime then does not change the kernel parameters of this namespace, except for `sysctls`.
+    /// Whether the container uses the network namespace of the machine or of another container. If
+    /// so, the runtime sets only the kernel parameters that the user has listed in `sysctls`.
     pub has_shared_network: bool,
     /// Whether the container can write to `/sys` and to its cgroups.
     pub is_system_writable: bool,

@@ -19,11 +19,10 @@
 //! new mount covers our mount. Nothing may cover `/proc`, because other programs and this runtime
 //! trust the files in `/proc`.
 //!
-//! **The writable layer is volatile** (overlayfs option `volatile`): the kernel does not sync it at
-//! unmount or for `fsync`. This is safe, because the layer is not needed after a reboot. As a
-//! result, the removal of a container does not wait for the disk. The exception is a container with
-//! a home directory: its writable layer must survive a reboot, so it is mounted without this
-//! option.
+//! **The writable layer is volatile** (overlayfs option `volatile`): the kernel does not sync it on
+//! unmount or on `fsync`. So removing a container does not wait for the disk. This is safe, because
+//! the layer is not needed after a reboot. The exception is a container with a persistent `home`
+//! directory. Its writable layer must survive a reboot, so it is mounted without this option.
 //!
 //! **Layers.** Each layer is added with its own `fsconfig` call (`lowerdir+`). Kernels before 6.5
 //! do not support this. They need one `mount` call with all layers in an option string of at most 4

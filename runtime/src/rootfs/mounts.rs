@@ -42,7 +42,7 @@ pub struct RootOptions<'a> {
     pub network_admin: bool,
     /// The container's cgroups.
     pub groups: &'a [ControlGroup],
-    /// Differences from a plain container.
+    /// Optional additions, such as extra mounts, devices and kernel parameters.
     pub extras: &'a RootExtras,
 }
 
@@ -208,10 +208,10 @@ const MASKED_PATHS: [&str; 12] = [
 const PARAMETERS: [(&str, &str); 2] =
     [("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"), ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")];
 
-/// Kernel parameter that enables IP forwarding in the container. VPN servers check this setting
-/// before they start, and cannot change it themselves. The runtime writes the setting only for
-/// containers with `NET_ADMIN`, because each write waits for a global kernel lock. *Source:*
-/// Docker, whose containers inherit the setting from their machine.
+/// Kernel parameter that enables IP forwarding in the container. VPN servers require this setting,
+/// but cannot change it from inside the container. The runtime writes it only for containers with
+/// `NET_ADMIN`, because each write waits for a global kernel lock. *Source:* Docker, whose
+/// containers inherit the setting from the host.
 const FORWARDING: (&str, &str) = ("/proc/sys/net/ipv4/ip_forward", "1");
 
 /// Paths that are made read-only. *Source:* Docker's `ReadonlyPaths`.
@@ -298,8 +298,8 @@ fn cgroups(groups: &[ControlGroup], is_writable: bool) -> Vec<RootStep> {
     if v1.peek().is_none() {
         return groups.iter().take(1).map(|_| mount("cgroup2", "/sys/fs/cgroup", "", restrict)).collect();
     }
-    // Mount this writable at first, so that its directories can be created. This is safe, because
-    // only the container's init process runs until the mount becomes read-only.
+    // Mount the tmpfs writable at first, so that the cgroup directories can be created. This is
+    // safe, because the mount becomes read-only before the container's program starts.
     let mut steps = vec![mount("tmpfs", "/sys/fs/cgroup", "mode=755,size=64k", NO_EXEC_NO_DEV)];
     for group in v1 {
         let at = format!("/sys/fs/cgroup/{}", group.label);
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn default_sysctls_are_not_set_in_a_shared_network() {
+    fn default_sysctls_are_not_set_in_a_shared_network_namespace() {
         let sysctls = vec![("kernel/msgmax".to_owned(), "9".to_owned())];
         let extras = RootExtras { has_shared_network: true, sysctls, ..RootExtras::NONE };
         let steps = root_steps(&RootOptions { network_admin: true, extras: &extras, ..PLAIN });

@@ -187,9 +187,9 @@ fn make_readonly(at: &str) -> io::Result<()> {
     }
 }
 
-/// Hides a path. `null` is the path of a null device. Files and directories need different kinds of
-/// mounts, so the type is checked first. Trying the wrong kind would be slow: the kernel would
-/// create the mount and then wait for all processors before removing it.
+/// Hides a path. The argument `null` is the path of a null device. Files and directories need
+/// different kinds of mounts, so the file type is checked first. Trial and error would be slow: to
+/// undo a failed mount, the kernel has to wait for all CPUs.
 fn mask(at: &str, null: &str) -> io::Result<()> {
     match fs::symlink_metadata(at) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -215,8 +215,8 @@ pub fn enter_workdir(path: &str, may_create: bool) -> io::Result<()> {
 }
 
 /// Creates a volume's directory if the image lacks it. If the root filesystem is read-only, also
-/// mounts the directory separately as writable. This is skipped for directories on other
-/// filesystems: for example, a second mount of `/proc` would undo its protection.
+/// makes the directory a separate, writable mount. A directory on another filesystem gets no such
+/// mount, because a second mount of `/proc`, for example, would undo its protection.
 ///
 /// # Errors
 /// If a system call fails, for example because the path is a file.
@@ -250,8 +250,8 @@ pub fn read_text(path: &str, bound: u64) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Opens a regular file in the image. Refuses files on other filesystems, because this process is
-/// still privileged and a symbolic link could point to the kernel log, for example. Never blocks,
+/// Opens a regular file in the image. Refuses files on other filesystems: this process is still
+/// privileged, so a symlink could otherwise expose a file such as the kernel log. Never blocks,
 /// even if the path is a pipe.
 fn open_regular_file(path: &str) -> Option<fs::File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;

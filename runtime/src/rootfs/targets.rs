@@ -90,9 +90,9 @@ pub fn is_covered(mounts: &[Mount], path: &str) -> bool {
     mounts.iter().any(|mount| Path::new(&clean(path)).starts_with(clean(&mount.target)))
 }
 
-/// Returns the reason why a mount is not allowed at a path, or `None` if the mount is allowed.
-/// `target` is the path that the user has given. `real` is the same path with all links resolved.
-/// `is_proc` is true if the source is the root of a `/proc` filesystem.
+/// Returns why a mount is not allowed at a path, or `None` if it is allowed. `target` is the path
+/// from the user, and the argument `real` is that path with all symlinks resolved. `is_proc` is
+/// true if the source is the root of a `/proc` filesystem.
 ///
 /// Without this check, a link in the image could redirect a volume to `/proc`. The program could
 /// then replace files that the runtime and other programs trust. *Source:* CVE-2019-16884,
@@ -114,8 +114,8 @@ pub fn refusal(target: &str, real: &str, is_proc: bool) -> Option<String> {
     })
 }
 
-/// Returns the steps that protect the sensitive paths at or below `real`. These steps must run
-/// again after a user's mount is attached at `real`.
+/// Returns the steps that protect the sensitive paths at or below the resolved mount target `real`.
+/// These steps must run again after a user's mount is attached there.
 #[must_use]
 pub fn protection_steps(real: &str) -> Vec<super::RootStep> {
     mounts::protection().into_iter().filter(|(at, _)| Path::new(at).starts_with(real)).map(|(_, step)| step).collect()

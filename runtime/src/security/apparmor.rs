@@ -3,9 +3,9 @@
 /// The profile for containers that do not specify a profile.
 pub const DEFAULT_PROFILE: &str = "skep-default";
 
-/// The default profile for containers with an init process. AppArmor applies a profile at `execve`,
-/// which the init process never calls. So this profile lets the container send signals to processes
-/// without a profile. This is safe, because such a container has its own pid namespace.
+/// The default profile for containers with the `init` option. Their init process has no profile,
+/// because it never calls `execve`, where AppArmor applies profiles. So this profile allows signals
+/// to unconfined processes. This is safe, because such a container has its own pid namespace.
 pub const INIT_PROFILE: &str = "skep-default-init";
 
 /// Returns the default profiles in the language of `apparmor_parser`. *Source:* apparmor.d(5).
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_default_profiles_must_be_in_the_kernel() {
+    fn apparmor_check_requires_both_default_profiles_to_be_loaded() {
         assert!(has_default_profiles("a (enforce)\nskep-default-init (enforce)\nskep-default (complain)\n"));
         assert!(!has_default_profiles("skep-default-init (enforce)\n"));
         assert!(!has_default_profiles(""));

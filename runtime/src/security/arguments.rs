@@ -46,8 +46,8 @@ enum PendingInstruction {
     Jump(u16, u32, Target, Target),
 }
 
-/// Returns instructions that return `result` if all conditions are met. Otherwise, the program
-/// continues after these instructions.
+/// Returns filter instructions that end the filter with `result` if all conditions are met.
+/// Otherwise, the filter continues after these instructions.
 pub(super) fn case_code(conditions: &[ArgumentCondition], result: u32) -> Vec<FilterInstruction> {
     let blocks: Vec<Vec<PendingInstruction>> = conditions.iter().map(steps).collect();
     let length = blocks.iter().map(Vec::len).sum::<usize>() + 1;

@@ -71,7 +71,7 @@ const DEFAULT: [&str; 14] = [
 #[serde(transparent)]
 pub struct CapabilitySet(u64);
 
-/// No capability has this name.
+/// The error for an unknown capability name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("use the capability {name:?}: it must be a name such as NET_ADMIN or CAP_NET_ADMIN, or ALL")]
 pub struct UnknownCapability {
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_capability_overrides_the_keyword_all() {
+    fn named_capability_takes_precedence_over_add_all_and_drop_all() {
         assert_eq!(set(&["KILL"], &["ALL"]).bits(), 1 << 5);
         assert_eq!(set(&["ALL"], &["KILL"]).bits(), CapabilitySet::ALL.bits() & !(1 << 5));
         assert_eq!(set(&[], &["KILL"]).bits(), 0xa80425fb & !(1 << 5));

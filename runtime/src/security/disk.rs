@@ -19,8 +19,8 @@ use super::selinux::{self, SelinuxPolicy};
 /// The extended attribute that contains the SELinux label of a file.
 pub(crate) const LABEL_ATTRIBUTE: &str = "security.selinux";
 
-/// The SELinux type that the daemon must have. The policy lets containers use the pipes and mounts
-/// of a daemon only if the daemon has this type.
+/// The SELinux type that the daemon must have. With any other type, the policy forbids containers
+/// to use the daemon's pipes and mounts.
 const RUNTIME_TYPE: &str = "container_runtime_t";
 
 /// Directories that are never relabeled, because that would break the machine.
@@ -107,7 +107,8 @@ impl SecurityModules {
         Err(io::Error::other(format!("apparmor_parser failed; correct this and restart the daemon: {message}")))
     }
 
-    /// Returns a warning if the kernel has a security module that does not protect the containers.
+    /// Returns a warning if the kernel has AppArmor or SELinux, but containers run without its
+    /// protection.
     pub(crate) fn warning(&self) -> Option<String> {
         if let SelinuxSupport::Unusable(reason) = self.selinux {
             return Some(format!("containers on this node get no SELinux labels: {reason}"));
@@ -176,8 +177,8 @@ fn descriptor_path(file: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
-/// Sets an extended attribute recursively. Does nothing if `top` already has the value. `top` gets
-/// the value last, so if this call is interrupted, the next call starts again.
+/// Sets an extended attribute on the directory tree `top`. Does nothing if the top directory
+/// already has the value. The top directory is changed last, so an interrupted call is redone.
 fn set_on_tree(top: &OwnedFd, attribute: (&str, &str)) -> Result<(), Errno> {
     let mut value = [0; 1024];
     let length = getxattr(descriptor_path(top), attribute.0, &mut value[..]).unwrap_or(0);
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn selinux_needs_a_container_policy_and_the_right_daemon_type() {
+    fn selinux_support_needs_a_container_policy_and_the_right_daemon_label() {
         let dir = tempfile::tempdir().unwrap();
         let (root, warning) = (dir.path(), || SecurityModules::detect(dir.path()).warning());
         put(root, "sys/fs/selinux/enforce", "1");

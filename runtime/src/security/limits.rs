@@ -89,14 +89,14 @@ mod tests {
     }
 
     #[test]
-    fn process_limit_of_minus_one_means_unlimited() {
+    fn ulimit_of_minus_one_means_unlimited() {
         let unlimited = limit("core", 0, -1).unwrap();
         assert_eq!((unlimited.soft, unlimited.hard), (Some(0), None));
         assert_eq!(unlimited.for_kernel().unwrap().1, Rlimit { current: Some(0), maximum: None });
     }
 
     #[test]
-    fn invalid_process_limits_are_refused() {
+    fn invalid_ulimits_are_refused() {
         for (name, soft, hard) in
             [("nofile", 5, 4), ("nofile", -1, 4), ("nofile", -2, -1), ("NOFILE", 1, 1), ("", 1, 1)]
         {

@@ -16,18 +16,18 @@
 //! prctl, execve). As in Docker, the option `no_new_privs` is not set, because this option would
 //! break `sudo` and `ping`.
 //!
-//! **Why not a library for the filter?** The filter of a library compares each system call with
-//! about 350 numbers, one after the other. The kernel needs 0.8 ms to load such a filter. Our
-//! filter uses a binary search over ranges of numbers. It loads in 0.04 ms, and it also checks each
-//! call faster.
+//! **Why not a seccomp library?** A library's filter compares each system call with about 350
+//! numbers, one after the other. The kernel needs 0.8 ms to load such a filter. Our filter uses a
+//! binary search over ranges of numbers. It loads in 0.04 ms, and it also checks each call faster.
 //!
 //! **32-bit programs** on x86_64 have the same rules with their own call numbers ([`compat`]). On
 //! ARM, all calls of 32-bit programs fail with `ENOSYS`.
 //!
 //! **Security modules.** If the kernel has AppArmor, a container gets a default profile
-//! ([`apparmor`]). If it has SELinux, the container gets labels ([`selinux`]). `disk.rs` finds out
-//! what the machine has. If a module cannot be used, containers run without it and the node has a
-//! warning. Refusing all containers would be worse, because the other restrictions still apply.
+//! ([`apparmor`]). If it has SELinux, the container gets labels ([`selinux`]). `disk.rs` detects
+//! these modules. If a module cannot be used, containers run without it and the node shows a
+//! warning. This is better than refusing all containers, because the other restrictions still
+//! protect the machine.
 //!
 //! To learn more, read [`syscalls`] first.
 

@@ -2,10 +2,11 @@
 //!
 //! The result has the same effect as in Docker:
 //! - Rules with the default action are ignored. Unknown system call names are ignored, too.
-//! - If a call has a rule without conditions, this rule decides, and the other rules for the call
-//!   are ignored. Otherwise, the first rule whose conditions are met decides.
-//! - System calls that are newer than all calls in the profile fail with `ENOSYS`, unless the
-//!   default action allows these calls. This error makes programs fall back to older calls.
+//! - A rule without conditions overrides all other rules for the same call. If a call has no such
+//!   rule, the first rule whose conditions are met applies.
+//! - System calls that are newer than all calls in the profile fail with `ENOSYS`, which makes
+//!   programs fall back to older calls. If the default action is to allow, they are allowed
+//!   instead.
 //!
 //! *Source:* Docker's documentation of seccomp profiles, and the OCI runtime specification.
 
@@ -99,8 +100,8 @@ struct ProfileArgument {
     op: String,
 }
 
-/// Describes what the filter does with one call. `cases` contains conditions with their results.
-/// `otherwise` is the result if no case matches.
+/// Describes what the filter does with one system call. Each entry of `cases` pairs a list of
+/// conditions with a result. The field `otherwise` is the result if no case matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Outcome {
     cases: Vec<(Vec<ArgumentCondition>, u32)>,
@@ -163,7 +164,8 @@ fn filter_for(
     }
     let is_permissive = matches!(default, ALLOW | LOG);
     let unknown = if is_permissive { default } else { ERRNO | ENOSYS };
-    // Each action is an index in this list, so that `number_filter` can compare actions quickly.
+    // Actions are stored as indexes into this list, so that `number_filter` can compare them
+    // quickly.
     let mut outcomes = [default, unknown].map(|code| Outcome { cases: Vec::new(), otherwise: Some(code) }).to_vec();
     let newest = by_number.keys().last().copied().unwrap_or(0);
     let actions = by_number.into_iter().map(|(number, outcome)| {
@@ -200,7 +202,8 @@ fn compat_filter(profile: &Profile, _: &[SelectedRule<'_>], _: u32) -> Result<Ve
     architectures(profile).map(|_| Vec::new())
 }
 
-/// Returns the architectures of the profile, except the native one, which is always included.
+/// Returns the additional architectures that the profile lists. The filter always covers the native
+/// architecture.
 fn architectures(profile: &Profile) -> Result<&[String], InvalidProfile> {
     let list = profile.architectures.as_deref().unwrap_or_default();
     let map = profile.arch_map.as_deref().unwrap_or_default();

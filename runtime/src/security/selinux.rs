@@ -14,9 +14,9 @@ pub const DISABLE: &str = "disable";
 /// Number of MCS categories in the SELinux policies of Linux distributions.
 const CATEGORIES: u16 = 1024;
 
-/// Number of categories per container. They are derived from the container id, so they need no
-/// allocator and are the same in each run. With the usual two categories, a collision among 1,000
-/// containers would be likely. With four, its probability is 0.001 %.
+/// Number of MCS categories per container. The categories are derived from the container id, so
+/// they need no allocator and survive restarts. With the usual two categories, 1,000 containers
+/// would probably have a collision. With four, the probability of a collision is 0.001 %.
 const CATEGORIES_PER_CONTAINER: usize = 4;
 
 /// The level without categories. All containers can use files with this level.
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn each_container_gets_unique_and_stable_categories() {
+    fn each_container_gets_unique_and_stable_selinux_categories() {
         let all: BTreeSet<String> = (0..2000).map(|number| labels(&number.to_string(), &[]).process).collect();
         assert_eq!(all.len(), 2000);
         assert!(all.iter().all(|label| label.starts_with("u:r:container_t:s0:c") && label.split(',').count() == 4));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn options_replace_parts_of_the_labels() {
+    fn label_options_override_fields_of_the_selinux_labels() {
         let changed = labels("web", &["user:a", "role:b", "type:c", "filetype:d", "level:s0:c1,c2"]);
         assert_eq!((changed.process.as_str(), changed.mount.as_str()), ("a:b:c:s0:c1,c2", "a:o:d:s0:c1,c2"));
     }

@@ -159,8 +159,8 @@ const BY_CAPABILITY: &[(&str, &[SystemCall])] = &[
 /// Calls that are allowed only with certain arguments, or refused with an unusual error.
 const SPECIAL: [(SystemCall, FilterAction); 4] = [
     (("SYS_clone", libc::SYS_clone), FilterAction::NoneOf(NAMESPACE_FLAGS)),
-    // `clone3` is refused, because its flags are in memory, which a filter cannot read. When libc
-    // gets this error, it uses `clone` instead.
+    // `clone3` fails with `ENOSYS`, because it passes its flags through a pointer, which a filter
+    // cannot follow. This error makes libc fall back to `clone`.
     (("SYS_clone3", libc::SYS_clone3), UNKNOWN),
     (("SYS_personality", libc::SYS_personality), FilterAction::OneOf(PERSONALITIES)),
     (("SYS_socket", libc::SYS_socket), FilterAction::Except(&[AF_ALG, AF_VSOCK])),

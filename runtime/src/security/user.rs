@@ -7,8 +7,8 @@ pub struct UserIds {
     pub uid: u32,
     /// Group id.
     pub gid: u32,
-    /// Supplementary groups, including the main group. Otherwise, a program could drop its main
-    /// group and then open files that deny access to this group. *Source:* CVE-2022-36109.
+    /// Supplementary groups. The list includes the main group. Without it, a program could drop its
+    /// main group and then open files that deny access to this group. *Source:* CVE-2022-36109.
     pub groups: Vec<u32>,
     /// Home directory, for the variable `HOME`.
     pub home: String,
@@ -32,7 +32,7 @@ pub enum UnknownUser {
     /// A user or group id is too large.
     #[error("uids and gids must be in range 0-{NUMBER_MAX}, and that of {name} is not")]
     OutOfRange {
-        /// The invalid id as text, or the name of the user who has this id.
+        /// The invalid id as text, or the name of the user whose id is invalid.
         name: String,
     },
 }
@@ -86,8 +86,9 @@ pub fn resolve(wanted: &str, passwd: &str, group: &str) -> Result<UserIds, Unkno
     Ok(UserIds { uid, gid, groups, home: if home.is_empty() { "/" } else { home }.to_owned() })
 }
 
-/// Adds the groups in `wanted` to the supplementary groups of the user. Each group is a name or a
-/// number. `group` is the text of `/etc/group`. *Source:* Docker's `--group-add`.
+/// Adds the groups in `wanted` to the user's supplementary groups. Each group is a name or a
+/// number. The argument `group` is the content of the file `/etc/group`. *Source:* Docker's
+/// `--group-add`.
 ///
 /// # Errors
 /// If `/etc/group` does not contain one of the names, or if an id is too large.
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn user_id_need_not_be_in_the_passwd_file() {
+    fn numeric_user_id_works_without_a_passwd_entry() {
         assert_eq!(ids_of("nobody"), Err(UnknownUser::User { name: "nobody".to_owned() }));
         assert_eq!(ids_of("app:none"), Err(UnknownUser::Group { name: "none".to_owned() }));
         assert_eq!(ids_of("4711"), Ok((4711, 0, vec![0], "/".to_owned())));
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn number_is_read_as_a_user_id_and_not_as_a_name() {
+    fn numeric_user_is_treated_as_an_id_and_not_as_a_name() {
         let passwd = "1000:x:0:0::/root:/bin/sh\napp:x:1000:100::/home/app:/bin/sh\n";
         assert_eq!(resolve("1000", passwd, "").map(|i| i.uid), Ok(1000));
         assert_eq!(resolve("0:7", passwd, "7:x:0:\n").map(|i| i.gid), Ok(7));

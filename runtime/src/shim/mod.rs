@@ -1,13 +1,12 @@
 //! Contains the shim, a small process that creates and supervises one container. The shim continues
 //! to run when the daemon ends.
 //!
-//! **Processes.** Each shim is a fork of the fork server. The fork server is a process of our own
-//! binary (`skep shim`), with one thread and no async runtime. Its only job is to fork a shim when
-//! the daemon requests one. The daemon does not fork the shims itself, because the daemon has many
-//! threads and a large address space. The daemon also does not execute the binary again for each
-//! shim. That would double the time to create a container, and the shims would share less memory.
-//! The shim clones the init process of the container, writes the container's output to log files,
-//! waits until the container ends, and stores the exit code.
+//! **Processes.** The shim clones the container's init process, writes the container's output to
+//! log files, waits until the container ends, and stores the exit code. Shims are forked on request
+//! by the fork server, a single-threaded process of our own binary (`skep shim`) without an async
+//! runtime. The daemon does not fork the shims itself, because it has many threads and a large
+//! address space. It also does not execute the binary again for each shim. That would double the
+//! time to create a container, and the shims would share less memory.
 //!
 //! **Configuration.** The daemon sends the [`protocol::ShimConfig`] as the first message on the
 //! connection. The shim then creates the cgroups, and waits for [`protocol::DIRECTORIES_READY`].
@@ -18,8 +17,8 @@
 //!   writes this file again when the program starts.
 //! - `exit` contains the exit code of the program. The shim creates this file atomically, just
 //!   before the shim ends.
-//! - `shim.sock` is the socket for requests ([`protocol`]). The daemon that started the shim uses
-//!   another connection: a socket pair that it creates for each shim.
+//! - `shim.sock` is the socket for requests ([`protocol`]). The daemon that started the shim does
+//!   not need this socket, because it is already connected through a socket pair.
 //!
 //! **How to find a shim.** The shim is the parent of the container's first process. The name of the
 //! shim process is `skep:shim`, and its working directory is the run directory of the container.
@@ -40,10 +39,10 @@
 //! and executes the program. The shim is the parent of both processes. So exec programs continue
 //! without the daemon and end with their container.
 //!
-//! **Versions.** Shims continue to run when the daemon is replaced by another version. The file
-//! `state` contains the version of the protocol ([`protocol::VERSION`]). A daemon can start, signal
-//! and remove a container, whatever the version of its shim is. If the versions differ, the daemon
-//! refuses all other requests.
+//! **Versions.** Shims keep running when the daemon is replaced by another version. The file
+//! `state` contains the shim's protocol version ([`protocol::VERSION`]). Starting, signalling and
+//! removing a container work with every shim version. The daemon refuses all other requests if the
+//! shim's version differs from its own.
 //!
 //! **Crash.**
 //! - If the daemon ends before the container is created, the shim notices that its socket is closed
@@ -52,9 +51,9 @@
 //!   log files.
 //! - If the fork server is killed, existing shims continue. The daemon starts a new fork server for
 //!   the next container.
-//! - If the shim is killed, the kernel sends SIGKILL to the init process (parent death signal). A
-//!   program that has changed its user no longer gets this signal, so the daemon kills the init
-//!   process, too.
+//! - If the shim is killed, the kernel sends SIGKILL to the init process (parent death signal). The
+//!   daemon also kills the init process, because a program that has changed its user no longer gets
+//!   the parent death signal.
 //!
 //! **Why is the daemon not the parent of the containers?** All containers would end with the
 //! daemon. **Why not one shim for many containers?** If this shim failed, all its containers would

@@ -34,7 +34,7 @@ pub struct ShimOptions {
     /// The SELinux label of the program and of exec programs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub process_label: Option<String>,
-    /// Limits for each process that differ from the defaults.
+    /// Per-process resource limits (`ulimit`) that differ from the defaults.
     pub limits: Vec<ProcessLimit>,
     /// Value that the kernel adds to the out-of-memory score of the program. If no memory is left,
     /// the kernel kills the process with the highest score.
@@ -116,7 +116,7 @@ impl Default for SharedNamespaces {
 }
 
 impl ShimOptions {
-    /// The default options, which a plain container has.
+    /// The default options, for a container that uses none of the rare options.
     pub const PLAIN: Self = Self {
         root: RootExtras::NONE,
         namespaces: SharedNamespaces::NONE,

@@ -25,8 +25,8 @@ pub mod file {
     /// File with the data that a restarted daemon needs to adopt the container. The daemon writes
     /// this file when it creates the container.
     pub const RECORD: &str = "record";
-    /// File with the published ports. The daemon writes this file when the container starts, but
-    /// only if the daemon chose some of the port numbers.
+    /// File with the published ports. The daemon writes it at container start if any port number
+    /// was chosen automatically.
     pub const PORTS: &str = "ports";
 }
 
@@ -156,11 +156,11 @@ pub struct ShimState {
 /// An error of the shim or the init process. The error text is shown to users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// The rest of an error message that starts with "failed to". If the program could not be
-    /// executed, the text is a complete message instead.
+    /// The error text, which is printed after the words "failed to". Exception: if the program
+    /// could not be executed, the text is a complete message.
     pub text: String,
-    /// Exit code of the container if the program could not be executed. A shell would return the
-    /// same code. `None` for other errors.
+    /// The container's exit code if the program could not be executed, as a shell would report it.
+    /// `None` for other errors.
     pub code: Option<i32>,
 }
 
@@ -171,9 +171,9 @@ pub enum ShimRequest {
     Start,
     /// Send a signal to the container's init process.
     Signal(i32),
-    /// Connect a client to the streams of the program. The datagram carries the write end of a pipe
-    /// for each selected output stream. If standard input is selected and the program has a
-    /// standard input, the reply carries a descriptor for writing this input.
+    /// Connect a client to the program's streams. The datagram carries the write end of a pipe for
+    /// each selected output stream. If the client selects standard input and the program has one,
+    /// the reply carries a descriptor for writing to it.
     Attach(StreamSelection),
     /// Set the size of the program's terminal.
     Resize(TerminalSize),

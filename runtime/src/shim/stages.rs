@@ -43,8 +43,8 @@ pub enum InitStage {
     /// open `/dev/stdout`. Also opens the terminal or `/dev/null` of the container, so this step
     /// must come after the devices are created.
     PrepareStreams,
-    /// Attaches the user's mounts. This comes after the steps that use files and devices of the
-    /// container, because a mount can replace these files with files of another container.
+    /// Attaches the user's mounts. This comes after the steps that use the container's files and
+    /// devices, because a mount can cover them with files that another container controls.
     AttachMounts,
     /// Creates the image's volumes.
     CreateVolumes,
@@ -185,9 +185,9 @@ pub fn candidates(program: &str, path: &str) -> Vec<String> {
     dirs.map(|dir| format!("{dir}/{program}")).collect()
 }
 
-/// Returns the error text for a failed `execve`, and the exit code that a shell would return.
-/// `found` means that the file of the program exists. If the kernel reports "not found" for an
-/// existing file, the interpreter or loader of the program is missing.
+/// Returns the error text for a failed `execve`, and the exit code that a shell would return. The
+/// flag `found` is true if the program file exists. If the kernel reports "not found" for an
+/// existing file, the program's interpreter or loader is missing.
 #[must_use]
 pub fn exec_failure(program: &str, errno: i32, found: bool) -> (String, i32) {
     let missing = matches!(errno, libc::ENOENT | libc::ENOTDIR);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn user_mounts_are_attached_late_in_the_setup() {
+    fn user_mounts_are_attached_after_user_lookup_and_stream_setup() {
         assert!(at(InitStage::FindUser) < at(InitStage::AttachMounts));
         assert!(at(InitStage::PrepareStreams) < at(InitStage::AttachMounts));
     }

@@ -41,9 +41,9 @@ pub fn clone_process(group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
     clone(0, group)
 }
 
-/// Clones the calling process. The new process has the same parent as the calling process, and is
-/// in the pid namespace that the calling process has selected with setns(2). In the new process,
-/// returns `None`. In the calling process, returns the id of the new process.
+/// Clones the calling process as a sibling: both processes have the same parent. The new process
+/// starts in the pid namespace that the caller has selected with setns(2). Returns `None` in the
+/// new process, and the new process's id in the calling process.
 ///
 /// Uses the older system call `clone`, because the system call filter of containers does not allow
 /// `clone3`.
@@ -86,8 +86,8 @@ fn clone(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
 }
 
 /// Reaps one ended child process, and returns its id and its exit code. If a signal ended the
-/// child, the code is 128 plus the signal number. Never reaps the child with the id `kept`. Returns
-/// `None` if the ended child is `kept`, or if no child has ended.
+/// child, the code is 128 plus the signal number. Returns `None` if no child has ended. If the
+/// ended child has the process id `kept`, leaves it unreaped and also returns `None`.
 ///
 /// This function uses libc, because the safe wrappers cannot return the id of a child that was
 /// killed by a real-time signal.
@@ -130,8 +130,8 @@ pub fn send_signal(pidfd: BorrowedFd<'_>, number: i32) -> io::Result<()> {
 /// Signals that the shim ignores.
 const IGNORED_SIGNALS: [i32; 5] = [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT, libc::SIGPIPE];
 
-/// Ignores the signals that are often sent to whole sessions or services. So a shim runs until its
-/// container ends, unless the shim gets SIGKILL.
+/// Ignores the signals that are often sent to a whole session or system service. The shim must keep
+/// running until its container ends. SIGKILL still stops it.
 pub fn ignore_signals() {
     for number in IGNORED_SIGNALS {
         set_disposition(number, libc::SIG_IGN);
@@ -168,8 +168,8 @@ pub fn reset_signals() {
     unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut()) };
 }
 
-/// Sets the disposition of a signal. Calls the kernel directly, because libc reserves two signals
-/// for itself and refuses to change them. These two signals might be ignored in the daemon, and a
+/// Sets the disposition of a signal. Uses the raw system call, because libc refuses to change the
+/// two signals that it reserves for itself. The daemon may ignore these two signals, and a
 /// container must not inherit that setting.
 fn set_disposition(number: i32, disposition: libc::sighandler_t) {
     // The kernel's `sigaction`: handler, flags, restorer and mask. Only the handler is set.
@@ -187,9 +187,9 @@ pub fn close_on_exec() {
     unsafe { libc::close_range(3, libc::c_uint::MAX, flags) };
 }
 
-/// Closes all descriptors except the standard streams and `kept`. The caller must not have any
-/// other `File` or `OwnedFd`. Dropping such a value later could close an unrelated descriptor with
-/// the same number.
+/// Closes all descriptors except the standard streams and the descriptor `kept`. The caller must
+/// not have any other `File` or `OwnedFd`. Dropping such a value later could close an unrelated
+/// descriptor with the same number.
 pub fn close_all_except(kept: &OwnedFd) {
     let kept = kept.as_fd().as_raw_fd().cast_unsigned();
     for (first, last) in [(3, kept.saturating_sub(1)), (kept + 1, libc::c_uint::MAX)] {
@@ -201,8 +201,8 @@ pub fn close_all_except(kept: &OwnedFd) {
     }
 }
 
-/// Closes all descriptors with the number `first` or higher, so that descriptors inherited from the
-/// parent cannot leak into a container. A process must call this function before it opens anything.
+/// Closes all descriptors numbered `first` and above, so that descriptors inherited from the parent
+/// cannot leak into a container. A process must call this function before it opens anything.
 /// *Source:* CVE-2024-21626.
 pub fn close_inherited(first: u32) {
     // SAFETY: nothing in this process owns any of these descriptors yet. A kernel without this

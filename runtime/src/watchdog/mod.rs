@@ -6,9 +6,8 @@
 //! the daemon loses contact with the cluster, the daemon stops such a container. If the daemon was
 //! killed or hangs, the shim stops the container instead, slightly later.
 //!
-//! **File.** One small file in the run directory of the runtime contains the boot id of the
-//! machine, and the time at which the daemon last refreshed the watchdogs. The daemon writes this
-//! file, and all shims read it.
+//! **File.** The daemon refreshes all watchdogs by writing the current time and the machine's boot
+//! id to one small file. The file is in the runtime's run directory, and all shims read it.
 //!
 //! **In the shim.** The shim sets one timer and reads the file only when the timer expires. If the
 //! shim cannot read the file, it stops the container. After the shim has sent the stop signal, a

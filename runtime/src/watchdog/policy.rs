@@ -13,8 +13,8 @@ pub struct Watchdog {
     pub grace: Duration,
 }
 
-/// The last refresh, as it is stored in the watchdog file. One refresh applies to the watchdogs of
-/// all containers.
+/// The last time the daemon refreshed (reset) the watchdogs, as stored in the watchdog file. One
+/// refresh applies to all containers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchdogRefresh {
     /// Boot id of the machine at the time of the refresh.
@@ -113,12 +113,12 @@ mod tests {
     }
 
     #[test]
-    fn late_watchdog_refresh_does_not_cancel_the_stop() {
+    fn late_watchdog_refresh_does_not_cancel_a_container_stop() {
         assert_eq!(WATCHDOG.next_action(Some(seconds(139)), Some(seconds(140)), seconds(141)), WatchdogAction::Kill);
     }
 
     #[test]
-    fn watchdog_refresh_from_before_a_reboot_is_ignored() {
+    fn watchdog_ignores_a_refresh_from_a_previous_boot() {
         let refresh = WatchdogRefresh { boot_id: "b-1".to_owned(), at: seconds(7) };
         assert_eq!(WatchdogRefresh::decode(&refresh.encode()), Some(refresh.clone()));
         assert_eq!((refresh.clone().in_boot("b-1"), refresh.in_boot("b-2")), (Some(seconds(7)), None));

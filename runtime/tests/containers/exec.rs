@@ -244,8 +244,8 @@ fn exec_program_inherits_no_file_descriptors_of_the_shim() {
         let _other = runtime.exec(&id("a"), command(&["cat"]), ALL).await.unwrap();
         let (_, text) = exec(&runtime, command(&["ls", "-l", "/proc/self/fd"])).await;
         let links: Vec<&str> = text.lines().filter_map(|line| line.split(" -> ").nth(1)).collect();
-        // The fourth descriptor is the directory that `ls` reads. It has no link target in the
-        // output, because `ls` closes it before reading the links.
+        // `ls` also lists a fourth descriptor, for the directory that it reads. That descriptor has
+        // no link target, because `ls` closes it before reading the links.
         assert!(links.len() == 3 && links[0] == "/dev/null" && text.matches(":").count() >= 4, "{text}");
         assert!(links[1].starts_with("pipe:") && links[2].starts_with("pipe:"), "{text}");
         let terminal = ExecSpec { terminal: true, ..command(&["ls", "-l", "/proc/self/fd"]) };
@@ -361,7 +361,7 @@ fn exec_programs_end_when_their_container_ends() {
             assert_eq!(exit_code(&mut exec).await, 137);
             assert_eq!(read_all(exec.streams.stdout.take()).await, "x\n");
         }
-        // In this second case, the shim is killed, so it cannot report the end of the program.
+        // Second case: the shim is killed, so it cannot report that the program has ended.
         runtime.remove(&id("a")).await.unwrap();
         running(&runtime, sleeping()).await;
         let mut exec = runtime.exec(&id("a"), command(&["sleep", "1000"]), OUTPUT).await.unwrap();

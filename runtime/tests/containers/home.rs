@@ -25,8 +25,8 @@ fn new_container_reuses_the_files_in_its_home_directory() {
             "echo first >> /file; busybox chmod 700 /; busybox rm /etc/noexec; busybox mv /tmp /moved; sync; echo one";
         let (exit, _) = run(&runtime, "a", with(script)).await;
         assert_eq!(exit.code, 0);
-        // If the `incompat` directory existed, the kernel would refuse to mount the overlay after a
-        // crash.
+        // A volatile overlay creates the `incompat` directory, and the kernel then refuses to mount
+        // the overlay again after a crash. So this directory must not exist.
         assert!(!home.join("work/work/incompat").exists() && home.join("work/work").exists());
         runtime.remove(&id("a")).await.unwrap();
         assert!(home.join("upper/file").exists());

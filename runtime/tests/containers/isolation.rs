@@ -219,7 +219,7 @@ fn program_gets_its_environment_and_working_directory() {
 fn container_inherits_no_file_descriptors() {
     with_env(async |env| {
         let runtime = env.open().await;
-        // The fourth descriptor is the directory that `ls` reads.
+        // Besides the standard streams, `ls` lists one descriptor for the directory that it reads.
         let (_, output) = run(&runtime, "a", spec(&["ls", "/proc/self/fd"])).await;
         assert_eq!(output, "0\n1\n2\n3\n");
     });
@@ -249,8 +249,7 @@ fn links_in_the_image_cannot_lead_out_of_the_container() {
         std::os::unix::fs::symlink(outside.join("hosts"), layer.join("etc/hosts")).unwrap();
         std::os::unix::fs::symlink("../../../../../..", layer.join("dev")).unwrap();
         let runtime = env.open().await;
-        // It does not matter whether the creation succeeds. The test only checks that no file is
-        // created outside the container.
+        // Ignore the result. The test only checks that no file is created outside the container.
         let _ = runtime.create(id("a"), spec(&["true"])).await;
         assert!(std::fs::read_dir(&outside).unwrap().next().is_none());
     });
@@ -422,7 +421,8 @@ fn container_cannot_change_the_skep_binary() {
     with_env(async |env| {
         let runtime = env.open().await;
         let init = runtime.create(id("a"), spec(&["true"])).await.unwrap().pid.unwrap();
-        // A program in the container can also open this file, but must not be able to change it.
+        // This file is Skep's binary. A program in the container can open it too, but must not be
+        // able to change it.
         let binary = std::fs::File::open(format!("/proc/{init}/exe")).unwrap();
         let flags = nix::sys::statvfs::fstatvfs(&binary).unwrap().flags();
         assert!(flags.contains(nix::sys::statvfs::FsFlags::ST_RDONLY));

@@ -54,8 +54,8 @@ fn cpu_limit_is_written_to_the_cgroup() {
     });
 }
 
-/// Returns the content of a file in the cgroups of container `a`. `files` contains the name of the
-/// file in cgroup v1 and its name in cgroup v2. Returns `None` if this machine has neither file.
+/// Returns the content of a cgroup file of container `a`. `files` contains the file names for
+/// cgroup v1 and v2. Returns `None` if this machine has neither file.
 fn setting(env: &TestEnv, files: [&str; 2]) -> Option<String> {
     let trees = cgroup::mounted().unwrap();
     let texts = trees.iter().filter_map(|tree| {
@@ -65,9 +65,9 @@ fn setting(env: &TestEnv, files: [&str; 2]) -> Option<String> {
     texts.map(|text| text.trim().to_owned()).next()
 }
 
-/// Checks the content of a file in the cgroups of container `a`. `files` and `values` contain the
-/// file name and the expected content for cgroup v1 and v2. Does nothing if this machine has
-/// neither file.
+/// Checks the content of a cgroup file of container `a`. `files` has the file names and `values`
+/// has the expected contents, each for cgroup v1 and v2. Does nothing if this machine has neither
+/// file.
 fn assert_setting(env: &TestEnv, files: [&str; 2], values: [&str; 2]) {
     if let Some(value) = setting(env, files) {
         assert!(values.contains(&value.as_str()), "{files:?} is {value:?} and not {values:?}");
@@ -261,9 +261,8 @@ fn purge_removes_a_nested_cgroup_parent() {
     });
 }
 
-/// The test has three cases. In the first case, the parent cgroup exists. In the second case, it
-/// was deleted. In the third case, another program has created it again, without device rules and
-/// controllers.
+/// Tests three cases: the parent cgroup exists, it was deleted, or another program has recreated it
+/// without device rules and controllers.
 fn deleted_cgroup_parent_is_created_again() {
     with_env(async |env| {
         let runtime = env.open().await;

@@ -98,7 +98,7 @@ fn missing_mount_points_are_created() {
     with_env(async |env| {
         let data = directory(&env, "data");
         let layer = &env.image.layers[0];
-        // Many images contain this link, but not the link's target.
+        // In many images, `/etc/localtime` is a dangling symlink.
         symlink("../usr/share/zoneinfo/UTC", layer.join("etc/localtime")).unwrap();
         symlink("/var/../run/deep", layer.join("link")).unwrap();
         let file = data.join("file");

@@ -36,8 +36,7 @@ fn privileged_container_has_all_privileges() {
                       d=/sys/fs/cgroup/memory; test -d $d || d=/sys/fs/cgroup; mkdir $d/inner && echo group; \
                       test -c /dev/full && test -L /dev/ptmx && test ! -e /dev/console && ls /dev/pts";
         let (_, output) = run(&runtime, "a", ContainerSpec { privileged: true, ..shell(script) }).await;
-        // The test process itself may not have all capabilities, so compare with the capabilities
-        // of this process.
+        // Compare with the test process's own capabilities, because it may not have all of them.
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let all = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap();
         assert_eq!(output, format!("CapEff:{all}\nSeccomp:\t0\nkmsg\nproc\nmount\ngroup\nptmx\n"));
@@ -168,8 +167,8 @@ fn protection_of_system_paths_can_be_switched_off() {
     });
 }
 
-/// Returns the limit that a container really gets when the runtime requests the value `default`.
-/// Without `CAP_SYS_RESOURCE`, the runtime cannot exceed its own hard limit.
+/// Returns the limit that a container actually gets if the default limit is `default`. The result
+/// can be lower, because without `CAP_SYS_RESOURCE` the runtime cannot exceed its own hard limit.
 fn highest(resource: Resource, default: u64) -> String {
     let (soft, hard) = getrlimit(resource).unwrap();
     let limit = if setrlimit(resource, soft, default.max(hard)).is_ok() { default } else { hard };

@@ -150,7 +150,7 @@ fn slow_client_gets_all_output_of_an_ended_container() {
         wait_for("the end of the shim", || shims(env.path()).is_empty());
         let text = read_all(streams.stdout).await;
         assert!(text.len() == 60_005 && text.ends_with("last\n"), "{}", text.len());
-        // In this second case, the output does not fit into the pipe of the client.
+        // Second case: the output does not fit into the client's pipe.
         runtime.remove(&id("a")).await.unwrap();
         let script = "trap 'kill -9 -1; exit 3' TERM; seq 1 100000 & while true; do sleep 0.05; done";
         let streams = attached(&runtime, shell(script)).await;

@@ -11,13 +11,13 @@ use crate::{examine, forged};
 
 const SERVER: [u8; 4] = [10, 5, 0, 12];
 
-/// Gives the public key of `other` to `machine`.
+/// Tells `machine` the public key of the machine `other`.
 fn give_key(machine: &Machine, other: &Machine, address: fn(u8) -> IpAddr) {
     let peer = Peer { address: address(other.number), public_key: other.mesh.public_key() };
     machine.mesh.set_peer(other.number.into(), Some(peer));
 }
 
-/// Starts the containers 11 and 12 on an encrypted overlay.
+/// Starts two containers, with the host numbers 11 and 12, on an encrypted overlay.
 fn pair(one: &Machine, two: &Machine) -> (Container, Container) {
     let (a, b) = (one.start_with(11, true), two.start_with(12, true));
     announce(&[one, two], &[&a, &b]);
@@ -37,7 +37,8 @@ impl Capture {
         Self(socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll).unwrap())
     }
 
-    /// Checks that no frame contains the hardware address of the server. Returns the number of frames.
+    /// Checks that all frames are encrypted: none contains the server's hardware address in clear
+    /// text. Returns the number of frames.
     fn check(&self) -> usize {
         let (mut frame, mut frames) = ([0; 2048], 0);
         while let Ok(length) = recv(self.0.as_raw_fd(), &mut frame, MsgFlags::empty()) {

@@ -63,7 +63,7 @@ fn forged_vxlan_packets_cannot_enter_an_overlay() {
 fn genuine_packets_are_accepted_from_any_vxlan_source_port() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
-    // Each flow gets one of 512 source ports in each direction.
+    // VXLAN picks one of 512 source ports per flow and direction. Open many flows to cover them.
     let ask = |_| wait_for_udp(&udp_socket(), [10, 5, 0, 12].into(), 80, "12 sees 10.5.0.11");
     a.namespace.inside(|| (0..1500).for_each(ask));
 }

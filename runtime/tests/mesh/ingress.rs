@@ -115,7 +115,7 @@ fn ingress_port_can_have_an_ipv4_and_an_ipv6_address() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, both) = (one.start(11), [&one, &two]);
     let IpAddr::V6(second) = ipv6(1) else { unreachable!() };
-    // The two addresses belong to different machines.
+    // The port's IPv4 address belongs to machine 2, and its IPv6 address to machine 1.
     let port = IngressPort { address: Some(ipv4(2)), ipv6_address: Some(second), ..IngressPort::default() };
     publish(&both, &[&a], &port);
     assert!(ask(ipv4(2), 8080).is_ok() && ask(ipv6(1), 8080).is_ok());
@@ -133,7 +133,7 @@ fn ingress_port_can_be_limited_to_one_machine_or_address() {
     assert!(two.namespace.ask(LOCALHOST, 8080).is_ok());
     assert!([ipv4(1), ipv4(2), ipv6(2)].into_iter().all(|entry| is_refused(ask(entry, 8080))));
 
-    // Only the machine without a backend has this address.
+    // Publish the port only on the address of machine 2, which has no backend.
     publish(&both, &[&a], &IngressPort { address: Some(ipv4(2)), ..IngressPort::default() });
     assert!(ask(ipv4(2), 8080).is_ok() && is_refused(ask(ipv4(1), 8080)));
 
@@ -149,7 +149,7 @@ fn ingress_port_can_be_limited_to_one_machine_or_address() {
 }
 
 #[test]
-fn busy_port_is_published_after_becoming_free() {
+fn port_in_use_is_published_once_it_becomes_free() {
     let Some([alone]) = machines(|_| LOCALHOST.into()) else { return };
     let a = alone.start(11);
     alone.namespace.inside(|| {

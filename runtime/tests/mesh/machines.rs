@@ -24,7 +24,7 @@ const UDP_WAIT: Duration = Duration::from_millis(200);
 /// Id of the overlay that is used in all tests.
 pub(crate) const OVERLAY: &str = "overlay";
 
-/// VXLAN network identifier of this overlay.
+/// VXLAN network identifier of the test overlay.
 pub(crate) const VNI: u32 = 0x1001;
 
 /// Runs a shell command and returns its output. Panics if the command fails.
@@ -106,7 +106,7 @@ fn add_addresses(number: u8, device: &str) -> String {
     format!("ip addr add {}/24 dev {device} && ip addr add {}/64 dev {device} nodad", ipv4(number), ipv6(number))
 }
 
-/// Returns the two addresses of a container or of a balancer on the overlay.
+/// Returns the IPv4 and IPv6 overlay addresses that end in `host`, for a container or a balancer.
 pub(crate) fn overlay_addresses(host: u8) -> [IpAddr; 2] {
     [[10, 5, 0, host].into(), [0xfd05, 0, 0, 0, 0, 0, 0, u16::from(host)].into()]
 }

@@ -21,14 +21,14 @@ use machines::{
 };
 use skep_runtime::network::mesh::{Balancer, MeshReport};
 
-/// Starts the containers 11 and 12 on two machines.
+/// Starts two containers, with the host numbers 11 and 12, one on each machine.
 fn pair(one: &Machine, two: &Machine) -> (Container, Container) {
     let (a, b) = (one.start(11), two.start(12));
     announce(&[one, two], &[&a, &b]);
     (a, b)
 }
 
-/// Sets `backends` as the backends of the virtual addresses that end in `host`.
+/// Sets the backends of the IPv4 and IPv6 virtual addresses whose last number is `host`.
 fn balance(machine: &Machine, host: u8, backends: &[u8]) {
     let backends: Vec<IpAddr> = backends.iter().copied().flat_map(overlay_addresses).collect();
     let balancers = overlay_addresses(host).map(|address| Balancer { address, backends: backends.clone() });
@@ -94,7 +94,7 @@ fn virtual_address_routes_only_to_its_current_backends() {
 }
 
 #[test]
-fn backend_changes_eventually_reach_many_containers() {
+fn backend_changes_eventually_reach_all_client_containers() {
     let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
     let containers: Vec<Container> = (11..=30).map(|host| alone.start(host)).collect();
     balance(&alone, 2, &[]);

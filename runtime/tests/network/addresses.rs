@@ -66,7 +66,7 @@ fn port_is_reachable_only_on_its_published_address() {
 }
 
 #[test]
-fn neighbour_cannot_reach_a_port_on_the_loopback_address() {
+fn neighbour_machine_cannot_reach_a_port_published_on_loopback() {
     if !enter_test_machine() {
         return;
     }
@@ -223,7 +223,7 @@ fn published_sctp_port_is_reachable() {
 }
 
 #[test]
-fn first_free_port_of_a_range_is_published() {
+fn publishing_with_a_port_range_picks_the_first_free_port() {
     if !enter_test_machine() {
         return;
     }

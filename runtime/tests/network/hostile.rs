@@ -145,7 +145,7 @@ fn container_cannot_use_the_address_of_another_container() {
 /// The kernel deletes a container's veth pair when the container ends. Reconciliation can notice
 /// this before the container is released.
 #[test]
-fn deleted_interface_has_its_addresses_removed_from_the_firewall() {
+fn firewall_forgets_the_addresses_of_a_deleted_interface() {
     if !enter_test_machine() {
         return;
     }
@@ -227,7 +227,7 @@ fn virtual_machines_on_another_bridge_reach_each_other() {
 }
 
 #[test]
-fn existing_router_keeps_forwarding_packets() {
+fn machine_that_was_already_a_router_keeps_forwarding_packets() {
     for switch in ["ip_forward", "conf/out77/forwarding"] {
         if !enter_test_machine() {
             return;

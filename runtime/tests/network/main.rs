@@ -49,7 +49,7 @@ fn connections_are_distributed_evenly_over_the_containers() {
 }
 
 #[test]
-fn unpublished_container_gets_no_new_connections() {
+fn container_gets_no_new_connections_after_its_ports_are_unpublished() {
     if !enter_test_machine() {
         return;
     }
@@ -204,8 +204,8 @@ fn damaged_network_configuration_is_repaired() {
     ] {
         run(damage);
         network.reconcile().unwrap();
-        // If the bridge's address was removed, the kernel asynchronously deletes the connections
-        // that were masqueraded with this address. So the first new connections may fail.
+        // Retry, because the first new connections may fail. When a bridge loses its address, the
+        // kernel asynchronously deletes all connections that are masqueraded with that address.
         wait_for(damage, || count_answers(LOCALHOST, 8080, 10) == [5, 5]);
         assert_eq!(run("cat /proc/sys/net/ipv4/conf/sktest0/forwarding"), "1\n");
     }
@@ -221,7 +221,8 @@ fn udp_flow_recovers_after_the_nat_rules_are_repaired() {
     outside.inside(|| support::serve("outside"));
     let container = Container::start(&network, "a");
     network.reconcile().unwrap();
-    // The table `other` keeps connection tracking active, as the mesh's tables would.
+    // Remove all rules, but add an unrelated table that keeps connection tracking active. In a real
+    // cluster, the mesh's tables have this effect.
     run(
         "nft 'flush ruleset; table ip other { chain c { type filter hook forward priority 0; ct state new accept; }; }'",
     );
@@ -316,7 +317,7 @@ fn removing_the_network_restores_the_kernel_settings() {
 /// -p skep-runtime --test network -- --ignored --nocapture`.
 #[test]
 #[ignore = "prints how long each step takes"]
-fn duration_of_each_network_operation_is_printed() {
+fn benchmark_prints_the_duration_of_each_network_operation() {
     if !enter_test_machine() {
         return;
     }

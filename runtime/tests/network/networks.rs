@@ -122,7 +122,7 @@ fn overlay_can_use_the_same_subnet_as_the_host() {
 }
 
 #[test]
-fn endpoint_with_the_highest_priority_gets_the_default_route() {
+fn default_route_uses_the_highest_priority_endpoint() {
     if !enter_test_machine() {
         return;
     }
@@ -206,7 +206,7 @@ fn ipv6_traffic_follows_the_same_rules_as_ipv4() {
 }
 
 #[test]
-fn published_port_defaults_to_the_host_address_of_its_network() {
+fn published_port_binds_to_the_networks_host_address_by_default() {
     if !enter_test_machine() {
         return;
     }
@@ -224,7 +224,7 @@ fn published_port_defaults_to_the_host_address_of_its_network() {
 }
 
 #[test]
-fn changed_mtu_of_the_host_side_veth_is_repaired() {
+fn wrong_mtu_on_the_host_side_veth_is_repaired() {
     if !enter_test_machine() {
         return;
     }
@@ -249,7 +249,7 @@ fn changed_mtu_of_the_host_side_veth_is_repaired() {
 }
 
 #[test]
-fn running_container_adopts_the_mtu_of_the_default_route() {
+fn container_mtu_follows_the_mtu_of_the_hosts_default_route() {
     if !enter_test_machine() {
         return;
     }

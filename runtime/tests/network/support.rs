@@ -26,7 +26,8 @@ pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 static TESTS: RwLock<()> = RwLock::new(());
 
 thread_local! {
-    /// The guard of [`TESTS`]. It is dropped when the thread ends or enters another test machine.
+    /// This thread's lock guard for [`TESTS`]. It is dropped when the thread ends or switches to
+    /// another test machine.
     static GUARD: Cell<Option<Box<dyn Any>>> = const { Cell::new(None) };
 }
 

@@ -19,9 +19,9 @@ const MAGIC: &[u8; 8] = b"skepbkup";
 /// Format version of new files. Files with an older version can still be read.
 const VERSION: u32 = 1;
 
-/// Length of the header in bytes. The header begins with the magic bytes, the version and a CRC of
-/// both. Then come the number of hash rounds, the salt, the check value, and a CRC of all previous
-/// bytes.
+/// Length of the header in bytes. The header begins with the magic bytes, the version, and a CRC of
+/// these two fields. The remaining fields are the number of hash rounds, the salt, the key check
+/// value, and a CRC of all previous bytes.
 const HEADER_LEN: usize = 72;
 
 /// Maximum size of a frame in bytes. A frame contains one part of the backup, and every part is
@@ -162,8 +162,8 @@ pub(super) struct FrameReader<R> {
 }
 
 impl<R: Read> FrameReader<R> {
-    /// Prepares to read the frames. The header must already have been read from `from`. `key` must
-    /// be derived with the salt in that header.
+    /// Creates a frame reader. The caller must already have read the header from the input
+    /// (`from`), and must derive `key` with the salt in that header.
     ///
     /// # Errors
     /// If the key does not match the header.

@@ -51,9 +51,9 @@ pub(super) struct DerivedKey {
 }
 
 impl Secret {
-    /// Creates a secret from a string. Users may copy a generated key by hand. So in a generated
-    /// key, letter case and separators are ignored, and similar characters such as `o` and `0`
-    /// count as equal.
+    /// Creates a secret from a string. Generated keys are normalized, because users may copy them
+    /// by hand: letter case and separators are ignored, and lookalikes such as `o` and `0` are
+    /// equal.
     pub(super) fn new(text: &str) -> Self {
         let text = text.trim();
         let lower = text.to_ascii_lowercase();

@@ -21,8 +21,8 @@ use crate::cli::secret;
 use crate::cli::swarm::AddressFlags;
 use crate::exit::Exit;
 
-/// Maximum number of backup parts that are read but not yet sent to the daemon. The reader waits if
-/// there are more.
+/// Maximum number of backup parts in the queue between the file reader and the daemon connection.
+/// The reader waits while the queue is full.
 const PARTS_MAX: usize = 4;
 
 /// Flags of `restore`.
@@ -83,8 +83,8 @@ fn send(
     mut reader: FrameReader<BufReader<File>>,
     out: &mpsc::Sender<pb::SwarmRestoreRequest>,
 ) -> Result<(), BackupFileError> {
-    // Send each part only after the next part was verified. So if the file is damaged, the daemon
-    // never gets the last part.
+    // Hold back each part until the next part is verified. This way, the daemon never gets the last
+    // part of a damaged file.
     let mut found = None;
     while let Some(frame) = reader.next()? {
         let part = pb::BackupPart::decode(frame.as_slice()).map_err(|_| BackupFileError::NotABackup)?;

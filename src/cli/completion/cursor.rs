@@ -127,8 +127,8 @@ impl<'a> ParserState<'a> {
         Completions { words, ..Completions::default() }
     }
 
-    /// Returns the positional argument at the cursor. Returns `None` after the image argument of
-    /// `service create`, because the remaining words are the container's command line.
+    /// Returns the positional argument at the cursor. In `service create`, returns `None` for all
+    /// words after the image, because they are the container's command line.
     fn positional(&self) -> Option<&'a Arg> {
         let all: Vec<&Arg> = self.command.get_positionals().collect();
         let is_repeated = |arg: &&Arg| matches!(arg.get_action(), ArgAction::Append) && !arg.is_trailing_var_arg_set();

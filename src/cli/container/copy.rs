@@ -51,8 +51,8 @@ pub(crate) struct CopyFlags {
 }
 
 impl CopyFlags {
-    /// Returns the argument that names the container: the source if it is `CONTAINER:PATH`,
-    /// otherwise the destination.
+    /// Returns the argument that names the container. This is the source if it has the form
+    /// `CONTAINER:PATH`, and the destination otherwise.
     pub(super) fn container_argument(&mut self) -> &mut String {
         if matches!(CopyEnd::read(&self.source), CopyEnd::Container(..)) {
             &mut self.source
@@ -166,8 +166,8 @@ async fn copy_out(
     }
     let (target, is_dir) = (PathBuf::from(local), found.is_dir());
     if is_dir && !target.exists() {
-        // The destination is created as a copy of this directory. So the archive must not contain
-        // the name of the directory.
+        // The destination does not exist yet, and becomes a copy of the source directory. So
+        // request only the directory's content, without its name.
         path = format!("{}/.", path.trim_end_matches('/'));
     }
     let answer = client.send(ApiRequest::get(ARCHIVE, container).with("path", &path)).await?;
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn container_path_is_split_before_the_file_name() {
+    fn container_path_is_split_into_directory_and_file_name() {
         let split = |path| split_path(path).map(|(dir, name)| format!("{dir} {name}")).ok();
         assert_eq!(split("/tmp/f.txt").as_deref(), Some("/tmp f.txt"));
         assert_eq!(split("/f").as_deref(), Some("/ f"));

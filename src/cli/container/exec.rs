@@ -128,8 +128,8 @@ pub(super) async fn run(client: &DockerClient, flags: &ExecFlags) -> anyhow::Res
     }
 }
 
-/// Returns the exit code of the program. Call this after the daemon has closed the connection. A
-/// program with a terminal may still be running, because the user can detach from it.
+/// Returns the program's exit code. Call this after the daemon has closed the connection. If the
+/// program has a terminal, it may still be running, because the user may have detached.
 async fn exit_code(client: &DockerClient, id: &str, has_terminal: bool) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]

@@ -9,8 +9,8 @@ use crate::cli::docker::error::status;
 use crate::cli::docker::tunnel::TaskTunnel;
 use crate::cli::docker::{ApiRequest, DockerClient};
 
-/// Returns a tunnel if the user gave the name of a task instead of a local container. In that case,
-/// also replaces the task name in `action` by the id of the task's container.
+/// Returns a tunnel to the task's node if the user named a task instead of a local container. In
+/// that case, also replaces the task name in `action` with the id of the task's container.
 ///
 /// # Errors
 /// If the service exists but has no such task, or if the managers do not answer.
@@ -44,8 +44,8 @@ pub(super) async fn redirect(
         argument.replace_range(..length, &id);
         return Ok(None);
     }
-    // Members of the group `docker` cannot open the main socket. For them, treat the name as a
-    // container name.
+    // The connection fails for members of the group `docker`, who cannot open the main socket. In
+    // that case, treat the name as a container name.
     let Ok(daemon) = Daemon::connect(&client.main_socket().display().to_string()).await else { return Ok(None) };
     let Some(tunnel) = TaskTunnel::find(daemon.tunnels(), name, purpose).await? else { return Ok(None) };
     argument.replace_range(..length, &tunnel.container());

@@ -86,8 +86,8 @@ impl Write for ChunkWriter {
     }
 }
 
-/// Passes a response body to `unpack`, which runs on another thread. Returns the body size in
-/// bytes.
+/// Streams a response body to the callback `unpack`, which runs on another thread. Returns the body
+/// size in bytes.
 ///
 /// # Errors
 /// If the connection breaks, or if `unpack` fails.

@@ -81,7 +81,8 @@ pub(crate) async fn attach(
 async fn forward_input(mut writer: impl AsyncWrite + Unpin, has_input: bool, typed: &mut LastKeys) -> Infallible {
     if has_input {
         let (mut stdin, mut chunk) = (tokio::io::stdin(), vec![0; INPUT_BYTES]);
-        // A failed write means that the program has ended. Then its output ends soon, too.
+        // Stop reading input if a write fails. The program has then ended, and its output will end
+        // soon.
         while let Ok(length @ 1..) = stdin.read(&mut chunk).await {
             typed.add(&chunk[..length]);
             if writer.write_all(&chunk[..length]).await.is_err() || writer.flush().await.is_err() {

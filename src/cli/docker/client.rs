@@ -17,8 +17,7 @@ use super::output::{ProgramStream, has_frames};
 use super::request::ApiRequest;
 use super::tunnel::TaskTunnel;
 
-/// File name of the Docker API's socket. This socket is in the same directory as the main socket of
-/// the daemon.
+/// File name of the Docker API socket, which is in the same directory as the daemon's main socket.
 const SOCKET: &str = "docker.sock";
 
 /// Maximum size of a JSON document from the daemon, in bytes. A longer document is an error. For
@@ -30,7 +29,7 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 20;
 pub(crate) struct DockerClient {
     socket: PathBuf,
     main_socket: PathBuf,
-    /// If set, calls go through this tunnel to the node of a task, and not to `socket`.
+    /// If set, calls go through this tunnel to the node that runs a task, instead of to `socket`.
     tunnel: Option<TaskTunnel>,
 }
 

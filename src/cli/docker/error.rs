@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn daemon_message_becomes_one_lowercase_sentence() {
+    fn daemon_error_is_reformatted_as_one_lowercase_sentence() {
         let message = |body: &str| DockerError::new(StatusCode::CONFLICT, body.as_bytes()).message;
         assert_eq!(message(r#"{"message":"No such container: Web"}"#), "no such container: Web");
         let conflict =

@@ -70,7 +70,8 @@ impl TransferDisplay {
             return String::new();
         }
         if message.id.is_empty() {
-            // This line stays on the screen. The lines of the next layers appear below it.
+            // This message is about the whole image, and stays on the screen. Reset the display, so
+            // that later layer lines appear below the message.
             *self = Self::new(self.output);
             return format!("{}\n", message.status);
         }

@@ -12,8 +12,8 @@ use crate::exit::Exit;
 /// terminate the client.
 const SIGNALS: [(&str, u8); 6] = [("HUP", 1), ("INT", 2), ("QUIT", 3), ("USR1", 10), ("USR2", 12), ("TERM", 15)];
 
-/// The client exits after this number of INT and TERM signals, even if the program in the container
-/// continues to run.
+/// Number of INT or TERM signals after which the client exits, even if the program in the container
+/// is still running.
 const INTERRUPTS_MAX: u32 = 3;
 
 /// The registered handlers for all signals in `SIGNALS`.

@@ -47,7 +47,7 @@ pub(crate) fn file_lines(text: &str) -> anyhow::Result<Vec<String>> {
     checked.collect()
 }
 
-/// Removes the variables whose names are in `remove`, then sets the variables in `add`.
+/// Removes the variables named in the list `remove`, then sets the variables in the list `add`.
 ///
 /// # Errors
 /// If a variable has no name.
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn long_env_file_is_read_in_linear_time() {
-        // With this many lines, an algorithm with quadratic run time would need many minutes.
+        // Use so many lines that a quadratic algorithm would take many minutes.
         let lines: Vec<String> = (0..100_000).map(|number| format!("V{number}=1")).collect();
         let text = lines.join("\n") + "\nV0=2";
         let (sender, result) = mpsc::channel();

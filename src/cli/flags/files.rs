@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secret_can_be_a_name_or_a_list_of_options() {
+    fn secret_flag_accepts_a_name_or_a_list_of_options() {
         let named = || FileReference::named("key");
         let long = FileReference { target: "/k".into(), uid: 1, gid: 2, mode: 0o400, ..named() };
         let cases = [

@@ -21,7 +21,7 @@ fn label(text: &str) -> anyhow::Result<(String, String)> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Removes the labels whose keys are in `remove`, then sets the labels in `add`.
+/// Removes the labels whose keys are in the list `remove`, then sets the labels in the list `add`.
 ///
 /// # Errors
 /// If a label has no key.

@@ -53,8 +53,9 @@ impl PortRemoval {
         })
     }
 
-    /// Returns the error message for a value that matches no published port. If the user probably
-    /// gave the published port instead of the target port, the message suggests the correct value.
+    /// Returns the error message for a value that matches no published port. A common mistake is to
+    /// give the published port instead of the target port. The message then suggests the right
+    /// value.
     pub(crate) fn not_found_message(&self, there: &[PortConfig]) -> String {
         let meant = there
             .iter()

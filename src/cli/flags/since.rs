@@ -95,7 +95,7 @@ mod tests {
     const NOW: Moment = Moment(1_767_360_217_000);
 
     #[test]
-    fn start_time_for_logs_is_accepted_in_several_formats() {
+    fn since_flag_accepts_several_time_formats() {
         let cases = [
             ("1m30s", 1_767_360_127_000),
             ("1d", 1_767_273_817_000),

@@ -129,7 +129,7 @@ pub(crate) enum SyntaxProblem {
     /// `break` or `continue` is outside of a loop.
     #[error("{{{{{0}}}}} is outside of {{{{range}}}}")]
     OutsideRange(&'static str),
-    /// The template uses an unsupported part of Go's language.
+    /// The template uses an unsupported feature of Go's template language.
     #[error("{{{{{0}}}}} is not supported: write its text directly at this place")]
     Unsupported(String),
     /// Blocks and parentheses are nested too deeply.
@@ -164,7 +164,7 @@ pub(crate) enum ValueProblem {
     ArgumentCount {
         /// Name of the function.
         function: &'static str,
-        /// Number of arguments that the function needs, in words.
+        /// Expected number of arguments, as text for the error message.
         wanted: &'static str,
         /// Number of arguments that the function got.
         got: usize,

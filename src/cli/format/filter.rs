@@ -44,8 +44,8 @@ impl ListFilters {
         if self.values.is_empty() { String::new() } else { serde_json::json!(self.values).to_string() }
     }
 
-    /// Checks that all values of the filter `name` are in `words`. Ignores letter case, because
-    /// tables show these words capitalized.
+    /// Checks that the given filter has only values from the allowed list `words`. Ignores letter
+    /// case, because tables show these words capitalized.
     ///
     /// # Errors
     /// [`FormatError::FilterValue`] if a value is not in `words`. The message lists the valid
@@ -60,8 +60,8 @@ impl ListFilters {
         Ok(())
     }
 
-    /// Replaces the special value `word` of the filter `name` by `value`. For example, `self` is
-    /// replaced by the id of this node.
+    /// Replaces the keyword `word` with `value` in the values of the given filter. For example,
+    /// `self` is replaced with the id of this node.
     pub(crate) fn replace(&mut self, name: &str, word: &str, value: &str) {
         let given = self.values.get_mut(name).into_iter().flatten();
         given.filter(|given| *given == word).for_each(|given| value.clone_into(given));
@@ -110,7 +110,7 @@ impl ListFilters {
     }
 }
 
-/// Joins words as in `a, b or c`.
+/// Joins words into a list of alternatives, such as `a, b or c`.
 fn alternatives(words: &[&str]) -> String {
     match words.split_last() {
         Some((last, before)) if !before.is_empty() => format!("{} or {last}", before.join(", ")),
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn placeholder_in_a_filter_can_be_replaced_by_a_value() {
+    fn filter_value_is_replaced_only_for_the_given_key() {
         let mut filters = filters(&["name=self", "name=web", "id=self"]);
         filters.replace("name", "self", "api");
         assert!(

@@ -18,8 +18,8 @@ pub(crate) enum InspectFormat {
 }
 
 impl InspectFormat {
-    /// Parses the value of `--format`. As in Docker, `\n` in a template becomes a line break in
-    /// listings, but stays unchanged in `inspect`.
+    /// Parses the value of `--format`. As in Docker, `\n` in an `inspect` template is printed
+    /// literally. Only listings convert it to a line break.
     ///
     /// # Errors
     /// [`FormatError::ReadTemplate`] if the template is invalid.
@@ -32,8 +32,8 @@ impl InspectFormat {
     }
 }
 
-/// Returns the output for `objects`. Each object must contain all fields of its kind. An empty
-/// field must be `null`.
+/// Formats `objects` for output. Each object must contain every field of its type, with `null` for
+/// an empty field.
 ///
 /// # Errors
 /// [`FormatError::Evaluate`] if the template uses a field that does not exist.

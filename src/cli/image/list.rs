@@ -140,8 +140,8 @@ pub(crate) fn created_at(moment: Moment) -> String {
     time.strftime("%Y-%m-%d %H:%M:%S +0000 UTC").to_string()
 }
 
-/// Removes Docker's default registry from a pattern, because the names of stored images do not
-/// contain this registry.
+/// Strips Docker's default registry from an image name pattern, because images are stored without
+/// this prefix.
 fn short_pattern(pattern: &str) -> &str {
     let short = pattern.strip_prefix("docker.io/").unwrap_or(pattern);
     short.strip_prefix("library/").filter(|_| short.len() != pattern.len()).unwrap_or(short)
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_is_shown_after_the_tag() {
+    fn digest_column_follows_the_tag_column() {
         let filters = ListFilters::parse(&["reference=hello"], &FILTERS).unwrap();
         let listing = Listing { columns: &COLUMNS_WITH_DIGEST, ..listing(&images(), &filters, None, Moment(0)) };
         let table = listing.render(&Format::parse(Some("table")).unwrap(), false).unwrap();

@@ -38,8 +38,8 @@ pub(super) struct Archive {
 /// The stream of messages to the daemon.
 pub(super) type Upload = ReceiverStream<pb::ImageUpload>;
 
-/// Opens the archive. A terminal is not accepted as standard input, because nobody can type an
-/// archive.
+/// Opens the archive. Refuses to read standard input if it is a terminal, because an archive cannot
+/// be typed in.
 ///
 /// # Errors
 /// If the archive cannot be opened, or if standard input is a terminal.
@@ -57,7 +57,7 @@ pub(super) fn open(source: ArchiveSource) -> anyhow::Result<Archive> {
     }
 }
 
-/// Sends the header and the archive to the daemon. The function `call` starts the request.
+/// Sends the header and the archive to the daemon. The callback `call` starts the gRPC request.
 ///
 /// # Errors
 /// If the archive cannot be read completely, or if the daemon rejects it.
@@ -75,8 +75,8 @@ pub(super) async fn send(
     }
 }
 
-/// An error from reading the archive. The struct also holds the channel's sender to keep the
-/// channel open. If the channel closed, the daemon would treat the archive as complete.
+/// An error from reading the archive. The struct also keeps the upload channel open by holding its
+/// sender. Otherwise, the daemon would treat the partial archive as complete.
 struct ReadFailure {
     error: io::Error,
     _sender: Sender<pb::ImageUpload>,
@@ -125,7 +125,7 @@ mod tests {
 
     use super::*;
 
-    /// A reader that returns a fixed number of bytes (`left`), and then reports EOF or an error.
+    /// A test reader that returns a fixed number of bytes, and then reports EOF or an error.
     struct TestReader {
         left: usize,
         fails: bool,

@@ -58,7 +58,7 @@ pub(crate) async fn doctor(host: &str, flags: &DoctorFlags) -> anyhow::Result<Ex
     Err(CommandError { exit: Exit::Failed, message: faults.join("\n") }.into())
 }
 
-/// Returns the reports of the nodes in `refs`, sorted by hostname. If `refs` is empty, examines all
+/// Returns the network reports of the given nodes, sorted by hostname. An empty list means all
 /// nodes.
 async fn examine_nodes(daemon: &Daemon, refs: Vec<String>) -> anyhow::Result<Vec<NodeReport>> {
     let entries = collect(daemon.control().list_nodes(pb::ListNodesRequest { refs }).await?.into_inner()).await?;
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn packet_problems_are_reported_with_advice() {
+    fn report_gives_advice_for_unreachable_peers_and_mtu_problems() {
         let faults = faults(&report(&[0, 1450, 1350]));
         assert_eq!(faults.len(), 2);
         assert!(faults[0].contains("does not answer on 4789/udp") && faults[1].contains("by 100 bytes"), "{faults:?}");

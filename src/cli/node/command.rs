@@ -116,7 +116,8 @@ async fn remove(daemon: &Daemon, flags: &NodeRemoveFlags) -> anyhow::Result<Exit
     Ok(Exit::Done)
 }
 
-/// Removes a node and returns whether it was a manager. Removing a manager requires `force`.
+/// Removes a node and returns whether it was a manager. A manager is removed only if `force` is
+/// set.
 async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<bool> {
     let r#ref = resolve_self(daemon, word).await?;
     let was_manager = force && get(daemon, &r#ref).await?.node.is_some_and(|node| node.role() == pb::NodeRole::Manager);

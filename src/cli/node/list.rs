@@ -24,7 +24,7 @@ pub(crate) struct NodesFlags {
 
 const FILTERS: [&str; 6] = ["id", "label", "membership", "name", "node.label", "role"];
 
-/// The CLOCK column does not exist in Docker. Skep shows it only if a clock is wrong.
+/// The table columns. CLOCK does not exist in Docker, and is shown only if a node's clock is wrong.
 const COLUMNS: [Column; 7] = [
     Column { header: "ID", field: "ID" },
     Column { header: "HOSTNAME", field: "Hostname" },
@@ -52,8 +52,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &NodesFlags) -> anyhow::Result<E
     Ok(Exit::Done)
 }
 
-/// Returns the matching nodes, sorted by hostname. If `marked` is set, the node of the connected
-/// daemon gets a `*` after its id.
+/// Returns the matching nodes, sorted by hostname. If the parameter `marked` is true, adds a `*`
+/// after the id of the node that the client is connected to.
 fn listing(entries: &[pb::NodeEntry], filters: &ListFilters, marked: bool) -> Listing {
     let mut shown: Vec<(&pb::NodeEntry, pb::Node)> =
         entries.iter().map(|entry| (entry, entry.node.clone().unwrap_or_default())).collect();

@@ -14,8 +14,8 @@ const REASONS_MAX: usize = 3;
 /// Progress of the tasks that must leave a node or start on it.
 #[derive(Debug, Default)]
 pub(super) struct TaskMoves {
-    /// Highest number of unfinished tasks in any progress message so far. A task is unfinished if
-    /// it must still move or start. The display uses this number as the total.
+    /// The total in the progress display: the highest number of unfinished tasks reported so far. A
+    /// task is unfinished if it must still move or start.
     total: u32,
     last: pb::NodeProgress,
 }
@@ -62,9 +62,9 @@ impl TaskMoves {
         )
     }
 
-    /// Returns up to two warnings for the end of the command. The first says that some moved tasks
-    /// are not running. The second says that the node is down, so some of its tasks may still be
-    /// running there.
+    /// Returns the warnings to print when the command ends. There is one warning if some moved
+    /// tasks are not running. There is another if the node is down, because its tasks may still be
+    /// running.
     pub(super) fn warnings(&self, node: &str) -> Vec<String> {
         let (count, unconfirmed) = (self.last.unschedulable, self.last.unconfirmed);
         let reasons = task_reasons(&self.last.moves).join("; ");

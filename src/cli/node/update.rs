@@ -58,8 +58,8 @@ impl RoleArg {
     }
 }
 
-/// Updates the node. Then waits until the node has its new role, and until tasks have moved or
-/// started as the new availability requires.
+/// Updates the node. Then waits for the role change, and for all tasks that must move or start
+/// because of the new availability.
 ///
 /// # Errors
 /// If the change is rejected, or if the node has not reached its new state in time.
@@ -152,8 +152,8 @@ async fn change(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Result<Stri
 }
 
 impl NodeUpdateFlags {
-    /// Applies the flags to the spec. As in Docker, removing a missing label is an error for nodes,
-    /// although it is allowed for services.
+    /// Applies the flags to the spec. As in Docker, it is an error to remove a node label that does
+    /// not exist. (For service labels, this is allowed.)
     fn edit(&self, mut spec: pb::NodeSpec) -> anyhow::Result<pb::NodeSpec> {
         for key in &self.label_rm {
             if spec.labels.remove(key).is_none() {

@@ -14,8 +14,8 @@ use crate::cli::list::collect;
 use crate::cli::output::print;
 use crate::exit::Exit;
 
-/// Subcommands of both `config` and `secret`. Their help says `object`, and [`help_for`] replaces
-/// this word by `config` or `secret`.
+/// The subcommands that `config` and `secret` share. [`help_for`] replaces the word "object" in
+/// their help texts with "config" or "secret".
 #[derive(Debug, Subcommand)]
 pub(crate) enum ObjectCommand {
     /// Create a new object from a file or STDIN
@@ -129,7 +129,7 @@ mod tests {
     use crate::cli::args::Arguments;
 
     #[test]
-    fn help_text_is_adapted_to_the_kind_of_object() {
+    fn help_text_says_config_or_secret_instead_of_object() {
         for (kind, value) in [(ObjectKind::Config, "<CONFIG>..."), (ObjectKind::Secret, "<SECRET>...")] {
             let mut tree = Arguments::command();
             let family = tree.find_subcommand_mut(kind.word()).unwrap();

@@ -86,8 +86,8 @@ pub(super) async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> any
     reading.await.with_context(context)?.with_context(context)
 }
 
-/// Reads the content, but stops one byte after the managers' size limit. So endless input cannot
-/// block this function, and the managers still see that the content is too large.
+/// Reads the content, up to the managers' size limit plus one byte. The limit protects against
+/// endless input. The extra byte lets the managers detect that the content is too large.
 fn read(kind: ObjectKind, from: impl Read) -> io::Result<Vec<u8>> {
     let max = match kind {
         ObjectKind::Config | ObjectKind::Network | ObjectKind::Stack => CONFIG_BYTES_MAX,
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endless_config_content_is_read_only_up_to_the_size_limit() {
+    fn reading_endless_input_stops_at_the_size_limit() {
         for (kind, bytes) in [(ObjectKind::Config, CONFIG_BYTES_MAX + 1), (ObjectKind::Secret, SECRET_BYTES_MAX + 1)] {
             assert_eq!(read(kind, io::repeat(7)).unwrap().len(), bytes, "{kind}");
             assert_eq!(read(kind, &b"whole"[..]).unwrap(), b"whole");

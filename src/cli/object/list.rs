@@ -62,9 +62,9 @@ fn listing(kind: ObjectKind, objects: Vec<pb::Object>, filters: &ListFilters, no
     Listing { columns, rows, id_field: "ID" }
 }
 
-/// Returns whether an object matches the filters. As in Docker, the `name` filter matches a name
-/// prefix. Scripts use this filter to remove older versions of a config or secret, so it must not
-/// match other objects.
+/// Returns whether an object matches the filters. As in Docker, the `name` filter matches only a
+/// prefix. A looser match would be dangerous, because scripts use this filter to delete old
+/// versions of a config or secret.
 fn fits(meta: &pb::Meta, spec: &pb::ObjectSpec, filters: &ListFilters) -> bool {
     filters.fits(&meta_id(Some(meta)), &spec.name, &spec.labels) && filters.is_prefix("name", &spec.name)
 }

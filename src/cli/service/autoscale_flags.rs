@@ -36,8 +36,8 @@ pub(super) struct AutoscaleSettings {
 struct MetricArg(Option<MetricTarget>);
 
 impl AutoscaleSettings {
-    /// Writes the values of the given flags into the spec. Clamps the number of replicas to the
-    /// minimum and maximum, unless the user has also given `--replicas`.
+    /// Applies the autoscaling flags to the spec. Clamps the replica count to the autoscaling
+    /// range, unless the user has set it with `--replicas`.
     ///
     /// # Errors
     /// If the resulting spec has no maximum number of replicas.

@@ -154,7 +154,8 @@ pub(crate) fn required(reply: pb::ServiceReply) -> anyhow::Result<pb::Service> {
     )
 }
 
-/// Builds the newly created service from the id in the reply and the spec from the request.
+/// Returns the service that was just created. Combines the id from the reply with the spec from the
+/// request.
 ///
 /// # Errors
 /// If the reply contains no id.

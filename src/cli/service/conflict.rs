@@ -28,9 +28,8 @@ const SETS: &[&str] = &[
     "Groups",
 ];
 
-/// Finds a conflict between `mine` and `theirs`, which are both edited copies of `before`. Returns
-/// the name of a field that both copies changed to different values, or `None` if there is no such
-/// field.
+/// Detects a conflict between two edited copies (`mine`, `theirs`) of the spec `before`. Returns
+/// the name of a field that the two copies changed to different values, if there is one.
 pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs: &ServiceSpec) -> Option<String> {
     let [before, mine, theirs] = [before, mine, theirs].map(fields);
     let all: BTreeSet<&String> = before.keys().chain(mine.keys()).chain(theirs.keys()).collect();
@@ -41,9 +40,9 @@ pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs
     all.into_iter().find(is_contested).map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
 }
 
-/// Checks that `current` still contains each change from `before` to `mine`. Returns the name of
-/// the first field whose change was lost. Ignores `ForceUpdate`, because a later `--force`
-/// overwrites this counter but still replaces the tasks.
+/// Returns the first field whose change was overwritten by a later update. The change is the
+/// difference between the specs `before` and `mine`. Ignores the counter `ForceUpdate`: a later
+/// `--force` overwrites it, but the tasks are still replaced.
 pub(crate) fn overwritten_field(before: &ServiceSpec, mine: &ServiceSpec, current: &ServiceSpec) -> Option<String> {
     let current = fields(current);
     let is_lost =
@@ -175,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn overwritten_field_is_detected() {
+    fn conflict_check_finds_a_field_overwritten_by_another_update() {
         let (before, mine) = (spec(|_| {}), env("V=1"));
         let with_more = spec(|spec| spec.task.container.env.extend(["V=1".into(), "W=1".into()]));
         assert_eq!(overwritten_field(&before, &mine, &with_more), None);

@@ -63,8 +63,8 @@ pub(crate) struct ServiceCreateFlags {
     words: Vec<String>,
 }
 
-/// Flags for the list fields of the container spec. `service update` has other flags instead, which
-/// add or remove list elements.
+/// Flags that set the lists in the container spec. `service update` does not share them, because
+/// its flags add or remove single elements.
 #[derive(Args, Clone, Debug, Default)]
 struct ContainerFlags {
     /// Container labels

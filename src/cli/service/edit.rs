@@ -86,11 +86,10 @@ impl ListEdits {
         Ok(missing)
     }
 
-    /// Removes and adds published ports. A new port replaces an existing port with the same
-    /// published number and protocol. If their addresses differ, the function fails instead,
-    /// because the user probably wants both. Exception: an IPv4 port and an otherwise identical
-    /// IPv6 port are both kept. A new port without a published number replaces only an identical
-    /// port.
+    /// Removes and adds published ports. A new port replaces an old port with the same published
+    /// number and protocol. If the two have different bind addresses, the function fails, because
+    /// the user probably wants both. But it keeps both if they differ only in IPv4 versus IPv6. A
+    /// new port without a published number replaces only an identical port.
     fn edit_ports(&self, current: &mut Vec<PortConfig>) -> anyhow::Result<()> {
         let gone = read(&self.publish_rm, PortRemoval::read)?;
         current.retain(|port| !gone.iter().any(|gone| gone.covers(port)));
@@ -125,8 +124,8 @@ impl ListEdits {
     }
 }
 
-/// Returns the error for a port conflict: a new port has the same number as `old`, but a different
-/// address.
+/// Returns the error for a new port that has the same number as an existing port, but a different
+/// bind address.
 fn address_conflict(old: &PortConfig) -> anyhow::Error {
     let PortConfig { published, target, protocol, .. } = old;
     let address = old.bind_address.map_or_else(|| "all addresses".to_owned(), |address| address.to_string());
@@ -137,8 +136,8 @@ fn address_conflict(old: &PortConfig) -> anyhow::Error {
     ))
 }
 
-/// Returns the entries of `hosts` that a value of `--host-rm` selects. A name without an address
-/// selects all entries of this name, as in Docker.
+/// Returns the host entries that match a value of `--host-rm`. As in Docker, a hostname without an
+/// address matches all entries for that hostname.
 fn host_entries(text: &str, hosts: &[String]) -> anyhow::Result<Vec<String>> {
     let exact = text.contains(':').then(|| host(text)).transpose()?;
     let is_selected = |entry: &&String| match &exact {
@@ -148,7 +147,7 @@ fn host_entries(text: &str, hosts: &[String]) -> anyhow::Result<Vec<String>> {
     Ok(hosts.iter().filter(is_selected).cloned().collect())
 }
 
-/// Returns the flag values that match no element of the existing list `there`.
+/// Returns the flag values that are not in the existing list.
 fn absent<'a, T: PartialEq>(
     texts: &'a [String],
     one: impl Fn(&str) -> anyhow::Result<T>,
@@ -249,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn new_port_replaces_the_port_with_the_same_published_number() {
+    fn added_port_replaces_an_entry_with_the_same_published_port() {
         let both = |first: &str, second: &str| [ports(first).unwrap(), ports(second).unwrap()].concat();
         let cases = [
             ("--publish-add 9090:80", both("8080:80", "9090:80")),
@@ -282,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_two_ports_with_the_same_target_can_be_removed() {
+    fn publish_rm_can_remove_one_of_two_ports_with_the_same_target() {
         let mut spec = start();
         spec.ports = ports("8080-8081:80-81").unwrap();
         spec.ports.extend(ports("9090:80").unwrap());
@@ -298,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn user_is_warned_if_the_element_to_remove_does_not_exist() {
+    fn removing_a_nonexistent_list_item_gives_a_warning() {
         let missing = |line: &str| {
             let words = ["update"].into_iter().chain(line.split_whitespace()).chain(["web"]);
             TestCommand::try_parse_from(words).unwrap().flags.lists.missing(&start()).unwrap()

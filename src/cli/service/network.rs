@@ -115,8 +115,7 @@ impl ResolvedNetworkEdits {
     }
 }
 
-/// Returns the id of the overlay network named `word`. If there is no such overlay network, for
-/// example for `host`, returns `word` unchanged.
+/// Resolves an overlay network name to its id. Returns any other name, such as `host`, unchanged.
 async fn network_id(daemon: &Daemon, word: &str) -> anyhow::Result<String> {
     let request = pb::ObjectRequest { kind: pb::ObjectKind::Network.into(), r#ref: word.to_owned() };
     match daemon.control().get_object(request).await {
@@ -166,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn gateway_priority_is_refused_with_a_reason() {
+    fn gateway_priority_option_is_refused_for_overlay_networks() {
         let error = attachment("name=back,gw-priority=1").unwrap_err().to_string();
         assert!(error.contains("an overlay network has no gateway"), "{error}");
     }

@@ -189,7 +189,7 @@ impl ContainerOptionFlags {
         match &given.test[..] {
             [_, line] => health.test = HealthTest::Shell(line.clone()),
             [_] => *health = HealthCheck { test: HealthTest::None, ..HealthCheck::default() },
-            // As in Docker, any other health flag turns a disabled check on again.
+            // As in Docker, any health flag except `--no-healthcheck` re-enables a disabled check.
             _ if health.test == HealthTest::None => health.test = HealthTest::Inherit,
             _ => {}
         }
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn namespace_mode_replaces_the_previous_mode() {
+    fn pid_and_ipc_flags_replace_the_previous_namespace_mode() {
         let mut spec = ContainerSpec::default();
         apply(&mut spec, "--pid host --ipc container:db");
         apply(&mut spec, "--pid container:web --ipc private");

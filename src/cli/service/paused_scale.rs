@@ -1,7 +1,8 @@
 //! Waits for `service scale` and `service update --replicas` while an update is paused.
 //!
-//! A paused service cannot converge, because its old tasks stay. So the command waits only until the
-//! requested number of tasks has run for the monitor time. The versions of these tasks do not matter.
+//! A service with a paused update cannot converge, because its old tasks keep running. So the
+//! command waits only until the requested number of tasks, old or new, has run for the monitor
+//! time.
 
 use anyhow::bail;
 use skep_proto::pb;
@@ -90,7 +91,7 @@ impl PausedWait {
         }
     }
 
-    /// Watches the service until its [`ScaleStep`] differs from `current`.
+    /// Watches the service until it leaves the given [`ScaleStep`], and returns the new step.
     async fn step_after(&mut self, daemon: &Daemon, current: ScaleStep) -> anyhow::Result<ScaleStep> {
         let (id, mut step, mut tries) = (self.target.id.clone(), current, 0);
         loop {
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn scaling_is_done_when_running_tasks_match_the_replica_count() {
+    fn scaling_is_done_when_the_running_task_count_equals_the_replica_count() {
         for (serving, stopping) in [(2, 0), (4, 0), (3, 1)] {
             assert_eq!(step(serving, stopping, None).unwrap(), ScaleStep::Scaling);
         }

@@ -153,8 +153,8 @@ impl PlacementEdits {
     }
 }
 
-/// Removes the elements whose key is in `gone`. Then adds the new elements, which replace elements
-/// with the same key. Returns a message for each key in `gone` that was not found.
+/// Removes elements by key, then adds the new elements. A new element replaces an element with the
+/// same key. Returns a message for each key that could not be removed because it does not exist.
 fn edit<T>(list: &mut Vec<T>, key: fn(&T) -> String, (kind, gone): (&str, Vec<String>), added: Vec<T>) -> Vec<String> {
     let has_key = |item: &T, wanted: &str| key(item).eq_ignore_ascii_case(wanted);
     let missing = gone.iter().filter(|wanted| !list.iter().any(|item| has_key(item, wanted)));

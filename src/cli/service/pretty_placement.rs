@@ -25,7 +25,7 @@ pub(super) fn mode(lines: &mut Vec<String>, spec: &Value) {
     add(lines, &spec["JobConfig"], span, &[("TimeLimit", "Time Limit"), ("RemoveAfter", "Remove After")]);
 }
 
-/// Adds the placement rules that only Skep has.
+/// Adds the lines for Skep's own placement rules, which Docker does not have.
 pub(super) fn rules(lines: &mut Vec<String>, task: &Value) {
     let part = &task["Placement"];
     lines.extend(items(&part["PreferredConstraints"]).map(|rule| format!(" Soft Constraint:\t{}", word(rule))));

@@ -37,9 +37,9 @@ impl RegistryFlags {
     }
 }
 
-/// Resolves an image name to its current digest or id. The service spec stores the result, because
-/// the name can refer to another image later. Returns an empty string if the image is unknown, or
-/// if the name already contains a digest. Prints a warning if the registry does not answer.
+/// Resolves an image name to its current digest or id. The spec stores the result, because the name
+/// may later point to another image. Returns an empty string if the image is unknown or the name
+/// already has a digest. Warns if the registry does not answer.
 ///
 /// # Errors
 /// If the user's credentials cannot be read, or if the daemon does not answer.

@@ -18,9 +18,9 @@ type SourceKey = (Vec<u8>, bool);
 struct Position {
     /// Time of the newest printed line, in Unix milliseconds.
     at: u64,
-    /// Number of printed lines whose time is `at`.
+    /// Number of printed lines with exactly this timestamp.
     count: u32,
-    /// Number of duplicate lines with the timestamp `at` received since the last interruption.
+    /// How many of the lines with this timestamp were received again since the last interruption.
     repeated: u32,
 }
 
@@ -28,9 +28,9 @@ struct Position {
 #[derive(Debug)]
 pub(super) struct PrintedLines {
     options: pb::LogOptions,
-    /// Start time of the command, in Unix milliseconds. The request after an interruption omits
-    /// `--tail`, so it returns old lines that `--tail` should hide. If the user gave `--tail` and a
-    /// task has no printed line yet, the task's lines from before this time are dropped.
+    /// Start time of the command, in Unix milliseconds. It is needed for `--tail`: the request
+    /// after an interruption omits this flag, so it also returns lines that should stay hidden. For
+    /// a task without printed lines, all lines before this time are dropped.
     started_at: u64,
     newest: u64,
     positions: BTreeMap<SourceKey, Position>,

@@ -133,7 +133,8 @@ struct GivenConfig {
 
 impl GivenConfig {
     fn apply(self, config: &mut UpdateConfig) {
-        // Zero means the default, like in Docker. The API counts in milliseconds.
+        // As in Docker, zero means the default. Other values are raised to at least one
+        // millisecond, which is the API's resolution.
         let span =
             |given: Duration, default| if given.is_zero() { default } else { given.max(Duration::from_millis(1)) };
         *config = UpdateConfig {

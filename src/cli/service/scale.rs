@@ -59,7 +59,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &ScaleFlags) -> anyhow::Result<E
 async fn scale(daemon: &Daemon, word: &str, replicas: u32) -> anyhow::Result<pb::Service> {
     let current = get(daemon, word).await?;
     let mode = ServiceSpec::try_from(current.spec.clone().unwrap_or_default())?.mode;
-    // Skip the write if nothing changes. Writing the same spec would restart the failed update.
+    // If the update is paused and the replica count is unchanged, skip the write. Writing the same
+    // spec would restart the failed update.
     let service = if paused_scale::is_paused(&current) && mode == (Mode::Replicated { replicas }) {
         current
     } else {

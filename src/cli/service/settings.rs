@@ -163,8 +163,8 @@ impl ServiceSettings {
     }
 }
 
-/// Rejects newly added settings that would have no effect. `before` is the previous spec if the
-/// service already exists.
+/// Rejects newly added settings that would have no effect. The parameter `before` is the previous
+/// spec, or `None` for a new service.
 ///
 /// # Errors
 /// If the command adds a setting that has no effect.

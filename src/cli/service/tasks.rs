@@ -116,8 +116,7 @@ fn scale_note(entry: &pb::ServiceEntry, now: Moment) -> Option<String> {
     Some(format!("{name} scales between {min} and {max} replicas: {load}{}", last.unwrap_or_default()))
 }
 
-/// Prints the tasks that the successful requests returned. Then returns the errors of the failed
-/// requests.
+/// Prints the tasks from all successful requests, then returns the errors from the failed requests.
 ///
 /// # Errors
 /// If a flag is invalid or the daemon returns an error.

@@ -151,12 +151,13 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::
 }
 
 impl ServiceUpdateFlags {
-    /// Returns whether the command sets only replicas, service labels or other settings that need no
-    /// new tasks. Such a command can succeed while an update is paused.
+    /// Returns whether the command leaves the existing tasks unchanged, for example because it only
+    /// sets replicas or service labels. Such a command can succeed while an update is paused.
     fn needs_no_new_tasks(&self, before: &ServiceSpec, after: &ServiceSpec) -> bool {
         let has_same_tasks = |a: &ServiceSpec, b: &ServiceSpec| a.task == b.task && a.ports == b.ports;
-        // A task flag such as `--image` asks for new tasks, even if the paused spec already has the
-        // same value. To detect such flags, apply all flags to an empty spec.
+        // A flag such as `--image` always requests new tasks, even if the spec already has that
+        // value. Comparing the specs would miss this case, so also apply the flags to an empty
+        // spec.
         let empty = ServiceSpec { task: TaskSpec::default().into(), ports: Vec::new(), ..before.clone() };
         let mut edited = empty.clone();
         (self.settings.has_replicas() || before != after)
@@ -166,7 +167,8 @@ impl ServiceUpdateFlags {
     }
 }
 
-/// Rolls back, pauses, resumes or aborts an update. The other flags must not change the spec.
+/// Rolls back, pauses, resumes or aborts an update. These actions cannot be combined with flags
+/// that change the spec.
 async fn run_action(daemon: &Daemon, flags: &ServiceUpdateFlags) -> anyhow::Result<Exit> {
     let before = ServiceSpec::try_from(get(daemon, &flags.service).await?.spec.unwrap_or_default())?;
     let networks = flags.networks.resolve(daemon).await?;
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn paused_update_allows_only_changes_that_need_no_new_tasks() {
+    fn paused_update_permits_changes_only_if_they_need_no_new_tasks() {
         let mut task = TaskSpec::default();
         (task.container.image, task.container.env) = ("box".to_owned(), vec!["A=1".to_owned()]);
         let (task, mode) = (Some((&task).into()), Some(Mode::Replicated(pb::Replicated { replicas: 2 })));

@@ -87,7 +87,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     let stack = flags.request.files.stack(Some(&flags.stack))?;
     refuse_remarks(&stack.remarks.missing)?;
     let mut request = pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(&stack) };
-    // Request the plan first. So the user sees all problems and their line numbers before any
+    // Request the plan first, so that the user sees all problems with their line numbers before any
     // registry is contacted.
     let problems = daemon.control().get_stack_plan(request.clone()).await?.into_inner().problems;
     refuse_problems(&stack, problems.iter())?;
@@ -147,8 +147,8 @@ fn image(spec: Option<&pb::ServiceSpec>) -> &str {
     spec.and_then(|spec| spec.task.as_ref()?.container.as_ref()).map_or("", |container| &container.image)
 }
 
-/// Resolves each image name to its current digest or id, and stores the result in the specs. If a
-/// name cannot be resolved and has not changed, the service keeps its previous digest.
+/// Resolves each image name to its current digest or id, and stores the result in the specs. If an
+/// unchanged name cannot be resolved, the service keeps its previous digest.
 async fn resolve_images(
     daemon: &Daemon,
     request: &mut pb::DeployStackRequest,

@@ -85,7 +85,7 @@ impl FileFlags {
         Ok(skep_compose::load(&options, &ThisMachine)?)
     }
 
-    /// Reads the stack, and prints its notices.
+    /// Reads the stack from the Compose files, and prints any notices about them.
     pub(super) fn stack(&self, name: Option<&str>) -> anyhow::Result<Stack> {
         // Ignore invalid services here. The managers report them, together with the problems that
         // the client cannot detect.
@@ -94,7 +94,8 @@ impl FileFlags {
     }
 }
 
-/// Converts a project, and prints its notices. Also returns the problems of invalid services.
+/// Converts a Compose project to a stack, and prints any notices. Also returns the validation
+/// errors of its services.
 fn convert(project: &Project) -> anyhow::Result<(Stack, Vec<Remark>)> {
     let mut stack = project.stack(&ThisMachine)?;
     let problems = project.locate_problems(&ThisMachine, &mut stack, service_problem);
@@ -102,14 +103,14 @@ fn convert(project: &Project) -> anyhow::Result<(Stack, Vec<Remark>)> {
     Ok((stack, problems))
 }
 
-/// Fails if there are any remarks, such as a missing file or variable. The error has one line per
-/// remark.
+/// Converts problems in the Compose files, such as a missing file or variable, to an error with one
+/// line per problem. Succeeds if the list is empty.
 pub(super) fn refuse_remarks(remarks: &[Remark]) -> anyhow::Result<()> {
     error::all(remarks.iter().map(|remark| anyhow::anyhow!("read {remark}")).collect())
 }
 
-/// Checks the Compose files and prints them as one file. A missing env file or secret causes only a
-/// warning, because the output still refers to it.
+/// Validates the Compose files and prints them as one file. A missing env file or secret is only a
+/// warning, because the output just refers to it and does not need its content.
 pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
     let project = flags.files.project(flags.stack.as_deref(), flags.skip_interpolation)?;
     if !flags.skip_interpolation {

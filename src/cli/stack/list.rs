@@ -121,7 +121,7 @@ pub(super) async fn history(daemon: &Daemon, flags: &StackHistoryFlags) -> anyho
     let name = &flags.stack;
     let mut reports = daemon.control().watch_stack(pb::RefRequest { r#ref: name.clone() }).await?.into_inner();
     let stack = reports.message().await?.and_then(|progress| progress.stack);
-    // After the rollback of its first deploy, a stack has a history but no services.
+    // If the first deploy was rolled back, the stack has a history but no services.
     let newest = stack.as_ref().and_then(|stack| stack.revisions.last());
     if newest.is_none_or(|newest| newest.state() != StackState::RolledBack) {
         existing_specs(daemon, name).await?;

@@ -32,8 +32,8 @@ pub(super) fn applied(name: &str, plan: &pb::StackPlan) -> String {
     plan.steps.iter().filter_map(line).collect()
 }
 
-/// Replaces network ids with network names. `names` maps the ids of existing networks to their
-/// names. A new network has no real id until it is deployed, so its name comes from the request.
+/// Replaces network ids with network names. Existing networks are looked up in the map `names`. A
+/// new network has no real id until it is deployed, so its name comes from the request.
 pub(super) fn name_networks(plan: &mut pb::StackPlan, request: &pb::StackSpec, names: &BTreeMap<String, String>) {
     for step in &mut plan.steps {
         let requested = request.services.iter().find(|service| service.name() == step.name);
@@ -71,8 +71,8 @@ pub(super) fn describe(stack: &Stack, plan: &pb::StackPlan) -> String {
         count(&[StackAction::Remove]),
         count(&[StackAction::Keep, StackAction::Orphan]),
     ));
-    // Skip problems of secrets and configs whose data is missing. They are already reported as
-    // remarks.
+    // List only the problems of services. Secrets and configs with missing data are already listed
+    // in `remarks.missing`.
     let is_service = |name: &str| stack.spec.services.iter().any(|service| service.name() == name);
     let external = plan.problems.iter().filter(|problem| is_service(&problem.subject));
     let mut missing: Vec<String> = stack.remarks.missing.iter().map(|remark| format!("  {remark}")).collect();
@@ -136,7 +136,7 @@ fn place(stack: &Stack, problem: &pb::StackProblem) -> String {
     stack.place_of(problem).map_or_else(|| subject.clone(), |place| format!("{subject} ({place})"))
 }
 
-/// Describes a problem. The text is written to follow "failed to".
+/// Describes a problem. The caller puts "failed to" in front of the returned text.
 pub(super) fn problem_text(stack: &Stack, problem: &pb::StackProblem) -> String {
     format!("deploy {}: failed to {}", place(stack, problem), problem.message)
 }

@@ -31,7 +31,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &StackRemoveFlags) -> anyhow::Re
     for name in &flags.stacks {
         match daemon.control().remove_stack(pb::RefRequest { r#ref: name.clone() }).await {
             Ok(_) => removed.push(name),
-            // As in Docker, this is not an error, so scripts can remove a stack before each deploy.
+            // As in Docker, a missing stack is not an error. So scripts can remove a stack before
+            // each deploy.
             Err(status) if status.code() == Code::NotFound => {
                 print_to_stderr(&format!("Nothing found in stack: {name}"))?
             }

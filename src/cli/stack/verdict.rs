@@ -7,7 +7,7 @@ use skep_proto::pb::{self, StackState};
 /// have not converged are shown, so that the display fits into a terminal.
 const SERVICES_SHOWN_MAX: usize = 20;
 
-/// The state of a stack revision for which the command waits.
+/// The state of the stack revision that the command is waiting for.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Waiting,
@@ -18,7 +18,7 @@ pub(super) enum Verdict {
     RolledBack(String),
 }
 
-/// Returns the state of the revision `number`. `number` is 0 if the stack has no history.
+/// Returns the state of the revision with this number. The number is 0 if the stack has no history.
 pub(super) fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
     let revisions = progress.stack.as_ref().map_or(&[][..], |stack| &stack.revisions);
     let is_removed =
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn new_stack_counts_as_rolled_back_when_its_services_are_gone() {
+    fn first_deploy_counts_as_rolled_back_once_its_services_are_removed() {
         let mut progress = progress(&[StackState::RolledBack], false);
         assert_eq!(verdict(&progress, 1), Verdict::Waiting);
         progress.services.clear();
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn update_paused_by_a_user_is_shown_as_paused() {
+    fn deploy_progress_shows_that_a_user_paused_the_update() {
         let mut progress = progress(&[StackState::Deploying], false);
         progress.services[0].progress.as_mut().unwrap().set_update(pb::UpdateState::Paused);
         assert!(lines(&progress, 1)[0].starts_with("web: a user has paused its update"));

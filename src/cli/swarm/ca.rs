@@ -17,9 +17,8 @@ use crate::cli::format::units::parse_duration;
 use crate::cli::node;
 use crate::cli::output::{print, print_to_stderr};
 
-/// Maximum number of consecutive failed attempts to watch the rotation of the root certificate. A
-/// watch fails, for example, if the leader changes. In each attempt, the managers also wait some
-/// seconds for a new leader.
+/// Maximum number of consecutive failed attempts to watch a root certificate rotation. An attempt
+/// can fail because the leader changes. Each attempt already waits a few seconds for a new leader.
 const WATCHES_MAX: u32 = 10;
 
 /// Maximum number of node names in one line of progress.
@@ -170,8 +169,8 @@ fn line(progress: &pb::RotationProgress) -> String {
         line +=
             &format!("; waiting for {names}{more} (down): start it, or give it up with `{}`", abandon_command(first));
     }
-    // Nodes that are up get their new certificates automatically. If only a few nodes remain, list
-    // them anyway, because one of them may be stuck.
+    // Nodes that are up renew their certificates without help. But if only a few are left, list
+    // their names, because one of them may be stuck.
     if down.is_empty() && (1..=NAMES_MAX).contains(&waiting.len()) {
         let names: Vec<&str> = waiting.iter().map(|wait| wait.name.as_str()).collect();
         line += &format!("; waiting for {}", names.join(", "));
@@ -179,8 +178,8 @@ fn line(progress: &pb::RotationProgress) -> String {
     line
 }
 
-/// Returns the command line that excludes a node from the root certificate rotation. If the node is
-/// a manager, the command line first demotes it, because a manager cannot vote without a valid
+/// Returns the shell command that excludes a node from the root certificate rotation. For a
+/// manager, the command first demotes the node, because a manager cannot vote without a valid
 /// certificate.
 fn abandon_command(wait: &pb::RotationWait) -> String {
     let name = &wait.name;

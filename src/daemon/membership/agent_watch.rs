@@ -125,7 +125,8 @@ impl Membership {
         let (swarm, epoch, cancel_join) = self.manager_settings(swarm, identity.node).await?;
         disk::write_swarm(&self.config().data_dir, &swarm)?;
         let config = ManagerConfig { epoch, ..self.manager_config(&swarm, identity)? };
-        // The join takes time. The state is not locked meanwhile, so that `skep info` can answer.
+        // Joining the managers takes time. Do not hold the state lock meanwhile, so that `skep
+        // info` still works.
         let manager = match Manager::open(config.clone()).await {
             Err(error) if error.is_empty() => self.join_as_manager(config, &cancel_join).await?,
             opened => opened?,
@@ -143,8 +144,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns the manager settings for this node, and the latest known epoch. Fails if no manager
-    /// of that epoch is known yet, because the node must join the managers of the latest epoch.
+    /// Returns the manager settings for this node, and the latest known cluster epoch. The node may
+    /// join only the managers of that epoch, so the function fails if it knows none of them yet.
     async fn manager_settings(
         &self,
         swarm: SwarmFile,

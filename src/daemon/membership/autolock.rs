@@ -68,9 +68,9 @@ enum KeyChange {
     Unseal,
 }
 
-/// Decides whether the keys on disk must be encrypted or decrypted. `applied` is the last applied
-/// version of the autolock setting. An older version is stale and changes nothing. Stale versions
-/// appear when the Raft log is replayed after a restart.
+/// Decides whether the keys on disk must be encrypted or decrypted. Ignores an autolock setting
+/// that is older than the last applied version (`applied`). Such stale settings appear when the
+/// Raft log is replayed after a restart.
 fn key_change(lock: &Autolock, applied: u64) -> KeyChange {
     match &lock.key {
         _ if lock.version < applied => KeyChange::Keep,
@@ -177,8 +177,8 @@ impl Membership {
             tracing::info!(unlock_key = ?after, "this manager's keys were changed to the swarm's autolock setting");
         }
         match identity::disk::is_exposed(&self.vault) {
-            // The private key was on disk without encryption, and copies of it may exist. So
-            // request a certificate for a new key.
+            // The old private key was stored unencrypted and may have been copied. So request a
+            // certificate for a new key.
             Ok(true) => active.agent.renew().await,
             Ok(false) => {}
             Err(error) => {
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outdated_autolock_setting_does_not_change_the_keys() {
+    fn stale_autolock_setting_does_not_seal_or_unseal_the_keys() {
         let key = |number| Some(UnlockKey::new([number; 32]));
         let off = Autolock::default();
         let on = off.with_key(key(1));

@@ -1,5 +1,5 @@
-//! Joins a swarm, and waits until the swarm has accepted this node. So the node is ready for use
-//! when `swarm init` or `swarm join` returns 0.
+//! Joins a swarm, and waits until the swarm has accepted this node. So the node is ready for use as
+//! soon as `swarm init` or `swarm join` succeeds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,8 +121,8 @@ impl Membership {
         }
     }
 
-    /// Gives the agent a new manager address in its current swarm. So a node that has lost all
-    /// known managers does not need to leave and join again. Returns `None` if the node is still
+    /// Reconnects a node that has lost all known managers, by giving its agent a new manager
+    /// address. The node does not need to leave and join again. Returns `None` if the node is still
     /// connected to a manager, or if the token belongs to another swarm.
     pub(crate) async fn reconnect(&self, options: &JoinOptions) -> Option<anyhow::Result<Identity>> {
         let (identity, mut view) = {

@@ -85,9 +85,9 @@ impl Membership {
         Ok(warning)
     }
 
-    /// Cancels a running attempt to become a manager. No other attempt begins until the caller
-    /// drops the returned lock. Without this lock, a stale attempt could bind the port and write
-    /// files after the node has joined another swarm.
+    /// Cancels a running attempt to become a manager, and returns a lock guard that blocks new
+    /// attempts. Without the lock, a stale attempt could bind the port and write files after the
+    /// node has joined another swarm.
     pub(super) async fn cancel_manager_join(&self) -> MutexGuard<'_, ()> {
         if let MembershipState::Active(active) = &*self.state.lock().await
             && active.manager.is_none()
@@ -121,8 +121,8 @@ impl Membership {
     }
 
     /// Leaves the swarm in three steps. First, the other managers remove this manager from the
-    /// voters. Otherwise, they could lose their quorum when it stops. Second, the agent reports
-    /// that the node leaves, which needs a working leader. Third, the manager stops.
+    /// voters, so that they keep their quorum when it stops. Second, the agent tells the leader
+    /// that the node is leaving. Third, the manager stops.
     async fn leave_swarm(&self, active: Active) -> anyhow::Result<VoterStatus> {
         self.config.gate.close_without_manager(NOT_IN_A_SWARM);
         let vote = match &active.manager {
@@ -130,8 +130,8 @@ impl Membership {
             None => VoterStatus::Removed,
         };
         if active.manager.is_some() && vote == VoterStatus::Removed {
-            // If this manager was the leader, it has just closed the session of this node's agent.
-            // The agent must connect to the new leader to report that the node leaves.
+            // If this manager was the leader, it has just stepped down and closed the agent's
+            // session. The agent must connect to the new leader to report that the node is leaving.
             let mut view = active.agent.view();
             let _ = timeout(SESSION_TIME_MAX, view.wait_for(|view| view.manager.is_some())).await;
         }

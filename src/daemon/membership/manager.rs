@@ -39,9 +39,8 @@ impl Membership {
         }
     }
 
-    /// Joins the managers as a new Raft member. Removes the manager's files before the join and
-    /// after a failure. Otherwise, the files of a failed or interrupted attempt would look like a
-    /// valid membership.
+    /// Joins the managers as a new Raft member. Deletes the local manager's files before the join
+    /// and after a failure. Otherwise, leftover files could be mistaken for a completed join.
     pub(super) async fn join_as_manager(
         &self,
         config: ManagerConfig,
@@ -87,9 +86,9 @@ impl Membership {
         Ok(if swarm.manager { address.to_string() } else { address.ip().to_string() })
     }
 
-    /// Returns the address at which the other nodes reach this manager. This is the advertised
-    /// address if one is set, and otherwise the listen address. A wildcard listen address is
-    /// replaced by the source address of the route to `manager`.
+    /// Returns the address at which the other nodes reach this manager: the advertised address, or
+    /// else the listen address. If the listen address is a wildcard, uses the local IP from which
+    /// this machine reaches the given manager.
     pub(super) fn advertised_for(&self, addresses: &NodeAddresses, manager: &str) -> anyhow::Result<String> {
         if !addresses.advertise.is_empty() {
             let ip =
@@ -131,8 +130,8 @@ pub(super) fn node_identity(identity: &Identity) -> NodeIdentity {
 }
 
 /// Renews the manager's certificate if it is about to expire, and returns the current identity. The
-/// manager issues the certificate itself. Otherwise, managers that were all down for months would
-/// deadlock: each would wait for a manager with a valid certificate.
+/// manager issues the certificate itself. Otherwise, after months of downtime, all managers would
+/// wait forever for a manager with a valid certificate.
 ///
 /// # Errors
 /// If the new certificate cannot be issued, stored or used.
@@ -183,7 +182,7 @@ pub(super) fn leave_refusal(group: &Group) -> anyhow::Error {
     }
 }
 
-/// Stops the manager, if there is one, so that the next attempt can open the same files.
+/// Stops the manager, if there is one. This releases its files for the next start attempt.
 pub(super) async fn stop_manager(manager: Option<Manager>) {
     if let Some(manager) = manager {
         manager.shutdown().await;
@@ -201,7 +200,7 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Whether a manager that has left is still a Raft voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VoterStatus {
-    /// There was no other voter.
+    /// This manager was the only voter.
     OnlyVoter,
     /// The other managers have removed this manager from the voters.
     Removed,

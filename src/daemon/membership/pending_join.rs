@@ -7,9 +7,9 @@
 //! - `RUN/join-token` contains the join token, which may give access to the whole swarm. So this
 //!   file is in the run directory, which is in memory.
 //!
-//! If both files exist after a restart, the daemon can always finish the join. If only `join.json`
-//! exists, the join succeeds only if a manager has already received the join request. Otherwise,
-//! the managers refuse the join, and the daemon removes its files.
+//! If both files exist after a restart, the daemon can always finish the join. If the token file is
+//! lost, the daemon can finish only a join whose request has already reached a manager. In all
+//! other cases, the managers refuse the join, and the daemon removes its files.
 
 use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -123,7 +123,7 @@ impl JoinStore {
 
     /// Removes both files, because the join is finished or has failed.
     pub(super) fn forget(&self) -> anyhow::Result<()> {
-        // Remove `join.json` first. If the daemon crashes after this step, the remaining token is
+        // Remove `join.json` first. Without it, a token file that is left over after a crash is
         // never used.
         remove(&self.file)?;
         wipe_if_present(&self.token).with_context(|| format!("wipe {}", self.token.display()))?;
@@ -222,7 +222,8 @@ fn read(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Overwrites an existing file with zeros. This matters if the run directory is on a disk.
+/// Overwrites the file with zeros, if it exists. This erases the token in case the run directory is
+/// on a disk instead of in memory.
 fn wipe_if_present(path: &Path) -> std::io::Result<()> {
     match OpenOptions::new().write(true).open(path) {
         Ok(file) => wipe(&file),
@@ -275,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_join_can_be_read_without_the_token_file() {
+    fn pending_join_state_is_readable_without_the_token_file() {
         let (data, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let store = JoinStore::new(data.path(), run.path());
         assert!(store.read().unwrap().is_none());
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_join_file_error_explains_the_fix() {
+    fn error_for_a_damaged_join_file_explains_the_fix() {
         let (data, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let store = JoinStore::new(data.path(), run.path());
         fs::write(data.path().join("join.json"), "{").unwrap();

@@ -1,6 +1,6 @@
-//! Recovery after the loss of the other managers. Either this manager becomes the only manager of
-//! its swarm, or it must join another manager that became the only one. In both cases, the agent
-//! and its containers keep running.
+//! Recovery after a quorum loss. Either this manager forces a new cluster and becomes its only
+//! manager, or it rejoins after another manager has done so. In both cases, the agent and its
+//! containers keep running.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,9 +30,9 @@ const LEADER_LOSS_TIME: Duration = Duration::from_secs(5);
 /// lost.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Minimum waits, counted in election timeouts. They extend [`LEADER_LOSS_TIME`] and
-/// [`ELECTION_TIME_MAX`] if the election timeout is long. A leader can need two timeouts to notice
-/// that it has lost its followers.
+/// Lower bounds for [`LEADER_LOSS_TIME`] and [`ELECTION_TIME_MAX`], as multiples of the election
+/// timeout. They matter only if that timeout is long. A leader can need two timeouts to notice that
+/// it has lost its followers.
 const LEADER_LOSS_TIMEOUTS: u32 = 3;
 const ELECTION_TIMEOUTS_MAX: u32 = 6;
 
@@ -134,8 +134,8 @@ impl Membership {
         }
     }
 
-    /// Stops the agent and retries the start in the background, like after a failed start of the
-    /// daemon.
+    /// Stops the agent and keeps trying to start the node in the background. The daemon does the
+    /// same if the node fails to start at daemon startup.
     async fn fail_and_retry(self: &Arc<Self>, state: &mut MembershipState, error: &anyhow::Error) {
         let failed = MembershipState::Failed(format!("failed to start in its swarm: {error:#}"));
         if let MembershipState::Active(active) = std::mem::replace(state, failed)
@@ -175,8 +175,9 @@ impl Membership {
         }
     }
 
-    /// Like [`check_quorum`], but for a manager that has archived its state and has not rejoined
-    /// yet. A manager archives its state when it learns of a later epoch or of its own removal.
+    /// Like [`check_quorum`], but for a manager that has archived its Raft state and has not
+    /// rejoined yet. This happens after another manager has forced a new cluster, or after this one
+    /// was removed.
     ///
     /// # Errors
     /// If the node has no archived state.
@@ -195,7 +196,7 @@ impl Membership {
                 "force a new cluster: the swarm has a leader, and the manager at {manager} is connected to it; this \
                  node joins the managers again by itself"
             )),
-            None if since < leader_loss_time(election) => QuorumCheck::Unclear,
+            None if since < time_to_detect_leader_loss(election) => QuorumCheck::Unclear,
             None => QuorumCheck::Lost,
         })
     }
@@ -233,8 +234,8 @@ impl Membership {
                     "this node was removed from the managers while it was away; it archives its state and joins them \
                      again if it must be one"
                 );
-                // A manager with an unfinished join has no real state. Do not let its files replace
-                // an earlier archive.
+                // If the manager never finished joining, it has no cluster state. Delete its files,
+                // because archiving them would overwrite an earlier archive.
                 if has_state { self.archive_state(active).await } else { self.remove_state().await }
             }
         };
@@ -250,7 +251,8 @@ impl Membership {
         Ok(Manager::archive_state(&config).await?)
     }
 
-    /// Adds the addresses of the managers in the new epoch. The agent may not know them yet.
+    /// Tells the agent the addresses of the managers in the new cluster epoch, because it may not
+    /// know them yet.
     async fn use_managers(&self, active: &mut Active, managers: Vec<String>) {
         for manager in managers.iter().rev() {
             active.agent.add_manager(manager.clone()).await;
@@ -300,7 +302,7 @@ enum QuorumCheck {
 }
 
 /// Returns how long a swarm with this election timeout needs to notice the loss of its leader.
-fn leader_loss_time(election: Duration) -> Duration {
+fn time_to_detect_leader_loss(election: Duration) -> Duration {
     LEADER_LOSS_TIME.max(election.saturating_mul(LEADER_LOSS_TIMEOUTS))
 }
 
@@ -312,7 +314,7 @@ fn check_quorum(group: &Group, election: Duration, since: Duration) -> QuorumChe
             "force a new cluster: this node is the only manager of its swarm already; use `skep daemon --advertise-addr` to change its address"
         ));
     }
-    if is_led && since >= leader_loss_time(election) {
+    if is_led && since >= time_to_detect_leader_loss(election) {
         return QuorumCheck::Available(anyhow!(
             "force a new cluster: the swarm has a leader, and enough of its {voters} managers answer; demote and remove the \
              lost ones with `skep node demote` and `skep node rm`"
@@ -336,7 +338,7 @@ fn other_managers(manager: &Manager, own: NodeId) -> Vec<String> {
 }
 
 impl Membership {
-    /// Returns the settings of a manager with the given addresses.
+    /// Returns the `swarm.json` settings for this manager, with the address change applied.
     fn settings_after_move(&self, swarm: &SwarmFile, change: &AddressChange) -> anyhow::Result<SwarmFile> {
         let listen: SocketAddr = match change.listen.as_str() {
             "" => listen_address(swarm)?,
@@ -344,8 +346,8 @@ impl Membership {
         };
         let advertise = match change.advertise.as_str() {
             "" if change.listen.is_empty() && swarm.manager => swarm.advertise.clone(),
-            // While the state of a manager is archived, `swarm.json` describes a worker. The
-            // address of a worker has no port.
+            // A manager that has archived its state is stored as a worker in `swarm.json`. So its
+            // stored address has no port.
             "" if change.listen.is_empty() => {
                 let manager = swarm.managers.first().cloned().unwrap_or_default();
                 self.advertised_for(
@@ -365,8 +367,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leader_loss_time_grows_with_the_election_timeout() {
-        let waits = [0, 1, 4, 20].map(|seconds| leader_loss_time(Duration::from_secs(seconds)).as_secs());
+    fn time_to_detect_a_lost_leader_grows_with_the_election_timeout() {
+        let waits = [0, 1, 4, 20].map(|seconds| time_to_detect_leader_loss(Duration::from_secs(seconds)).as_secs());
         assert_eq!(waits, [5, 5, 12, 60]);
     }
 }

@@ -26,7 +26,8 @@ pub(crate) struct RestoreOptions {
     pub force: bool,
 }
 
-/// Returns the error message that refuses a restore because old managers are still reachable.
+/// Returns the error message for a restore that is refused because old managers are still
+/// reachable.
 fn living_managers_refusal(managers: usize, living: &[String]) -> String {
     format!(
         "restore the swarm: {} of the {managers} managers in the backup answer ({}), and they would follow this one within \

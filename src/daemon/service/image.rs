@@ -95,8 +95,8 @@ async fn blocking<T: Send + 'static>(
     done.map_err(|_| Status::internal("read the images: the call panicked"))?.map_err(|e| image_status(&e))
 }
 
-/// Calls `call` with a blocking reader for the uploaded archive. The caller must already have read
-/// the header of the upload. When `call` returns, the rest of the upload is ignored.
+/// Runs the callback with a blocking reader for the uploaded archive. The caller must already have
+/// read the upload header. Data that the callback does not read is ignored.
 async fn with_archive<T: Send + 'static>(
     mut upload: Streaming<pb::ImageUpload>,
     call: impl FnOnce(UploadReader) -> Result<T, ImageError> + Send + 'static,

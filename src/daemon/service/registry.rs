@@ -15,7 +15,7 @@ use tonic::Status;
 use super::image::{ReplyStream, image_message};
 use super::status::{image_status, invalid, registry_status};
 
-/// Minimum time between two progress messages. People cannot read faster.
+/// Minimum time between two progress messages. Users could not read faster updates.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of progress messages in the queue for a slow client. Each message contains the

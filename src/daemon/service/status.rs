@@ -12,8 +12,8 @@ use tonic::{Code, Status};
 
 use crate::daemon::membership::AlreadyAMember;
 
-/// Maximum length of an error message in characters. An error message can contain long text from an
-/// archive or an image, but the transport accepts at most 16 KiB in total.
+/// Maximum length of an error message in characters. The gRPC transport accepts at most 16 KiB, but
+/// an error can quote long text from an archive or an image.
 const MESSAGE_LEN_MAX: usize = 1_000;
 
 /// Returns a status with this code and the whole chain of causes.
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn already_a_member_error_has_its_own_reason_code() {
+    fn error_for_a_node_already_in_a_swarm_has_its_own_reason_code() {
         let reason = |error: anyhow::Error| Reason::of(&membership_status(&error));
         assert_eq!(reason(AlreadyAMember.into()), Some(Reason::AlreadyAMember));
         assert_eq!(reason(anyhow::anyhow!("find the swarm again")), None);

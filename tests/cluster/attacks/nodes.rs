@@ -119,8 +119,8 @@ const UNFINISHED: usize = 1_000;
 /// each manager's limit for partly read requests.
 const CONNECTIONS: usize = 18;
 
-/// Sends many request headers without a body. Also sends complete requests as a probe. The attack
-/// has reached full load when these probes time out on every manager.
+/// Opens many requests but never sends their bodies. Also sends complete requests as probes. The
+/// attack has reached full load when the probes time out on every manager.
 pub(super) async fn unfinished_requests(target: Target, identity: &Identity) {
     let config = tls::client_config(&identity.certificate, &identity.key, &identity.root).unwrap();
     let (mut held, mut waiting) = (VecDeque::new(), 0);

@@ -27,7 +27,7 @@ const HELD_MAX: usize = 6 * super::FILES;
 
 /// Opens connections as fast as possible and sends nothing.
 pub(super) async fn silent_connections(target: Target) {
-    // Open more connections than all managers together have file descriptors.
+    // The number of connections exceeds the combined file descriptor limit of all managers.
     let flood = target.managers.len() * (super::FILES + 200);
     hold(target, flood, async |manager| TcpStream::connect(manager).await).await;
 }
@@ -39,8 +39,8 @@ pub(super) async fn silent_tls_connections(target: Target) {
     hold(target, 150, connect).await;
 }
 
-/// Opens connections in an endless loop, and keeps the newest ones open. The attack has reached
-/// full load after `flood` connections.
+/// Opens connections in an endless loop, and keeps the newest ones open. The parameter `flood` is
+/// the number of connections at which the attack reaches full load.
 async fn hold<C>(target: Target, flood: usize, open: impl AsyncFn(SocketAddr) -> io::Result<C>) {
     let (mut held, mut tried) = (VecDeque::new(), 0);
     for manager in target.managers.iter().cycle() {
@@ -57,7 +57,7 @@ async fn hold<C>(target: Target, flood: usize, open: impl AsyncFn(SocketAddr) ->
     }
 }
 
-/// Sends several hundred join requests of 4 MB on each connection, all without their last byte.
+/// Sends several hundred 4 MB join requests on each connection, but never their last byte.
 pub(super) async fn unfinished_joins(target: Target) {
     target.report_full_strength();
     let rest = Bytes::from(vec![0; (4 << 20) - 6]);
@@ -93,8 +93,8 @@ fn unfinished(rest: Bytes) -> impl hyper::body::Body<Data = Bytes, Error = Infal
     StreamBody::new(parts.chain(tokio_stream::pending()))
 }
 
-/// Makes calls that the managers refuse, on several connections: joins with a wrong token or
-/// without a token, withdrawals of unknown joins, and a call that needs a certificate.
+/// Sends invalid calls on several connections. These are joins with a wrong or missing token,
+/// requests to undo unknown joins, and a call that needs a certificate.
 pub(super) async fn refused_calls(target: Target, wrong_token: &str) {
     target.report_full_strength();
     let attempt = || (0..2).flat_map(|_| uuid::Uuid::new_v4().into_bytes()).collect::<Vec<u8>>();
@@ -179,7 +179,8 @@ pub(super) async fn changing_header_table(target: Target) {
     .await;
 }
 
-/// Attacks one connection after another. Each attack lasts until the manager closes the connection.
+/// Runs an attack on one connection until the manager closes it, then repeats the attack on a new
+/// connection.
 async fn repeat(target: Target, strike: impl AsyncFn(&mut RawClient) -> io::Result<()>) {
     target.report_full_strength();
     for manager in target.managers.iter().cycle() {

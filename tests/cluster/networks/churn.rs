@@ -20,8 +20,8 @@ use crate::support::{Machine, SKEP};
 /// Number of tasks that fill a /24 subnet. The service's virtual address takes one more address.
 const FULL: usize = 252;
 
-/// A job's task resolves DNS names right after its start. In other orchestrators, its own DNS
-/// records do not exist yet at that point. `service create` fails if a lookup fails.
+/// A job's task resolves DNS names right after its start. If a lookup fails, `service create`
+/// fails. In other orchestrators, the task's own DNS records do not exist yet at that point.
 pub(super) fn new_task_resolves_its_own_names_immediately(lab: &mut Lab) {
     let script = "busybox nslookup -type=a own. && busybox nslookup -type=a web. && hostname -i";
     lab.create("--name own --mode replicated-job --replicas 3 --backoff-limit 0 --network plain", script);
@@ -78,7 +78,7 @@ fn count_interfaces(machine: &Machine) -> usize {
 /// Runs ten thousand tasks in one /24 subnet, in batches. In other orchestrators, some addresses
 /// are never released. Each batch needs every address, so a single leak fails the test.
 ///
-/// The tasks run on two further nodes. Their agents are real, but their containers are simulated.
+/// The tasks run on two extra nodes with real agents and simulated containers.
 pub(super) fn ten_thousand_tasks_leak_no_address(lab: &mut Lab) {
     let runtime =
         lab.outside(|| Ok(tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?));

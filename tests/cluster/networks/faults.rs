@@ -59,8 +59,8 @@ pub(super) fn disconnected_node_causes_no_duplicate_task_or_address(lab: &mut La
     lab.wait_until_current(ALL);
 }
 
-/// Another program deletes kernel network objects on two nodes, of which only one runs a `web`
-/// task. In other orchestrators, such a node stays unreachable until its daemon restarts.
+/// Another program deletes kernel network objects on two nodes: one with a `web` task and one
+/// without. In other orchestrators, such a node stays unreachable until its daemon restarts.
 pub(super) fn deleted_kernel_objects_are_restored(lab: &mut Lab) {
     let tasks = lab.wait_until_current(ALL);
     for damage in DAMAGES {
@@ -77,8 +77,8 @@ pub(super) fn deleted_kernel_objects_are_restored(lab: &mut Lab) {
     assert_eq!(lab.wait_until_current(ALL), tasks, "no task may restart");
 }
 
-/// All daemons hang at the same moment, as after a replicated change that causes a deadlock. In
-/// other orchestrators, this stops all traffic.
+/// All daemons hang at once, as if a replicated change had deadlocked each of them. In other
+/// orchestrators, this stops all traffic.
 pub(super) fn traffic_continues_while_all_daemons_hang(lab: &mut Lab) {
     let tasks = lab.wait_until_current(ALL);
     let address = eventually("the virtual address", || virtual_address(&tasks.clients[0], "web", PLAIN));

@@ -29,12 +29,13 @@ pub(super) const HTTP_PORT: (u16, u16) = (8080, 80);
 pub(super) const SLOW_PORT: (u16, u16) = (8081, 81);
 pub(super) const UDP_PORT: (u16, u16) = (8082, 82);
 
-/// The script of `web`. The slow port opens last, because the task counts as ready once any port is
-/// open. Its server has no graceful shutdown, so its requests rely on connection draining.
+/// The script of the service `web`. It opens [`SLOW_PORT`] last, because the task counts as ready
+/// once any port is open. The server on that port has no graceful shutdown, so only connection
+/// draining protects its requests.
 const WEB: &str = "(until busybox netstat -tln | busybox grep -q ':80 '; do sleep 0.1; done; \
     exec nc -ll -p 81 -e sh -c 'while read line; do echo $SKEP_TASK; done') & exec /skep hello";
 
-/// A virtual address must reach every task within this number of connections.
+/// Maximum number of connections to a virtual address before every task must have received one.
 const CONNECTIONS_MAX: usize = 100;
 
 /// A running container of a service.
@@ -78,8 +79,8 @@ pub(super) struct Lab {
 }
 
 impl Lab {
-    /// Creates the swarm. No other test runs at the same time, because the scenarios use all
-    /// processors, and a stopping task waits only two seconds for the other nodes.
+    /// Creates the swarm. No other test runs at the same time, because the scenarios use all CPUs
+    /// and are sensitive to delays: a stopping task waits only two seconds for the other nodes.
     pub(super) fn new() -> Self {
         let old = std::env::var_os("SKEP_TEST_OLD_BINARY").map_or_else(|| PathBuf::from(SKEP), PathBuf::from);
         let lab = Self { swarm: Swarm::on(TestNetwork::alone(), 3, 2, |machine| machine.binary.clone_from(&old)) };
@@ -116,7 +117,7 @@ impl Lab {
         self.manager().skep(&words.chain(["box", "sh", "-c", script]).collect::<Vec<_>>()).ok();
     }
 
-    /// Runs `work` in the network between the machines.
+    /// Runs a closure in the network that connects the machines, like an external client.
     pub(super) fn outside<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         inside(&self.swarm.network.namespace(), work)
     }

@@ -18,8 +18,8 @@ use crate::support::{SOON, repeat_until};
 /// the next attempt.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_millis(300);
 
-/// Timeout for a connection that must succeed. It lets TCP resend a lost SYN twice. Retrying with a
-/// new connection could reach another task, and so hide a route to a dead task.
+/// Timeout for a connection that must succeed. It lets TCP resend a lost SYN twice. The test must
+/// not retry instead: a new connection could reach another task and hide a route to a dead task.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// Repeats a check until it succeeds. A failure message shows the last error.

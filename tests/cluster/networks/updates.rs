@@ -13,8 +13,8 @@ use super::probe::{connect, eventually, request, resolve};
 use crate::support::swarm::voters;
 use crate::support::{SKEP, SOON};
 
-/// Default duration of the long requests, from the moment when their task begins to stop. Without
-/// an open request, the task would have ended after about two seconds.
+/// Default time for which the long requests stay open after their task begins to stop. Without an
+/// open request, the task would end after about two seconds.
 const REQUEST_SECONDS: u64 = 4;
 
 /// Pause between two rounds of a client. It leaves processor time for the daemons.
@@ -27,7 +27,8 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 struct LongRequest(TcpStream);
 
 impl LongRequest {
-    /// Begins the request directly after `earlier` short requests on the same connection.
+    /// Opens a connection and begins the long request. The parameter `earlier` is the number of
+    /// short requests to send on this connection first.
     fn begin(target: (Ipv4Addr, u16), earlier: usize) -> Result<Self> {
         let mut stream = connect(target, SOON).with_context(|| format!("connect to {target:?}"))?;
         for _ in 0..earlier {
@@ -126,8 +127,8 @@ fn hold(requests: Vec<LongRequest>, old: &LabTasks) {
     requests.into_iter().for_each(|request| request.finish(&old.web));
 }
 
-/// Sends requests until `keep` is disconnected, and returns their number. In each round, each
-/// target gets one request over a keep-alive connection, and one over a new connection.
+/// Sends requests until the channel `keep` is closed, and returns the number of requests. In each
+/// round, each target gets one request over a keep-alive connection, and one over a new connection.
 fn send_load(targets: &[(Ipv4Addr, u16)], flows: &[UdpSocket], keep: &Receiver<()>) -> Result<usize> {
     let (mut kept, mut count) = (Vec::from_iter(targets.iter().map(|_| None)), 0);
     while keep.recv_timeout(LOAD_PAUSE) == Err(RecvTimeoutError::Timeout) {
@@ -142,8 +143,8 @@ fn send_load(targets: &[(Ipv4Addr, u16)], flows: &[UdpSocket], keep: &Receiver<(
     Ok(count)
 }
 
-/// Sends a request over the keep-alive connection `kept`, or over a new one. Returns the connection
-/// and the request's start time, or `None` if the server closes the connection.
+/// Sends a request, reusing the keep-alive connection if there is one. Returns the connection and
+/// the request's start time, or `None` if the server closes the connection.
 fn request_again(target: (Ipv4Addr, u16), kept: Option<(TcpStream, Instant)>) -> Result<Option<(TcpStream, Instant)>> {
     let (begun, used) = (Instant::now(), kept.as_ref().map(|(_, used)| *used));
     let stream = kept.map_or_else(|| connect(target, SOON), |(stream, _)| Ok(stream))?;

@@ -6,8 +6,8 @@ use crate::support::disk::Disk;
 use crate::support::swarm::{Swarm, join_as_manager, statuses, voters};
 use crate::support::{Machine, SOON, TestNetwork, can_run, repeat_until, wait_for};
 
-/// Creates a swarm of three managers. The first manager is the leader, and has its data on a
-/// separate file system. Returns `None` if `make` creates no file system.
+/// Creates a swarm of three managers. The first manager is the leader, and keeps its data on the
+/// file system that the callback creates. Returns `None` if the callback returns `None`.
 fn with_disk(make: impl FnOnce(&Machine) -> Option<Disk>) -> Option<Swarm> {
     let network = TestNetwork::new();
     let first = network.machine_with(|machine| machine.disk = make(machine));
@@ -81,7 +81,7 @@ fn leader_with_a_full_disk_is_replaced() {
 /// A container fills the disk of the only node. Services can still be scaled down and removed,
 /// which frees the disk space.
 #[test]
-fn service_that_filled_the_disk_can_be_removed() {
+fn service_can_be_removed_after_it_has_filled_the_disk() {
     if !can_run() {
         return;
     }
@@ -226,7 +226,7 @@ fn leader_with_an_unresponsive_disk_is_replaced() {
 /// acknowledged. In other orchestrators, the manager crashes at each start. In Skep, the leader
 /// must send the missing entries.
 #[test]
-fn manager_with_an_old_log_gets_the_missing_entries() {
+fn manager_with_a_stale_raft_log_catches_up() {
     if !can_run() {
         return;
     }
@@ -252,8 +252,8 @@ fn manager_with_an_old_log_gets_the_missing_entries() {
     fs::remove_dir_all(&state).unwrap();
     copy_directory(&copy, &state);
     swarm.machines[victim].start();
-    // The manager with the old log (the victim) detects the loss only through a heartbeat from the
-    // old leader. If a write or an election adds an entry first, it catches up without a warning.
+    // The victim is the manager with the old log. It detects its lost entries only if it gets a
+    // heartbeat from the old leader first. If a new entry arrives first, it catches up silently.
     wait_for("the victim to detect the loss, or a new entry", SOON, || {
         let has_detected = swarm.machines[victim].log().contains("lost acknowledged log entries");
         (has_detected || swarm.machines[leader].applied_index() > index).then_some(())
@@ -262,8 +262,8 @@ fn manager_with_an_old_log_gets_the_missing_entries() {
     // Without the third manager, a write succeeds only if the victim has the whole log.
     swarm.machines[third].kill();
     swarm.change(leader, "last");
-    // The third manager lacks this write, so the victim must win the election and answer from its
-    // own state.
+    // Only the victim and the leader have this write. So after the leader dies, the victim must win
+    // the election and answer from its own state.
     swarm.machines[leader].kill();
     swarm.machines[third].start();
     let names = swarm.machines[victim].column(&["service", "ls"], "{{.Name}}");

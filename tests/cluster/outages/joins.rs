@@ -69,7 +69,7 @@ fn join_request_to_a_worker_is_refused() {
 /// a second manager with a wrong address stops the cluster, because the quorum then needs both
 /// managers.
 #[test]
-fn joining_manager_with_an_unreachable_address_is_refused() {
+fn manager_cannot_join_with_an_unreachable_address() {
     if !can_run() {
         return;
     }

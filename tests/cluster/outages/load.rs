@@ -97,8 +97,8 @@ struct Client {
 }
 
 impl Client {
-    /// Starts the client. If `keeps` is true, the client reuses one connection. Otherwise, it opens
-    /// a new connection for each request.
+    /// Starts the client. The parameter `keeps` enables keep-alive. Without it, the client opens a
+    /// new connection for each request.
     fn new(network: &TestNetwork, url: &str, keeps: bool) -> Self {
         let asked = format!("{url}/?[1-1000000]");
         let close = ["-H", "Connection: close"];
@@ -138,16 +138,15 @@ impl Drop for Client {
     }
 }
 
-/// A service is updated while clients use it. In other orchestrators, some requests reach a task
-/// that has already ended.
-/// Weakness O14.
+/// A service is updated while clients use it. Docker Swarm still routes some requests to tasks that
+/// have already stopped (weakness O14).
 #[test]
 fn service_update_loses_no_client_requests() {
     if !can_run() {
         return;
     }
-    // Run this test alone, because its clients use all processors. With more load, a request could
-    // take longer than a stopping task waits for open connections.
+    // Run this test alone, because its clients use all CPUs. A stopping task waits only a limited
+    // time for open connections, and extra load could delay a request beyond that limit.
     let network = TestNetwork::alone();
     let machine = network.machine();
     machine.init();

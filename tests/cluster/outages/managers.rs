@@ -140,8 +140,8 @@ fn whole_swarm_can_restart_in_any_order() {
         return;
     }
     let mut swarm = Swarm::new(3, 2);
-    // A stopped node counts as down after a few seconds. Run the maximum number of replicas on
-    // every node, so that its tasks cannot move elsewhere.
+    // A stopped node counts as down after a few seconds. To keep its tasks from moving, fill every
+    // node up to its replica limit.
     let full = ["--replicas", "10", "--replicas-max-per-node", "2", "skep/hello"];
     swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();
     // With a long heartbeat period, no node is reported as lost while the machines start.

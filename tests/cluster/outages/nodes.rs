@@ -121,8 +121,8 @@ fn swarm_still_works_after_all_machines_get_new_addresses() {
         return;
     }
     let mut swarm = Swarm::new(3, 1);
-    // A stopped node counts as down after a few seconds. Run the maximum number of replicas on
-    // every node, so that its tasks cannot move elsewhere.
+    // A stopped node counts as down after a few seconds. To keep its tasks from moving, fill every
+    // node up to its replica limit.
     let full = ["--replicas", "4", "--replicas-max-per-node", "1", "skep/hello"];
     swarm.machines[0].skep(&[&["service", "create", "--name", "web"], &full[..]].concat()).ok();
     // With a long heartbeat period, no node is reported as lost while the machines start.
@@ -155,7 +155,7 @@ fn swarm_still_works_after_all_machines_get_new_addresses() {
     swarm.change(0, "after");
 }
 
-/// Prints how long the recovery takes. The test does not depend on these times.
+/// Also prints how long the recovery takes, but does not check this time.
 #[test]
 fn tasks_of_a_dead_node_are_replaced() {
     if !can_run() {

@@ -55,8 +55,8 @@ pub(crate) struct InvariantChecker {
 }
 
 impl InvariantChecker {
-    /// Checks the objects that were changed by a Raft entry. Returns each task whose node has
-    /// reported that the task has ended.
+    /// Checks the objects that a Raft entry has changed. Returns the tasks that their nodes have
+    /// just reported as ended.
     pub(crate) fn check_entry(&mut self, state: &State, changes: &ChangedObjects) -> Result<Vec<TaskId>, Violation> {
         tasks::invariant_task_count_is_bounded(state)?;
         self.invariant_feature_level_never_falls(state)?;

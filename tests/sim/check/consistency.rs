@@ -36,7 +36,7 @@ enum KnownResult {
     Done,
     Refused,
     Read(Option<StoredSpec>),
-    /// The call was carried out, will be carried out later, or will never be carried out.
+    /// The outcome is unknown: the call may have taken effect, may take effect later, or never.
     Unknown,
 }
 
@@ -124,8 +124,8 @@ fn apply_request(request: &ApiRequest, before: &Option<StoredSpec>) -> Option<Op
 }
 
 /// Searches for a valid order of the operations. A search state consists of the calls that have
-/// taken effect, and the resulting spec. Calls that change nothing are applied as early as
-/// possible. This loses no solution, because moving such a call earlier keeps an order valid.
+/// taken effect, and the resulting spec. As an optimization, calls that change nothing are applied
+/// as early as possible. This is safe, because moving such a call earlier keeps an order valid.
 fn is_linearizable(operations: &[Operation<'_>], first: Option<StoredSpec>) -> bool {
     let answered: Vec<usize> = (0..operations.len()).filter(|index| operations[*index].ended != Micros::MAX).collect();
     let mut values = vec![first];
@@ -138,8 +138,8 @@ fn is_linearizable(operations: &[Operation<'_>], first: Option<StoredSpec>) -> b
         if !seen.insert((applied, value)) {
             continue;
         }
-        // The search pops calls from the end of the stack, and should try the earliest answers
-        // first. So unanswered calls are pushed first, and the earliest answers last.
+        // The search should try the call with the earliest answer first. The stack is LIFO, so push
+        // that call last, and unanswered calls first.
         let mut open = next_calls(operations, &applied);
         open.sort_by_key(|index| std::cmp::Reverse(operations[*index].ended));
         for index in open {
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_read_is_detected() {
+    fn checker_detects_a_stale_read() {
         assert!(holds([label(1, Some(2), "a"), read(3, 4, "a")]));
         assert!(!holds([label(1, Some(2), "a"), label(3, Some(4), "b"), read(5, 6, "a")]), "the read returns old data");
         assert!(holds([label(1, Some(2), "a"), label(3, Some(6), "b"), read(4, 5, "a"), read(4, 5, "b")]));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn unanswered_call_applied_twice_is_detected() {
+    fn checker_detects_that_an_unanswered_call_was_applied_twice() {
         assert!(holds([label(1, Some(2), "a"), label(1, None, "b"), read(30, 31, "a"), read(40, 41, "b")]));
         assert!(holds([label(1, Some(2), "a"), label(1, None, "b"), read(30, 31, "a")]));
         let repeated = [label(1, None, "b"), read(2, 3, "b"), label(4, Some(5), "a"), read(6, 7, "a"), read(8, 9, "b")];
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn wrongly_refused_node_removal_is_detected() {
+    fn checker_detects_a_wrongly_refused_node_removal() {
         let refused = |started_at, ended| ApiCall {
             request: ApiRequest::RemoveNode(NODE),
             started_at,

@@ -10,9 +10,9 @@ use super::super::executor::Phase;
 use super::super::time::{Micros, SECOND};
 use super::{InvariantChecker, Verdict, violated};
 
-/// Maximum time until the agent has recorded the start of a task on its disk. After a power cut
-/// within this time, the agent may start the task again. The agent delays the write on purpose (see
-/// its `write_schedule.rs`). The write can also be slow, be retried, or wait for a frozen machine.
+/// Maximum delay until the agent has recorded a task start on disk. After a power cut within this
+/// time, the agent may start the task again. The value covers the agent's deliberate delay (see
+/// `write_schedule.rs`), slow or retried writes, and a frozen machine.
 const WRITE_DELAY_MAX: Micros = 15 * SECOND;
 
 /// Where and when a task was started.
@@ -76,8 +76,8 @@ pub(crate) fn invariant_single_writer_never_runs_twice(agents: &[SimAgent], task
     Ok(())
 }
 
-/// The managers start a successor when a node reports that a task has ended. If the old task were
-/// still running, the slot would have two running tasks.
+/// A task that its node has reported as ended must not be running. The managers start a replacement
+/// after this report, so the slot would have two running tasks.
 pub(crate) fn invariant_ended_task_does_not_run(agents: &[SimAgent], state: &State, task: TaskId) -> Verdict {
     let node = state.task(task).and_then(|task| task.node);
     let agent = agents.iter().find(|agent| Some(agent.node) == node);
@@ -91,8 +91,8 @@ pub(crate) fn invariant_ended_task_does_not_run(agents: &[SimAgent], state: &Sta
     }
 }
 
-/// An agent never repeats an acknowledged report. So the managers must have stored the task states
-/// in this report. Otherwise these states would be lost.
+/// The managers must have stored all task states of a report that they have acknowledged. The agent
+/// never resends such a report, so the states would otherwise be lost.
 pub(crate) fn invariant_acknowledged_reports_are_stored(
     node: NodeId,
     state: &State,

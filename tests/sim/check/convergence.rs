@@ -163,8 +163,8 @@ fn slot_status(state: &State, service: &Service, tasks: &[&Task]) -> SlotStatus 
             SlotStatus::Finished
         }
         [_] => SlotStatus::Outdated,
-        // The old task runs until the new task has a node. On a drained node, this happens if
-        // `min_available` does not allow the old task to stop first.
+        // The old task keeps running while the new task waits to be scheduled. This can happen even
+        // on a drained node, if `min_available` forbids stopping the old task first.
         [old, new] if is_running(old) && new.status.state == TaskState::Pending && !has_room(state, service, new) => {
             SlotStatus::Waiting
         }
@@ -178,8 +178,8 @@ fn runs_on_available_node(state: &State, task: &Task) -> bool {
     is_running(task) && kept
 }
 
-/// Returns whether a single-writer task must stay on its drained node because of `min_available`.
-/// Such a task must stop before its successor starts, but `min_available` can forbid this stop.
+/// Returns whether `min_available` keeps a single-writer task on its drained node. A single writer
+/// must stop before its replacement starts, but `min_available` can forbid this stop.
 fn is_kept_by_minimum(state: &State, service: &Service, task: &Task) -> bool {
     let Mode::Replicated { replicas } = service.spec.mode else { return false };
     let node = task.node.and_then(|node| state.node(node));
@@ -217,8 +217,8 @@ fn is_finished(service: &Service, last: &Task) -> bool {
     ended && declines
 }
 
-/// Returns whether the task has the current spec. The task may have older placement rules, if the
-/// current rules also allow its node.
+/// Returns whether the task has the current spec. Outdated placement rules are ignored if the
+/// task's node also satisfies the current rules.
 pub(super) fn is_current(state: &State, service: &Service, task: &Task) -> bool {
     let current = service.current();
     let Some(revision) = service.revisions.get(&task.spec_version) else { return false };
@@ -245,7 +245,7 @@ pub(super) fn has_room_on<'a>(
 }
 
 /// Returns the candidate nodes for a pending task: the node that it is bound to, or else all nodes.
-/// Volumes bind a task to their node, even if the spec allows a move after some time.
+/// A task with volumes counts as bound to their node, even if its spec allows a later move.
 pub(super) fn possible_nodes<'a>(
     state: &'a State,
     service: &Service,
@@ -299,8 +299,8 @@ fn invariant_reachable_nodes_are_ready(agent: &SimAgent, state: &State) -> Verdi
     }
 }
 
-/// A node that has left the cluster must not run any task. It has reported that all its tasks have
-/// ended, so the managers have started their successors.
+/// A node that has left the cluster must not run any task. The node reported all its tasks as
+/// ended, so the managers have already started replacements.
 fn invariant_departed_nodes_run_nothing(agent: &SimAgent, state: &State) -> Verdict {
     let was_heard = state.node(agent.node).is_some_and(|node| node.status.message == NODE_LEFT);
     let runs = agent.executor.containers.iter().find(|(_, container)| container.phase == Phase::Running);
@@ -375,9 +375,10 @@ fn invariant_history_is_limited(state: &State) -> Verdict {
             };
             let kept =
                 tasks.len() - tasks.iter().filter(|task| task.desired == DesiredState::Remove).filter(off).count();
-            // A slot may keep an extra task for three reasons. A finished slot keeps its last task.
-            // During an update, a slot keeps its old task, in case the update fails. While a slot
-            // with volumes waits for a node, its last task records which node has the volumes.
+            // A slot may keep one task beyond the limit in three cases. A finished slot keeps its
+            // last task. During an update, a slot keeps its old task in case the update fails. An
+            // unscheduled slot with volumes keeps its last task, which records the node that has
+            // the volumes.
             let is_open = service.update_status.as_ref().is_some_and(|status| status.state != UpdateState::Completed);
             let is_finished = newest_task(&tasks).is_some_and(|last| !last.desired.is_live());
             let waits_for_volumes = state.volume_node(service, slot).is_some()

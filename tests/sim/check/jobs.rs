@@ -65,8 +65,8 @@ impl SeenRun {
     }
 }
 
-/// A slot that has succeeded must not get another task, because that would repeat the work. The
-/// exception is a task that succeeds after the managers have asked it to stop.
+/// Once a task of a slot has succeeded, the slot must not get another task, because that would
+/// repeat the work. A success does not count if the managers had already asked the task to stop.
 fn invariant_successful_slot_gets_no_further_task(seen: &SeenRun, task: &Task) -> Verdict {
     if !seen.tasks.contains(&task.id) && seen.settled.contains(&task.slot) {
         return violated("successful_slot_gets_no_further_task", format!("task {} in {:?}", task.id, task.slot));
@@ -89,8 +89,8 @@ fn invariant_run_respects_its_limits(state: &State, service: &Service, run: &Job
     Ok(())
 }
 
-/// Users rely on the result of a job's run. So a run may count as complete only if every slot has
-/// succeeded. The run must not report more successes or failures than its tasks had.
+/// A job run may count as complete only if every slot has succeeded, because users rely on this
+/// result. The run must also not report more successes or failures than really occurred.
 fn invariant_run_reports_only_what_its_tasks_did(service: &Service, run: &JobRun, seen: &SeenRun) -> Verdict {
     let is_short = run.state == RunState::Complete && (run.completed != run.total || run.total == 0);
     if is_short || run.completed > to_u32(seen.succeeded.len()) || run.failures > to_u32(seen.failed.len()) {
@@ -108,8 +108,8 @@ fn invariant_scheduled_time_starts_one_run(before: &JobStatus, after: &JobStatus
     Ok(())
 }
 
-/// After the faults have ended, each active run must have the maximum allowed number of tasks.
-/// Other runs must have no tasks. Otherwise a job would hang, or run without being counted.
+/// After the faults have ended, each active job run must have as many tasks as its limits allow, or
+/// the job would hang. An inactive run must have no live tasks, because they would not be counted.
 pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, status: &JobStatus) -> Verdict {
     let fail = |why: String| violated("jobs_make_progress", format!("{}: {why}; {status:?}", service.id));
     for task in state.tasks_of(service.id).filter(|task| task.desired.is_live()) {
@@ -126,7 +126,8 @@ pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, sta
     }
     for run in status.runs.iter().filter(|run| run.is_active()) {
         let own = |slot| state.slot(service.id, slot).filter(|task| task.job_iteration == run.iteration);
-        // If a failed task has no successor, its slot has no attempts left.
+        // A slot with a failed task is not empty. If the task was not replaced, the slot has used
+        // up its attempts.
         let is_empty = |slot: &Slot| !own(*slot).any(|task| task.is_live() || task.status.state.has_ended_by_itself());
         let live = to_u32(live_tasks(state, service, run).count());
         let is_idle = match service.spec.mode {

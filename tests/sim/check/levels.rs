@@ -8,8 +8,8 @@ use super::super::requests::objects;
 use super::{InvariantChecker, Verdict, violated};
 
 impl InvariantChecker {
-    /// The feature level must never fall. At the lower level, the managers would misread the
-    /// objects that the higher level has created.
+    /// The feature level must never decrease. Otherwise, the managers would misread objects that
+    /// were created at the higher level.
     pub(super) fn invariant_feature_level_never_falls(&mut self, state: &State) -> Verdict {
         let (before, now) = (self.feature_level, state.feature_level());
         self.feature_level = now;

@@ -56,9 +56,9 @@ impl NetworkChecker {
         Ok(())
     }
 
-    /// A node configures its kernel and its DNS server from network updates. So an update must
-    /// contain only networks that the node's tasks use, each with the correct VXLAN id. A network
-    /// must contain only services that are connected to it, and only addresses from its subnet.
+    /// A network update must contain only networks that the node's tasks use, each with the correct
+    /// VXLAN id. Each network must list only its own services, and only addresses from its subnet.
+    /// The node relies on this when it configures its kernel and its DNS server.
     pub(crate) fn invariant_networks_never_reach_each_other(&self, node: NodeId, page: &pb::NetworkUpdate) -> Verdict {
         let is_right = |change: &Change| match change {
             Change::Network(object) => Object::try_from(object.clone()).is_ok_and(|object| {
@@ -126,8 +126,8 @@ fn living(state: &State) -> impl Iterator<Item = &Task> {
     state.tasks().filter(|task| task.holds_resources())
 }
 
-/// Each address in use must belong to exactly one live task. Two owners would get each other's
-/// packets. An allocated address without an owner would leak. A task without an address could not
+/// Live tasks and allocated addresses must match one to one. Two tasks with one address would get
+/// each other's packets. An address without a task would leak. A task without an address could not
 /// start.
 pub(super) fn invariant_address_belongs_to_one_living_task(state: &State) -> Verdict {
     const NAME: &str = "address_belongs_to_one_living_task";
@@ -153,9 +153,9 @@ pub(super) fn invariant_address_belongs_to_one_living_task(state: &State) -> Ver
     }
 }
 
-/// After convergence, `tasks.NAME` must resolve to exactly the ready tasks on every node of the
-/// network. Other nodes must not know the name. A service whose tasks exit again and again never
-/// converges, so the check skips such services and their nodes.
+/// After convergence, each node on a network must resolve `tasks.NAME` to exactly the ready tasks.
+/// Other nodes must not know the name. The check skips services whose tasks keep exiting, and their
+/// nodes, because such services never converge.
 pub(super) fn invariant_names_answer_only_with_ready_tasks(agent: &SimAgent, state: &State) -> Verdict {
     let Some(daemon) = &agent.daemon else { return Ok(()) };
     for (network, service) in networks(state).flat_map(|(id, _)| state.services().map(move |service| (id, service))) {

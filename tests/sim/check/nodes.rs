@@ -20,8 +20,8 @@ fn host_ports(revision: &Revision) -> impl Iterator<Item = (Protocol, u16)> {
     fixed.map(|port| (port.protocol, port.published))
 }
 
-/// Reserved memory and CPU time must be available. Otherwise a task can be killed because another
-/// task uses too much memory.
+/// The memory and CPU reservations on a node must not exceed its capacity. Otherwise a task can be
+/// killed because another task uses too much memory.
 pub(super) fn invariant_reservations_are_never_overcommitted(state: &State, node: NodeId) -> Verdict {
     let Some(record) = state.node(node) else { return Ok(()) };
     let (has, mut cpus, mut memory) = (record.description.resources, 0u64, 0u64);
@@ -51,8 +51,8 @@ pub(super) fn invariant_host_port_is_used_once_per_node(state: &State, node: Nod
     Ok(())
 }
 
-/// The scheduler uses the usage counters of the store. With wrong counters, it would overload a
-/// node or leave it unused.
+/// The store's usage counters for a node must match the node's tasks. With wrong counters, the
+/// scheduler would overload the node or leave it unused.
 pub(super) fn invariant_node_usage_matches_its_tasks(state: &State, node: NodeId) -> Verdict {
     if state.node(node).is_none() {
         return Ok(());

@@ -49,8 +49,8 @@ pub(super) fn services_on(state: &State, node: NodeId) -> Vec<ServiceId> {
     state.tasks_on(node).filter(|task| task.holds_resources() && task.is_live()).map(|task| task.service).collect()
 }
 
-/// Returns whether a task may run on a node that already has tasks of the services `others`. Checks
-/// the replica limit per node, and the anti-affinities in both directions.
+/// Returns whether a task may share a node with tasks of the given services. Checks the replica
+/// limit per node, and the anti-affinities in both directions.
 pub(super) fn accepts_neighbors(
     state: &State,
     (service, revision): (&Service, &Revision),
@@ -66,7 +66,8 @@ pub(super) fn accepts_neighbors(
         && !others.iter().filter_map(|id| state.service(*id)).any(|other| !other.removing && avoids(other))
 }
 
-/// Users rely on constraints, limits and anti-affinities to keep tasks apart, or near their data.
+/// A placement must respect constraints, limits and anti-affinities. Users rely on these rules to
+/// keep tasks apart, or near their data.
 fn invariant_placement_follows_the_rules(
     state: &State,
     (service, revision): (&Service, &Revision),
@@ -81,7 +82,7 @@ fn invariant_placement_follows_the_rules(
     violated("placement_follows_the_rules", details)
 }
 
-/// Returns the node that holds the volume data of a pending task's slot.
+/// Returns the node that holds the volumes for this pending task.
 fn data_node(state: &State, task: &Task) -> Option<NodeId> {
     let slot = || state.slot(task.service, task.slot).filter(|other| other.status.state >= TaskState::Assigned);
     let last = match task.replaces {

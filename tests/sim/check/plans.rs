@@ -1,8 +1,8 @@
 //! Checks the plans of the orchestrator and of the autoscaler.
 //!
-//! These invariants concern timing and ordering. They compare each plan with the state and the
-//! clock from which the plan was made. Checking only the committed state is not enough: it shows
-//! neither the leader's clock, nor the reports committed between planning and commit.
+//! These invariants concern timing and ordering, so they check each plan against the state and the
+//! clock at planning time. The committed state is not enough for this. It does not show the
+//! leader's clock, or which reports arrived after the planning.
 
 use std::time::Duration;
 
@@ -86,8 +86,8 @@ impl<'a> PlannedStep<'a> {
         self.state.slot(self.service.id, slot).filter(|task| task.is_live() && task.status.state == TaskState::Running)
     }
 
-    /// Returns whether the new task restarts a program that has exited. Returns false during a
-    /// paused update, because there the new task may revert its slot to an earlier spec.
+    /// Returns whether the new task restarts a program that has exited. Always false while an
+    /// update is paused, because the new task may then be a return to an earlier spec.
     fn is_restart(&self, old: &Task, new: &Task) -> bool {
         let has_exited = matches!(old.status.state, TaskState::Complete | TaskState::Failed);
         has_exited && old.spec_version == new.spec_version && self.stops(old) && !is_paused(self.service)
@@ -111,8 +111,8 @@ impl<'a> PlannedStep<'a> {
         !was_complete && self.changes.iter().any(completes)
     }
 
-    /// Returns whether a task has run for less than `span`. Returns false if the start time is in
-    /// the future, because such a time comes from a leader whose clock was ahead.
+    /// Returns whether a task has run for less than the given time. Returns false if the start time
+    /// is in the future. This happens if an earlier leader's clock was ahead.
     fn is_younger(&self, task: &Task, span: Duration) -> bool {
         task.status.running_since.is_some_and(|since| since <= self.now && self.now < since + span)
     }
@@ -154,8 +154,8 @@ impl<'a> PlannedStep<'a> {
         violated("restart_waits_for_its_backoff", format!("{new:?} follows {failures} failures at {:?}", self.now))
     }
 
-    /// A slot counts towards the parallelism until its new task has run for the monitor time and
-    /// the delay. Otherwise a program that crashes after a second would replace all old tasks.
+    /// An update must wait for the monitor time and the update delay before it moves on from a new
+    /// task. Otherwise a program that crashes after a second would replace all old tasks.
     fn invariant_update_waits_for_monitor_time_and_delay(&self, updated: &[Slot]) -> Verdict {
         let (service, config) = (self.service, self.service.rollout());
         let status = service.update_status.as_ref().filter(|it| it.replaces && it.state == UpdateState::Updating);
@@ -189,8 +189,8 @@ impl<'a> PlannedStep<'a> {
         }
     }
 
-    /// Commands exit with code 0 when an update is marked completed. By then, each slot must run
-    /// the requested spec, and its task must have run for the monitor time.
+    /// An update may be marked completed only after every task has run with the new spec for the
+    /// monitor time. Commands rely on this when they exit with code 0.
     fn invariant_update_completes_only_when_its_tasks_are_proven(&self) -> Verdict {
         let slots = self.state.slots(self.service.id).filter(|(slot, _)| matches!(slot, Slot::Replica(_)));
         let mut heads = slots.filter_map(|(_, tasks)| tasks.into_iter().rfind(|task| task.desired.is_live()));
@@ -206,8 +206,9 @@ impl<'a> PlannedStep<'a> {
         }
     }
 
-    /// Rebalancing is optional, so it must start the new task before it stops the old one. It must
-    /// also respect the rebalance interval and the update parallelism of the service.
+    /// Rebalancing must start the new task before it stops the old one, because an optional move
+    /// must not cause downtime. It must also respect the rebalance interval and the update
+    /// parallelism.
     fn invariant_rebalancing_starts_first_and_keeps_its_rate(&self) -> Verdict {
         let (spec, moves) = (&self.service.spec, self.new_tasks().count());
         let last = self.service.placement_status.last_move.as_ref().map(|last| last.at).filter(|at| *at <= self.now);
@@ -233,8 +234,9 @@ fn invariant_move_uses_no_restart_attempt(old: &Task, new: &Task) -> Verdict {
     violated("move_uses_no_restart_attempt", format!("{old:?} is replaced by {new:?}"))
 }
 
-/// The autoscaler must observe the current replica count for the whole quiet period before it
-/// scales down. Otherwise a short drop in load, or a leader change, would overload the service.
+/// The autoscaler may scale down only after this leader has seen the same replica count for the
+/// whole quiet period. Otherwise a short drop in load, or a leader change, would overload the
+/// service.
 pub(crate) fn invariant_autoscaler_scales_down_only_after_the_quiet_period(
     service: &Service,
     replicas: u32,

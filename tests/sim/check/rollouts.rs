@@ -30,7 +30,8 @@ impl RolloutChecker {
         self.last_seen.get(&id).map(Arc::as_ref)
     }
 
-    /// Returns the highest parallelism of the specs after this version. Zero means no limit.
+    /// Returns the highest update parallelism among the specs that are newer than `version`. Zero
+    /// means no limit.
     pub(super) fn highest_parallelism_after(&self, service: &Service, version: u64) -> u32 {
         let later = self.specs.range((service.id, version + 1)..=(service.id, u64::MAX));
         let configs = later.map(|(_, (spec, is_rollback))| if *is_rollback { &spec.rollback } else { &spec.update });
@@ -38,8 +39,8 @@ impl RolloutChecker {
         limits.max_by_key(|limit| (*limit == 0, *limit)).unwrap_or(0)
     }
 
-    /// Checks a service that has changed. `replaced` are the running tasks that the update has just
-    /// stopped.
+    /// Checks a service that has changed. The parameter `replaced` lists the running tasks that the
+    /// update has just stopped.
     pub(super) fn check(&mut self, state: &State, service: &Arc<Service>, replaced: &[&Task]) -> Verdict {
         let before = self.last_seen.insert(service.id, Arc::clone(service));
         let is_new_version = before.as_ref().is_none_or(|before| before.spec_version != service.spec_version);
@@ -94,7 +95,8 @@ impl RolloutChecker {
     }
 }
 
-/// Within one spec version, only the number of replicas of an autoscaled service may change.
+/// A spec must not change without a new spec version. The only exception is the replica count of an
+/// autoscaled service, which must stay within its bounds.
 fn invariant_autoscaler_changes_only_the_replicas_within_their_bounds(before: &Service, service: &Service) -> Verdict {
     let (old, new) = (&before.spec, &service.spec);
     let is_bounded = match (&new.autoscale, new.mode) {

@@ -10,8 +10,8 @@ use super::super::secrets::content;
 use super::super::stacks::KEY_VARIABLE;
 use super::{Verdict, violated};
 
-/// A node can read every secret and config that it receives. So it must receive them only for its
-/// own tasks that should run and have not ended.
+/// A node may receive secrets and configs only for its own live tasks, because it can read
+/// everything that it receives. A task is live if it should run and has not ended.
 pub(crate) fn invariant_files_reach_only_the_node_of_a_living_task(state: &State, node: NodeId, id: TaskId) -> Verdict {
     match state.task(id) {
         Some(task) if task.node == Some(node) && task.holds_resources() && task.is_live() => Ok(()),

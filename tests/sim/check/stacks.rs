@@ -18,8 +18,8 @@ use super::{Verdict, violated};
 pub(super) struct StackChecker {
     /// The stack's object, and the number of its newest revision.
     revision: Option<(ObjectId, u64)>,
-    /// The version of the stack's object and the spec versions of its services. The specs are
-    /// compared only if one of these versions has changed.
+    /// The version of the stack object, and the spec version of each service. The checker compares
+    /// the specs only after one of these versions has changed.
     versions: (u64, Vec<(ServiceId, u64)>),
     is_removing: bool,
 }
@@ -136,7 +136,7 @@ pub(super) fn invariant_failed_deploy_is_rolled_back(stack: &StackContent) -> Ve
     }
 }
 
-/// `depends_on` promises that a new service starts after the services that it needs.
+/// A new service must not start before the services in its `depends_on`.
 fn invariant_service_gets_no_task_before_its_dependencies(state: &State) -> Verdict {
     match services(state).find(|it| state.is_held_by_stack(it) && state.tasks_of(it.id).next().is_some()) {
         Some(service) => violated("service_gets_no_task_before_its_dependencies", service.spec.name.to_string()),
@@ -144,8 +144,8 @@ fn invariant_service_gets_no_task_before_its_dependencies(state: &State) -> Verd
     }
 }
 
-/// `stack rm` returns when the stack's object is gone. All names, ports and networks must then be
-/// free.
+/// Once the stack object is deleted, all its names, ports and networks must be free, because `stack
+/// rm` returns at that moment.
 fn invariant_removed_stack_leaves_nothing(state: &State) -> Verdict {
     let objects = ObjectKind::ALL.into_iter().flat_map(|kind| state.objects(kind));
     let objects =
@@ -169,7 +169,7 @@ pub(crate) fn check_stack_step(state: &State, changes: &[Change], seen: &mut Sce
     Ok(())
 }
 
-/// Returns the number of slots that run the current spec, and the number of replicas.
+/// Returns two numbers: the slots that run the current spec, and the desired replicas.
 fn running_slots(state: &State, service: &Service) -> (usize, usize) {
     let runs =
         |task: &&Task| task.is_live() && task.status.state == TaskState::Running && is_current(state, service, task);
@@ -178,7 +178,8 @@ fn running_slots(state: &State, service: &Service) -> (usize, usize) {
     (running, usize::try_from(replicas).unwrap_or(usize::MAX))
 }
 
-/// `stack deploy` returns 0 when the deploy is completed. So every changed service must then run.
+/// A deploy may be marked completed only if every changed service is running, because `stack
+/// deploy` then exits with code 0.
 fn invariant_deploy_completes_only_when_its_services_run(state: &State, stack: &StackContent) -> Verdict {
     for service in live_services(state).filter(|service| stack.rollout.watched.contains(&service.id.to_bytes())) {
         let (running, replicas) = running_slots(state, service);
@@ -190,7 +191,8 @@ fn invariant_deploy_completes_only_when_its_services_run(state: &State, stack: &
     Ok(())
 }
 
-/// The condition `service_started` needs one running task, and `service_healthy` needs all tasks.
+/// A service may start only when its dependencies are ready. With `service_started`, one task of
+/// the dependency must run. With `service_healthy`, all its tasks must run.
 fn invariant_service_is_released_only_when_its_dependencies_run(
     state: &State,
     waiting: &pb::WaitingService,

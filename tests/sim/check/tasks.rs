@@ -8,9 +8,9 @@ use skep_proto::model::{DesiredState, NodeId, ServiceId, Task, TaskId, TaskState
 use super::super::time::{Micros, SECOND};
 use super::{InvariantChecker, Verdict, Violation, violated};
 
-/// Maximum time between the creation of a plan and its commit. A plan may add a second task to a
-/// slot, for example because a node is down. If the node then comes back, the checker still accepts
-/// the second task during this time.
+/// Maximum time between creating a plan and committing it. For example, a plan adds a second task
+/// to a slot because a node is down, and the node returns before the commit. The checker accepts
+/// the second task for this long.
 const PLAN_AGE_MAX: Micros = 15 * SECOND;
 
 /// The last seen state of a task.
@@ -48,8 +48,8 @@ pub(super) fn invariant_task_count_is_bounded(state: &State) -> Verdict {
 }
 
 impl InvariantChecker {
-    /// Checks all tasks of a service. Adds the nodes of these tasks to `nodes`. Adds a task to
-    /// `ended` if its node has just reported that the task has ended.
+    /// Checks all tasks of a service. Collects their nodes in the parameter `nodes`. Collects the
+    /// tasks that their nodes have just reported as ended in the parameter `ended`.
     pub(super) fn check_service(
         &mut self,
         state: &State,
@@ -103,8 +103,8 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Compares a task with its last seen state. Returns whether its node has just reported that
-    /// the task has ended.
+    /// Compares a task with its last seen state. Returns whether the task's node has just reported
+    /// it as ended.
     fn check_task(&mut self, state: &State, task: &Task) -> Result<bool, Violation> {
         self.invariant_removed_task_never_returns(task)?;
         let before = self.tasks.get(&task.id).copied();
@@ -132,9 +132,9 @@ impl InvariantChecker {
         Ok(ends && is_reported_by_node(task))
     }
 
-    /// Returns whether the task may run at the same time as another task of its slot. This is
-    /// allowed with `start-first`, during rebalancing, or if the other task's node is unavailable.
-    /// The replacement of such an extra task is allowed, too.
+    /// Returns whether the task may overlap with another task of its slot. This is allowed with
+    /// `start-first`, during rebalancing, or if the other task's node is unavailable. If such a
+    /// task is replaced, its replacement may overlap too.
     fn may_be_extra(&self, state: &State, task: &Task) -> bool {
         let recent = |at: Option<&Micros>| at.is_some_and(|at| self.now - at <= PLAN_AGE_MAX);
         let starts_first = recent(self.start_first_at.get(&task.service));
@@ -146,8 +146,7 @@ impl InvariantChecker {
         follows || starts_first || task.is_move || others.filter_map(|other| other.node).any(is_unavailable)
     }
 
-    /// The scheduler reads a task and then decides where to place it. If the task has changed in
-    /// between, the store must refuse this decision.
+    /// The store must refuse a placement if the task has changed since the scheduler read it.
     pub(crate) fn invariant_placement_uses_the_current_task_version(
         &self,
         placed: &[TaskPlacement],
@@ -196,8 +195,8 @@ fn is_reported_by_node(task: &Task) -> bool {
     task.node.is_some() && (task.status.state != TaskState::Orphaned || has_left) && !verdict
 }
 
-/// A slot must not have two prepared tasks. Only one of them could start, and the choice would be
-/// random.
+/// A slot must not have two tasks whose desired state is READY. Only one of them could start, and
+/// the choice would be random.
 fn invariant_slot_has_one_task_being_prepared(tasks: &[&Task]) -> Verdict {
     let ready = tasks.iter().filter(|t| t.desired == DesiredState::Ready && !t.status.state.is_terminal());
     match ready.count() {

@@ -1,5 +1,5 @@
 //! Tests that the invariants detect violations. Each test builds a small state, and gives an
-//! invariant a wrong plan or result. The simulator runs show that correct ones are accepted.
+//! invariant a wrong plan or result. Correct plans and results are covered by the simulator runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -218,7 +218,7 @@ fn with_agent() -> Simulation {
 }
 
 #[test]
-fn restart_that_violates_the_restart_policy_is_detected() {
+fn checker_detects_a_restart_policy_violation() {
     let policies = [(RestartCondition::None, None), (RestartCondition::Any, Some(3))];
     for (condition, max_attempts) in policies {
         let (mut cluster, old) = TestCluster::with_task(|spec| {
@@ -233,7 +233,7 @@ fn restart_that_violates_the_restart_policy_is_detected() {
 }
 
 #[test]
-fn restart_without_a_delay_is_detected() {
+fn checker_detects_a_restart_without_a_delay() {
     let (mut cluster, old) = TestCluster::with_task(|_| {});
     let old = cluster.report(&old, TaskState::Failed);
     assert_violates(
@@ -243,14 +243,14 @@ fn restart_without_a_delay_is_detected() {
 }
 
 #[test]
-fn task_move_counted_as_a_restart_attempt_is_detected() {
+fn checker_detects_that_a_task_move_used_a_restart_attempt() {
     let (cluster, old) = TestCluster::with_task(|_| {});
     let new = Task { restarts: vec![NOW], ..cluster.successor(&old) };
     assert_violates(cluster.check_plan(&[create(new)]), "move_uses_no_restart_attempt");
 }
 
 #[test]
-fn update_step_during_the_monitor_time_is_detected() {
+fn checker_detects_an_update_that_skips_the_monitor_time() {
     let (mut cluster, old) = TestCluster::with_task(|_| {});
     cluster.force_update();
     cluster.run(WEB, 2, NODES[1]);
@@ -259,7 +259,7 @@ fn update_step_during_the_monitor_time_is_detected() {
 }
 
 #[test]
-fn early_stop_in_a_start_first_update_is_detected() {
+fn checker_detects_an_early_stop_in_a_start_first_update() {
     let (mut cluster, old) = TestCluster::with_task(|spec| spec.update.start_first = true);
     cluster.force_update();
     let plan = [set_status(UpdateState::Updating), stop(&old), create(cluster.successor(&old))];
@@ -267,14 +267,14 @@ fn early_stop_in_a_start_first_update_is_detected() {
 }
 
 #[test]
-fn update_completed_before_the_monitor_time_ends_is_detected() {
+fn checker_detects_an_update_that_completes_during_the_monitor_time() {
     let (cluster, _) = TestCluster::with_task(|_| {});
     let verdict = cluster.check_plan(&[set_status(UpdateState::Completed)]);
     assert_violates(verdict, "update_completes_only_when_its_tasks_are_proven");
 }
 
 #[test]
-fn rebalancing_that_stops_the_old_task_first_is_detected() {
+fn checker_detects_rebalancing_that_stops_the_old_task_first() {
     let (cluster, old) =
         TestCluster::with_task(|spec| spec.task.placement.rebalance_every = Some(Duration::from_secs(1)));
     let plan = [stop(&old), create(Task { is_move: true, ..cluster.successor(&old) })];
@@ -282,7 +282,7 @@ fn rebalancing_that_stops_the_old_task_first_is_detected() {
 }
 
 #[test]
-fn early_scaling_down_is_detected() {
+fn checker_detects_a_premature_scale_down() {
     let quiet = Duration::from_secs(6);
     let settings = Autoscale {
         min_replicas: 1,
@@ -299,14 +299,14 @@ fn early_scaling_down_is_detected() {
 }
 
 #[test]
-fn running_state_reported_before_the_health_check_is_detected() {
+fn checker_detects_a_task_reported_as_running_before_its_health_check() {
     let reported = [(TaskId::new(1), TaskState::Running)];
     let verdict = containers::invariant_task_runs_only_after_its_health_check(&BTreeMap::new(), &reported);
     assert_violates(verdict, "task_runs_only_after_its_health_check");
 }
 
 #[test]
-fn job_that_exceeds_its_time_limit_is_detected() {
+fn checker_detects_a_job_that_exceeds_its_time_limit() {
     let mut spec = plain_spec("job", 0);
     (spec.mode, spec.job.time_limit) = (Mode::GlobalJob, Some(Duration::from_secs(1)));
     let status = JobStatus::of_new_service(&spec, NOW).unwrap();
@@ -315,7 +315,7 @@ fn job_that_exceeds_its_time_limit_is_detected() {
 }
 
 #[test]
-fn placement_rule_violation_is_detected() {
+fn checker_detects_a_placement_rule_violation() {
     let rules: [fn(&mut ServiceSpec); 3] = [
         |spec| spec.task.placement.constraints.extend(zone_constraint(Some("a"))),
         |spec| spec.task.placement.max_replicas_per_node = Some(1),
@@ -330,14 +330,14 @@ fn placement_rule_violation_is_detected() {
 }
 
 #[test]
-fn task_on_a_node_that_violates_its_constraints_is_detected() {
+fn checker_detects_a_task_whose_node_violates_the_constraints() {
     let (cluster, _) =
         TestCluster::with_task(|spec| spec.task.placement.constraints.extend(zone_constraint(Some("a"))));
     assert_violates(placement::check_converged(&cluster.0, NOW), "task_leaves_a_node_that_violates_its_constraints");
 }
 
 #[test]
-fn forbidden_preemption_is_detected() {
+fn checker_detects_a_forbidden_preemption() {
     for (priority, least) in [(0, 0), (1, 1)] {
         let (mut cluster, victim) = TestCluster::with_task(|spec| spec.min_available = MinAvailable::Tasks(least));
         cluster.create(OTHER, |spec| spec.task.placement.priority = priority);
@@ -348,7 +348,7 @@ fn forbidden_preemption_is_detected() {
 }
 
 #[test]
-fn missing_preemption_is_detected() {
+fn checker_detects_a_missing_preemption() {
     let (mut cluster, _) = TestCluster::with_task(|spec| spec.task.reservations.memory_bytes = MEMORY);
     cluster.run(WEB, 2, NODES[1]);
     cluster.create(OTHER, |spec| (spec.task.reservations.memory_bytes, spec.task.placement.priority) = (MEMORY, 1));
@@ -357,7 +357,7 @@ fn missing_preemption_is_detected() {
 }
 
 #[test]
-fn task_moved_away_from_its_volumes_is_detected() {
+fn checker_detects_a_task_that_moved_away_from_its_volumes() {
     let (mut cluster, old) = TestCluster::with_task(with_volumes);
     let new = cluster.add(cluster.successor(&old));
     assert_violates(cluster.check_schedule(assign(&new, NODES[1])), "task_leaves_its_volumes_only_if_allowed");
@@ -368,7 +368,7 @@ fn task_moved_away_from_its_volumes_is_detected() {
 }
 
 #[test]
-fn slot_that_waits_too_long_for_its_volumes_is_detected() {
+fn checker_detects_a_task_that_waits_too_long_for_its_volumes() {
     let (mut cluster, old) = TestCluster::with_task(|spec| {
         with_volumes(spec);
         spec.task.placement.volume_move_after = Some(Duration::ZERO);
@@ -380,7 +380,7 @@ fn slot_that_waits_too_long_for_its_volumes_is_detected() {
 }
 
 #[test]
-fn secrets_sent_to_the_wrong_node_or_an_ended_task_are_detected() {
+fn checker_detects_secrets_sent_to_the_wrong_node_or_a_finished_task() {
     let (mut cluster, task) = TestCluster::with_file(OnChange::Nothing);
     let check = |cluster: &TestCluster, node| {
         secrets::invariant_files_reach_only_the_node_of_a_living_task(&cluster.0, node, task.id)
@@ -391,7 +391,7 @@ fn secrets_sent_to_the_wrong_node_or_an_ended_task_are_detected() {
 }
 
 #[test]
-fn wrong_secret_version_is_detected() {
+fn checker_detects_a_wrong_secret_version() {
     let (cluster, task) = TestCluster::with_file(OnChange::Signal("SIGHUP".to_owned()));
     let files = vec![pb::TaskFile { data: content("o1", 0), ..Default::default() }];
     let verdict = secrets::invariant_task_gets_the_version_that_its_spec_names(&cluster.0, task.id, &files);
@@ -403,7 +403,7 @@ fn wrong_secret_version_is_detected() {
 }
 
 #[test]
-fn missing_rolling_update_after_a_new_secret_version_is_detected() {
+fn checker_detects_that_a_new_secret_version_caused_no_rolling_update() {
     let (cluster, _) = TestCluster::with_file(OnChange::Roll);
     let object = cluster.0.object(cluster.file_kind(), FILE).unwrap();
     let verdict = secrets::invariant_new_version_rolls_the_services_that_ask_for_it(&cluster.0, object, &[]);
@@ -411,14 +411,14 @@ fn missing_rolling_update_after_a_new_secret_version_is_detected() {
 }
 
 #[test]
-fn removal_of_a_secret_in_use_is_detected() {
+fn checker_detects_the_removal_of_a_secret_in_use() {
     let (cluster, _) = TestCluster::with_file(OnChange::Nothing);
     let verdict = secrets::invariant_used_file_is_never_removed(&State::default(), cluster.service(WEB));
     assert_violates(verdict, "used_file_is_never_removed");
 }
 
 #[test]
-fn deploy_that_omits_a_change_is_detected() {
+fn checker_detects_a_deploy_that_omits_a_change() {
     let (_, request) = TestCluster::with_stack();
     assert_violates(
         stacks::invariant_deploy_applies_its_file(&TestCluster::new().0, &request, &[], NOW),
@@ -427,7 +427,7 @@ fn deploy_that_omits_a_change_is_detected() {
 }
 
 #[test]
-fn service_that_differs_from_its_stack_revision_is_detected() {
+fn checker_detects_a_service_that_differs_from_its_stack_revision() {
     let (mut cluster, _) = TestCluster::with_stack();
     let service = cluster.0.service_by_name("shop_db").unwrap().clone();
     let spec = Box::new(ServiceSpec { mode: Mode::Replicated { replicas: 9 }, ..service.spec.clone() });
@@ -436,7 +436,7 @@ fn service_that_differs_from_its_stack_revision_is_detected() {
 }
 
 #[test]
-fn service_started_before_its_dependency_is_detected() {
+fn checker_detects_a_service_that_starts_before_its_dependency() {
     let (mut cluster, _) = TestCluster::with_stack();
     let release = cluster.change_stack(pb::StackChange { rollout: Some(Default::default()), ..Default::default() });
     let verdict = check_stack_step(&cluster.0, &[release], &mut Scenarios::default());
@@ -448,7 +448,7 @@ fn service_started_before_its_dependency_is_detected() {
 }
 
 #[test]
-fn stuck_or_prematurely_completed_deploy_is_detected() {
+fn checker_detects_a_deploy_that_is_stuck_or_completes_too_early() {
     let (cluster, _) = TestCluster::with_stack();
     let outcome = Some(pb::StackOutcome { state: StackState::Completed.into(), message: String::new() });
     let complete = cluster.change_stack(pb::StackChange { outcome, ..Default::default() });
@@ -458,7 +458,7 @@ fn stuck_or_prematurely_completed_deploy_is_detected() {
 }
 
 #[test]
-fn missing_or_wrong_rollback_of_a_stack_is_detected() {
+fn checker_detects_a_missing_or_wrong_stack_rollback() {
     let revision = |number, state: StackState| {
         let outcome = Some(pb::StackOutcome { state: state.into(), message: String::new() });
         pb::StackRevision { number, outcome, ..Default::default() }
@@ -473,7 +473,7 @@ fn missing_or_wrong_rollback_of_a_stack_is_detected() {
 }
 
 #[test]
-fn network_that_outlives_its_stack_is_detected() {
+fn checker_detects_a_network_that_outlives_its_stack() {
     let (mut cluster, _) = TestCluster::with_stack();
     let (mut checker, mut seen) = (StackChecker::default(), Scenarios::default());
     cluster.apply(deploy::remove(&cluster.0, STACK, Seed::new(1)).unwrap());
@@ -485,7 +485,7 @@ fn network_that_outlives_its_stack_is_detected() {
 }
 
 #[test]
-fn address_with_two_owners_is_detected() {
+fn checker_detects_an_address_with_two_owners() {
     let (mut cluster, task) = TestCluster::with_network();
     assert_eq!(networks::invariant_address_belongs_to_one_living_task(&cluster.0), Ok(()));
     cluster.add(Task { id: TaskId::new(99), slot: Slot::Replica(2), ..task });
@@ -496,7 +496,7 @@ fn address_with_two_owners_is_detected() {
 }
 
 #[test]
-fn node_with_an_outdated_view_of_its_networks_is_detected() {
+fn checker_detects_a_node_with_stale_network_state() {
     let ((cluster, _), simulation) = (TestCluster::with_network(), with_agent());
     let verdict = networks::invariant_names_answer_only_with_ready_tasks(&simulation.agents[0], &cluster.0);
     assert_violates(verdict, "names_answer_only_with_ready_tasks");
@@ -505,7 +505,7 @@ fn node_with_an_outdated_view_of_its_networks_is_detected() {
 }
 
 #[test]
-fn route_into_another_network_is_detected() {
+fn checker_detects_a_route_into_another_network() {
     let ((cluster, task), mut checker) = (TestCluster::with_network(), NetworkChecker::default());
     assert_eq!(checker.invariant_networks_share_no_identifier_or_subnet(&cluster.0), Ok(()));
     checker.record_service(cluster.service(WEB));
@@ -529,7 +529,7 @@ fn route_into_another_network_is_detected() {
 }
 
 #[test]
-fn reused_network_identifier_is_detected() {
+fn checker_detects_a_reused_network_identifier() {
     let (mut checker, mut verdicts) = (NetworkChecker::default(), Vec::new());
     for network in create_networks() {
         let mut cluster = TestCluster(State::default());

@@ -15,7 +15,8 @@ pub(super) struct StoppedSlots {
     /// The slots whose old task was stopped by the update, and whose new task has not run yet. Each
     /// value holds the node and the revision of the old task.
     down: BTreeMap<Slot, (NodeId, Arc<Revision>)>,
-    /// Slots outside `down` that started a task with the newest spec while `down` was not empty.
+    /// Other slots that started an up-to-date task while the slots in `down` were waiting. They may
+    /// have taken the resources that the waiting slots need.
     gained: BTreeSet<Slot>,
 }
 
@@ -30,8 +31,8 @@ impl InvariantChecker {
         let (Some(slots), Some(service)) = (self.updates.get_mut(&task.service), state.service(task.service)) else {
             return;
         };
-        // A task with an older spec counts only if its slot has moved to the node of a stopped
-        // task.
+        // A task with an older spec normally does not count for `gained`. It counts if its slot has
+        // moved to a node where the update stopped a task.
         let has_moved = state.slot(task.service, task.slot).all(|other| other.id == task.id || other.node != task.node);
         let took_over = has_moved && slots.down.values().any(|(node, _)| task.node == Some(*node));
         let is_gain = took_over || is_current(state, service, task);
@@ -50,17 +51,17 @@ impl InvariantChecker {
         }
     }
 
-    /// A new spec may contain a program that crashes. So an update must not stop more running tasks
-    /// than it may replace at once. By default, this is one task.
+    /// An update must not stop more running tasks at once than its parallelism allows (one by
+    /// default), because the new program may crash.
     ///
-    /// The check runs only when the update stops a task. At other times, more slots may be down,
-    /// because a new task can end after its monitor time. A slot is "down" if its old task was
-    /// stopped and its new task has not started yet. These cases are exceptions:
+    /// A slot is "down" if its old task was stopped and its new task has not started yet. The check
+    /// runs only when the update stops a task. At other times, more slots may be down, because a
+    /// new task can crash after its monitor time. A slot does not count in these cases:
     /// - A new task has failed, and the user has asked the update to go on.
-    /// - The old task could not have stayed on its node.
-    /// - No node has enough free resources for the new task, because another slot has taken them.
-    ///   That other slot had no running task before, so the number of running tasks has not
-    ///   dropped. If the update waited for free resources, it could wait forever.
+    /// - The old task had to leave its node anyway.
+    /// - The new task fits on no node, because another slot has taken the resources. That slot had
+    ///   no running task before, so the number of running tasks has not dropped. The update must go
+    ///   on, because the resources may never become free.
     pub(super) fn invariant_update_respects_its_parallelism(
         &mut self,
         state: &State,
@@ -146,8 +147,8 @@ impl StoppedSlots {
         self.down.contains_key(&slot)
     }
 
-    /// Removes a slot from `down` if its new task is pending because a slot in `gained` took the
-    /// resources.
+    /// Stops counting a slot as down if its new task is pending because another slot took the
+    /// resources. Each slot in the set `gained` accounts for one such slot.
     fn settle(&mut self, state: &State, service: &Service) {
         if self.gained.is_empty() {
             return;

@@ -34,8 +34,8 @@ const MESSAGES_MAX: usize = 6;
 /// Delay after a failed proposal.
 const RETRY: Micros = 100 * MS;
 
-/// After the leader's loops have ended, the manager waits for this time. Then it checks whether it
-/// is still the leader.
+/// Delay after the leader's loops have ended, before the manager checks whether it is still the
+/// leader.
 const LEADERSHIP_CHECK_DELAY: Micros = 50 * MS;
 
 /// The leader's session with an agent.
@@ -296,8 +296,8 @@ impl SimManager {
         if let Some(daemon) = &mut self.daemon {
             daemon.term = None;
             daemon.store.clear_leader_state();
-            // A loop has ended the term, but the manager may in fact still be the leader. In that
-            // case, this check restarts the loops.
+            // A loop may have stopped the leader's work although this manager is still the Raft
+            // leader. In that case, this check restarts the loops.
             ctx.schedule_in(LEADERSHIP_CHECK_DELAY, SimEvent::LeadershipChanged(self.index, self.incarnation));
         }
     }

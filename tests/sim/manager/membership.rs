@@ -52,7 +52,7 @@ impl SimManager {
         }
     }
 
-    /// Schedules the next check after a change of the Raft group has ended.
+    /// Handles the result of a Raft membership change, and schedules the next membership check.
     pub(super) fn handle_membership_result(&mut self, ctx: &mut SimContext, result: &ProposalResult) {
         let Some(term) = self.daemon.as_mut().and_then(|daemon| daemon.term.as_mut()) else { return };
         term.has_open_step = false;

@@ -22,7 +22,7 @@ use super::term::{Term, TermId};
 pub(crate) struct SimManager {
     pub(crate) index: usize,
     pub(crate) clock: WallClock,
-    /// Error of its monotonic clock in parts per million.
+    /// Drift of the manager's monotonic clock, in parts per million.
     pub(crate) clock_error: i64,
     /// The node on which the manager runs.
     pub(crate) node: NodeId,
@@ -59,9 +59,9 @@ pub(crate) struct ManagerDaemon {
     /// The open streams of other managers. The key is the index and the incarnation of the sender,
     /// and the value is the newest feature level that the sender supports.
     pub(crate) streams: BTreeMap<(usize, u32), FeatureLevel>,
-    /// Whether a round of the Raft thread is scheduled.
+    /// Whether the Raft thread is scheduled to process its queued inputs (one "round").
     pub(super) is_round_due: bool,
-    /// Time that the disk needs for the scheduled round.
+    /// Simulated disk latency of the next Raft round.
     pub(super) write_time: Micros,
     /// The last leadership that the Raft thread has reported.
     pub(super) known_leadership: Leadership,
@@ -153,9 +153,9 @@ impl SimManager {
         Some(daemon.raft.take_results())
     }
 
-    /// Queues an input for the Raft thread, and schedules a round of the thread. If `without_write`
-    /// is set, no round is scheduled, because the input needs no disk write. Returns true if the
-    /// caller must run a round immediately.
+    /// Queues an input for the Raft thread, and normally schedules a round with disk latency. Set
+    /// `without_write` if the input needs no disk write. The function then returns true if no round
+    /// is scheduled yet, and the caller must run one immediately.
     pub(crate) fn send_to_raft(&mut self, ctx: &mut SimContext, input: RaftInput, without_write: bool) -> bool {
         let Some(daemon) = &mut self.daemon else { return false };
         daemon.raft.add_input(input);
@@ -185,14 +185,15 @@ impl SimManager {
         Some(daemon.raft.run_round(now, write_time, crash))
     }
 
-    /// Runs a round with one input, before the simulation starts.
+    /// Passes one input to the Raft thread and processes it at once. Only for the setup before the
+    /// simulation starts.
     pub(crate) fn run_raft_input(&mut self, input: RaftInput) -> Vec<RaftPacket> {
         let Some(daemon) = &mut self.daemon else { return Vec::new() };
         daemon.raft.add_input(input);
         daemon.raft.run_round(0, 0, None).packets
     }
 
-    /// Requests a change of the members, before the simulation starts.
+    /// Requests a Raft membership change. Only for the setup before the simulation starts.
     pub(crate) fn change_group(&mut self, change: MemberChange) {
         if let Some(daemon) = &mut self.daemon {
             daemon.raft.change_group(change);
@@ -222,7 +223,7 @@ impl SimManager {
         group.is_some_and(|group| !votes(&group) || group.leadership.leader.is_none())
     }
 
-    /// Returns the Raft member's view of who the leader is.
+    /// Returns the current leader, as far as this Raft member knows.
     pub(crate) fn leadership(&self) -> Option<Leadership> {
         self.daemon.as_ref().map(|daemon| daemon.raft.leadership())
     }
@@ -330,9 +331,9 @@ impl SimManager {
 }
 
 impl ManagerDaemon {
-    /// Tells the Raft thread which feature level the manager `sender` supports, based on its open
-    /// streams. After `sender` restarts, a stale stream from its old process can still be open. In
-    /// that case, the lower level is used, as in the real manager.
+    /// Tells the Raft thread which feature level another manager (`sender`) supports, based on its
+    /// open streams. After a restart of that manager, a stale stream can still be open. The lower
+    /// of the two levels then applies, as in the real manager.
     pub(crate) fn update_newest_level(&mut self, sender: usize) {
         let levels = self.streams.range((sender, 0)..=(sender, u32::MAX)).map(|(_, level)| *level);
         let newest = levels.min();

@@ -21,10 +21,10 @@ const RETRY_DELAY: Micros = 250 * MS;
 pub(super) struct StackLoopState {
     /// The parts of the current step that are not proposed yet.
     step: StackAdvance,
-    /// Version of the stack from which the step was planned.
+    /// Version of the stack at the time when the step was planned.
     version: u64,
     is_proposing: bool,
-    /// The failure that has caused the rollback in the current proposal.
+    /// If the current proposal is a rollback, the failure that caused it.
     failure: Option<String>,
     /// Whether the loop was woken during a proposal.
     is_woken: bool,

@@ -43,8 +43,8 @@ pub(super) struct SchedulerState {
     pub(super) scheduler: scheduler::Scheduler,
     pub(super) subscription: Subscription,
     pub(super) due: Micros,
-    /// While a proposal is in progress, the maximum delay until the next scheduler pass. Otherwise
-    /// `None`.
+    /// `Some` while a proposal is in progress. Contains the maximum delay until the next scheduler
+    /// pass.
     pub(super) proposed: Option<Micros>,
     /// The placements in the current proposal.
     pub(super) placements: Vec<TaskPlacement>,

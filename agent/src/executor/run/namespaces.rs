@@ -20,8 +20,8 @@ struct UnusableContainer {
 }
 
 impl RuntimeExecutor {
-    /// Sets the namespaces that the task shares with other containers. An error is a fault of the
-    /// node, because another node may run a container with that name.
+    /// Sets the namespaces that the task shares with other containers. An error counts as a node
+    /// fault, not a task fault, because the required container may be running on another node.
     pub(super) fn share_namespaces(&self, task: &TaskSpec, namespaces: &mut Namespaces) -> Result<(), ExecError> {
         share(task, namespaces, |name| self.containers.get(name).ok()).map_err(|error| ExecError {
             action: "create the container",
@@ -55,8 +55,8 @@ fn share(
 /// Returns the id of the container that the engine has found for `name`, or the reason why the task
 /// cannot use that container.
 fn running_id(name: &str, found: Option<ContainerDetails>) -> Result<ContainerId, &'static str> {
-    // The engine also accepts the beginning of an id. So a name such as `db` could select an
-    // unrelated container on some node.
+    // The engine also matches id prefixes, so a name such as `db` could select an unrelated
+    // container. Accept only an exact name or id.
     let found = found.filter(|found| found.name == name || found.id == name);
     let found = found.ok_or("this node has no container with this name")?;
     let is_running = matches!(found.state, ContainerState::Running | ContainerState::Paused);
@@ -69,7 +69,8 @@ mod tests {
 
     use super::*;
 
-    /// Shares all three namespaces with `name`. The engine always finds the container `vpn`.
+    /// Makes a task share all three namespaces with the container `name`. The fake lookup returns
+    /// the container `vpn` for every name.
     fn shared(name: &str, state: ContainerState) -> Result<Namespaces, String> {
         let networks = vec![NetworkAttachment { network: format!("container:{name}"), ..Default::default() }];
         let (mut task, mut namespaces) = (TaskSpec { networks, ..TaskSpec::default() }, Namespaces::default());
@@ -88,13 +89,13 @@ mod tests {
     }
 
     #[test]
-    fn stopped_container_is_refused() {
+    fn task_cannot_share_the_namespaces_of_a_stopped_container() {
         let error = shared("vpn", ContainerState::Exited).unwrap_err();
         assert_eq!(error, "share the pid namespace of container vpn: this container does not run");
     }
 
     #[test]
-    fn beginning_of_an_id_selects_no_container() {
+    fn container_lookup_does_not_accept_an_id_prefix() {
         assert!(shared("db", ContainerState::Running).unwrap_err().contains("no container with this name"));
     }
 }

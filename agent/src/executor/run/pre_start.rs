@@ -26,8 +26,9 @@ use crate::executor::template::expand;
 use crate::order::{FaultKind, TaskOrder};
 use crate::sys::ExecError;
 
-/// Label on the task's container that holds the number of pre-start steps. The executor uses it to
-/// detect a missing step container, and then fails the task instead of skipping the step.
+/// Label on the task's container that holds the number of pre-start steps. With this number, the
+/// executor can detect that a step's container is missing. It then fails the task instead of
+/// skipping the step.
 const COUNT_LABEL: &str = "skep.pre-start-steps";
 
 /// Returns the container id of a pre-start step.
@@ -199,8 +200,8 @@ impl RuntimeExecutor {
     }
 }
 
-/// Concatenates the logs of containers that run in sequence. Yields the existing lines of all logs.
-/// When following the logs, then yields one [`LogItem::CaughtUp`] and the new lines.
+/// Concatenates the logs of containers that run in sequence. First yields the existing lines of all
+/// logs. In follow mode, one [`LogItem::CaughtUp`] and the new lines come next.
 pub(super) fn joined_logs(logs: VecDeque<Receiver<LogItem>>) -> impl Stream<Item = LogItem> + Send {
     stream::unfold((logs, VecDeque::<Receiver<LogItem>>::new()), |(mut behind, mut followed)| async move {
         while let Some(mut log) = behind.pop_front() {
@@ -230,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pre_start_container_is_recognized_by_its_id() {
+    fn task_id_is_parsed_from_a_pre_start_container_id() {
         let task = TaskId::new(7);
         let own = ContainerId::new(task.container_id()).unwrap();
         assert_eq!([step_id(task, 12), own].each_ref().map(task_of_step), [Some(task), None]);

@@ -49,8 +49,8 @@ pub(super) struct WantedTraffic {
     pub(super) view: NetworkView,
     pub(super) local: LocalTasks,
     journal: ViewJournal,
-    /// Whether the managers have sent the networks, to this daemon or before a restart. Until then,
-    /// the kernel configuration is left unchanged.
+    /// Whether the networks were ever received from the managers, even before a daemon restart.
+    /// Until then, the kernel configuration is left unchanged.
     is_known: bool,
     is_apply_scheduled: bool,
     is_retry_scheduled: bool,
@@ -128,7 +128,7 @@ impl NodeNetworks {
     }
 
     /// Passes all changes to the runtime. If the runtime fails to create a network, schedules a
-    /// retry. The mesh retries its own failures. This function blocks.
+    /// retry. Routing mesh errors are retried by the mesh itself. This function blocks.
     fn apply_or_retry(&self) {
         if self.0.apply() || std::mem::replace(&mut self.0.wanted.lock().is_retry_scheduled, true) {
             return;

@@ -1,8 +1,8 @@
 //! Connects the standalone containers of users to attachable overlay networks.
 //!
 //! The managers store which containers of each node are attached to overlay networks. This node
-//! releases each attachment that is not used by a local container. So no address is leaked if the
-//! daemon crashes.
+//! regularly releases the attachments that its containers no longer use. So a daemon crash does not
+//! leak addresses.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

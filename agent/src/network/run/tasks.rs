@@ -27,8 +27,9 @@ const LISTEN_TIME_MAX: Duration = Duration::from_secs(5);
 /// If no connection has arrived for this time, the agent assumes that all nodes have stopped
 /// sending connections to the task.
 const QUIET_TIME: Duration = Duration::from_millis(500);
-/// Maximum time to wait until no more connections arrive, as in Docker. A limit is needed, because
-/// health checks and clients that use the task's own address never stop connecting.
+/// Maximum time to wait for new connections to stop arriving, as in Docker. A limit is needed
+/// because some connections never stop: health checks, and clients that connect directly to the
+/// task's address.
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum interval for polling a task's sockets.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -215,8 +216,9 @@ impl SharedNetworks {
         Ok(EndpointSpec { network: self.with_mtu(spec.network, is_encrypted), ..spec })
     }
 
-    /// Fails if another program uses the task's ingress port. A task from an older Skep version is
-    /// not a conflict, because the new task must be able to replace it.
+    /// Fails if another program uses the task's ingress port. It is not a conflict if a task from
+    /// an older Skep version holds the port, because the new task must be able to replace that
+    /// task.
     fn check_port(&self, port: &PortConfig) -> Result<(), ConnectTaskError> {
         let Some(problem) = self.runtime.mesh().port_problem(runtime_protocol(port.protocol), port.published) else {
             return Ok(());

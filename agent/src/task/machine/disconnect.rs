@@ -6,8 +6,8 @@ use skep_proto::model::TaskState;
 use super::TaskMachine;
 
 impl TaskMachine {
-    /// Forbids the start of the task until
-    /// [`TaskInput::StartAllowed`](crate::task::TaskInput::StartAllowed) allows it.
+    /// Blocks the task from starting until it receives
+    /// [`TaskInput::StartAllowed`](crate::task::TaskInput::StartAllowed).
     pub fn forbid_start(&mut self) {
         self.start_allowed = false;
     }
@@ -27,8 +27,8 @@ impl TaskMachine {
         (TaskState::Starting..=TaskState::Running).contains(&self.state)
     }
 
-    /// Returns whether the task needs a timer for its disconnect timeout. It does while the program
-    /// may be running, until a disconnection causes the task to stop.
+    /// Returns whether the task needs a timer for its disconnect timeout: its program may be
+    /// running, and the timeout has not fired yet.
     #[must_use]
     pub fn needs_stop_timer(&self) -> bool {
         self.may_run() && self.disconnected.is_none()

@@ -52,7 +52,7 @@ impl TaskMachine {
     }
 
     /// Handles a missing container. If the task was not started yet, the container is created
-    /// again. Otherwise the task ends as SHUTDOWN, not FAILED, so that replacing the task does not
+    /// again. Otherwise the task ends as SHUTDOWN. If it ended as FAILED, its replacement would
     /// count as a restart.
     fn lost(&mut self, now: Moment) {
         if (TaskState::Starting..=TaskState::Running).contains(&self.state) {

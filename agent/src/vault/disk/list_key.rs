@@ -25,8 +25,8 @@ fn path(vault: &Vault) -> PathBuf {
     vault.data_dir().join("agent").join("key")
 }
 
-/// Returns the key, and creates it if there is none. A new key is encrypted if `seals` is set and
-/// autolock is on. The directory of the agent must exist.
+/// Returns the key, and creates it if there is none. A new key is stored encrypted if the argument
+/// `seals` is true and autolock is on. The agent's directory must exist.
 ///
 /// # Errors
 /// If the file cannot be read or written, or if the key is encrypted and the vault is locked.

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_devices_and_security_options_are_shown() {
+    fn inspect_shows_limits_devices_and_security_options() {
         let mut config = ContainerConfig::default();
         let spec = &mut config.spec;
         spec.hosts = vec!["10.0.0.1 db cache".into()];

@@ -25,7 +25,7 @@ pub(super) fn network_requests(body: &ContainerBody) -> Result<Option<Vec<Networ
         requests.push(config.request(if is_default(name) { DEFAULT_NETWORK } else { name })?);
     }
     requests.sort_by_key(|request| request.network != mode);
-    // Docker leaves out the default network if the request lists only other networks.
+    // As in Docker, do not add the default network if the request lists other networks explicitly.
     if requests.is_empty() || (requests[0].network != mode && mode != DEFAULT_NETWORK) {
         requests.insert(0, NetworkRequest::named(mode));
     }

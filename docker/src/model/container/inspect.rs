@@ -177,8 +177,8 @@ impl ContainerInspect {
     }
 }
 
-/// Returns the state of a container. `running` is also true for a container that waits for its
-/// restart, because clients that follow the container expect this.
+/// Returns the state of a container. The field `running` stays true while a container waits to be
+/// restarted, because clients that watch the container expect this.
 fn state(container: &ContainerDetails) -> InspectedState {
     let state = container.state;
     InspectedState {

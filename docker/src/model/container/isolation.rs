@@ -55,7 +55,8 @@ fn add_option(isolation: &mut Isolation, option: &str) -> Result<(), &'static st
 }
 
 /// Returns whether the container can use the system paths that Docker normally hides or makes
-/// read-only. For `--security-opt systempaths=unconfined`, `docker run` sends two empty lists.
+/// read-only. For `--security-opt systempaths=unconfined`, `docker run` sends empty lists in both
+/// `MaskedPaths` and `ReadonlyPaths`.
 fn shows_system_paths(host: &HostConfig) -> Result<bool, HttpError> {
     match (host.masked_paths.as_deref(), host.readonly_paths.as_deref()) {
         (None, None) => Ok(false),
@@ -100,7 +101,8 @@ fn namespaces(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Names
 }
 
 /// Returns the network of a container. As in Docker, an unknown network is reported only when the
-/// container starts. Clients would interpret a 404 from the create request as a missing image.
+/// container starts. Reporting it now would be misleading: clients interpret a 404 from the create
+/// request as a missing image.
 fn network(body: &ContainerBody, shared: Option<ContainerId>) -> Result<NetworkMode, HttpError> {
     let host = &body.host_config;
     if let Some(id) = shared {

@@ -118,8 +118,8 @@ fn is_zero(number: &u64) -> bool {
 }
 
 impl Stats {
-    /// `previous` is the sample before `current`. Clients compute the CPU usage from the
-    /// difference.
+    /// Builds the response from the `current` sample and the `previous` one. Clients compute the
+    /// CPU usage from the difference.
     pub(crate) fn new(id: &str, name: &str, previous: Option<&StatsSample>, current: &StatsSample) -> Self {
         let usage = &current.usage;
         let interfaces = usage.interfaces.iter().map(|interface| (interface.name.clone(), network(interface)));

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_stored_request_is_derived_from_the_container_config() {
+    fn create_request_is_rebuilt_from_the_config_if_it_was_not_stored() {
         let port = PublishedPort { published: 8080, target: 80, ..PublishedPort::default() };
         let spec = ContainerSpec { image: "web".to_owned(), ports: vec![port], ..ContainerSpec::default() };
         let restart = RestartPolicy::OnFailure { tries: 3 };

@@ -120,8 +120,8 @@ impl ContainerSummary {
         }
     }
 
-    /// Replaces the image name with the image id if the name was removed or now refers to another
-    /// image. `id_of` returns the current id for a name. A name with a digest always refers to the
+    /// Shows the image id instead of the image name if the name no longer refers to the container's
+    /// image. `id_of` looks up the current id for a name. A name with a digest always refers to the
     /// same image.
     pub(crate) fn with_current_image(mut self, id_of: impl FnOnce(&str) -> Option<String>) -> Self {
         if !self.image.contains('@') && id_of(&self.image).as_ref() != Some(&self.image_id) {

@@ -50,8 +50,8 @@ impl Swarm {
             .into_iter()
             .map(|manager| RemoteManager { node_id: manager.node_id, addr: manager.address })
             .collect();
-        // The `docker` command crashes if `ControlAvailable` is true but `Cluster` is missing. So a
-        // manager sets neither field until it knows the cluster.
+        // A manager sets `ControlAvailable` only once it can also set `Cluster`. The `docker`
+        // command crashes if the first field is true and the second is missing.
         let cluster = status.cluster.filter(|_| status.is_manager).map(|cluster| cluster_info(&cluster));
         Self {
             node_id: status.node_id,

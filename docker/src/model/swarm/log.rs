@@ -58,8 +58,8 @@ impl ServiceLogFormat {
         })
     }
 
-    /// Formats log lines for the client. Joins the parts of a line, because the `docker` command
-    /// prints the name of the task before each frame.
+    /// Formats log lines for the client. A line that arrives in parts is joined into one frame,
+    /// because the `docker` command prints the task name before each frame.
     pub(crate) fn lines(&mut self, lines: &[pb::LogLine]) -> Vec<u8> {
         let (mut bytes, until_ns) = (Vec::new(), self.until_ns);
         for line in lines.iter().filter(|line| until_ns.is_none_or(|until| nanos(line.at) <= until)) {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_log_line_are_sent_in_one_frame() {
+    fn partial_log_lines_are_joined_into_one_frame() {
         let mut format = ServiceLogFormat::new(&Query::parse("stdout=1&timestamps=1"), "s".into(), None).unwrap();
         let part = |task, data: &str, partial| pb::LogLine {
             task: vec![task],

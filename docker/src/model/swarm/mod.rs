@@ -9,7 +9,8 @@
 //! - An object always has all its fields, so that templates can use them. An empty field is `null`.
 //!   [`without_nulls`] removes these fields before a client gets the JSON.
 //! - Settings that only Skep has are additional fields, which Docker's clients ignore.
-//! - If a client sends the JSON of a spec back, the result is the same spec.
+//! - The conversion round-trips: if a client sends the JSON of a spec back, the spec stays the
+//!   same.
 
 pub(crate) mod body;
 pub(crate) mod cluster;

@@ -9,9 +9,9 @@ use super::spec::{port_list, spec_or_null};
 
 /// Returns a service as `service inspect` shows it.
 ///
-/// The reported version is the version of the spec, not of the whole object. The object's version
-/// changes with every status write. That would make updates from Docker clients fail with a
-/// conflict, and these clients do not retry.
+/// The reported version is the spec version. The version of the whole object changes with every
+/// status write, so using it would cause update conflicts. Docker clients do not retry after a
+/// conflict.
 pub fn service(service: &pb::Service) -> Value {
     let spec = spec_or_null(service.spec.as_ref());
     let address = |part: &pb::NetworkAddress| json!({"NetworkID": id_text(&part.network_id), "Addr": part.address});

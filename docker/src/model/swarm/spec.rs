@@ -83,8 +83,8 @@ pub(super) fn task_spec(spec: &pb::TaskSpec) -> Value {
     })
 }
 
-/// Converts resource amounts to JSON. An unset amount is null. `inspect` omits null fields, so like
-/// Docker it shows `{}` if no amount is set.
+/// Converts resource amounts to JSON. An unset amount is null, and `inspect` omits null fields. So
+/// `inspect` shows `{}` if no amount is set, as Docker does.
 fn resources(part: pb::Resources) -> Value {
     json!({
         "NanoCPUs": number_or_null(part.nano_cpus),

@@ -37,8 +37,7 @@ pub fn task(entry: &pb::TaskEntry) -> Value {
 ///   that contains the state `unknown`. Only the task's error message says that the node is lost.
 /// - Job slots are numbered from 0, and job tasks have the desired state `complete`.
 /// - Each network includes its name and settings.
-/// - An ended task has no addresses, because monitoring tools would otherwise try to connect to
-///   them.
+/// - An ended task has no addresses, so that monitoring tools do not try to connect to it.
 pub(crate) fn task_for_docker(entry: &pb::TaskEntry, networks: &NetworksById) -> Value {
     let mut shown = task(entry);
     let Some(task) = &entry.task else { return shown };
@@ -183,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn ended_task_has_no_addresses_for_docker_clients() {
+    fn docker_api_hides_the_addresses_of_ended_tasks() {
         let networks = |state: pb::TaskState| {
             let status = Some(pb::TaskStatus { state: state.into(), ..Default::default() });
             let address = pb::NetworkAddress { network_id: vec![0; 16], address: "10.0.0.3/24".into() };

@@ -14,7 +14,8 @@ use super::containers::Containers;
 use super::engine::Engine;
 use crate::container::{ContainerError, ContainerState};
 
-/// The locations of a container's files. While this value exists, a stopped container cannot start.
+/// The locations of a container's files. If the container is stopped, it cannot start until this
+/// value is dropped.
 #[derive(Debug)]
 pub struct FoundFiles {
     /// Host PID of the container's first process. `/proc/PID/root` shows the container's files with

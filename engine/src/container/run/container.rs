@@ -21,9 +21,8 @@ use crate::container::{ContainerDetails, ContainerError, HealthState, WaitedExit
 #[derive(Debug)]
 pub(super) struct Container {
     pub(super) id: ContainerId,
-    /// The change lock. It protects changes to the record, the lifecycle and the stage of the run.
-    /// A call releases this lock while waiting for the program to exit, so a slow `stop` does not
-    /// block a `kill`.
+    /// Serializes changes to the container's record, lifecycle and run stage. A call releases this
+    /// lock while waiting for the program to exit, so a slow `stop` does not block a `kill`.
     pub(super) change: Arc<tokio::sync::Mutex<()>>,
     /// Wakes waiting callers when the health status changes.
     pub(super) health_changed: Notify,

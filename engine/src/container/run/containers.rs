@@ -221,8 +221,8 @@ impl Containers {
         self.engine.complete(self.engine().remove(container, request)).await
     }
 
-    /// Returns a future that ends when `condition` is met. The wait begins with this call, not with
-    /// the first poll of the future. So no event is missed.
+    /// Returns a future that completes when `condition` is met. The waiter is registered
+    /// immediately, before the future is first polled, so that no event is missed.
     ///
     /// # Errors
     /// If there is no such container.

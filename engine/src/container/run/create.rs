@@ -148,9 +148,9 @@ pub(super) fn valid_name(text: &str) -> Result<&str, ContainerError> {
     })
 }
 
-/// Returns the wanted id, or a random id. The short form of a random id always contains a letter,
-/// because the short form is the default hostname. Some programs would mistake a hostname of only
-/// digits for an IP address. *Source:* Docker.
+/// Returns the requested id, or a random id. A random id always has a letter in its short form. The
+/// short form is the default hostname, and some programs would mistake an all-digit hostname for an
+/// IP address. *Source:* Docker.
 fn container_id(wanted: Option<&str>) -> Result<ContainerId, ContainerError> {
     let has_letter = |id: &String| id[..SHORT_ID].bytes().any(|byte| !byte.is_ascii_digit());
     let id = match wanted {

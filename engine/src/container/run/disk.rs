@@ -8,8 +8,8 @@
 //! | `DATA/engine/transient/ID/` | parts of a transient container that a reboot does not remove: the names of its anonymous volumes, and its files after a second start |
 //!
 //! `container.json` is always synced to disk. `state.json` changes with each run, and is synced
-//! only if the next daemon needs the change after a power loss. So a power loss can damage
-//! `state.json`, but not `container.json`.
+//! only for changes that must survive a power loss. So a power loss can damage `state.json`, but
+//! not `container.json`.
 #![expect(clippy::disallowed_methods, reason = "driver: reads and writes the records")]
 
 use std::fs::{self, File, Permissions};
@@ -90,12 +90,12 @@ impl RecordStore {
         self.durable.join(id)
     }
 
-    /// Returns the directory for those files of a transient container that survive a reboot.
+    /// Returns the on-disk directory of a transient container. Files in it survive a reboot.
     pub(super) fn transient_dir(&self, id: &str) -> PathBuf {
         self.transient.join(id)
     }
 
-    /// Returns the home directory that a transient container uses from its second start on.
+    /// Returns the home directory for a transient container that is started more than once.
     pub(super) fn transient_home(&self, id: &str) -> PathBuf {
         self.transient_dir(id).join("files")
     }
@@ -166,10 +166,10 @@ impl RecordStore {
         let (dir, home) = (self.transient_dir(id), self.transient_home(id));
         fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;
         fs::rename(temporary_home, &home).map_err(file_error("move", temporary_home))?;
-        // Overlayfs leaves a marker in its work directory if a layer is not synced to disk. While
-        // the marker exists, the kernel refuses to mount the layer again. Removing the marker is
-        // safe: unsynced data is lost only if the machine crashes, and a reboot removes this
-        // container anyway.
+        // Remove the marker that overlayfs leaves in its work directory for an unsynced layer. The
+        // kernel refuses to mount the layer again while the marker exists. Removing it is safe:
+        // unsynced data is lost only if the machine crashes, and a reboot removes this container
+        // anyway.
         let work = home.join("work");
         match fs::remove_dir_all(&work) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", &work)(error)),
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_a_container_with_a_damaged_record_are_kept() {
+    fn damaged_record_does_not_cause_container_files_to_be_deleted() {
         let root = tempfile::tempdir().unwrap();
         let store = RecordStore::open(root.path(), &root.path().join("run")).unwrap();
         let newer = Record { version: RECORD_VERSION + 1, id: "newer".into(), ..Record::default() };

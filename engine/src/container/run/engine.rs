@@ -22,7 +22,7 @@ use crate::container::{ContainerError, RestartPolicy};
 use crate::event::{EventKind, Events};
 use crate::network::Networks;
 
-/// Maximum number of containers that restart policies start at the same time. The limit keeps the
+/// Maximum number of automatic container restarts that run at the same time. The limit keeps the
 /// machine responsive after a reboot.
 const STARTS_MAX: usize = 16;
 
@@ -80,14 +80,14 @@ impl Engine {
         value_of(self.tasks.spawn(change).await).await
     }
 
-    /// Publishes an event of a container. `more` contains additional attributes for this event.
+    /// Publishes a container event. The argument `more` holds additional attributes for this event.
     pub(super) fn publish(&self, record: &Record, action: &str, more: &[(&str, String)]) {
         let mut attributes = record.attributes();
         attributes.extend(more.iter().map(|(key, value)| ((*key).to_owned(), value.clone())));
         self.events.publish(EventKind::Container, action, record.id.clone(), attributes);
     }
 
-    /// Publishes an event for each volume when a container begins or stops using its volumes.
+    /// Publishes an event for each of a container's volumes when they are mounted or unmounted.
     pub(super) fn publish_volumes(&self, record: &Record, action: &str) {
         for (volume, attributes) in record.volume_events(action == "mount") {
             self.events.publish(EventKind::Volume, action, volume, attributes);

@@ -21,7 +21,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub struct WriteFilesOptions {
     /// If true, a directory must not replace a file, and a file must not replace a directory.
     pub no_overwrite_dir_non_dir: bool,
-    /// Whether new files belong to the user that runs the container's program. Otherwise, they keep
+    /// If true, new files belong to the user that runs the container's program. If false, they keep
     /// their owner from the archive. Docker's API calls this option `copyUIDGID`.
     pub copy_owner: bool,
 }

@@ -67,8 +67,8 @@ pub(super) trait Machine: Debug + Send + Sync {
     /// order of `names`.
     async fn mount_volumes(&self, container: &str, names: Vec<String>) -> Result<Vec<PathBuf>, VolumeError>;
     async fn unmount_volumes(&self, container: &str);
-    /// Releases the volumes that a container has reserved. Then removes the volumes in `unneeded`,
-    /// unless another container has reserved them.
+    /// Releases the volumes that a container has reserved. Then removes each volume in the list
+    /// `unneeded`, unless another container has reserved it.
     async fn release_volumes(&self, container: &str, unneeded: Vec<String>);
     /// Unmounts all unused volumes that the previous daemon left mounted.
     async fn unmount_unused_volumes(&self);

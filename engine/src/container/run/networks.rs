@@ -101,7 +101,7 @@ impl Engine {
         Ok(request.endpoint(network, dns_names(&record.name, &record.id, &record.config, request))?)
     }
 
-    /// Releases the network in `request` that the container has reserved. Releases all its networks
+    /// Releases the container's reservation of the network in `request`. Releases all its networks
     /// if `request` is `None`.
     pub(super) async fn release_networks(&self, id: &str, request: Option<&NetworkRequest>) {
         self.networks.release(id, request.map(|request| request.network.as_str()));
@@ -129,8 +129,8 @@ impl Engine {
         let connected = async {
             // Build the endpoint even for a stopped container, because this validates the request.
             let endpoint = self.endpoint(&old, &request).await?;
-            // Store the record before the network is connected. So the container does not lose a
-            // connected network if the daemon crashes.
+            // Store the record before connecting the network, so that a daemon crash cannot lose
+            // the new connection.
             self.replace_record(container, with_networks(&old, requests)).await?;
             if is_running
                 && let Err(error) = update_run(container, self.machine.runtime().connect(&container.id, endpoint).await)

@@ -52,8 +52,8 @@ impl Engine {
             self.remove_leftover(&id, volumes).await;
         }
         self.machine.unmount_unused_volumes().await;
-        // After a reboot, only the first daemon may start stopped containers. This marker tells
-        // later daemons that they are not the first.
+        // Stopped containers may be started only by the first daemon start after a reboot. This
+        // marker lets the daemon tell a later restart from that first start.
         self.records.mark_opened()?;
         for (container, next) in adopted.into_iter().flatten() {
             match next {
@@ -200,9 +200,9 @@ impl Engine {
     }
 }
 
-/// Returns whether the creation of a container was completed. A transient container without
-/// `auto_remove` gets its run when it is created. So a missing run means that the creation was
-/// interrupted.
+/// Returns whether a container was fully created. This matters for transient containers without
+/// `auto_remove`, which are created in the runtime right away. If the runtime does not have such a
+/// container (`has_run` is false), its creation was interrupted.
 fn is_complete(record: &Record, has_run: bool) -> bool {
     has_run || !record.is_transient || record.config.auto_remove
 }

@@ -25,8 +25,8 @@ impl Engine {
     ) -> Result<bool, ContainerError> {
         let found = self.end_run(&container, &request, EndReason::Stop).await?;
         if container.current().record.config.auto_remove {
-            // Another task may hold this lock while removing the container. Wait for that removal,
-            // so that a new container can use the same name afterwards.
+            // Another tokio task may hold this lock while removing the container. Wait for that
+            // removal, so that a new container can use the same name afterwards.
             drop(container.change.lock().await);
         }
         Ok(found != RunAtStop::None)

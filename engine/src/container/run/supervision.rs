@@ -16,8 +16,8 @@ impl Containers {
         self.engine.find(reference).is_ok_and(|container| container.current().record.check_command().is_some())
     }
 
-    /// Waits until the health of a container has one of the `wanted` values, and returns that
-    /// value. Returns `None` immediately if the container does not exist or has no health check.
+    /// Waits until the container's health status is in the list `wanted`, and returns the health
+    /// state. Returns `None` immediately if the container does not exist or has no health check.
     /// The wait continues even if the program exits.
     pub async fn wait_for_health(&self, reference: &str, wanted: &[HealthStatus]) -> Option<HealthState> {
         let container = self.engine.find(reference).ok()?;

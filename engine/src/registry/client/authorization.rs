@@ -21,8 +21,8 @@ use crate::registry::url::resolve;
 /// Maximum size of a token service response in bytes. Tokens have a few kilobytes.
 const TOKEN_REPLY_BYTES_MAX: usize = 256 << 10;
 
-/// How long the client keeps sending the password after the registry has demanded it. After this
-/// time, the client waits for a new challenge before it sends the password again.
+/// How long the client caches a Basic authentication challenge and sends the password with each
+/// request. After this time, it sends the password only if the registry asks again.
 const BASIC_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The token cache that all pulls share.
@@ -58,8 +58,8 @@ impl RegistrySession {
         self.tokens.cache.lock().remove(&self.token_key());
     }
 
-    /// Builds the `Authorization` header, and caches it for later requests. `refused` is the
-    /// response that contains the registry's authentication challenge.
+    /// Builds the `Authorization` header, and caches it for later requests. The argument `refused`
+    /// is the registry's response with the authentication challenge.
     pub(super) async fn authorize(&self, url: &Uri, refused: Response<Incoming>) -> Result<String, RegistryError> {
         let headers = refused.headers().get_all(WWW_AUTHENTICATE);
         let challenges = challenge::parse(headers.iter().filter_map(|header| header.to_str().ok()));

@@ -18,8 +18,9 @@ use tokio::time::timeout;
 /// Number of bytes that are read from a file at once.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// Multiplier for the response timeout after a whole file was sent. The registry needs the extra
-/// time to verify the digest, and perhaps to copy the file to other storage.
+/// The response timeout is multiplied by this factor once a file is completely uploaded. The
+/// registry needs the extra time to verify the digest, and perhaps to copy the file to other
+/// storage.
 const SLOW_ANSWER: u32 = 10;
 
 pub(super) type RegistryBody = UnsyncBoxBody<Bytes, io::Error>;
@@ -105,8 +106,8 @@ pub(super) struct FileProgress {
 }
 
 impl FileProgress {
-    /// Waits for the response. Returns `None` on timeout, when the server has stopped reading the
-    /// upload and does not respond.
+    /// Waits for the response. Returns `None` if the server neither reads more of the upload nor
+    /// responds before the timeout.
     pub(super) async fn wait<T>(mut self, answer: impl Future<Output = T>, read_timeout: Duration) -> Option<T> {
         tokio::pin!(answer);
         loop {

@@ -69,8 +69,8 @@ impl RegistrySession {
         Ok(Document::verified(digest, bytes.into())?)
     }
 
-    /// Downloads a layer and sends its bytes to `pieces`. An interrupted download resumes where it
-    /// stopped. Calls `arrived` with the number of bytes that have arrived so far.
+    /// Downloads a layer and sends its bytes to the channel `pieces`. An interrupted download
+    /// resumes where it stopped. The callback `arrived` gets the number of bytes received so far.
     ///
     /// Returns early, without an error, if the receiver has closed `pieces`.
     ///

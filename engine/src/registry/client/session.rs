@@ -279,8 +279,8 @@ impl RegistrySession {
         self.exchange(request, authorization, sent).await
     }
 
-    /// Sends a request and waits for the response. `sent` tracks the upload progress if the body is
-    /// a file.
+    /// Sends a request and waits for the response. If the body is a file, the argument `sent`
+    /// tracks the upload progress.
     pub(super) async fn exchange(
         &self,
         mut request: Request<RegistryBody>,

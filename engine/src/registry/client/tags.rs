@@ -43,7 +43,8 @@ impl RegistrySession {
         Err(self.malformed("its list of tags has too many pages"))
     }
 
-    /// Returns the page at `url`, or the first page. Also returns the URL of the next page.
+    /// Fetches one page of tags from `url`, or the first page if `url` is `None`. Also returns the
+    /// URL of the next page.
     async fn tag_page(
         &self,
         url: Option<&Uri>,

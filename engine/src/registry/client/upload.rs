@@ -24,7 +24,7 @@ const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
 const NO_URL: &str = "it names no valid URL for an upload";
 
-/// The header with the digest under which a registry has stored a document.
+/// The response header in which a registry reports the digest of the document that it has stored.
 const STORED_DIGEST: &str = "docker-content-digest";
 
 /// Content that is uploaded to a registry.
@@ -62,10 +62,9 @@ struct BlobUpload {
 }
 
 impl RegistrySession {
-    /// Uploads content, unless the repository already has this content. `other` can name another
-    /// repository that has the content. The function then first asks the registry to copy the
-    /// content from there. An interrupted upload resumes after the last byte that the registry has
-    /// stored.
+    /// Uploads a blob, unless the repository already has it. If the argument `other` names another
+    /// repository with this blob, first asks the registry to copy (mount) it from there. An
+    /// interrupted upload resumes after the last byte that the registry has stored.
     ///
     /// # Errors
     /// If the registry refuses the content, or if too many attempts fail.
@@ -97,7 +96,7 @@ impl RegistrySession {
             Ok(_) => Ok(true),
             Err(RegistryError::NotFound { .. }) => Ok(false),
             // Some registries allow a user to write but not to read, so try the upload anyway. If
-            // the user may not write either, the upload fails later.
+            // the user has no write access either, the upload fails later.
             Err(RegistryError::Denied { .. }) => Ok(false),
             Err(error) => Err(error),
         }
@@ -117,8 +116,8 @@ impl RegistrySession {
 
     async fn send_content(&self, source: &UploadSource<'_>, begun: Option<BlobUpload>) -> Result<(), RegistryError> {
         let (mut next, mut backoff, mut part_bytes) = (begun, Backoff::default(), u64::MAX);
-        // The highest offset reached so far. Only bytes beyond it count as progress. Otherwise the
-        // loop would never end if the registry always loses the upload at the same offset.
+        // The highest offset reached so far. Only bytes beyond this offset count as progress.
+        // Otherwise, an upload that always breaks at the same offset would be retried forever.
         let mut furthest = 0;
         loop {
             let mut upload = match next {

@@ -1,5 +1,5 @@
-//! Decides which certificates a connection trusts. The TLS crypto library for this crate is
-//! selected only here.
+//! Decides which certificates a connection trusts. This is the only file in this crate that selects
+//! the TLS crypto provider.
 #![expect(clippy::disallowed_methods, reason = "driver: reads certificates")]
 
 use std::collections::BTreeMap;

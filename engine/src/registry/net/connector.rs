@@ -31,13 +31,12 @@ use super::certificates::TlsSettings;
 use crate::registry::settings::RegistrySettings;
 use crate::registry::url::{is_encrypted, port};
 
-/// Timeout for one name lookup. The C library would wait up to 10 seconds for each name server that
-/// does not answer. The timeout must be short: on a node without internet access, it delays every
-/// task that needs a registry.
+/// Timeout for one DNS lookup. The C library would wait up to 10 seconds for each name server that
+/// does not answer. On a node without internet access, every task that needs a registry waits for
+/// this timeout, so it must be short.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Timeout for connecting to a server. It covers the attempts for all addresses of the server
-/// together.
+/// Total timeout for connecting to a server, even if several of its addresses are tried.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum duration of a TLS handshake.
@@ -256,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn proxy_does_not_bypass_the_encryption_requirement() {
+    async fn plain_http_through_a_proxy_is_allowed_only_for_insecure_registries() {
         for (insecure, is_allowed) in [("reg.test", true), ("other.test", false)] {
             let (address, served) = proxy().await;
             let settings = RegistrySettings::new(&[], &[insecure.to_owned()]).unwrap();

@@ -10,7 +10,8 @@ use crate::registry::client::RegistrySession;
 use crate::registry::credentials::Credentials;
 use crate::registry::error::{RegistryError, SearchError};
 
-/// An index entry with this operating system name is an attestation, not an image.
+/// Placeholder for the operating system in an index entry that is a build attestation, not an
+/// image.
 const UNKNOWN: &str = "unknown";
 
 /// The manifest or index that an image name refers to in its registry.

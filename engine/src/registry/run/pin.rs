@@ -1,5 +1,5 @@
-//! Pins an image name to its current content. The pinned content can still be used after the tag
-//! has moved to another image.
+//! Pins an image name to its current digest. The pinned name keeps referring to the same image,
+//! even if the tag later moves to another image.
 
 use std::error::Error;
 use std::time::Duration;
@@ -26,15 +26,15 @@ pub struct PinnedImage {
 }
 
 impl Registries {
-    /// Returns the id of the local image with this name and tag, unless the image came from the
-    /// registry in the name. A digest in `name` is ignored.
+    /// Returns the id of the local image with this name and tag. Returns `None` if the image was
+    /// pulled from the registry that `name` refers to. A digest in `name` is ignored.
     pub async fn loaded_id(&self, name: &ImageReference) -> Option<Digest> {
         Digest::parse(&self.pin(&name.familiar(), None, false).await.content).ok()
     }
 
-    /// Returns the exact image to which an image name currently refers. The local image is used in
-    /// three cases: it did not come from a registry, `ask_registry` is false, or the registry does
-    /// not answer.
+    /// Resolves an image name to the exact image that it refers to now. Normally asks the registry.
+    /// Uses the local image instead if that image did not come from a registry, if `ask_registry`
+    /// is false, or if the registry does not answer.
     pub async fn pin(&self, image: &str, credentials: Option<&Credentials>, ask_registry: bool) -> PinnedImage {
         let Some(name) = ImageReference::parse(image).ok().filter(|name| name.digest().is_none()) else {
             return PinnedImage::default();

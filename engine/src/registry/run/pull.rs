@@ -39,7 +39,8 @@ pub(super) async fn pull(
     let mut sessions = registries.sessions(&request.name, request.credentials.as_ref());
     let found = loop {
         match find(&sessions[0], request, &platform).await {
-            // Remove a mirror that does not have the image, so that later steps do not ask it.
+            // Remove this mirror from the list, because it cannot provide the image. Later steps
+            // then skip it.
             Err(error) if sessions.len() > 1 => log_mirror(&sessions.remove(0), &error),
             other => break other?,
         }
@@ -145,8 +146,8 @@ impl LayerFetch<'_> {
             result
         };
         let (downloaded, written) = tokio::join!(download, writer);
-        // If the download was interrupted, the writer has failed, too. Return the error of the
-        // download, because it is the cause.
+        // An interrupted download also makes the write fail. Return the download error first,
+        // because it is the root cause.
         downloaded.and(written)?;
         self.set_state(LayerState::Done);
         Ok(())

@@ -57,8 +57,7 @@ pub struct PulledImage {
     pub image: Image,
     /// Digest of the document that the name refers to in the registry.
     pub digest: Digest,
-    /// Whether the pull changed the local image name: the name is new, or it now refers to another
-    /// image.
+    /// Whether the pull created the local image name, or moved the name to another image.
     pub is_new: bool,
 }
 
@@ -97,7 +96,7 @@ impl fmt::Debug for RunningPull {
 }
 
 impl RunningPull {
-    /// Returns the progress. The receiver also works after the pull has ended.
+    /// Returns a receiver for progress updates. It can still be read after the pull has ended.
     #[must_use]
     pub fn progress(&self) -> watch::Receiver<PullProgress> {
         self.progress.clone()

@@ -22,10 +22,9 @@ const INCOMPLETE: &str = ".skep-incomplete";
 const COMPLETE: &str = ".skep-complete";
 
 impl Volumes {
-    /// Copies the files that an image has at `path` to an empty volume. `layers` are the
-    /// directories of the image's layers, lowest first. The volume also gets the owner and the mode
-    /// of the directory in the image. Copies nothing and returns false if the volume contains files
-    /// or is read-only, or if the image has no such directory.
+    /// Fills an empty volume with the image's directory `path`, including its owner and mode.
+    /// `layers` are the image's layer directories, lowest first. Returns false without copying if
+    /// the volume contains files, the volume is read-only, or the image has no such directory.
     ///
     /// # Errors
     /// If the volume does not exist, or if a file cannot be copied. The volume is then still empty.
@@ -72,8 +71,8 @@ impl Volumes {
         Ok(if self.existing(name)?.is_plain() { self.inner.dir.volume(name) } else { data.to_owned() })
     }
 
-    /// Finishes the [`Self::fill`] calls that a daemon crash interrupted. For volumes with mount
-    /// options, [`Self::mount`] does this later.
+    /// Finishes the [`Self::fill`] calls that a daemon crash interrupted. Skips volumes with mount
+    /// options, which [`Self::mount`] handles later.
     pub(super) fn complete_fillings(&self) {
         for name in self.names(StoredVolume::is_plain) {
             if let Err(error) = self.complete_filling(&name, &self.inner.dir.data(&name)) {
@@ -87,7 +86,7 @@ impl Volumes {
         let staging = self.staging(name, data)?;
         let complete = staging.join(COMPLETE);
         // Do not follow symbolic links. If the staging directory is inside the volume, a container
-        // can create a link with this name.
+        // could have put a link at this path.
         if fs::symlink_metadata(&complete).is_ok_and(|found| found.is_dir()) {
             move_content(&complete, data).map_err(|source| VolumeError::Fill { name: name.to_owned(), source })?;
         }

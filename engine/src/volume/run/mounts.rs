@@ -13,7 +13,7 @@ use crate::volume::VolumeError;
 use crate::volume::disk::{file_error, mount_points};
 use crate::volume::options::{self, VolumeSource};
 
-/// Flags that apply to one mount and not to the whole filesystem. The kernel ignores them when it
+/// Per-mount flags, as opposed to flags of the whole filesystem. The kernel ignores them when it
 /// creates a bind mount, so a second system call sets them.
 const MOUNT_FLAGS: MountFlags = MountFlags::RDONLY
     .union(MountFlags::NOSUID)
@@ -24,8 +24,8 @@ const MOUNT_FLAGS: MountFlags = MountFlags::RDONLY
     .union(MountFlags::RELATIME);
 
 impl Volumes {
-    /// Mounts a volume for a container that starts. A volume that is a plain directory needs no
-    /// mount. Returns the directory with the files of the volume.
+    /// Mounts a volume when a container starts, and returns the directory with the volume's files.
+    /// A volume that is a plain directory needs no mount.
     ///
     /// After a restart, the daemon must repeat this call for all running containers.
     ///
@@ -142,7 +142,7 @@ fn make_mount(source: &VolumeSource, data: &str, target: &Path) -> io::Result<()
     })?;
     let finished = finish_mount(source, target);
     if finished.is_err() {
-        // Unmount again: containers must not use a mount that lacks requested flags, for example
+        // Undo the mount, because containers must not use it without the requested flags, such as
         // `ro`.
         unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
     }

@@ -83,7 +83,7 @@ fn volumes_survive_a_daemon_restart() {
 }
 
 #[test]
-fn incomplete_volume_is_removed_only_if_empty() {
+fn half_created_volume_is_removed_at_startup_only_if_empty() {
     let machine = Machine::new();
     drop(machine.open());
     let volumes_dir = machine.dir.path().join("volumes");

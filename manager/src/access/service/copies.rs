@@ -36,9 +36,9 @@ impl AccessService {
         Ok(pb::ImageSources { sources: found.into_iter().map(source).collect() })
     }
 
-    /// Opens a tunnel through which `node` receives an image. The first message of `node` says
-    /// which node must send the image. This manager checks the digest of the image and passes it to
-    /// the sender, so `node` cannot ask for another image later.
+    /// Opens a tunnel through which the calling node receives an image. The caller's first message
+    /// names the source node. This manager checks the image digest and sends it to the source
+    /// itself. So the caller cannot use the tunnel to request a different image.
     pub(super) async fn open_copy(
         &self,
         node: NodeId,

@@ -4,7 +4,7 @@ use super::*;
 use crate::fixture::{World, node_id, replicated};
 
 #[test]
-fn service_is_found_by_its_name_or_id_or_id_prefix() {
+fn service_lookup_accepts_a_name_an_id_or_an_id_prefix() {
     let mut world = World::new(1);
     let id = world.create(replicated(1));
     for word in [id.to_string(), "web".into(), "WEB".into(), id.to_string()[..8].to_owned()] {
@@ -24,7 +24,8 @@ fn lookup_does_not_find_removed_services() {
     assert!(service(&world.state, &id.to_string()).is_err());
 }
 
-/// Swarm rule 37.
+/// A machine that rejoins gets a new node id, so two nodes can have the same hostname (Swarm rule
+/// 37).
 #[test]
 fn hostname_lookup_ignores_nodes_that_left_the_cluster() {
     let mut world = World::new(3);

@@ -75,7 +75,7 @@ fn node_progress_explains_why_tasks_remain_on_a_drained_node() {
 }
 
 #[test]
-fn node_progress_shows_how_many_tasks_must_keep_running() {
+fn drain_progress_shows_how_many_tasks_must_keep_running() {
     let (mut world, service, old) = drained();
     world.update(service, |spec| spec.min_available = MinAvailable::Percent(100));
     assert_eq!(reasons(&progress_of(&world, 1))[0].2, "web must keep 1 of 1 tasks running, and only 1 run");

@@ -122,8 +122,8 @@ pub(super) fn back_up(store: &Store, backups: &Arc<Semaphore>) -> Result<ReplySt
     let (out, parts) = mpsc::channel(BACKUP_PARTS_MAX);
     let (store, deadline) = (store.clone(), Instant::now() + BACKUP_TIME_MAX);
     tokio::task::spawn_blocking(move || {
-        // Ignore the result. A backup fails if the client has disconnected or is too slow, and
-        // such a client would not receive an error.
+        // Ignore errors. They mean that the client has disconnected or is too slow, so an error
+        // message would not reach it.
         let _ = write_backup(&store, &out, deadline);
         drop(place);
     });

@@ -22,7 +22,7 @@ use crate::sys;
 /// retried. After the last attempt, the call fails, and the client should read the object again.
 pub(super) const TRIES_MAX: u32 = 8;
 
-/// Maximum number of list entries that are built while holding the state's read lock once. This
+/// Maximum number of list entries to build each time the state is locked for reading. Building them
 /// takes a fraction of a millisecond.
 pub(super) const PAGE_MAX: usize = 256;
 
@@ -83,9 +83,9 @@ impl ControlService {
         Self { store, logs, own, peers, backups: Arc::new(Semaphore::new(BACKUPS_MAX)) }
     }
 
-    /// Returns the content of the request if the caller may manage the cluster. `forward` has
-    /// already sent the call to the leader, and has made sure that the leader's state is up to
-    /// date.
+    /// Returns the request message if the caller may manage the cluster. At this point, the
+    /// `forward` module has already routed the call to the leader and ensured that its state is up
+    /// to date.
     fn authorize<T>(&self, request: Request<T>) -> Result<T, ApiError> {
         let caller = Caller::of(request.extensions());
         // A local caller has all permissions, so skip the check and avoid the state lock.
@@ -124,8 +124,9 @@ pub(super) async fn propose_newest(
     }
 }
 
-/// Returns a stream with one entry for each id. The stream builds `page` entries each time it takes
-/// the state's read lock. It skips objects that were removed since the call began.
+/// Returns a stream with one entry for each id. The stream builds the entries in batches of size
+/// `page`, and locks the state once per batch. It skips objects that were removed since the call
+/// began.
 pub(super) fn stream_entries<I, T>(
     store: Store,
     ids: &[I],

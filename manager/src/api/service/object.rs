@@ -17,8 +17,8 @@ use crate::api::{ApiError, lookup};
 use crate::store::{Change, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
-/// Maximum number of objects that are converted while holding the state's read lock once. A config
-/// can be one megabyte in size.
+/// Maximum number of objects to convert each time the state is locked for reading. The number is
+/// low because a config can be one megabyte in size.
 const PAGE_MAX: usize = 16;
 
 /// Maximum number of changes that are queued for a slow client. While the queue is full, further
@@ -106,8 +106,7 @@ fn object_reply(store: &Store, kind: ObjectKind, id: ObjectId) -> Result<pb::Obj
     Ok(reply(object, false))
 }
 
-/// Returns the ids of the objects that the request refers to. If it refers to no object, returns
-/// the ids of all objects of this kind.
+/// Returns the ids of the objects listed in `refs`. An empty list selects all objects of this kind.
 fn selected(state: &State, kind: ObjectKind, refs: &[String]) -> Result<Vec<ObjectId>, ApiError> {
     if refs.is_empty() {
         return Ok(state.objects(kind).map(|object| object.id).collect());

@@ -19,14 +19,14 @@ use crate::balance::{self, Move};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
 use crate::sys;
 
-/// Number of services whose tasks are counted while holding the state's read lock once. One service
-/// can have 100,000 tasks.
+/// Number of services whose tasks are counted each time the state is locked for reading. The number
+/// is low because one service can have 100,000 tasks.
 const SERVICES_PAGE_MAX: usize = 1;
 /// Maximum number of progress messages that are queued for a slow client. Progress is computed only
 /// when the queue is not full, so a slow client gets fewer messages instead of stale messages.
 pub(super) const PROGRESS_MAX: usize = 1;
-/// After each progress report, the sender pauses for the report's CPU time multiplied by this
-/// factor. This limits the load from clients that watch very large services.
+/// The pause after a progress report is this many times the CPU time that the report took. This
+/// limits the load from clients that watch very large services.
 const PAUSE_FACTOR: u32 = 10;
 
 pub(super) async fn create(
@@ -34,7 +34,7 @@ pub(super) async fn create(
     request: pb::CreateServiceRequest,
 ) -> Result<pb::CreateServiceReply, ApiError> {
     let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
-    let (is_global, idle) = (spec.mode.is_global(), spec.idle_warnings());
+    let (is_global, idle) = (spec.mode.is_global(), spec.ineffective_warnings());
     let service = ServiceId::new(sys::random_id());
     let at = sys::now();
     let login = login_change(service, &spec, request.registry_login)?;
@@ -62,7 +62,7 @@ pub(super) async fn update(store: &Store, request: pb::UpdateServiceRequest) -> 
         return Err(ApiError::NoVersion { what: format!("service {name}") });
     }
     let login = login_change(service, &spec, request.registry_login)?;
-    let idle = spec.idle_warnings();
+    let idle = spec.ineffective_warnings();
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);
     store.propose(Transaction { changes: [change].into_iter().chain(login).collect(), at: sys::now() }).await?;
@@ -229,14 +229,14 @@ fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb:
     })
 }
 
-/// Converts the service for a reply, and omits the older revisions that old tasks still use. With
-/// these revisions, the reply could exceed the client's message size limit.
+/// Converts the service for a reply. Omits the old revisions, which are stored only for old tasks
+/// and could make the reply exceed the client's message size limit.
 fn without_old_revisions(service: &Service) -> pb::Service {
     pb::Service { revisions: Vec::new(), history: None, ..service.into() }
 }
 
-/// Returns a stream with the items of `receiver`. The stream also runs `producer`, the future that
-/// sends these items. The stream and the producer end when the client disconnects.
+/// Returns a stream that reads from a channel. Polling the stream also drives `producer`, the
+/// future that fills the channel. Both end when the client disconnects.
 pub(super) fn with_producer<T: Send + 'static>(
     receiver: mpsc::Receiver<Result<T, Status>>,
     producer: impl Future<Output = ()> + Send + 'static,

@@ -19,9 +19,8 @@ use crate::sys;
 /// fails.
 const TRIES_MAX: u32 = 16;
 
-/// Maximum interval between progress reports. A timer is needed because a report includes the
-/// reasons why tasks wait. These reasons are not in the replicated state, so their changes wake no
-/// subscriber.
+/// Maximum interval between progress reports. A report includes the reasons why tasks wait. These
+/// reasons are not in the replicated state and trigger no notification, so they must be polled.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) fn plan(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
@@ -71,8 +70,8 @@ async fn propose_stack(
     }
 }
 
-/// Returns whether a refusal means that the plan is stale. This includes missing objects: they
-/// existed during planning, but the leader can delete them at any moment to finish an earlier stack
+/// Returns whether the store refused the plan because the plan is stale. A missing object also
+/// counts as stale: the leader may have deleted it after planning, to finish an earlier stack
 /// removal.
 fn is_outdated(refusal: &Refusal) -> bool {
     matches!(

@@ -6,8 +6,8 @@ use skep_proto::pb;
 
 use super::{ServiceProgressBuilder, has_contact, is_on_lost_node, to_u32};
 
-/// A slot counts as failed after this many rejected tasks. Until then, another node may still
-/// accept the slot's task.
+/// A slot counts as failed once this many of its tasks were rejected by nodes. Until then, another
+/// node may still accept the slot's task.
 const REJECTIONS_MAX: usize = 3;
 
 /// Returns the progress, or `None` if the service is not replicated or its update is not paused.
@@ -32,7 +32,8 @@ pub(super) fn progress(builder: &ServiceProgressBuilder<'_>, service: &Service) 
             failed = failed_task(service, &kept);
         }
     }
-    // If the service has too many slots, the orchestrator may still remove the failed slot.
+    // Report no failure while the service is scaling down, because the orchestrator may still
+    // remove the failed slot.
     progress.failure = failed.filter(|_| slots <= replicas).map(|task| builder.failure_progress(&failure_of(task)));
     Some(progress)
 }
@@ -43,8 +44,8 @@ fn final_task<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
     last.filter(|_| tasks.iter().all(|task| !task.desired.is_live()))
 }
 
-/// Returns the task that makes this slot count as failed: one that ended after the last service
-/// change, or one that will not be restarted. The failure that paused the update happened before
+/// Returns the slot's failed task, if any. A task counts as failed if it ended after the last
+/// service change, or if it will not be restarted. The failure that paused the update is older than
 /// that change.
 fn failed_task<'a>(service: &Service, tasks: &[&'a Task]) -> Option<&'a Task> {
     let cause = service.update_status.as_ref().and_then(|status| status.failure.as_ref()).map(|failure| failure.task);

@@ -37,7 +37,7 @@ fn service_converges_when_all_tasks_are_running() {
 }
 
 #[test]
-fn service_does_not_converge_before_the_monitor_time_ends() {
+fn service_does_not_converge_before_the_monitor_period_ends() {
     let mut world = World::new(1);
     let (service, tasks) = running(&mut world, 1);
     let watched = service_progress(&world.state, &LeaderState::default(), service);
@@ -212,7 +212,7 @@ fn service_progress_lists_a_limited_number_of_slots() {
 }
 
 #[test]
-fn starting_task_shows_the_error_of_the_previous_task() {
+fn progress_shows_the_previous_error_until_the_new_task_runs() {
     let mut world = World::new(1);
     let (service, tasks) = running(&mut world, 1);
     let mut status = TaskStatus::new(TaskState::Failed, world.now, "failed");
@@ -242,7 +242,7 @@ fn pause_after_failure(world: &mut World, service: ServiceId, task: TaskId) {
 }
 
 #[test]
-fn paused_update_progress_counts_tasks_of_all_versions() {
+fn progress_of_a_paused_update_counts_old_and_new_tasks() {
     let mut world = World::new(1);
     let (service, tasks) = running(&mut world, 2);
     let paused = |world: &World| service_progress(&world.state, &LeaderState::default(), service).paused;
@@ -256,7 +256,7 @@ fn paused_update_progress_counts_tasks_of_all_versions() {
 }
 
 #[test]
-fn failed_update_stays_paused_if_only_the_replica_count_changes() {
+fn scaling_does_not_resume_a_failed_update() {
     let mut world = World::new(1);
     let (service, tasks) = running(&mut world, 2);
     world.create_cluster(5);

@@ -14,7 +14,7 @@ use super::progress::{failure, is_satisfied, stored_progress};
 use super::rollback::restore;
 use crate::store::{Change, State};
 
-/// How long the stack object is kept after the first deploy was rolled back. During this time,
+/// How long a stack object is kept if the stack's first deploy was rolled back. During this time,
 /// users can still read why the deploy failed.
 const UNDONE_KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
@@ -86,8 +86,8 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     }
     let is_waiting = !rollout.waiting.is_empty() || !rollout.deferred.is_empty();
     let has_converged = failed.is_none() && !is_waiting && watched.iter().all(|(_, progress)| progress.converged);
-    // A failed revision becomes completed only if the services converge with that revision's own
-    // specs. A repair by a later `service update` does not count.
+    // A failed revision can still complete later, but only while the services have the specs of
+    // that revision. It stays failed if a later `service update` repaired the services.
     let has_own_specs = || {
         let live = StackDraft::new(state, name, seed).live_revision(now);
         stack.revisions.last().is_some_and(|newest| newest.snapshot == live.snapshot)
@@ -121,16 +121,16 @@ fn handle_failure(
     }
 }
 
-/// Returns whether the newest revision is the stack's first deploy, with no older services. A
-/// rollback must not remove older services: they may be in use even if their deploy never
-/// completed.
+/// Returns whether the newest revision is the stack's first deploy and created all its services. A
+/// rollback must not remove services that existed before the deploy. They may be in use, even if
+/// their own deploy never completed.
 fn is_first_deploy(draft: &StackDraft<'_>, stack: &StackContent) -> bool {
     let [only] = &stack.revisions[..] else { return false };
     draft.live.values().all(|service| service.meta.created_at.0 >= only.created_at)
 }
 
-/// Returns the change that marks a deploy as failed, for use when the store has refused its
-/// rollback. Returns `None` if the stack's version is no longer `was`.
+/// Returns the change that marks a deploy as failed. Call this when the store has refused the
+/// rollback. Returns `None` if the stack object no longer has the given version.
 #[must_use]
 pub fn give_up(state: &State, (name, was): (&str, u64), failure: &str, refusal: &str) -> Option<Change> {
     let (object, stack) = state.stack(name).filter(|(object, _)| object.meta.version == was)?;

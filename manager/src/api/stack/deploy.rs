@@ -150,8 +150,8 @@ impl StackDraft<'_> {
 fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     spec.task.force_update = live.task.force_update;
     let (before, container) = (&live.task.container, &mut spec.task.container);
-    // The `docker` command adds the default tag and the digest to the image name. These differences
-    // alone must not replace the tasks.
+    // Keep the running image if the names differ only by the default tag or the digest, which the
+    // `docker` command adds. Such a difference must not replace the tasks.
     if is_same_image_name(&live.labels, &before.image, &container.image) {
         match before.image.split_once('@') {
             None => container.image.clone_from(&before.image),
@@ -165,7 +165,8 @@ fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     if container.image_digest.is_empty() && container.image == before.image {
         container.image_digest.clone_from(&before.image_digest);
     }
-    // The order of aliases has no effect, and the `docker` command writes them in another order.
+    // Ignore the order of aliases. It has no effect, and the `docker` command uses a different
+    // order than Skep.
     for (old, new) in live.task.networks.iter().zip(&mut spec.task.networks) {
         if old.aliases.iter().collect::<BTreeSet<_>>() == new.aliases.iter().collect::<BTreeSet<_>>() {
             new.aliases.clone_from(&old.aliases);

@@ -53,7 +53,8 @@ pub(super) struct StackDraft<'a> {
     pub(super) wanted: BTreeMap<String, (ServiceId, ServiceSpec)>,
     pub(super) rollout: pb::StackRollout,
     pub(super) changes: Vec<(Stage, Change)>,
-    /// Updates that the stack loop applies later. The plan only validates them.
+    /// Updates that must wait for pre-start jobs. This plan only validates them, and the stack loop
+    /// applies them later.
     pub(super) deferred: Vec<(Stage, Change)>,
     plan: pb::StackPlan,
 }
@@ -86,8 +87,8 @@ impl<'a> StackDraft<'a> {
         Self { state, name, seed, live, wanted, rollout, changes, deferred, plan }
     }
 
-    /// Returns the stack's history, or `None` if the stack has no services. `docker stack rm`
-    /// removes the services but not the history, and that old history must not be used.
+    /// Returns the stack's history, or `None` if the stack has no services. A history without
+    /// services is stale: `docker stack rm` removes the services but leaves the history behind.
     pub(super) fn history(&self) -> Option<&'a StackContent> {
         let stack = self.state.stack(self.name).map(|(_, stack)| stack);
         stack.filter(|stack| !self.live.is_empty() && stack.undone_deploy().is_none())
@@ -137,7 +138,7 @@ impl<'a> StackDraft<'a> {
         self.step("service", &name, action);
         if let Some(step) = self.plan.steps.last_mut() {
             let paused = before.filter(|live| live.id == id).and_then(|live| pause_notice(live, &spec));
-            step.notice = paused.into_iter().chain(spec.idle_warnings()).collect::<Vec<_>>().join("; ");
+            step.notice = paused.into_iter().chain(spec.ineffective_warnings()).collect::<Vec<_>>().join("; ");
         }
         if let Some(step) = self.plan.steps.last_mut().filter(|_| action != StackAction::Keep) {
             (step.before, step.after) = (before.map(|live| (&live.spec).into()), Some((&spec).into()));
@@ -188,7 +189,8 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Dry-runs the changes, and adds the store's refusals to the plan as problems.
+    /// Tests the changes in a dry run. Each change that the store would refuse is recorded as a
+    /// problem in the plan.
     fn check_changes(&mut self, changes: &[Change], now: Moment) {
         for (position, refusal) in self.state.dry_run(changes, now) {
             let subject = match &changes[position] {
@@ -228,8 +230,8 @@ impl<'a> StackDraft<'a> {
         refusals.iter().for_each(|(name, refusal)| self.refuse(name, refusal));
     }
 
-    /// Returns the transaction that stores `revision` as the newest revision of the stack. `ended`
-    /// says how the previous revision ended, if the caller knows this.
+    /// Returns the transaction that stores `revision` as the stack's newest revision. The optional
+    /// argument `ended` is the outcome to record for the previous revision.
     pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
         self.check_ports();
         let history = self.history();
@@ -299,7 +301,7 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Returns a revision of the services as they are now, so that a rollback can restore changes
+    /// Captures the current service specs as a revision, so that a rollback can restore changes
     /// made outside a deploy. Returns `None` if the history needs no such revision.
     pub(super) fn found(&self, now: Moment) -> Option<pb::StackRevision> {
         let newest = self.history().and_then(|stack| stack.revisions.last());

@@ -86,7 +86,8 @@ impl StackDraft<'_> {
             let advice = "it exists and does not belong to this stack; declare it with \"external: true\"";
             self.problem(&wanted, format!("create {kind} {wanted}: {advice}"), false);
         }
-        // The number in the name only grows, so newer content always has a higher number.
+        // Always increase the version number in the object name, so that newer content has a higher
+        // number.
         let own = state.objects(kind).filter(|object| is_own(object) && has_name(object));
         let number = |object: &Object| object.spec.name.strip_prefix(&wanted)?.strip_prefix(".v")?.parse::<u32>().ok();
         if let Some(newest) = own.map(|object| number(object).unwrap_or(1)).max() {

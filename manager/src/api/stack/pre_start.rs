@@ -1,9 +1,9 @@
 //! Runs the pre-start jobs of a service before the service gets a new spec.
 //!
-//! A pre-start job is a stack job with the label [`PRE_START_LABEL`]. Its service depends on the
-//! job, so a new service waits for it as for any other dependency. For an existing service, the
-//! update is deferred: the deploy stores the new spec only in the stack revision, and the stack
-//! loop applies it later. So the old tasks are restarted and moved as usual while the job runs.
+//! A pre-start job is a stack job with the label [`PRE_START_LABEL`]. A new service waits for the
+//! job as for any other dependency. For an existing service, the update is deferred: the deploy
+//! stores the new spec only in the stack revision, and the stack loop applies it later. While the
+//! job runs, the service's old tasks are still restarted and moved as usual.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +17,8 @@ use super::draft::{StackDraft, keep_scaled_replicas};
 use super::progress::is_satisfied;
 use crate::store::{Change, State};
 
-/// A label on a pre-start job that holds a hash of its service's task spec. When a deploy changes
-/// that task spec, the label changes too, so the job runs again.
+/// Label that makes a pre-start job run again when its service changes. The value is a hash of the
+/// service's task spec, so a new task spec also changes the job.
 const HASH_LABEL: &str = "skep.stack.pre-start-hash";
 
 impl StackDraft<'_> {
@@ -63,7 +63,8 @@ fn has_failed(job: &Service) -> bool {
     job.job_status.as_ref().and_then(|status| status.runs.last()).is_some_and(|run| run.state == RunState::Failed)
 }
 
-/// Returns the deferred updates whose jobs have succeeded, and removes them from `rollout`.
+/// Returns the deferred service updates whose pre-start jobs have succeeded, and removes them from
+/// `rollout`.
 ///
 /// # Errors
 /// If the store would refuse an update, for example because another service has taken its port in

@@ -10,15 +10,16 @@ use super::draft::services_of;
 use crate::api::service_progress::service_progress;
 use crate::store::{LeaderState, State};
 
-/// After each stack check, the caller pauses for the check's duration multiplied by this factor.
-/// This limits the load during a very large deploy, because a check reads all tasks of the stack.
+/// The pause after a stack check is this many times as long as the check itself. This limits the
+/// load during a very large deploy, because a check reads all tasks of the stack.
 const PAUSE_FACTOR: u32 = 10;
 
 /// Upper limit for the time that a check needs for one service or task.
 const ITEM_COST_MAX: Duration = Duration::from_micros(5);
 
-/// Returns the pause after a check that took `cost`. On a busy machine, `cost` can be mostly time
-/// spent waiting for a CPU. So it is capped according to the number of tasks and services.
+/// Returns how long to pause after a stack check. `cost` is the check's duration. On a busy
+/// machine, most of that can be time spent waiting for a CPU. So `cost` is capped according to the
+/// number of tasks and services.
 #[must_use]
 pub fn pause_after_check(state: &State, cost: Duration) -> Duration {
     let items = u32::try_from(state.task_count() + state.service_count()).unwrap_or(u32::MAX);
@@ -78,8 +79,8 @@ pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) ->
     }
 }
 
-/// Returns a failure message if a task has failed after its monitor time and is not restarted. The
-/// service will then never converge, although the service's status shows no failure.
+/// Returns a failure message if a task has failed after the update stopped monitoring it, and is
+/// not restarted. The service will then never converge, although its status shows no failure.
 fn late_failure(progress: &pb::ServiceProgress) -> Option<String> {
     let error = progress.slots.iter().map(|slot| slot.error.as_str()).find(|error| !error.is_empty());
     let reason = || format!("a task has ended and is not restarted: {}", error.unwrap_or("no reason is known"));
@@ -104,10 +105,10 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
     is_met || (dependency.optional && failure(&progress, false).is_some())
 }
 
-/// Returns a notice if a failure has paused the service's update and `spec` has the same task spec.
-/// The notice says whether the deploy restarts that update, so that the user is not surprised. Any
-/// service change restarts it, even undoing a `service scale`, because the deploy cannot succeed
-/// while the update is paused.
+/// Tells the user whether this deploy restarts a failed, paused update. Returns `None` if there is
+/// no such update, or if the deploy changes the task spec. Any change to the service restarts the
+/// update, even one that only undoes a `service scale`. This is needed because a deploy cannot
+/// succeed while the update is paused.
 pub(super) fn pause_notice(live: &Service, spec: &ServiceSpec) -> Option<String> {
     let (name, update) = (&spec.name, live.update_status.as_ref()?);
     let has_failed = update.replaces && update.state == model::UpdateState::Paused && update.failure.is_some();

@@ -24,8 +24,8 @@ pub fn rollback(
     let stack =
         draft.history().ok_or_else(|| refuse("it has no history; only `skep stack deploy` records one".to_owned()))?;
     let target = match request.revision {
-        // If other commands have changed the services since the last deploy, undo only these
-        // changes. So the target is the newest revision.
+        // Other commands have changed the services since the last deploy. Undo only these changes,
+        // by restoring the newest revision.
         0 if draft.found(now).is_some() => stack.revisions.last(),
         0 => stack.rollback_target(),
         number => stack.revisions.iter().find(|revision| revision.number == number),
@@ -38,8 +38,8 @@ pub fn rollback(
     Ok(restore(draft, target, now, None))
 }
 
-/// Plans the changes that restore the services of the revision `target`. If `ended` is set, it is
-/// recorded as the outcome of the revision that is being replaced.
+/// Plans the changes that restore the services of the target revision. The optional argument
+/// `ended` is the outcome to record for the current revision.
 pub(super) fn restore(
     mut draft: StackDraft<'_>,
     target: &pb::StackRevision,

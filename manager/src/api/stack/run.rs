@@ -56,7 +56,7 @@ async fn advance_stacks(store: &Store) {
     }
 }
 
-/// Takes the next step for each stack that is affected by `changed`. A failure in one stack does
+/// Takes the next step for each stack that the given changes affect. A failure in one stack does
 /// not stop the other stacks.
 async fn run_round(store: &Store, changed: &ChangedObjects) -> Result<(), ProposeError> {
     let (mut result, mut cost) = (Ok(()), Duration::ZERO);
@@ -91,8 +91,8 @@ fn has_stacks(state: &State) -> bool {
     state.objects(ObjectKind::Stack).next().is_some()
 }
 
-/// Returns the names of the stacks that must be checked. If a service was deleted, its stack label
-/// is gone too, so all stacks must be checked.
+/// Returns the names of the stacks that must be checked. After a service deletion, returns all
+/// stacks, because the deleted service's stack label is no longer available.
 fn concerned(state: &State, changed: &ChangedObjects) -> BTreeSet<String> {
     if changed.all || changed.services.iter().any(|id| state.service(*id).is_none()) {
         return state.objects(ObjectKind::Stack).map(|object| object.spec.name.clone()).collect();

@@ -204,7 +204,7 @@ fn stack_name_that_differs_only_in_case_is_refused() {
 }
 
 #[test]
-fn each_problem_in_a_plan_contains_the_service_name() {
+fn stack_plan_names_the_service_for_each_problem() {
     let mut world = world();
     let mut other = replicated(1);
     (other.name, other.ports) = (ServiceName::new("other").unwrap(), vec![port(80, 8080, PublishMode::Ingress)]);
@@ -219,7 +219,7 @@ fn each_problem_in_a_plan_contains_the_service_name() {
 }
 
 #[test]
-fn stack_plan_contains_the_errors_that_the_store_would_return() {
+fn stack_plan_predicts_the_errors_of_the_store() {
     let mut world = world();
     let tiny = world.network("tiny", &["10.9.0.0/29"]);
     for number in 0..world.state.free_addresses(tiny, 0).unwrap() {
@@ -322,7 +322,7 @@ fn new_service_gets_no_task_until_its_dependency_is_running() {
 }
 
 #[test]
-fn deploy_fails_if_a_dependency_fails_after_its_monitor_time() {
+fn deploy_fails_if_a_dependency_fails_after_its_monitor_period() {
     for (end, wanted) in [(TaskState::Failed, StackState::Failed), (TaskState::Complete, StackState::Completed)] {
         let mut world = world();
         let migration = edited(service("migration", "v1"), |spec| {
@@ -405,7 +405,7 @@ fn plan_says_whether_a_failed_update_will_restart() {
 }
 
 #[test]
-fn redeploy_with_an_unchanged_rolling_secret_changes_nothing() {
+fn redeploy_is_a_no_op_if_a_roll_on_change_secret_is_unchanged() {
     let (mut world, mut request) = (world(), with_secret("one", "v1"));
     let web = request.spec.as_mut().unwrap().services[0].spec.as_mut().unwrap();
     web.task.as_mut().unwrap().container.as_mut().unwrap().secrets[0].roll = true;
@@ -413,7 +413,7 @@ fn redeploy_with_an_unchanged_rolling_secret_changes_nothing() {
     assert_eq!(world.stack_plan(&request).changes, []);
 }
 
-/// Weakness O21.
+/// In Docker Swarm, a stack deploy is not atomic and cannot be rolled back (weakness O21).
 #[test]
 fn all_services_are_rolled_back_if_one_service_fails() {
     let mut world = world();
@@ -447,7 +447,7 @@ fn rollback_of_the_first_deploy_keeps_existing_secrets() {
 }
 
 #[test]
-fn rollback_is_skipped_if_disabled_or_without_a_completed_revision() {
+fn rollback_is_skipped_if_disabled_or_if_no_deploy_ever_succeeded() {
     let mut world = world();
     let failing = request(vec![service("a", "v1"), service("b", "bad")]);
     world.deploy(&pb::DeployStackRequest { no_rollback: true, ..failing });
@@ -533,7 +533,7 @@ proptest! {
     /// Compose file, and all services of that file must work. The stack must never be a mixture of
     /// two files.
     #[test]
-    fn any_sequence_of_deploys_ends_with_one_working_version(
+    fn overlapping_deploys_never_leave_a_mix_of_versions(
         deploys in prop::collection::vec((1..4_usize, any::<bool>(), 0..20_usize), 1..5),
     ) {
         let (mut world, mut working) = (world(), vec![vec!["s0=v".to_owned()]]);

@@ -112,8 +112,8 @@ pub(super) fn is_signal(text: &str) -> bool {
     }
     let upper = text.to_ascii_uppercase();
     let bare = upper.strip_prefix("SIG").unwrap_or(&upper);
-    // There are 31 real-time signals. A user can write such a signal with an offset, as in RTMIN+3.
-    // The node converts this name to a number.
+    // A real-time signal is written with an offset, as in RTMIN+3. There are 31 such signals. The
+    // node converts the name to a number.
     let offset = |rest: &str, sign| rest.is_empty() || rest.strip_prefix(sign).is_some_and(is_real_time_offset);
     SIGNALS.contains(&bare)
         || bare.strip_prefix("RTMIN").is_some_and(|rest| offset(rest, '+'))

@@ -162,8 +162,8 @@ pub enum Invalid {
         /// Sum of the delays of all restarts up to the limit.
         least_ms: u64,
     },
-    /// Single-writer tasks cannot be updated in the order `start-first`, because two tasks would
-    /// run at the same time.
+    /// The update order `start-first` would briefly run two tasks in one slot, which a
+    /// single-writer service forbids.
     #[error(
         "start the new task first in an update: with --on-disconnect stop-after no two tasks of the service may run \
          at the same time; use --update-order stop-first"

@@ -20,8 +20,9 @@ const NAME_MAX: usize = 255;
 /// Length of an id in characters.
 const ID_LEN: usize = 25;
 
-/// Checks the lengths of all strings in a service spec. This check assumes that the node's hostname
-/// is empty, because it differs between nodes. [`hostnames`] does the check for each node.
+/// Checks the lengths of all strings in a service spec. The placeholder for the node's hostname
+/// counts as empty here, because its value differs between nodes. [`hostnames`] checks it for each
+/// node.
 pub(super) fn lengths(spec: &ServiceSpec) -> Result<(), Invalid> {
     let container = &spec.task.container;
     let mut words = container.command.iter().chain(&container.args);

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_quota_and_disk_limits_are_checked() {
+    fn cpu_quota_and_disk_limits_are_validated() {
         let usual: Edit = |spec| {
             (spec.cgroup.cpu_quota_us, spec.cgroup.cpu_period_us) = (5_000, 20_000);
             spec.cgroup.device_weights = [("/dev/sda".into(), 10)].into();
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn namespaces_of_other_containers_are_checked() {
+    fn shared_namespace_settings_are_validated() {
         let check = |network: &str, edit: Edit| {
             let networks = vec![NetworkAttachment { network: network.into(), ..Default::default() }];
             let mut task = TaskSpec { networks, ..TaskSpec::default() };

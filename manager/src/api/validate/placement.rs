@@ -205,9 +205,9 @@ mod tests {
         }
     }
 
-    /// Swarm weakness S8.
+    /// Docker Swarm ignores validation errors for generic resources (weakness S8).
     #[test]
-    fn invalid_generic_reservations_are_refused() {
+    fn invalid_generic_resource_reservations_are_refused() {
         let gpu = |count| GenericResource::counted("gpu", count);
         let check = |all| refusal(replicated(1), |spec| spec.task.generic_reservations = all);
         assert_eq!(check(vec![gpu(2)]), "");

@@ -49,9 +49,10 @@ fn malformed_image_reference_is_refused() {
     }
 }
 
-/// Swarm rule 26, weakness O9.
+/// Docker Swarm restarts a task forever if the restart window is shorter than the delay (Swarm rule
+/// 26, weakness O9).
 #[test]
-fn unreachable_restart_limit_is_refused() {
+fn restart_window_must_be_long_enough_for_max_attempts() {
     let check = |delay_ms, attempts, window_ms| {
         restart(&RestartPolicy {
             delay: Duration::from_millis(delay_ms),
@@ -77,7 +78,7 @@ fn duplicate_published_port_is_refused() {
 }
 
 #[test]
-fn port_can_bind_one_ipv4_and_one_ipv6_address() {
+fn port_can_be_published_on_one_ipv4_and_one_ipv6_address() {
     let on = |address: &str| PortConfig { bind_address: address.parse().ok(), ..port(80, PublishMode::Ingress) };
     let is_valid = |ports: &[PortConfig]| with(|spec| spec.ports = ports.to_vec()).is_ok();
     assert!(is_valid(&[on("127.0.0.1"), on("::1")]) && is_valid(&[on("::"), on("0.0.0.0")]));
@@ -178,14 +179,14 @@ fn spec_with_too_many_restart_attempts_is_refused() {
 }
 
 #[test]
-fn global_service_cannot_have_a_minimum_of_available_tasks() {
+fn global_service_cannot_set_min_available() {
     let keep = |mode| with(|spec| (spec.mode, spec.min_available) = (mode, MinAvailable::Tasks(9)));
     assert_eq!(keep(Mode::Replicated { replicas: 3 }), Ok(()), "the minimum may exceed the number of replicas");
     assert_eq!(keep(Mode::Global), Err(Invalid::GlobalMinimum));
 }
 
 #[test]
-fn single_writer_cannot_be_updated_in_start_first_order() {
+fn single_writer_service_cannot_use_start_first_updates() {
     use skep_proto::model::OnDisconnect;
     let stop_after = |start_first| {
         with(|spec| {
@@ -247,7 +248,7 @@ fn environment_that_is_too_large_after_expansion_is_refused() {
 }
 
 #[test]
-fn hostname_template_must_fit_on_every_suitable_node() {
+fn expanded_hostname_must_fit_the_length_limit_on_every_eligible_node() {
     let mut world = crate::fixture::World::new(2);
     let long = "n".repeat(60);
     world.edit_node(1, |node| node.description.hostname.clone_from(&long));

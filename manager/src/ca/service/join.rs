@@ -57,9 +57,9 @@ impl CaService {
 
     /// Returns a new node, and the changes that must be written together with it.
     ///
-    /// A request without a token comes from a machine that lost its token in a power failure. Such
-    /// a request never creates a node. It only asks whether an earlier request of the same join
-    /// attempt has created a node.
+    /// A request without a token never creates a node. It comes from a machine that lost its token
+    /// in a power failure. The machine only wants to know whether its interrupted join has created
+    /// a node.
     async fn new_node(
         &self,
         cluster: &Cluster,

@@ -38,8 +38,8 @@ enum WatchPhase {
 }
 
 impl CaService {
-    /// Starts a root rotation, and cancels an earlier rotation that is still running. If a node has
-    /// a certificate from the cancelled rotation, the node keeps it until the next renewal.
+    /// Starts a root rotation, and cancels an earlier rotation that is still running. Certificates
+    /// from the cancelled rotation stay in use until their next renewal.
     pub(super) async fn begin_rotation(&self, request: pb::RotateRootRequest) -> Result<pb::RotationProgress, CaError> {
         let cluster = self.cluster()?;
         let (certificate, key) = match (request.certificate.is_empty(), request.key.is_empty()) {
@@ -84,8 +84,8 @@ impl CaService {
         let states = stream::unfold((service, watch, WatchPhase::First), |(service, mut watch, phase)| async move {
             match phase {
                 WatchPhase::First => {}
-                // Wait with a timeout. Only the cluster state shows that the rotation has ended,
-                // and the rotation loop does not send a notification for every state change.
+                // Use a timeout to poll the cluster state. Only that state shows when the rotation
+                // has ended, and not every state change triggers a notification here.
                 WatchPhase::Next => drop(tokio::time::timeout(REFRESH, watch.changed()).await),
                 WatchPhase::Over => return None,
             }

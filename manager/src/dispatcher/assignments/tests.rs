@@ -90,7 +90,7 @@ fn node_without_tasks_gets_an_empty_set_of_assignments() {
 }
 
 #[test]
-fn reported_task_state_is_not_sent_back_to_the_agent() {
+fn dispatcher_does_not_echo_a_task_state_back_to_the_agent() {
     let (mut world, ids) = world(1);
     let (mut sent, mut agent) = (SentAssignments::default(), Agent::default());
     refresh(&mut sent, &mut agent, &world);

@@ -74,7 +74,7 @@ fn node_without_tasks_receives_the_ingress_ports() {
 }
 
 #[test]
-fn whole_network_is_sent_again_if_a_session_missed_many_changes() {
+fn session_that_missed_many_changes_gets_a_full_network_sync() {
     let mut world = World::with_networks(2);
     let network = world.network("big", &["10.1.0.0/16"]);
     let web = world.service_on("web", &[network]);

@@ -68,8 +68,8 @@ pub(super) struct OpenSession {
     inbound: Streaming<pb::AgentMessage>,
     out: Outgoing,
     watch: Watch,
-    // Unlike a future, a `WatchStream` stays subscribed between events. So handling a heartbeat
-    // does not need to subscribe to these channels again.
+    // Use a `WatchStream` because, unlike a future, it stays subscribed between events. This avoids
+    // resubscribing to these channels after every heartbeat.
     commits: WatchStream<u64>,
     confirmations: WatchStream<u64>,
     settings: WatchStream<SessionSettings>,

@@ -22,7 +22,7 @@ fn ack(seq: u64) -> SessionEffect {
 }
 
 #[test]
-fn task_states_before_running_are_not_committed() {
+fn intermediate_task_states_are_not_written_to_raft() {
     let (world, task) = world();
     let mut session = NodeSession::new(node_id(1));
     for state in [TaskState::Accepted, TaskState::Preparing, TaskState::Ready, TaskState::Starting] {

@@ -40,7 +40,7 @@ async fn only_the_newest_attempt_can_read_the_request_body() {
 }
 
 #[tokio::test]
-async fn oversized_request_body_is_sent_only_once() {
+async fn oversized_request_body_cannot_be_replayed() {
     let (feed, body) = channel_body();
     let replay = ReplayBody::new(body);
     let mut first = replay.attempt().unwrap();

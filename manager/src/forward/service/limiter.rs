@@ -1,8 +1,8 @@
 //! Limits how many small requests from nodes are read at the same time.
 //!
-//! Until a request has arrived completely, it holds two permits: one from its node's semaphore and
-//! one from a shared semaphore. Each node has only a few permits. So if a node does not finish its
-//! requests, only that node's further requests are delayed.
+//! A request holds two permits until it has arrived completely: one from its node's semaphore and
+//! one from a shared semaphore. Each node has only a few permits. So a node that leaves its
+//! requests unfinished delays only its own requests.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

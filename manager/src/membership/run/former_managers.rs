@@ -103,8 +103,8 @@ impl EpochNotice {
         Self { node, proof: String::new(), epoch, managers, former }
     }
 
-    /// Sends the current epoch to the manager at this address. Returns that manager's answer and
-    /// its epoch proof, or `None` if no manager answers.
+    /// Sends the current epoch to the manager at this address. Returns how its epoch compares with
+    /// ours, and the signed proof from its reply. Returns `None` if no manager answers.
     async fn send(&self, dialer: &impl Probe, address: &str) -> Option<(EpochRelation, String)> {
         let (epoch, managers, proof) = (Some(self.epoch.0), self.managers.clone(), self.proof.clone());
         let request = pb::RaftProbeRequest { epoch, managers, proof };

@@ -30,7 +30,7 @@ pub(super) enum RunSlotState<'a> {
     Stopping,
     /// A task has succeeded.
     Done,
-    /// This task has failed, and the restart policy allows no successor.
+    /// This task has failed, and the restart policy does not allow a restart.
     GivenUp(&'a Task),
 }
 
@@ -51,16 +51,15 @@ impl<'a> RunSlot<'a> {
         self.tasks.all.iter().copied().filter(|task| task.job_iteration == self.iteration)
     }
 
-    /// Returns whether the slot counts towards the limit of concurrent tasks. A slot counts as long
-    /// as one of its tasks may still run. This is true even if another task of the slot has already
-    /// succeeded.
+    /// Returns whether the slot counts towards the limit of concurrent tasks. It counts while any
+    /// of its tasks may still be running, even if another one has already succeeded.
     pub(super) fn is_busy(&self, view: &PlannerView<'_>) -> bool {
         matches!(self.state, RunSlotState::Active(_)) || self.own().any(|task| task.is_live() || may_run(view, task))
     }
 
-    /// Returns a failed task whose failure was not counted yet. If a task was rejected during its
-    /// start delay, the failure counts only when the delay ends. Otherwise, successors would be
-    /// created in a tight loop.
+    /// Returns a failed task whose failure was not counted yet. A task that was rejected during its
+    /// start delay is returned only after the delay. Otherwise, new tasks would be created and
+    /// rejected in a tight loop.
     pub(super) fn new_failure(&self, view: &PlannerView<'_>) -> Option<&'a Task> {
         let RunSlotState::Active(head) = self.state else { return None };
         let is_early = head.desired == DesiredState::Ready && slot::delay_end(view, head).is_some();
@@ -83,8 +82,8 @@ impl<'a> RunSlot<'a> {
         self.own().filter_map(|task| stop_task(task, DesiredState::Shutdown))
     }
 
-    /// Plans the next step for `head`, the slot's task that should be running. The caller handles
-    /// failures.
+    /// Plans the next step for the slot's current task (`head`), which should be running. The
+    /// caller handles failures.
     pub(super) fn reconcile(&self, view: &PlannerView<'_>, head: &Task, draft: &mut PlanDraft) {
         let has_ended = head.status.state.is_terminal();
         let must_leave = matches!(head.slot, Slot::Replica(_)) && view.node_fit(head) != NodeFit::Suitable;

@@ -27,9 +27,9 @@ const SMALL_RUN_MAX: u32 = 64;
 /// takes much less time.
 const MISSED_AFTER: Duration = Duration::from_secs(60);
 
-/// Largest expected clock skew between two leaders. To a new leader with a slow clock, the stored
-/// time of the next run seems too late. The leader recomputes that time only if the difference
-/// exceeds this limit, because recomputing could repeat a run.
+/// Largest expected clock skew between two leaders. If a new leader's clock is behind, the stored
+/// time of the next run seems too far in the future. Recomputing that time could repeat a run, so
+/// the leader does it only if the difference exceeds this limit.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 /// Plans a job.
@@ -44,8 +44,8 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
     let nothing = JobIndex::default();
     let skipped = skipped.unwrap_or(&nothing);
     history::clean_up(view, stored, &slots, draft);
-    // First stop the tasks that are left over from finished job runs. A new task waits only for
-    // tasks that were told to stop, so it would otherwise overlap with them.
+    // Start no new task until all leftover tasks of finished job runs were told to stop. A new task
+    // waits only for stopping tasks, so it would otherwise run alongside them.
     let must_stop = |task: &&Task| task.is_live() && !stored.run(task.job_iteration).is_some_and(JobRun::is_active);
     if slots.iter().any(|tasks| tasks.all.iter().any(must_stop)) {
         return;
@@ -68,8 +68,8 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
 }
 
 /// Returns the slots that a plan must read, in order. During a large job run, skips the finished
-/// slots and also returns the [`JobIndex`]. While a deleted run still has tasks, returns all slots,
-/// because the plan must delete those tasks.
+/// slots and also returns the [`JobIndex`] that describes them. No slot is skipped while a deleted
+/// run still has tasks, because the plan must delete those tasks.
 pub(in super::super) fn read_slots<'a>(
     view: &PlannerView<'a>,
     status: &JobStatus,
@@ -90,7 +90,7 @@ fn read_slot<'a>(view: &PlannerView<'a>, slot: Slot) -> SlotTasks<'a> {
     SlotTasks { slot, all: view.state.slot(view.service.id, slot).collect() }
 }
 
-/// Returns whether a completed run resumes when another node becomes eligible. As in Docker, a
+/// Returns whether a completed run is resumed when a new node becomes eligible. As in Docker, a
 /// global job also runs on nodes that join later. If the job has a schedule, such nodes wait for
 /// the next run instead.
 fn waits_for_new_nodes(view: &PlannerView<'_>, run: &JobRun) -> bool {
@@ -122,8 +122,9 @@ impl<'a> RunPlanner<'a> {
         Self { view, run, slots, skipped }
     }
 
-    /// Returns the updated job run, and the changes that must be in the same transaction. If the
-    /// run does not change, adds the next step for each slot to the draft and returns `None`.
+    /// Plans the next step of a job run. If the run's status changes, returns the updated run and
+    /// the changes that must be committed with it. Otherwise adds the next step of each slot to
+    /// `draft`, and returns `None`.
     fn plan(&self, draft: &mut PlanDraft) -> Option<(JobRun, Vec<Change>)> {
         if !self.run.is_active() {
             return self.reopened().map(|run| (run, Vec::new()));
@@ -139,8 +140,8 @@ impl<'a> RunPlanner<'a> {
         changed
     }
 
-    /// Reopens an ended job run: returns it in the state `Running` if a node needs a task, or if a
-    /// task has succeeded after the run ended. Otherwise returns `None`.
+    /// Reopens an ended job run if a node needs a task, or if a task has succeeded after the run
+    /// ended. Returns the run in the state `Running`, or `None` if it stays ended.
     fn reopened(&self) -> Option<JobRun> {
         if self.vacant().next().is_none() && self.completed() <= self.run.completed {
             return None;
@@ -293,7 +294,7 @@ impl<'a> RunPlanner<'a> {
         draft.add_independent(stops, || format!("some slots of run {} need no task", self.run.iteration));
     }
 
-    /// Creates tasks in vacant slots, up to the job's concurrency limit.
+    /// Creates tasks in the slots that need one, up to the job's concurrency limit.
     fn fill(&self, draft: &mut PlanDraft) {
         let free = match self.view.service.spec.mode {
             Mode::ReplicatedJob { max_concurrent: max @ 1.., .. } => {
@@ -302,8 +303,8 @@ impl<'a> RunPlanner<'a> {
             }
             _ => usize::MAX,
         };
-        // Take one more change than the plan can hold, so that `draft` detects the overflow and
-        // schedules another plan.
+        // Take one more change than the plan has room for. The plan then notices that work is left,
+        // and another plan is scheduled.
         let count = free.min(draft.changes_left() + 1);
         let new = |vacant| slot::fill(self.view, vacant, Some(&read_slot(self.view, vacant)), draft);
         let changes = self.vacant().take(count).map(new).map(|change| in_run(change, self.run.iteration)).collect();
@@ -334,7 +335,7 @@ fn advance_schedule(view: &PlannerView<'_>, status: &mut JobStatus) {
     status.next_run_at = schedule.next_after(now);
 }
 
-/// Returns whether every scheduled time between `due` and now was missed.
+/// Returns whether all scheduled starts from the time `due` until now were missed.
 fn is_missed(schedule: &Schedule, due: Moment, now: Moment) -> bool {
     let earliest = now - MISSED_AFTER;
     due <= earliest && schedule.next_after(earliest).is_none_or(|latest| latest > now)

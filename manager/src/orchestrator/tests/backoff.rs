@@ -28,7 +28,7 @@ fn crash(world: &mut World, service: ServiceId) -> Option<u64> {
     delay_after(world, service, 1, TaskState::Failed)
 }
 
-/// Weakness O8.
+/// Docker Swarm's restart delay is constant, with no exponential backoff (weakness O8).
 #[test]
 fn restart_delay_doubles_until_a_task_is_stable() {
     let (mut world, service) = World::up_at_newest_level(1, replicated(1));
@@ -41,7 +41,7 @@ fn restart_delay_doubles_until_a_task_is_stable() {
     assert_eq!(crash(&mut world, service), Some(5), "a new spec resets the delay");
 }
 
-/// Swarm rule 27b, weakness O10b.
+/// Swarm rule 27b. Docker Swarm counts a node failure as a restart (weakness O10b).
 #[test]
 fn restart_delay_stays_the_same_when_a_node_is_lost() {
     let (mut world, service) = World::up_at_newest_level(2, replicated(1));
@@ -54,9 +54,10 @@ fn restart_delay_stays_the_same_when_a_node_is_lost() {
     assert_eq!(crash(&mut world, service), Some(10));
 }
 
-/// Swarm rules 26 and 28, weakness O9.
+/// Swarm rules 26 and 28. In Docker Swarm, the restart limit is never reached if the delay is
+/// longer than the restart window (weakness O9).
 #[test]
-fn restart_limit_is_reached_despite_growing_delays() {
+fn backoff_does_not_prevent_reaching_the_restart_limit() {
     let mut spec = replicated(1);
     (spec.task.restart.max_attempts, spec.task.restart.window) = (Some(7), Some(Duration::from_secs(50)));
     let (mut world, service) = World::up_at_newest_level(1, spec);
@@ -66,7 +67,7 @@ fn restart_limit_is_reached_despite_growing_delays() {
 }
 
 #[test]
-fn task_waiting_for_restart_shows_its_start_time() {
+fn status_shows_the_time_until_a_task_restarts() {
     let (mut world, service) = World::up_at_newest_level(1, replicated(1));
     crash(&mut world, service);
     let task = world.head(service, 1).id;

@@ -42,7 +42,8 @@ fn on_node(world: &World, node: u32) -> usize {
     world.state.tasks_on(node_id(node)).filter(|task| task.is_live() && task.holds_resources()).count()
 }
 
-/// Swarm rules 29 and 31, weakness O13.
+/// Swarm rules 29 and 31. Docker Swarm stops all tasks of a drained node before it starts their
+/// replacements (weakness O13).
 #[test]
 fn drain_stops_a_task_after_its_replacement_is_running() {
     let (mut world, service) = World::up(2, replicated(1));
@@ -60,7 +61,8 @@ fn drain_stops_a_task_after_its_replacement_is_running() {
     assert_eq!(world.running(service).iter().map(|task| task.node).collect::<Vec<_>>(), [Some(node_id(2))]);
 }
 
-/// Swarm rule 27b, weakness O10b.
+/// Swarm rule 27b. Docker Swarm counts a drain as a restart, so it loses the replica if restarts
+/// are forbidden (weakness O10b).
 #[test]
 fn drain_moves_a_task_even_if_restarts_are_forbidden() {
     let mut spec = replicated(1);
@@ -112,7 +114,7 @@ fn drain_moves_a_task_during_a_start_first_update() {
 }
 
 #[test]
-fn drain_tolerates_a_replacement_with_a_future_creation_time() {
+fn drain_continues_after_a_backward_clock_jump() {
     let (mut world, service) = drained_without_other_node(replicated(1));
     world.now = world.now - Duration::from_secs(12 * 3600);
     world.led_since = world.now;
@@ -124,7 +126,7 @@ fn drain_tolerates_a_replacement_with_a_future_creation_time() {
 }
 
 #[test]
-fn drain_keeps_the_minimum_running_if_the_cluster_is_full() {
+fn drain_respects_min_available_if_the_cluster_is_full() {
     let (mut world, service) = drained_without_other_node(with_minimum(4, MinAvailable::Percent(50)));
     world.wait(PLACEMENT_TIME_MAX);
     let plan = world.settle(service);
@@ -287,7 +289,7 @@ fn apply_event(world: &mut World, service: ServiceId, event: &Event) {
 
 proptest! {
     #[test]
-    fn drain_always_keeps_the_minimum_number_of_running_tasks(
+    fn drain_never_violates_min_available(
         replicas in 1u32..6,
         percent in 0u32..101,
         events in prop::collection::vec(event(), 1..80),

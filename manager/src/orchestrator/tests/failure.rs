@@ -62,7 +62,7 @@ pub(super) fn is_bad(image: &str, _: Slot) -> bool {
 
 /// Swarm rule 19.
 #[test]
-fn update_with_continue_action_finishes_despite_failures() {
+fn update_finishes_despite_failures_if_the_failure_action_is_continue() {
     for condition in [RestartCondition::Any, RestartCondition::None] {
         let mut spec = reacting(3, FailureAction::Continue);
         spec.task.restart.condition = condition;
@@ -81,9 +81,9 @@ fn update_with_continue_action_finishes_despite_failures() {
     }
 }
 
-/// Swarm rules 18 and 22, weakness O5.
+/// Swarm rules 18 and 22. Docker Swarm can miss late failures in an update (weakness O5).
 #[test]
-fn failure_action_starts_when_too_many_slots_fail() {
+fn failure_action_is_triggered_when_the_failure_ratio_is_exceeded() {
     for (last_failing, expected) in [(2, UpdateState::Completed), (3, UpdateState::Paused)] {
         let mut spec = reacting(5, FailureAction::Pause);
         spec.update.max_failure_ratio = FailureRatio::new(0.4).unwrap();
@@ -114,7 +114,7 @@ fn nowhere(spec: &mut ServiceSpec) {
     spec.task.placement.constraints.push(Constraint::new("node.hostname", true, "nowhere"));
 }
 
-/// Weakness O1.
+/// In Docker Swarm, an unschedulable task blocks the update forever (weakness O1).
 #[test]
 fn unschedulable_task_fails_the_update_at_the_deadline() {
     for (action, expected) in
@@ -140,9 +140,9 @@ fn unschedulable_task_fails_the_update_at_the_deadline() {
     }
 }
 
-/// Weakness O1.
+/// In Docker Swarm, a task that hangs while starting blocks the update forever (weakness O1).
 #[test]
-fn hanging_task_fails_at_its_deadline() {
+fn task_fails_if_it_does_not_start_by_the_update_deadline() {
     let (mut world, service) = World::up_at_newest_level(1, reacting(1, FailureAction::Pause));
     world.update(service, image("slow"));
     world.plan_all(service);
@@ -159,7 +159,7 @@ fn hanging_task_fails_at_its_deadline() {
 }
 
 #[test]
-fn update_is_not_rolled_back_if_an_added_replica_finds_no_node() {
+fn unschedulable_extra_replica_does_not_roll_back_an_update() {
     let mut spec = reacting(2, FailureAction::Rollback);
     (spec.update.deadline, spec.update.delay) = (3 * SECOND, 20 * SECOND);
     spec.task.placement.max_replicas_per_node = Some(1);
@@ -187,7 +187,7 @@ fn update_is_not_rolled_back_if_an_added_replica_finds_no_node() {
     assert_eq!(status.failure.unwrap().slot, Slot::Replica(3), "the wait of the user ends");
 }
 
-/// Weakness O3.
+/// Docker Swarm has no command to resume a paused update (weakness O3).
 #[test]
 fn paused_update_replaces_no_task_until_resumed() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Pause));
@@ -221,7 +221,7 @@ fn manually_paused_update_stays_paused_after_scaling() {
     assert_eq!(world.serving_image(service, "newer"), 4);
 }
 
-/// Weakness O3.
+/// Docker Swarm has no command to resume a paused update (weakness O3).
 #[test]
 fn resumed_update_retries_the_failed_slot() {
     for start_first in [false, true] {
@@ -239,7 +239,8 @@ fn resumed_update_retries_the_failed_slot() {
     }
 }
 
-/// Swarm rule 9, weakness O2.
+/// Swarm rule 9. Docker Swarm uses the failed spec for a scale-up while the update is paused
+/// (weakness O2).
 #[test]
 fn scale_up_during_a_failed_update_uses_the_last_working_spec() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(2, FailureAction::Pause));

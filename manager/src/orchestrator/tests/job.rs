@@ -88,7 +88,7 @@ fn job_runs_each_slot_once_within_its_concurrency_limit() {
 }
 
 #[test]
-fn plan_for_a_large_job_skips_finished_slots() {
+fn planner_skips_the_finished_slots_of_a_large_job() {
     let mut spec = job(10, 100);
     (spec.job.history, spec.task.restart.delay) = (Some(2), Duration::ZERO);
     let (mut world, service) = start(2, spec);
@@ -125,7 +125,7 @@ fn updated_job_runs_again_after_the_old_tasks_have_stopped() {
     assert_eq!(world.running(service).iter().map(|task| task.job_iteration).collect::<Vec<_>>(), [2]);
 }
 
-/// Swarm weakness O15.
+/// Docker Swarm has no backoff for failed job tasks (weakness O15).
 #[test]
 fn failed_job_tasks_are_retried_up_to_the_backoff_limit() {
     let mut spec = job(1, 2);
@@ -145,7 +145,7 @@ fn failed_job_tasks_are_retried_up_to_the_backoff_limit() {
     assert_eq!((world.live_slots(service).len(), world.state.task_count()), (0, 1));
 }
 
-/// Swarm weakness O16.
+/// Docker Swarm gives a job slot a new task even after its restart limit (weakness O16).
 #[test]
 fn failed_slot_does_not_stop_the_other_job_slots() {
     let mut spec = job(1, 2);
@@ -180,7 +180,7 @@ fn ended_job_is_removed_after_the_configured_time() {
     assert!(world.state.service(service).is_none());
 }
 
-/// Swarm weakness O15.
+/// Docker Swarm's jobs do not react when a node is drained or goes down (weakness O15).
 #[test]
 fn losing_a_node_is_not_a_job_failure() {
     let losses: [fn(&mut World); 3] = [
@@ -266,7 +266,7 @@ fn global_job_runs_once_on_every_node() {
 }
 
 #[test]
-fn global_job_counts_a_success_reported_after_it_ended() {
+fn global_job_counts_a_success_that_is_reported_late() {
     let (mut world, service) = start(2, spec(Mode::GlobalJob));
     let [first, second] = [1, 2].map(|node| world.state.tasks_on(node_id(node)).next().unwrap().id);
     world.set_node_state(2, NodeState::Down);
@@ -306,7 +306,7 @@ fn concurrency_policy_decides_whether_job_runs_may_overlap() {
 }
 
 #[test]
-fn job_starts_at_most_once_after_missed_start_times() {
+fn missed_schedule_times_trigger_at_most_one_job_run() {
     let table = [(MissedRuns::RunOnce, 122, 1), (MissedRuns::Skip, 122, 0), (MissedRuns::Skip, 120, 1)];
     for (missed, minutes_late, runs) in table {
         let (mut world, service) = start(1, scheduled(ConcurrencyPolicy::Allow, missed));
@@ -320,7 +320,7 @@ fn job_starts_at_most_once_after_missed_start_times() {
 }
 
 #[test]
-fn slow_leader_clock_does_not_disturb_the_job_schedule() {
+fn backward_clock_jump_does_not_disturb_the_job_schedule() {
     let (mut world, service) = start(1, scheduled(ConcurrencyPolicy::Allow, MissedRuns::RunOnce));
     world.reach_next_run(service);
     world.now = world.now - MINUTE;
@@ -331,9 +331,9 @@ fn slow_leader_clock_does_not_disturb_the_job_schedule() {
     assert!(world.settle(service).wake_at.unwrap() <= world.now + 5 * MINUTE);
 }
 
-/// Weakness O17.
+/// Docker Swarm has no scheduled jobs (weakness O17).
 #[test]
-fn scheduled_job_is_started_only_by_its_schedule() {
+fn updating_a_scheduled_job_does_not_start_a_run() {
     let mut spec = scheduled(ConcurrencyPolicy::Forbid, MissedRuns::RunOnce);
     spec.job.history = Some(2);
     let (mut world, service) = start(1, spec);

@@ -53,7 +53,7 @@ fn newest(world: &World, service: ServiceId) -> TaskId {
 }
 
 #[test]
-fn new_service_converges_after_the_monitor_time() {
+fn new_service_converges_after_the_monitor_period() {
     let (mut world, service) = World::up(2, watched(2, false));
     assert_eq!(world.service(service).update_status, None);
     let plan = world.settle(service);
@@ -64,7 +64,8 @@ fn new_service_converges_after_the_monitor_time() {
     assert_eq!((status.state, status.replaces), (UpdateState::Completed, false));
 }
 
-/// Swarm rule 18, weakness O4.
+/// Swarm rule 18. Docker Swarm counts even a successful exit during the monitor time as a failure
+/// (weakness O4).
 #[test]
 fn first_failed_task_of_a_new_service_is_recorded() {
     for (end, condition, fails) in [
@@ -147,7 +148,8 @@ fn failed_update_is_rolled_back_even_without_task_history() {
     }
 }
 
-/// Swarm rule 9, weakness O2.
+/// Swarm rule 9. Docker Swarm restarts tasks with the failed spec while the update is paused
+/// (weakness O2).
 #[test]
 fn restarted_tasks_keep_their_old_spec_while_an_update_is_paused() {
     let (mut world, service) = up_for_a_minute(2, watched(3, false));
@@ -188,7 +190,7 @@ fn new_update_can_replace_a_paused_update() {
 
 /// Swarm rule 18.
 #[test]
-fn update_waits_for_the_monitor_time_between_tasks() {
+fn update_waits_for_the_monitor_period_between_tasks() {
     let (mut world, service) = up_for_a_minute(1, watched(3, false));
     world.update(service, force);
     for updated in 1..=3 {
@@ -215,7 +217,7 @@ fn start_first_keeps_the_old_task_while_monitoring_the_new_one() {
 
 /// Swarm rule 22.
 #[test]
-fn monitor_time_begins_again_after_a_leader_change() {
+fn monitor_period_restarts_after_a_leader_change() {
     let (mut world, service) = World::up(1, watched(1, false));
     world.wait(3 * SECOND);
     world.led_since = world.now;
@@ -229,7 +231,7 @@ fn monitor_time_begins_again_after_a_leader_change() {
 }
 
 #[test]
-fn update_does_not_fail_if_only_one_node_rejects_the_task() {
+fn rejected_task_does_not_fail_an_update_while_other_nodes_remain() {
     let (mut world, service) = (World::new(2), None::<ServiceId>);
     let service = service.unwrap_or_else(|| world.create(watched(1, false)));
     let refuse = |world: &mut World, node: u32| {
@@ -298,7 +300,7 @@ fn unschedulable_tasks_do_not_delay_an_update() {
 }
 
 #[test]
-fn many_quick_updates_stop_at_most_one_running_task() {
+fn rapid_updates_take_down_only_one_replica_at_a_time() {
     let (mut world, service) = up_for_a_minute(2, watched(4, false));
     for _ in 0..10 {
         world.update(service, force);
@@ -336,8 +338,8 @@ const LOSSES: [fn(&mut World, u32); 3] = [
     },
 ];
 
-/// Counts the tasks that have this spec version, are running, and should keep running. Tasks on the
-/// lost node do not count.
+/// Counts the tasks that have this spec version, are running, and should keep running. Ignores
+/// tasks on the node with the number `lost`.
 fn serving_without(world: &World, service: ServiceId, lost: u32, version: u64) -> usize {
     let running = world.running(service).into_iter().filter(|task| task.desired == DesiredState::Running);
     running.filter(|task| task.node != Some(node_id(lost)) && task.spec_version == version).count()
@@ -355,9 +357,10 @@ fn one_on_each_of_four() -> (World, ServiceId) {
     (world, service)
 }
 
-/// Tests losing a node during an update. Adds `more` replicas that fit on no node, and starts an
-/// update. After `turns` rounds, applies `lose` to node number `lost`. If `again` is true, starts a
-/// second update. Returns how many tasks with the newest spec finally run on the other nodes.
+/// Tests losing a node during an update. First adds replicas that fit on no node (`more` is their
+/// number), and starts an update. After `turns` rounds, calls the function `lose` for the node with
+/// the number `lost`. If the flag `again` is set, starts a second update. Returns how many tasks
+/// with the newest spec finally run on the other nodes.
 fn lose_in_an_update(
     lose: fn(&mut World, u32),
     (lost, more, turns): (u32, u32, u32),
@@ -427,9 +430,9 @@ fn update_stops_no_extra_tasks_after_a_node_is_lost() {
     }
 }
 
-/// Weakness O12.
+/// In Docker Swarm, a `start-first` update can hang because of a host port (weakness O12).
 #[test]
-fn old_task_stops_first_if_the_new_task_needs_its_host_port() {
+fn start_first_falls_back_to_stop_first_on_a_host_port_conflict() {
     for (own_port, stops) in [(443, true), (444, false)] {
         let mut spec = watched(1, true);
         spec.ports = vec![port(80, 443, PublishMode::Host)];
@@ -462,9 +465,10 @@ fn start_first_update_waits_for_a_slow_scheduler() {
     assert_eq!(serving(&world, service, 1), 1);
 }
 
-/// Swarm rule 24, weakness O19.
+/// Swarm rule 24. Docker Swarm ignores the parallelism when it updates a global task on a returning
+/// node (weakness O19).
 #[test]
-fn returning_node_is_updated_despite_an_earlier_task_failure() {
+fn node_that_comes_back_is_updated_despite_an_earlier_task_failure() {
     let (mut world, service) = up_for_a_minute(3, ServiceSpec { mode: Mode::Global, ..watched(1, false) });
     world.set_node_state(3, NodeState::Down);
     let on = |world: &World, node| world.state.tasks_on(node_id(node)).last().unwrap().id;
@@ -504,9 +508,10 @@ fn update_of_a_global_service_pauses_if_a_new_task_fails() {
     assert_eq!(status(&world, service).state, UpdateState::Paused);
 }
 
-/// Weakness O12.
+/// In Docker Swarm, a `start-first` update hangs if the new task does not fit beside the old one
+/// (weakness O12).
 #[test]
-fn old_task_stops_first_if_the_node_cannot_run_two_tasks() {
+fn start_first_falls_back_to_stop_first_if_the_node_is_full() {
     for limits_the_count in [false, true] {
         let mut spec = watched(1, true);
         match limits_the_count {

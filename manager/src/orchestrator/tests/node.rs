@@ -16,7 +16,7 @@ fn never_restarted() -> ServiceSpec {
 
 /// Swarm rule 30.
 #[test]
-fn new_task_does_not_wait_forever_for_the_old_task() {
+fn new_task_does_not_wait_forever_for_the_old_task_to_stop() {
     let (mut world, service) = World::up(2, never_restarted());
     world.update(service, |spec| spec.task.force_update += 1);
     let plan = world.plan_all(service);
@@ -60,7 +60,7 @@ fn task_of_a_lost_node_is_kept_until_its_replacement_is_running() {
 
 /// Swarm rule 14.
 #[test]
-fn slot_with_two_outdated_tasks_stops_the_older_one() {
+fn older_task_is_stopped_if_a_slot_has_two_outdated_tasks() {
     let mut spec = replicated(2);
     spec.update.parallelism = 1;
     let (mut world, service) = World::up(2, spec);
@@ -111,7 +111,7 @@ fn failed_replacement_is_not_restarted_if_restarts_are_forbidden() {
 }
 
 #[test]
-fn replacement_is_replaced_if_its_node_goes_down_too() {
+fn task_is_rescheduled_again_if_the_second_node_also_goes_down() {
     let (mut world, service) = World::up(3, never_restarted());
     let first = world.head(service, 1).node;
     world.set_node_state(1, NodeState::Down);

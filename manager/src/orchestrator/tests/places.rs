@@ -1,6 +1,6 @@
 //! Tests that an update does not stop too many tasks at once, even if new tasks find no node or
-//! start late. An update with a parallelism of N has N *places*, and each slot that is being
-//! updated takes one place.
+//! start late. An update with a parallelism of N has N *places*, which work like semaphore permits.
+//! Each slot that is being updated takes one place.
 
 use std::time::Duration;
 
@@ -40,8 +40,8 @@ fn run_without_scheduler(world: &mut World, service: ServiceId) {
     }
 }
 
-/// Starts an update that stops the tasks of two slots. Then assigns the new task of one slot to the
-/// old node of the other slot. Returns the node that is still free.
+/// Starts an update that stops the tasks of two slots, A and B. Then assigns A's new task to B's
+/// old node. Returns the node that is still free.
 fn update_with_exchanged_nodes() -> (World, ServiceId, NodeId) {
     let (mut world, service) = World::up(4, one_on_each_node(2));
     world.update(service, |spec| spec.task.force_update += 1);
@@ -56,7 +56,7 @@ fn update_with_exchanged_nodes() -> (World, ServiceId, NodeId) {
 }
 
 #[test]
-fn update_parallelism_includes_unscheduled_tasks() {
+fn unscheduled_tasks_count_towards_update_parallelism() {
     let (mut world, service, _) = update_with_exchanged_nodes();
     run_without_scheduler(&mut world, service);
     assert_eq!(serving(&world, service), 2);
@@ -73,7 +73,7 @@ fn update_waits_if_another_service_takes_the_freed_capacity() {
 }
 
 #[test]
-fn update_tracks_swapped_nodes_even_without_task_history() {
+fn update_waits_for_capacity_even_without_task_history() {
     let (mut world, service, free) = update_with_exchanged_nodes();
     world.create_cluster(0);
     let other = world.create(ServiceSpec { name: ServiceName::new("other").unwrap(), ..one_on_each_node(1) });
@@ -98,7 +98,7 @@ fn unstarted_task_on_a_lost_node_counts_towards_parallelism() {
 }
 
 #[test]
-fn update_parallelism_includes_slots_that_are_starting() {
+fn slots_that_are_still_starting_count_towards_update_parallelism() {
     let mut world = World::new(4);
     let service = world.create(one_on_each_node(3));
     world.plan_all(service);
@@ -132,7 +132,7 @@ fn plan_now(world: &mut World, service: ServiceId) -> TaskPlan {
 }
 
 #[test]
-fn stale_plan_cannot_exceed_a_reduced_parallelism() {
+fn stale_plan_is_refused_after_parallelism_is_lowered() {
     let update = UpdateConfig { parallelism: 2, ..update_without_monitoring() };
     let (mut world, service) = World::up(1, ServiceSpec { update, ..replicated(4) });
     world.update(service, |spec| spec.task.force_update += 1);
@@ -149,7 +149,7 @@ fn stale_plan_cannot_exceed_a_reduced_parallelism() {
 }
 
 #[test]
-fn refused_scale_down_does_not_break_update_parallelism() {
+fn update_respects_parallelism_after_a_scale_down_is_refused() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -193,7 +193,7 @@ fn update_respects_its_parallelism_despite_a_slow_leader_clock() {
 }
 
 #[test]
-fn update_keeps_parallelism_if_a_slot_times_out_for_lack_of_capacity() {
+fn update_respects_parallelism_after_an_unschedulable_task_times_out() {
     let mut world = World::new(3);
     let service = world.create(one_on_each_node(1));
     world.plan_all(service);

@@ -156,7 +156,7 @@ fn tasks_per_node(world: &World, service: ServiceId) -> [usize; 3] {
 proptest! {
     /// Swarm rule 7.
     #[test]
-    fn scaling_down_balances_tasks_across_nodes(before in prop::array::uniform3(0u32..6), target in 0u32..15) {
+    fn scale_down_keeps_tasks_balanced_across_nodes(before in prop::array::uniform3(0u32..6), target in 0u32..15) {
         let (mut world, service) = start((Mode::Replicated { replicas: 0 }, RestartCondition::Any, None));
         let mut replicas = 0;
         for (only, count) in (1..).zip(before) {
@@ -225,7 +225,7 @@ proptest! {
     }
 
     #[test]
-    fn repeated_planning_ends_with_an_empty_plan(kind in modes(), events in prop::collection::vec(event(), 1..60)) {
+    fn planning_converges_to_an_empty_plan(kind in modes(), events in prop::collection::vec(event(), 1..60)) {
         let (mut world, service) = start(kind);
         for event in &events {
             apply_event(&mut world, service, event);

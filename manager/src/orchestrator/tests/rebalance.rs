@@ -28,7 +28,7 @@ fn counts(world: &World) -> Vec<u32> {
     world.state.nodes().map(|node| world.state.usage(node.id).active).collect()
 }
 
-/// Swarm weakness S3.
+/// Docker Swarm spreads tasks only when it places them, and never rebalances (weakness S3).
 #[test]
 fn automatic_rebalancing_moves_one_task_per_interval() {
     let (mut world, service) = uneven(3, replicated(4));
@@ -63,7 +63,7 @@ fn rebalancing_keeps_the_old_task_while_monitoring_the_new_one() {
 }
 
 #[test]
-fn old_task_survives_a_failed_move() {
+fn rebalancing_keeps_the_old_task_if_the_new_one_fails() {
     let (mut world, service) = uneven(2, replicated(2));
     world.plan_all(service);
     world.place();

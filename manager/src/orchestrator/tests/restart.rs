@@ -64,7 +64,7 @@ fn successor_of_a_failed_task_starts_after_the_restart_delay() {
 
 /// Swarm rule 10.
 #[test]
-fn restart_delay_begins_again_if_the_next_task_fails_before_start() {
+fn restart_delay_also_applies_if_a_task_fails_before_it_starts() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, None, None));
     let task = world.head(service, 1).id;
     world.report(task, TaskState::Failed);
@@ -83,7 +83,7 @@ fn restart_delay_begins_again_if_the_next_task_fails_before_start() {
 }
 
 #[test]
-fn restart_time_far_in_the_future_is_ignored() {
+fn backward_clock_jump_does_not_delay_a_restart() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, None, None));
     world.wait(Duration::from_secs(24 * 3600));
     let task = world.head(service, 1).id;
@@ -166,7 +166,7 @@ fn crash_loop_creates_a_limited_task_history() {
     assert_eq!(world.running(service).len(), 1);
 }
 
-/// Swarm rule 28, weakness O10.
+/// Swarm rule 28. Docker Swarm exceeds the history limit to count restarts (weakness O10).
 #[test]
 fn restart_limit_works_without_task_history() {
     let mut world = World::new(1);

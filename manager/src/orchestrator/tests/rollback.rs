@@ -64,9 +64,9 @@ fn rollback_uses_its_own_parallelism() {
     }
 }
 
-/// Swarm rule 20, weakness O6.
+/// Swarm rule 20. Docker Swarm can report a paused rollback as completed (weakness O6).
 #[test]
-fn failed_rollback_is_paused() {
+fn rollback_pauses_if_its_tasks_fail() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Rollback));
     world.update(service, image("new"));
     world.run_for(service, 30, is_bad);
@@ -77,7 +77,7 @@ fn failed_rollback_is_paused() {
     assert_eq!(world.serving_image(service, "new"), 3);
 }
 
-/// Weakness O7.
+/// Docker Swarm can roll back only to the previous spec (weakness O7).
 #[test]
 fn automatic_rollback_skips_failed_specs() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(2, FailureAction::Pause));
@@ -112,7 +112,7 @@ fn update_is_paused_if_rollback_is_impossible() {
     );
 }
 
-/// Weakness O3.
+/// Docker Swarm has no command to abort a paused update (weakness O3).
 #[test]
 fn aborting_an_update_restores_the_last_working_spec() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Pause));
@@ -126,7 +126,7 @@ fn aborting_an_update_restores_the_last_working_spec() {
     assert_eq!(world.serving_image(service, "good"), 3);
 }
 
-/// Weakness O7.
+/// Docker Swarm keeps only the previous spec, and scaling overwrites it (weakness O7).
 #[test]
 fn scaling_does_not_push_older_specs_out_of_the_history() {
     let (mut world, service) = World::up_at_newest_level(1, reacting(1, FailureAction::Pause));
@@ -147,7 +147,7 @@ fn scaling_does_not_push_older_specs_out_of_the_history() {
 }
 
 #[test]
-fn service_with_a_large_spec_keeps_only_its_previous_spec() {
+fn history_keeps_only_the_previous_spec_if_the_spec_is_large() {
     let mut spec = replicated(1);
     spec.task.container.env = vec![format!("A={}", "x".repeat(100_000))];
     let (mut world, service) = World::up_at_newest_level(1, spec);

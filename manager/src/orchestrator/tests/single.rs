@@ -124,7 +124,7 @@ fn single_writer_on_a_drained_node_stops_before_its_replacement_starts() {
 }
 
 #[test]
-fn drain_does_not_stop_a_single_writer_below_min_available() {
+fn drain_respects_min_available_for_a_single_writer() {
     let (mut world, service) = World::up(2, ServiceSpec { min_available: MinAvailable::Tasks(1), ..single_writer(1) });
     world.set_availability(1, Availability::Drain);
     world.settle(service);
@@ -149,7 +149,7 @@ fn single_writer_moves_if_its_node_no_longer_satisfies_the_constraints() {
 }
 
 #[test]
-fn new_single_writer_waits_for_the_lost_task_even_after_scaling_to_zero() {
+fn single_writer_waits_for_its_lost_task_after_scaling_down_and_up() {
     let (mut world, service) = World::up(2, single_writer(1));
     world.set_node_state(1, NodeState::Down);
     for replicas in [0, 1] {

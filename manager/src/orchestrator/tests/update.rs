@@ -188,7 +188,7 @@ fn service_update_restarts_a_completed_task() {
 }
 
 #[test]
-fn leader_with_a_slow_clock_finds_the_newest_task() {
+fn newest_task_is_found_after_a_backward_clock_jump() {
     let (mut world, service) = World::up(1, replicated(1));
     world.now = world.now - Duration::from_secs(60);
     for version in 2..5 {
@@ -199,9 +199,10 @@ fn leader_with_a_slow_clock_finds_the_newest_task() {
     }
 }
 
-/// Swarm rule 30, weakness O11.
+/// Swarm rule 30. Docker Swarm waits at most one minute for the old task to stop, so two tasks can
+/// overlap (weakness O11).
 #[test]
-fn new_task_waits_for_a_stop_grace_period_of_several_minutes() {
+fn update_waits_for_the_long_stop_grace_period_of_the_old_task() {
     let mut spec = replicated(1);
     spec.task.container.stop_grace = Duration::from_secs(300);
     let (mut world, service) = World::up(1, spec);

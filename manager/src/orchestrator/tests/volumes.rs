@@ -63,7 +63,7 @@ fn slot_with_volumes_always_returns_to_the_same_node() {
 }
 
 #[test]
-fn task_waits_for_the_node_that_stores_the_volumes() {
+fn task_waits_for_the_node_that_stores_its_volumes() {
     let (mut world, service) = start(1, None);
     let node = world.first_node(service);
     world.set_availability(node, Availability::Drain);
@@ -109,7 +109,7 @@ fn slot_is_not_bound_to_a_node_that_rejected_its_first_task() {
 }
 
 #[test]
-fn late_task_rejection_does_not_change_the_volume_node() {
+fn late_task_rejection_does_not_unbind_a_slot_from_its_node() {
     let (mut world, service) = start(0, None);
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
     world.plan_all(service);
@@ -124,7 +124,7 @@ fn late_task_rejection_does_not_change_the_volume_node() {
 }
 
 #[test]
-fn slot_keeps_its_volumes_if_its_node_returns_during_a_move() {
+fn slot_stays_with_its_volumes_if_the_node_recovers_during_a_move() {
     for history in [1, 5] {
         cancel_move_and_restart(history);
     }

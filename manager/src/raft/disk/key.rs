@@ -40,8 +40,8 @@ enum StoredKeys {
     Sealed(Vec<u8>),
 }
 
-/// Reads the data keys. If there are no encrypted files yet, creates a new data key. The new key is
-/// sealed if a node key is given.
+/// Reads the data keys. If there are no encrypted files yet, creates a new data key. If a node key
+/// is given, the new data key is encrypted with it.
 pub(super) fn open(dir: &Path, node_key: Option<&NodeKey>) -> Result<DataKeys, RaftError> {
     match read(dir)? {
         Some(stored) => keys(dir, &unseal(dir, stored, node_key)?),
@@ -49,8 +49,8 @@ pub(super) fn open(dir: &Path, node_key: Option<&NodeKey>) -> Result<DataKeys, R
     }
 }
 
-/// Seals keys that are stored unencrypted, and adds a new key for all new files. Returns `None` if
-/// the keys are already sealed.
+/// Encrypts the stored data keys with the node key, and adds a new data key for all new files.
+/// Returns `None` if the keys are already encrypted.
 pub(super) fn replace(dir: &Path, node_key: &NodeKey) -> Result<Option<DataKeys>, RaftError> {
     let Some(StoredKeys::Clear(before)) = read(dir)? else { return Ok(None) };
     let new_key = if before.len() < KEYS_MAX * KEY_LEN { random().to_vec() } else { Vec::new() };
@@ -103,8 +103,8 @@ pub fn set_sealed(dir: &Path, node_key: &NodeKey, sealed: bool) -> Result<(), Ra
     }
 }
 
-/// Seals the keys and overwrites the old file with zeros. A rename alone would leave the
-/// unencrypted keys in unused disk blocks.
+/// Encrypts the data keys and overwrites the old key file with zeros. A rename alone would leave
+/// the unencrypted keys in unused disk blocks.
 fn seal_and_wipe(dir: &Path, all: &[u8], node_key: &NodeKey) -> Result<(), RaftError> {
     let before = OpenOptions::new().write(true).open(path(dir)).map_err(RaftError::file("open", &path(dir)))?;
     write_file(dir, "key", &encode(all, node_key))?;
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn new_data_key_is_added_when_the_key_file_is_encrypted() {
+    fn encrypting_the_key_file_rotates_the_data_key() {
         let temp = tempfile::tempdir().unwrap();
         let (dir, node_key) = (temp.path(), NodeKey::new([7; 32]));
         drop(RaftDir::open(dir, StartMode::Create, None).unwrap());

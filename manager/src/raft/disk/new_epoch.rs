@@ -22,10 +22,10 @@ use super::{RaftDir, StartMode, read_member, snapshot, sync_dir, wal};
 use crate::feature::check_level;
 use crate::store::{State, Store, Transaction, codec};
 
-/// Gap between the last known log index and the first index of the new epoch. The lost managers may
-/// have made more changes after the last known index. Agents compare indexes to find the newer
-/// version of an object, so the new epoch must not reuse the indexes of those changes. The gap is
-/// enough for 1,000 changes per second for 50 days.
+/// Gap between the last known log index and the first index of the new epoch. Agents compare
+/// indexes to find the newer version of an object, so an index must never be reused. But the lost
+/// managers may have used indexes above the last known one. The gap covers 1,000 changes per second
+/// for 50 days.
 const INDEX_GAP: u64 = 1 << 32;
 
 /// The state from which a new epoch starts.
@@ -38,9 +38,9 @@ pub struct RecoveredState {
 }
 
 impl RecoveredState {
-    /// Reads the whole state of a member: the snapshot and all later entries. This includes entries
-    /// that may be uncommitted, because the lost managers may have acknowledged them. Does not
-    /// change the state on disk.
+    /// Reads the whole state of a member: the snapshot and all later entries. Even entries that are
+    /// not known to be committed are included, because the lost managers may have acknowledged
+    /// them. Does not change the state on disk.
     ///
     /// # Errors
     /// If the directory is in use, empty or damaged, or if it was written by a newer version of

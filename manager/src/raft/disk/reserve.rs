@@ -39,12 +39,12 @@ impl Reserve {
         reserve
     }
 
-    /// Returns whether there is a reserve.
+    /// Returns whether the reserve file exists.
     pub(super) fn is_kept(&self) -> bool {
         self.is_kept
     }
 
-    /// Recreates the reserve if it was used. Returns whether there is a reserve now.
+    /// Recreates the reserve file if the log has used it. Returns whether the file exists now.
     pub(super) fn refill(&mut self) -> bool {
         if !self.is_kept {
             self.is_kept = self.make().is_ok();

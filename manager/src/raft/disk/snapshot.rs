@@ -31,8 +31,8 @@ pub(in super::super) struct LoadedSnapshot {
 }
 
 /// Writes a snapshot, syncs it, and returns its size. After an error, no incomplete file remains.
-/// If a snapshot from another manager replaces the state during the write, this function returns an
-/// error. The file would otherwise contain only a part of the old state.
+/// Fails if a snapshot from another manager replaces the state during the write, because the file
+/// would contain only a part of the old state.
 pub(in super::super) fn write(
     dir: &RaftDir,
     metadata: &SnapshotMetadata,

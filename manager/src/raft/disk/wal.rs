@@ -14,9 +14,9 @@ use super::super::segment::{self, HEADER_LEN, Scan, SegmentHeader};
 use super::reserve::{RESERVE_BYTES, Reserve};
 use super::{RaftDir, list, random, sync_dir};
 
-/// Size in bytes after which the log continues in a new file. Files are small enough that whole
-/// files can be deleted soon after a snapshot. They are large enough for thousands of records, so
-/// the two syncs for a new file cost little in comparison.
+/// Size in bytes after which the log continues in a new file. The size is a trade-off. Small files
+/// can be deleted soon after a snapshot. But each new file costs two syncs, so a file should hold
+/// thousands of records.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
 /// Number of zero bytes that are preallocated ahead of the records. A record then overwrites
@@ -173,9 +173,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Continues the log in a new file, whose header contains the next record's ordinal. On
-    /// recovery, that ordinal marks the end of the old file, so any data from a failed write there
-    /// is ignored.
+    /// Continues the log in a new file. The new header contains the ordinal (sequence number) of
+    /// the next record. Recovery stops reading the old file at that ordinal, so it ignores any data
+    /// from a failed write.
     pub(in super::super) fn start_new_file(&mut self, dir: &RaftDir) -> Result<(), RaftError> {
         let active = ActiveSegment::create(dir, self.active.sequence + 1, self.next_ordinal, &mut self.reserve)?;
         let before = std::mem::replace(&mut self.active, active);
@@ -204,10 +204,11 @@ impl Wal {
         self.closed.len() + 1
     }
 
-    /// Deletes the oldest log files if a durable snapshot contains all their entries. The caller
-    /// must first append a record after that snapshot. Otherwise this member's current Raft term
-    /// and vote could be lost. The oldest file is deleted first, so a crash leaves no gap in the
-    /// log. After an error, the next call continues with the same file.
+    /// Deletes the oldest log files if a durable snapshot contains all their entries. Before this
+    /// call, the caller must append a record that is newer than the snapshot. Otherwise the deleted
+    /// files could hold the only copy of this member's Raft term and vote. The oldest file is
+    /// deleted first, so a crash leaves no gap in the log. After an error, the next call continues
+    /// with the same file.
     pub(in super::super) fn compact(&mut self, dir: &RaftDir, snapshot_index: u64) -> Result<(), RaftError> {
         let covered = self.closed.iter().take_while(|file| file.last_index <= snapshot_index).count();
         for _ in 0..covered {
@@ -219,7 +220,7 @@ impl Wal {
 }
 
 impl ActiveSegment {
-    /// Creates a new log file. Uses the reserve if the disk is full.
+    /// Creates a new log file. If the disk is full, reuses the preallocated reserve file.
     fn create(dir: &RaftDir, sequence: u64, first: u64, reserve: &mut Reserve) -> Result<Self, RaftError> {
         let path = dir.wal().join(segment::name(sequence));
         let header = SegmentHeader { sequence, first, salt: random() };

@@ -11,8 +11,8 @@
 //! entries. The leader accepts that the member has fewer entries than before, and sends the missing
 //! entries.
 //!
-//! Only a leader that still has the lost entries can tell a member about the loss. Until then, the
-//! member votes as usual. With three managers, one such loss is harmless unless the other two
+//! A member learns of the loss only from a leader that still has the lost entries. Until then, the
+//! member votes as usual. With three managers, one such loss does harm only if the other two
 //! managers fail at the same time.
 
 use raft::StateRole;
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeat_reveals_lost_log_entries() {
+    fn follower_detects_lost_log_entries_from_a_heartbeat() {
         let heartbeat = |commit| Message { commit, term: 7, ..message(MessageType::MsgHeartbeat, 0, 0) };
         assert_eq!(LogLoss::detect(&heartbeat(5), 5), None);
         assert_eq!(LogLoss::detect(&heartbeat(9), 5), Some(LogLoss { acknowledged: 9, last_index: 5, term: 7 }));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn candidate_without_the_lost_entries_gets_no_vote() {
+    fn member_that_lost_entries_votes_only_for_candidates_that_have_them() {
         let loss = LogLoss { acknowledged: 9, last_index: 5, term: 7 };
         for (log_term, index, gets_it) in [(7, 9, true), (8, 6, true), (7, 8, false), (6, 20, false)] {
             for kind in [MessageType::MsgRequestVote, MessageType::MsgRequestPreVote] {

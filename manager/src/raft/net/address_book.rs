@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn lowest_reported_feature_level_of_a_manager_is_used() {
+    fn lowest_feature_level_wins_if_a_manager_has_several_streams() {
         let addresses = AddressBook::default();
         assert_eq!(addresses.newest_level(7), None);
         let (old, new) = (addresses.add_stream(7, FeatureLevel(1)), addresses.add_stream(7, FeatureLevel(2)));

@@ -23,8 +23,8 @@ pub(super) fn superseded(ours: ClusterEpoch, proof: &str) -> Status {
     status
 }
 
-/// Extracts the current epoch and its proof from an "outdated epoch" error. Returns `None` if the
-/// request failed for another reason.
+/// Extracts the current epoch and its signed proof from an "outdated epoch" error. Returns `None`
+/// if the request failed for another reason.
 pub(super) fn epoch_of(status: &Status) -> Option<EpochClaim> {
     let epoch = status.metadata().get(EPOCH_HEADER)?.to_str().ok()?.parse().ok().map(ClusterEpoch)?;
     Some(EpochClaim { epoch, managers: Vec::new(), proof: attached(status.metadata()) })

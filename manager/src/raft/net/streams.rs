@@ -167,8 +167,8 @@ impl PeerContext {
         None
     }
 
-    /// Creates a request with a proof that this node has the cluster state. The receiver requires
-    /// the proof if it does not know this node.
+    /// Creates a request with a signed proof that this node has the cluster state. A receiver that
+    /// does not know this node requires the proof.
     fn with_proof<T>(&self, stream: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(stream);
         proof::attach(request.metadata_mut(), &proof::proof(&self.config.store, Claim::Holder(self.config.node)));

@@ -46,8 +46,8 @@ pub(super) fn recovered_log(
     Ok(log)
 }
 
-/// [`cluster_options`] searches this many entries at the start of the log for the cluster settings.
-/// Until the first snapshot, the settings are always in these entries.
+/// Number of entries at the start of the log in which [`cluster_options`] looks for the cluster
+/// settings. Until the first snapshot, the settings are always in these entries.
 const BOOTSTRAP_ENTRIES_MAX: u64 = 16;
 
 /// Returns the Raft timing from the cluster's settings, if this member knows them.

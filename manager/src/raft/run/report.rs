@@ -48,8 +48,8 @@ impl StatusReporter {
         self.report_leadership(state);
     }
 
-    /// Publishes the group if it has changed. The members' log positions change all the time, so a
-    /// change of only these positions is published at the next tick (when `ticked` is true).
+    /// Publishes the group if it has changed. The members' log positions change all the time. So if
+    /// nothing else has changed, publishing waits for the next tick (`ticked` is true).
     pub(super) fn report_group(&self, state: &MemberState, ticked: bool) {
         let MemberState::Running(member) = state else { return };
         let mut now = member.group();

@@ -31,8 +31,8 @@ pub(super) const DISK_FULL: &str = "No space left on its disk, so it accepts no 
      free some";
 
 impl RaftDriver {
-    /// Processes the first command or proposal, and all other waiting ones. One sync makes all of
-    /// them durable. Returns `true` if the thread must stop.
+    /// Processes the command or proposal that woke the thread, and all others in the queues. One
+    /// sync makes all of them durable. Returns `true` if the thread must stop.
     pub(super) fn round(
         &mut self,
         mut command: Option<RaftCommand>,
@@ -102,8 +102,8 @@ impl RaftDriver {
         0
     }
 
-    /// Calls `act` with the running member. Does nothing while the member is read-only, because a
-    /// read-only member cannot answer messages.
+    /// Calls the closure `act` with the running member. Does nothing while the member is read-only,
+    /// because a read-only member cannot answer messages.
     fn with_member(&mut self, act: impl FnOnce(&mut crate::raft::member::LocalMember)) {
         if let MemberState::Running(member) = &mut self.state {
             act(member);
@@ -129,9 +129,9 @@ impl RaftDriver {
     fn receive(&mut self, received: Box<ReceivedSnapshot>) {
         self.drive();
         if !Arc::ptr_eq(&received.keys, &self.io.dir.keys()) {
-            // The data key changed during the transfer, and the file uses the old key, which will
-            // soon be removed. This member still needs a snapshot, so the sender will send it
-            // again.
+            // Discard the file. The data key changed during the transfer, and the file uses the old
+            // key, which will soon be removed. The sender will send the snapshot again, because
+            // this member still needs one.
             return snapshot::discard(&received.path);
         }
         let message = received.message.clone();

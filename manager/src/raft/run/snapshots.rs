@@ -108,9 +108,9 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Returns whether files with an old data key remain, so that a snapshot must replace them.
-    /// This can take several snapshots, because an old log file may contain entries that are newer
-    /// than the last snapshot.
+    /// Returns whether a snapshot is needed to replace files that still use an old data key.
+    /// Replacing them can take several snapshots, because an old log file may contain entries that
+    /// are newer than the last snapshot.
     fn needs_snapshot_for_new_key(&self, entries: u64, io: &DriverIo) -> bool {
         io.dir.keys().has_old_keys() && (!self.has_new_key || (entries > 0 && io.wal.has_old_key()))
     }

@@ -160,9 +160,9 @@ async fn entries_after_a_snapshot_survive_a_restart() {
     assert!(matches!(refused, Err(RaftError::Snapshot { .. })), "{refused:?}");
 }
 
-/// Flips a bit in the newest snapshot. Also checks that all snapshot files are complete and have at
-/// least the index `oldest`. There can be several, because a member that finishes a snapshot during
-/// shutdown does not delete the previous one.
+/// Flips a bit in the newest snapshot. Also checks that all snapshot files are complete, and that
+/// no index is below `oldest`. There can be several files, because a member that finishes a
+/// snapshot during shutdown does not delete the previous one.
 fn flip_the_middle_of_the_newest_snapshot(dir: &Path, oldest: u64) {
     let files: Vec<_> = std::fs::read_dir(dir.join("snap")).unwrap().map(|file| file.unwrap().path()).collect();
     let index = |file: &Path| index_of(file.file_name()?.to_str()?);
@@ -299,7 +299,7 @@ async fn manager_with_a_full_disk_accepts_only_removals() {
 }
 
 #[tokio::test]
-async fn full_disk_does_not_fail_the_first_removal() {
+async fn removal_succeeds_immediately_after_the_disk_fills_up() {
     let Some(disk) = SmallDisk::mount() else {
         assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot mount a small file system");
         println!("SKIP: needs to mount a small file system");
@@ -330,7 +330,7 @@ fn version(store: &Store, number: u128) -> u64 {
 }
 
 #[tokio::test]
-async fn enabling_autolock_makes_the_old_data_key_useless() {
+async fn old_data_key_cannot_decrypt_the_log_after_autolock_is_enabled() {
     let temp = tempfile::tempdir().unwrap();
     let (store, raft) = start_raft(temp.path()).await;
     store.propose(with_node(1)).await.unwrap();

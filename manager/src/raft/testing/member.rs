@@ -61,8 +61,8 @@ impl RaftPacket {
         self.ballot().is_some_and(|(_, candidate)| candidate == self.to)
     }
 
-    /// Returns the term and the candidate for which the sender has voted. Returns `None` if the
-    /// message contains no vote. A sender that asks for votes has voted for itself.
+    /// Returns the term and the candidate of the sender's vote, or `None` if the message contains
+    /// no vote. A vote request counts as the sender's vote for itself.
     #[must_use]
     pub fn ballot(&self) -> Option<(u64, u64)> {
         let message = Message::parse_from_bytes(&self.message).ok()?;
@@ -223,7 +223,7 @@ impl MemoryMember {
         }
     }
 
-    /// Reports that a write lasted for `took`, so that a leader with a slow disk can transfer
+    /// Records the duration of a write (`took`), so that a leader with a slow disk can transfer
     /// leadership. `tick` is the duration of one tick.
     pub fn record_write_time(&mut self, took: Duration, tick: Duration, now: Duration) {
         let election = tick * u32::try_from(HEARTBEAT_TICKS * ELECTION_HEARTBEATS).unwrap_or(u32::MAX);
@@ -313,8 +313,7 @@ impl MemoryMember {
         group
     }
 
-    /// Returns whether this member has noticed, since the last call, that acknowledged entries were
-    /// lost.
+    /// Returns whether this member has detected a loss of acknowledged entries since the last call.
     pub fn take_log_loss(&mut self) -> bool {
         self.member.machine_mut().take_loss().is_some()
     }

@@ -333,7 +333,7 @@ fn read_request_waits_until_leadership_is_confirmed() {
 }
 
 #[test]
-fn read_after_a_pending_write_adds_no_log_entry() {
+fn read_waits_for_pending_writes_without_adding_a_log_entry() {
     let mut group = Group::of(3, 5);
     let leader = group.leader();
     for write in [Some(700), None] {
@@ -416,7 +416,7 @@ fn last_remaining_member_becomes_leader_immediately() {
 }
 
 #[test]
-fn removed_member_resigns_after_winning_an_election() {
+fn removed_member_steps_down_if_it_wins_an_election() {
     let mut group = Group::of(3, 11);
     group.write(100);
     group.until_all_have(100);

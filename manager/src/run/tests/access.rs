@@ -60,8 +60,8 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
     Some(match (service, method) {
         ("Ca", "GetRoot" | "Join" | "Withdraw") => Some(CallerKind::Anonymous),
         ("Ca", "Renew") | ("Dispatcher", "Session") | ("LogBroker", "Listen" | "Publish") => Some(CallerKind::Worker),
-        // In these calls, a node asks about itself. A manager that was just demoted may still ask
-        // about its membership.
+        // A node makes these calls only about itself. The worker role is enough, so a manager that
+        // was just demoted can still ask about its membership.
         ("Membership", "Leave" | "Probe" | "GetRaftMembership") => Some(CallerKind::Worker),
         ("TaskAccess", _) => Some(CallerKind::Worker),
         ("Tunnels", _) => Some(CallerKind::Manager),

@@ -90,7 +90,7 @@ impl World {
         }
     }
 
-    /// Makes this manager the leader, or leaves the group without a leader.
+    /// Makes this manager the leader if `is_leader` is true. Otherwise the group has no leader.
     pub(super) fn set_leader(&self, is_leader: bool) {
         self.leader.send_replace(is_leader.then_some(1));
         self.consensus.set_leader(is_leader);

@@ -1,6 +1,5 @@
-//! Tests of expired certificates. A node can use an expired certificate to get a new one, but for
-//! nothing else. The renewal works only if the cluster state contains the key of the expired
-//! certificate.
+//! Tests of expired certificates. A node can use an expired certificate only for renewal. The
+//! renewal requires that the cluster state still contains the certificate's key.
 
 use std::time::Duration;
 

@@ -25,7 +25,7 @@ async fn new_worker_is_stored_with_its_certificate() {
 }
 
 #[tokio::test]
-async fn manager_token_alone_does_not_add_a_node_to_the_raft_group() {
+async fn joining_with_a_manager_token_does_not_yet_add_a_raft_member() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join_with(world.manager_token()).await;
     let node = world.store.read().node(member.id).cloned().unwrap();
@@ -191,7 +191,7 @@ async fn repeated_join_request_gets_the_same_node_id() {
     let first = join_by(&world, &token, attempt(1)).await.unwrap();
     assert_eq!(first.id, JoinAttempt::new([1; 32]).node());
     // A retry must work although the token is already used up. After a power failure, the machine
-    // has even lost the token, so it sends an empty one.
+    // no longer has the token, so it sends an empty one.
     let mut last = first;
     for token in [token.as_str(), ""] {
         let again = join_by(&world, token, attempt(1)).await.unwrap();
@@ -216,8 +216,8 @@ async fn concurrent_duplicate_join_requests_create_one_node() {
     let world = World::new(LONG_HEARTBEAT).await;
     let token = token_for_one(&world).await;
     let all = futures_util::future::join_all((0..8).map(|_| join_by(&world, &token, attempt(1)))).await;
-    // A request may be aborted because it conflicts with the other requests. But no request may
-    // fail because the token is used up.
+    // A request may be aborted because of a conflict with the other requests. But "token used up"
+    // is not an acceptable error.
     let refused: Vec<_> = all.into_iter().filter_map(Result::err).filter(|it| it.code() != Code::Aborted).collect();
     assert!(refused.is_empty(), "{refused:?}");
     assert_eq!(world.store.read().nodes().count(), 2);

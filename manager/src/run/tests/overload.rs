@@ -149,8 +149,8 @@ async fn handshakes_without_a_certificate_are_rate_limited() {
         let mut ca = pb::ca_client::CaClient::new(world.connect(None).await);
         ca.get_root(pb::GetRootRequest {}).await.unwrap();
     }
-    // Subtract two handshakes: one because the last handshake is not delayed by its own cost, and
-    // one to allow for the clock resolution.
+    // Subtract two handshakes. The last handshake adds no delay, because its cost only delays later
+    // ones. The other one allows for the clock resolution.
     let least = HANDSHAKE_PRICE * (COUNT - 2) - ALLOWANCE;
     assert!(begun.elapsed() >= least, "{:?}", begun.elapsed());
     world.open_session(&world.join().await).await;

@@ -84,7 +84,7 @@ async fn former_managers_stop_after_a_cluster_recovery() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recovered_cluster_finds_former_managers_after_an_address_change() {
+async fn recovered_cluster_tells_former_managers_its_new_address() {
     let mut hosts = three_hosts().await;
     let survivor = (leader(&hosts).await + 1) % 3;
     let former_hosts: Vec<usize> = (0..3).filter(|&host| host != survivor).collect();
@@ -142,8 +142,8 @@ async fn newer_epoch_is_ignored_until_confirmed_by_a_manager() {
     let new_address = free_address();
     (hosts[survivor].config.listen, hosts[survivor].config.advertise) = (new_address, new_address.to_string());
     Manager::force_new_cluster(&hosts[survivor].config).await.unwrap();
-    // The manager must still be active: the new cluster has not started yet and so has not
-    // contacted it, and the reported epoch has no proof.
+    // The old leader must still be active. The new cluster has not started yet, so it cannot have
+    // contacted that leader. And the reported epoch has no signed proof.
     assert_eq!(*store.watch_retired().borrow(), None);
     hosts[survivor].start().await;
     let epoch = hosts[survivor].manager().store().epoch().unwrap();
@@ -175,8 +175,8 @@ async fn manager_does_not_join_a_cluster_with_an_older_epoch() {
         joined = Manager::join(config) => panic!("{joined:?}"),
         received = claim.wait_for(|received| received.as_ref().is_some_and(|(reported, _)| *reported == epoch)) => drop(received.unwrap()),
     }
-    // The joining manager has no proof of its later epoch. So the leader does not step down, and
-    // only asks other managers for a proof.
+    // The joining manager reports a later epoch, but has no signed proof of it. So the leader does
+    // not step down, and only asks other managers for a proof.
     assert_eq!(*store.watch_retired().borrow(), None);
     add_label(&hosts[leading], "still").await.unwrap();
     shut_down(hosts).await;

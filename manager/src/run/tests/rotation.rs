@@ -146,7 +146,7 @@ async fn nodes_trust_the_new_root_before_renewing_certificates() {
 }
 
 #[tokio::test]
-async fn root_rotation_waits_until_a_down_node_is_abandoned() {
+async fn root_rotation_waits_for_a_down_node_until_the_user_abandons_it() {
     let world = World::new(LONG_HEARTBEAT).await;
     let absent = down_node(&world).await;
     let mut first_manager = TestAgent::new(&world, world.first_manager()).await;

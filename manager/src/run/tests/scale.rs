@@ -54,8 +54,8 @@ async fn create(manager: &Manager, name: &str, replicas: u32) {
     ControlClient::new(manager.control()).create_service(request).await.unwrap();
 }
 
-/// In some orchestrators, a state above 4 MB does not fit into a message, so no manager can join
-/// any more.
+/// In some orchestrators, new managers cannot join once the state exceeds 4 MB, because the state
+/// no longer fits into one message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manager_can_join_a_cluster_with_a_very_large_state() {
     let first = new_cluster().await;
@@ -158,7 +158,7 @@ async fn new_leader_writes_no_raft_entries_for_pending_tasks() {
 /// In some orchestrators, the manager that starts first does not respond until the other managers
 /// are running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_responds_before_the_other_managers_have_started() {
+async fn manager_reports_its_group_before_the_other_managers_start() {
     let mut hosts = three_hosts().await;
     add_label(&hosts[leader(&hosts).await], "before").await.unwrap();
     for host in &mut hosts {

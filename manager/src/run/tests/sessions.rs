@@ -1,4 +1,5 @@
-//! Tests of agent sessions. Agents get tasks, send reports, and count as down when they are silent.
+//! Tests of agent sessions. Agents get tasks and send reports. A node counts as down when its agent
+//! stops sending messages.
 
 use std::time::Duration;
 

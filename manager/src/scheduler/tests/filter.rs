@@ -27,7 +27,7 @@ fn explanation(mut world: World, spec: ServiceSpec) -> String {
 
 /// Swarm rule 49.
 #[test]
-fn waiting_task_shows_why_each_node_is_unsuitable() {
+fn pending_task_shows_why_each_node_is_unsuitable() {
     let mut paused = World::new(1);
     paused.set_availability(1, Availability::Pause);
     let mut full = World::new(1);
@@ -75,9 +75,9 @@ fn waiting_task_shows_why_each_node_is_unsuitable() {
     }
 }
 
-/// Swarm rule 49, weakness S11.
+/// Swarm rule 49. Docker Swarm only counts unsuitable nodes and does not name them (weakness S11).
 #[test]
-fn most_frequent_reason_for_waiting_is_shown_first() {
+fn most_common_scheduling_failure_is_listed_first() {
     let mut world = World::new(6);
     world.set_node_state(1, NodeState::Down);
     let mut spec = constrained("node.labels.disk", "ssd");
@@ -119,7 +119,7 @@ fn tasks_with_the_same_host_port_run_on_different_nodes() {
 
 /// Swarm rule 47.
 #[test]
-fn per_node_replica_limit_includes_tasks_of_earlier_passes() {
+fn per_node_replica_limit_counts_tasks_placed_earlier() {
     let mut world = World::new(2);
     let mut spec = replicated(5);
     spec.task.placement.max_replicas_per_node = Some(2);

@@ -22,7 +22,7 @@ impl World {
         self.apply(tasks.into_iter().map(|task| Change::CreateTask(Box::new(task))).collect());
     }
 
-    /// Creates one task of a global service for each node, from node 1 to node `nodes`.
+    /// Creates one task of a global service for each node. The nodes have the numbers `1..=nodes`.
     fn add_global_tasks(&mut self, service: ServiceId, nodes: u32) {
         let tasks: Vec<Task> =
             (1..=nodes).map(|node| pending(self.seed.draw(), service, Slot::Node(node_id(node)))).collect();

@@ -101,7 +101,7 @@ proptest! {
     }
 
     #[test]
-    fn second_pass_without_changes_places_no_tasks(nodes in nodes(), cases in prop::collection::vec(case(), 1..6)) {
+    fn second_scheduling_pass_is_a_no_op_if_nothing_changed(nodes in nodes(), cases in prop::collection::vec(case(), 1..6)) {
         let mut world = cluster(&nodes);
         for (index, case) in cases.iter().enumerate() {
             let service = world.create(spec_of(index, case));
@@ -114,7 +114,7 @@ proptest! {
     }
 
     #[test]
-    fn identical_nodes_differ_by_at_most_one_task(count in 1u32..9, rounds in prop::collection::vec(1u32..30, 1..5)) {
+    fn scheduler_spreads_tasks_evenly_over_identical_nodes(count in 1u32..9, rounds in prop::collection::vec(1u32..30, 1..5)) {
         let mut world = World::new(count);
         let service = world.create(replicated(1));
         for round in rounds {

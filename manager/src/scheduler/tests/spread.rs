@@ -117,7 +117,8 @@ fn second_spread_preference_distributes_tasks_within_each_zone() {
     assert_eq!(world.tasks_per_node(service), BTreeMap::from([(1, 2), (2, 2), (3, 4), (4, 4)]));
 }
 
-/// Swarm rule 42, weaknesses S4 and S5.
+/// Swarm rule 42. Docker Swarm forgets task failures after a leader change (weakness S4), and
+/// avoids a node only after five failures (weakness S5).
 #[test]
 fn scheduler_temporarily_avoids_a_node_after_a_task_failure() {
     for (age, avoided) in [(0, true), (200, true), (240, false)] {

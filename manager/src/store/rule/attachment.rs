@@ -13,8 +13,8 @@ use crate::store::NetworkMember;
 const DERIVED_MAC: [u8; 2] = [0x02, 0x53];
 
 impl ApplyContext<'_> {
-    /// Connects a container to a network, replacing its previous attachment to that network. If
-    /// `wanted` has no DNS names, disconnects the container instead.
+    /// Connects a container to a network, replacing its previous attachment to that network. If the
+    /// requested attachment has no DNS names, disconnects the container instead.
     pub(in super::super) fn set_attachment(
         &mut self,
         id: NodeId,
@@ -58,8 +58,8 @@ impl ApplyContext<'_> {
         Err(NetworkRefusal::Attach { name: name.to_owned(), why: why.to_owned() })
     }
 
-    /// Chooses one address in each subnet for a container. The first choice is the requested
-    /// address, then the address from `before`, and then the next free address. `others` is the
+    /// Chooses one address in each subnet for a container. Prefers the requested address, then the
+    /// container's previous address (`before`), and then the next free address. `others` is the
     /// number of other attachments on the node.
     fn container_addresses(
         &mut self,

@@ -28,8 +28,8 @@ const OLDER_BYTES_MAX: usize = 2 << 20;
 
 impl ApplyContext<'_> {
     /// Validates a new spec's container settings against the state, and resolves their references
-    /// to secrets and configs. Unchanged settings are accepted without a check, so that a service
-    /// can always be scaled.
+    /// to secrets and configs. Unchanged settings are not validated again, so they can never block
+    /// scaling the service.
     pub(super) fn admit_container(&self, spec: &mut ServiceSpec, before: Option<&Service>) -> Result<(), Refusal> {
         if before.is_some_and(|before| before.spec.task == spec.task) {
             return Ok(());

@@ -118,8 +118,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Refuses a change of the ingress network while it carries traffic. The nodes do not change
-    /// their addresses at the same moment, so connections would break.
+    /// Refuses to change the ingress network while it carries traffic. Such a change would break
+    /// connections, because the nodes would switch to their new addresses at different times.
     fn check_ingress_is_unused(&self) -> Result<(), NetworkRefusal> {
         let user = self.state.networks.ingress_user().and_then(|id| self.state.service(id));
         user.map_or(Ok(()), |service| Err(NetworkRefusal::IngressInUse(service.spec.name.to_string())))
@@ -132,9 +132,9 @@ impl ApplyContext<'_> {
         full.map_or(Ok(()), |(name, _)| Err(NetworkRefusal::IngressFull(name.to_owned())))
     }
 
-    /// Returns the address ranges that a new network must avoid. These are the subnets of all
-    /// networks (each with the network's name), and the addresses of the nodes. A container could
-    /// not reach a node whose address is in the subnet of the container's network.
+    /// Returns the address ranges that a new network must avoid: the subnets of all networks (each
+    /// with the network's name), and the node addresses. If a network's subnet contained a node's
+    /// address, the containers on that network could not reach the node.
     fn taken_ranges(&self) -> Vec<(IpNet, Option<&str>)> {
         let networks = self.state.all_networks();
         let subnets = networks.flat_map(|(name, it)| it.subnets.iter().map(move |subnet| (subnet.cidr, Some(name))));

@@ -87,9 +87,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns whether any other node has the manager role in its spec. The API also checks the
-    /// Raft group, but the group lags behind the specs. Without this check, two concurrent
-    /// demotions could remove the last two managers.
+    /// Returns whether any other node has the manager role in its spec. This check keeps two
+    /// concurrent demotions from removing the last two managers. The API's check of the Raft group
+    /// is not enough, because the group lags behind the specs.
     fn has_other_manager(&self, id: NodeId) -> bool {
         self.state.nodes().any(|node| node.id != id && node.spec.role == NodeRole::Manager)
     }
@@ -159,7 +159,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Strips the fields that the cluster's feature level does not support from a node description.
+    /// Returns the node description without the fields that need a higher feature level than the
+    /// cluster has.
     fn known_at_level(&self, description: NodeDescription) -> NodeDescription {
         if self.state.feature_level() >= crate::feature::WORKLOADS {
             return description;

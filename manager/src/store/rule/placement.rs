@@ -40,9 +40,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Stops a task to make room for a higher-priority task. If the task has changed, the
-    /// preemption is skipped and the scheduler plans again. It is not refused, because that would
-    /// also undo the placements in the same transaction.
+    /// Stops a task to make room for a higher-priority task. If the task to stop has changed, the
+    /// preemption is skipped and the scheduler plans again. Returning an error instead would also
+    /// undo the placements in the same transaction.
     pub(in super::super) fn preempt_task(&mut self, id: TaskId, was: u64) -> Result<(), Refusal> {
         self.effects.changed.scheduling = true;
         if let Ok(handle) = self.task(id, was) {

@@ -51,8 +51,8 @@ impl ApplyContext<'_> {
         match (spec.and_then(|spec| self.update_service(id, was, spec)), cause) {
             (Ok(()), cause) => self.mark_as_rollback(id, Rollback { from: before.spec_version, to, cause }),
             (Err(refusal), None) => Err(refusal),
-            // If an automatic rollback is impossible, pause the update. After a refusal, the
-            // orchestrator would propose the same rollback forever.
+            // If an automatic rollback is impossible, pause the update. If the change were refused
+            // instead, the orchestrator would propose the same rollback forever.
             (Err(_), failure @ Some(_)) => {
                 let message = format!(
                     "update paused, because version {to} cannot be restored: its ports, networks, secrets or configs \

@@ -47,10 +47,10 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the initial update status of a new service. A service with zero replicas has no task
-    /// to monitor, so it starts as completed, which saves the orchestrator a write. Services with
-    /// ports or in a stack are excluded, because they may have to wait. Returns `None` in all other
-    /// cases.
+    /// Returns the initial update status of a new service, which is usually `None`. A service with
+    /// zero replicas has no task to monitor, so it starts as completed. This saves the orchestrator
+    /// a write. The shortcut does not apply to services that have ports or belong to a stack,
+    /// because they may have to wait.
     fn first_update_status(&self, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let may_wait = !spec.ports.is_empty() || stack_of(&spec.labels).is_some();
         let is_complete = spec.mode == Mode::Replicated { replicas: 0 } && !may_wait;
@@ -112,7 +112,7 @@ impl ApplyContext<'_> {
     /// slots is carried over from the old status. Otherwise, in a quick series of updates, each
     /// update could take down one more running task.
     ///
-    /// If a user has paused the update, it stays paused, unless the new spec changes the tasks or
+    /// An update that a user has paused stays paused if the new spec changes neither the tasks nor
     /// the ports.
     fn replaced_update(&self, service: &Service, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let before = service.update_status.as_ref().filter(|it| it.replaces && it.state != UpdateState::Completed)?;
@@ -193,7 +193,8 @@ impl ApplyContext<'_> {
         self.write_service(id, (!goes).then_some(service));
     }
 
-    /// Returns a service. Fails if the service is being removed or does not have the version `was`.
+    /// Returns a service. Fails if the service is being removed, or if its version differs from the
+    /// expected version (`was`).
     pub(super) fn service(&self, id: ServiceId, was: u64) -> Result<Arc<Service>, Refusal> {
         let service = self.state.service(id).filter(|service| !service.removing).ok_or(Refusal::NoService(id))?;
         check_version("service", &id, service.meta.version, was)?;

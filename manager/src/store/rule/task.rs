@@ -142,9 +142,9 @@ fn may_report(task: &Task, reported: &ObservedStatus) -> bool {
     is_from_node && is_new
 }
 
-/// Returns whether a status report may move a task from state `is` to `next`. Only the scheduler
-/// can move a task to ASSIGNED, because that needs a node. So for an unassigned task, a report can
-/// only set PENDING or a terminal state.
+/// Returns whether a status report may move a task from its current state (`is`) to the state
+/// `next`. Only the scheduler can move a task to ASSIGNED, because that needs a node. So for an
+/// unassigned task, a report can only set PENDING or a terminal state.
 fn is_allowed_change(is: TaskState, next: TaskState) -> bool {
     is >= TaskState::Assigned || next <= TaskState::Pending || next.is_terminal()
 }

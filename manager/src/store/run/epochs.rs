@@ -21,7 +21,7 @@ pub struct EpochClaim {
     pub epoch: ClusterEpoch,
     /// HOST:PORT of known managers in that epoch.
     pub managers: Vec<String>,
-    /// The proof as PEM.
+    /// Signed proof of the epoch, as PEM.
     pub proof: String,
 }
 
@@ -32,8 +32,8 @@ impl Store {
         self.read().cluster().map(|cluster| cluster.epoch)
     }
 
-    /// Retires this manager (stops it permanently) if the claim proves that the cluster has a later
-    /// epoch. Returns whether the claim was accepted.
+    /// Retires this manager (stops it permanently) if another manager reports a later epoch with a
+    /// valid signed proof. Returns whether the report was accepted.
     pub fn accept_epoch_claim(&self, claim: EpochClaim) -> bool {
         let EpochClaim { epoch, managers, proof } = claim;
         let is_later = self.is_later(epoch) && self.is_epoch_proven(epoch, &proof);
@@ -44,15 +44,15 @@ impl Store {
     }
 
     /// Retires this manager (stops it permanently) if this node's agent knows a later epoch. No
-    /// proof is needed, because agents store only proven epochs.
+    /// signed proof is needed here, because agents store only verified epochs.
     pub fn accept_agent_epoch(&self, epoch: ClusterEpoch) {
         if self.is_later(epoch) {
             self.retire(RetiredReason::NewerEpoch { epoch, managers: Vec::new() });
         }
     }
 
-    /// Returns whether `proof` is a valid proof of `epoch`. Only a manager that has the cluster
-    /// state can create one.
+    /// Returns whether `proof` is a valid signed statement of this epoch. Only a manager that has
+    /// the cluster state can sign one.
     fn is_epoch_proven(&self, epoch: ClusterEpoch, proof: &str) -> bool {
         self.proves(proof, |cluster| epoch_name(cluster, epoch))
     }
@@ -73,9 +73,9 @@ impl Store {
         self.epoch().is_some_and(|ours| ours < theirs)
     }
 
-    /// Stores an epoch that was reported without a proof, and the managers that the sender knows.
-    /// Returns whether this epoch is later than ours. This manager does not retire yet: see
-    /// [`Store::watch_unproven_epoch`].
+    /// Stores an epoch that was reported without a signed proof, and the managers that the sender
+    /// knows. Returns whether this epoch is later than ours. This manager keeps running until the
+    /// epoch is verified: see [`Store::watch_unproven_epoch`].
     pub fn set_unproven_epoch(&self, theirs: ClusterEpoch, managers: Vec<String>) -> bool {
         let is_later = self.is_later(theirs);
         if is_later {
@@ -84,16 +84,17 @@ impl Store {
         is_later
     }
 
-    /// Returns a receiver for the latest epoch that was reported without a proof. A background task
-    /// watches this receiver, and asks the managers of that epoch for a proof.
+    /// Returns a receiver for the latest epoch that was reported but not verified. A background
+    /// task watches this receiver, and asks the managers of that epoch for a signed proof.
     #[must_use]
     pub fn watch_unproven_epoch(&self) -> watch::Receiver<Option<(ClusterEpoch, Vec<String>)>> {
         self.inner.unproven_epoch.subscribe()
     }
 
-    /// Retires this manager if `proof` shows that it was removed from the Raft group in the current
-    /// epoch. `node` and `raft_id` identify this manager. Returns whether the removal was accepted.
-    /// A manager that is still joining accepts it without a proof, because it has no state to lose.
+    /// Stops this manager permanently if the signed `proof` shows that the manager was removed from
+    /// the Raft group in the current epoch. `node` and `raft_id` identify this manager. Returns
+    /// whether the removal was accepted. A manager that is still joining needs no proof, because it
+    /// has no state to lose.
     pub fn accept_removal(&self, node: NodeId, raft_id: u64, proof: &str) -> bool {
         let was_removed = self
             .epoch()
@@ -114,8 +115,8 @@ impl Store {
         });
     }
 
-    /// Returns a receiver that shows why this manager has retired. The value is `None` while the
-    /// manager has not retired.
+    /// Returns a receiver for the reason why this manager has retired (stopped permanently). The
+    /// value is `None` while the manager is active.
     #[must_use]
     pub fn watch_retired(&self) -> watch::Receiver<Option<RetiredReason>> {
         self.inner.retired.subscribe()

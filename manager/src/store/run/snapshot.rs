@@ -25,7 +25,7 @@ pub struct SnapshotReader {
 pub struct SnapshotReplaced;
 
 impl SnapshotReader {
-    /// Freezes the current state.
+    /// Creates a reader with a point-in-time view of the current state.
     pub(super) fn new(store: &Store) -> Self {
         let frozen = store.inner.state.write().freeze();
         let (id, index, head) = (frozen.id.clone(), frozen.index, HeadChunks::new(frozen));
@@ -66,8 +66,8 @@ impl Iterator for SnapshotReader {
 impl Drop for SnapshotReader {
     fn drop(&mut self) {
         let frozen = self.store.inner.state.write().thaw(&self.id);
-        // Drop the data after the lock is released. This can take a while, because the data can
-        // contain a copy of every task that changed during the snapshot.
+        // Drop the data only after the lock is released. Dropping can take a while, because the
+        // data can contain a copy of every task that changed during the snapshot.
         drop(frozen);
     }
 }

@@ -32,8 +32,8 @@ impl Store {
         }
         let past = self.read().cluster().map(|cluster| cluster.past_roots.clone()).unwrap_or_default();
         let is_old = untrusted_manager(error).is_some_and(|shown| {
-            // Validate the certificate as of its expiry time, because it may have expired by now,
-            // for example if the machine was restored from an old copy.
+            // Validate the certificate against the last moment of its validity, not the current
+            // time. It may have expired, for example if the machine was restored from an old copy.
             let then = validity(&shown.certificate).map_or(0, |(_, until)| until);
             let then = Moment(u64::try_from(then).unwrap_or(0).saturating_mul(1_000));
             is_signed(MANAGER_OU, &shown.certificate, &past, then)

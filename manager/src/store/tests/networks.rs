@@ -60,7 +60,7 @@ fn allocated_subnet_avoids_the_node_bridge_subnets() {
 }
 
 #[test]
-fn network_can_be_removed_immediately_after_its_services() {
+fn network_can_be_removed_as_soon_as_no_service_uses_it() {
     let mut world = World::with_networks(1);
     let network = world.network("back", &[]);
     let (web, db) = (world.service_on("web", &[network]), world.service_on("db", &[network]));
@@ -103,7 +103,7 @@ fn port_cannot_be_published_without_an_ingress_network() {
 }
 
 #[test]
-fn node_numbers_stay_within_the_ingress_subnet() {
+fn ingress_subnet_size_limits_the_number_of_nodes() {
     let mut world = World::with_networks(5);
     world.apply(vec![world.ingress_removal(), create_ingress("10.11.0.0/29")]);
     let sixth = nodes(6).pop().unwrap();
@@ -195,7 +195,7 @@ fn task_on_a_full_network_waits_for_an_address() {
 }
 
 #[test]
-fn nodes_get_unique_numbers_when_networks_are_enabled() {
+fn enabling_networks_gives_each_node_a_unique_number() {
     let mut world = World::new(2);
     assert_eq!(world.state.node(node_id(1)).unwrap().status.number, 0);
     world.create_cluster(5);

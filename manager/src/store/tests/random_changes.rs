@@ -288,7 +288,7 @@ proptest! {
     }
 
     #[test]
-    fn frozen_state_does_not_change_when_the_store_changes(
+    fn snapshot_view_is_unaffected_by_later_store_changes(
         first in proptest::collection::vec(random_change(), 1..60),
         then in proptest::collection::vec(random_change(), 1..60),
         last in proptest::collection::vec(random_change(), 1..30),

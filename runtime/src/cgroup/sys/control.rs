@@ -100,8 +100,8 @@ pub fn freeze(groups: &[ControlGroup]) -> Result<(), CgroupError> {
     let (request, path) =
         (controllers::freeze(group.version, true), group.dir.join(controllers::frozen_file(group.version)));
     for _ in 0..FREEZE_CHECKS {
-        // Repeat the freeze request. On cgroup v1, it can miss processes that are forked at the
-        // same time.
+        // Repeat the freeze request. On cgroup v1, a single request can miss a process that is
+        // being forked.
         write(&group.dir, &request)?;
         if controllers::is_frozen(&fs::read_to_string(&path).unwrap_or_default()) {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Kills the remaining processes of a container. This is needed only if the container shares a pid
-//! namespace. If it has its own, the kernel kills all processes when the init process exits.
+//! Kills the remaining processes of a container that shares a pid namespace. In a private pid
+//! namespace, the kernel does this when the init process exits.
 
 use std::fs;
 use std::path::Path;
@@ -11,8 +11,8 @@ use super::{ControlGroup, REMOVE_PAUSE, REMOVE_TRIES, kill_all, members};
 /// only if the kernel supports `cgroup.kill`, which also applies to all subgroups.
 const GROUPS_MAX: usize = 10_000;
 
-/// Kills all processes in the groups and their subgroups, and waits until the processes have ended.
-/// Gives up after two seconds, because any remaining processes are stuck in the kernel.
+/// Kills all processes in the groups and their subgroups, and waits until they have ended. Gives up
+/// after two seconds, because processes that survive this long are stuck in the kernel.
 pub fn end_all(groups: &[ControlGroup]) {
     for _ in 0..REMOVE_TRIES {
         let mut all = groups.to_vec();

@@ -102,9 +102,9 @@ fn adopt(runtime: &Arc<Runtime>, name: &str) -> Option<Arc<Container>> {
     }))
 }
 
-/// Returns the networks of an adopted container, and registers them with the network component. An
-/// ended container is not registered, because its addresses may already belong to another
-/// container.
+/// Returns the network connections of an adopted container, and registers them with the network
+/// component. If the container has ended, its addresses are not registered, because another
+/// container may already use them.
 fn restore_endpoints(
     runtime: &Runtime,
     id: &ContainerId,
@@ -123,8 +123,8 @@ fn restore_endpoints(
     connections
 }
 
-/// Publishes the ports of an adopted container, because the network component of this daemon does
-/// not know them yet.
+/// Publishes the ports of an adopted container again, because a restarted daemon does not know them
+/// yet.
 fn publish_again(runtime: &Runtime, id: &ContainerId, address: Option<Ipv4Addr>, ports: &[PublishedPort]) {
     if let Err(e) = runtime.backend.publish(id, address, ports) {
         tracing::warn!(container.id = %id, error = %e, "the ports of an adopted container cannot be published");
@@ -161,8 +161,8 @@ fn remove_leftovers(runtime: &Arc<Runtime>, name: &str) {
 /// time, the daemon removes these files at its next start.
 const KILLED_SHIM_SECONDS: i64 = 5;
 
-/// Kills the shim whose working directory is `dir`, and returns whether such a shim existed. This
-/// catches a shim that has not stored its process id yet. If that shim kept running, it could
+/// Kills the shim whose working directory is `dir`, and returns whether there was one. This finds a
+/// shim that has not stored its process id yet. Such a shim must not survive, because it could
 /// recreate the removed cgroups. No new shim can start in `dir`, because the directory was already
 /// removed.
 fn kill_unregistered_shim(dir: &fs::File) -> bool {
@@ -184,10 +184,10 @@ fn kill_unregistered_shim(dir: &fs::File) -> bool {
     true
 }
 
-/// Returns whether the cgroups called `name` belong to a container of another daemon. This can
-/// happen if two daemons use the same cgroup parent by mistake. The working directory of the
-/// container's shim identifies the daemon, because it is inside that daemon's run directory.
-/// Returns false if the container has no shim.
+/// Returns whether the cgroups called `name` belong to another daemon's container. This happens if
+/// two daemons use the same cgroup parent by mistake. The check uses the shim's working directory,
+/// which is inside the run directory of the daemon that owns the container. Returns false if the
+/// container has no shim.
 pub(crate) fn belongs_to_other_daemon(runtime: &Runtime, name: &str) -> bool {
     let groups = devices::possible_groups(runtime, name);
     let own_run_dir = ContainerDirs::new(&runtime.config, name).run;

@@ -74,9 +74,9 @@ impl ContainerBuilder<'_> {
         let record = self.record(spec, &image, &shim_config, connections)?;
         let (connection, shim_end) = ShimConnection::pair().map_err(|source| self.spawn_failed(source))?;
         let network = self.runtime.backend.network().filter(|_| !record.connections.endpoints.is_empty());
-        // Use a spare (pre-created) network namespace only with a private pid namespace. The init
-        // process joins the spare namespace late. Until then, other processes in a shared pid
-        // namespace could read the machine's `/proc/net` through the init process.
+        // Use a spare (pre-created) network namespace only if the pid namespace is private. The
+        // init process stays in the machine's network until it joins the spare one. Until then,
+        // processes that share its pid namespace could read the machine's `/proc/net` through it.
         let network = network.filter(|_| record.spec.namespaces.pid == NamespaceMode::Own);
         let netns = network.and_then(Network::take_spare_namespace);
         let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, netns.as_ref());
@@ -179,10 +179,10 @@ impl ContainerBuilder<'_> {
         })
     }
 
-    /// Creates the container in cooperation with the shim. The daemon and the shim work at the same
-    /// time. While the shim creates the cgroups, the daemon creates the directories. While the shim
-    /// sets up the container, the daemon writes the record. `netns` is the network namespace of the
-    /// container, if it exists already.
+    /// Creates the container, working in parallel with the shim. While the shim creates the
+    /// cgroups, the daemon creates the directories. While the shim sets up the container, the
+    /// daemon writes the container record. `netns` is the container's network namespace, if it
+    /// already exists.
     fn make_container(
         &self,
         (connection, netns): (&ShimConnection, Option<OwnedFd>),
@@ -258,8 +258,8 @@ impl ContainerBuilder<'_> {
         }
     }
 
-    /// Moves the record to its final path. This is the last step, because a restarted daemon treats
-    /// a container with a record as complete.
+    /// Moves the container's record file to its final path. This must be the last step, because a
+    /// restarted daemon treats every container with that file as complete.
     fn finish(&self) -> Result<(LiveState, OwnedFd), RuntimeError> {
         let state = read_state(&self.dirs.run)?;
         let ended = || RuntimeError::Shim { id: self.id.clone(), source: io::ErrorKind::UnexpectedEof.into() };

@@ -18,8 +18,8 @@ use crate::rootfs::{DeviceNode, targets};
 /// Directory with the devices of the machine. Privileged containers get all these devices.
 const DEVICES: &str = "/dev";
 
-/// Files and directories that are not copied from [`DEVICES`], because each container has its own.
-/// *Source:* Docker.
+/// Files and directories that are not copied from [`DEVICES`], because each container gets its own
+/// version of them. *Source:* Docker.
 const OWN_DEVICES: [&str; 9] = ["console", "ptmx", "pts", "shm", "fd", "mqueue", ".lxc", ".lxd-mounts", ".udev"];
 
 /// Maximum number of devices of a container. Real machines have fewer devices, so a path that

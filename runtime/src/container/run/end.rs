@@ -25,8 +25,8 @@ use crate::shim::protocol::{ShimReply, ShimRequest};
 const KILL_SECONDS: u64 = 20;
 
 /// Sends a signal to the container's init process through the shim. A paused container handles the
-/// signal only after the container is resumed. If the signal is SIGKILL, this function resumes the
-/// container immediately, because suspended processes cannot end.
+/// signal only after it is resumed. For SIGKILL, this function also resumes the container, because
+/// suspended processes cannot exit.
 pub(crate) fn signal(container: &Container, number: i32) -> Result<(), RuntimeError> {
     if container.status() == ContainerStatus::Exited {
         let (id, status) = (container.id.clone(), ContainerStatus::Exited);
@@ -136,15 +136,15 @@ pub(crate) fn erase(
     results.into_iter().collect()
 }
 
-/// Moves a data directory to the trash, where the directory is deleted in the background. So the
-/// caller need not wait, even if the writable layer has many files. After a crash, the next daemon
+/// Moves a data directory to the trash, where it is deleted in the background. The caller does not
+/// have to wait, even if the writable layer has many files. After a crash, the restarted daemon
 /// empties the trash.
 pub(crate) fn discard_data(runtime: &Runtime, data: &Path) -> Result<(), RuntimeError> {
     let name = runtime.discarded.fetch_add(1, Ordering::Relaxed).to_string();
     let trash = trash_dir(&runtime.config.data_dir);
     let to = trash.join(format!("{}-{name}", std::process::id()));
-    // Recreate the trash directory, because a purge deletes it. Otherwise the rename would fail
-    // with `NotFound`, which would be mistaken for a missing data directory.
+    // Recreate the trash directory, because `purge` may have deleted it. Without it, the rename
+    // would fail with `NotFound`, which would look like a missing data directory.
     match fs::create_dir_all(&trash).and_then(|()| fs::rename(data, &to)) {
         Ok(()) => {
             runtime.remover.remove(vec![TempPath { path: to }]);

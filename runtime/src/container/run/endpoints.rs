@@ -29,9 +29,9 @@ const FILE: &str = "endpoints";
 #[serde(default)]
 pub(crate) struct Connections {
     pub(crate) endpoints: Vec<Endpoint>,
-    /// Whether the daemon's name server is the only server in the container's `resolv.conf`. Once
-    /// true, the value stays true even if the container leaves all networks with DNS names. The
-    /// reason is that programs may read this file only once.
+    /// Whether the container's `resolv.conf` lists only the daemon's name server. The flag is never
+    /// reset, because programs may read that file only once. It stays set even after the container
+    /// has left all networks with DNS names.
     pub(crate) has_name_server: bool,
 }
 
@@ -152,8 +152,8 @@ struct EndpointChange<'a> {
 }
 
 impl EndpointChange<'_> {
-    /// Adds endpoints. The endpoints are stored before their interfaces are created. So after a
-    /// crash, the next daemon knows the addresses and can create the missing interfaces.
+    /// Adds endpoints. They are saved to disk before their interfaces are created. After a crash,
+    /// the restarted daemon then knows the addresses and can create the missing interfaces.
     fn connect(&self, specs: Vec<EndpointSpec>) -> Result<(), RuntimeError> {
         let (id, spec) = (&self.container.id, &self.container.record.spec);
         let before = self.container.connections();
@@ -244,8 +244,8 @@ impl EndpointChange<'_> {
     }
 }
 
-/// Adds the gateway network to `specs` if the container needs this network. The decision depends on
-/// both `specs` and the `existing` endpoints.
+/// Adds the gateway network to `specs` if the container needs it. Both the new endpoints (`specs`)
+/// and the existing ones are taken into account.
 fn with_gateway(
     network: &Network,
     existing: &[Endpoint],
@@ -294,7 +294,8 @@ pub(crate) fn attach(
     start_network_services(runtime, (id, spec), netns.as_fd(), connections)
 }
 
-/// Starts or updates the DNS listener and the mesh attachment in a container's network namespace.
+/// Starts or updates the DNS listener in a container's network namespace, and the container's
+/// connection to the mesh (the network between machines).
 fn start_network_services(
     runtime: &Runtime,
     (id, spec): (&ContainerId, &ContainerSpec),

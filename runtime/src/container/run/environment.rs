@@ -101,8 +101,9 @@ impl Environment {
     }
 }
 
-/// Validates the home directory of a container. The path must be absolute. It must also be outside
-/// the runtime's own directories, because the runtime deletes unknown files there.
+/// Validates [`ContainerSpec::home`], the caller's directory for the writable layer. It must be an
+/// absolute path outside the runtime's own directories, because the runtime deletes unknown files
+/// there.
 fn check_home(runtime: &Runtime, spec: &ContainerSpec) -> Result<(), OptionError> {
     let Some(path) = &spec.home else { return Ok(()) };
     let own = [&runtime.config.run_dir, &runtime.config.data_dir].map(|root| containers_dir(root));
@@ -147,8 +148,8 @@ fn namespaces(runtime: &Runtime, spec: &ContainerSpec) -> Result<SharedNamespace
 /// container uses the host namespace, returns [`SharedNamespace::Host`]. This ensures that the
 /// restrictions for host namespaces also apply to the new container.
 ///
-/// The network and IPC namespaces are ready before the program starts. So they can be shared even
-/// if the container `id` is created but not yet started.
+/// The network and IPC namespaces can be shared even before the other container is started, because
+/// they exist from its creation.
 fn namespace_of(
     runtime: &Runtime,
     kind: &'static str,
@@ -214,8 +215,8 @@ fn read_in_container(process: ProcessId, path: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns the hostname of a container. A container that shares the network of the machine or of
-/// another container also shares that hostname by default. *Source:* Docker.
+/// Returns the hostname of a container. By default, a container that shares the network of the
+/// machine or of another container also shares its hostname. *Source:* Docker.
 fn hostname(id: &ContainerId, spec: &ContainerSpec, network: &NetworkFiles) -> Result<String, OptionError> {
     match (&spec.hostname, &spec.namespaces.uts) {
         (Some(_), NamespaceMode::Host) => {

@@ -35,10 +35,10 @@ pub(crate) fn make_directories(config: &RuntimeConfig) -> Result<(), RuntimeErro
     make_base_layer(&base).map_err(file_error("create", &base))
 }
 
-/// Asks the filesystem to spread the subdirectories over the disk. When ext4 searches for a free
-/// inode, it skips all inodes that were freed in the last minutes. If the directories of all
-/// containers were in the same region of the disk, this search would be slow after the removal of
-/// many containers. Errors are ignored, because other filesystems do not have this option.
+/// Asks the filesystem to spread the subdirectories over the disk. This keeps inode allocation fast
+/// after many containers were removed. When ext4 searches a disk region for a free inode, it must
+/// skip every inode that was freed there in the last minutes. Errors are ignored, because other
+/// filesystems do not have this option.
 fn spread_directories(dir: &Path) {
     let Ok(dir) = File::open(dir) else { return };
     if let Ok(flags) = ioctl_getflags(&dir) {
@@ -47,8 +47,8 @@ fn spread_directories(dir: &Path) {
 }
 
 /// Returns the path of the base layer, the lowest layer of every container. It contains the mount
-/// points that all containers need and that most images lack. Creating them in each container's
-/// writable layer would take ten times as long as mounting. Image files override this layer.
+/// points that all containers need and most images lack. Creating them for each container would
+/// take ten times as long as the mounts themselves. Files in the image override this layer.
 pub(crate) fn base_layer(data_dir: &Path) -> PathBuf {
     data_dir.join("base")
 }
@@ -147,9 +147,9 @@ impl Runtime {
     }
 }
 
-/// Files with name servers: the usual file of the machine, and the file with the upstream servers
-/// of systemd-resolved. The second file is needed because containers cannot reach the local address
-/// of systemd-resolved itself.
+/// The files that list name servers: the machine's `resolv.conf`, and the upstream server list of
+/// systemd-resolved. The second file is needed because containers cannot reach systemd-resolved on
+/// its loopback address.
 const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
 /// Warning for a machine without a name server.

@@ -80,7 +80,7 @@ fn replace(container: &Container, resources: &Resources, devices: &[(u32, u32)])
     replaced.map_err(failed(&container.id, "limit"))
 }
 
-/// Stores the limits in the record of the container, so that the next daemon knows the limits.
+/// Saves the limits in the container's record file, so that they survive a daemon restart.
 fn save(container: &Container, resources: &Resources) -> Result<(), RuntimeError> {
     let mut record = ContainerRecord::clone(&container.record);
     record.spec.resources.clone_from(resources);

@@ -17,8 +17,8 @@ const FILE_MAX: u64 = 1 << 20;
 /// The magic number of the filesystem type tmpfs. *Source:* statfs(2).
 const TMPFS: u64 = 0x0102_1994;
 
-/// Replaces the text of a generated file. Does nothing if the user has mounted another file at this
-/// path, or if the file is read-only. An error is only logged, because the container may have
+/// Rewrites a generated file, such as `/etc/hosts`. Does nothing if the file is read-only or the
+/// user has mounted another file over it. Errors are only logged, because the container may have
 /// replaced the file on purpose.
 pub(super) fn edit(container: &Container, path: &str, change: impl FnOnce(String) -> String) {
     let spec = &container.record.spec;

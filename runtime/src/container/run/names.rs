@@ -15,7 +15,7 @@ use crate::container::{ContainerId, ContainerSpec};
 use crate::dns::{DnsError, DnsListener, DnsNetwork, DnsView, NameRecord, NameServer, Upstreams};
 use crate::network::Endpoint;
 
-/// The names of this node's containers.
+/// The DNS names of this node's containers.
 #[derive(Default)]
 pub(crate) struct ContainerNames {
     server: NameServer,
@@ -169,9 +169,9 @@ fn link_network(id: &ContainerId) -> String {
     format!("links of {id}")
 }
 
-/// Returns the networks and the upstream servers for the DNS queries of a container. A container
-/// without external access must not use the machine's name servers, because the container could
-/// leak data through DNS queries.
+/// Returns the networks and upstream servers for a container's DNS queries. A container without
+/// external access is not allowed to use the machine's name servers, because DNS queries could leak
+/// data.
 fn view(id: &ContainerId, spec: &ContainerSpec, endpoints: &[Endpoint]) -> DnsView {
     let has_links = endpoints.iter().any(|endpoint| !endpoint.spec.links.is_empty());
     let links = has_links.then(|| DnsNetwork { id: link_network(id), name: "links".to_owned() });
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn linked_name_resolves_to_the_current_address_of_its_container() {
+    fn container_link_resolves_to_the_current_address_of_its_target() {
         let [web, db] = ["web", "db"].map(|id| ContainerId::new(id).unwrap());
         let names = ContainerNames::default();
         names.publish(&web, &[endpoint("web", 2, Some("db"))]);

@@ -37,9 +37,9 @@ impl Runtime {
     }
 
     fn purge_machine(&self) -> Result<(), RuntimeError> {
-        // This lock prevents a race with `create`, which registers a new container first and then
-        // takes the lock. Either this function sees the new container, or `create` prepares the
-        // machine again.
+        // The lock prevents a race with `create`, which registers its container before it takes the
+        // lock. So either this function sees the new container and stops, or `create` runs
+        // afterwards and prepares the machine again.
         let mut prepared = self.prepared.lock();
         if !self.registry.is_empty() {
             return Ok(());

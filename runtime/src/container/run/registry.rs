@@ -20,7 +20,7 @@ use crate::container::{
 use crate::network::Lease;
 use crate::shim::protocol::{ProcessId, ShimReply, ShimRequest, file};
 
-/// Data that the next daemon needs to adopt the container. It is written to a file when the
+/// Data that a restarted daemon needs to adopt the container. It is written to a file when the
 /// container is fully created.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ContainerRecord {
@@ -47,7 +47,8 @@ pub(crate) struct ContainerRecord {
 #[derive(Clone, Debug)]
 pub(crate) struct ContainerDirs {
     pub(crate) run: PathBuf,
-    /// Directory of the writable layer. It does not exist if the container has a home directory.
+    /// Directory of the writable layer. It does not exist if the caller has supplied its own
+    /// directory (`home`).
     pub(crate) data: PathBuf,
     /// Directory of a persistent writable layer. The directory belongs to the caller, so the
     /// runtime never removes it.
@@ -117,10 +118,9 @@ pub(crate) struct Container {
     pub(crate) shim: Option<OwnedFd>,
     pub(crate) exit: watch::Sender<Option<ContainerExit>>,
     pub(crate) watcher: Mutex<Option<JoinHandle<()>>>,
-    /// Serializes the operations start, pause, resume and update. If two callers start the
-    /// container at the same time, the second call waits, and then fails because the container is
-    /// already running. Without this lock, the second call would fail at a later step and unpublish
-    /// the ports of the running container.
+    /// Serializes start, pause, resume and update. Of two concurrent starts, the second waits and
+    /// then fails early, because the container is already running. Without the lock, it would fail
+    /// later, and its cleanup would unpublish the running container's ports.
     pub(crate) starting: Mutex<()>,
     /// Lock that is held while the container is removed.
     pub(crate) removal: tokio::sync::Mutex<()>,
@@ -145,8 +145,8 @@ impl Container {
     }
 
     /// Sends a request to the shim and waits for the reply. After an error, the connection is
-    /// closed, and the next request opens a new connection. On the old connection, a late reply
-    /// could be mistaken for the reply to the next request.
+    /// closed and the next request opens a new one. Otherwise, a late reply could be mistaken for
+    /// the reply to the next request.
     pub(crate) fn request(&self, request: ShimRequest) -> Result<ShimReply, RuntimeError> {
         self.request_with(request, &[]).map(|(reply, _)| reply)
     }

@@ -41,9 +41,9 @@ pub struct Runtime {
     pub(crate) hierarchies: Vec<Hierarchy>,
     pub(crate) boot_id: String,
     pub(crate) registry: ContainerRegistry,
-    /// Inode numbers of the parent cgroup's directories, used to detect that the cgroup was deleted
-    /// and recreated. `None` until the first container is created, because the runtime does not
-    /// modify the machine before then.
+    /// Inode numbers of the parent cgroup's directories. A change shows that the cgroup was deleted
+    /// and recreated. `None` before the first container is created, because the runtime leaves the
+    /// machine untouched until then.
     pub(super) prepared: Mutex<Option<Vec<u64>>>,
     /// The eBPF program with the device rules, if the machine needs it (cgroup v2). It is loaded
     /// when the first container is created.
@@ -201,8 +201,8 @@ impl Runtime {
         }
     }
 
-    /// Refreshes the watchdog of every container that has one. `at` is the refresh time, measured
-    /// since boot.
+    /// Refreshes the watchdog of every container that has one. The argument `at` is the refresh
+    /// time, measured since boot.
     ///
     /// # Errors
     /// If the watchdog file cannot be written. If no later refresh succeeds, each watchdog stops
@@ -256,8 +256,8 @@ impl Runtime {
         end::wait_for_exit(&container).await.map_err(|_| RuntimeError::NotFound { id: id.clone() })
     }
 
-    /// Stops the container. Unpublishes its ports and sends the stop signal. After the grace period
-    /// `grace`, kills the remaining processes. `grace` is limited to [`STOP_GRACE_MAX`].
+    /// Stops the container. Unpublishes its ports, sends the stop signal, and kills the remaining
+    /// processes after the grace period. The grace period is capped at [`STOP_GRACE_MAX`].
     ///
     /// # Errors
     /// [`RuntimeError::NotFound`] or [`RuntimeError::Unkillable`].

@@ -10,8 +10,8 @@ use super::runtime::Runtime;
 use crate::container::{ContainerExit, ContainerId, RuntimeError};
 
 impl Runtime {
-    /// Returns the directory for the writable layer and the logs of a container that has no
-    /// [`crate::ContainerSpec::home`]. The container need not exist.
+    /// Returns the default directory for a container's writable layer and logs. It is used if
+    /// [`crate::ContainerSpec::home`] is not set. The container does not have to exist.
     #[must_use]
     pub fn temporary_home(&self, id: &ContainerId) -> PathBuf {
         ContainerDirs::new(&self.config, id.as_str()).data

@@ -26,8 +26,8 @@ pub(crate) fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(registered?)
 }
 
-/// Converts `program`, a path through another mount namespace, to the path of the same file in the
-/// current mount namespace. Fails if the new path refers to a different file.
+/// Converts the path `program` from another mount namespace to a path in the current one. Fails if
+/// the two paths refer to different files.
 fn local_path(program: &Path) -> io::Result<PathBuf> {
     let path = program.canonicalize()?;
     let (here, there) = (path.metadata()?, program.metadata()?);

@@ -31,9 +31,8 @@ const COMMANDS_BYTES_MAX: usize = 8 << 20;
 const COMMAND_BYTES_MAX: usize = 128 << 10;
 
 impl Runtime {
-    /// Returns the CPU time and the number of CPUs of this machine. With many CPUs, this call is
-    /// slower than reading the usage of a container, so callers should reuse the result for several
-    /// containers.
+    /// Returns the CPU time and the CPU count of this machine. Callers should reuse the result for
+    /// several containers: with many CPUs, this call is slower than reading a container's usage.
     #[must_use]
     pub fn machine_cpu() -> MachineCpu {
         processes::machine_cpu(&fs::read_to_string("/proc/stat").unwrap_or_default())

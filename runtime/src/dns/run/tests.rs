@@ -103,7 +103,7 @@ async fn query_flood_from_one_container_does_not_block_others() {
 }
 
 #[tokio::test]
-async fn stopped_daemon_refuses_queries_only_if_there_is_a_fallback_server() {
+async fn dns_queries_fail_fast_without_the_daemon_only_if_a_fallback_exists() {
     for (has_names, expected) in [(true, None), (false, Some(io::ErrorKind::ConnectionRefused))] {
         let namespace = new_namespace();
         // Add the firewall rules without opening the sockets, to simulate a stopped daemon.
@@ -111,7 +111,8 @@ async fn stopped_daemon_refuses_queries_only_if_there_is_a_fallback_server() {
         let client = in_namespace(namespace.as_fd(), || std::net::UdpSocket::bind("0.0.0.0:0")).unwrap();
         client.connect(SERVER).unwrap();
         client.send(&query("web", TYPE::A)).unwrap();
-        // If no error is expected, the read waits for the whole timeout, so keep it short.
+        // Use a short timeout if the query is dropped, because the read then waits for the whole
+        // timeout.
         client.set_read_timeout(Some(if has_names { Duration::from_millis(100) } else { BOUND })).unwrap();
         let error = client.recv(&mut [0; 512]).unwrap_err().kind();
         assert_eq!(Some(error).filter(|kind| *kind != io::ErrorKind::WouldBlock), expected);
@@ -119,7 +120,7 @@ async fn stopped_daemon_refuses_queries_only_if_there_is_a_fallback_server() {
 }
 
 #[tokio::test]
-async fn bad_upstream_server_affects_only_the_container_that_uses_it() {
+async fn bad_upstream_server_does_not_affect_other_containers() {
     let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
     let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
     let _listeners = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());

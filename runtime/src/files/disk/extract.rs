@@ -32,8 +32,8 @@ use crate::image::header::{MemberAttributes, MemberKind, TarMember};
 /// Size of one read in bytes.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Limits for archives that users upload. There is no limit for the size, because users copy whole
-/// databases. The limit for the compression ratio is the same as for images.
+/// Limits for archives that users upload. The size is unlimited, because users copy whole
+/// databases. The compression ratio has the same limit as for images.
 const LIMITS: ArchiveLimits = ArchiveLimits {
     layer_bytes: u64::MAX,
     image_bytes: u64::MAX,
@@ -172,8 +172,8 @@ impl Extractor<'_> {
         finish_file(place, file_type, &attributes).map_err(failed)
     }
 
-    /// Removes the existing file or directory at `place`. Exception: if the existing entry and the
-    /// new entry are both directories, keeps the existing one and returns true. The caller then
+    /// Removes whatever exists at the given location, to make room for a new entry. If both the old
+    /// and the new entry are directories, keeps the old one and returns true. The caller then
     /// merges them.
     fn make_room(&self, place: FileLocation<'_>, path: &MemberPath, is_dir: bool) -> Result<bool, FilesError> {
         let existing = match FileHandle::open(place.dir, place.name) {

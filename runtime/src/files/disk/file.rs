@@ -1,8 +1,8 @@
 //! Operations on a file of a container through an open descriptor.
 //!
 //! A running container can replace a file at any moment. So each path is opened only once, and all
-//! later operations use the descriptor. The descriptor has no access to the content (`O_PATH`),
-//! because just opening a device can have an effect: for example, a watchdog device restarts the
+//! later operations use the descriptor. Paths are opened with `O_PATH` (no access to the content),
+//! because opening a device can have side effects. For example, a watchdog device restarts the
 //! machine. Only regular files and directories are opened for reading.
 
 use std::fs::File;
@@ -110,8 +110,8 @@ pub(crate) fn magic_path(fd: impl AsFd) -> String {
     format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())
 }
 
-/// Reads a value of unknown size. `read` writes the value into a buffer. If the buffer is too
-/// small, enlarges the buffer and calls `read` again.
+/// Reads a value of unknown size by calling the callback `read` with a growing buffer until the
+/// value fits.
 fn grow(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
     let mut buffer = vec![0; 256];
     for _ in 0..TRIES_MAX {

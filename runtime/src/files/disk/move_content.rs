@@ -7,10 +7,9 @@ use rustix::io::Errno;
 
 use super::file::FileHandle;
 
-/// Moves all files and subdirectories of `source` to `target`, and then copies the attributes of
-/// `source` to `target`. Both directories must be on the same filesystem. An entry stays in
-/// `source` if `target` already has an entry with the same name. If the move is interrupted, a
-/// second call completes it.
+/// Moves all entries of `source` to `target`, and then copies the directory's attributes. Both
+/// directories must be on the same filesystem. Entries whose name already exists in `target` are
+/// not moved. If the move is interrupted, a second call completes it.
 pub(crate) fn move_content(source: &FileHandle, target: &FileHandle) -> rustix::io::Result<()> {
     let (from, to) = (source.open_dir()?, target.open_dir()?);
     let mut names = Vec::new();

@@ -49,9 +49,8 @@ fn open(root: BorrowedFd<'_>, path: &str, more: OFlags) -> Result<FileHandle, Fi
     })
 }
 
-/// Returns the final target of a chain of symbolic links. Do not use the returned path to open a
-/// file, because a program in the container can change the links at any time. The path is only
-/// shown to users.
+/// Returns the final target of a chain of symbolic links, for display only. Do not open the
+/// returned path, because a program in the container may have changed the links in the meantime.
 pub(crate) fn link_target(root: BorrowedFd<'_>, path: &str) -> String {
     let mut ahead: Vec<String> = path.split('/').rev().map(str::to_owned).collect();
     let (mut resolved, mut links) = (Vec::<String>::new(), 0);

@@ -16,8 +16,8 @@ const DEPTH_MAX: usize = 512;
 const FRACTION_BITS: u32 = 32;
 
 /// Returns the total size in bytes of all files below a directory. A file with several hard links
-/// is counted once. Other mounts are not included. *Source:* Docker, which also adds up file
-/// lengths and not disk usage.
+/// is counted once. Other mounts are not included. *Source:* Docker, which also sums file lengths
+/// rather than disk usage.
 ///
 /// # Errors
 /// If the directory cannot be read, or if it has more than 512 nested directories.

@@ -9,9 +9,9 @@ use super::tar_writer::TarWriter;
 use super::walk::Walk;
 use crate::files::FilesError;
 
-/// Filesystems that contain only settings and state of the kernel: proc, sysfs, cgroup, cgroup2,
-/// devpts, mqueue, debugfs, tracefs, securityfs, bpf, configfs, efivarfs, binfmt_misc, fusectl and
-/// nsfs. Reading some of their files blocks or never ends. *Source:* statfs(2).
+/// Virtual filesystems of the kernel: proc, sysfs, cgroup, cgroup2, devpts, mqueue, debugfs,
+/// tracefs, securityfs, bpf, configfs, efivarfs, binfmt_misc, fusectl and nsfs. Some of their files
+/// block the reader or have no end. *Source:* statfs(2).
 const KERNEL_FILESYSTEMS: [i64; 15] = [
     0x9fa0,
     0x6265_6572,
@@ -79,7 +79,8 @@ pub(crate) struct SystemMounts {
 }
 
 impl SystemMounts {
-    /// `start` is the directory that is copied. `root` is the root directory of the container.
+    /// Creates the filter for copying the directory `start`. The argument `root` is the container's
+    /// root directory.
     pub(crate) fn new(start: &FileHandle, root: BorrowedFd<'_>) -> Self {
         let devices = FileHandle::open(root, "dev").ok().filter(|dev| dev.stat.st_dev != start.stat.st_dev);
         Self { outside: start.stat.st_dev, devices: devices.map(|dev| (dev.stat.st_dev, dev.stat.st_ino)) }

@@ -28,9 +28,9 @@ const CHANGES_BYTES_MAX: usize = 256 << 20;
 struct UpperFile {
     path: Vec<u8>,
     file: FileHandle,
-    /// How the file differs from the image. `None` if it does not differ. An unchanged file is in
-    /// the writable layer if a program opened it for writing but wrote nothing, or created a hard
-    /// link to it.
+    /// How the file differs from the image, or `None` if it is unchanged. The writable layer can
+    /// contain unchanged files, because opening a file for writing or creating a hard link to it
+    /// already copies it there.
     change: Option<ChangeKind>,
     /// Whether this directory hides all files of the image in the same directory.
     is_opaque: bool,
@@ -42,8 +42,8 @@ struct UpperReader<'a> {
     /// The root filesystem of the image.
     image: BorrowedFd<'a>,
     mount_points: &'a MountPoints,
-    /// Directories that [`Self::next`] holds back, because they are unchanged or were created only
-    /// for mount points. Such a directory is returned only together with a file inside it.
+    /// Directories that [`Self::next`] has not returned yet, because they are unchanged or exist
+    /// only to hold mount points. They are returned later if a file inside them is returned.
     waiting: Vec<(usize, UpperFile)>,
 }
 
@@ -52,8 +52,8 @@ impl<'a> UpperReader<'a> {
         Ok(Self { walk: Walk::new(upper)?, image, mount_points, waiting: Vec::new() })
     }
 
-    /// Returns the next file, preceded by its parent directories that have not been returned yet.
-    /// Returns an empty list at the end of the layer. `is_wanted` filters files, but not
+    /// Returns the next file, preceded by any of its parent directories that were not returned yet.
+    /// Returns an empty list at the end of the layer. The filter `is_wanted` does not apply to
     /// directories.
     fn next(&mut self, is_wanted: impl Fn(&UpperFile) -> bool) -> Result<Vec<UpperFile>, FilesError> {
         while let Some(file) = self.walk.next()? {
@@ -154,8 +154,9 @@ pub(crate) fn changes(
     }
 }
 
-/// Returns the files of the image that the container has removed from this directory. The directory
-/// is opaque, so the writable layer has no whiteouts for these files.
+/// Returns the image's files that the container has removed from an opaque directory. An opaque
+/// directory hides all of the image's content, so it has no deletion markers (whiteouts) for single
+/// files.
 fn removed_entries(reader: &UpperReader<'_>, dir: &UpperFile) -> Result<Vec<PathChange>, FilesError> {
     let failed =
         |error: rustix::io::Errno| FilesError::File { action: "compare", path: shown(&dir.path), source: error.into() };

@@ -33,7 +33,7 @@ pub(crate) enum RootView {
     Locked { mounted: MountedRoot, _lock: HomeLock },
 }
 
-/// The lock on the home directory of a container.
+/// The lock on a container's home directory, which holds its writable layer.
 #[derive(Debug)]
 pub(crate) struct HomeLock(File);
 
@@ -121,8 +121,8 @@ fn lower_layers(files: &ContainerFiles) -> Vec<PathBuf> {
     [&files.base].into_iter().chain(&files.layers).cloned().collect()
 }
 
-/// Locks the home directory of a container. The shim takes the same lock, because two mounts must
-/// never write to the same layer.
+/// Locks the directory that holds a container's writable layer. The shim takes the same lock,
+/// because two mounts must never write to the same layer.
 fn lock_home(home: &Path) -> Result<HomeLock, FilesError> {
     let step = "lock the home directory";
     let dir = fs::create_dir_all(home).and_then(|()| File::open(home)).map_err(failed(step))?;
@@ -135,10 +135,10 @@ fn lock_home(home: &Path) -> Result<HomeLock, FilesError> {
 }
 
 /// Creates the directories of the writable layer if the container was never started. Returns
-/// whether the layer is durable.
+/// whether the layer is durable (its last mount was not an overlayfs `volatile` mount).
 fn prepare_home(upper: &Path, work: &Path) -> io::Result<bool> {
-    // Create `work` last, as the runtime does. Then, if `work` exists, `upper` is known to exist
-    // with the right mode.
+    // Create the `work` directory last, as the runtime does. Its existence then proves that `upper`
+    // exists and has the right mode.
     if !work.exists() {
         fs::create_dir_all(upper)?;
         // This mode becomes the mode of the container's root directory, so it must not depend on
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn home_lock_is_released_even_if_its_descriptor_was_duplicated() {
+    fn container_directory_lock_is_released_despite_a_duplicated_descriptor() {
         let home = tempfile::tempdir().unwrap();
         let lock = lock_home(home.path()).unwrap();
         // Duplicate the descriptor, as a fork would.

@@ -27,7 +27,7 @@ pub(crate) const NAME: &str = "skep/hello:latest";
 /// Path of the executable in the image.
 const PROGRAM: &str = "skep";
 
-/// Returns a stamp that identifies the executable. Reads only the file attributes, not the content.
+/// Returns the file attributes that identify the executable. Does not read the file's content.
 ///
 /// # Errors
 /// If the executable does not exist.
@@ -53,10 +53,10 @@ pub(crate) struct BuiltinContents {
     pub(crate) stamp: ExecutableStamp,
 }
 
-/// Writes the layer of `skep/hello` and its skeleton (the data for rebuilding its tar archive) to a
-/// temporary directory. If the filesystem supports it, the copied executable shares its disk blocks
-/// with the original. The layer digest is computed as if the files were in a tar archive. The same
-/// executable always gives the same image.
+/// Writes the layer of `skep/hello` to a temporary directory, together with the data for rebuilding
+/// its tar archive (the skeleton). The same executable always gives the same image. The layer
+/// digest is computed as if the files were in a tar archive. If the filesystem supports reflinks,
+/// the copied executable shares its disk blocks with the original.
 ///
 /// # Errors
 /// If the executable cannot be read, or if the disk is full.

@@ -22,8 +22,8 @@ pub(crate) enum Compression {
     Bzip2,
 }
 
-/// Memory limit for xz in KiB. `xz -9` needs 65 MiB. Without a limit, an archive could demand 4 GiB
-/// with a header of a few bytes.
+/// Memory limit for xz in KiB. `xz -9` needs 65 MiB. Without a limit, a header of a few bytes could
+/// make the decoder allocate 4 GiB.
 const XZ_MEMORY_KIB_MAX: u32 = 100 << 10;
 
 /// A stream whose first bytes were inspected but not consumed.
@@ -42,9 +42,9 @@ impl Compression {
     pub(crate) const MAGIC_BYTES: u64 = 10;
 
     /// Detects the compression by its magic number (RFC 1952, RFC 8878, the xz file format, bzip2).
-    /// A zstd stream may start with a skippable frame. The magic number of bzip2 is only three
-    /// letters, which could also be the start of a file name in a tar archive. So for bzip2, the
-    /// function also checks the magic number of the first block or of the end marker.
+    /// A zstd stream may start with a skippable frame. The bzip2 magic number is only three
+    /// letters, so a plain tar archive could start with it by chance. Therefore bzip2 also needs
+    /// the magic number of its first block or end marker.
     pub(crate) fn detect(start: &[u8]) -> Self {
         match start {
             [0x1f, 0x8b, ..] => Self::Gzip,

@@ -217,8 +217,8 @@ impl LayerWriter {
         }
     }
 
-    /// Creates a device node. Refuses any device that containers may not use by default. Skips
-    /// archive members below `/dev`, because each container gets a new `/dev`.
+    /// Creates a device node. Accepts only devices that every container may use. Skips archive
+    /// members below `/dev`, because each container gets a new `/dev`.
     fn make_device(
         &mut self,
         path: &MemberPath,
@@ -284,8 +284,8 @@ impl LayerWriter {
         }
         self.directories.insert(path.clone(), attributes);
         if hides {
-            // This layer has both a whiteout and a directory with this name. So the directory must
-            // be opaque: it hides the content of the same directory in the lower layers.
+            // This layer both deletes this name (with a whiteout) and creates a directory with it.
+            // So the new directory must be opaque, which hides the old content in the lower layers.
             self.open_directory(path.as_bytes(), None)?;
             self.set_opaque()?;
         }

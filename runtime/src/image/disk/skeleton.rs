@@ -33,7 +33,8 @@ const FILE_NAME: &str = "skeleton";
 /// Number of archive bytes that are collected before they are written as one record.
 const RECORD_BYTES_MAX: usize = 64 << 10;
 
-/// Record types. A record has four parts: the type, a number field, the data length, and the data.
+/// The record types in a skeleton file. A record has four parts: the type, a number field, the data
+/// length, and the data.
 mod kind {
     /// Raw archive bytes. The number field is their count.
     pub(super) const BYTES: u8 = 0;
@@ -43,8 +44,8 @@ mod kind {
     pub(super) const REPLACED: u8 = 2;
 }
 
-/// Writes a skeleton. After a failure, the writer ignores all further calls, and [`Self::finish`]
-/// returns the error.
+/// Writes a skeleton: the data for rebuilding a layer's tar archive. After a failure, the writer
+/// ignores all further calls, and [`Self::finish`] returns the error.
 pub(crate) struct SkeletonWriter {
     directory: PathBuf,
     output: GzEncoder<BufWriter<File>>,
@@ -53,7 +54,7 @@ pub(crate) struct SkeletonWriter {
 }
 
 impl SkeletonWriter {
-    /// Creates the directory of a skeleton.
+    /// Creates the directory for a new skeleton (see the module documentation).
     ///
     /// # Errors
     /// If a file operation fails.
@@ -90,7 +91,7 @@ impl SkeletonWriter {
         self.write(kind::REPLACED, number, path);
     }
 
-    /// Completes the skeleton.
+    /// Completes the skeleton file.
     ///
     /// # Errors
     /// If the disk is full.
@@ -116,17 +117,17 @@ impl SkeletonWriter {
     }
 }
 
-/// Reads an archive, and records its bytes in a skeleton.
+/// Reads a tar archive, and records its headers and padding in a [`SkeletonWriter`].
 pub(crate) struct RecordingReader<R> {
     pub(crate) input: R,
     pub(crate) skeleton: Option<SkeletonWriter>,
-    /// Whether recording is paused because the current bytes are file content. For file content,
-    /// the skeleton stores only a reference to the unpacked file.
+    /// Whether recording is paused because the reader is inside a file's content. The content is
+    /// not recorded, because it can be read from the unpacked file.
     pub(crate) is_paused: bool,
 }
 
 impl<R: BufRead> RecordingReader<R> {
-    /// Reads the rest of the archive and completes the skeleton.
+    /// Reads the rest of the archive and finishes the recording.
     ///
     /// # Errors
     /// If the archive cannot be read, or if the disk is full.
@@ -171,7 +172,7 @@ pub(crate) struct RebuiltArchive {
 }
 
 impl RebuiltArchive {
-    /// Opens the skeleton of a layer.
+    /// Starts rebuilding a layer's tar archive from its stored headers (the skeleton).
     ///
     /// # Errors
     /// If the skeleton cannot be read.
@@ -196,9 +197,9 @@ impl RebuiltArchive {
         Ok(rustix::fs::open(place, flags, Mode::empty())?.into())
     }
 
-    /// Returns the new path of a moved file, or `None` if the file was not moved. A file is moved
-    /// when a later archive member replaces the file or one of its parent directories. Only the
-    /// first such replacement is relevant.
+    /// Returns where a replaced file was moved to, or `None` if it is still in the layer. A file is
+    /// moved when a later archive member replaces it or one of its parent directories. If that
+    /// happened several times, the first replacement counts.
     fn place(&self, path: &[u8]) -> Option<PathBuf> {
         if self.replaced.is_empty() {
             return None;

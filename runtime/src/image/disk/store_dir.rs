@@ -1,6 +1,7 @@
-//! Manages the directory of the image store. The directory contains `index.json`, image
-//! configurations (`configs/HEX`), layers (`layers/HEX/`), skeletons of layers (`skeletons/HEX/`),
-//! manifests and compressed layers (`blobs/HEX`), and unfinished or removed files (`tmp/`).
+//! Manages the directory of the image store. It contains `index.json`, image configurations
+//! (`configs/HEX`), layers (`layers/HEX/`), data for rebuilding their tar archives
+//! (`skeletons/HEX/`), manifests and compressed layers (`blobs/HEX`), and unfinished or removed
+//! files (`tmp/`).
 //!
 //! New files are created in `tmp/` and then renamed, so all files outside `tmp/` are complete. A
 //! crash can leave files that are not in the index. Such files are removed when the store is
@@ -201,14 +202,15 @@ impl StoreDir {
         Ok(trash)
     }
 
-    /// Moves a layer and its skeleton to `tmp/`. The files are removed when the result is dropped.
+    /// Moves a layer and its skeleton (the stored tar headers) to `tmp/`. The files are removed
+    /// when the result is dropped.
     ///
     /// # Errors
     /// If a file operation fails.
     pub(crate) fn discard_layer(&self, layer: &Digest) -> Result<TempPath, ImageError> {
         let trash = self.move_to_temp(&self.layers().join(layer.hex()))?;
-        // Ignore errors, because layers from registries have no skeleton. A leftover skeleton is
-        // removed the next time the store is opened.
+        // Ignore errors, because layers from registries have no `skeleton` directory. A leftover
+        // directory is removed the next time the store is opened.
         drop(fs::rename(self.skeleton(layer), trash.path.join("skeleton")));
         Ok(trash)
     }
@@ -256,8 +258,8 @@ impl StoreDir {
         self.blob(blob).is_file()
     }
 
-    /// Moves an unpacked layer and its skeleton to their final paths. Replaces an existing layer at
-    /// that path.
+    /// Moves an unpacked layer and its skeleton (the stored tar headers) to their final paths.
+    /// Replaces an existing layer at that path.
     ///
     /// # Errors
     /// If a file operation fails.
@@ -273,14 +275,14 @@ impl StoreDir {
         Ok(())
     }
 
-    /// Rolls back [`Self::place_layer`] after a failed change: moves the layer back to `unpacked`.
-    /// Does nothing if the layer was not placed yet.
+    /// Undoes [`Self::place_layer`] after a failed change: moves the layer back to its temporary
+    /// directory. Does nothing if the layer has not been moved yet.
     pub(crate) fn take_back_layer(&self, layer: &Digest, unpacked: &TempPath) {
         drop(fs::rename(self.layers().join(layer.hex()), unpacked.layer_dir()));
         drop(fs::rename(self.skeleton(layer), unpacked.skeleton_dir()));
     }
 
-    /// Moves a blob from its final path back to `downloaded`, like [`Self::take_back_layer`].
+    /// Moves a blob from its final path back to its download path, like [`Self::take_back_layer`].
     pub(crate) fn take_back_blob(&self, blob: &Digest, downloaded: &Path) {
         drop(fs::rename(self.blob(blob), downloaded));
     }

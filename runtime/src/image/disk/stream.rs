@@ -15,9 +15,8 @@ pub(crate) struct CountingReader<R> {
 }
 
 impl<R: Read> CountingReader<R> {
-    /// Creates a reader. If `hashed` is true, the reader computes the digest. Callers should set
-    /// `hashed` only if they need the digest, because hashing takes a third of the total unpacking
-    /// time.
+    /// Creates a reader that computes the digest if `hashed` is true. Request the digest only if it
+    /// is needed, because hashing takes a third of the unpacking time.
     pub(crate) fn new(input: R, hashed: bool) -> Self {
         Self { input, hasher: hashed.then(Hasher::new), count: Rc::default() }
     }

@@ -15,9 +15,9 @@ use crate::image::digest::Digest;
 use crate::image::error::ImageError;
 use crate::image::header::TarMember;
 
-/// Size of one read in bytes. Hashing this many bytes takes 0.25 ms, much longer than the system
-/// call for the read. So larger reads would not make the unpacking faster. The buffer also fits
-/// into the processor cache.
+/// Size of one read in bytes. Larger reads would not speed up unpacking, because hashing this many
+/// bytes (0.25 ms) already takes much longer than the system call. This size also fits into the
+/// processor cache.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
 /// The result of unpacking a layer.
@@ -43,9 +43,9 @@ impl UnpackedLayer {
     }
 }
 
-/// Unpacks a layer (a tar archive, possibly compressed) into an empty directory. If `skeleton` is
-/// given, also creates that directory, which must not exist yet. It gets the data that is needed to
-/// rebuild the archive from the unpacked files (see `skeleton.rs`).
+/// Unpacks a layer (a tar archive, possibly compressed) into an empty directory. If the path
+/// `skeleton` is given, also creates a directory there with the data for rebuilding the archive
+/// (see `skeleton.rs`). That path must not exist yet.
 ///
 /// # Errors
 /// If the archive is refused or damaged, or if the disk is full. The caller must then remove both

@@ -67,8 +67,8 @@ impl<'a> ArchiveContents<'a> {
         let raw = CountingReader::new(input, false);
         let compressed = (compression != Compression::None).then(|| raw.counter());
         let decoded = compression.decompress(BufReader::with_capacity(BUFFER_BYTES, raw));
-        // Reuse the size limit for unpacked layers as the limit for the decompressed outer archive.
-        // It is large enough, because a packed layer is never larger than its unpacked form.
+        // Limit the decompressed outer archive to the size limit for an unpacked image. This is
+        // large enough, because a layer in the archive is never larger than its unpacked form.
         let bytes_max = budget.limits.image_bytes;
         let guard = LimitedReader { input: decoded, bytes_max, compressed, limits: budget.limits.clone(), count: 0 };
         let json_bytes_left = budget.limits.json_total_bytes;
@@ -171,8 +171,8 @@ impl<'a> ArchiveContents<'a> {
         if is_json(&start) { self.read_json(member.size, content).map(Some) } else { Ok(None) }
     }
 
-    /// Takes a lease on a layer that already exists in the store. The file name of a blob is its
-    /// digest, so the layer can be recognised without reading it.
+    /// If the store already has the layer at `path`, takes a lease that protects it from removal.
+    /// The layer does not have to be read, because its file name is its digest.
     fn known_layer(&self, path: &MemberPath) -> Option<ContentLease> {
         let (_, name) = path.parent_and_name().filter(|_| is_blob(path))?;
         let layer = Digest::from_hex(std::str::from_utf8(name).ok()?).ok()?;

@@ -25,8 +25,8 @@ pub enum LayerFiles<'a> {
     /// A directory in the format of overlayfs, such as the writable layer of a container. The
     /// directory is not changed.
     Directory(&'a Path),
-    /// A tar archive, which may be compressed. An entry `.wh.NAME` (a whiteout) removes the parent
-    /// image's file NAME from the new image.
+    /// A tar archive, which may be compressed. An entry `.wh.NAME` (a whiteout) hides the file NAME
+    /// of the parent image.
     Archive(&'a mut dyn Read),
 }
 

@@ -41,8 +41,8 @@ struct OfferedImage {
 }
 
 impl ImageStore {
-    /// Sends the image with this registry digest to a store that calls [`Self::receive_copy`].
-    /// Blocks until the receiver has all layers that it needs.
+    /// Sends the image with this registry digest to another store, which must call
+    /// [`Self::receive_copy`]. Blocks until the receiver has all layers that it needs.
     ///
     /// # Errors
     /// If the connection breaks, or if the receiver asks for a layer that it is not allowed to get.
@@ -81,8 +81,8 @@ impl ImageStore {
         Some(OfferedImage { documents: [index, Some(manifest), Some(dir.read_config(&id).ok()?)], layers })
     }
 
-    /// Receives the image `name` from a store that calls [`Self::send_copy`]. The result is the same
-    /// as after a pull. Returns `None` if the sender lacks the image. Blocks during the copy.
+    /// Receives an image from another store, which must call [`Self::send_copy`]. The result is the
+    /// same as after a pull. Returns `None` if the sender lacks the image. Blocks during the copy.
     ///
     /// # Errors
     /// If `name` has no digest, if the sender sends unexpected content, if the connection breaks,
@@ -115,8 +115,8 @@ impl ImageStore {
     }
 }
 
-/// Returns the index, if there is one, and the manifest. Checks that `digest` matches the index (or
-/// the manifest, if there is no index), and that the index lists the manifest.
+/// Verifies and returns the index (if any) and the manifest. The first of these documents must
+/// match `digest`, and the index must list the manifest.
 fn verified_documents(digest: &Digest, index: Vec<u8>, manifest: Vec<u8>) -> Result<Vec<Document>, ImageError> {
     let has_index = !index.is_empty();
     let (first, rest) = if has_index { (index, manifest) } else { (manifest, Vec::new()) };

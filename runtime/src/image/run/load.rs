@@ -48,7 +48,7 @@ impl ImageStore {
         self.load_for(archive, &Platform::of_this_machine())
     }
 
-    /// Like [`Self::load`], but loads the images for the platform `wanted`.
+    /// Like [`Self::load`], but loads the images for the given platform.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::load`].
@@ -342,8 +342,8 @@ impl LayerSet {
         Ok(())
     }
 
-    /// Moves the layers out of `contents` and returns them. For layers that are already in the
-    /// store, returns leases instead.
+    /// Moves the new layers out of `contents` and returns them. For layers that the store already
+    /// has, returns the leases that protect them from removal.
     fn into_layers(self, contents: &mut ArchiveContents<'_>) -> (Vec<StagedLayer>, Vec<ContentLease>) {
         let (mut staged, mut leases) = (Vec::new(), Vec::new());
         for path in self.paths.values() {
@@ -357,8 +357,8 @@ impl LayerSet {
     }
 }
 
-/// Validates the rootfs type and the layer count in an image configuration. `name` identifies the
-/// configuration in error messages. `listed` is the layer count in the manifest.
+/// Validates the rootfs type and the layer count in an image configuration. The argument `listed`
+/// is the layer count in the manifest, and `name` identifies the configuration in error messages.
 pub(super) fn check_layer_count(
     oci_config: &OciConfig,
     name: &str,

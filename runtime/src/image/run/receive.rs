@@ -35,7 +35,7 @@ pub struct IncomingImage {
     layers: Vec<IncomingLayer>,
     spent: Mutex<BudgetUsage>,
     staged: Mutex<Vec<(StagedLayer, StagedBlob)>>,
-    /// These leases keep already stored layers from being removed during the pull.
+    /// Leases that prevent the removal of already stored layers during the pull.
     _leases: Vec<ContentLease>,
 }
 

@@ -50,10 +50,10 @@ pub(super) struct ContainerImage {
 }
 
 impl ImageStore {
-    /// Protects a container's image from removal until [`Self::release_container`]. Call this for
-    /// every container that can be started, including stopped ones. [`Self::pin`] is not enough,
-    /// because a pin lasts only until the container stops. Call this again with the new
-    /// `is_running` whenever the container starts or stops.
+    /// Protects a container's image from removal until [`Self::release_container`] is called.
+    /// Unlike [`Self::pin`], the protection continues after the container stops. Call this for
+    /// every container that can be started, including stopped ones. Call it again whenever
+    /// `is_running` changes.
     ///
     /// # Errors
     /// If the image does not exist.
@@ -74,9 +74,9 @@ impl ImageStore {
     /// layers, except layers that other images use. If `reference` is an id, removes the image with
     /// all its names.
     ///
-    /// With `force`, an image with several names can be removed by its id. `force` also removes an
-    /// image that is used by stopped containers, and these containers can still be started. An
-    /// image that is used by a running container is never removed.
+    /// `force` allows two more cases: removing by id an image that has several names, and removing
+    /// an image that stopped containers use. These containers can still be started afterwards. The
+    /// image of a running container is never removed.
     ///
     /// # Errors
     /// If the image does not exist or is still needed.
@@ -84,8 +84,8 @@ impl ImageStore {
         Ok(self.remove_with(|catalogue, users| catalogue.remove(reference, users, force))?.images)
     }
 
-    /// Removes all unused images that have no tag. If `all` is true, also removes unused images
-    /// that have a tag. An image is kept if `keep` returns true for it.
+    /// Removes all unused, untagged images. With the flag `all`, also removes unused tagged images.
+    /// Skips images for which the callback `keep` returns true.
     ///
     /// # Errors
     /// If the disk fails.
@@ -116,8 +116,8 @@ impl ImageStore {
         self.free_space(used.saturating_sub(share(watermarks.low_percent)), RECENT_USE)
     }
 
-    /// Removes unused images until at least `wanted_bytes` have become free, or until no more
-    /// images may be removed. Keeps images that were used within the last `recent_use`.
+    /// Removes unused images until at least `wanted_bytes` are freed, or until no removable image
+    /// is left. Keeps images whose last use was less than `recent_use` ago.
     pub(super) fn free_space(&self, wanted_bytes: u64, recent_use: Duration) -> Result<RemovedImages, ImageError> {
         let users = self.inner.state.lock().users();
         if self.garbage(&self.catalogue(), &users, recent_use).is_empty() {

@@ -159,9 +159,8 @@ impl OutgoingImage {
         &self.config
     }
 
-    /// Returns the digest of the index through which the image was pulled, or `None` if there was
-    /// no index. An index can list images for several platforms, but a push sends only this one
-    /// image.
+    /// Returns the digest of the multi-platform index through which the image was pulled, if any. A
+    /// push sends only this one image, not the other platforms in the index.
     #[must_use]
     pub fn index(&self) -> Option<&Digest> {
         self.index.as_ref()

@@ -1,8 +1,8 @@
 //! The image store and its public calls.
 //!
-//! The store has two locks. `writer` is held during a whole change, while layers are moved and the
-//! index is written. `state` is held only to read or replace the catalogue. So readers never wait
-//! for an import.
+//! The store has two locks. The `writer` lock is held for a whole change, while layers are moved
+//! and the index is written. The `state` lock is held only to read or replace the catalogue. So
+//! readers never wait for an import.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the clock")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +51,8 @@ pub(super) struct StoreInner {
 #[derive(Debug, Default)]
 pub(super) struct ImageStoreState {
     pub(super) catalogue: Arc<Catalogue>,
-    /// The pinned images, by the id of the container that needs them.
+    /// The images that are pinned (protected from removal), by the id of the container that needs
+    /// them.
     pub(super) pins: BTreeMap<String, BTreeSet<Digest>>,
     /// The images of all containers that can be started, by the id of the container.
     pub(super) containers: BTreeMap<String, ContainerImage>,
@@ -87,10 +88,9 @@ impl ImageStore {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Finds an image by its name, digest or unique id prefix, pins the image, and returns it.
-    /// `user` is the id of the container that will use the image. A pinned image cannot be removed
-    /// until the container has ended and [`Self::unpin`] is called. Also records that the image was
-    /// used now.
+    /// Finds an image by name, digest or unique id prefix, and pins it for the container with the
+    /// id `user`. A pinned image cannot be removed until the container has ended and
+    /// [`Self::unpin`] is called. Also updates the image's last-use time.
     ///
     /// # Errors
     /// [`ImageError::NotFound`], or an error if a layer is missing.
@@ -108,8 +108,8 @@ impl ImageStore {
         image.inspect_err(|_| self.undo_pin(user, &id, fresh))
     }
 
-    /// Undoes a failed call of [`Self::pin`]. `fresh` says whether that call added a new pin. An
-    /// older pin is kept.
+    /// Undoes a failed call of [`Self::pin`]. Removes the pin only if that call added it (`fresh`
+    /// is true), so an older pin is kept.
     fn undo_pin(&self, user: &str, id: &Digest, fresh: bool) {
         let mut state = self.inner.state.lock();
         if let Some(images) = state.pins.get_mut(user).filter(|_| fresh) {
@@ -118,7 +118,7 @@ impl ImageStore {
         state.pins.retain(|_, images| !images.is_empty());
     }
 
-    /// Releases all images that `user` has pinned.
+    /// Releases all images that are pinned for the container with the id `user`.
     pub fn unpin(&self, user: &str) {
         self.inner.state.lock().pins.remove(user);
     }
@@ -207,9 +207,8 @@ impl ImageStore {
     }
 }
 
-/// A lease on a layer or a blob. While the lease exists, this content is not removed, even if no
-/// image uses it any more. After the lease has ended, unused content is removed by the next change
-/// to the store or at the next start.
+/// Protects a layer or blob from removal, even if no image uses it. After the lease is dropped,
+/// unused content is removed by the next change to the store or at the next start.
 #[derive(Debug)]
 pub(super) struct ContentLease {
     store: ImageStore,

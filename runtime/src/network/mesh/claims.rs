@@ -22,7 +22,7 @@ impl<K, V> Default for Claims<K, V> {
 }
 
 impl<K: Copy + Ord, V: PartialEq> Claims<K, V> {
-    /// Replaces all claims of an owner.
+    /// Replaces all values (claims) that `owner` has set.
     pub(super) fn set(&mut self, owner: &str, values: BTreeMap<K, V>) {
         let keys: BTreeSet<K> = values.keys().copied().collect();
         for key in self.by_owner.remove(owner).unwrap_or_default().difference(&keys) {
@@ -58,7 +58,7 @@ impl<K: Copy + Ord, V: PartialEq> Claims<K, V> {
         self.by_key.iter().filter_map(|(key, claims)| Some((*key, &claims.last()?.1)))
     }
 
-    /// Marks a key as changed if its value meets `condition`.
+    /// Marks every key whose value meets `condition` as changed.
     pub(super) fn touch(&mut self, condition: impl Fn(&V) -> bool) {
         let keys: Vec<K> = self.iter().filter(|(_, value)| condition(value)).map(|(key, _)| key).collect();
         self.changed.extend(keys);
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_owner_cannot_remove_the_claim_of_the_new_owner() {
+    fn previous_owner_of_a_key_cannot_remove_the_new_owners_value() {
         let mut claims = Claims::default();
         claims.set("old", [(1, 'a'), (2, 'b')].into());
         claims.set("new", [(1, 'c')].into());
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn only_modified_claims_are_reported_as_changed() {
+    fn only_added_modified_or_removed_keys_are_reported_as_changed() {
         let mut claims = Claims::default();
         claims.set("web", [(1, 'a'), (2, 'b'), (3, 'c')].into());
         claims.take_changed();

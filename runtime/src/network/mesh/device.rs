@@ -130,9 +130,9 @@ pub(super) fn place(index: u32, mtu: u32, bridge: u32) -> Message {
     Message::new(RTM_NEWLINK, 0, &link::header(index, false), &list)
 }
 
-/// Returns the request that turns off address learning on this bridge port. Otherwise, a delayed
-/// frame from a removed remote container could divert the traffic of a local container with the
-/// same address.
+/// Returns the request that turns off address learning on this bridge port. An address can move
+/// from a remote container to a local one. With learning, a delayed frame from the old container
+/// could then divert the new container's traffic.
 pub(super) fn without_learning(index: u32) -> Message {
     let port = Attributes::new().u8(IFLA_BRPORT_LEARNING, 0);
     let info = Attributes::new().text(IFLA_INFO_SLAVE_KIND, "bridge").nest(IFLA_INFO_SLAVE_DATA, &port);
@@ -145,7 +145,7 @@ mod tests {
     use crate::network::netlink::replies;
 
     #[test]
-    fn changed_transport_settings_make_a_vxlan_device_outdated() {
+    fn vxlan_device_is_outdated_if_its_transport_settings_differ() {
         let transport = Transport { source: [10, 0, 0, 1].into(), port: 4789, tunnel: None };
         let role = DeviceRole::Port { bridge: "br0".into() };
         let spec = DeviceSpec { name: "v".into(), vni: 5000, transport, role };

@@ -23,14 +23,14 @@ const NTF_MASTER: u8 = 0x4;
 const NUD_NOARP: u16 = 0x40;
 const NUD_PERMANENT: u16 = 0x80;
 
-/// Identifies an entry of a device.
+/// Identifies a forwarding or neighbour entry of a VXLAN device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EntryKey {
-    /// The device sends frames for this address to a peer.
+    /// A forwarding entry that tells the device which peer gets the frames for this address.
     Forward(MacAddress),
-    /// The bridge sends frames for this address to the device.
+    /// A forwarding entry that tells the bridge to send frames for this address to the device.
     Port(MacAddress),
-    /// The hardware address of this IP address.
+    /// A neighbour entry that maps this IP address to a hardware address.
     Neighbour(IpAddr),
 }
 
@@ -47,7 +47,7 @@ pub(super) enum EntryValue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Remote {
     pub(super) hardware: MacAddress,
-    /// Number of the peer that has the interface, or `None` if there is no such peer.
+    /// Number of the peer that owns the interface, or `None` if no peer owns it.
     pub(super) peer: Option<u16>,
 }
 

@@ -75,7 +75,7 @@ pub enum MeshError {
         #[source]
         source: io::Error,
     },
-    /// A port cannot be reserved, or a setting cannot be changed.
+    /// A port on this machine cannot be reserved, or a machine setting cannot be changed.
     #[error(transparent)]
     Machine(#[from] NetworkError),
 }

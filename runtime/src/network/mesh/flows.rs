@@ -1,7 +1,7 @@
 //! Reads and deletes the UDP flows in the kernel's connection tracking.
 //!
-//! A UDP client with a fixed source port stays with the same backend as long as the client sends
-//! packets. So the client's flow must be deleted when this backend is removed. *Source:*
+//! As long as a UDP client sends packets from the same source port, they go to the same backend. So
+//! the client's flow must be deleted when this backend is removed. *Source:*
 //! `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::net::SocketAddr;
@@ -22,7 +22,8 @@ const CTA_PROTO_NUM: u16 = 1;
 const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
 const UDP: u8 = 17;
 
-/// The attribute types for one side of a flow: IPv4 address, IPv6 address and port.
+/// The netlink attribute types for the source or the destination of a flow: IPv4 address, IPv6
+/// address and port.
 const SOURCE: [u16; 3] = [1, 3, 2];
 const DESTINATION: [u16; 3] = [2, 4, 3];
 

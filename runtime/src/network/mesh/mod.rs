@@ -12,10 +12,10 @@
 //!
 //! **Virtual addresses** are rules in the network namespace of each client container
 //! (`tables/balancer.rs`). So the server sees the real client, and the bridge sees only real
-//! addresses. If the rules were in the machine's namespace, they would need source NAT, because
-//! answers go directly over the bridge and bypass the machine's IP layer. The price is one small
-//! batch for each local container when an address changes. If there are many containers, the thread
-//! of the mesh sends these batches, so no caller waits for them.
+//! addresses. Rules in the machine's namespace would need source NAT, because replies go directly
+//! over the bridge and bypass the machine's IP layer. The drawback of our design: when an address
+//! changes, each local container needs one small nftables batch. If there are many containers, the
+//! mesh's background thread sends these batches, so no caller waits for them.
 //!
 //! **Ingress** (`tables/ingress.rs`). When a connection arrives, a peer with local backends chooses
 //! one of these backends. A peer without local backends chooses another peer that has backends, and
@@ -23,10 +23,10 @@
 //! sender in the conntrack zone of the connection, and routes the answers back to that sender. So
 //! the backend sees the address of the client.
 //!
-//! **IPv6 clients** (`run/ipv6.rs`) take the same path between peers that have IPv6. The kernel
-//! cannot translate between IP versions. So the daemon relays a client to IPv4 if the backends do
-//! not listen on IPv6, or if their peer has no IPv6. Only the peer that runs the backends checks
-//! whether they listen on IPv6, so the other peers do not need this information.
+//! **IPv6 clients** (`run/ipv6.rs`) take the same path as IPv4 clients if both peers have IPv6. The
+//! kernel cannot translate between IP versions. So the daemon relays a client to IPv4 if the
+//! backends do not listen on IPv6, or if their peer has no IPv6. Each peer checks only whether its
+//! own backends listen on IPv6, and the other peers do not need this information.
 //!
 //! **Encryption.** The ingress network can be encrypted like an overlay. The devices of encrypted
 //! networks send their packets through one WireGuard tunnel (`run/tunnel.rs`), between link-local
@@ -35,18 +35,19 @@
 //! without firewall rules. IPsec would depend on such rules.
 //!
 //! **Invariants**
-//! - VXLAN packets are accepted only from the kernel of a peer, and not from the peer's users or
+//! - VXLAN packets are accepted only from a peer's kernel, and not from the peer's users or
 //!   containers. The guard table (`tables/guard.rs`) checks this, and is created before the first
-//!   device.
-//! - Packets from the ingress device reach only published ports, and never a third peer.
+//!   VXLAN device.
+//! - Packets from the ingress device reach only published ports. They are never forwarded to a
+//!   third peer.
 //! - A port has rules only while this process has reserved the port. So the mesh never takes the
 //!   connections of another program.
 //! - A change of a table is one atomic batch.
 //!
-//! **Repairs.** A thread compares the kernel with the desired state four times a second. While
-//! nothing changes, it only reads an empty queue of notifications. Since Linux 6.9, the tables
-//! belong to the sockets of this process, so other programs cannot change or flush them. On older
-//! kernels, the thread compares a table when the kernel's change counter has increased.
+//! **Repairs.** Four times a second, a thread checks whether the kernel still has the desired
+//! state. If nothing has changed, the check only reads an empty notification queue. Since Linux
+//! 6.9, the sockets of this process own the tables, so other programs cannot change or flush them.
+//! On older kernels, the thread checks a table whenever the kernel's change counter has increased.
 //!
 //! **Restart.** The objects in the kernel keep working without this process. Only the relay for
 //! IPv6 clients and the user-space tunnel (`run/user_tunnel.rs`) stop. A new process changes

@@ -41,14 +41,14 @@ pub(super) type MacAddress = [u8; 6];
 /// The protocol and number of a published port.
 pub(super) type PortId = (Protocol, u16);
 
-/// This machine.
+/// The identity and the network settings of this machine in the mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalPeer {
     /// Number of this machine, at least 1. No other peer may have the same number.
     pub number: u16,
     /// The address at which the other peers reach this machine.
     pub address: IpAddr,
-    /// UDP port of VXLAN. All peers must use the same port. Encrypted packets use the next port.
+    /// UDP port for VXLAN. All peers must use the same port. Encrypted packets use `port + 1`.
     pub port: u16,
     /// The network between the ingress devices. All peers must use the same values.
     pub ingress: IngressNetwork,
@@ -69,8 +69,8 @@ pub struct IngressNetwork {
 }
 
 impl IngressNetwork {
-    /// The default. The subnet is in the reserved range 240.0.0.0/4, so it does not overlap the
-    /// networks of the operator. Linux routes this range like any other range.
+    /// The default ingress network. Its subnet is in the reserved range 240.0.0.0/4, so it does not
+    /// overlap the operator's networks. Linux routes this range like any other range.
     pub const RESERVED: Self = Self {
         subnet: Ipv4Net::new_assert(Ipv4Addr::new(247, 90, 0, 0), 15),
         gateway: ANSWER_HOP.0,
@@ -102,7 +102,7 @@ pub(super) struct TunnelPeer {
     pub(super) endpoint: SocketAddr,
 }
 
-/// Another machine.
+/// Another machine in the mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// The address at which this machine reaches the peer.
@@ -158,8 +158,8 @@ pub struct IngressPort {
     pub is_local_only: bool,
     /// The backends on this machine.
     pub backends: Vec<SocketAddrV4>,
-    /// The IPv6 addresses of the `backends` that listen on IPv6. If the list is empty, the daemon
-    /// relays IPv6 clients to the `backends`.
+    /// The IPv6 addresses of the local backends that listen on IPv6. If the list is empty, the
+    /// daemon relays IPv6 clients to the IPv4 addresses in `backends`.
     pub ipv6_backends: Vec<SocketAddrV6>,
     /// The other peers that have backends. Each pair is (peer number, number of backends). These
     /// peers get connections only if this machine has no backend.
@@ -206,8 +206,8 @@ pub(super) fn address_from(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// Returns the number of bytes that VXLAN adds to a packet if the peers use the IP version of
-/// `address`.
+/// Returns the number of bytes that VXLAN adds to each packet. The number depends on the IP version
+/// of the underlay `address`.
 pub(super) const fn vxlan_overhead(address: IpAddr) -> u32 {
     if address.is_ipv4() { 50 } else { 70 }
 }
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ingress_addresses_skip_the_gateway() {
+    fn ingress_address_allocation_skips_the_gateway_address() {
         let network = IngressNetwork {
             subnet: "10.11.0.0/29".parse().unwrap(),
             gateway: [10, 11, 0, 2].into(),

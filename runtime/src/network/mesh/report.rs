@@ -32,14 +32,14 @@ pub struct MeshPart {
     pub problem: Option<String>,
 }
 
-/// A record of a change by another program that the mesh has reverted.
+/// A repair: the mesh has reverted a change that another program made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeshRepair {
     /// Time of the repair.
     pub time: SystemTime,
     /// Name of the repaired part.
     pub part: String,
-    /// Description of the damage.
+    /// Description of what was wrong before the repair.
     pub damage: String,
 }
 

@@ -33,11 +33,11 @@ const FRA_TABLE: u16 = 15;
 const FRA_FWMASK: u16 = 16;
 const FR_ACT_TO_TBL: u8 = 1;
 
-/// The multicast groups that report changes of links and neighbours, and of the addresses, routes
-/// and rules of both IP versions.
+/// The netlink multicast groups that report changes to links, neighbours, addresses, routes and
+/// routing rules, for both IPv4 and IPv6.
 pub(super) const NOTIFICATIONS: u32 = 0x1 | 0x4 | 0x10 | 0x100 | 0x40 | 0x400 | 0x80 | 0x4_0000;
 
-/// The metric that the kernel gives to the route of an IPv6 address.
+/// The metric of the subnet route that the kernel creates for each IPv6 address.
 const SUBNET_METRIC: u32 = 256;
 
 /// Number of the routing table for reply packets to other peers.
@@ -72,8 +72,8 @@ pub(super) fn parse_address_with_prefix(body: &[u8]) -> Option<(u32, IpAddr, u8)
     Some((device, address, *body.get(1)?))
 }
 
-/// Returns the request that looks up the route to the Internet for the IP version of `like`. The
-/// destination is an address that is reserved for documentation (RFC 5737, RFC 3849).
+/// Returns the request that looks up the default route for the same IP version as the address
+/// `like`. The lookup uses a destination that is reserved for documentation (RFC 5737, RFC 3849).
 pub(super) fn default_route(like: IpAddr) -> Message {
     let (target, bits) = match like {
         IpAddr::V4(_) => (IpAddr::from([192, 0, 2, 1]), 32),
@@ -153,8 +153,8 @@ pub(super) fn delete_rules(version: IpVersion, name: &str) -> Vec<Message> {
 }
 
 /// Returns the requests for the routing rules, each with a description.
-/// 1. Packets from the ingress device use the main table. They get a mark to pass the reverse path
-///    filter, so without this rule they would match rule 2.
+/// 1. Packets from the ingress device use the main table. Without this rule they would match rule
+///    2, because they carry a mark that lets them pass the reverse path filter.
 /// 2. All other marked packets use [`ANSWER_TABLE`].
 /// 3. IPv6 packets from the ingress network to Skep's own addresses use the main table. The source
 ///    address check for container packets needs this route.

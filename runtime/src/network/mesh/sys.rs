@@ -6,7 +6,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use rustix::fs::{Mode, OFlags};
 
-/// The kernel's `struct ifreq`, with the flags as the only member of its union.
+/// The kernel's `struct ifreq`. Of its union, only the flags member is used.
 #[repr(C, align(8))]
 struct InterfaceRequest {
     name: [u8; 16],

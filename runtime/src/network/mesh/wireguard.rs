@@ -61,7 +61,7 @@ pub(super) fn parse_peers(body: &[u8]) -> Option<Vec<PublicKey>> {
 /// A device in the kernel.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WireguardDevice {
-    /// The result of [`parse_family`].
+    /// The number of WireGuard's netlink family, from [`parse_family`].
     pub(super) family: u16,
     pub(super) index: u32,
 }

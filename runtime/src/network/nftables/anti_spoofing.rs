@@ -15,7 +15,8 @@
 //! }
 //! ```
 //!
-//! The first rules accept normal traffic, so its cost does not grow with the number of networks.
+//! The first rules accept normal traffic early. So the cost per packet does not grow with the
+//! number of networks.
 //!
 //! On a network that isolates its containers, the chain also drops frames that are not addressed to
 //! the machine. The kernel's flag for isolated ports would be simpler. But with
@@ -52,8 +53,8 @@ const FIRST: i32 = -300;
 /// together are far below the limit of 64 KiB for an attribute.
 const ELEMENTS_MAX: usize = 1000;
 
-/// The mask and the value of the bits that are the same in the interface group of every Skep bridge
-/// port.
+/// All Skep bridge ports have the same two highest bits in their interface group number. These
+/// constants are the mask and the value of those bits.
 const GROUP_MASK: u32 = 0xc000_0000;
 const GROUP_BITS: u32 = 0x4000_0000;
 
@@ -92,8 +93,8 @@ impl OwnSet {
         }
     }
 
-    /// Matches if an address in the packet does not belong to the bridge port. The address is at
-    /// `offset` in the header `base`.
+    /// Matches if the address at `offset` in the header `base` does not belong to the bridge port
+    /// that received the packet.
     fn lacks(self, program: Expressions, base: u32, offset: u32) -> Expressions {
         const NOT_IN_SET: u32 = 1;
         self.look_up(program, (base, offset), NOT_IN_SET)
@@ -130,7 +131,7 @@ impl PortAddress {
 /// A kind of frame that needs no further checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AllowedFrame {
-    /// A frame from a port that is not a container, for example from a VXLAN device.
+    /// A frame from a bridge port that does not belong to a container, such as a VXLAN device.
     ForeignPort,
     /// An IPv4 packet whose source address and hardware address belong to the port.
     Own,

@@ -25,7 +25,7 @@ use super::wire::{
 /// the limit of 64 KiB for an attribute.
 const ELEMENTS_MAX: usize = 1000;
 
-/// Name of the map that belongs to a balancing rule. The kernel replaces `%d` with a free number.
+/// Name of the backend map of a balancing rule. The kernel replaces `%d` with an unused number.
 const MAP_NAME: &str = "__map%d";
 
 /// A change of the table.
@@ -173,8 +173,8 @@ impl Snapshot {
     }
 }
 
-/// Returns the messages for one change. If the change creates a map, `set` is the id by which the
-/// other messages refer to that map. Each change in a batch needs a different id.
+/// Returns the messages for one change. If the change creates a map, the argument `set` becomes the
+/// map's id, which the other messages refer to. Each change in a batch needs a different id.
 pub(crate) fn encode(table: &str, change: &TableChange, set: u32) -> Vec<Message> {
     match change {
         TableChange::AddTable => vec![new_table(table)],
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn map_entry_is_removed_before_the_port_chain() {
+    fn port_map_entry_is_removed_before_its_chain() {
         let mut ports = Ports::default();
         publish(&mut ports, 2, &[80]);
         let mut have = Snapshot::default();

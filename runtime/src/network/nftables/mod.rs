@@ -37,9 +37,9 @@
 //! [`anti_spoofing`] computes the second table, which prevents containers from using each other's
 //! addresses.
 //!
-//! **Comments identify rules.** The comment of each rule is a digest of its content. A rule in the
-//! kernel cannot be changed, but only replaced. So if a rule has the expected comment, it also has
-//! the expected content, and the code need not decode the expressions of the rule.
+//! **Comments identify rules.** Each nftables rule has a comment that is a digest of the rule's
+//! content. The kernel cannot edit a rule in place. So a rule with the expected comment also has
+//! the expected content, and this code does not need to decode the rule's expressions.
 //!
 //! **IPv6** has its own table with the same chains for the networks, but without published ports.
 //! Published ports lead to IPv4 addresses, and the kernel cannot translate from IPv6 to IPv4. So

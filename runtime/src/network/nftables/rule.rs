@@ -40,8 +40,8 @@ impl PortMap {
     }
 }
 
-/// Number of the first 16-byte register. The second and third 4-byte words of this register can
-/// also be used as separate registers, which have their own numbers.
+/// Register numbers. `REGISTER` is the first 16-byte register. `SECOND_WORD` and `THIRD_WORD`
+/// address single 4-byte words inside that register.
 pub(super) const REGISTER: u32 = 1;
 pub(super) const SECOND_WORD: u32 = 9;
 const THIRD_WORD: u32 = 10;
@@ -72,10 +72,9 @@ pub(crate) enum Rule {
     /// Accepts an IPv4 packet from a container address of this bridge, so that most packets skip
     /// the route lookup in `GuardSource`. `address` is the machine's address on the bridge.
     AcceptSubnet { bridge: String, address: IpNet },
-    /// Skips destination NAT for packets to 127.0.0.0/8, so that these packets reach no published
-    /// port. This rule applies only to packets from other machines. The rule protects ports that
-    /// are published on 127.0.0.1, even if another program has enabled `route_localnet` for all
-    /// interfaces.
+    /// Skips destination NAT for packets that other machines send to 127.0.0.0/8. So other machines
+    /// cannot reach ports that are published on 127.0.0.1, even if another program has enabled
+    /// `route_localnet` for all interfaces.
     IgnoreLoopback,
     /// Looks up the destination address and port of a packet, and continues in the matching chain.
     /// Applies only to packets for this machine.
@@ -100,8 +99,8 @@ pub(crate) enum Rule {
     /// Accepts all packets to containers. This rule is used in chains of other programs. Accepting
     /// all packets is safe, because our own table already drops forbidden packets.
     AcceptTo { bridge: String },
-    /// Accepts packets of connections through a published port. Such connections continue after the
-    /// port was unpublished.
+    /// Accepts the packets of connections that were made to a published port. Such connections keep
+    /// working after the port is unpublished.
     AcceptPublished { bridge: String },
     /// Accepts replies to containers.
     AcceptKnown { bridge: String },
@@ -118,7 +117,7 @@ pub(crate) enum Rule {
     /// Jumps to `chain` if the packet comes from `bridge`. If that chain gives no verdict, the
     /// packet continues with the next rule.
     JumpFrom { bridge: String, chain: String },
-    /// Sends packets for a bridge to a chain.
+    /// Jumps to `chain` if the packet goes to `bridge`.
     JumpTo { bridge: String, chain: String },
     /// Drops packets that go to any interface other than this bridge.
     DropLeaving { bridge: String },
@@ -141,8 +140,8 @@ impl Rule {
         Digest::of(format!("{self:?}").as_bytes()).hex()[..16].to_owned()
     }
 
-    /// Encodes the rule as a list of expressions. For a balancing rule, `map` and `set` are the
-    /// name and the id of its backend map.
+    /// Encodes the rule as a list of expressions. For a balancing rule, `map` is the name of its
+    /// backend map, and `set` is the id of that map.
     pub(crate) fn expressions(&self, map: &str, set: u32) -> Attributes {
         let program = match self {
             Self::GuardLoopback { bridge } => drop_packet(from(bridge).address(DESTINATION, LOOPBACK)),
@@ -297,8 +296,8 @@ fn jump(program: Expressions, chain: &str) -> Expressions {
     program.then("immediate", &Attributes::new().be32(1, VERDICT).nest(2, &verdict(JUMP, Some(chain))))
 }
 
-/// Matches a packet from the bridge that has a forged source address. The address is forged if the
-/// routing table (`fib`) does not route this address to the bridge.
+/// Matches a packet that comes from the bridge with a forged source address. An address counts as
+/// forged if the routing table (`fib`) does not route it to the bridge.
 fn has_forged_source(bridge: &str) -> Expressions {
     const INTERFACE: u32 = 1;
     const OF_SOURCE_AND_ARRIVAL: u32 = 1 | 8;
@@ -306,9 +305,9 @@ fn has_forged_source(bridge: &str) -> Expressions {
     from(bridge).then("fib", &fib).compare(EQUAL, &[0; 4])
 }
 
-/// Matches packets that are addressed to this machine, and sends them to the chain of their port.
-/// The routing table (`fib`) contains the machine's own addresses, so the rule stays the same when
-/// these addresses change.
+/// Matches packets that are addressed to this machine, and jumps to the chain for their destination
+/// port. The rule looks up the machine's addresses in the routing table (`fib`), so it needs no
+/// update when these addresses change.
 fn dispatch(map: PortMap) -> Expressions {
     const ADDRESS_TYPE: u32 = 3;
     const OF_DESTINATION: u32 = 2;
@@ -351,8 +350,8 @@ pub(crate) fn backend_bytes(backend: PortBackend) -> [u8; 8] {
     [a, b, c, d, high, low, 0, 0]
 }
 
-/// Encodes a published port as a key of its map. Each part of the key has one word. In the map for
-/// ports on one address, the key begins with this address.
+/// Encodes a published port as a key for its nftables map. Each part of the key takes one 4-byte
+/// word. If the port is published on a single address, the key begins with that address.
 pub(crate) fn key_bytes(key: PortKey) -> Vec<u8> {
     let [high, low] = key.port.to_be_bytes();
     let port = [protocol_number(key.protocol), 0, 0, 0, high, low, 0, 0];

@@ -68,10 +68,10 @@ pub(crate) fn ipv6(bridges: &[Bridge], foreign_bridges: Option<&BTreeSet<String>
     for_bridges(bridges, true, foreign.as_ref())
 }
 
-/// Returns the chains that separate and masquerade the networks, for one address family. A
-/// forwarded packet first passes the `from-` chain of its source bridge. That chain can drop the
-/// packet, but cannot accept it. Then the `to-` chain of the destination bridge decides. So only
-/// the destination network can accept a packet.
+/// Returns the chains that separate and masquerade the networks, for one address family. Only the
+/// destination network can accept a forwarded packet. The packet first passes the `from-` chain of
+/// its source bridge, which can only drop it. Then the `to-` chain of the destination bridge
+/// accepts or drops it.
 fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
     let mut chains = BTreeMap::new();
     let (mut guard, mut input, mut masquerade) = (Vec::new(), Vec::new(), Vec::new());

@@ -42,7 +42,7 @@ impl Snapshot {
     }
 }
 
-/// A chain of any table.
+/// A chain that the kernel has listed. It may belong to another program's table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ListedChain {
     /// Name of the nftables table.
@@ -53,7 +53,7 @@ pub(crate) struct ListedChain {
     pub(crate) hook: Option<NetfilterHook>,
 }
 
-/// A rule of any chain.
+/// A rule that the kernel has listed. It may belong to another program's table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ListedRule {
     /// Name of the nftables table.
@@ -132,8 +132,8 @@ pub(crate) fn parse_rule(body: &[u8]) -> Option<ListedRule> {
     })
 }
 
-/// Returns the comment from the user data of a rule. The user data consists of entries with a type,
-/// a length and bytes. The entry of type 0 is the comment, which ends with a zero byte.
+/// Extracts the comment from a rule's user data. The user data is a list of type-length-value
+/// entries. The entry of type 0 is the comment, which ends with a zero byte.
 fn comment(data: &[u8]) -> Option<String> {
     let (&[kind, length], rest) = data.split_first_chunk::<2>()?;
     let payload = rest.get(..usize::from(length))?;

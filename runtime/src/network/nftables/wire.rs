@@ -85,7 +85,7 @@ pub(crate) const TYPE_PORT_ADDRESS6: u32 = (20 << 6) | 8;
 pub(crate) const TYPE_PORT_HARDWARE: u32 = (20 << 6) | 9;
 pub(crate) const TYPE_BACKEND: u32 = (7 << 6) | 13;
 
-/// Returns the fixed part of a netfilter message: family IPv4, version 0, and the resource.
+/// Returns the fixed part of a netfilter message: family IPv4, version 0, and the resource id.
 pub(crate) fn head(resource: u16) -> [u8; 4] {
     let [high, low] = resource.to_be_bytes();
     [super::super::netlink::wire::AF_INET, 0, high, low]

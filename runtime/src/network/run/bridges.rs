@@ -27,14 +27,14 @@ const REPAIR_STEPS: u32 = 8;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FoundBridge {
     pub(super) index: u32,
-    /// The MTU of the interface pairs.
+    /// The MTU for the veth pairs on this bridge.
     pub(super) mtu: u32,
 }
 
 /// The bridges of this node.
 #[derive(Debug)]
 pub(super) struct Bridges {
-    /// Name of the default network's bridge. The aliases of the other bridges contain this name.
+    /// Name of the default network's bridge. The other bridges store this name in their alias text.
     main: String,
     wanted: Vec<Bridge>,
     found: BTreeMap<String, FoundBridge>,
@@ -47,8 +47,7 @@ pub(super) struct Bridges {
     kernel: MachineLinks,
     listener: Option<ChangeListener>,
     needs_repair: bool,
-    /// All interfaces that the machine had at the last repair, except the loopback interface and
-    /// the interface pairs of containers.
+    /// The machine's interfaces at the last repair, except loopback and the containers' veth pairs.
     others: Vec<Link>,
     /// Interfaces that already forwarded packets before Skep changed the settings.
     before: Option<BTreeSet<String>>,
@@ -134,9 +133,9 @@ impl Bridges {
         std::mem::take(&mut self.removed)
     }
 
-    /// Returns the changed interfaces that may be container veths. Returns `None` if anything else
-    /// may have changed, so that a full repair is needed. The first call starts to listen for
-    /// changes.
+    /// Returns the indexes of changed interfaces that may be container veths. Returns `None` if
+    /// anything else may have changed. The caller must then do a full repair. The first call starts
+    /// to listen for changes.
     pub(super) fn take_changed_ports(&mut self) -> Result<Option<BTreeSet<u32>>, NetworkError> {
         if self.listener.is_none() {
             let groups = RTMGRP_LINK
@@ -264,8 +263,8 @@ impl Bridges {
         link_remover::delete(links).map_err(failed)
     }
 
-    /// Returns whether the IPv6 table must drop packets between interfaces that do not belong to
-    /// Skep. This is the case if the machine was not an IPv6 router before.
+    /// Returns whether the IPv6 table must drop packets between non-Skep interfaces. It must do so
+    /// if IPv6 forwarding was off until Skep enabled it.
     pub(super) fn restricts_ipv6(&self) -> bool {
         self.was_ipv6_off == Some(true)
     }
@@ -294,10 +293,10 @@ impl Bridges {
         bridges.map(|link| link.name.clone()).collect()
     }
 
-    /// Returns the interfaces that forwarded packets before Skep changed the settings. This list is
-    /// normally stored in a bridge alias. Otherwise it is read from the current settings. If
-    /// forwarding is already on for `default`, the original settings are unknown and the result is
-    /// empty.
+    /// Returns the interfaces that forwarded packets before Skep changed the settings. Reads this
+    /// list from a bridge alias, or else from the current settings. In the second case, the result
+    /// is empty if forwarding is already on for new interfaces (the `default` entry), because the
+    /// original settings are then unknown.
     fn find_forwarding_links(&self) -> BTreeSet<String> {
         let stored = self.others.iter().find_map(forwarding::from_alias);
         stored.unwrap_or_else(|| {

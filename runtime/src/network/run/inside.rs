@@ -15,9 +15,10 @@ use super::super::{Endpoint, NetworkError, NetworkSpec, Subnet, bridge, disk, li
 use super::links::failed;
 use crate::container::ContainerId;
 
-/// Maximum number of attempts to set up a macvlan or ipvlan interface. The interface from the
-/// container's previous run may still hold the addresses, because the kernel removes that interface
-/// in the background. After the last attempt, the caller gets the error "address already in use".
+/// Maximum number of attempts to set up a macvlan or ipvlan interface. Retries are needed because
+/// the kernel removes the container's previous interface in the background, and that interface may
+/// still hold the addresses. After the last attempt, the caller gets the error "address already in
+/// use".
 const ATTEMPTS: u32 = 200;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(25);
 

@@ -12,9 +12,9 @@ use super::super::net::{Socket, is_missing};
 use super::super::sys::Family;
 use super::super::veth;
 
-/// Delay before an interface pair is removed. During this delay, the kernel usually removes the
-/// pair automatically, together with the container's namespace. The automatic removal is cheaper,
-/// because it does not block other changes.
+/// Delay before a veth pair is removed. During this delay, the kernel usually removes the pair
+/// itself, together with the container's namespace. That is cheaper than an explicit removal,
+/// because it does not block other link changes.
 const DELAY: Duration = Duration::from_millis(250);
 
 /// Interfaces that wait for their removal.

@@ -1,4 +1,4 @@
-//! Manages the host ends of the containers' interface pairs.
+//! Manages the host ends of the containers' veth pairs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +13,7 @@ use super::link_remover::LinkRemover;
 use super::machine_links::MachineLinks;
 use crate::container::ContainerId;
 
-/// The host ends of all interface pairs.
+/// The host ends of all veth pairs.
 #[derive(Debug, Default)]
 pub(super) struct Links {
     kernel: MachineLinks,
@@ -53,9 +53,9 @@ impl Links {
         result
     }
 
-    /// Returns whether an interface needs no repair. If a container uses it, it must be the host
-    /// end of a veth pair and match its bridge's settings. Otherwise it must be a host end or
-    /// already deleted.
+    /// Returns whether an interface needs no repair. An interface that a container uses is intact
+    /// if it is a veth host end with the same settings as its bridge. An unused interface is intact
+    /// if it is a veth host end or was already deleted.
     pub(super) fn is_intact(&mut self, index: u32, bridges: &Bridges) -> bool {
         let is_used = self.attached.values().any(|used| *used == index);
         match self.kernel.socket().and_then(|socket| socket.get(&link::get_index(index), link::parse)) {
@@ -68,9 +68,9 @@ impl Links {
         }
     }
 
-    /// Returns whether a host end has disappeared since the last call, before [`Self::release`] was
-    /// called for it. This can happen because the kernel deletes a veth pair when its container
-    /// exits.
+    /// Returns whether a veth host end has disappeared since the last call, although it was not
+    /// released with [`Self::release`]. This can happen because the kernel deletes a veth pair when
+    /// its container exits.
     pub(super) fn take_lost_port(&mut self) -> bool {
         std::mem::take(&mut self.has_lost_port)
     }
@@ -100,8 +100,8 @@ impl Links {
     }
 
     /// Creates the macvlan or ipvlan interface of an endpoint in the container's namespace. Returns
-    /// a temporary interface name. The final name is set later, because the kernel would refuse it
-    /// now if the machine has an interface with that name.
+    /// the interface's temporary name. The final name is set later, because at creation it could
+    /// conflict with an interface name on the host.
     pub(super) fn make_child(
         &mut self,
         id: &ContainerId,

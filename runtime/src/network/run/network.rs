@@ -35,9 +35,9 @@ impl NetworkConfig {
         built_in(DEFAULT_NETWORK, self.bridge_name.clone(), self.bridge_address)
     }
 
-    /// Returns the gateway network. Containers on overlay networks get their default route and
-    /// their published ports from it. Its subnet has the same size as the default network's subnet,
-    /// and comes directly before it.
+    /// Returns the gateway network, which gives a default route and published ports to containers
+    /// on overlay networks. Its subnet directly precedes the default network's subnet, and has the
+    /// same size.
     #[must_use]
     pub fn gateway_network(&self) -> NetworkSpec {
         let default = self.bridge_address;
@@ -131,8 +131,8 @@ impl Network {
         MachineLinks::default().ipv6_addresses().unwrap_or_default()
     }
 
-    /// Turns on IPv6 for the default network, and the forwarding of IPv6 packets, if the machine
-    /// has IPv6. Returns whether endpoints can use [`NetworkSpec::with_own_ipv6`].
+    /// Enables IPv6 on the default network and IPv6 forwarding, if the machine has IPv6. Returns
+    /// whether endpoints can use [`NetworkSpec::with_own_ipv6`].
     #[must_use]
     pub fn use_ipv6(&self) -> bool {
         if self.state.lock().has_ipv6() {
@@ -165,14 +165,14 @@ impl Network {
         self.state.lock().reconcile()
     }
 
-    /// Adds the state of the bridges and tables after the last [`Self::reconcile`] to a report,
-    /// together with their repairs.
+    /// Adds the bridges, the tables and their repairs to a report. The report shows the state after
+    /// the last [`Self::reconcile`].
     pub fn add_to_report(&self, report: &mut MeshReport) {
         self.state.lock().add_to_report(report);
     }
 
-    /// Removes the bridges, the tables and all interface pairs, even if an earlier daemon with the
-    /// same configuration has created them. Also removes all endpoints and ports.
+    /// Removes the bridges, the tables and all veth pairs, including those left by an earlier
+    /// daemon with the same configuration. Also removes all endpoints and ports.
     ///
     /// # Errors
     /// If the kernel refuses a change. The other objects are still removed.
@@ -283,16 +283,16 @@ impl Network {
         self.state.lock().release_endpoint(id, network_id)
     }
 
-    /// Ends the lease of an endpoint that has no interface.
+    /// Releases the addresses of an endpoint that has no interface.
     pub(crate) fn cancel_lease(&self, id: &ContainerId, network_id: &str) {
         self.state.lock().endpoints.free(id, network_id);
     }
 
-    /// Publishes `ports` on this machine and forwards them to the container's address. Replaces the
-    /// earlier ports of container `id`. Several containers can publish the same port on the same
-    /// address. New connections are then distributed among these containers. Returns the published
-    /// ports, in which port 0 is replaced by a free port. A port without an address gets the
-    /// [`NetworkSpec::host_address`] of the network to which `address` belongs.
+    /// Publishes `ports` on this machine and forwards them to the container's `address`. This
+    /// replaces the ports that container `id` published before. Returns the published ports, with
+    /// port 0 replaced by a free port. If several containers publish the same port on the same
+    /// address, new connections are distributed among them. A port without a host address uses the
+    /// [`NetworkSpec::host_address`] of the network that contains `address`.
     ///
     /// # Errors
     /// If another process uses a port, if the machine does not have the requested address, or if
@@ -309,7 +309,8 @@ impl Network {
         let endpoint = state.endpoints.of(id).iter().find(|endpoint| endpoint.ipv4 == address);
         let host = endpoint.and_then(|endpoint| endpoint.network().host_address).map(IpAddr::V4);
         if host.is_some() && own != address && ports.iter().any(|port| port.address.is_none()) {
-            // Unpublish first: a port that is still bound on all addresses cannot be bound on one.
+            // Unpublish first. While a port is bound on all addresses, it cannot also be bound on a
+            // single address.
             state.publish(id, None)?;
         }
         let ports: Vec<_> =

@@ -17,20 +17,20 @@ impl Network {
         self.state.lock().bridges.set_overlay_mtus(mtus);
     }
 
-    /// Returns the containers that have lost an interface pair since the last call, for example
-    /// because somebody has deleted the host end of the pair. Also returns the containers whose
-    /// interfaces need another MTU. [`Self::reattach`] repairs these containers.
+    /// Returns the containers that need a repair with [`Self::reattach`]. Such a container has a
+    /// wrong MTU, or has lost a veth pair since the last call. For example, somebody may have
+    /// deleted the host end of the pair.
     #[must_use]
     pub fn take_damaged(&self) -> Vec<ContainerId> {
         self.state.lock().take_damaged()
     }
 
-    /// Makes the next [`Self::take_damaged`] search again, because a container could not be repaired.
+    /// Makes the next [`Self::take_damaged`] search again. Call this if a repair has failed.
     pub(crate) fn keep_damaged(&self) {
         self.state.lock().keep_damaged();
     }
 
-    /// Creates the lost interface pairs of a container again, and corrects the MTU of its other pairs.
+    /// Recreates a container's missing veth pairs, and corrects the MTU of its other pairs.
     ///
     /// # Errors
     /// Returns the error of the kernel.

@@ -268,8 +268,8 @@ impl ServedPort {
         self.backends.get(self.next % self.backends.len().max(1)).copied()
     }
 
-    /// Returns whether a UDP client can keep its container: the container is still a backend of the
-    /// port, and the task that relays its replies is still running.
+    /// Returns whether a UDP client can stay with its current container. The container must still
+    /// be a backend of the port, and the async task that relays its replies must still be running.
     fn is_current(&self, client: &UdpClient) -> bool {
         !client.answers.is_finished() && self.backends.contains(&client.backend)
     }
@@ -313,8 +313,8 @@ fn connect_client(
     Ok(UdpClient { backend, socket, answers: answers.abort_handle(), last_sent: Instant::now() })
 }
 
-/// Sends the answers of a container to the client. Ends when the container has been silent for the
-/// time [`CLIENT_IDLE`].
+/// Relays a container's replies to the UDP client. Returns if the container sends nothing for
+/// [`CLIENT_IDLE`].
 async fn relay_answers(table: Arc<PortTable>, number: u64, socket: Arc<UdpSocket>, path: DatagramPath) {
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Ok(received) = timeout(CLIENT_IDLE, socket.recv(&mut buffer)).await {

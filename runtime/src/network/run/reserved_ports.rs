@@ -54,8 +54,8 @@ impl ReservedPorts {
         Ok(reserved)
     }
 
-    /// Reserves the first free port in the range of `port`. `all` lists the container's ports. Port
-    /// numbers that `all` requests explicitly are skipped.
+    /// Reserves the first free port in the range of `port`. Skips port numbers that the container
+    /// also publishes explicitly. The argument `all` lists all ports of the container.
     fn reserve_in_range(
         &self,
         port: PublishedPort,
@@ -96,8 +96,8 @@ impl ReservedPorts {
         self.try_reserve(port, new)
     }
 
-    /// Reserves a published port, with one socket for each [`PortKey`] of the port. After an error,
-    /// `new` is unchanged.
+    /// Reserves a published port with one socket for each of its [`PortKey`]s. After an error, the
+    /// map `new` is unchanged.
     fn try_reserve(
         &self,
         mut port: PublishedPort,

@@ -1,4 +1,5 @@
-//! Creates network namespaces in advance, while no container is being created.
+//! Creates network namespaces in advance. This work is done at times when no containers are being
+//! created.
 //!
 //! Creating a network namespace is the slowest step of a container start, and all other network
 //! setup must wait for it. With a spare namespace, the daemon creates the interfaces while the shim
@@ -17,8 +18,8 @@ use super::super::{disk, net, sys};
 /// spares run out, each container creates its own namespace.
 const SPARES_MAX: usize = 16;
 
-/// The pool is refilled only after this much time without a request, so that refilling takes no CPU
-/// time from starting containers. On a busy node, requests come more often than this.
+/// The pool is refilled only after no namespace was requested for this long. This way, refilling
+/// does not slow down container starts. On a busy node, the pauses between requests are shorter.
 const QUIET_TIME: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]

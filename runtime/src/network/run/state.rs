@@ -128,7 +128,7 @@ impl NetworkState {
         self.main.routes_ipv6() && self.bridges.found(&self.main.name).is_some()
     }
 
-    /// Removes the networks that have no endpoints and are not kept.
+    /// Removes the networks that have no endpoints, except those that are marked to be kept.
     pub(super) fn remove_unused_networks(&mut self) -> Result<(), NetworkError> {
         if !self.endpoints.remove_unused() {
             return Ok(());
@@ -214,7 +214,7 @@ impl NetworkState {
         self.links.repair(&links, &self.bridges)
     }
 
-    /// Repairs the tables, and then the forwarding settings. So forwarding is enabled only after
+    /// Repairs the tables first and the forwarding settings second. Forwarding must stay off until
     /// the table blocks packets between non-Skep interfaces.
     fn repair_table(&mut self) -> Result<(), NetworkError> {
         if !self.is_settled {
@@ -264,8 +264,8 @@ impl NetworkState {
         }
     }
 
-    /// Creates an endpoint's veth pair. Adds its addresses to the anti-spoofing table before
-    /// connecting it to the bridge, so that even its first frame is checked.
+    /// Creates an endpoint's veth pair. Adds the endpoint's addresses to the anti-spoofing table
+    /// before the pair is connected to the bridge, so that even the first frame is checked.
     fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, endpoint: &Endpoint) -> Result<(), NetworkError> {
         let name = endpoint.network().bridge();
         let bridge = self.bridges.found(&name).map_or_else(|| self.find_again(&name), Ok)?;
@@ -314,8 +314,8 @@ impl NetworkState {
 
     /// Releases the ports and all endpoints of a container.
     pub(super) fn release(&mut self, id: &ContainerId) -> Result<(), NetworkError> {
-        // Release the addresses last. Otherwise, another container could get an address to which a
-        // published port is still forwarded.
+        // Release the addresses last. Otherwise, another container could get one of them while a
+        // published port still forwards to it.
         let unpublished = self.publish(id, None);
         self.restored.remove(id);
         let networks: Vec<String> = self.endpoints.of(id).iter().map(|e| e.network().id.clone()).collect();

@@ -36,17 +36,17 @@ pub(super) struct Table {
     bridges: Vec<Bridge>,
     /// Names in `bridges` that are already taken by non-Skep interfaces.
     refused: BTreeSet<String>,
-    /// Further interfaces that have rules in the machine's firewall.
+    /// Interfaces other than the bridges that also have accept rules in the machine's firewall.
     allowed: BTreeSet<String>,
     /// Interfaces whose rules must be removed from the machine's firewall.
     forgotten: BTreeSet<String>,
     foreign: Option<ForeignTraffic>,
-    /// Other bridges of the machine, or `None` if the machine is an IPv6 router.
+    /// The bridges that do not belong to Skep, or `None` if the machine is an IPv6 router.
     foreign_ipv6: Option<BTreeSet<String>>,
     base_chains: BTreeMap<String, Chain>,
     socket: Option<Socket>,
     snapshot: Option<Snapshot>,
-    /// The kernel's change counter for all tables at the time of `snapshot`.
+    /// The value of the kernel's nftables change counter when `snapshot` was taken.
     generation: u32,
     /// Whether a batch was sent since the start of the last repair.
     has_sent: bool,
@@ -132,7 +132,7 @@ impl Table {
         self.repair_legacy().map(|()| was_correct && self.has_sent)
     }
 
-    /// Returns the name of the tables in reports.
+    /// Returns the name under which the tables appear in reports.
     pub(super) fn part_name(&self) -> String {
         format!("tables {}", self.name)
     }
@@ -146,8 +146,8 @@ impl Table {
     }
 
     /// Restricts forwarding between non-Skep interfaces. `allowed` describes the permitted IPv4
-    /// traffic, and `ipv6` lists the bridges on which IPv6 traffic is permitted. `None` means no
-    /// restriction. The change takes effect at the next repair.
+    /// traffic. `ipv6` lists the bridges on which IPv6 traffic is permitted. For both arguments,
+    /// `None` means no restriction. The change takes effect at the next repair.
     pub(super) fn restrict_forwarding(&mut self, allowed: Option<ForeignTraffic>, ipv6: Option<BTreeSet<String>>) {
         if (&allowed, &ipv6) != (&self.foreign, &self.foreign_ipv6) {
             (self.foreign, self.foreign_ipv6) = (allowed, ipv6);

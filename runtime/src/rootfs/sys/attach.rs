@@ -35,9 +35,9 @@ const PROC: (i64, u64) = (0x9fa0, 1);
 pub struct MountSources(Vec<Option<OwnedFd>>);
 
 impl MountSources {
-    /// Opens the sources of mounts with shared or slave propagation. Later host mounts below such a
-    /// source must also appear in the container. For this to work, call this function before all
-    /// mounts are made private.
+    /// Opens the sources of mounts with shared or slave propagation. Call this before all mounts
+    /// are made private. Otherwise, later host mounts below such a source would not appear in the
+    /// container.
     ///
     /// # Errors
     /// If a source cannot be opened, or if it is on a mount without the requested propagation.
@@ -175,8 +175,8 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
     opened
 }
 
-/// Attaches the mount `tree` at the directory `at` of the new root. `tree` was opened before
-/// `pivot_root`.
+/// Attaches a detached mount (`tree`) in the new root. `at` is the target directory. The mount was
+/// opened before `pivot_root`.
 ///
 /// # Errors
 /// If a system call fails.

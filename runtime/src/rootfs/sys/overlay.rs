@@ -39,8 +39,8 @@ const DURABLE: (&str, &str) = ("index", "off");
 
 fn mount_layers(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
     let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    // The programs `df` and `mount` show this source, and some programs search for the word
-    // `overlay` there.
+    // Set the source name to `overlay`. `df` and `mount` show this name, and some programs search
+    // for it.
     fsconfig_set_string(context.as_fd(), "source", "overlay")?;
     for layer in overlay.layers.iter().rev() {
         fsconfig_set_string(context.as_fd(), "lowerdir+", layer)?;
@@ -92,10 +92,9 @@ fn one_call_options(overlay: &OverlayDirs, layers: &[Vec<u8>], label: Option<&st
         .concat()
 }
 
-/// Creates a symbolic link to each layer, highest layer first, and enters the directory that
-/// contains these links. The name of each link is a number, so that the option string is short. The
-/// links are on a memory filesystem below the mount point of the new root, so they disappear with
-/// the old root.
+/// Creates a symlink to each layer, highest layer first, and changes into the directory of these
+/// links. The links have numbers as names, which keeps the mount options short. They are on a tmpfs
+/// that the new root is mounted over, so they disappear with the old root.
 fn link_layers(overlay: &OverlayDirs) -> io::Result<Vec<Vec<u8>>> {
     mount("tmpfs", &overlay.target, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, None)?;
     chdir(&overlay.target)?;

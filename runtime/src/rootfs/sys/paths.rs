@@ -46,8 +46,8 @@ pub(super) fn open_directory(path: &Path) -> io::Result<OwnedFd> {
     }
 }
 
-/// Like [`open_directory`], creates a missing directory. Has a fast path with a single lookup if
-/// the parent exists and its path has no symbolic links.
+/// Creates a directory if it is missing, like [`open_directory`]. In the common case, this needs
+/// only one lookup: the parent exists, and its path contains no symlinks.
 ///
 /// # Errors
 /// Returns the errors of [`open_directory`].
@@ -95,8 +95,8 @@ fn path_error(error: Errno) -> io::Error {
     }
 }
 
-/// Opens a file in the root filesystem, and creates it if it is missing. A symbolic link is
-/// replaced by a file if it is dangling or points to another filesystem.
+/// Opens a file in the root filesystem, and creates it if it is missing. If the path is a symlink
+/// that is dangling or points to another filesystem, replaces the symlink with a file.
 ///
 /// # Errors
 /// If a system call fails.
@@ -125,10 +125,10 @@ const STEPS_MAX: usize = 10_000;
 /// Opens a mount point. Creates missing parent directories, and creates a missing last component as
 /// a directory or an empty file. Returns the descriptor, and whether anything was created.
 ///
-/// The function follows links itself, one part after the other, so that it can create the missing
-/// target of a link. If the path is in a volume, another container can swap links at the same time
-/// (a race). So the caller must check and use only the returned descriptor, and never the path.
-/// *Source:* CVE-2021-30465.
+/// This function resolves symlinks itself, one component at a time, so that it can create a link's
+/// missing target. If the path is in a volume, another container can swap links concurrently. So
+/// the caller must check and use only the returned descriptor, and never the path. *Source:*
+/// CVE-2021-30465.
 ///
 /// # Errors
 /// If the path goes through a non-directory or a symlink loop, or if a system call fails.

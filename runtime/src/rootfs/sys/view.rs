@@ -39,8 +39,8 @@ pub struct MountedRoot {
 }
 
 /// Mounts the root filesystem of a container, and then its volumes and other mounts. In `mounts`,
-/// outer directories must come before inner directories. The field `target` of `overlay` is not
-/// used. If `overlay` has no writable layer, missing mount points are created in memory.
+/// parent directories must come before their subdirectories. `overlay.target` is ignored. If
+/// `overlay` has no writable layer, missing mount points are created in memory.
 ///
 /// A tmpfs mount is skipped, because it is empty while the container is stopped. The image's files
 /// at that path are visible instead.
@@ -71,8 +71,8 @@ pub fn mount_root(
         // A thread with its own mount namespace also has its own umask.
         rustix::process::umask(Mode::empty());
         if let Some(workdir) = workdir {
-            // Ignore errors: the other files are still usable, and the container start reports the
-            // error.
+            // Ignore errors. The other files are still usable, and starting the container will
+            // report the same problem.
             let _ = paths::open_directory(Path::new(workdir));
         }
         for (mount, source) in mounts.iter().zip(sources) {

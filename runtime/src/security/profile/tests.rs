@@ -49,7 +49,7 @@ fn permissive_profile_allows_newer_system_calls() {
 }
 
 #[test]
-fn seccomp_rule_can_be_limited_to_certain_containers_or_machines() {
+fn seccomp_rule_can_depend_on_capabilities_architecture_and_kernel() {
     let rule = |name: &str, scope: &str| format!(r#"{{"names": ["{name}"], "action": "SCMP_ACT_ALLOW", {scope}}}"#);
     let rules = [
         rule("mount", r#""includes": {"caps": ["CAP_SYS_ADMIN"]}"#),
@@ -78,7 +78,7 @@ fn seccomp_rule_can_be_limited_to_certain_containers_or_machines() {
 }
 
 #[test]
-fn first_matching_seccomp_rule_decides() {
+fn first_matching_seccomp_rule_wins() {
     let profile = |more: &str| {
         format!(
             r#"{{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [

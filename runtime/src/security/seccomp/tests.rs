@@ -150,7 +150,7 @@ fn seccomp_filter_has_fewer_than_300_instructions() {
 }
 
 #[test]
-fn shortened_filter_gives_the_same_results() {
+fn optimized_seccomp_filter_behaves_like_the_original() {
     for capabilities in [CapabilitySet::default(), CapabilitySet::ALL] {
         let rules = call_rules(capabilities);
         let native = CallTable { actions: actions_by_number(&rules), newest: 470, refused: REFUSED, unknown: UNKNOWN };

@@ -82,7 +82,7 @@ pub(super) struct Execs {
     /// Becomes readable when a child process of the shim has ended. The shim must reap every ended
     /// child, because zombie processes would prevent the container from ending.
     ended: SignalFd,
-    /// Process ids and exit codes of ended processes that are not matched to an exec program yet.
+    /// Process ids and exit codes of reaped processes whose exec program is not known yet.
     unclaimed: Vec<(u32, i32)>,
     /// The limit on open files for exec programs. The shim itself has a higher limit.
     open_files: Rlimit,
@@ -150,9 +150,9 @@ impl Execs {
         let (child, mut exec) = prepared.map_err(failed("create the streams of the program"))?;
         let mut cloned = sys::clone_process(cgroups.unified.as_ref().map(AsFd::as_fd));
         if cloned.as_ref().is_err_and(|e| e.raw_os_error() == Some(libc::EBUSY)) {
-            // The container has created nested cgroups and enabled controllers for them. The kernel
-            // then allows no process directly in the container's cgroup. So the program starts in
-            // the cgroup of the init process.
+            // Start the program in the init process's cgroup. The kernel refuses the container's
+            // own cgroup, because the container has created nested cgroups and enabled controllers
+            // for them.
             let group = cgroup::nested_group(&config.groups, init).map_err(failed("open the container's cgroup"))?;
             cloned = sys::clone_process(Some(group.as_fd()));
         }
@@ -233,8 +233,8 @@ impl Execs {
             }
         }
         if self.all.iter().flatten().all(|exec| exec.status.is_none()) {
-            // The shim now knows the process ids of all exec programs. So no entry of `unclaimed`
-            // can belong to an exec program.
+            // The process ids of all exec programs are now known. So the remaining entries in
+            // `unclaimed` belong to other processes, and can be dropped.
             self.unclaimed.clear();
         }
     }

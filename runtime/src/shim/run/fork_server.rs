@@ -68,8 +68,8 @@ pub(super) fn open() -> io::Result<OwnedFd> {
     sys::reset_signals();
     sys::ignore_signals();
     sys::ignore_child_exits();
-    // All containers inherit these default limits. So containers need no system calls to set the
-    // limits.
+    // Set the default resource limits once here. All containers inherit them, which saves system
+    // calls at each container start.
     security::sys::set_default_limits();
     let requests = io::stdin().as_fd().try_clone_to_owned()?;
     nix::unistd::dup2_stdin(File::open("/dev/null")?)?;

@@ -30,10 +30,10 @@ const SHARED_MEMORY: &str = "/dev/shm";
 /// container, and in the v2 cgroup if the container has one. `has_network` is true if the
 /// container's network namespace already exists.
 ///
-/// If the container shares its pid namespace, processes of other containers can see the init
-/// process while the init process still has all privileges. These processes must not access the
-/// memory or the descriptors of the init process. So this function clears the dumpable flag, which
-/// the init process inherits. `execve` sets the flag again. *Source:* CVE-2016-9962.
+/// Clears the dumpable flag if the container shares its pid namespace. Other containers can then
+/// see the init process while it still has all privileges. The init process inherits the cleared
+/// flag, which stops them from accessing its memory or descriptors. `execve` sets the flag again.
+/// *Source:* CVE-2016-9962.
 pub(super) fn clone_init(
     options: &ShimOptions,
     has_network: bool,
@@ -128,8 +128,8 @@ fn open_shared_memory(process: ProcessId) -> io::Result<OwnedFd> {
 }
 
 /// Sets the resource limits and, if requested, the `no_new_privs` flag. With the `init` option,
-/// this process keeps running next to the program. In that case, also clears the dumpable flag, so
-/// that the program cannot read this process's memory.
+/// also clears the dumpable flag. This process then keeps running next to the program, and the
+/// program must not be able to read its memory.
 pub(super) fn set_limits(options: &ShimOptions) -> io::Result<()> {
     if options.has_init {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
@@ -176,7 +176,7 @@ pub(super) fn load_filter(config: &ShimConfig, defaults: &ShimDefaults, is_last:
     }
 }
 
-/// Changes the user. Keeps the capabilities if the last step needs them to load the system call
+/// Changes the user. Keeps the capabilities if they are still needed to load a custom system call
 /// filter.
 pub(super) fn become_user(options: &ShimOptions, user_ids: &UserIds) -> io::Result<()> {
     if options.needs_admin_for_filter() {
@@ -210,7 +210,7 @@ pub(super) fn end_processes(config: &ShimConfig) {
     }
 }
 
-/// Locks the directory of a durable writable layer until this process ends. Two containers must
+/// Locks the directory of a persistent writable layer until this process ends. Two containers must
 /// never use the same layer at the same time.
 pub(super) fn lock_home(config: &ShimConfig) -> io::Result<()> {
     if !config.overlay.is_durable {

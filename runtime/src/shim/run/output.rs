@@ -17,8 +17,8 @@ const CLIENTS_MAX: usize = 100;
 /// The assumed size of a pipe in bytes, if the kernel does not report the size. *Source:* pipe(7).
 const PIPE_BYTES: usize = 64 * 1024;
 
-/// Maximum size in bytes to which the shim enlarges a client's pipe after the program has ended. If
-/// the client does not read, any further output is lost for this client.
+/// After the program has ended, the shim enlarges a client's pipe to hold the remaining output.
+/// This is the maximum pipe size in bytes. A client that does not read loses any output beyond it.
 const CLIENT_PIPE_MAX: usize = 16 << 20;
 
 /// Maximum number of reads from a terminal after the program has ended. The kernel stores at most
@@ -153,9 +153,9 @@ impl ProgramOutput {
         self.source = None;
     }
 
-    /// Returns the maximum number of reads after the end of the program. The number is enough to
-    /// empty a full pipe, even if the program has enlarged the pipe. Without this limit, the shim
-    /// might read forever, because another process may still write to the pipe.
+    /// Returns the maximum number of reads after the program has ended. Without a limit, the shim
+    /// might read forever, because another process may still write to the pipe. The limit is high
+    /// enough to empty a full pipe, even if the program has enlarged the pipe.
     fn reads_max(&self) -> usize {
         match self.source.as_ref().map(fcntl_getpipe_size) {
             Some(Ok(size)) => size.max(PIPE_BYTES) / READ_MAX + 2,
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn program_waits_for_a_slow_client() {
+    fn slow_client_applies_backpressure_to_the_program() {
         let (mut stream, mut program, mut client) = stream();
         let mut written = 0;
         while is_read(&stream) {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_client_gets_all_output_of_an_ended_program() {
+    fn slow_client_gets_all_output_after_the_program_exits() {
         let (mut stream, mut program, mut client) = stream();
         let mut written = 0;
         while is_read(&stream) {

@@ -34,8 +34,8 @@ const STAT_MAX: usize = 1024;
 /// Runs the fork server. The fork server receives its requests on standard input, which is a
 /// socket. This function returns after the daemon has disconnected.
 ///
-/// Forked processes also return from this function if they fail, for example an init process that
-/// could not execute the program.
+/// A forked process also returns from this function if it fails. For example, an init process
+/// returns if it cannot execute the program.
 #[must_use]
 pub fn main(args: &[OsString]) -> ExitCode {
     let ([], Ok(requests)) = (args, fork_server::open()) else { return ExitCode::from(2) };
@@ -189,8 +189,8 @@ fn cgroup_failure(error: &dyn std::error::Error) -> Failure {
     Failure { text: format!("{error}{cause}"), code: None }
 }
 
-/// Runs the shim after the init process was created. First sends the id of the init process to the
-/// daemon, so that the daemon can attach the network while the init process sets up the root
+/// Supervises the container after its init process was created. First sends the init process's id
+/// to the daemon. The daemon can then attach the network while the init process sets up the root
 /// filesystem.
 fn supervise_container(parts: (ShimConfig, ShimDefaults, InitProcess), control: OwnedFd) -> ExitCode {
     let (config, defaults, child) = parts;

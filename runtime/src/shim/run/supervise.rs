@@ -118,8 +118,8 @@ impl Shim {
         }
     }
 
-    /// Runs until the container has ended. The process of an exec program also returns from this
-    /// function, but only if it could not execute the program.
+    /// Runs until the container has ended. A forked exec process also returns from this function if
+    /// it cannot execute its program.
     pub(super) fn run(mut self) -> ExitCode {
         if self.write_state().is_err() || self.create_watchdog().is_err() {
             return self.abandon();
@@ -178,9 +178,9 @@ impl Shim {
         Ok(ready.map(|(source, _)| *source).collect())
     }
 
-    /// Returns all descriptors that the shim must wait for. The status socket comes before the
-    /// pidfd of the init process. So the shim reads an error report of the init process before
-    /// handling the exit of this process.
+    /// Returns all descriptors that the shim must poll. The status socket comes before the init
+    /// process's pidfd. So if the init process reports an error and exits, the shim handles the
+    /// error report first.
     fn sources(&self) -> Vec<(EventSource, PollFd<'_>)> {
         let mut all = Vec::with_capacity(8);
         all.extend(self.status.iter().map(|fd| (EventSource::Status, PollFd::new(fd, PollFlags::IN))));
@@ -209,8 +209,8 @@ impl Shim {
         let (length, descriptors) = received.unwrap_or_default();
         match InitReport::decode(&message[..length]) {
             Some(InitReport::Ready) => {
-                // When the daemon receives `Created`, it reads the state file. `run` has already
-                // written that file.
+                // The daemon reads the state file as soon as it receives `Created`. This is safe,
+                // because `run` has already written that file.
                 self.phase = Phase::Created;
                 self.reply(0, &ShimReply::Created);
             }

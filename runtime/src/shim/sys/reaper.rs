@@ -43,8 +43,8 @@ pub fn fork_program() -> io::Result<()> {
 /// once from the terminal, and once from the container's first process.
 fn enter_foreground() {
     let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
-    // Without a terminal, this call fails, which does no harm. With a terminal, the kernel would
-    // stop this process if SIGTTOU was not blocked.
+    // This call fails harmlessly if there is no terminal. SIGTTOU must be blocked here, or the
+    // kernel would stop this process.
     let _ = tcsetpgrp(io::stdin(), getpid());
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-/// A JSON object without fields. Docker's API uses it for sets of strings, such as `{"80/tcp":
-/// {}}`.
+/// An empty JSON object. Docker's API encodes a set of strings as a map whose values are empty
+/// objects, such as `{"80/tcp": {}}`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct NoFields {}
 

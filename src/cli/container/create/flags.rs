@@ -276,8 +276,7 @@ impl CreateFlags {
         for path in &self.label_file {
             texts.extend(file_lines(&(context.read)(path)?)?);
         }
-        // Labels on the command line come last, because the last value of a label replaces earlier
-        // values.
+        // Add the command-line labels last, so that they override the labels from files.
         texts.extend(self.label.iter().cloned());
         labels(&texts)
     }

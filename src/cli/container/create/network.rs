@@ -70,7 +70,8 @@ impl NetworkFlags {
         Ok(ports)
     }
 
-    /// Writes the network settings into `host`. Returns the networks of the container.
+    /// Writes the network settings into the host configuration `host`. Returns the container's
+    /// networks.
     ///
     /// # Errors
     /// If a network or a host is invalid.

@@ -51,7 +51,8 @@ impl PublishedPorts {
         for (place, target) in targets.enumerate() {
             let host_port = match &published {
                 None => String::new(),
-                // The daemon chooses a free port of the range.
+                // One target port with a range of host ports: the daemon picks a free port from the
+                // range.
                 Some(published) if is_one && published.start() != published.end() => {
                     format!("{}-{}", published.start(), published.end())
                 }
@@ -99,8 +100,8 @@ fn with_protocol(text: &str) -> Result<(&str, String), String> {
 /// Parses the text before the target port. Returns the host address and the published ports.
 fn split_address(text: &str) -> Result<(String, &str), String> {
     let Some((ip, published)) = text.rsplit_once(':') else {
-        // With one colon, the text before the colon is the published port, as in `8080:80`. An
-        // address without a published port needs two colons, as in `127.0.0.1::80`.
+        // Without a colon here, the text is just the published port, as in `8080:80`. To give only
+        // an address, users must write two colons, as in `127.0.0.1::80`.
         return Ok((String::new(), text));
     };
     let ip = ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(ip);

@@ -59,16 +59,16 @@ pub(crate) enum Overall {
     },
 }
 
-/// Phase of the wait for a service.
+/// The current phase while a command waits for a service to converge.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum WaitPhase {
     /// Tasks are starting.
     Working,
     /// An update is being rolled back. Contains the reason for the rollback, which can be empty.
     RollingBack(String),
-    /// All tasks are running. Contains the remaining time for which the command monitors the tasks.
+    /// All tasks are running. Contains how much longer the command monitors them.
     Verifying(Duration),
-    /// A task failed while the command watched it. The replacement of the task is starting.
+    /// A task failed while the command was waiting, and its replacement is starting.
     TaskFailed,
     /// The service with this id or name has converged.
     Converged(String),
@@ -181,8 +181,8 @@ fn bar(done: u64, total: u64) -> String {
     format!("[{}>{}]", "=".repeat(filled), " ".repeat(BAR_WIDTH - filled))
 }
 
-/// Returns whether this is a task line that has a progress bar. Returns false for the header of a
-/// job, although the header also has a bar.
+/// Returns whether `line` shows a task with a progress bar. A job's header also has a bar, but does
+/// not count.
 pub(super) fn has_bar(line: &str) -> bool {
     let start = line.len().saturating_sub(BAR_WIDTH + 3);
     let bar = line.get(start..).and_then(|end| end.strip_prefix('[')).and_then(|end| end.strip_suffix(']'));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn each_task_state_changes_the_length_of_the_progress_bar() {
+    fn progress_bar_advances_with_each_task_state() {
         let filled = |name| slot_line(&slot(1, state(name)), false).matches('=').count();
         assert_eq!(STAGES.map(filled), [5, 11, 16, 22, 27, 33, 38, 44, 50]);
         let back = |name| slot_line(&slot(1, state(name)), true).matches('=').count();
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn last_progress_line_shows_the_reason_for_waiting() {
+    fn last_progress_line_shows_the_current_phase() {
         let cases = [
             (
                 WaitPhase::Verifying(Duration::from_secs(4)),
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_header_says_that_an_update_is_rolled_back() {
+    fn progress_header_shows_a_rollback_in_progress() {
         let header = &lines(&snapshot(WaitPhase::RollingBack(String::new())))[0];
         assert_eq!(header, "overall progress: rolling back update: 1 out of 3 tasks");
     }
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_shows_only_totals_for_more_than_twenty_tasks() {
+    fn progress_shows_only_totals_if_there_are_more_than_twenty_tasks() {
         let many = |count| ProgressSnapshot {
             overall: Overall::Tasks { running: 0, total: count },
             slots: (1..=count).map(|index| slot(index, SlotState::Empty)).collect(),

@@ -64,8 +64,8 @@ impl Screen {
         out
     }
 
-    /// Returns the output for a file or pipe, which contains only new lines. Omits progress bars
-    /// and empty slots, and writes the countdown only once.
+    /// Returns the new lines to append to a file or pipe. Omits progress bars and empty slots, and
+    /// writes the countdown only once.
     fn append(&mut self, lines: &[String]) -> String {
         let useful: Vec<String> = lines.iter().filter(|line| !has_bar(line) && !is_empty_slot(line)).cloned().collect();
         let new = useful.iter().filter(|line| !self.drawn.iter().any(|drawn| is_repeated(drawn, line)));
@@ -88,9 +88,8 @@ fn up(lines: usize) -> String {
     if lines == 0 { String::new() } else { format!("\x1b[{lines}A") }
 }
 
-/// Fits lines into the width of the terminal. If several tasks have the same error, only the first
-/// of them shows the full error, wrapped if necessary. The other errors are truncated to one line.
-/// Lines with progress bars are also truncated.
+/// Fits the lines to the terminal width. The first occurrence of an error is wrapped and shown in
+/// full. Repeats of that error and lines with a progress bar are truncated.
 fn fitted(lines: &[String], columns: usize) -> Vec<String> {
     let mut known = BTreeSet::new();
     let mut fitted = Vec::new();
@@ -128,8 +127,8 @@ fn wrapped(line: &str, columns: usize) -> Vec<String> {
     parts
 }
 
-/// Truncates a line so that it is shorter than the width of the terminal. A line that exactly fills
-/// the width would also wrap. Does not truncate if the width is unknown (0).
+/// Truncates a line to less than the terminal width, because even a line of exactly that width
+/// would wrap. Does not truncate if the width is unknown (0).
 ///
 /// Replaces control characters by spaces, because a control character in an error text could move
 /// the cursor.
@@ -177,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn unchanged_progress_line_is_not_written_to_a_pipe_again() {
+    fn piped_output_does_not_repeat_unchanged_progress_lines() {
         let mut screen = Screen::new(ProgressOutput::Plain);
         assert_eq!(
             draw(&mut screen, &["overall progress: 0 out of 1 tasks", "1/1:"]),

@@ -27,7 +27,7 @@ pub(super) fn field_header(field: &str, columns: &[Column]) -> String {
 
 struct HeaderBuilder<'a> {
     columns: &'a [Column],
-    /// The header for `.` in each enclosing `{{with}}` or `{{range}}` block.
+    /// For each enclosing `{{with}}` or `{{range}}` block, the column header to print for `{{.}}`.
     dots: Vec<String>,
     out: String,
 }
@@ -127,7 +127,7 @@ mod tests {
         &[Column { header: "ID", field: "ID" }, Column { header: "CONTAINER ID", field: "Container" }];
 
     #[test]
-    fn table_header_is_the_name_of_the_column_or_field() {
+    fn table_header_is_derived_from_the_template_fields() {
         let cases = [
             ("{{.ID}}\t{{.Container}}", "ID\tCONTAINER ID"),
             ("{{.TLSStatus}}\t{{.CreatedAt}}\t{{.IPAddress}}", "TLS STATUS\tCREATED AT\tIP ADDRESS"),

@@ -21,7 +21,7 @@ pub(crate) struct Column {
 pub(crate) enum Format {
     /// The default table.
     Table,
-    /// A table with a column for each part of the template. Tabs separate the parts.
+    /// `table TEMPLATE`: a custom table. Each tab in the template starts a new column.
     TableOf(OutputTemplate),
     /// One line of JSON per row.
     Json,
@@ -59,8 +59,8 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    /// Returns the listing in the given format. With `quiet`, the default table is replaced by a
-    /// list of ids. As in Docker, `quiet` does not change any other format.
+    /// Formats the listing. If `quiet` is set, the default table is replaced by a list of ids. As
+    /// in Docker, all other formats ignore `quiet`.
     ///
     /// # Errors
     /// [`FormatError::Evaluate`] if the template uses a field that does not exist.

@@ -8,8 +8,8 @@ const PADDING: usize = 3;
 
 /// Aligns lines of cells. The last cell of a line is not padded and does not widen its column.
 ///
-/// A line with too few cells interrupts a column. The column width is computed separately above and
-/// below that line.
+/// If a line has no cell in a column, that column is split at this line. The parts above and below
+/// the line get separate widths.
 pub(crate) fn align(lines: &[Vec<String>]) -> String {
     align_with(lines, MIN_WIDTH, PADDING)
 }
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn line_with_fewer_cells_resets_the_column_width() {
+    fn line_without_tabs_resets_the_column_widths() {
         assert_eq!(align_text("a\tb\nplain\nlonger than ten\tb"), "a         b\nplain\nlonger than ten   b\n");
     }
 

@@ -8,7 +8,7 @@ use crate::cli::format::error::FormatError;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// One object of a listing.
+/// The input of a template: one row of a listing.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Row {
     /// An object with Docker's field names. All rows of a listing have the same fields. An empty

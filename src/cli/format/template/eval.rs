@@ -162,8 +162,8 @@ impl<'v> Evaluator<'v> {
         Ok(piped.unwrap_or(Cow::Owned(Value::Null)))
     }
 
-    /// Calls the first operand with the other operands as arguments. The value of the previous
-    /// command is the last argument.
+    /// Evaluates one command of a pipeline: calls its first operand with the other operands as
+    /// arguments. The result of the previous command is passed as the last argument.
     fn command<'t: 'v>(
         &mut self,
         command: &'t TemplateCommand,
@@ -189,8 +189,8 @@ impl<'v> Evaluator<'v> {
         }
     }
 
-    /// Evaluates `and` and `or`. Returns the first operand that decides the result, and does not
-    /// evaluate the operands after it.
+    /// Evaluates the functions `and` and `or` with short-circuiting. Returns the operand that
+    /// decided the result.
     fn and_or<'t: 'v>(
         &mut self,
         stop_at: bool,
@@ -273,8 +273,8 @@ impl<'v> Evaluator<'v> {
         }
     }
 
-    /// Returns the lookup map that has this name. Only the row itself has such maps; its nested
-    /// objects have none.
+    /// Returns the lookup map with this name, such as `Label` in `{{.Label "k"}}`. Only the row
+    /// itself has lookup maps, not its nested objects.
     fn lookup(&self, value: &SharedValue<'v>, name: &str) -> Option<SharedValue<'v>> {
         if self.is_row(value) { self.row.lookups.get(name).map(Cow::Borrowed) } else { None }
     }

@@ -15,8 +15,8 @@ pub(super) const NAMES: [&str; 23] = [
     "printf", "println", "slice", "split", "title", "truncate", "upper",
 ];
 
-/// Maximum width or length in a template, in characters. No terminal is this wide, so a larger
-/// number is probably a typo. Such a template fails instead of allocating a lot of memory.
+/// Maximum value of a width or length argument, in characters. No terminal is this wide, so a
+/// larger number is probably a typo. The template then fails instead of allocating a lot of memory.
 pub(crate) const MAX_WIDTH: usize = 10_000;
 
 type CallArguments<'a, 'v> = &'a [Cow<'v, Value>];
@@ -81,8 +81,8 @@ impl FunctionCall<'_, '_> {
         }
     }
 
-    /// Returns the argument at `position`, which must be a string. `of` is the expected number of
-    /// arguments.
+    /// Returns the string argument at `position`. The parameter `of` is the number of arguments
+    /// that the template function expects.
     fn text(&self, position: usize, of: usize) -> Result<&str, ValueProblem> {
         let wanted = ["0", "1", "2", "3"];
         match self.arguments.get(position) {
@@ -131,8 +131,8 @@ impl FunctionCall<'_, '_> {
     fn index(&self) -> CallResult {
         let (first, keys) = self.arguments.split_first().ok_or_else(|| self.count("at least 1"))?;
         let mut value: &Value = first;
-        // Like Go, returns an empty string for an unknown key or a missing map, because the values
-        // in Docker's maps are strings.
+        // Like Go, return an empty string for an unknown key or a missing map. Docker's maps hold
+        // strings, and Go returns the zero value of that type.
         let absent = Value::String(String::new());
         for key in keys {
             value = match (value, &**key) {

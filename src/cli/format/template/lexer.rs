@@ -87,8 +87,8 @@ impl<'a> Lexer<'a> {
         if self.rest().trim_start().starts_with("/*") { self.comment(open) } else { self.action(open) }
     }
 
-    /// Adds a text token. First replaces `\n` and `\t`, and then removes spaces. So `{{- ` also
-    /// removes a line break that was written as `\n`.
+    /// Adds a text token. The escapes `\n` and `\t` are expanded before whitespace is trimmed. So
+    /// the trim marker `{{- ` also removes a line break that was written as `\n`.
     fn text(&mut self, start: usize, text: &str, trim_start: bool, trim_end: bool) {
         let expanded = if self.expand { text.replace("\\t", "\t").replace("\\n", "\n") } else { text.to_owned() };
         let mut kept = expanded.as_str();
@@ -132,8 +132,8 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Skips `}}` or ` -}}` if one of them comes next. Returns true for ` -}}`, because the spaces
-    /// after it must be removed. Returns `None` if neither of them comes next.
+    /// Consumes the end of an action. Returns `Some(true)` for ` -}}`, which trims the following
+    /// whitespace, and `Some(false)` for `}}`. Returns `None` if the action does not end here.
     fn close(&mut self) -> Option<bool> {
         let word = self.rest().trim_start();
         let blanks = self.rest().len() - word.len();

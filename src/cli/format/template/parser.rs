@@ -12,7 +12,7 @@ use serde_json::Value;
 type ParseResult<T> = Result<T, LocatedProblem<SyntaxProblem>>;
 
 /// Maximum nesting depth of blocks and parentheses. A deeper template is rejected. Real templates
-/// have only a few levels, and the call stack is large enough for far more than this maximum.
+/// have only a few levels, and this depth is far from overflowing the stack.
 const MAX_DEPTH: usize = 64;
 
 /// Keywords of the language. No function can have one of these names.
@@ -30,8 +30,8 @@ pub(super) fn parse(lexemes: &[Lexeme], length: usize) -> ParseResult<Vec<Templa
     }
 }
 
-/// The reason why a block ended: the parser reached the end of the source, `{{end}}` or `{{else`.
-/// After `{{else`, the closing `}}` is not read yet, because an `if` can follow.
+/// What ended a block: the end of the source, `{{end}}` or `{{else`. The `}}` after `{{else` has
+/// not been consumed yet, because the action can also be `{{else if ...}}`.
 enum Stop {
     Source,
     End,
@@ -178,8 +178,8 @@ impl<'a> Parser<'a> {
         Ok(body)
     }
 
-    /// Parses the part after the word `else`. This is either `}}` and a block, or another `if` or
-    /// `with` that ends at the same `{{end}}`.
+    /// Parses an `else` branch, starting after the keyword. The branch is either a plain block, or
+    /// an `else if` or `else with` that shares the outer `{{end}}`.
     fn otherwise(&mut self, kind: BranchKind) -> ParseResult<Vec<TemplateNode>> {
         match (self.peek_word(), kind) {
             (Some("if"), BranchKind::If | BranchKind::With) => Ok(vec![self.branch(BranchKind::If, "if")?]),
@@ -195,8 +195,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Parses a pipeline up to `}}` or `)`. `most` is the maximum number of variables before `:=`
-    /// or `=`.
+    /// Parses a pipeline up to `}}` or `)`. The parameter `most` limits the number of variables
+    /// before `:=` or `=`.
     fn pipeline(&mut self, most: usize) -> ParseResult<Pipeline> {
         let (variables, assigns) = self.declaration(most)?;
         let mut commands = vec![self.command()?];

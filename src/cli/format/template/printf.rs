@@ -53,7 +53,8 @@ pub(super) fn printf(pattern: &str, arguments: &[Cow<'_, Value>]) -> Result<Stri
     Ok(out)
 }
 
-/// Like Go's `Sprint`, adds a space between two values if neither is a string.
+/// Like Go's `Sprint`, concatenates the values. Adds a space between two values if neither is a
+/// string.
 pub(super) fn print(arguments: &[Cow<'_, Value>]) -> String {
     let mut out = String::new();
     for (index, value) in arguments.iter().enumerate() {
@@ -65,7 +66,7 @@ pub(super) fn print(arguments: &[Cow<'_, Value>]) -> String {
     out
 }
 
-/// Like Go's `Sprintln`, adds a space between all values, and a line break at the end.
+/// Like Go's `Sprintln`, joins the values with spaces and appends a line break.
 pub(super) fn println(arguments: &[Cow<'_, Value>]) -> String {
     let words: Vec<_> = arguments.iter().map(|value| verbose(value)).collect();
     format!("{}\n", words.join(" "))

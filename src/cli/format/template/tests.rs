@@ -159,7 +159,7 @@ fn range_action_iterates_over_lists_and_objects() {
 }
 
 #[test]
-fn template_variables_are_valid_only_in_their_block() {
+fn template_variables_have_block_scope() {
     check(&[
         ("{{$x := .Name}}{{$x}}", "web"),
         ("{{$x := 1}}{{if true}}{{$x = 2}}{{end}}{{$x}}", "2"),
@@ -276,8 +276,8 @@ fn template_fails_after_too_many_evaluation_steps() {
     assert!(matches!(error, FormatError::Evaluate { problem: ValueProblem::TooManySteps(_), .. }), "{error}");
 }
 
-/// Generates pieces of templates. Joining random pieces gives more valid templates than joining
-/// random characters.
+/// Generates template fragments. Random fragments form a valid template more often than random
+/// characters do.
 fn piece() -> impl Strategy<Value = String> {
     let words = [
         "{{", "}}", "{{- ", " -}}", ".", ".Name", ".Spec", ".Ports", "$", "$x", " := ", " = ", ", ", "|", " ", "(",

@@ -28,8 +28,8 @@ pub(super) fn verbose(value: &Value) -> String {
     }
 }
 
-/// Like Go, prints a float with as few digits as possible. Uses an exponent for numbers below
-/// 0.0001, and for one million or more.
+/// Like Go, prints a float with as few digits as possible. Uses scientific notation if the number
+/// is below 0.0001 or at least one million.
 fn number_text(number: &Number) -> String {
     let float = number.as_f64().unwrap_or_default();
     let plain = !number.is_f64() || float == 0.0 || (1e-4..1e6).contains(&float.abs());
@@ -52,8 +52,8 @@ fn exponent_text(float: f64) -> String {
     }
 }
 
-/// Returns whether `{{if}}` treats the value as true. This is the case if the value is not null,
-/// false, zero or empty.
+/// Returns whether `{{if}}` treats the value as true. Only null, false, zero and empty values are
+/// false.
 pub(super) fn truth(value: &Value) -> bool {
     match value {
         Value::Null => false,

@@ -67,8 +67,8 @@ pub(crate) fn go_duration(duration: Duration) -> String {
     }
 }
 
-/// Returns `amount / unit` with at most `digits` digits after the point, and without trailing
-/// zeros.
+/// Formats `amount / unit` as a decimal number without trailing zeros. The parameter `digits`
+/// limits the number of decimal places.
 fn decimal(amount: u64, unit: u64, digits: usize) -> String {
     let text = format!("{}.{:0digits$}", amount / unit, amount % unit);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()

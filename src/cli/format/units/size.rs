@@ -8,7 +8,7 @@ const BINARY: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 /// Returns a size with at most three digits, for `image ls`: `12.3MB`. The units are powers of
 /// 1000.
 ///
-/// For 999,900 bytes, this function returns `1MB`. Docker prints `1e+03kB`.
+/// Unlike Docker, which prints `1e+03kB` for 999,900 bytes, this function returns `1MB`.
 pub(crate) fn decimal_size(bytes: u64) -> String {
     sized(bytes, 1000.0, 3, DECIMAL)
 }
@@ -35,7 +35,8 @@ fn sized(bytes: u64, base: f64, digits: usize, units: [&str; 7]) -> String {
     text
 }
 
-/// Rounds a number to `digits` significant digits, and removes trailing zeros after the point.
+/// Rounds a number to the given number of significant digits, and removes trailing zeros after the
+/// decimal point.
 fn significant(amount: f64, digits: usize) -> String {
     let before = format!("{amount:.0}").len();
     let text = format!("{amount:.*}", digits.saturating_sub(before));

@@ -198,7 +198,7 @@ fn options_that_would_have_no_effect_are_refused() {
 }
 
 #[test]
-fn update_accepts_an_unchanged_option_that_no_longer_has_an_effect() {
+fn update_tolerates_an_ineffective_option_if_it_is_unchanged() {
     let before = spec(&["--restart-max-attempts", "3", "box"]).unwrap();
     let mut after = before.clone();
     after.task.restart.condition = RestartCondition::None;

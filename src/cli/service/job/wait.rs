@@ -29,8 +29,8 @@ pub(super) fn schedule(service: &pb::Service) -> Option<Schedule> {
     service.spec.as_ref()?.job.as_ref()?.schedule.clone()?.try_into().ok()
 }
 
-/// Waits for the end of the run that begins when a job is created or updated. A scheduled job does
-/// not run immediately. For such a job, the function only prints the time of the next run.
+/// Waits until the run that was started by creating or updating a job has ended. A scheduled job
+/// does not start immediately, so the function only prints the time of its next run.
 ///
 /// # Errors
 /// Same as [`wait_for_run`].

@@ -162,8 +162,8 @@ impl PrivilegesBody {
         let parts = [("user", user), ("role", role), ("type", r#type), ("level", level)];
         let parts = parts.into_iter().filter(|(_, value)| !value.is_empty());
         let parts: Vec<String> = parts.map(|(name, value)| format!("{name}:{value}")).collect();
-        // Docker's API cannot express the `filetype` option or the order of the options. Keep
-        // unchanged options exactly as stored, so that an update does not replace the tasks.
+        // Keep the stored SELinux options if the client has not changed them. Docker's API cannot
+        // express `filetype` or the option order, and losing these would replace the tasks.
         let options = &mut privileges.selinux_options;
         options.retain(|option| option.starts_with("filetype:") || parts.contains(option));
         let added: Vec<String> = parts.into_iter().filter(|part| !options.contains(part)).collect();

@@ -1,8 +1,9 @@
 //! Translates the bodies of swarm requests into messages for the managers.
 //!
-//! A Docker client changes a service by sending its whole spec, but it knows only Docker's fields.
-//! So each body has a method `apply`, which writes Docker's fields into the stored message and
-//! leaves all other fields unchanged. A new service starts from an empty message.
+//! A Docker client updates a service by sending the whole spec, but it does not know Skep's
+//! additional fields. So each body has a method `apply`, which writes Docker's fields into the
+//! stored message and leaves all other fields unchanged. A new service starts from an empty
+//! message.
 //!
 //! **Invariants**
 //! - An unsupported field is rejected with an explanation.

@@ -307,10 +307,10 @@ fn apply_update(body: Option<UpdateBody>, stored: &mut Option<pb::UpdateConfig>)
 }
 
 impl PortBody {
-    /// Converts the port. Skep-specific fields are copied from the stored port with the same
+    /// Converts the port, and copies Skep-specific fields from the stored port with the same
     /// target. For example, a port keeps its bind address when the client changes the published
-    /// port number. A port with two bind addresses has two entries in `stored`. The first call
-    /// removes the entry that it uses, so that the next call gets the other address.
+    /// port number. If a port has two bind addresses, it has two entries in `stored`. The matched
+    /// entry is then removed from `stored`, so that the next call matches the other one.
     fn apply(self, stored: &mut Vec<pb::PortConfig>) -> Result<pb::PortConfig, HttpError> {
         refuse_if(!self.name.is_empty(), "the name of a port", "Skep does not store it")?;
         let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];

@@ -96,7 +96,7 @@ fn spec_of_skep() -> pb::ServiceSpec {
 }
 
 #[test]
-fn update_keeps_both_addresses_of_a_port() {
+fn update_keeps_the_ipv4_and_ipv6_bind_addresses_of_a_port() {
     let mut stored = spec_of_skep();
     let first = pb::PortConfig { published: 8080, ..stored.ports[0].clone() };
     stored.ports = vec![first.clone(), pb::PortConfig { bind_address: "::1".into(), ..first }];
@@ -125,7 +125,7 @@ fn delays_keep_nanosecond_precision() {
 }
 
 #[test]
-fn failed_rollback_pauses_instead_of_rolling_back_again() {
+fn rollback_config_turns_the_rollback_action_into_pause() {
     let config = json!({"FailureAction": "rollback"});
     let shown = shown(&created(&json!({"UpdateConfig": config, "RollbackConfig": config})));
     assert_eq!(shown["UpdateConfig"]["FailureAction"], "rollback");
@@ -153,7 +153,7 @@ fn missing_fields_get_docker_defaults() {
 }
 
 #[test]
-fn spec_survives_a_round_trip_through_the_docker_command() {
+fn spec_survives_a_round_trip_through_the_docker_cli() {
     let stored = spec_of_skep();
     for image in ["web:latest".to_owned(), format!("web:latest@sha256:{}", "1".repeat(64))] {
         let mut body = shown(&stored);
@@ -180,7 +180,7 @@ fn update_from_a_docker_client_keeps_skep_specific_settings() {
 }
 
 #[test]
-fn shared_namespace_is_shown_and_kept_in_an_update() {
+fn shared_pid_namespace_survives_inspect_and_update() {
     let mut stored = spec_of_skep();
     container(&mut stored).privileges.as_mut().unwrap().pid_container = "db".into();
     let body = shown(&stored);
@@ -189,7 +189,7 @@ fn shared_namespace_is_shown_and_kept_in_an_update() {
 }
 
 #[test]
-fn loaded_image_changes_only_with_its_id() {
+fn update_changes_a_local_image_only_if_the_image_id_differs() {
     let [old, new] = ["1", "2"].map(|digit| format!("sha256:{}", digit.repeat(64)));
     let mut stored = spec_of_skep();
     container(&mut stored).image_digest.clone_from(&old);
@@ -224,7 +224,7 @@ fn unsupported_fields_are_refused() {
 }
 
 #[test]
-fn node_spec_keeps_its_name() {
+fn name_is_parsed_from_the_node_spec() {
     let body = parse::<NodeSpecBody>(&json!({"Name": "first", "Role": "worker", "Availability": "active"}));
     assert_eq!(body.into_spec().unwrap().name, "first");
 }

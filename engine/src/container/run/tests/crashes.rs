@@ -202,7 +202,7 @@ async fn durable_container_survives_a_power_failure_at_any_point() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn daemon_crash_leaks_no_files_of_a_transient_container() {
+async fn transient_container_leaks_no_files_after_a_daemon_crash() {
     crash_at_each_step(removed_at_end("sleep"), false).await;
     crash_at_each_step(removed_at_end("sleep"), true).await;
 }

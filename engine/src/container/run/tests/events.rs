@@ -106,7 +106,7 @@ async fn automatic_restart_publishes_no_restart_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn simple_operations_such_as_pause_publish_one_event() {
+async fn pause_unpause_rename_and_update_each_publish_one_event() {
     let (bed, containers, mut events) = begin("sleep").await;
     containers.pause("c1").await.unwrap();
     containers.unpause("c1").await.unwrap();

@@ -246,9 +246,9 @@ impl Machine for FakeMachine {
         self.change("create", id, create).await
     }
 
-    /// Starts a scripted program. `missing` cannot be executed. `exit CODE MS` exits after MS
-    /// milliseconds. `eat` runs out of memory. `ignore` ignores the stop signal. All other programs
-    /// run until a signal ends them.
+    /// Starts a scripted program. The command selects the behavior: `missing` cannot be executed,
+    /// `exit CODE MS` exits after MS milliseconds, `eat` runs out of memory, and `ignore` ignores
+    /// the stop signal. All other programs run until a signal ends them.
     async fn start(&self, id: &ContainerId) -> Result<ContainerInfo, RuntimeError> {
         let now_ms = self.world.now_ms();
         let info = self.change_run("start", id, |run| {

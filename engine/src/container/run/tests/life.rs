@@ -224,7 +224,7 @@ async fn anonymous_volumes_are_removed_with_their_container() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn task_container_gets_its_run_at_creation() {
+async fn runtime_container_is_created_together_with_a_task_container() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     let id = "task-0123456789".to_owned();
@@ -277,7 +277,7 @@ async fn renamed_container_keeps_its_new_name_after_a_reboot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn exec_exit_code_is_available_after_it_finishes() {
+async fn exit_code_is_available_after_an_exec_finishes() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", config("sleep")).await;
@@ -345,7 +345,7 @@ async fn daemon_restart_does_not_restore_an_old_health_status() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_cannot_start_while_its_files_are_in_use() {
+async fn container_start_waits_while_its_files_are_in_use() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", config("sleep")).await;

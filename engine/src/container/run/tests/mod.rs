@@ -1,5 +1,5 @@
-//! Tests the calls for containers on a machine with scripted programs. The time is simulated, so a
-//! test that waits for an hour takes milliseconds.
+//! Tests the container operations on a fake machine whose programs follow a script. The time is
+//! simulated, so a test that waits for an hour takes milliseconds.
 #![expect(clippy::disallowed_methods, reason = "tests start tasks and touch files")]
 
 mod crashes;

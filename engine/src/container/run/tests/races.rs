@@ -125,7 +125,7 @@ async fn random_calls(seed: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn starting_container_can_be_force_removed() {
+async fn container_can_be_force_removed_while_it_is_starting() {
     for seed in 0..100 {
         let bed = TestBed::new(seed);
         let containers = bed.open().await;

@@ -39,7 +39,7 @@ async fn image_platforms_can_be_read_without_a_pull() {
 }
 
 #[tokio::test]
-async fn pulled_image_does_not_count_as_loaded() {
+async fn pulled_image_is_not_treated_as_a_local_only_image() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     registry.add_image("web", "latest", &[tar(1, 10)]);
     let name = ImageReference::parse(&format!("{}/web", registry.address)).unwrap();

@@ -240,7 +240,7 @@ fn frames(bytes: &[u8], end: End) -> Body {
     let pieces: Vec<_> = bytes.chunks(FRAME_BYTES).map(|part| Ok(Frame::data(Bytes::copy_from_slice(part)))).collect();
     let last = match end {
         End::Normal => futures_util::stream::empty().boxed(),
-        // The pause lets the server send the frames before it notices the error.
+        // Yield once, so that the server sends the earlier frames before it sees the error.
         End::Break => futures_util::stream::once(async {
             tokio::task::yield_now().await;
             Err(io::Error::other("broken"))

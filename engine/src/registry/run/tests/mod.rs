@@ -75,8 +75,8 @@ fn password() -> Credentials {
     Credentials::Password { username: "me".to_owned(), password: "secret".to_owned() }
 }
 
-/// Returns a tar archive with one file. The content of the file cannot be compressed, so that the
-/// fake registry sends the layer in many frames.
+/// Returns a tar archive with one file. The file content is incompressible, so the compressed layer
+/// stays large and is sent in many frames.
 fn tar(seed: u8, length: usize) -> Vec<u8> {
     let mut state = u32::from(seed) + 1;
     let content = std::iter::repeat_with(|| {

@@ -109,7 +109,7 @@ async fn large_upload_is_split_if_the_registry_requires_chunks() {
 }
 
 #[tokio::test]
-async fn large_upload_is_split_after_an_early_disconnect() {
+async fn large_upload_is_retried_in_chunks_after_an_early_disconnect() {
     let registry = FakeRegistry::start().await;
     let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
     let name = format!("{}/web", registry.address);
@@ -164,8 +164,7 @@ async fn refused_push_does_not_change_the_tag() {
     assert!(matches!(digest, RegistryError::Image(ImageError::BadReference { .. })), "{digest}");
 }
 
-/// The registry can send an upload to another server. That other server must not receive the
-/// password.
+/// The registry can redirect an upload to another server, which must not receive the password.
 #[tokio::test]
 async fn credentials_are_not_sent_to_a_separate_upload_server() {
     let (registry, storage, node) = (FakeRegistry::start().await, FakeRegistry::start().await, Node::new());

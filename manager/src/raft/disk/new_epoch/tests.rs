@@ -70,7 +70,7 @@ async fn new_epoch_keeps_all_entries_of_the_old_log() {
 }
 
 #[test]
-fn raft_directory_is_unchanged_if_a_new_epoch_fails() {
+fn failure_to_start_a_new_epoch_leaves_the_raft_directory_unchanged() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("manager");
     assert!(matches!(start_new_epoch(&path), Err(RaftError::Empty { .. })));
@@ -90,7 +90,7 @@ fn raft_directory_is_unchanged_if_a_new_epoch_fails() {
 }
 
 #[test]
-fn new_epoch_replaces_an_unfinished_directory() {
+fn new_epoch_cleans_up_after_an_interrupted_attempt() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("manager");
     let old = follower(&path);

@@ -306,7 +306,8 @@ impl SnapshotTrial {
             Some(SnapshotInterruption::Install) => {
                 self.manager.install_snapshot();
                 self.change_state();
-                // The writer must not read from the state that this new backup freezes.
+                // Start a backup, which freezes the new state. The snapshot writer must not confuse
+                // this frozen state with its own.
                 self.backup = Some(self.manager.store().snapshot());
             }
             Some(SnapshotInterruption::ChangeKey) => self.manager.driver.set_key_sealed(&node_key(), true).unwrap(),

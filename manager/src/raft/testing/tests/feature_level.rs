@@ -17,7 +17,7 @@ impl Group {
 }
 
 #[test]
-fn outdated_member_stops_before_applying_a_new_feature_level() {
+fn member_stops_instead_of_applying_an_unsupported_feature_level() {
     let mut group = Group::of(3, 13);
     let leader = group.leader();
     let old = [1, 2, 3].into_iter().find(|id| *id != leader).unwrap();

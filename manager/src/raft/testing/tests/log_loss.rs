@@ -67,7 +67,7 @@ fn former_leader_with_an_outdated_log_receives_the_lost_entries() {
 /// In a group of three, one member never received an acknowledged entry, and a second member has
 /// lost it. Together they have a quorum, but they must not elect a leader.
 #[test]
-fn member_that_lost_entries_does_not_elect_an_outdated_candidate() {
+fn member_that_lost_entries_does_not_vote_for_an_outdated_candidate() {
     let mut group = Group::of(3, 12);
     group.write(100);
     group.until_all_have(100);
@@ -78,8 +78,8 @@ fn member_that_lost_entries_does_not_elect_an_outdated_candidate() {
     group.kill(behind);
     group.write(101);
     group.until_all_have(101);
-    // The victim learns that it has lost entries. The leader dies before it can send these entries
-    // again.
+    // The member `victim` learns that it has lost entries. The leader dies before it can send these
+    // entries again.
     group.restore_old_disk(victim, copy);
     let mut rounds = 0..TIMEOUT_TICKS;
     while !group.members.get_mut(&victim).unwrap().take_log_loss() {

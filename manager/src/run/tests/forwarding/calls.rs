@@ -44,8 +44,8 @@ async fn forwarded_call_preserves_headers_and_trailers() {
     assert_eq!(response.headers().get("x-header").unwrap(), "kept");
     let mut answer = response.into_body();
     for piece in ["one", "two", "three"] {
-        // The service echoes each piece before the test sends the next one. So the manager streams
-        // the request and does not buffer it.
+        // The service echoes each piece before the test sends the next one. This proves that the
+        // manager streams the request and does not buffer it.
         feed.send(Ok::<_, Status>(Frame::data(Bytes::from_static(piece.as_bytes())))).await.unwrap();
         let frame = tokio::time::timeout(TIME_LIMIT, answer.frame()).await.unwrap().unwrap().unwrap();
         assert_eq!(frame.into_data().unwrap(), piece);
@@ -246,8 +246,8 @@ async fn unfinished_requests_of_one_node_do_not_block_other_nodes() {
         for _ in 0..=WORKER_REQUESTS_MAX {
             let rest = futures_util::stream::pending::<Result<Frame<Bytes>, Status>>();
             // Without `unconstrained`, Tokio's cooperative scheduling pauses this async task after
-            // about 100 polls. Later calls would then be pending for that reason, and not because
-            // they wait for a permit.
+            // about 100 polls. The test would then mistake a paused call for a call that waits for
+            // a semaphore permit.
             let mut call = tokio::task::unconstrained(start_call(77, Body::new(StreamBody::new(rest))));
             assert!(futures_util::poll!(&mut call).is_pending());
             unfinished.push(call);

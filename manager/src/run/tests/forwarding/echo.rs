@@ -260,7 +260,8 @@ pub(super) fn call(method: &str, body: Body) -> Request<Body> {
     call_to("Control", method, body)
 }
 
-/// Returns a request that needs no authorization. The response reports the caller, as for `GetWho`.
+/// Returns a request that needs no authorization. Like the `GetWho` response, its response contains
+/// the caller's identity.
 pub(super) fn public_call() -> Request<Body> {
     call_to("Ca", "Join", Body::empty())
 }

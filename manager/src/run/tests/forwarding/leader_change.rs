@@ -217,7 +217,7 @@ async fn interrupted_response_ends_with_an_error() {
 }
 
 #[tokio::test]
-async fn waiting_calls_end_when_the_manager_stops() {
+async fn pending_calls_end_when_the_manager_stops() {
     let group = ForwardingGroup::new(2).await;
     group.set_leader(None);
     let waiting = start_call(&group, 2, "GetWho");

@@ -64,7 +64,7 @@ fn file_changes_are_listed_as_in_docker() {
 }
 
 #[test]
-fn new_layer_contains_no_mount_points() {
+fn committed_layer_omits_mount_points() {
     needs_root!();
     let container = changed_container();
     let mut archive = Vec::new();
@@ -107,7 +107,7 @@ fn file_with_the_whiteout_prefix_is_refused() {
 }
 
 #[test]
-fn overlayfs_references_to_lower_layers_are_refused() {
+fn commit_refuses_overlayfs_redirect_and_metacopy_files() {
     needs_root!();
     for (file, attribute) in [("moved", "trusted.overlay.redirect"), ("moved/f", "trusted.overlay.metacopy")] {
         let container = Container::new();
@@ -133,7 +133,7 @@ fn export_contains_only_the_containers_own_files() {
 }
 
 #[test]
-fn size_counts_a_hard_linked_file_only_once() {
+fn container_size_counts_a_hard_linked_file_only_once() {
     let container = Container::new();
     assert_eq!(container.files.size_bytes().unwrap(), 0);
     container.put("home/upper/a", &"x".repeat(1000)).put("home/upper/d/b", &"x".repeat(7));

@@ -34,8 +34,8 @@ pub(super) fn set_attributes(fd: BorrowedFd<'_>, attributes: &MemberAttributes) 
 }
 
 /// Sets an extended attribute. Like other tools, skips it if the filesystem does not support it.
-/// File capabilities are never skipped: they cause an error, because the program would fail later
-/// without them.
+/// For file capabilities, missing support is an error, because the program would fail later without
+/// them.
 fn set_xattr(fd: BorrowedFd<'_>, name: &[u8], value: &[u8]) -> Result<(), WriteError> {
     match rustix::fs::fsetxattr(fd, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) if name != b"security.capability" => Ok(()),

@@ -96,9 +96,9 @@ impl LayerWriter {
         Ok(())
     }
 
-    /// Replaces a whiteout with a directory, and opens the directory. Returns
-    /// [`WriteError::ThroughLink`] if the file is a symbolic link. Refuses all other types of
-    /// files.
+    /// Replaces a whiteout (deletion marker) with a directory, and opens the directory. If the
+    /// existing file is a symbolic link instead, returns [`WriteError::ThroughLink`]. Refuses all
+    /// other file types.
     fn replace_whiteout(&mut self, names: &[&[u8]], budget: Option<&mut Budget<'_>>) -> Result<OwnedFd, WriteError> {
         let name = names.last().expect("the list has at least one name");
         match (self.file_kind(name)?, budget) {

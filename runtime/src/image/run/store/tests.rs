@@ -171,7 +171,7 @@ fn opening_the_image_store_removes_incomplete_files() {
 }
 
 #[test]
-fn hello_image_is_rebuilt_after_an_upgrade() {
+fn hello_image_is_rebuilt_when_the_skep_binary_changes() {
     let Some(()) = root_or_skip("hello belongs to root") else { return };
     let fixture = Fixture::new();
     assert!(fixture.store.list().is_empty());

@@ -72,9 +72,8 @@ impl VxlanDevice {
         self.status.report(self.part(), network_id)
     }
 
-    /// Updates the device, or removes it if `spec` is `None` or an error. An error means that a
-    /// required protection, such as the guard table, is missing. The device must not exist without
-    /// it.
+    /// Updates the device. Removes it if `spec` is `None`, or if `spec` is an error. An error means
+    /// that a required protection, such as the guard table, is missing. The device is unsafe then.
     pub(super) fn update(
         &mut self,
         spec: Result<Option<DeviceSpec>, MeshError>,
@@ -146,9 +145,9 @@ impl VxlanDevice {
         Ok(())
     }
 
-    /// Creates or repairs the link. Returns its index, and a description of any repaired damage.
-    /// `may_differ` is false if only the bridge has changed. In that case the IPv6 settings are not
-    /// checked, because reading them is slow on a machine with many containers.
+    /// Creates or repairs the link. Returns its index, and a description of what was repaired. If
+    /// only the bridge has changed, the caller sets `may_differ` to false. This skips the check of
+    /// the IPv6 settings, which is slow on a machine with many containers.
     fn install_link(
         &mut self,
         spec: &DeviceSpec,
@@ -169,8 +168,8 @@ impl VxlanDevice {
             socket.request(&device::place(link.index, mtu, bridge))?;
             damage = damage.or(Some("the device had another bridge or MTU"));
         }
-        // Some machines disable IPv6 on all interfaces, and the kernel then rejects IPv6 neighbour
-        // entries. Ignore errors, because IPv4-only networks work without this setting.
+        // Enable IPv6, which some machines disable on all interfaces. Without it, the kernel
+        // rejects IPv6 neighbour entries. Ignore errors, because IPv4-only networks still work.
         if may_differ || damage.is_some() {
             let _ = enable_ipv6(&self.name);
         }
@@ -185,8 +184,8 @@ impl VxlanDevice {
     }
 }
 
-/// Returns the MTU of a device and the index of its bridge, or `None` if the bridge is missing or
-/// down. A new bridge has its final MTU only when it is up.
+/// Returns the MTU of a device and the index of its bridge. Returns `None` if the bridge is missing
+/// or down, because a new bridge may not have its final MTU until it is up.
 fn placement(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Option<(u32, u32)>> {
     let bridge = match &spec.role {
         DeviceRole::Routed { mtu, .. } => return Ok(Some((*mtu, 0))),

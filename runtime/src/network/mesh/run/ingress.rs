@@ -30,7 +30,7 @@ use crate::network::net::Socket;
 /// The name under which IP forwarding for the ingress appears in logs and reports.
 const FORWARDING: &str = "ingress forwarding";
 
-/// The ingress of this machine.
+/// The ingress state of this machine: the device, its routes, the nftables tables and the ports.
 #[derive(Debug)]
 pub(super) struct Ingress {
     pub(super) ports: IngressPorts,
@@ -48,7 +48,8 @@ pub(super) struct Ingress {
     routes: IngressRoutes,
     ipv6: Ipv6Ingress,
     pub(super) network: Arc<Network>,
-    /// Whether forwarding for the ingress device was already requested from `network`.
+    /// Whether the mesh has already asked the node's `Network` to enable forwarding for the ingress
+    /// device.
     is_forwarding: bool,
     forwarding: PartStatus,
 }
@@ -107,7 +108,7 @@ impl Ingress {
         self.device.entries.set(&number.to_string(), entries);
     }
 
-    /// Replaces the real IPv6 addresses of a peer.
+    /// Replaces the underlay IPv6 addresses of a peer.
     pub(super) fn set_peer_ipv6(&mut self, number: u16, addresses: Vec<Ipv6Addr>) {
         if self.ipv6.set_peer(number, addresses, &mut self.device.entries) {
             self.ports.touch_all();
@@ -131,8 +132,8 @@ impl Ingress {
         shared.into_iter().chain(ipv6).flatten().chain(self.ports.report())
     }
 
-    /// Updates all parts. The main table is created before the device, because the table restricts
-    /// the packets from the device.
+    /// Updates all parts of the ingress. The main table is created before the device, because the
+    /// table filters the packets that arrive on the device.
     pub(super) fn update(
         &mut self,
         underlay: &Underlay,
@@ -174,7 +175,8 @@ impl Ingress {
         }
     }
 
-    /// Updates the ports and the two main tables. Returns the UDP ports whose rules have changed.
+    /// Updates the ports, and the main IPv4 and IPv6 tables. Returns the UDP ports whose rules have
+    /// changed.
     fn update_ports(&mut self, underlay: &Underlay, route: &PeerRoute<'_>, pass: &mut Pass<'_>) -> BTreeSet<u16> {
         let (name, local, mtu) = (self.device.name(), underlay.local, underlay.ingress_mtu());
         // Move the content out temporarily, because `locate` borrows the other IPv6 fields.
@@ -218,8 +220,9 @@ impl Ingress {
         table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
     }
 
-    /// Deletes the stale UDP flows to `ports` on this machine. A flow is stale if it does not go to
-    /// a current backend or peer, for example because it began before the port was published.
+    /// Deletes the stale UDP flows to `ports` on this machine. A flow is stale if its destination
+    /// is not a current backend or peer. For example, the flow may have begun before the port was
+    /// published.
     fn delete_stale_flows(&mut self, ports: &BTreeSet<u16>, socket: &mut Socket) -> io::Result<()> {
         if ports.is_empty() {
             return Ok(());

@@ -16,7 +16,7 @@ use super::routes::IngressRoutes;
 use super::table::KernelTable;
 use crate::network::Network;
 
-/// The entries of the ingress device.
+/// The forwarding and neighbour entries of the ingress device.
 type IngressEntries = Claims<EntryKey, Remote>;
 
 /// The IPv6 parts of the ingress.
@@ -58,8 +58,8 @@ impl Ipv6Ingress {
         (self.routes.is_installed() && self.peers.contains_key(&peer)).then(|| ingress_ipv6(peer))
     }
 
-    /// Enables IPv6 if the machine supports it. Set `is_suspect` to check again, when the machine
-    /// may have new addresses.
+    /// Enables IPv6 if the machine supports it. After a failed attempt, tries again only if
+    /// `is_suspect` is true, which means that the machine may have new addresses.
     pub(super) fn turn_on(&mut self, network: &Network, is_suspect: bool) {
         if self.is_on.is_none_or(|is_on| !is_on && is_suspect) {
             self.is_on = Some(network.use_ipv6());

@@ -78,8 +78,8 @@ impl Mesh {
         self.change().set_peer(number, peer);
     }
 
-    /// Stores the addresses that [`Self::ipv6_addresses`] returned on a peer. The kernel forwards
-    /// IPv6 clients only to peers with at least one such address.
+    /// Stores the IPv6 addresses of a peer, which the peer got from [`Self::ipv6_addresses`]. The
+    /// kernel forwards IPv6 clients only to peers with at least one such address.
     pub fn set_peer_ipv6(&self, number: u16, addresses: Vec<Ipv6Addr>) {
         self.change().ingress.set_peer_ipv6(number, addresses);
     }
@@ -108,7 +108,7 @@ impl Mesh {
         }
     }
 
-    /// Replaces the virtual addresses of one owner on an overlay.
+    /// Replaces the virtual addresses that `owner` has set on an overlay.
     pub fn set_balancers(&self, network_id: &str, owner: &str, balancers: Vec<Balancer>) {
         let overlays = &mut self.change().overlays;
         if !balancers.is_empty() || overlays.by_id.contains_key(network_id) {
@@ -176,8 +176,8 @@ impl Mesh {
         state.tunnel.problem().filter(|_| is_encrypted).or(overlay.device.problem()).cloned()
     }
 
-    /// Returns the largest MTU that an overlay can have, so that its packets still fit into the
-    /// network between the peers.
+    /// Returns the largest overlay MTU at which packets still fit into the underlay (the network
+    /// between the peers).
     #[must_use]
     pub fn overlay_mtu(&self, is_encrypted: bool) -> u32 {
         self.0.state.lock().underlay().device_mtu(is_encrypted, None)
@@ -217,8 +217,8 @@ impl Mesh {
         let attached = state.overlays.attach(id, network_ids.iter().cloned().collect(), open);
         attached.map_err(|source| MeshError::Netlink { source })?;
         if state.is_complete {
-            // Ignore the error, which may concern other parts. This container's status is checked
-            // below.
+            // Ignore the error, because it may come from another part of the mesh. The status of
+            // this container is checked below.
             let _ = state.update(Depth::Nothing);
         }
         let problem = state.overlays.client_problem(id).cloned();

@@ -11,8 +11,8 @@ use crate::network::netlink::replies;
 use crate::network::netlink::wire::{RTM_DELLINK, RTM_NEWLINK};
 use crate::network::{link, sys};
 
-/// Maximum number of datagrams that are read at once. If more datagrams are waiting, all devices
-/// are compared with their desired state.
+/// Maximum number of notification datagrams that are read in one call. If more are waiting, the
+/// mesh compares all devices with their desired state instead.
 const DATAGRAMS_MAX: usize = 10_000;
 
 /// The notifications since the previous pass.

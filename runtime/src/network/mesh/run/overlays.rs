@@ -30,7 +30,7 @@ const FLOWS_TIME_MAX: Duration = Duration::from_millis(50);
 /// are updated in the background, so that they do not delay a task start.
 const MEMBERS_AT_ONCE: usize = 16;
 
-/// One overlay.
+/// The state of one overlay network.
 #[derive(Debug)]
 pub(super) struct OverlayState {
     /// The overlay's spec, or `None` if the caller has set only endpoints or balancers.
@@ -41,7 +41,7 @@ pub(super) struct OverlayState {
     content: TableContent,
 }
 
-/// A local container on at least one overlay.
+/// A local container that is attached to at least one overlay.
 #[derive(Debug)]
 pub(super) struct OverlayMember {
     network_ids: BTreeSet<String>,
@@ -75,9 +75,9 @@ pub(super) struct Overlays {
     clients: BTreeMap<ContainerId, OverlayMember>,
     /// The queue of containers with unsent changes.
     behind: VecDeque<ContainerId>,
-    /// Whether the unsent changes can wait for the next periodic check. A new service usually gets
-    /// its first backend by then, so its address and its backend are sent in one batch instead of
-    /// two.
+    /// Whether the unsent changes can wait for the next periodic check. Waiting saves a batch: a
+    /// new service usually has its first backend by then, so its virtual address and its backend
+    /// are sent together.
     can_wait: bool,
     /// The queue of containers whose stale flows must still be deleted.
     waiting: VecDeque<ContainerId>,
@@ -101,7 +101,7 @@ impl Overlays {
         self.by_id.values().filter_map(|overlay| overlay.spec.as_ref())
     }
 
-    /// Returns the bridges that have a VXLAN device as their port.
+    /// Returns the bridges to which a VXLAN device is attached.
     pub(super) fn connected_bridges(&self) -> impl Iterator<Item = &String> {
         let connected = self.by_id.values().filter(|overlay| overlay.device.index().is_some());
         connected.filter_map(|overlay| Some(&overlay.spec.as_ref()?.bridge))
@@ -197,7 +197,7 @@ impl Overlays {
         }
     }
 
-    /// Returns whether another program may have changed the table of a container.
+    /// Returns whether another program may have changed the nftables table of any container.
     pub(super) fn is_suspect(&mut self) -> bool {
         self.clients.values_mut().any(|client| client.table.is_suspect())
     }

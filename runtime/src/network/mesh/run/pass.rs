@@ -29,11 +29,13 @@ impl PartStatus {
     }
 }
 
-/// Selects which parts an update pass compares with the kernel even if no change was reported.
+/// Selects which parts an update pass always compares with the kernel. The other parts are compared
+/// only if the kernel has reported a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Depth {
     Nothing,
-    /// Devices, entries and routes. Tables need no such check, because the kernel counts their changes.
+    /// Devices, entries and routes. Tables are left out, because the kernel's change counter
+    /// reveals every table change.
     Devices,
     Everything,
 }

@@ -28,8 +28,9 @@ enum HeldPort {
     /// The port is not reserved, and accepts no connections.
     #[default]
     No,
-    /// A bound socket that accepts no connections. The socket is `None` if the kernel does not
-    /// support sockets of this kind. In that case no other program can use the port either.
+    /// A bound socket that reserves the port but accepts no connections. The socket is `None` if
+    /// the kernel does not support such sockets. No other program can use the port then, so no
+    /// reservation is needed.
     Closed {
         _socket: Option<OwnedFd>,
     },
@@ -43,9 +44,9 @@ struct PortState {
     addresses: [Option<IpAddr>; 2],
     ipv4: HeldPort,
     ipv6: HeldPort,
-    /// The relay for connections from other peers, if the port is published on a single IPv6
-    /// address. That address usually belongs to another peer, so the relay listens on this
-    /// machine's ingress address instead.
+    /// The relay for connections from other peers. It is used if the port is published on a single
+    /// IPv6 address. That address usually belongs to another peer, so this relay listens on this
+    /// machine's ingress address.
     for_peers: HeldPort,
     /// The rules for IPv4 and for IPv6.
     rules: [Option<PortRules>; 2],
@@ -103,8 +104,8 @@ impl IngressPorts {
         targets.contains(&flow.reached) || (flow.called.is_ipv6() && targets.is_empty() && flow.reached == flow.called)
     }
 
-    /// Reserves the changed ports, and writes their rules to the `contents` for IPv4 and IPv6.
-    /// Returns the UDP ports whose rules have changed.
+    /// Reserves the changed ports, and writes their rules to `contents` (one for IPv4, one for
+    /// IPv6). Returns the UDP ports whose rules have changed.
     pub(super) fn update(
         &mut self,
         contents: [&mut TableContent; 2],
@@ -176,8 +177,8 @@ impl IngressPorts {
 }
 
 impl PortState {
-    /// Reserves the port for IPv4 and for IPv6. Either of the `addresses` can belong to another
-    /// peer, so the IPv6 port is reserved even if this machine lacks the IPv4 address.
+    /// Reserves the port for IPv4 and for IPv6. Reserves the IPv6 port even if this machine lacks
+    /// the IPv4 address, because the two `addresses` can belong to different peers.
     fn reserve(
         &mut self,
         id: PortId,

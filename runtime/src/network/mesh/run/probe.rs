@@ -85,7 +85,7 @@ impl EchoSocket {
         let mut buffer = vec![0; 1 << 16];
         for _ in 0..ATTEMPTS {
             for (target, size) in &open {
-                // An error, such as a missing route, has the same result as a lost packet.
+                // Ignore errors such as a missing route. They count as lost packets.
                 let _ = rustix::net::sendto(&self.fd, &self.request(*size), SendFlags::DONTWAIT, target);
             }
             let end = Instant::now() + wait / ATTEMPTS;

@@ -13,7 +13,8 @@ use super::pass::{Depth, PartStatus, Pass};
 use crate::network::net::{Socket, is_missing};
 
 /// IPv4 sysctls of the device. `route_localnet` lets local programs reach other peers through
-/// 127.0.0.1. `src_valid_mark` makes the reverse path filter use the route for reply packets.
+/// 127.0.0.1. `src_valid_mark` makes the reverse path filter respect packet marks, so that it finds
+/// our route for reply packets.
 const SETTINGS: [&str; 2] = ["route_localnet", "src_valid_mark"];
 
 /// The number of wanted objects, and a description of each object that was missing.

@@ -38,8 +38,7 @@ const ALONE: LocalPeer = LocalPeer {
 const RETRY_CHECKS: u64 = 4;
 
 /// Number of periodic checks between two full comparisons of all devices with the kernel. Full
-/// comparisons are needed because the kernel does not report every change, for example of a
-/// setting.
+/// comparisons are needed because some changes, such as a changed setting, cause no notification.
 const DEVICE_CHECKS: u64 = 240;
 
 /// The desired state, and the last known state of the kernel.
@@ -60,12 +59,12 @@ pub(super) struct MeshState {
     /// while.
     addresses: BTreeSet<(IpAddr, u16)>,
     changed_peers: BTreeSet<u16>,
-    /// `None` if the underlay must be read again.
+    /// The cached underlay properties, or `None` if they must be read from the kernel again.
     underlay: Option<Underlay>,
     /// The MTUs that were last given to the bridges of the overlays, by bridge name.
     mtus: BTreeMap<String, u32>,
     sockets: Option<(Socket, NotificationQueue)>,
-    /// The changed links that the next periodic check must compare.
+    /// Names of changed links whose check was postponed until the next periodic check.
     postponed_links: BTreeSet<String>,
     repairs: VecDeque<MeshRepair>,
     needs_retry: bool,
@@ -181,8 +180,8 @@ impl MeshState {
     /// Updates all parts, and returns the first error.
     pub(super) fn update(&mut self, depth: Depth) -> Result<(), MeshError> {
         let mut notices = self.take_notices();
-        // Every new container triggers a notification for its bridge. To avoid work each time,
-        // postpone the check of a working VXLAN device until the periodic check.
+        // Every new container triggers a notification for its bridge. Checking the bridge's VXLAN
+        // device each time would waste work, so postpone this until the periodic check.
         for bridge in self.overlays.connected_bridges() {
             self.postponed_links.extend(notices.links.take(bridge));
         }
@@ -271,7 +270,7 @@ impl MeshState {
     }
 
     /// Adjusts the MTU of the overlay bridges to the underlay MTU. The veth pairs and the VXLAN
-    /// device of each overlay then take the MTU from their bridge.
+    /// device of each overlay then inherit the bridge's MTU.
     fn update_mtus(&mut self, underlay: &Underlay) {
         let entry = |spec: &Overlay| (spec.bridge.clone(), underlay.device_mtu(spec.is_encrypted, spec.mtu));
         let mtus: BTreeMap<String, u32> = self.overlays.specs().map(entry).collect();
@@ -281,7 +280,7 @@ impl MeshState {
         }
     }
 
-    /// Marks the entries and ports that depend on changed peers for an update.
+    /// Schedules an update of the entries and ports that depend on a changed peer.
     fn touch_changed_peers(&mut self) {
         let changed = std::mem::take(&mut self.changed_peers);
         if changed.is_empty() {

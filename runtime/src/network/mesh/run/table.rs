@@ -69,8 +69,8 @@ impl KernelTable {
         }
     }
 
-    /// Makes this value manage a table in a container's network namespace. `socket` belongs to that
-    /// namespace.
+    /// Configures this table to live in a container's network namespace. `socket` must belong to
+    /// that namespace.
     pub(super) fn in_container(self, container: &str, socket: Socket) -> Self {
         Self { part: format!("virtual addresses in {container}"), socket: Some(socket), is_sized: true, ..self }
     }
@@ -112,7 +112,7 @@ impl KernelTable {
     fn remove(&mut self) -> io::Result<()> {
         self.status.tally = Tally::default();
         match self.send(self.id.remove()) {
-            // The kernel has no tables of this family.
+            // The kernel does not support this nftables family.
             Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EPROTONOSUPPORT)) => Ok(()),
             other => other,
         }

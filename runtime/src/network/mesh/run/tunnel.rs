@@ -1,6 +1,6 @@
-//! Keeps the encrypted tunnel in its desired state. The tunnel is a WireGuard device of the kernel,
-//! or a TUN device. With a TUN device, this process implements WireGuard itself. Both kinds of
-//! tunnel can talk to each other.
+//! Keeps the encrypted tunnel in its desired state. The tunnel is either a kernel WireGuard device
+//! or a TUN device. With a TUN device, this process implements WireGuard itself. The two kinds of
+//! tunnel are compatible.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the settings file of the tunnel")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -150,8 +150,8 @@ impl Tunnel {
         Ok(())
     }
 
-    /// Reuses an existing device. Otherwise creates one, preferably a WireGuard device of the
-    /// kernel.
+    /// Reuses an existing device, or creates a new one. Prefers a kernel WireGuard device to a TUN
+    /// device.
     fn start(&mut self, spec: TunnelSpec, socket: &mut Socket) -> io::Result<Running> {
         self.is_absent = false;
         let in_kernel = match self.find(socket)? {
@@ -189,7 +189,8 @@ impl Tunnel {
             socket.request(&device::without_automatic_address(link.index))?;
             socket.request(&link::set_link_up(link.index))?;
         }
-        // Always enable IPv6, because some machines disable it on all interfaces at any time.
+        // Enable IPv6 on every call, because some machines disable it on all interfaces while the
+        // daemon is running.
         std::fs::write(Path::new("/proc/sys/net/ipv6/conf").join(&self.name).join("disable_ipv6"), "0")?;
         match socket.request(&routing::add_address(link.index, tunnel_address(spec.number).into(), 64)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),

@@ -21,8 +21,8 @@ const LOOPBACK: &str = "lo";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Underlay {
     pub(super) local: LocalPeer,
-    /// Whether an interface of this machine has the address of `local`. If not, the machine is
-    /// behind NAT.
+    /// Whether this machine's mesh address is assigned to one of its interfaces. If not, the
+    /// machine is behind NAT.
     pub(super) is_own_address: bool,
     /// Name of the interface, or an empty string.
     pub(super) interface: String,

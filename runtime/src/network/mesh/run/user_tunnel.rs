@@ -76,12 +76,12 @@ struct PeerSession {
     backoff: HandshakeBackoff,
 }
 
-/// The time of the last handshake that this machine has started, and the delay until the next one.
+/// The time when this machine last started a handshake, and the delay until the next attempt.
 #[derive(Default)]
 struct HandshakeBackoff(Option<(Instant, Duration)>);
 
 impl HandshakeBackoff {
-    /// Records an attempt and returns true, unless the previous attempt is too recent.
+    /// Returns whether the backoff delay has passed. If so, records a new attempt.
     fn attempt(&mut self, now: Instant) -> bool {
         let delay = match self.0 {
             Some((last, delay)) if now.duration_since(last) < delay => return false,
@@ -233,7 +233,7 @@ impl TunnelInner {
         let Some(number) = peers.by_address.get(&sender).copied() else { return };
         let Some(session) = peers.session(number) else { return };
         match session.protocol.decapsulate(Some(sender), datagram, output) {
-            // A peer may use only its own address.
+            // Accept the packet only if its source is the sending peer's own tunnel address.
             TunnResult::WriteToTunnelV6(packet, source) if source == tunnel_address(number) => {
                 let _ = rustix::io::write(&self.tun, packet);
             }
@@ -244,7 +244,8 @@ impl TunnelInner {
                     && self.send(session.protocol.decapsulate(None, &[], output), session.endpoint)
                 {}
             }
-            // The peer may still use a session with an earlier daemon, so start a new handshake.
+            // The peer may still use a session from before our daemon restarted. So start a new
+            // handshake.
             TunnResult::Err(_) => self.start_handshake(session, output),
             _ => {}
         }

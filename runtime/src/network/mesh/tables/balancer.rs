@@ -13,12 +13,12 @@
 //! ```
 //! The table has one rule for each backend count that is in use, and no jumps. One chain per
 //! address would not scale, because the kernel checks all jumps of a table whenever a jump is
-//! added. Small counts keep their rules even without addresses, because the kernel reads the whole
-//! map of backends for each new rule.
+//! added. Rules for small backend counts are kept even while unused, because adding a rule is slow:
+//! the kernel reads the whole backend map.
 //!
-//! The backend is chosen at random, and not with a counter. Addresses with the same backend count
-//! share a rule, so they would also share the counter. A client that alternates between two
-//! addresses would then always get the same backends.
+//! The backend is chosen at random, and not by round robin. Addresses with the same backend count
+//! share a rule, so they would also share the round-robin counter. A client that alternates between
+//! two such addresses would then always get the same backends.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,13 +29,13 @@ use super::content::{ContentChanges, TableContent};
 use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
 use super::rule::{PacketField, destination, rule};
 
-/// Rules for small backend counts, up to this limit, are kept even while no address uses them. A
-/// new service passes through these counts while its tasks start. Counts above the largest one in
-/// use get no rule.
+/// The table has one rule per backend count. Rules for counts up to this limit are kept even while
+/// unused, because a new service needs them one after another as its tasks start. A count gets such
+/// a rule only if it is 0 or 1, or if a higher count is in use.
 const KEPT_COUNT_MAX: u32 = 3;
 
-/// Returns the sets that the table of a container needs. `contents` has one element for each overlay
-/// of the container.
+/// Returns the sets that a container's table needs. `contents` has one element for each overlay to
+/// which the container is attached.
 pub(crate) fn sets(contents: &[&TableContent]) -> BTreeSet<Set> {
     let mut sets = BTreeSet::from([Set::Backends(IpVersion::V4), Set::Backends(IpVersion::V6)]);
     for set in contents.iter().flat_map(|content| content.elements.keys()) {
@@ -46,12 +46,12 @@ pub(crate) fn sets(contents: &[&TableContent]) -> BTreeSet<Set> {
     sets
 }
 
-/// Returns the layout of a table with these [`sets`].
+/// Returns the layout of a table that contains the given [`sets`].
 pub(crate) fn layout(sets: BTreeSet<Set>) -> TableLayout {
     let mut layout = TableLayout { sets, ..TableLayout::default() };
-    // This rule keeps connection tracking active: the kernel tracks connections only while a rule
-    // needs the tracking. Without this rule, the kernel would stop translating open connections
-    // after the last backend is removed.
+    // This rule keeps connection tracking active, because the kernel turns tracking off if no rule
+    // uses it. Without this rule, open connections would lose their address translation when the
+    // last backend is removed.
     let mut rules = vec![rule().translated().accept()];
     for set in layout.sets() {
         let Set::Virtual(version, count) = set else { continue };
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn cost_of_adding_a_virtual_address_is_constant() {
+    fn adding_a_virtual_address_changes_a_fixed_number_of_entries() {
         let mut content = TableContent::default();
         set(&mut content, address(0), Some(&[address(1), address(2)]));
         content.take_changes();

@@ -24,8 +24,8 @@ const NFTA_SET_DESC_SIZE: u16 = 1;
 const NFTA_TABLE_FLAGS: u16 = 2;
 const NFTA_HOOK_DEV: u16 = 3;
 
-/// With these flags, a table can be changed only through the socket that has created the table.
-/// When the socket is closed, the table stays and has no owner.
+/// Table flags. "Owner": only the socket that created the table can change it. "Persist": when this
+/// socket is closed, the table stays, without an owner.
 const OWNER_AND_PERSIST: u32 = 0x2 | 0x4;
 
 /// Maximum number of set elements in one request. Each element has less than 100 bytes, so a
@@ -97,7 +97,7 @@ impl TableId {
             new.sets.difference(&old.sets).map(|set| self.add_set(*set, sizes.get(*set))).collect();
         let new_chains = new.chains.iter().filter(|(name, _)| !old.chains.contains_key(*name));
         batch.extend(new_chains.map(|(name, chain)| self.add_chain(name, chain.hook.as_ref())));
-        // The two layouts are usually the same object, and then need no comparison.
+        // Skip the comparison if both layouts are the same object, which is the usual case.
         let compared = new.chains.iter().take_while(|_| !std::ptr::eq(old, new));
         for (name, chain) in compared.filter(|(name, chain)| old.chains.get(*name) != Some(chain)) {
             batch.push(self.empty_chain(name));
@@ -129,7 +129,8 @@ impl TableId {
         let notes: Vec<u8> =
             host_order.flat_map(|(kind, _)| [kind, 4].into_iter().chain(1_u32.to_ne_bytes())).collect();
         self.request(NFT_MSG_NEWSET, NLM_F_CREATE, |list| {
-            // The kernel requires an id, but our rules refer to sets by name.
+            // The kernel requires a set id. Its value does not matter, because our rules refer to
+            // sets by name.
             let list = list.text(NFTA_SET_NAME, &set.name()).be32(NFTA_SET_ID, 1);
             let list = list.be32(NFTA_SET_KEY_TYPE, key_type).be32(NFTA_SET_KEY_LEN, key_length);
             let list = if notes.is_empty() { list } else { list.bytes(NFTA_SET_USERDATA, &notes) };

@@ -32,8 +32,8 @@ impl ContentChanges {
     }
 }
 
-/// Merges a change with the earlier changes of the same key. Forgets the key if the key has its
-/// original value again.
+/// Merges a change with the earlier changes to the same key. If the changes cancel each other out,
+/// removes the key from `steps`.
 fn record<K: Ord, T: PartialEq>(steps: &mut BTreeMap<K, Step<T>>, key: K, (old, new): Step<T>) {
     let first = steps.remove(&key).map_or(old, |(first, _)| first);
     if first != new {
@@ -52,7 +52,7 @@ fn replace<K: Ord, T>(map: &mut BTreeMap<K, T>, key: K, value: Option<T>) -> Opt
 /// chain has one rule and no hook.
 #[derive(Debug, Default)]
 pub(crate) struct TableContent {
-    /// Sets without elements are not in this map.
+    /// The elements of each set. Empty sets are omitted.
     pub(super) elements: BTreeMap<Set, BTreeMap<Bytes, Bytes>>,
     pub(super) chains: BTreeMap<String, MeshRule>,
     changes: ContentChanges,
@@ -80,8 +80,8 @@ impl TableContent {
         record(&mut self.changes.chains, name, (old, rule));
     }
 
-    /// Reads a list from the map `set`. The key of each list item is `prefix` followed by the index
-    /// of the item, starting at 0.
+    /// Reads a list that is stored in the map `set`. Each item's key is `prefix` followed by the
+    /// item's index, starting at 0.
     pub(super) fn list(&self, set: Set, prefix: &[u8]) -> Vec<Bytes> {
         let elements = self.elements.get(&set);
         (0..).map_while(|index| elements?.get(&indexed(prefix, index)).cloned()).collect()
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_changes_keep_the_first_old_and_the_last_new_value() {
+    fn merging_changes_keeps_the_original_and_the_final_value() {
         let (mut content, mut all) = (TableContent::default(), ContentChanges::default());
         content.put_list(BACKENDS, b"web", values([1]));
         content.take_changes();

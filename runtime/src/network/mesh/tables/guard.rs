@@ -4,10 +4,10 @@
 //! - The source address must be the address of a peer. This blocks packets from other machines,
 //!   unless the network between the machines allows forged source addresses.
 //! - The source port must be below 1024. This blocks packets from ordinary users of a peer.
-//! - A container can use such a low port, and masquerading gives its packets the address of its
-//!   machine. So each peer drops the VXLAN packets that its own containers send to other peers.
-//! - Packets of an encrypted overlay must arrive through the tunnel. No other port can be reached
-//!   through the tunnel.
+//! - A container can use a port below 1024, and masquerading gives its packets a peer's source
+//!   address. So each peer drops the VXLAN packets that its own containers send to other peers.
+//! - Packets of an encrypted overlay must arrive through the tunnel. The VXLAN port is the only
+//!   port that is reachable through the tunnel.
 //!
 //! The table checks only packets with our VXLAN network identifiers, so other programs can use the
 //! same port. The table also excludes our VXLAN packets from connection tracking. Otherwise, each

@@ -2,12 +2,12 @@
 //!
 //! Example: a client connects to peer 3, and the backend is on peer 1.
 //! 1. Peer 3 translates the destination to the ingress address of peer 1, and keeps the port.
-//! 2. Peer 1 maps the hardware address of the sender to conntrack zone 3. The zone keeps two
-//!    connections apart if a client uses the same source port at two peers.
+//! 2. Peer 1 maps the sender's hardware address to conntrack zone 3. Zones keep two connections
+//!    apart if a client connects to two peers from the same source port.
 //! 3. Peer 1 translates the destination to one of its backends.
 //! 4. Reply packets get a mark that is derived from the zone. A routing rule sends marked packets
 //!    to the ingress device.
-//! 5. The device's table sets the replies' destination hardware address to that of peer 3. So one
+//! 5. The table for replies sets their destination to peer 3's hardware address. This way, one
 //!    routing rule serves all peers. A rule for each peer would slow down every packet on the
 //!    machine, because the kernel checks routing rules one after the other.
 //!
@@ -40,9 +40,9 @@ const ECHO_REQUEST: u8 = 8;
 /// The conntrack state bits for "established" and "related".
 const KNOWN: u32 = 0x6;
 
-/// Maximum number of entries for one peer in the target list of a port. A peer normally has one
-/// entry for each of its backends. If a peer has more backends than this maximum, the shares of all
-/// peers are scaled down.
+/// Maximum weight of a peer, that is, how often the peer appears in a port's target list. The
+/// weight is normally the peer's number of backends. If any peer exceeds this maximum, all weights
+/// are scaled down.
 const SHARES_MAX: u32 = 8;
 
 /// The main table's rules that differ between IPv4 and IPv6. In each chain, they come before the
@@ -78,8 +78,8 @@ fn ipv4_rules(device: &str) -> VersionRules {
 }
 
 fn ipv6_rules(device: &str, own: IpAddr) -> VersionRules {
-    // The kernel does not forward packets with loopback or link-local addresses. So the relay serves
-    // these clients.
+    // Leave clients with loopback or link-local addresses to the relay, because the kernel does not
+    // forward their packets.
     let is_local = |field| [rule().equal(field, &Ipv6Addr::LOCALHOST.octets()), rule().link_local(field)];
     let sides = [source(IpVersion::V6), destination(IpVersion::V6)];
     let relayed: Vec<MeshRule> = sides.into_iter().flat_map(is_local).map(MeshRule::accept).collect();
@@ -90,7 +90,8 @@ fn ipv6_rules(device: &str, own: IpAddr) -> VersionRules {
         leaving: relayed,
         input: vec![
             to_own().interface(INPUT_NAME, device).load(&PORT).within(Set::Relayed).accept(),
-            // Only peers may reach the relay at the ingress address.
+            // The relay also listens on this machine's ingress address. Only peers may connect
+            // there.
             to_own().load(&[INPUT_NAME]).compare(Compare::Different, &interface_bytes(device)).discard(),
         ],
         masquerade: Vec::new(),
@@ -126,8 +127,8 @@ pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
         to_peer().discard(),
         from_peer().discard(),
     ];
-    // Masquerade packets that go back to the sending peer, because a peer cannot answer packets that
-    // have its own address as the source.
+    // Masquerade packets that are forwarded to the same peer that sent them. That peer could not
+    // answer a packet whose source is its own address.
     let returning = to_peer().load(&[source(version), destination(version)]).within(Set::Returning(version));
     masquerade.push(returning.masquerade());
     let sets = [Set::Zones, Set::Marks, Set::AnyAddress, Set::Served];
@@ -150,9 +151,9 @@ pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
     }
 }
 
-/// Returns the layout of the table that sends each answer back to the peer that forwarded the
-/// connection. The table also clears the mark, because VXLAN would otherwise route the outer packet
-/// by this mark.
+/// Returns the layout of the table that sends each reply back to the peer that forwarded the
+/// connection. The table also clears the packet mark. Otherwise, the mark would affect the routing
+/// of the outer VXLAN packet.
 pub(crate) fn answers_layout(device: &str) -> TableLayout {
     const EGRESS: u32 = 1;
     let addressed = rule().load(&[MARK]).map(Set::Hardware).store(DESTINATION_HARDWARE);
@@ -205,8 +206,8 @@ pub(crate) fn targets(
 /// Describes the rules that are needed for one port and one IP version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PortRules {
-    /// The address on which the port is published. `0.0.0.0` or `::` means all addresses, and
-    /// `None` means none.
+    /// The address on which the port is published. `0.0.0.0` or `::` means all addresses. `None`
+    /// means that the port is not published on any address.
     pub(crate) address: Option<IpAddr>,
     /// Whether other peers may send connections to this port.
     pub(crate) is_served: bool,
@@ -286,13 +287,13 @@ mod tests {
     }
 
     #[test]
-    fn peer_with_many_backends_gets_a_limited_number_of_entries() {
+    fn load_balancer_entries_per_peer_are_capped() {
         let port = IngressPort { peers: vec![(1, 800), (2, 200), (3, 1)], ..IngressPort::default() };
         assert_eq!(shares(&port), [1, 2, 3, 1, 2, 1, 1, 1, 1, 1, 1]);
     }
 
     #[test]
-    fn ipv6_port_without_targets_is_left_to_the_relay() {
+    fn ipv6_port_without_targets_is_handled_by_the_relay() {
         let (id, mut content) = ((Protocol::Tcp, 80), TableContent::default());
         let (address, targets) = (Some(Ipv6Addr::UNSPECIFIED.into()), vec!["[fd00::7]:80".parse().unwrap()]);
         let old = PortRules { address, is_served: true, is_relayed: true, targets };

@@ -85,9 +85,9 @@ pub(crate) enum Set {
     EncryptedVnis,
     /// Maps the hardware address of a peer to its conntrack zone.
     Zones,
-    /// Maps the zone of a peer to its packet mark.
+    /// Maps a peer's conntrack zone to the peer's packet mark.
     Marks,
-    /// Maps the packet mark of a peer to its hardware address.
+    /// Maps a peer's packet mark to the peer's hardware address.
     Hardware,
     /// Contains an (underlay address, ingress address) pair for each peer.
     Returning(IpVersion),
@@ -127,8 +127,8 @@ impl Set {
         }
     }
 
-    /// Returns whether the keys and the values are numbers in the machine's byte order. The program
-    /// `nft` must know this to print them.
+    /// Returns two flags, for the keys and for the values: whether they are numbers in host byte
+    /// order. The program `nft` needs this to print them.
     pub(super) const fn host_order(self) -> [bool; 2] {
         [matches!(self, Self::Marks | Self::Hardware), matches!(self, Self::Zones | Self::Marks)]
     }
@@ -160,7 +160,7 @@ pub(crate) struct ChainHook {
     pub(super) kind: &'static str,
     pub(super) number: u32,
     pub(super) priority: i32,
-    /// The device of a chain in the family [`TableFamily::Netdev`].
+    /// The device to which the chain is attached. Used only in the family [`TableFamily::Netdev`].
     pub(super) device: Option<String>,
 }
 
@@ -170,7 +170,7 @@ pub(super) const FORWARD: u32 = 2;
 pub(super) const OUTPUT: u32 = 3;
 pub(super) const POSTROUTING: u32 = 4;
 
-/// The types and priorities of chains, with the names that `nft` uses for the priorities.
+/// Pairs of chain type and priority. Each constant is named after the priority name in `nft`.
 pub(super) const RAW: (&str, i32) = ("filter", -300);
 pub(super) const MANGLE: (&str, i32) = ("filter", -150);
 pub(super) const REROUTE: (&str, i32) = ("route", -150);
@@ -181,7 +181,7 @@ pub(super) const SRCNAT: (&str, i32) = ("nat", 100);
 /// A chain with its rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MeshChain {
-    /// `None` for a chain that runs only after a jump.
+    /// The hook, or `None` for a chain that runs only when another chain jumps to it.
     pub(super) hook: Option<ChainHook>,
     pub(super) rules: Vec<MeshRule>,
 }
@@ -209,8 +209,8 @@ impl TableLayout {
     }
 }
 
-/// Caches the last layout of a table. Every update pass needs the layout, and encoding its rules
-/// would take most of the time of an idle pass.
+/// Caches the most recent layout of a table. Every update pass needs the layout. Without the cache,
+/// a pass with no changes would spend most of its time encoding rules.
 #[derive(Debug, Default)]
 pub(crate) struct LayoutCache<K>(Option<(K, Arc<TableLayout>)>);
 

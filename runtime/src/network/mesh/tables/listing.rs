@@ -24,8 +24,8 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// Describes the differences, or returns `None` if there are none. `objects` is the plural noun
-    /// that the message uses for the counted objects.
+    /// Describes the differences, or returns `None` if there are none. The argument `objects` is a
+    /// plural noun for the message, such as "entries".
     pub(crate) fn damage(&self, objects: &str) -> Option<String> {
         match (self.wanted - self.found, self.foreign) {
             (0, 0) => None,
@@ -44,7 +44,7 @@ pub(crate) struct TableListing {
 }
 
 impl TableListing {
-    /// Returns the listing of a desired table.
+    /// Returns the rules and elements that the kernel should list for the desired table.
     pub(crate) fn of(layout: &TableLayout, contents: &[&TableContent]) -> Self {
         let mut listing = Self::default();
         for (name, chain) in &layout.chains {

@@ -9,7 +9,7 @@ use crate::image::digest::Digest;
 use crate::network::netlink::Attributes;
 use crate::network::nftables::wire::{NF_ACCEPT, NF_DROP, NFT_GOTO, NFTA_LIST_ELEM, value, verdict};
 
-/// The register for verdicts, and the first register for data.
+/// Register numbers: the verdict register, and the first data register.
 const VERDICT: u32 = 0;
 const DATA: u32 = 1;
 

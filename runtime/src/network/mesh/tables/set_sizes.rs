@@ -2,7 +2,8 @@
 //!
 //! A set without a fixed size starts with four hash buckets, and the kernel wakes a worker thread
 //! each time the set grows. This costs more than all other table changes. A fixed-size set never
-//! grows, and rejects new elements when it is full. The table is then replaced.
+//! grows, and rejects new elements when it is full. So the mesh replaces the table when a set
+//! becomes too small.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn set_sizes_grow_with_few_table_replacements() {
+    fn growing_nftables_sets_rarely_need_a_table_replacement() {
         let (mut content, mut sizes, mut replacements) = (TableContent::default(), SetSizes::default(), 0);
         for count in 1..=10_000_u32 {
             balancer::set(&mut content, count.to_be_bytes().into(), Some(&[[10, 0, 0, 1].into()]));

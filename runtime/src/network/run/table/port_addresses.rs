@@ -38,7 +38,7 @@ impl Table {
     }
 
     /// Adds a bridge port and its addresses to the anti-spoofing table. If the table is missing,
-    /// creates the table again with all ports from `all`.
+    /// recreates it with the ports that the argument `all` provides.
     pub(in super::super) fn add_port_addresses(
         &mut self,
         port_addresses: &[PortAddress],

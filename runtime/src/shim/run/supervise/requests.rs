@@ -67,8 +67,8 @@ impl ShimConnections {
 }
 
 impl Shim {
-    /// Receives a request and handles it. Returns a value only in the new process of an exec
-    /// program. In the shim, returns `None`.
+    /// Receives a request and handles it. An exec request creates a new process, in which this
+    /// function returns `Some`. In the shim, it always returns `None`.
     pub(super) fn receive_request(&mut self, index: usize) -> Option<Box<ExecChild>> {
         let connection = self.connections.all[index].as_mut()?;
         let (length, descriptors) = match net::receive(&connection.socket, &mut self.buffer, RecvFlags::DONTWAIT) {

@@ -21,7 +21,7 @@ impl Fixture {
 }
 
 #[test]
-fn files_of_a_container_become_a_layer() {
+fn commit_stores_the_container_files_as_a_layer() {
     let Some(()) = root_or_skip("only root can mark removed files") else { return };
     let fixture = Fixture::new();
     let base = fixture.import(&Tar::new().file("gone", b"1").finish(), "base").unwrap();

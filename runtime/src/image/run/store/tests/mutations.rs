@@ -192,8 +192,8 @@ fn sentence(error: &ImageError) -> String {
     format!("{error}{source}")
 }
 
-/// Replaces one value of a JSON document. `at` is the index of the value, where index 0 is the
-/// whole document.
+/// Replaces one value in a JSON document. The argument `at` is the index of that value. Index 0 is
+/// the whole document.
 fn replace(document: &mut Value, mut at: usize, with: &Value) {
     fn walk(value: &mut Value, at: &mut usize, with: &Value) {
         if *at == 0 {
@@ -237,7 +237,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(CASES))]
 
     #[test]
-    fn import_of_a_damaged_root_filesystem_is_atomic(damages in proptest::collection::vec(damage(), 1..4), packed in 0..3) {
+    fn damaged_root_filesystem_is_imported_completely_or_not_at_all(damages in proptest::collection::vec(damage(), 1..4), packed in 0..3) {
         let fixture = Fixture::with(limits());
         let mut tar = layer();
         match packed {
@@ -250,7 +250,7 @@ proptest! {
     }
 
     #[test]
-    fn loading_a_damaged_archive_is_atomic(damages in proptest::collection::vec(damage(), 1..4), kind in 0..4) {
+    fn damaged_archive_is_loaded_completely_or_not_at_all(damages in proptest::collection::vec(damage(), 1..4), kind in 0..4) {
         let fixture = Fixture::with(limits());
         let layer = layer();
         let mut tar = match kind {
@@ -264,7 +264,7 @@ proptest! {
     }
 
     #[test]
-    fn loading_an_image_with_unexpected_json_is_atomic(document in 0..5, at in 0..25_usize, with in odd_value()) {
+    fn image_with_unexpected_json_is_loaded_completely_or_not_at_all(document in 0..5, at in 0..25_usize, with in odd_value()) {
         let fixture = Fixture::with(limits());
         let layer = layer();
         let mut odd = config(&layer);
@@ -284,7 +284,7 @@ proptest! {
     }
 
     #[test]
-    fn pulling_an_image_with_unexpected_json_is_atomic(
+    fn image_with_unexpected_json_is_pulled_completely_or_not_at_all(
         is_config in any::<bool>(), at in 0..25_usize, with in odd_value()
     ) {
         let fixture = Fixture::with(limits());

@@ -44,7 +44,7 @@ fn shared_layers_are_kept_when_one_image_is_removed() {
 }
 
 #[test]
-fn removing_an_image_with_several_names_by_id_needs_force() {
+fn removal_by_id_needs_force_if_the_image_has_several_names() {
     let fixture = Fixture::new();
     let id = image(&fixture, b"a", "web").id;
     fixture.store.tag("web", "web:two").unwrap();
@@ -72,7 +72,7 @@ fn image_in_use_cannot_be_removed() {
 }
 
 #[test]
-fn forcibly_removed_image_stays_usable_for_a_stopped_container() {
+fn stopped_container_can_still_use_a_forcibly_removed_image() {
     let mut fixture = Fixture::new();
     let web = image(&fixture, b"a", "web");
     fixture.store.keep_for_container("c", "web", true).unwrap();
@@ -97,7 +97,7 @@ fn forcibly_removed_image_stays_usable_for_a_stopped_container() {
 
 /// A container can be created while its image is being removed.
 #[test]
-fn image_is_kept_if_a_container_pins_it_during_removal() {
+fn image_removal_fails_if_a_container_starts_to_use_the_image() {
     let fixture = Fixture::new();
     let web = image(&fixture, b"a", "web");
     let removed = fixture.store.commit(&StagedContent::default(), |catalogue| {

@@ -116,7 +116,7 @@ fn pulled_image_is_sent_with_its_original_manifest() {
 }
 
 #[test]
-fn layer_is_compressed_once_for_all_pushes() {
+fn repeated_push_reuses_the_compressed_layer() {
     let mut fixture = Fixture::new();
     let content = tar(b"one");
     let image = fixture.import(&content, "web:1").unwrap();
