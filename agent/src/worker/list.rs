@@ -31,9 +31,9 @@ pub struct TaskList {
 }
 
 impl Worker {
-    /// Returns the task list to write to disk. While the node is leaving the cluster, the list also
-    /// includes the tasks that were already removed. The managers still assign these tasks, so
-    /// after a crash they would otherwise start again.
+    /// Returns the task list to write to disk. While the node is leaving the cluster, the list
+    /// keeps the tasks that were already removed. Otherwise these tasks would start again after a
+    /// crash, because the managers still assign them.
     #[must_use]
     pub fn list(&self) -> TaskList {
         let mut templates = self.used_templates();
