@@ -103,7 +103,7 @@ mod tests {
     const AFTER: Duration = Duration::from_secs(30);
 
     #[test]
-    fn last_contact_is_the_send_time_of_the_confirmed_heartbeat() {
+    fn time_of_the_last_contact_is_when_the_confirmed_heartbeat_was_sent() {
         let mut contact = LeaderContact::restored(None, SECOND * 100);
         let seq = contact.next_heartbeat();
         contact.advance(SECOND * 120);

@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn updating_the_node_description_keeps_its_error_message() {
+    fn updating_the_node_description_does_not_clear_the_error_message_of_the_node() {
         let (now, managers) = (Moment(0), vec!["a:1".to_owned()]);
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), managers, Seed::new(1), now);
         assert!(machine.set_trouble("full".into()).is_empty(), "there is no session yet");
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn node_sends_heartbeats_more_often_if_a_task_stops_on_disconnect() {
+    fn node_sends_heartbeats_more_often_if_a_task_has_the_stop_on_disconnect_policy() {
         let (mut machine, effects) = fenced();
         assert_eq!(heartbeats(&effects), [1], "immediately, because a task waits for the confirmation");
         machine.receive(Moment(0), FromManager::Heartbeat(pb::HeartbeatPeriod { heartbeat_ms: 600_000 }));
@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_contact_time_is_stored_before_a_task_starts() {
+    fn time_of_the_last_contact_with_the_leader_is_stored_before_a_task_starts() {
         let (mut machine, _) = fenced();
         machine.step(Moment(0), TaskId::new(7), TaskInput::Prepared(Ok(())));
         assert!(machine.begin_write(Moment(0)).is_some());

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn encoder_cache_drops_replaced_and_unused_templates() {
+    fn encoder_removes_replaced_and_unused_templates_from_its_cache() {
         let (mut encoder, mut list) = (ListEncoder::default(), list());
         let mut round_trip =
             |list: &TaskList| decode(&encoder.encode(&list.into(), &KEY, &[9; SALT_LEN]), &KEY).unwrap();

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn new_session_resends_all_persisted_task_statuses() {
+    fn all_persisted_task_statuses_are_sent_again_in_a_new_session() {
         let mut reporter = Reporter::default();
         reporter.status_changed(id(1), 0);
         reporter.status_changed(id(2), 9);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn number_of_unacknowledged_report_batches_is_limited() {
+    fn agent_sends_only_a_limited_number_of_batches_without_an_acknowledgement() {
         let mut reporter = Reporter::default();
         for n in 0..10_000 {
             reporter.status_changed(id(n), 0);

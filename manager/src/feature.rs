@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_check_requires_both_sides_to_support_the_current_feature_level() {
+    fn both_peers_must_support_the_current_feature_level() {
         assert_eq!(check_peer(levels(1, 2), levels(1, 1)), Ok(()), "the old version is not yet replaced");
         assert_eq!(check_peer(levels(1, 1), levels(1, 2)), Ok(()));
         assert_eq!(check_peer(levels(2, 2), levels(1, 2)), Ok(()), "the other manager has not yet applied the change");

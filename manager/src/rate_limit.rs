@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn rate_limit_delay_is_capped() {
+    fn delay_imposed_by_the_rate_limiter_has_a_maximum() {
         let (mut limit, now) = (RateLimit::default(), Moment(5_000));
         let mut delay_after = |count| {
             (0..count).for_each(|_| limit.charge("flooder", now, PRICE, SECOND));
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn cleanup_removes_idle_callers() {
+    fn rate_limiter_forgets_idle_callers() {
         let mut limit = RateLimit::default();
         (0..10_000).for_each(|caller| limit.charge(caller, Moment(caller), PRICE, SECOND));
         assert!(limit.clear_at.len() <= 41, "{} callers", limit.clear_at.len());

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_marks_the_last_item_of_each_source() {
+    fn last_item_of_each_source_is_marked_during_a_merge() {
         let mut merge = Merge::default();
         merge.open(1, false);
         merge.push(1, items(&[1, 2]));

@@ -121,7 +121,7 @@ mod tests {
     struct ConnectFailure(#[source] io::Error);
 
     #[test]
-    fn unknown_root_certificate_error_is_recognized() {
+    fn error_about_an_unknown_root_certificate_is_recognized() {
         let outer = |error: rustls::Error| ConnectFailure(io::Error::new(io::ErrorKind::InvalidData, error));
         for alert in ALERTS.map(rustls::Error::AlertReceived) {
             let as_text = ConnectFailure(io::Error::new(io::ErrorKind::InvalidData, alert.to_string()));

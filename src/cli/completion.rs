@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn completion_rejoins_words_split_by_bash() {
+    fn words_that_bash_has_split_are_joined_again_for_completion() {
         let joined = |pieces: &[&str]| {
             let pieces: Vec<String> = pieces.iter().map(|piece| (*piece).to_owned()).collect();
             let (words, shown_from) = joined(&pieces);

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn command_keeps_waiting_until_the_requested_version_has_converged() {
+    fn command_waits_until_the_service_has_converged_to_the_requested_version() {
         let converged = pb::ServiceProgress { converged: true, spec_version: 2, ..Default::default() };
         assert!(target(2, false).is_met(&converged) && target(1, false).is_met(&converged));
         assert!(!target(3, false).is_met(&converged));
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn service_cannot_converge_if_failed_tasks_are_not_restarted() {
+    fn command_detects_that_a_service_with_permanently_failed_tasks_cannot_converge() {
         let given_up = pb::ServiceProgress { ended: 3, ..progress() };
         assert!(cannot_converge(&given_up, &target(2, false)));
         assert!(
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_still_shows_slots_numbered_above_the_replica_count() {
+    fn slot_is_shown_even_if_its_number_is_higher_than_the_number_of_replicas() {
         let slots = [4, 2].map(|number| slot(number, pb::TaskState::Running, "")).to_vec();
         let progress = pb::ServiceProgress { desired: 2, running: 2, slots, ..Default::default() };
         let drawn = lines(&snapshot(&progress, &target(0, false), WaitPhase::Working));

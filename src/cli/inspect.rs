@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn not_found_error_says_why_swarm_objects_could_not_be_searched() {
+    fn error_for_a_missing_object_says_why_the_swarm_could_not_be_searched() {
         assert!(not_found_error("web", None).to_string().contains("service, node, task, config or secret"));
         let locked = miss(Status::failed_precondition("this manager is locked: ...").into());
         let Ok(Miss::Unavailable(locked)) = locked else { panic!("{locked:?}") };

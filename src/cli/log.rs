@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_option_limits_only_existing_log_lines() {
+    fn tail_option_applies_only_to_log_lines_that_already_exist() {
         let kept = |new_from| {
             let mut tail = Tail::new(2, new_from);
             (1..=5).for_each(|at| tail.push(at, at));

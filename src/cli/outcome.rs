@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn command_fails_if_the_new_service_version_cannot_run() {
+    fn command_fails_if_the_new_version_of_the_service_cannot_run() {
         let failure = Some(pb::SlotProgress::default());
         let plain = |update: pb::UpdateState| pb::ServiceProgress {
             spec_version: 4,
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn unschedulable_task_error_includes_the_scheduler_reason() {
+    fn error_says_why_the_scheduler_found_no_node_for_a_task() {
         let state = pb::TaskState::Pending.into();
         let slots = vec![pb::SlotProgress { state, error: "n1 is full".into(), ..Default::default() }];
         let mut reason = None;

@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn removed_objects_are_listed_like_in_docker() {
+    fn list_of_removed_objects_looks_the_same_as_in_docker() {
         let pruned = r#"{"ImagesDeleted":[{"Untagged":"a:1"},{"Deleted":"sha256:ab"}],"SpaceReclaimed":5}"#;
         let pruned: Pruned = serde_json::from_str(pruned).unwrap();
         assert_eq!(pruned.lists(), "Deleted Images:\nuntagged: a:1\ndeleted: sha256:ab\n\n");

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn flag_values_are_sent_in_the_request() {
+    fn values_of_init_and_join_flags_are_sent_in_the_request() {
         let line = "init --advertise-addr eth0 --listen-addr 0.0.0.0:2378 --availability drain --dispatcher-heartbeat 2s \
                     --task-history-limit -1 --cert-expiry 1h --autolock --raft-heartbeat 50ms --raft-election 500ms";
         let SwarmCommand::Init(flags) = parsed(line) else { panic!() };
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn force_new_cluster_flag_conflicts_with_swarm_setting_flags() {
+    fn force_new_cluster_cannot_be_combined_with_flags_that_configure_the_swarm() {
         let SwarmCommand::Init(flags) = parsed("init --force-new-cluster --advertise-addr 10.0.0.9") else { panic!() };
         assert!(flags.request().force_new_cluster);
         for flag in ["--autolock", "--cert-expiry 2h", "--availability drain", "--task-history-limit 3"] {

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn run_usage_error_has_the_same_exit_code_as_in_docker() {
+    fn wrong_usage_of_the_run_command_gives_the_same_exit_code_as_in_docker() {
         let code = |line: &str| {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let mut tree = Arguments::command();

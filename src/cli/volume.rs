@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_creation_flags_are_converted_to_a_request() {
+    fn flags_for_creating_a_volume_are_converted_to_a_request() {
         let line = ["create", "-l", "a=b", "-o", "type=tmpfs", "v1"];
         let sent = serde_json::to_value(body(&TestCommand::try_parse_from(line).unwrap().flags).unwrap()).unwrap();
         let wanted = json!({"Name": "v1", "Driver": "local", "DriverOpts": {"type": "tmpfs"}, "Labels": {"a": "b"}});

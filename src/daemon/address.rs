@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_address_error_lists_all_candidates() {
+    fn error_for_an_ambiguous_address_shows_all_candidates() {
         let two = [candidate("eth0", "10.0.0.5"), candidate("eth1", "10.0.1.5")];
         let error = advertise("", any(), &two).unwrap_err().to_string();
         assert!(error.contains("10.0.0.5 on eth0") && error.contains("--advertise-addr"), "{error}");

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_metrics_contain_task_counts_per_state() {
+    fn metrics_of_a_manager_include_the_number_of_tasks_in_each_state() {
         let cluster =
             ClusterSample { leader: true, tasks: BTreeMap::from([("failed", 2)]), ..ClusterSample::default() };
         let text = page(&NodeMetrics { cluster: Some(cluster), ..NodeMetrics::default() });

@@ -117,7 +117,7 @@ fn run_command_pulls_a_missing_image() {
 }
 
 #[test]
-fn run_command_returns_dockers_exit_code_after_a_failed_start() {
+fn run_command_exits_with_the_same_code_as_docker_if_the_container_cannot_start() {
     let result = fake(&[]).run("run --pull never nosuch");
     assert_exit_code(&result, 125);
     assert_eq!(result.err, "skep: no such object\n");
@@ -137,7 +137,7 @@ fn failed_push_shows_the_registry_error() {
 }
 
 #[test]
-fn remove_command_prints_one_error_per_container() {
+fn remove_command_continues_after_an_error_for_one_container() {
     let fake = fake(&[("DELETE /containers/a", 204, ""), ("DELETE /containers/c", 204, "")]);
     let result = fake.run("rm -f a b c");
     assert_exit_code(&result, 1);

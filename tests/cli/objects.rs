@@ -66,7 +66,7 @@ fn error_says_why_a_config_or_secret_is_refused() {
 }
 
 #[test]
-fn error_explains_how_to_provide_secret_content() {
+fn error_explains_how_to_provide_the_content_of_a_secret() {
     let fake = FakeDaemon::start(DaemonState::default());
     let terminal = openpty(None, None).unwrap();
     let result = fake.command("secret create x").stdin(Stdio::from(terminal.slave)).output().unwrap();

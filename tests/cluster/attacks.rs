@@ -297,7 +297,7 @@ fn flood_of_node_descriptions_does_not_slow_down_the_managers() {
 }
 
 #[test]
-fn worker_cannot_block_other_workers_with_many_network_requests() {
+fn worker_that_floods_the_managers_with_network_requests_does_not_block_other_workers() {
     if !can_run() {
         return;
     }

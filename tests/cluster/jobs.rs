@@ -74,7 +74,7 @@ fn backup_example_in_the_docs_works() {
 }
 
 #[test]
-fn high_priority_task_preempts_another_task_to_get_its_gpu() {
+fn task_with_a_higher_priority_takes_the_gpu_from_another_task() {
     if !can_run() {
         return;
     }

@@ -18,7 +18,7 @@ fn on_own_dirs(machine: &Machine, words: &[&str]) -> (i32, String) {
 }
 
 #[test]
-fn down_command_keeps_a_manually_created_swarm() {
+fn down_command_refuses_to_remove_a_manually_created_swarm() {
     if !can_run() {
         return;
     }

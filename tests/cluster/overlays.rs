@@ -103,7 +103,7 @@ fn services_are_reachable_from_other_nodes() {
 }
 
 #[test]
-fn overlay_mtu_is_limited_by_the_host_network_mtu() {
+fn mtu_of_an_overlay_is_limited_by_the_mtu_of_the_host_network() {
     if !can_run() {
         return;
     }
@@ -129,7 +129,7 @@ fn overlay_mtu_is_limited_by_the_host_network_mtu() {
 }
 
 #[test]
-fn running_task_adapts_to_a_node_mtu_change() {
+fn task_adapts_when_the_mtu_of_its_node_is_changed() {
     if !can_run() {
         return;
     }

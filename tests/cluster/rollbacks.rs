@@ -18,7 +18,7 @@ fn service(machine: &Machine, line: &str) -> CommandResult {
 
 /// Docker Swarm exits with code 0 after an automatic rollback (weakness O22).
 #[test]
-fn failed_update_is_rolled_back_with_exit_code_3() {
+fn failed_update_is_rolled_back_and_the_command_exits_with_code_3() {
     if !can_run() {
         return;
     }

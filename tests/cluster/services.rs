@@ -89,7 +89,7 @@ fn tasks_are_updated_one_after_the_other() {
 }
 
 #[test]
-fn each_log_line_shows_its_task() {
+fn each_log_line_shows_which_task_wrote_it() {
     if !can_run() {
         return;
     }

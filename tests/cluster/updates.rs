@@ -33,7 +33,7 @@ fn update_state(machine: &Machine, name: &str) -> String {
 }
 
 #[test]
-fn create_command_fails_if_the_program_exits_early() {
+fn creating_a_service_fails_if_its_program_exits_early() {
     if !can_run() {
         return;
     }
@@ -183,7 +183,7 @@ fn new_image_with_the_same_name_causes_an_update() {
 }
 
 #[test]
-fn create_command_warns_if_no_node_can_run_a_global_service() {
+fn creating_a_global_service_prints_a_warning_if_no_node_can_run_it() {
     if !can_run() {
         return;
     }

@@ -83,7 +83,7 @@ fn report(problems: &[String]) {
 }
 
 #[test]
-fn io_is_confined_to_designated_files() {
+fn only_listed_source_files_may_contain_io_code() {
     let mut problems = Vec::new();
     for name in CRATES {
         let crate_root = root().join(name).join("src");
@@ -223,7 +223,7 @@ fn code_contains_no_todo_comments() {
 /// The project has a numbered list of Docker Swarm's behavior (see CONTRIBUTING.md). Rules 1 to 57
 /// concern tasks, updates, restarts, nodes, scheduling and jobs.
 #[test]
-fn tests_cite_every_swarm_rule_about_services() {
+fn every_swarm_rule_about_services_is_cited_by_a_test() {
     let mut cited = Vec::new();
     for path in source_folders().chain([root().join("tests")]).flat_map(|folder| rust_files(&folder)) {
         let text = fs::read_to_string(&path).unwrap();

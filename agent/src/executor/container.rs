@@ -268,7 +268,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn node_reports_dynamically_allocated_host_ports() {
+    fn dynamically_allocated_host_ports_are_included_in_the_task_status() {
         let port = |published| PublishedPort { published, target: 80, ..PublishedPort::default() };
         let spec = ContainerSpec { ports: vec![port(8080), port(0)], ..ContainerSpec::default() };
         let running = ContainerInfo {

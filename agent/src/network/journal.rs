@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn journal_appends_most_updates_instead_of_rewriting_the_view() {
+    fn journal_appends_most_network_updates_instead_of_rewriting_the_file() {
         let mut stored = StoredView::default();
         (0..5_000).for_each(|number| stored.add_peer(number, false));
         assert_eq!(stored.copies, 4);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn multi_page_update_is_restored_atomically() {
+    fn update_with_several_pages_is_restored_completely_or_not_at_all() {
         let mut stored = StoredView::default();
         stored.add_peer(1, true);
         stored.add_peer(2, false);

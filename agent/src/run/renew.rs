@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_with_an_expired_certificate_retries_within_three_seconds() {
+    fn renewal_of_an_expired_certificate_is_retried_within_three_seconds() {
         let waits = |is_expired| (0..40).map(|failures| retry_after(failures, is_expired)).collect::<Vec<_>>();
         let (spare, lapsed) = (waits(false), waits(true));
         assert_eq!((spare[0], spare[39]), (RETRY_MIN, RETRY_MAX));

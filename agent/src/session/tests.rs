@@ -173,7 +173,7 @@ fn removed_node_does_not_reconnect() {
 }
 
 #[test]
-fn agent_stores_its_current_manager_first_in_the_list() {
+fn current_manager_is_stored_first_in_the_list_of_managers() {
     let mut session = session(&["b:1"]);
     session.step(NOW, AgentSessionInput::Tick);
     let effects = session.step(NOW, welcome(&["c:1", "a:1", "b:1"]));

@@ -253,7 +253,7 @@ fn retries_after_temporary_failures_are_limited() {
 }
 
 #[test]
-fn stop_request_cancels_a_pending_retry() {
+fn stopping_a_task_cancels_a_pending_retry() {
     let mut task = at(TaskState::Preparing);
     task.step(NOW, TaskInput::Prepared(Err(fault(FaultKind::Temporary))));
     assert_eq!(task.step(NOW, TaskInput::Desired(DesiredState::Remove, 6))[0], TaskEffect::Stop(false));
@@ -276,7 +276,7 @@ fn agent_retries_a_failed_stop_with_backoff() {
 }
 
 #[test]
-fn failed_task_reports_a_readable_exit_reason() {
+fn failed_task_has_a_readable_error_message() {
     let cases = [
         (exit(3), "task: non-zero exit (3)"),
         (Exited { code: 137, oom: true, error: None }, "task: non-zero exit (137): it used more memory than its limit"),

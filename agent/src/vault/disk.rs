@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_unlock_key_changes_are_ignored() {
+    fn outdated_change_of_the_unlock_key_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let vault = opened(dir.path());
         let first = Autolock::default().with_key(Some(key(1)));

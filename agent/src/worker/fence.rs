@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_on_disconnect_task_does_not_start_without_leader_contact() {
+    fn task_with_a_disconnect_timeout_does_not_start_without_contact_with_the_leader() {
         let mut worker = prepared(false);
         let effects = worker.step(NOW, TASK, TaskInput::Prepared(Ok(())));
         assert!(!effects.contains(&WorkerEffect::Start(TASK)) && worker.needs_contact());
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_on_disconnect_task_stops_after_the_disconnect_timeout() {
+    fn task_is_stopped_when_the_disconnect_timeout_expires() {
         let mut worker = running();
         assert_eq!((worker.shortest_stop_after(), worker.next_stop_in()), (Some(SECOND * 30), Some(SECOND * 30)));
         assert!(worker.advance_uptime(NOW, SECOND * 129).is_empty());
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_on_disconnect_task_runs_while_heartbeats_are_confirmed() {
+    fn task_with_a_disconnect_timeout_keeps_running_while_the_leader_confirms_heartbeats() {
         let mut worker = running();
         for second in 101..400 {
             let seq = worker.next_heartbeat();
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_grace_period_begins_when_the_disconnect_timeout_expires() {
+    fn grace_period_for_stopping_begins_when_the_disconnect_timeout_expires() {
         assert_eq!(stops(&running().advance_uptime(NOW, SECOND * 134)), [SECOND * 6]);
         assert_eq!(stops(&running().advance_uptime(NOW, SECOND * 9_000)), [Duration::ZERO]);
     }
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_on_disconnect_task_waits_for_the_leader_after_a_daemon_restart() {
+    fn task_with_a_disconnect_timeout_waits_for_the_leader_after_a_daemon_restart() {
         let list = prepared(true).list();
         let mut worker = Worker::new(NodeId::new(9));
         worker.restore_contact(LeaderContact::restored(Some(SECOND * 100), SECOND * 101));

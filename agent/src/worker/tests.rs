@@ -83,7 +83,7 @@ fn new_task_is_written_to_disk_before_it_is_reported() {
 }
 
 #[test]
-fn worker_stops_a_task_that_the_managers_list_as_ended() {
+fn task_is_stopped_if_the_managers_consider_it_ended() {
     let mut worker = running(&[task(1, 1)]);
     worker.begin_session();
     let set = Assignments { kept: vec![TaskId::new(1)], ..page(1, &[], true) };
@@ -265,7 +265,7 @@ fn crash_while_leaving_the_swarm_does_not_restart_tasks() {
 }
 
 #[test]
-fn host_mode_ports_are_reported_when_a_task_runs() {
+fn ports_published_in_host_mode_are_reported_once_the_task_is_running() {
     let mut worker = Worker::new(NODE);
     let mut assignments = page(1, &[task(1, 1)], true);
     let port = |mode| PortConfig::new(Protocol::Tcp, 80, 8080, mode);
@@ -278,7 +278,7 @@ fn host_mode_ports_are_reported_when_a_task_runs() {
 }
 
 #[test]
-fn worker_retries_a_failed_prepare_step_after_a_delay() {
+fn failed_preparation_of_a_task_is_retried_after_a_delay() {
     let mut worker = Worker::new(NODE);
     worker.receive(NOW, page(1, &[task(1, 1)], true));
     let fault = crate::order::Fault { kind: crate::order::FaultKind::Temporary, reason: "busy".into() };

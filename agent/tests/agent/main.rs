@@ -135,7 +135,7 @@ async fn agent_describes_the_node_before_sending_heartbeats() {
 }
 
 #[tokio::test]
-async fn failed_tasks_report_readable_reasons() {
+async fn agent_reports_a_readable_reason_for_a_failed_task() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor = Arc::default();
     let (agent, mut session) = running(dir.path(), &mut manager, &executor, &ids(1..3)).await;
@@ -296,7 +296,7 @@ async fn agent_removes_its_containers_only_when_leaving_the_swarm() {
 }
 
 #[tokio::test]
-async fn agent_ignores_a_removal_notice_without_a_valid_signature() {
+async fn agent_believes_that_its_node_was_removed_only_if_the_message_has_a_valid_signature() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..2)).await;

@@ -20,7 +20,7 @@ fn names_and_labels_are_the_same_as_in_docker() {
 }
 
 #[test]
-fn non_swarm_compose_keys_are_converted_to_swarm_settings() {
+fn keys_meant_for_docker_compose_are_converted_to_swarm_settings() {
     let keys = "restart: on-failure:3\ncontainer_name: shop-web\nmem_limit: 1g\ncpu_quota: 50000\nscale: 2\ngpus: [{count: 2}]\n\
                 devices: ['/dev/a:r']\npid: host\nsecurity_opt: ['no-new-privileges:true', 'label:type:a_t']\nentrypoint: ''\n\
                 blkio_config: {device_read_bps: [{path: /dev/a, rate: 1k}], weight_device: [{path: /dev/a, weight: 20}]}\n\
@@ -137,7 +137,7 @@ fn default_network_can_be_configured_without_a_declaration() {
 }
 
 #[test]
-fn compose_restart_values_are_accepted_as_restart_conditions() {
+fn restart_policy_accepts_no_and_unless_stopped_as_conditions() {
     for (word, wanted) in [("unless-stopped", pb::RestartCondition::Any), ("no", pb::RestartCondition::None)] {
         let stack = stack(&web(&format!("deploy: {{restart_policy: {{condition: {word}}}}}")));
         assert_eq!(stack.task("web").restart.as_ref().unwrap().condition(), wanted);
@@ -154,7 +154,7 @@ fn external_secret_can_have_a_fixed_version() {
 }
 
 #[test]
-fn single_replica_service_runs_pre_start_steps_inside_its_task() {
+fn service_with_one_replica_runs_its_pre_start_steps_inside_the_task() {
     let stack = stack(&web("pre_start: [{command: a b, environment: [TAG]}, {image: tools}]"));
     let steps = &stack.container("web").pre_start;
     let first = steps[0].hook.as_ref().unwrap();
@@ -163,7 +163,7 @@ fn single_replica_service_runs_pre_start_steps_inside_its_task() {
 }
 
 #[test]
-fn multi_replica_service_runs_pre_start_steps_as_jobs() {
+fn service_with_several_replicas_runs_its_pre_start_steps_as_jobs() {
     let keys = "scale: 2\nuser: app\nentrypoint: serve\nports: [80]\nlabels: [proxy=yes]\ndepends_on: [db]\n\
                 pre_start: [{command: migrate}, {image: tools}, {command: warm, per_replica: true}]";
     let stack = stack(&(web(keys) + "  db: {image: db}\n"));
@@ -203,7 +203,7 @@ fn volumes_from_copies_the_mounts_of_other_services() {
 }
 
 #[test]
-fn on_change_key_controls_how_a_service_handles_secret_updates() {
+fn on_change_setting_selects_how_a_service_reacts_to_an_updated_secret() {
     let keys = "secrets: [{source: a, x-skep: {on_change: roll}}, {source: b, x-skep: {on_change: 'signal:USR1'}}]";
     let stack = stack(&(web(keys) + "secrets: {a: {external: true}, b: {content: x}}\n"));
     let reactions: Vec<_> = stack.container("web").secrets.iter().map(|it| (it.roll, it.signal.as_str())).collect();

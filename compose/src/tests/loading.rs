@@ -50,7 +50,7 @@ fn environment_of_a_service_overrides_its_env_files() {
 }
 
 #[test]
-fn lifecycle_hook_takes_missing_env_values_from_the_project() {
+fn variable_without_a_value_in_a_hook_is_read_from_the_project_environment() {
     let hooks =
         "post_start: [{command: a, environment: [TAG, UNSET]}]\npre_stop: [{command: b, environment: {TAG: null}}]";
     let stack = stack(&web(hooks));
@@ -101,7 +101,7 @@ fn later_file_overrides_a_secret_or_config_with_the_same_target() {
 }
 
 #[test]
-fn bind_volume_path_is_relative_to_the_compose_file() {
+fn path_of_a_bind_volume_is_relative_to_the_compose_file() {
     let volumes = "volumes:\n  a: {driver_opts: {type: none, o: bind, device: ./data}}\n  \
                    b: {driver_opts: {type: tmpfs, o: size=1m, device: tmpfs}}\n";
     let stack = stack(&(web("volumes: ['a:/a', 'b:/b']") + volumes));

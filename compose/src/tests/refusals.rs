@@ -74,7 +74,7 @@ fn validation_error_shows_the_line_in_the_compose_file() {
 }
 
 #[test]
-fn port_error_from_the_managers_shows_the_compose_file_line() {
+fn error_for_a_port_that_the_managers_refuse_shows_the_line_in_the_compose_file() {
     let stack = stack(&web("ports:\n  - 81:80\n  - 2376-2378:90-92\n  - 2377:53/udp\n  - 99"));
     let (tcp, udp) = (pb::Protocol::Tcp, pb::Protocol::Udp);
     for (protocol, port, line) in [(tcp, 2377, 6), (udp, 2377, 7), (tcp, 99, 8), (pb::Protocol::Unspecified, 0, 2)] {
@@ -85,7 +85,7 @@ fn port_error_from_the_managers_shows_the_compose_file_line() {
 }
 
 #[test]
-fn invalid_alias_error_shows_the_compose_file_line() {
+fn error_for_an_invalid_alias_shows_the_line_in_the_compose_file() {
     fn check(spec: &skep_proto::model::ServiceSpec) -> Option<String> {
         let mut aliases = spec.task.networks.iter().flat_map(|attachment| &attachment.aliases);
         aliases.any(|alias| alias == "a b").then(|| "use the alias".to_owned())
@@ -115,7 +115,7 @@ fn cycle_error_shows_the_whole_cycle() {
 }
 
 #[test]
-fn error_names_the_file_that_contains_the_invalid_value() {
+fn error_shows_which_file_contains_the_invalid_value() {
     let base = "services:\n  base:\n    image: a\n    tty: maybe\n";
     let files = [("compose.yaml", &*web("extends: {file: base.yaml, service: base}")), ("base.yaml", base)];
     assert_eq!(refusal(&files), "read base.yaml:4: \"tty\" must be true or false, not \"maybe\"");

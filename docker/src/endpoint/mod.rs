@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_route_can_be_reached() {
+    fn no_route_is_hidden_by_another_route() {
         for route in TABLES.iter().copied().flatten() {
             let path = route.pattern.replace("{}", "some/name");
             let (handler, _) = find(&route.method, &path).unwrap();

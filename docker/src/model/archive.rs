@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn path_stat_header_is_the_same_as_in_docker() {
+    fn header_with_file_metadata_is_the_same_as_in_docker() {
         let stat = PathStat {
             name: "tmp".to_owned(),
             size_bytes: 4096,

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_image_filter_values_are_refused() {
+    fn invalid_values_in_an_image_filter_are_refused() {
         let missing = |_: &str| Err(HttpError::not_found("No such image"));
         for text in [r#"{"dangling":["x"]}"#, r#"{"until":["x"]}"#, r#"{"reference":["[a"]}"#, r#"{"before":["x"]}"#] {
             assert!(ImageFilter::new(Filters::parse(text).unwrap(), 0, &missing).is_err(), "{text}");

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn field_names_ignore_case_but_map_keys_do_not() {
+    fn field_names_are_case_insensitive_but_map_keys_are_case_sensitive() {
         let body = parse(
             r#"{"image":"a","LABELS":{"Image":"x","image":"y"},"limits":{"CPURealtimePeriod":-5,
                 "inner":[{"cpurealtimeperiod":7}]},"Unknown":{"a":[1]}}"#,
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn json_error_names_the_invalid_field() {
+    fn json_error_contains_the_name_of_the_invalid_field() {
         for (text, expected) in [
             ("", "invalid JSON: got EOF while reading request body"),
             (" \n", "invalid JSON: got EOF while reading request body"),

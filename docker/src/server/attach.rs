@@ -220,7 +220,7 @@ mod tests {
 
     /// The test uses a single-threaded runtime, so it would hang if a write blocked the thread.
     #[tokio::test]
-    async fn full_terminal_buffer_does_not_block_other_async_tasks() {
+    async fn writing_to_a_full_terminal_does_not_block_other_async_tasks() {
         let terminal = nix::pty::openpty(None, None).unwrap();
         let mut mode = tcgetattr(&terminal.slave).unwrap();
         cfmakeraw(&mut mode);

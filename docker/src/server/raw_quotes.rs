@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn quotes_are_percent_encoded_only_in_the_http_request_line() {
+    async fn quotes_are_percent_encoded_only_in_the_first_line_of_a_request() {
         // In these cases, `'` stands for a `"` that must be encoded.
         let cases = [
             "GET /a?b={'c':['']} HTTP/1.1\r\nA: \"b\"\r\n\r\n\r\nGET /a?'b' HTTP/1.1\r\n\r\n",

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tunnel_client_can_access_only_the_container_of_its_task() {
+    fn client_restricted_to_a_task_can_access_only_the_container_of_that_task() {
         let guest = RestrictedClient { task: TaskId::new(77), user: "root@m1".into(), denies_privileges: false };
         let may_call = |method, path: &str| {
             let path = path.replace("own", &guest.task.container_id()).replace("task", &guest.task.to_string());

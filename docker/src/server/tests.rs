@@ -295,7 +295,7 @@ async fn stream_ends_when_the_client_disconnects() {
 }
 
 #[tokio::test]
-async fn client_gets_the_response_after_a_half_close() {
+async fn client_gets_the_response_after_closing_its_sending_side() {
     let mut session = Session::begin().await;
     session.send("GET /info HTTP/1.1\r\nHost: x\r\n\r\n").await;
     session.client.shutdown().await.unwrap();
@@ -354,7 +354,7 @@ async fn hijacked_connection_still_sends_output_after_its_input_ends() {
 /// If output arrives together with the head, docker-py loses it. *Source:* the buffer of
 /// `http.client` in Python.
 #[tokio::test]
-async fn attach_output_waits_until_the_client_has_read_the_headers() {
+async fn output_of_an_attached_container_is_sent_after_the_client_has_read_the_headers() {
     let mut session = Session::begin().await;
     session.send(post("/test/attach", "Connection: Upgrade\r\nUpgrade: tcp\r\n", "")).await;
     session.client.readable().await.unwrap();

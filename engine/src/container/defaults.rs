@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn container_stop_signal_overrides_the_image_default() {
+    fn stop_signal_of_a_container_overrides_the_default_from_the_image() {
         let image = ImageConfig { stop_signal: Some("SIGINT".to_owned()), ..ImageConfig::default() };
         let mut config = ContainerConfig::default();
         assert_eq!(stop_signal(&config, &ImageConfig::default()).unwrap(), 15);

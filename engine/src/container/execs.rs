@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn full_exec_table_evicts_the_oldest_exec_that_is_not_running() {
+    fn oldest_exec_that_is_not_running_is_evicted_when_the_table_is_full() {
         let mut table = ExecTable::default();
         for number in 0..EXECS_MAX {
             let stage = if number == 1 { ExecStage::Prepared } else { ExecStage::Running };

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn container_can_override_some_fields_of_the_image_health_check() {
+    fn container_can_override_parts_of_the_health_check_from_its_image() {
         let image = ImageHealthCheck {
             test: ["CMD", "check", "-a"].map(str::to_owned).to_vec(),
             interval: SECOND * 7,
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn shell_health_check_uses_the_image_shell() {
+    fn health_check_in_shell_form_uses_the_shell_of_the_image() {
         let check = of_image(&ImageHealthCheck {
             test: ["CMD-SHELL", "exit 1"].map(str::to_owned).to_vec(),
             ..ImageHealthCheck::default()

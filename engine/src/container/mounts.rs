@@ -214,7 +214,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn normalized_path_has_no_special_components(path in "[a./]{0,20}") {
+        fn normalized_path_has_no_empty_components_and_no_dot_components(path in "[a./]{0,20}") {
             let cleaned = clean(&path);
             prop_assert!(cleaned.starts_with('/'));
             prop_assert!(cleaned == "/" || cleaned[1..].split('/').all(|part| !["", ".", ".."].contains(&part)));

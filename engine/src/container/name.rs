@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn container_name_validation_matches_docker() {
+    fn container_names_are_validated_as_in_docker() {
         let long = "a".repeat(BYTES_MAX);
         for name in ["ab", "/web", "web.1.x_y-z", "0a", &long] {
             assert_eq!(valid(name), Some(name.trim_start_matches('/')));

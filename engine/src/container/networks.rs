@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn link_adds_a_hosts_entry_and_environment_variables() {
+    fn linking_a_container_adds_environment_variables_and_a_line_in_etc_hosts() {
         let env = vec!["PATH=/bin".to_owned(), "USER=me".to_owned()];
         let config = ContainerConfig {
             spec: ContainerSpec { env, ..ContainerSpec::default() },

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn outer_mounts_come_before_inner_mounts() {
+    fn parent_directories_are_mounted_before_their_subdirectories() {
         let spec = record().run_spec(None, vec!["/volumes/data".into()]);
         assert_eq!((spec.name.as_str(), spec.image.as_str()), ("web", "sha256:1"));
         let targets: Vec<&str> = spec.mounts.iter().map(|mount| mount.target.as_str()).collect();
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn volume_mount_event_contains_the_mount_point() {
+    fn event_for_a_mounted_volume_contains_the_mount_point() {
         let mount = &record().volume_events(true)[0];
         assert_eq!((mount.0.as_str(), mount.1["destination"].as_str()), ("data", "/srv/data"));
         assert_eq!((mount.1["driver"].as_str(), mount.1["read/write"].as_str()), ("local", "true"));

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn image_push_future_implements_send() {
+    async fn future_that_pushes_an_image_can_be_sent_to_another_thread() {
         let (_directory, images) = images();
         fn movable<T: Send>(future: T) -> T {
             future

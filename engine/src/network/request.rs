@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_network_name_is_not_mistaken_for_an_overlay_id() {
+    fn name_of_a_local_network_is_not_mistaken_for_the_id_of_an_overlay_network() {
         let overlay = NetworkSpec { id: "db12".into(), driver: NetworkDriver::Overlay, ..NetworkSpec::default() };
         let local = NetworkRequest { network_id: "7f".into(), ..NetworkRequest::named("db") };
         assert!(NetworkRequest::named("db").is_for(&overlay));

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn credential_lookup_accepts_all_docker_key_formats() {
+    fn credentials_are_found_under_every_form_of_registry_name_that_docker_uses() {
         let auth = STANDARD.encode("me:pass:word");
         for (key, registry) in [
             ("https://index.docker.io/v1/", "docker.io"),

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_header_is_honored_up_to_a_limit() {
+    fn retry_uses_the_delay_that_the_registry_requests_up_to_a_limit() {
         let after = |text| Backoff::default().next(retry_after(text), 0);
         assert_eq!(after("30"), Some(Duration::from_secs(30)));
         assert_eq!(after("0"), Some(DELAY_MIN));

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_read_from_the_token_or_access_token_field() {
+    fn token_is_read_from_either_of_its_two_possible_json_fields() {
         let read = |text: &str| serde_json::from_str::<TokenReply>(text).unwrap().authorization();
         assert_eq!(read(r#"{"token":"a","expires_in":300}"#), Some(("Bearer a".into(), Duration::from_secs(300))));
         assert_eq!(read(r#"{"access_token":"b"}"#), Some(("Bearer b".into(), LIFETIME_DEFAULT)));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn token_cache_size_is_limited() {
+    fn number_of_cached_tokens_is_limited() {
         let mut cache = TokenCache::default();
         for number in 0..1_000 {
             let lifetime = Duration::from_secs(1_000 + number);

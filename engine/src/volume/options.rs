@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn resolved_nfs_or_cifs_server_address_is_added_to_the_mount_options() {
+    fn ip_address_of_an_nfs_or_cifs_server_is_added_to_the_mount_options() {
         let address = Some("10.0.0.1".parse().unwrap());
         let table = [
             ("nfs", ":/x", "addr=files,nolock,rw", "files", "nolock,addr=10.0.0.1"),

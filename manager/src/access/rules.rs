@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn task_lookup_accepts_a_slot_a_node_or_a_task_id() {
+    fn task_can_be_looked_up_by_slot_by_node_or_by_id() {
         let (world, task) = world();
         let name = &world.service(task.service).spec.name;
         let node = task.node.unwrap();
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn change_notices_are_sent_only_for_secrets_and_configs() {
+    fn notifications_are_sent_only_for_changes_to_secrets_and_configs() {
         let id = ObjectId::new(1);
         let notice = |kind, all| {
             let changed = ChangedObjects { objects: [(kind, id)].into(), all, ..ChangedObjects::default() };

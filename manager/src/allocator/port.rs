@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn allocator_does_not_change_requested_port_numbers() {
+    fn allocator_keeps_the_port_numbers_that_the_user_requested() {
         let wanted = [ingress(80, 8080), port(81, 0, PublishMode::Host), port(82, 82, PublishMode::Host)];
         assert_eq!(assign(&wanted, &[], |_, _| true), Ok(wanted.to_vec()));
     }

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_reason_names_the_down_node_that_blocks_a_single_writer_task() {
+    fn blocked_single_writer_task_reports_which_node_is_down() {
         let mut world = World::new(2);
         let mut spec = replicated(1);
         spec.task.on_disconnect = OnDisconnect::StopAfter(Duration::from_secs(30));

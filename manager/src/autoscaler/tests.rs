@@ -105,7 +105,7 @@ fn scaling_up_is_faster_than_scaling_down() {
 }
 
 #[test]
-fn autoscaler_limits_the_size_of_each_scale_up_step() {
+fn autoscaler_adds_only_a_limited_number_of_replicas_per_step() {
     let mut scaled = ScaledWorld::with_metric(2);
     assert_eq!([(); 6].map(|()| scaled.round_with_load(9_000)), [2, 6, 6, 12, 12, 20]);
 }

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn join_token_secret_determines_the_node_role() {
+    fn secret_in_the_join_token_determines_the_role_of_the_node() {
         let (cluster, digest) = cluster();
         assert_eq!(role_of(&cluster, &token(digest, 5)).unwrap(), NodeRole::Worker);
         assert_eq!(role_of(&cluster, &token(digest, 6)).unwrap(), NodeRole::Manager);

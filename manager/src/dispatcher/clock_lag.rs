@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deadline_check_is_too_late_if_it_lags_by_over_one_second() {
+    fn deadline_check_is_considered_late_after_a_delay_of_more_than_one_second() {
         let quick = ClockLag::measured(Moment(3_000), Moment(3_001), Moment(3_002));
         assert_eq!((quick.as_of, quick.is_too_long()), (Moment(3_001), false));
         let busy = ClockLag::measured(Moment(3_000), Moment(3_100), Moment(4_000));

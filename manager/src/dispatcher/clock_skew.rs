@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn each_clock_skew_change_is_reported_once() {
+    fn each_change_in_clock_skew_is_reported_once() {
         let mut skew = ClockSkew::default();
         skew.add_sample(NOW.0, 0, NOW);
         assert_eq!(skew.add_sample(NOW.0 + 600_000, 0, NOW), report(600_000, Some(true)));

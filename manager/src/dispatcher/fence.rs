@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn task_counts_as_stopped_after_the_fencing_timeout() {
+    fn task_is_considered_stopped_after_the_fencing_timeout() {
         let (world, task) = world();
         let (mut fences, heard) = (FenceTimers::default(), world.now);
         fences.start(&world.state, node_id(1), heard);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn task_is_not_reported_as_stopped_again_after_the_commit() {
+    fn stopped_task_is_not_reported_again_once_its_status_is_stored() {
         let (mut world, task) = world();
         let (mut fences, heard) = (FenceTimers::default(), world.now);
         fences.start(&world.state, node_id(1), heard);

@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_after_an_agent_shutdown_scales_with_the_heartbeat() {
+    fn grace_period_for_a_stopped_agent_grows_with_the_heartbeat_period() {
         let (mut world, mut monitor) = two_nodes();
         monitor.heartbeat = HeartbeatSettings::new(SECOND * 10);
         let stopped = SessionEvent::Ended { node: node_id(2), end: SessionEnd::Goodbye, heard: world.now };
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_waits_for_a_disconnected_node() {
+    fn new_leader_waits_before_marking_a_disconnected_node_as_down() {
         let (mut world, _) = two_nodes();
         world.set_node_state(1, NodeState::Disconnected);
         let mut monitor = NodeMonitor::new(&world.state, world.now, None);
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_begins_at_the_last_message() {
+    fn grace_period_begins_at_the_last_message_from_the_node() {
         let (mut world, mut monitor) = two_nodes();
         for node in [1, 2] {
             let (node, address) = (node_id(node), String::new());
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_assigned_to_a_node_as_it_leaves_are_reported_as_stopped() {
+    fn tasks_assigned_to_a_leaving_node_are_reported_as_stopped() {
         let (mut world, mut monitor, _) = nodes_with_fenced_tasks();
         let left = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Leaving, heard: world.now };
         assert_eq!(stopped_count(&monitor.handle_event(&world.state, world.now, left)), 1);
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn new_tasks_on_a_down_node_are_reported_as_stopped() {
+    fn new_tasks_on_a_node_that_is_down_are_reported_as_stopped() {
         let (mut world, mut monitor, fence) = nodes_with_fenced_tasks();
         let silent = world.now;
         world.now = monitor.wake_at().unwrap();
@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_count_as_stopped_after_the_fencing_timeout() {
+    fn tasks_are_considered_stopped_after_the_fencing_timeout() {
         let (mut world, mut monitor, fence) = nodes_with_fenced_tasks();
         let heard = world.now + SECOND;
         while world.state.nodes().any(|node| node.status.state != NodeState::Down) {
@@ -629,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_starts_the_fencing_timeout_at_its_election() {
+    fn fencing_timeout_restarts_when_a_new_leader_is_elected() {
         let (mut world, _, fence) = nodes_with_fenced_tasks();
         world.set_node_state(1, NodeState::Down);
         world.wait(fence);

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn node_does_not_time_out_while_the_leader_is_not_reading_its_messages() {
+    fn node_does_not_time_out_while_the_leader_has_paused_reading_from_the_node() {
         let handle = SessionHandle::new(SessionId::new(1), Moment(1));
         handle.pause_silence();
         assert_eq!(handle.last_heard(Moment(99)), Moment(99));

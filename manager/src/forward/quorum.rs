@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn status_mentions_the_unlock_key_if_autolock_is_on() {
+    fn lost_quorum_message_mentions_the_unlock_key_if_autolock_is_on() {
         let mut world = World { state: manager_state(&[(1, "a:1"), (2, "b:1"), (3, "c:1")]), ..World::new(0) };
         world.create_cluster(5);
         let alone = BTreeSet::from([1]);

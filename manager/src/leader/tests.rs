@@ -186,7 +186,7 @@ fn leader_notifies_all_former_managers_despite_any_interruption() {
 }
 
 #[test]
-fn leader_removes_unconnected_nodes_despite_any_interruption() {
+fn leader_removes_nodes_that_never_connected_despite_any_interruption() {
     Trial::new("unconnected nodes", |bed| membership::run::remove_unconnected_nodes(bed.store(), bed.stop()))
         .given(|world| world.edit_node(3, |node| node.status = NodeStatus::new(NodeState::Unknown, "", "")))
         // A node has one hour to connect. Each new leader restarts this timer.

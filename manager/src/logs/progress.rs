@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn new_task_log_is_read_from_the_first_line() {
+    fn log_of_a_new_task_is_read_from_the_first_line() {
         let (mut world, service) = running();
         let mut progress = follow(service, 0);
         progress.next(&world.state);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn log_subscription_is_retried_unchanged_if_no_line_arrived() {
+    fn log_subscription_is_retried_with_the_same_options_if_no_line_arrived() {
         let (world, service) = running();
         let mut progress = follow(service, 0);
         let first = progress.next(&world.state).subscriptions.remove(0);

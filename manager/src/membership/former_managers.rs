@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_epoch_is_classified_as_older_equal_or_newer() {
+    fn epoch_of_a_peer_is_classified_as_older_equal_or_newer() {
         for (theirs, means) in [
             (None, EpochRelation::Earlier),
             (Some(ClusterEpoch(4)), EpochRelation::Earlier),

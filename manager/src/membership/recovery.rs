@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn node_states_are_unknown_at_the_start_of_a_new_epoch() {
+    fn new_epoch_marks_every_node_as_unknown_except_nodes_that_are_down() {
         let mut world = World::new(3);
         world.create_cluster(5);
         world.set_node_state(2, NodeState::Disconnected);

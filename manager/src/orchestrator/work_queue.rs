@@ -165,14 +165,14 @@ mod tests {
     }
 
     #[test]
-    fn cooldown_limits_the_planning_time_of_large_services() {
+    fn cooldown_limits_how_often_a_large_service_is_planned() {
         let one = plans_per_service(1);
         assert!((500..650).contains(&one), "{one}");
         assert!((4..9).contains(&plans_per_service(100)), "{}", plans_per_service(100));
     }
 
     #[test]
-    fn duplicate_queue_entries_are_merged_at_the_earliest_time() {
+    fn service_that_is_queued_several_times_is_due_once_at_the_earliest_time() {
         let (mut queue, state, service) = (WorkQueue::default(), State::default(), ServiceId::new(1));
         queue.add_due(&state, Moment(0));
         assert!(queue.pop_nodes(Moment(0)));

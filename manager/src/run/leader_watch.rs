@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn follower_reports_reachable_members_only_after_a_delay() {
+    async fn follower_waits_before_reporting_which_members_are_reachable() {
         assert_eq!(reachable_after(2, LONG).await, BTreeSet::new());
         assert_eq!(reachable_after(2, Duration::ZERO).await, BTreeSet::from([1]));
         assert_eq!(reachable_after(1, LONG).await, BTreeSet::from([1]), "a former leader knows its reachable members");

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn allocated_port_survives_an_update() {
+    fn automatically_assigned_port_is_kept_when_the_service_is_updated() {
         use PublishMode::{Host, Ingress};
         let chosen = [port(80, 30_000, Ingress), port(80, 30_001, Ingress)];
         let cases = [

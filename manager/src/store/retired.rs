@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_informative_retirement_reason_wins_a_merge() {
+    fn manager_keeps_the_more_informative_reason_why_it_is_no_longer_a_member() {
         let with_managers =
             || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: vec!["10.0.0.9:2377".to_owned()] };
         let without_managers = || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: Vec::new() };

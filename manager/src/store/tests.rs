@@ -412,7 +412,7 @@ fn unaffected_objects_are_not_marked_as_changed() {
 }
 
 #[test]
-fn node_address_change_does_not_mark_services_as_changed() {
+fn changing_the_address_of_a_node_does_not_mark_services_as_changed() {
     let mut store = TestStore::with_running_task();
     let mut global = service(2, "global");
     global.spec = spec("global", Mode::Global);
@@ -433,7 +433,7 @@ fn node_address_change_does_not_mark_services_as_changed() {
 }
 
 #[test]
-fn node_state_timestamp_changes_only_when_the_state_changes() {
+fn timestamp_of_the_node_state_is_updated_only_when_the_state_changes() {
     let mut store = TestStore::with_running_task();
     let set = |status| Change::SetNodeStatus { node: node_id(1), status, description: None };
     store.apply(vec![set(status(NodeState::Down))]);

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn service_message_does_not_duplicate_the_current_revision() {
+    fn encoded_service_contains_the_current_revision_only_once() {
         let mut service = service();
         assert!(pb::Service::from(&service).revisions.is_empty());
         let mut older = Revision::clone(service.current());

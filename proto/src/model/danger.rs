@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn sharing_another_containers_namespace_counts_as_host_access() {
+    fn sharing_a_namespace_with_another_container_is_treated_as_host_access() {
         let edits: [fn(&mut TaskSpec); 3] = [
             |task| task.container.privileges.pid_container = "db".into(),
             |task| task.container.privileges.ipc_container = "db".into(),

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn managers_wait_long_enough_even_if_the_node_clock_is_slow() {
+    fn managers_wait_until_tasks_on_a_disconnected_node_stop_even_if_its_clock_is_slow() {
         for (after, grace) in [(5_000, 0), (30_000, 10_000), (86_400_000, 3_600_000)] {
             let policy = OnDisconnect::StopAfter(Duration::from_millis(after));
             let waited = policy.fence(Duration::from_millis(grace)).unwrap();

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn relative_secret_target_is_placed_in_the_secrets_directory() {
+    fn relative_target_path_of_a_secret_is_resolved_in_the_secrets_directory() {
         let path = |target: &str, kind| FileReference { target: target.into(), ..FileReference::named("a") }.path(kind);
         assert_eq!(path("db/key", ObjectKind::Secret), "/run/secrets/db/key");
         assert_eq!(path("/etc//key", ObjectKind::Secret), "/etc/key");

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_used_up_and_rotated_tokens_give_different_errors() {
+    fn tokens_that_are_expired_or_used_up_or_rotated_give_different_errors() {
         let timed = grant(Some(NOW), None);
         assert_eq!(timed.check(Moment(NOW.0 - 1)), Ok(()));
         let late = timed.check(NOW + Duration::from_secs(7_300)).unwrap_err().to_string();
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn full_token_list_evicts_only_invalid_tokens() {
+    fn only_invalid_tokens_are_evicted_when_the_token_list_is_full() {
         let mut grants = vec![grant(None, Some(1)); GRANTS_MAX];
         assert!(!make_room(&mut grants, NOW));
         assert_eq!(grants.len(), GRANTS_MAX);

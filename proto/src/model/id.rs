@@ -184,12 +184,12 @@ mod tests {
         }
 
         #[test]
-        fn ids_sort_the_same_as_text_and_as_numbers(a: u128, b: u128) {
+        fn sorting_ids_as_text_or_as_numbers_gives_the_same_order(a: u128, b: u128) {
             prop_assert_eq!(to_text(a).cmp(&to_text(b)), a.cmp(&b));
         }
 
         #[test]
-        fn prefix_range_contains_only_ids_with_that_prefix(bits: u128, other: u128, length in 1usize..=25) {
+        fn id_range_for_a_prefix_contains_only_ids_with_that_prefix(bits: u128, other: u128, length in 1usize..=25) {
             let prefix = to_text(bits)[..length].to_owned();
             let (low, high) = prefix_range(&prefix).unwrap();
             prop_assert!((low..=high).contains(&bits));

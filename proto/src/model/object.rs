@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn config_and_secret_size_limits_match_docker() {
+    fn size_limits_for_configs_and_secrets_are_the_same_as_in_docker() {
         let config = |bytes| spec("a", ObjectContent::Config(file(bytes))).check();
         let secret = |bytes| spec("a", ObjectContent::Secret(file(bytes))).check();
         assert!(config(1_024_000).is_ok() && secret(511_999).is_ok());

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn steady_time_ignores_a_backward_jump_of_the_system_clock() {
+    fn steady_time_keeps_advancing_when_the_system_clock_jumps_back() {
         let second = Duration::from_secs(1);
         let mut time = SteadyTime::new(second, Moment(10_000));
         assert_eq!(time.now(second * 2, Moment(11_000)), Moment(11_000));

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn check_finds_the_missing_controller_that_a_limit_needs() {
+    fn missing_controller_is_reported_if_a_limit_needs_it() {
         let tree =
             |version, name: &str| Hierarchy { version, controllers: vec![name.to_owned()], mount: PathBuf::new() };
         let trees = [tree(Version::V1, "cpu"), tree(Version::V1, "blkio"), tree(Version::V2, "pids")];

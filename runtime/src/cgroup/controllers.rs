@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn freeze_and_resume_write_to_the_same_cgroup_file() {
+    fn same_cgroup_file_is_used_to_freeze_and_to_resume() {
         for version in [Version::V1, Version::V2] {
             assert_eq!(freeze(version, true).file, freeze(version, false).file);
             assert_ne!(freeze(version, true).value, freeze(version, false).value);

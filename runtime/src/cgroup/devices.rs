@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_that_allows_an_extra_device_counts_as_unrestricted() {
+    fn cgroup_is_considered_unrestricted_if_it_allows_an_extra_device() {
         assert!(is_restricted("c *:* m\nb *:* m\nc 1:3 rwm\n") && is_restricted(""));
         assert!(!is_restricted("a *:* rwm\n"));
         assert!(!is_restricted("c 1:3 rwm\nb 8:0 rwm\n"));

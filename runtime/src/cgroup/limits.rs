@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_share_conversion_matches_runc() {
+    fn cpu_shares_are_converted_to_the_same_weight_as_in_runc() {
         let cases =
             [(1, 1), (2, 1), (100, 17), (512, 59), (1024, 100), (2048, 174), (262_144, 10_000), (u64::MAX, 10_000)];
         for (shares, weight) in cases {
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn update_resets_omitted_limits_to_their_defaults() {
+    fn limits_omitted_from_an_update_are_reset_to_their_defaults() {
         let files = |file: &str| match file {
             "../cpuset.cpus" => "0-3\n",
             "../cpuset.mems" => "0\n",

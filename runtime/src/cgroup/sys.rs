@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_write_error_contains_the_file_name_and_the_value() {
+    fn error_for_a_failed_write_contains_the_file_name_and_the_value() {
         let root = tempfile::tempdir().unwrap();
         let group = group(&root.path().join("web"), vec![Setting::required("pids.max", 9)]);
         let text = create(&group).unwrap_err().to_string();
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_the_parent_cgroup_also_removes_the_host_process_cgroup() {
+    fn cgroup_for_host_processes_is_removed_with_the_parent_cgroup() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("unit");
         fs::create_dir_all(dir.join(HOST_GROUP)).unwrap();

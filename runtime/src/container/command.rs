@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn spec_entrypoint_overrides_the_image_command() {
+    fn entrypoint_in_the_spec_overrides_the_command_of_the_image() {
         let cases: [(&[&str], &[&str], &[&str]); 6] = [
             (&[""], &["x", "y"], &["x", "y"]),
             (&[""], &[], &[]),
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn spec_can_override_image_environment_variables() {
+    fn spec_can_override_environment_variables_of_the_image() {
         let spec = ContainerSpec { env: own(&["B=mine", "A", "C=new=er", "NONE"]), ..ContainerSpec::default() };
         let env = environment(&spec, &image(), "web");
         assert_eq!(env[1..], own(&["HOSTNAME=web", "B=mine", "C=new=er"]));

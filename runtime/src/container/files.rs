@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn resolv_conf_lists_only_the_daemons_name_server() {
+    fn only_the_name_server_of_the_daemon_is_listed_in_resolv_conf() {
         let machine = "nameserver 10.1.1.1\nsearch lan\n";
         let text = resolv_conf_with_names(&with_server("9.9.9.9"), machine);
         assert_eq!(text, "nameserver 127.0.0.11\nsearch lan\noptions ndots:0\n");
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn default_network_uses_the_host_name_servers_as_a_fallback() {
+    fn name_servers_of_the_host_are_the_fallback_on_the_default_network() {
         let (plain, machine) = (ContainerSpec::default(), "nameserver 10.1.1.1\nsearch lan\n");
         assert_eq!(resolv_conf_with_fallback(&plain, [machine, ""]), format!("nameserver 127.0.0.11\n{machine}"));
         assert_eq!(resolv_conf_with_fallback(&plain, ["nameserver 127.0.0.1\n", ""]), "nameserver 127.0.0.11\n");
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn spec_dns_settings_override_the_host_settings() {
+    fn dns_settings_in_the_spec_override_the_settings_of_the_host() {
         let machine = "nameserver 10.1.1.1\ndomain old\nsearch lan\noptions ndots:5\nsortlist 10.0.0.0\n";
         let with = |search: &[&str], options: &[&str]| {
             let spec = ContainerSpec { dns_search: own(search), dns_options: own(options), ..ContainerSpec::default() };

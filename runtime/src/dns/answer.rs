@@ -242,7 +242,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn dns_answers_rotate_the_address_order() {
+    fn addresses_in_dns_answers_are_returned_in_round_robin_order() {
         assert_eq!(texts(&answer(&query("my_web", TYPE::A), QueryTransport::Udp, 3)), ["10.0.0.3", "10.0.0.2"]);
     }
 

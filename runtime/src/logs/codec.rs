@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn log_file_number_is_parsed_from_the_file_name() {
+    fn number_of_a_log_file_is_parsed_from_the_file_name() {
         assert_eq!(file_number(&file_name(7)), Some(7));
         assert_eq!(file_number("other"), None);
     }

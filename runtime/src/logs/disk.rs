@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_option_counts_a_split_line_once() {
+    fn split_line_is_counted_as_one_line_for_the_tail_option() {
         let (dir, mut writer) = written(2);
         let mut line = Vec::new();
         ["x", "y"].into_iter().for_each(|piece| codec::encode(&mut line, 9, Stream::Stdout, piece.as_bytes(), true));

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_subnet_addresses_are_never_leased() {
+    fn reserved_addresses_of_a_subnet_are_never_leased() {
         assert_eq!(rest(&mut pool("10.9.0.1/29")), [2, 3, 4, 5, 6]);
         assert_eq!(rest(&mut pool("fd00::1/126")), [2, 3]);
     }

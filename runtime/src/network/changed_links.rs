@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn global_setting_route_or_address_change_forces_a_full_resync() {
+    fn changing_a_route_an_address_or_a_global_setting_forces_a_full_resync() {
         for (kind, body) in [(RTM_NEWNETCONF, setting_of(-1)), (RTM_NEWROUTE, vec![0; 12]), (RTM_NEWADDR, vec![0; 8])] {
             let mut changed = ChangedLinks::default();
             changed.add(kind, &body);

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn repair_deletes_only_connections_with_no_reply_and_no_nat() {
+    fn repairing_a_subnet_deletes_only_unanswered_connections_without_nat() {
         let is_deleted = |subnet: &str, protocol, status: u32| {
             let stale = StaleConnections { repaired_subnets: vec![subnet.parse().unwrap()], ..Default::default() };
             let status = Attributes::new().bytes(CTA_STATUS, &status.to_be_bytes());
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn repair_deletes_ipv6_connections_that_have_no_nat() {
+    fn repairing_a_subnet_deletes_ipv6_connections_without_nat() {
         let one_way = |from: &str, to: &str| {
             let [from, to] = [from, to].map(|text| text.parse::<Ipv6Addr>().unwrap().octets());
             let ip = Attributes::new().bytes(CTA_IP_V6_SRC, &from).bytes(CTA_IP_V6_DST, &to);

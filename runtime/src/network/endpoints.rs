@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn generated_interface_name_avoids_requested_names() {
+    fn generated_interface_names_do_not_conflict_with_requested_names() {
         let mut table = EndpointTable::default();
         let named = EndpointSpec { interface: Some("eth0".into()), ..on("b", "10.2.0.1/24") };
         let specs = [on("a", "10.1.0.1/24"), named, on("c", "10.3.0.1/24")];

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn only_custom_bridge_names_need_their_own_zone_entry() {
+    fn only_bridges_with_a_custom_name_need_their_own_entry_in_the_zone() {
         assert_eq!(zone_names("skep0", &set("skep0 skep0-gw sk-abc lan eth+")), set("skep0+ sk-+ lan"));
         assert_eq!(zone_names("skep0", &set("")), set(""));
     }

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bridge_alias_stores_which_interfaces_had_forwarding_enabled() {
+    fn interfaces_that_had_forwarding_enabled_are_stored_in_the_alias_of_the_bridge() {
         for names in [&[][..], &["eth1"], &["eth1", "wg0"]] {
             let before: BTreeSet<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let bridge = Link { alias: to_alias(&before), ..Link::default() };

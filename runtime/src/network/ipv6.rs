@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_link_local_and_skep_addresses_are_not_routable() {
+    fn address_is_not_routable_if_it_is_loopback_or_link_local_or_generated_by_skep() {
         let all = ["::1", "fe80::1", "fd73:6b65:ac1e::1", "fd00::1", "2001:db8::1"];
         assert_eq!(all.map(|text| is_routable(text.parse().unwrap())), [false, false, false, true, true]);
     }

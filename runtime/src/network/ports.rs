@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn publishing_again_replaces_a_containers_previous_ports() {
+    fn publishing_again_replaces_the_previous_ports_of_the_container() {
         let mut ports = Ports::default();
         ports.set(&id("a"), publication(2, &[(80, 8080), (80, 8080)]));
         ports.set(&id("a"), publication(2, &[(81, 8080)]));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn published_port_matches_only_packets_to_its_address() {
+    fn published_port_applies_only_to_packets_sent_to_its_address() {
         let (here, there) = (Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2));
         let bound = PortKey { address: here.into(), ..WEB };
         assert!(bound.includes(Protocol::Tcp, (here, 80)) && !bound.includes(Protocol::Tcp, (there, 80)));

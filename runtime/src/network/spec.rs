@@ -360,7 +360,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn published_ports_go_to_the_highest_priority_endpoint() {
+    fn published_ports_are_forwarded_to_the_endpoint_with_the_highest_priority() {
         let open = network("a", "10.0.0.1/24");
         let internal = NetworkSpec { is_internal: true, ..open.clone() };
         let last = |endpoints: &[Endpoint]| port_address(endpoints).map(|address| address.octets()[3]);
@@ -370,7 +370,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_overlay_containers_join_the_gateway_network() {
+    fn only_containers_on_an_overlay_network_join_the_gateway_network() {
         let bridge = network("a", "10.0.0.1/24");
         let overlay = NetworkSpec { driver: NetworkDriver::Overlay, ..bridge.clone() };
         let internal = NetworkSpec { is_internal: true, ..overlay.clone() };

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_container_gets_a_different_host_interface_name() {
+    fn interface_name_on_the_host_is_different_for_each_container() {
         let id = |s: &str| ContainerId::new(s).unwrap();
         let names = [host_name(&id("a"), "n", 0), host_name(&id("a"), "n", 1), host_name(&id("b"), "n", 0)];
         assert!(names.iter().all(|n| n.len() <= 15 && n.starts_with("sk")));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn veth_host_end_is_recognised_by_its_alias() {
+    fn host_end_of_a_veth_pair_is_recognised_by_its_alias() {
         let id = ContainerId::new("a").unwrap();
         let port = Link { alias: alias("br0", &id), kind: "veth".into(), ..Link::default() };
         assert_eq!(owner(&port), Some(("br0", id)));

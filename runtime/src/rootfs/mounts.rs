@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn appending_overlayfs_layers_needs_linux_6_5() {
+    fn overlayfs_layers_can_be_appended_since_linux_6_5() {
         for (release, takes) in [
             ("6.5.0-rc1", true),
             ("6.18.2", true),

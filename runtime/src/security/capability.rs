@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn named_capability_takes_precedence_over_add_all_and_drop_all() {
+    fn adding_or_dropping_a_named_capability_overrides_the_keyword_all() {
         assert_eq!(set(&["KILL"], &["ALL"]).bits(), 1 << 5);
         assert_eq!(set(&["ALL"], &["KILL"]).bits(), CapabilitySet::ALL.bits() & !(1 << 5));
         assert_eq!(set(&[], &["KILL"]).bits(), 0xa80425fb & !(1 << 5));

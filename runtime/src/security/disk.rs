@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn selinux_support_needs_a_container_policy_and_the_right_daemon_label() {
+    fn selinux_is_used_only_if_a_container_policy_exists_and_the_daemon_has_the_right_label() {
         let dir = tempfile::tempdir().unwrap();
         let (root, warning) = (dir.path(), || SecurityModules::detect(dir.path()).warning());
         put(root, "sys/fs/selinux/enforce", "1");

@@ -462,7 +462,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn shim_message_decoders_do_not_panic_on_random_bytes(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
+        fn decoding_random_bytes_as_a_shim_message_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
             let _ = ShimRequest::decode(&bytes);
             let _ = ShimReply::decode(&bytes);
             let _ = InitReport::decode(&bytes);

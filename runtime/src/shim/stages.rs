@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn user_mounts_are_attached_after_user_lookup_and_stream_setup() {
+    fn mounts_are_attached_after_the_user_is_looked_up_and_the_streams_are_prepared() {
         assert!(at(InitStage::FindUser) < at(InitStage::AttachMounts));
         assert!(at(InitStage::PrepareStreams) < at(InitStage::AttachMounts));
     }

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn late_watchdog_refresh_does_not_cancel_a_container_stop() {
+    fn refreshing_the_watchdog_does_not_save_a_container_that_is_already_stopping() {
         assert_eq!(WATCHDOG.next_action(Some(seconds(139)), Some(seconds(140)), seconds(141)), WatchdogAction::Kill);
     }
 

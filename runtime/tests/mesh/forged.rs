@@ -60,7 +60,7 @@ fn forged_vxlan_packets_cannot_enter_an_overlay() {
 }
 
 #[test]
-fn genuine_packets_are_accepted_from_any_vxlan_source_port() {
+fn genuine_vxlan_packets_are_accepted_from_any_source_port() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
     // VXLAN picks one of 512 source ports per flow and direction. Open many flows to cover them.

@@ -76,7 +76,7 @@ fn single_machine_needs_no_vxlan_device_for_load_balancing() {
 }
 
 #[test]
-fn virtual_address_routes_only_to_its_current_backends() {
+fn connections_to_a_virtual_address_go_only_to_its_current_backends() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
     for (client, balancer) in overlay_addresses(11).into_iter().zip(overlay_addresses(2)) {
@@ -94,7 +94,7 @@ fn virtual_address_routes_only_to_its_current_backends() {
 }
 
 #[test]
-fn backend_changes_eventually_reach_all_client_containers() {
+fn all_client_containers_eventually_use_the_new_backend() {
     let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
     let containers: Vec<Container> = (11..=30).map(|host| alone.start(host)).collect();
     balance(&alone, 2, &[]);

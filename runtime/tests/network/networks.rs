@@ -122,7 +122,7 @@ fn overlay_can_use_the_same_subnet_as_the_host() {
 }
 
 #[test]
-fn default_route_uses_the_highest_priority_endpoint() {
+fn default_route_uses_the_endpoint_with_the_highest_priority() {
     if !enter_test_machine() {
         return;
     }
@@ -206,7 +206,7 @@ fn ipv6_traffic_follows_the_same_rules_as_ipv4() {
 }
 
 #[test]
-fn published_port_binds_to_the_networks_host_address_by_default() {
+fn port_is_published_on_the_host_address_of_its_network_by_default() {
     if !enter_test_machine() {
         return;
     }
@@ -224,7 +224,7 @@ fn published_port_binds_to_the_networks_host_address_by_default() {
 }
 
 #[test]
-fn wrong_mtu_on_the_host_side_veth_is_repaired() {
+fn wrong_mtu_on_the_host_end_of_a_veth_pair_is_repaired() {
     if !enter_test_machine() {
         return;
     }
@@ -249,7 +249,7 @@ fn wrong_mtu_on_the_host_side_veth_is_repaired() {
 }
 
 #[test]
-fn container_mtu_follows_the_mtu_of_the_hosts_default_route() {
+fn container_uses_the_same_mtu_as_the_default_route_of_the_host() {
     if !enter_test_machine() {
         return;
     }

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_key_treats_lookalike_characters_as_equal() {
+    fn similar_looking_characters_in_a_backup_key_are_treated_as_equal() {
         let (secret, text) = Secret::generate();
         assert_eq!(text.len(), PREFIX.len() + 4 * 9);
         let by_hand = text.to_uppercase().replace('-', " ").replace('0', "O").replace('1', "l");
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_or_too_short_backup_key_file_is_rejected() {
+    fn key_file_for_a_backup_is_rejected_if_it_is_missing_or_too_short() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         let say = |path: &Path| format!("{:#}", Secret::from_file(path).err().unwrap());

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restore_output_explains_how_nodes_rejoin() {
+    fn output_of_the_restore_command_explains_how_nodes_rejoin() {
         let reply = pb::SwarmInitReply {
             worker_token: "TOKEN".into(),
             advertise_addr: "10.0.0.9:2377".into(),

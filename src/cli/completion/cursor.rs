@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn shell_completes_object_names_of_the_right_kind() {
+    fn shell_completion_offers_the_kind_of_object_that_the_command_expects() {
         let cases = [
             ("service ps ", Some(LookupKind::Services)),
             ("service ps a b ", Some(LookupKind::Services)),

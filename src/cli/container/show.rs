@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_api_timestamps_have_nine_decimal_places() {
+    fn timestamps_for_the_docker_api_have_nine_decimal_places() {
         assert_eq!(seconds(1_797_519_519_025), "1797519519.025000000");
     }
 

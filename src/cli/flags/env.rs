@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn env_file_comments_and_empty_lines_are_ignored() {
+    fn comments_and_empty_lines_in_an_env_file_are_ignored() {
         let read = file_lines("\u{feff}A=1\n\n # not this\r\n  B=2 # kept\nHOME\n").unwrap();
         assert_eq!(read, ["A=1", "B=2 # kept", "HOME"]);
         assert!(file_lines("A=1\nexport B=2\n").is_err());

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_filter_error_lists_the_known_filters() {
+    fn error_for_an_unknown_filter_shows_the_known_filters() {
         let error = ListFilters::parse(&["color=red"], &KNOWN).unwrap_err();
         assert_eq!(error.to_string(), "filter by \"color\": the filters of this command are id, label, mode, name");
         let error = ListFilters::parse(&["name"], &KNOWN).unwrap_err();

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn current_state_column_looks_the_same_as_in_docker() {
+    fn current_state_of_a_task_looks_the_same_as_in_docker() {
         let cases = [
             ("running", 300, "Running 5 minutes ago"),
             ("failed", 2, "Failed 2 seconds ago"),

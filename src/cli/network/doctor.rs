@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn network_report_names_the_node_for_each_fault() {
+    fn network_report_shows_which_node_has_each_fault() {
         let reports = [("a", Ok(report(&[1450]))), ("b", Ok(report(&[0]))), ("c", Err("it is down".to_owned()))];
         let (text, objects, faults) = summary(&reports.map(|(node, report)| (node.to_owned(), report)), Moment(0));
         assert!(text.starts_with("Node a:\nPART") && text.ends_with("Node c:\nThere is no report.\n"), "{text}");

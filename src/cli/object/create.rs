@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reading_endless_input_stops_at_the_size_limit() {
+    fn endless_input_is_read_only_up_to_the_size_limit() {
         for (kind, bytes) in [(ObjectKind::Config, CONFIG_BYTES_MAX + 1), (ObjectKind::Secret, SECRET_BYTES_MAX + 1)] {
             assert_eq!(read(kind, io::repeat(7)).unwrap().len(), bytes, "{kind}");
             assert_eq!(read(kind, &b"whole"[..]).unwrap(), b"whole");

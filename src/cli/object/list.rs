@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_can_use_the_labels_of_an_object() {
+    fn format_template_can_use_the_labels_of_a_config() {
         let format = r#"{{.Name}} {{.Labels}} {{.Label "app"}}"#;
         let wanted = "site-2.conf app=web,env= web\nsite-10.conf app=web,env= web\n";
         assert_eq!(shown(ObjectKind::Config, &[], Some(format)), wanted);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn config_and_secret_lists_can_be_filtered() {
+    fn lists_of_configs_and_secrets_can_be_filtered() {
         let names = |filters: &[&str]| shown(ObjectKind::Config, filters, Some("{{.Name}}"));
         assert_eq!(names(&["name=site-1"]), "site-10.conf\n");
         assert_eq!(names(&["name=10"]), "", "the beginning of the name must match");

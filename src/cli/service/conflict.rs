@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn conflict_check_finds_a_field_overwritten_by_another_update() {
+    fn field_that_another_update_has_overwritten_is_detected() {
         let (before, mine) = (spec(|_| {}), env("V=1"));
         let with_more = spec(|spec| spec.task.container.env.extend(["V=1".into(), "W=1".into()]));
         assert_eq!(overwritten_field(&before, &mine, &with_more), None);

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_can_edit_the_lists_of_a_service() {
+    fn add_and_rm_flags_edit_the_lists_in_a_service_spec() {
         let spec = edited(
             "--label-rm a --label-add b=2 --env-rm A --env-add B=3 --env-add C=4 --constraint-rm node.role==manager \
              --host-add db:10.0.0.1 --dns-add 8.8.8.8 \
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn publish_rm_can_remove_one_of_two_ports_with_the_same_target() {
+    fn publish_rm_flag_can_remove_one_of_two_ports_with_the_same_target() {
         let mut spec = start();
         spec.ports = ports("8080-8081:80-81").unwrap();
         spec.ports.extend(ports("9090:80").unwrap());

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_network_notation_accepts_several_aliases() {
+    fn long_syntax_of_the_network_flag_accepts_several_aliases() {
         let read = attachment("name=back,alias=db,alias=sql").unwrap();
         assert_eq!((read.network.as_str(), read.aliases), ("back", vec!["db".to_owned(), "sql".to_owned()]));
         assert_eq!(attachment("back").unwrap().network, "back");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn gateway_priority_option_is_refused_for_overlay_networks() {
+    fn option_for_gateway_priority_is_refused_for_overlay_networks() {
         let error = attachment("name=back,gw-priority=1").unwrap_err().to_string();
         assert!(error.contains("an overlay network has no gateway"), "{error}");
     }

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn added_list_item_replaces_an_item_with_the_same_key() {
+    fn adding_an_item_to_a_list_replaces_the_item_with_the_same_key() {
         let mut spec = ContainerSpec::default();
         let (mount, secret) = (texts(&["src=a,dst=/a", "src=b,dst=/b"]), texts(&["src=old,target=key", "other"]));
         let lists = OptionLists { mount, secret, ulimit: texts(&["nofile=5"]), ..OptionLists::default() };

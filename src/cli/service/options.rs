@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn update_flags_keep_unrelated_container_options() {
+    fn changing_one_container_option_leaves_the_others_unchanged() {
         let mut spec = ContainerSpec::default();
         apply(&mut spec, "--init --pid host --health-cmd 'curl x' --health-retries 2 --pre-stop 'sleep 1'");
         apply(&mut spec, "--memory-reservation 1k");

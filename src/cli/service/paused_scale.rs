@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn scaling_is_done_when_the_running_task_count_equals_the_replica_count() {
+    fn scaling_is_done_when_exactly_the_desired_number_of_tasks_is_running() {
         for (serving, stopping) in [(2, 0), (4, 0), (3, 1)] {
             assert_eq!(step(serving, stopping, None).unwrap(), ScaleStep::Scaling);
         }

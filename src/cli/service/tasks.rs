@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn global_task_name_contains_the_node_id() {
+    fn name_of_a_global_task_contains_the_node_id() {
         let mut global = entry(0, 1, pb::TaskState::Running);
         if let Some(task) = &mut global.task {
             task.slot_node = vec![0; 16];

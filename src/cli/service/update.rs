@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn paused_update_permits_changes_only_if_they_need_no_new_tasks() {
+    fn only_changes_that_need_no_new_tasks_are_allowed_while_an_update_is_paused() {
         let mut task = TaskSpec::default();
         (task.container.image, task.container.env) = ("box".to_owned(), vec!["A=1".to_owned()]);
         let (task, mode) = (Some((&task).into()), Some(Mode::Replicated(pb::Replicated { replicas: 2 })));

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn first_deploy_counts_as_rolled_back_once_its_services_are_removed() {
+    fn rollback_of_a_new_stack_is_complete_when_its_services_are_removed() {
         let mut progress = progress(&[StackState::RolledBack], false);
         assert_eq!(verdict(&progress, 1), Verdict::Waiting);
         progress.services.clear();

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn unlock_key_command_warns_about_managers_that_are_down() {
+    fn warning_about_the_unlock_key_shows_which_managers_are_down() {
         let wait = |name: &str| pb::PendingLock { name: name.into(), down: true };
         let (first, second) = (wait("m2"), wait("m3"));
         assert!(absent_warning(&names(&[&first, &second])).starts_with("WARNING: no answer from m2, m3;"));

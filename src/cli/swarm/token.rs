@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn token_limits_are_sent_to_the_managers() {
+    fn limits_of_a_join_token_are_sent_to_the_managers() {
         let flags = flags("--rotate --expires 2h --uses 3 worker");
         let wanted = pb::TokenRequest { role: pb::NodeRole::Worker.into(), valid_for_ms: 7_200_000, uses: 3 };
         assert_eq!(flags.request(), wanted);

@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stale_autolock_setting_does_not_seal_or_unseal_the_keys() {
+    fn outdated_change_of_the_autolock_setting_is_ignored() {
         let key = |number| Some(UnlockKey::new([number; 32]));
         let off = Autolock::default();
         let on = off.with_key(key(1));

@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leave_error_shows_the_number_of_remaining_managers() {
+    fn refusal_to_leave_the_swarm_says_how_many_managers_would_remain() {
         let group = |count| {
             let member = |id| MemberView { id, is_voter: true, matched: 0, is_reachable: true, newest_level: None };
             Group { members: (1..=count).map(member).collect(), ..Group::default() }

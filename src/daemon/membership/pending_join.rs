@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_join_state_is_readable_without_the_token_file() {
+    fn state_of_a_pending_join_can_be_read_without_the_token_file() {
         let (data, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let store = JoinStore::new(data.path(), run.path());
         assert!(store.read().unwrap().is_none());

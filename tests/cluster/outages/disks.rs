@@ -128,7 +128,7 @@ fn service_can_be_removed_after_it_has_filled_the_disk() {
 /// A program fills the disk and crashes. The space must become free without any command, and the
 /// log of the task must stay.
 #[test]
-fn full_disk_triggers_cleanup_of_a_crashed_task() {
+fn disk_space_of_a_crashed_task_is_freed_when_the_disk_is_full() {
     if !can_run() {
         return;
     }

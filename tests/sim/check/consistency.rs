@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_a_wrongly_refused_node_removal() {
+    fn checker_detects_a_wrong_refusal_to_remove_a_node() {
         let refused = |started_at, ended| ApiCall {
             request: ApiRequest::RemoveNode(NODE),
             started_at,

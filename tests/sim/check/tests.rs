@@ -218,7 +218,7 @@ fn with_agent() -> Simulation {
 }
 
 #[test]
-fn checker_detects_a_restart_policy_violation() {
+fn checker_detects_a_restart_that_violates_the_policy() {
     let policies = [(RestartCondition::None, None), (RestartCondition::Any, Some(3))];
     for (condition, max_attempts) in policies {
         let (mut cluster, old) = TestCluster::with_task(|spec| {
@@ -243,14 +243,14 @@ fn checker_detects_a_restart_without_a_delay() {
 }
 
 #[test]
-fn checker_detects_that_a_task_move_used_a_restart_attempt() {
+fn checker_detects_that_moving_a_task_was_counted_as_a_restart_attempt() {
     let (cluster, old) = TestCluster::with_task(|_| {});
     let new = Task { restarts: vec![NOW], ..cluster.successor(&old) };
     assert_violates(cluster.check_plan(&[create(new)]), "move_uses_no_restart_attempt");
 }
 
 #[test]
-fn checker_detects_an_update_that_skips_the_monitor_time() {
+fn checker_detects_an_update_that_skips_the_monitoring_period() {
     let (mut cluster, old) = TestCluster::with_task(|_| {});
     cluster.force_update();
     cluster.run(WEB, 2, NODES[1]);
@@ -259,7 +259,7 @@ fn checker_detects_an_update_that_skips_the_monitor_time() {
 }
 
 #[test]
-fn checker_detects_an_early_stop_in_a_start_first_update() {
+fn checker_detects_that_the_old_task_is_stopped_too_early_in_start_first_order() {
     let (mut cluster, old) = TestCluster::with_task(|spec| spec.update.start_first = true);
     cluster.force_update();
     let plan = [set_status(UpdateState::Updating), stop(&old), create(cluster.successor(&old))];
@@ -267,7 +267,7 @@ fn checker_detects_an_early_stop_in_a_start_first_update() {
 }
 
 #[test]
-fn checker_detects_an_update_that_completes_during_the_monitor_time() {
+fn checker_detects_an_update_that_completes_during_the_monitoring_period() {
     let (cluster, _) = TestCluster::with_task(|_| {});
     let verdict = cluster.check_plan(&[set_status(UpdateState::Completed)]);
     assert_violates(verdict, "update_completes_only_when_its_tasks_are_proven");
@@ -282,7 +282,7 @@ fn checker_detects_rebalancing_that_stops_the_old_task_first() {
 }
 
 #[test]
-fn checker_detects_a_premature_scale_down() {
+fn checker_detects_that_the_autoscaler_scales_down_too_early() {
     let quiet = Duration::from_secs(6);
     let settings = Autoscale {
         min_replicas: 1,
@@ -315,7 +315,7 @@ fn checker_detects_a_job_that_exceeds_its_time_limit() {
 }
 
 #[test]
-fn checker_detects_a_placement_rule_violation() {
+fn checker_detects_a_task_that_violates_a_placement_rule() {
     let rules: [fn(&mut ServiceSpec); 3] = [
         |spec| spec.task.placement.constraints.extend(zone_constraint(Some("a"))),
         |spec| spec.task.placement.max_replicas_per_node = Some(1),
@@ -403,7 +403,7 @@ fn checker_detects_a_wrong_secret_version() {
 }
 
 #[test]
-fn checker_detects_that_a_new_secret_version_caused_no_rolling_update() {
+fn checker_detects_a_missing_rolling_update_after_a_secret_has_changed() {
     let (cluster, _) = TestCluster::with_file(OnChange::Roll);
     let object = cluster.0.object(cluster.file_kind(), FILE).unwrap();
     let verdict = secrets::invariant_new_version_rolls_the_services_that_ask_for_it(&cluster.0, object, &[]);

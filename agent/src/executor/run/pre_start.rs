@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_id_is_parsed_from_a_pre_start_container_id() {
+    fn task_id_is_parsed_from_the_id_of_a_pre_start_container() {
         let task = TaskId::new(7);
         let own = ContainerId::new(task.container_id()).unwrap();
         assert_eq!([step_id(task, 12), own].each_ref().map(task_of_step), [Some(task), None]);

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_list_key_survives_an_autolock_change() {
+    fn encryption_key_of_the_task_list_is_kept_when_autolock_is_turned_on_or_off() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("agent")).unwrap();
         let vault = Vault::at(dir.path());

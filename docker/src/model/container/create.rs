@@ -294,7 +294,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn docker_run_request_is_translated_for_the_engine() {
+    fn request_from_docker_run_is_translated_for_the_engine() {
         let config = translate(
             r#"{"Hostname":"","AttachStdout":true,"Tty":false,"OpenStdin":true,"StdinOnce":true,"Env":null,
             "Cmd":"true","Image":"busybox","Volumes":{},"WorkingDir":"","Entrypoint":null,"Labels":{"a":"b"},
@@ -320,7 +320,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn invalid_or_unsupported_create_options_are_refused() {
+    fn invalid_or_unsupported_options_for_a_new_container_are_refused() {
         for (text, status, expected) in [
             (r#"{"HostConfig":{"Links":["a"],"NetworkMode":"host"}}"#, 400, "conflicting options: the network mode"),
             (r#"{"MacAddress":"02:42:ac"}"#, 400, "invalid MAC address 02:42:ac"),

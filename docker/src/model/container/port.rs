@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn host_port_range_is_passed_to_the_runtime() {
+    fn range_of_host_ports_is_passed_to_the_runtime() {
         let text = r#"{"ExposedPorts":{"80-81/tcp":{}},"HostConfig":{"PortBindings":{
             "80-81/tcp":[{"HostPort":"8000-8002"}]}}}"#;
         let body: ContainerBody = parse_json(text.as_bytes()).unwrap();

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_request_contains_the_docker_and_image_defaults() {
+    fn stored_request_contains_the_defaults_from_docker_and_from_the_image() {
         let body: ContainerBody = parse_json(
             br#"{"Env":["A=b"],"Image":"busybox","HostConfig":{"NetworkMode":"default","Memory":8388608,"Binds":["v:/d"]}}"#,
         )
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn create_request_is_rebuilt_from_the_config_if_it_was_not_stored() {
+    fn request_that_was_not_stored_is_rebuilt_from_the_container_config() {
         let port = PublishedPort { published: 8080, target: 80, ..PublishedPort::default() };
         let spec = ContainerSpec { image: "web".to_owned(), ports: vec![port], ..ContainerSpec::default() };
         let restart = RestartPolicy::OnFailure { tries: 3 };
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn container_update_keeps_omitted_settings() {
+    fn updating_a_container_keeps_the_settings_that_the_request_omits() {
         let mut request = StoredRequest::default();
         request.host_config.nano_cpus = 5;
         request.host_config.restart_policy.name = "always".to_owned();

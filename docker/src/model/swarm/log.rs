@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_line_begins_with_a_timestamp_and_source_ids() {
+    fn log_line_begins_with_a_timestamp_and_the_ids_of_its_node_and_service_and_task() {
         let query = Query::parse("stderr=1&details=1&timestamps=1&until=2");
         let mut format = ServiceLogFormat::new(&query, "s".into(), None).unwrap();
         let line = |at| pb::LogLine { at, stderr: true, data: "hi".into(), ..Default::default() };

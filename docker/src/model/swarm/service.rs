@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn reported_service_version_is_the_spec_version() {
+    fn version_of_the_spec_is_reported_as_the_version_of_the_service() {
         let shown = shown(Mode::Global(pb::Global {}));
         assert_eq!(shown["Version"]["Index"], 3);
         assert_eq!((&shown["CreatedAt"], &shown["Spec"]["Name"]), (&json!("2026-11-23T17:34:52.991Z"), &json!("s2")));

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_clients_get_no_skep_specific_task_states() {
+    fn task_states_that_only_skep_has_are_hidden_from_docker_clients() {
         let status = pb::TaskStatus { state: pb::TaskState::Running.into(), ..Default::default() };
         let inner = pb::Task { status: Some(status), ..Default::default() };
         let entry = pb::TaskEntry { task: Some(inner), node_down: true, node_name: "a".into(), ..Default::default() };

@@ -65,7 +65,7 @@ fn container_state_depends_on_why_the_program_exited() {
 }
 
 #[test]
-fn last_stop_or_restart_request_wins() {
+fn later_request_wins_if_both_a_stop_and_a_restart_are_requested() {
     use EndReason::{Kill, Restart, Stop};
     let table = [
         ([Stop, Restart], NextStep::StartByCall),
@@ -84,7 +84,7 @@ fn last_stop_or_restart_request_wins() {
 }
 
 #[test]
-fn stop_request_cancels_a_pending_container_restart() {
+fn stopping_a_container_cancels_its_pending_restart() {
     let mut lifecycle = running();
     lifecycle.exited(&exit(1), RestartPolicy::Always);
     assert_eq!(lifecycle.request_end(EndReason::Stop), RunAtStop::BetweenRuns);
@@ -93,7 +93,7 @@ fn stop_request_cancels_a_pending_container_restart() {
 }
 
 #[test]
-fn failed_first_start_does_not_change_the_container_state() {
+fn container_keeps_its_state_if_it_fails_to_start() {
     let mut lifecycle = Lifecycle::default();
     lifecycle.start_failed(127, "not found".to_owned());
     assert_eq!((lifecycle.state, lifecycle.exit_code), (ContainerState::Created, 127));

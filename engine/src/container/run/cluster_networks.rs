@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn container_rename_is_sent_only_to_attached_cluster_networks() {
+    async fn new_name_of_a_container_is_sent_only_to_its_cluster_networks() {
         let (attachments, cluster) = (Attachments::default(), Arc::new(FakeCluster::default()));
         let shared: Arc<dyn ClusterNetworks> = Arc::<FakeCluster>::clone(&cluster);
         *attachments.cluster.lock() = Some(shared);

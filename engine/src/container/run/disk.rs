@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_record_does_not_cause_container_files_to_be_deleted() {
+    fn files_of_a_container_are_kept_if_its_record_is_damaged() {
         let root = tempfile::tempdir().unwrap();
         let store = RecordStore::open(root.path(), &root.path().join("run")).unwrap();
         let newer = Record { version: RECORD_VERSION + 1, id: "newer".into(), ..Record::default() };

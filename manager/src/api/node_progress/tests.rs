@@ -34,7 +34,7 @@ fn replace(world: &mut World, service: ServiceId, old: skep_proto::model::TaskId
 }
 
 #[test]
-fn paused_node_is_reported_as_converged() {
+fn progress_of_a_paused_node_is_reported_as_complete() {
     let mut world = World::new(2);
     let service = world.create(replicated(2));
     world.task(service, Slot::Replica(1));
@@ -45,7 +45,7 @@ fn paused_node_is_reported_as_converged() {
 }
 
 #[test]
-fn drain_does_not_wait_for_tasks_on_a_down_node() {
+fn drain_does_not_wait_for_tasks_on_a_node_that_is_down() {
     let (mut world, service, old) = drained();
     world.set_node_state(1, NodeState::Down);
     let new = replace(&mut world, service, old[0]);
@@ -89,7 +89,7 @@ fn drain_progress_shows_how_many_tasks_must_keep_running() {
 }
 
 #[test]
-fn drain_does_not_converge_until_replacements_are_running() {
+fn drain_is_complete_only_when_the_replacement_tasks_are_running() {
     let (mut world, service, old) = drained();
     replace(&mut world, service, old[0]);
     world.set_desired(old[0], skep_proto::model::DesiredState::Shutdown);
@@ -104,14 +104,14 @@ fn drain_does_not_converge_until_replacements_are_running() {
 }
 
 #[test]
-fn node_that_is_down_is_reported_as_converged() {
+fn drain_is_reported_as_complete_if_the_node_is_down() {
     let (mut world, _, _) = drained();
     world.set_node_state(1, NodeState::Down);
     assert!(progress_of(&world, 1).converged);
 }
 
 #[test]
-fn active_node_converges_when_its_global_tasks_are_running() {
+fn activation_of_a_node_is_complete_when_its_global_tasks_are_running() {
     let mut world = World::new(1);
     let service = world.create(spec(Mode::Global));
     assert_eq!((progress_of(&world, 1).starting, progress_of(&world, 1).converged), (1, false));
@@ -125,7 +125,7 @@ fn active_node_converges_when_its_global_tasks_are_running() {
 }
 
 #[test]
-fn active_node_does_not_converge_while_a_global_task_is_stopping() {
+fn activation_of_a_node_is_incomplete_while_a_global_task_is_stopping() {
     let mut world = World::new(1);
     let service = world.create(spec(Mode::Global));
     let task = world.task(service, Slot::Node(node_id(1)));

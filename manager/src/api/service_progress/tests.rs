@@ -109,7 +109,7 @@ fn service_stays_converged_after_a_label_change() {
 }
 
 #[test]
-fn scale_down_converges_after_the_removed_task_has_stopped() {
+fn scaled_down_service_converges_after_the_removed_task_has_stopped() {
     let mut world = World::new(2);
     let (service, tasks) = running(&mut world, 2);
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
@@ -136,7 +136,7 @@ fn service_progress_ignores_tasks_on_down_nodes() {
 }
 
 #[test]
-fn global_service_converges_with_a_task_on_each_suitable_node() {
+fn global_service_converges_when_each_suitable_node_runs_a_task() {
     let mut world = World::new(3);
     world.set_availability(3, Availability::Pause);
     let mut global = spec(Mode::Global);
@@ -204,7 +204,7 @@ fn service_that_does_not_exist_is_reported_as_removed() {
 }
 
 #[test]
-fn service_progress_lists_a_limited_number_of_slots() {
+fn number_of_slots_in_a_progress_report_is_limited() {
     let mut world = World::new(1);
     let (service, _) = running(&mut world, 100);
     let progress = progress_of(&world, service);
@@ -242,7 +242,7 @@ fn pause_after_failure(world: &mut World, service: ServiceId, task: TaskId) {
 }
 
 #[test]
-fn progress_of_a_paused_update_counts_old_and_new_tasks() {
+fn progress_of_a_paused_update_shows_how_many_tasks_are_running_or_stopping() {
     let mut world = World::new(1);
     let (service, tasks) = running(&mut world, 2);
     let paused = |world: &World| service_progress(&world.state, &LeaderState::default(), service).paused;

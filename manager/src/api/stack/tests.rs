@@ -204,7 +204,7 @@ fn stack_name_that_differs_only_in_case_is_refused() {
 }
 
 #[test]
-fn stack_plan_names_the_service_for_each_problem() {
+fn stack_plan_shows_which_service_has_each_problem() {
     let mut world = world();
     let mut other = replicated(1);
     (other.name, other.ports) = (ServiceName::new("other").unwrap(), vec![port(80, 8080, PublishMode::Ingress)]);
@@ -219,7 +219,7 @@ fn stack_plan_names_the_service_for_each_problem() {
 }
 
 #[test]
-fn stack_plan_predicts_the_errors_of_the_store() {
+fn stack_plan_finds_conflicts_that_the_store_would_reject() {
     let mut world = world();
     let tiny = world.network("tiny", &["10.9.0.0/29"]);
     for number in 0..world.state.free_addresses(tiny, 0).unwrap() {
@@ -405,7 +405,7 @@ fn plan_says_whether_a_failed_update_will_restart() {
 }
 
 #[test]
-fn redeploy_is_a_no_op_if_a_roll_on_change_secret_is_unchanged() {
+fn unchanged_secret_with_roll_on_change_causes_no_update_on_redeploy() {
     let (mut world, mut request) = (world(), with_secret("one", "v1"));
     let web = request.spec.as_mut().unwrap().services[0].spec.as_mut().unwrap();
     web.task.as_mut().unwrap().container.as_mut().unwrap().secrets[0].roll = true;
@@ -447,7 +447,7 @@ fn rollback_of_the_first_deploy_keeps_existing_secrets() {
 }
 
 #[test]
-fn rollback_is_skipped_if_disabled_or_if_no_deploy_ever_succeeded() {
+fn stack_is_not_rolled_back_if_rollback_is_disabled_or_every_deploy_failed() {
     let mut world = world();
     let failing = request(vec![service("a", "v1"), service("b", "bad")]);
     world.deploy(&pb::DeployStackRequest { no_rollback: true, ..failing });

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn capability_names_ignore_case_and_the_cap_prefix() {
+    fn capabilities_are_accepted_in_lowercase_and_without_the_cap_prefix() {
         let check = |text: &str| with(|spec| spec.cap_drop = vec![text.into()]);
         for good in ["CAP_NET_ADMIN", "net_admin", "ALL", "BPF"] {
             assert_eq!(check(good), Ok(()), "{good}");

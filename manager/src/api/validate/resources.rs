@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn resource_errors_include_units() {
+    fn error_for_an_invalid_resource_limit_shows_the_units() {
         let message = |refused: Result<(), Invalid>| refused.unwrap_err().to_string();
         let cpu = "use 0.0001 CPUs as a CPU limit or reservation: it must be between 0.001 and 1000000 CPUs";
         assert_eq!(message(all(100_000, 0, 0)), cpu);

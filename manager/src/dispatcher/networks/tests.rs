@@ -74,7 +74,7 @@ fn node_without_tasks_receives_the_ingress_ports() {
 }
 
 #[test]
-fn session_that_missed_many_changes_gets_a_full_network_sync() {
+fn session_that_missed_many_changes_receives_the_whole_network_state() {
     let mut world = World::with_networks(2);
     let network = world.network("big", &["10.1.0.0/16"]);
     let web = world.service_on("web", &[network]);

@@ -53,7 +53,7 @@ impl TrialAgent {
 }
 
 #[test]
-fn acknowledged_reports_survive_any_dispatcher_interruption() {
+fn acknowledged_reports_survive_any_interruption_of_the_dispatcher() {
     let agent = Arc::new(Mutex::new(None::<TrialAgent>));
     let (begun, acting, asked) = (Arc::clone(&agent), Arc::clone(&agent), agent);
     let start = move |bed: &TestBed| {

@@ -19,7 +19,7 @@ async fn receive(attempt: &mut AttemptBody) -> Bytes {
 }
 
 #[tokio::test]
-async fn only_the_newest_attempt_can_read_the_request_body() {
+async fn only_the_newest_forwarding_attempt_can_read_the_request_body() {
     let (feed, body) = channel_body();
     let replay = ReplayBody::new(body);
     let mut first = replay.attempt().unwrap();

@@ -57,7 +57,7 @@ fn restart_delay_stays_the_same_when_a_node_is_lost() {
 /// Swarm rules 26 and 28. In Docker Swarm, the restart limit is never reached if the delay is
 /// longer than the restart window (weakness O9).
 #[test]
-fn backoff_does_not_prevent_reaching_the_restart_limit() {
+fn crashing_task_reaches_the_restart_limit_despite_the_backoff() {
     let mut spec = replicated(1);
     (spec.task.restart.max_attempts, spec.task.restart.window) = (Some(7), Some(Duration::from_secs(50)));
     let (mut world, service) = World::up_at_newest_level(1, spec);

@@ -101,7 +101,7 @@ fn failure_action_is_triggered_when_the_failure_ratio_is_exceeded() {
 }
 
 #[test]
-fn update_failure_is_cleared_when_the_replica_recovers() {
+fn failure_of_an_update_is_cleared_when_the_replica_recovers() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Continue));
     world.update(service, image("bad"));
     world.run_for(service, 1, is_bad);
@@ -159,7 +159,7 @@ fn task_fails_if_it_does_not_start_by_the_update_deadline() {
 }
 
 #[test]
-fn unschedulable_extra_replica_does_not_roll_back_an_update() {
+fn update_is_not_rolled_back_if_an_added_replica_cannot_be_scheduled() {
     let mut spec = reacting(2, FailureAction::Rollback);
     (spec.update.deadline, spec.update.delay) = (3 * SECOND, 20 * SECOND);
     spec.task.placement.max_replicas_per_node = Some(1);

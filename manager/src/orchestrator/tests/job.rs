@@ -201,7 +201,7 @@ fn losing_a_node_is_not_a_job_failure() {
 }
 
 #[test]
-fn job_stops_the_replacement_if_the_original_task_succeeds() {
+fn replacement_task_of_a_job_is_stopped_if_the_original_task_succeeds() {
     let (mut world, service) = start(2, job(1, 1));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -213,7 +213,7 @@ fn job_stops_the_replacement_if_the_original_task_succeeds() {
 }
 
 #[test]
-fn unneeded_replacement_counts_towards_the_concurrency_limit() {
+fn unneeded_replacement_task_is_counted_towards_the_concurrency_limit() {
     let (mut world, service) = start(2, job(1, 2));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -266,7 +266,7 @@ fn global_job_runs_once_on_every_node() {
 }
 
 #[test]
-fn global_job_counts_a_success_that_is_reported_late() {
+fn global_job_accepts_a_success_that_is_reported_after_a_node_outage() {
     let (mut world, service) = start(2, spec(Mode::GlobalJob));
     let [first, second] = [1, 2].map(|node| world.state.tasks_on(node_id(node)).next().unwrap().id);
     world.set_node_state(2, NodeState::Down);
@@ -288,7 +288,7 @@ fn unschedulable_global_job_does_not_complete() {
 }
 
 #[test]
-fn concurrency_policy_decides_whether_job_runs_may_overlap() {
+fn concurrency_policy_decides_whether_runs_of_a_job_may_overlap() {
     use RunState::{Replaced, Running};
     let table = [
         (ConcurrencyPolicy::Forbid, vec![(1, Running)], 1, 1),
@@ -306,7 +306,7 @@ fn concurrency_policy_decides_whether_job_runs_may_overlap() {
 }
 
 #[test]
-fn missed_schedule_times_trigger_at_most_one_job_run() {
+fn job_runs_at_most_once_after_missing_several_scheduled_runs() {
     let table = [(MissedRuns::RunOnce, 122, 1), (MissedRuns::Skip, 122, 0), (MissedRuns::Skip, 120, 1)];
     for (missed, minutes_late, runs) in table {
         let (mut world, service) = start(1, scheduled(ConcurrencyPolicy::Allow, missed));

@@ -204,7 +204,7 @@ fn update_waits_for_the_monitor_period_between_tasks() {
 }
 
 #[test]
-fn start_first_keeps_the_old_task_while_monitoring_the_new_one() {
+fn start_first_update_keeps_the_old_task_while_monitoring_the_new_one() {
     let (mut world, service) = up_for_a_minute(1, watched(1, true));
     world.update(service, force);
     world.settle(service);
@@ -231,7 +231,7 @@ fn monitor_period_restarts_after_a_leader_change() {
 }
 
 #[test]
-fn rejected_task_does_not_fail_an_update_while_other_nodes_remain() {
+fn update_does_not_fail_while_another_node_may_accept_the_rejected_task() {
     let (mut world, service) = (World::new(2), None::<ServiceId>);
     let service = service.unwrap_or_else(|| world.create(watched(1, false)));
     let refuse = |world: &mut World, node: u32| {
@@ -432,7 +432,7 @@ fn update_stops_no_extra_tasks_after_a_node_is_lost() {
 
 /// In Docker Swarm, a `start-first` update can hang because of a host port (weakness O12).
 #[test]
-fn start_first_falls_back_to_stop_first_on_a_host_port_conflict() {
+fn start_first_update_falls_back_to_stop_first_if_the_host_port_is_in_use() {
     for (own_port, stops) in [(443, true), (444, false)] {
         let mut spec = watched(1, true);
         spec.ports = vec![port(80, 443, PublishMode::Host)];
@@ -511,7 +511,7 @@ fn update_of_a_global_service_pauses_if_a_new_task_fails() {
 /// In Docker Swarm, a `start-first` update hangs if the new task does not fit beside the old one
 /// (weakness O12).
 #[test]
-fn start_first_falls_back_to_stop_first_if_the_node_is_full() {
+fn start_first_update_falls_back_to_stop_first_if_the_node_is_full() {
     for limits_the_count in [false, true] {
         let mut spec = watched(1, true);
         match limits_the_count {

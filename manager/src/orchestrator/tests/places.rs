@@ -56,7 +56,7 @@ fn update_with_exchanged_nodes() -> (World, ServiceId, NodeId) {
 }
 
 #[test]
-fn unscheduled_tasks_count_towards_update_parallelism() {
+fn tasks_without_a_node_are_counted_towards_update_parallelism() {
     let (mut world, service, _) = update_with_exchanged_nodes();
     run_without_scheduler(&mut world, service);
     assert_eq!(serving(&world, service), 2);
@@ -84,7 +84,7 @@ fn update_waits_for_capacity_even_without_task_history() {
 }
 
 #[test]
-fn unstarted_task_on_a_lost_node_counts_towards_parallelism() {
+fn unstarted_task_on_a_lost_node_is_counted_towards_update_parallelism() {
     let (mut world, service) =
         World::up(3, ServiceSpec { mode: Mode::Replicated { replicas: 2 }, ..one_on_each_node(1) });
     let free = (1..=3).find(|node| world.state.tasks_on(node_id(*node)).next().is_none()).unwrap();
@@ -149,7 +149,7 @@ fn stale_plan_is_refused_after_parallelism_is_lowered() {
 }
 
 #[test]
-fn update_respects_parallelism_after_a_scale_down_is_refused() {
+fn update_respects_parallelism_after_a_stale_plan_to_scale_down_is_refused() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -161,7 +161,7 @@ fn update_respects_parallelism_after_a_scale_down_is_refused() {
 }
 
 #[test]
-fn global_task_counts_towards_parallelism_during_a_daemon_restart() {
+fn global_task_is_counted_towards_parallelism_while_its_node_is_disconnected() {
     let (mut world, service) = World::up(3, ServiceSpec { mode: Mode::Global, ..replicated(0) });
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);

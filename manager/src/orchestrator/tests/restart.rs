@@ -48,7 +48,7 @@ fn restart_condition_decides_whether_a_task_restarts() {
 
 /// Swarm rules 1, 4 and 25.
 #[test]
-fn successor_of_a_failed_task_starts_after_the_restart_delay() {
+fn replacement_for_a_failed_task_starts_after_the_restart_delay() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, None, None));
     let task = world.head(service, 1).id;
     world.report(task, TaskState::Failed);
@@ -133,7 +133,7 @@ fn completed_task_is_not_restarted_even_without_task_history() {
 }
 
 #[test]
-fn task_history_limit_includes_the_running_task() {
+fn running_task_is_counted_towards_the_history_limit() {
     for (limit, expected) in [(0, 1), (1, 1), (3, 3), (-1, 8)] {
         let mut world = World::new(1);
         world.create_cluster(limit);
@@ -149,7 +149,7 @@ fn task_history_limit_includes_the_running_task() {
 }
 
 #[test]
-fn crash_loop_creates_a_limited_task_history() {
+fn task_history_stays_within_its_limit_during_a_crash_loop() {
     let mut spec = restarting(RestartCondition::Any, None, None);
     spec.task.restart.delay = Duration::from_millis(1);
     let (mut world, service) = World::up(1, spec);

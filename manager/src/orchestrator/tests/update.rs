@@ -70,7 +70,7 @@ fn stop_first_update_waits_until_the_old_task_has_stopped() {
 
 /// Swarm rules 11 and 15.
 #[test]
-fn start_first_update_stops_the_old_task_after_the_new_one_runs() {
+fn start_first_update_stops_the_old_task_once_the_new_task_is_running() {
     let (mut world, service) =
         World::up(1, rolling(1, UpdateConfig { start_first: true, ..update_without_monitoring() }));
     world.update(service, force);
@@ -147,7 +147,7 @@ fn update_pauses_when_a_new_task_fails() {
 
 /// Swarm rule 17.
 #[test]
-fn scale_up_does_not_wait_for_a_running_update() {
+fn scaling_up_does_not_wait_for_an_update_in_progress() {
     let (mut world, service) = World::up(1, replicated(2));
     world.update(service, |spec| {
         force(spec);
@@ -174,7 +174,7 @@ fn new_update_can_begin_during_another_update() {
 }
 
 #[test]
-fn service_update_restarts_a_completed_task() {
+fn updating_a_service_restarts_a_completed_task() {
     let mut spec = replicated(1);
     spec.task.restart.condition = RestartCondition::OnFailure;
     let (mut world, service) = World::up(1, spec);

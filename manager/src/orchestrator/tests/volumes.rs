@@ -109,7 +109,7 @@ fn slot_is_not_bound_to_a_node_that_rejected_its_first_task() {
 }
 
 #[test]
-fn late_task_rejection_does_not_unbind_a_slot_from_its_node() {
+fn slot_stays_bound_to_its_node_if_an_already_replaced_task_is_rejected() {
     let (mut world, service) = start(0, None);
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
     world.plan_all(service);

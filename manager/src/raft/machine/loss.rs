@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_detects_lost_log_entries_from_a_heartbeat() {
+    fn heartbeat_lets_a_follower_detect_that_it_has_lost_log_entries() {
         let heartbeat = |commit| Message { commit, term: 7, ..message(MessageType::MsgHeartbeat, 0, 0) };
         assert_eq!(LogLoss::detect(&heartbeat(5), 5), None);
         assert_eq!(LogLoss::detect(&heartbeat(9), 5), Some(LogLoss { acknowledged: 9, last_index: 5, term: 7 }));

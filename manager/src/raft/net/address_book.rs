@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn lowest_feature_level_wins_if_a_manager_has_several_streams() {
+    fn manager_with_several_streams_is_assumed_to_have_the_lowest_of_their_feature_levels() {
         let addresses = AddressBook::default();
         assert_eq!(addresses.newest_level(7), None);
         let (old, new) = (addresses.add_stream(7, FeatureLevel(1)), addresses.add_stream(7, FeatureLevel(2)));

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outdated_epoch_error_contains_the_current_epoch() {
+    fn error_about_an_outdated_epoch_contains_the_current_epoch() {
         let claim = EpochClaim { epoch: ClusterEpoch(7), managers: Vec::new(), proof: "signed\n".to_owned() };
         assert_eq!(epoch_of(&superseded(ClusterEpoch(7), "signed\n")), Some(claim));
         assert_eq!(epoch_of(&Status::unavailable("later")), None);

@@ -340,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raft_thread_catches_up_at_most_five_missed_ticks() {
+    fn raft_thread_runs_at_most_five_ticks_after_a_delay() {
         let ms = Duration::from_millis;
         for (passed, ticks) in [(0, 1), (20, 1), (39, 1), (40, 2), (99, 4), (100, 5), (60_000, 5)] {
             assert_eq!(ticks_due(ms(passed), ms(100)), ticks, "{passed} ms");

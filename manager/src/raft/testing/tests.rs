@@ -228,7 +228,7 @@ fn has(store: &Store, number: u128) -> bool {
 }
 
 #[test]
-fn waiting_proposals_share_one_log_entry() {
+fn queued_proposals_are_combined_into_one_log_entry() {
     let mut group = Group::of(3, 5);
     let leader = group.leader();
     let term = group.members[&leader].group().leadership.term;
@@ -333,7 +333,7 @@ fn read_request_waits_until_leadership_is_confirmed() {
 }
 
 #[test]
-fn read_waits_for_pending_writes_without_adding_a_log_entry() {
+fn read_request_waits_for_pending_writes_without_adding_a_log_entry() {
     let mut group = Group::of(3, 5);
     let leader = group.leader();
     for write in [Some(700), None] {

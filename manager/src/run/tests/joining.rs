@@ -126,7 +126,7 @@ async fn refused(world: &World, token: String) -> tonic::Status {
 }
 
 #[tokio::test]
-async fn concurrent_joins_cannot_exceed_the_token_usage_limit() {
+async fn concurrent_joins_cannot_use_a_token_more_often_than_allowed() {
     let world = World::new(LONG_HEARTBEAT).await;
     let mut control = ControlClient::new(world.connect(Some(&world.first_manager())).await);
     let order = pb::TokenRequest { role: pb::NodeRole::Worker.into(), valid_for_ms: 3_600_000, uses: 3 };

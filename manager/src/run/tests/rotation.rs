@@ -113,7 +113,7 @@ async fn follow(world: &World, until: impl Fn(&pb::RotationProgress) -> bool) ->
 }
 
 #[tokio::test]
-async fn nodes_trust_the_new_root_before_renewing_certificates() {
+async fn nodes_trust_the_new_root_ca_before_they_renew_their_certificates() {
     let world = World::new(LONG_HEARTBEAT).await;
     let worker = world.join().await;
     let mut first_manager = TestAgent::new(&world, world.first_manager()).await;
@@ -146,7 +146,7 @@ async fn nodes_trust_the_new_root_before_renewing_certificates() {
 }
 
 #[tokio::test]
-async fn root_rotation_waits_for_a_down_node_until_the_user_abandons_it() {
+async fn root_ca_rotation_waits_for_a_node_that_is_down_until_the_user_abandons_the_node() {
     let world = World::new(LONG_HEARTBEAT).await;
     let absent = down_node(&world).await;
     let mut first_manager = TestAgent::new(&world, world.first_manager()).await;

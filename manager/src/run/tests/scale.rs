@@ -158,7 +158,7 @@ async fn new_leader_writes_no_raft_entries_for_pending_tasks() {
 /// In some orchestrators, the manager that starts first does not respond until the other managers
 /// are running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_reports_its_group_before_the_other_managers_start() {
+async fn restarted_manager_knows_the_raft_members_while_the_other_managers_are_down() {
     let mut hosts = three_hosts().await;
     add_label(&hosts[leader(&hosts).await], "before").await.unwrap();
     for host in &mut hosts {

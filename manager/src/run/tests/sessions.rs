@@ -58,7 +58,7 @@ async fn manager_acknowledges_each_report_of_an_agent() {
 }
 
 #[tokio::test]
-async fn node_cannot_report_on_tasks_of_other_nodes() {
+async fn node_cannot_report_the_status_of_a_task_on_another_node() {
     let world = World::new(LONG_HEARTBEAT).await;
     let (owner, other) = (world.join().await, world.join().await);
     let mut agent = world.open_session(&owner).await;

@@ -31,7 +31,7 @@ fn reported(state: TaskState) -> Vec<Change> {
 }
 
 #[test]
-fn subscription_merges_unread_changes() {
+fn subscriber_receives_all_unread_changes_in_one_notification() {
     let store = with_assigned_task();
     let mut subscription = store.subscribe();
     assert!(subscription.changed().now_or_never().is_none());
@@ -97,7 +97,7 @@ fn committed_task_status_replaces_an_earlier_in_memory_status() {
 }
 
 #[test]
-fn service_watcher_is_notified_when_the_reason_for_waiting_changes() {
+fn service_watcher_is_notified_when_tasks_are_pending_for_a_new_reason() {
     let (store, _) = Store::new();
     let mut watch = store.watch_service(service_id(1));
     assert!(watch.changed().now_or_never().is_some(), "the first call returns immediately");

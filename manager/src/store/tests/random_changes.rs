@@ -302,7 +302,7 @@ proptest! {
     }
 
     #[test]
-    fn snapshot_view_is_unaffected_by_later_store_changes(
+    fn snapshot_is_not_affected_by_later_changes_to_the_store(
         first in proptest::collection::vec(random_change(), 1..60),
         then in proptest::collection::vec(random_change(), 1..60),
         last in proptest::collection::vec(random_change(), 1..30),

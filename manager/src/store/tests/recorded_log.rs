@@ -157,6 +157,6 @@ fn manager_that_starts_from_a_snapshot_reaches_the_same_state() {
 }
 
 #[test]
-fn raft_log_fixture_exists_for_the_newest_feature_level() {
+fn recorded_raft_log_exists_for_the_newest_feature_level() {
     assert_eq!(RECORDED.last().map(|(level, ..)| FeatureLevel(*level)), Some(NEWEST), "record a log for the new level");
 }

@@ -86,7 +86,7 @@ async fn dns_server_tolerates_faulty_upstream_servers() {
 }
 
 #[tokio::test]
-async fn query_flood_from_one_container_does_not_block_others() {
+async fn flood_of_queries_from_one_container_does_not_block_other_containers() {
     let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
     let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
     let [flooder, other] = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());
@@ -103,7 +103,7 @@ async fn query_flood_from_one_container_does_not_block_others() {
 }
 
 #[tokio::test]
-async fn dns_queries_fail_fast_without_the_daemon_only_if_a_fallback_exists() {
+async fn stopped_daemon_makes_dns_queries_fail_fast_only_if_a_fallback_server_exists() {
     for (has_names, expected) in [(true, None), (false, Some(io::ErrorKind::ConnectionRefused))] {
         let namespace = new_namespace();
         // Add the firewall rules without opening the sockets, to simulate a stopped daemon.

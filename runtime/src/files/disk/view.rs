@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn container_directory_lock_is_released_despite_a_duplicated_descriptor() {
+    fn directory_lock_is_released_even_if_the_file_descriptor_was_duplicated() {
         let home = tempfile::tempdir().unwrap();
         let lock = lock_home(home.path()).unwrap();
         // Duplicate the descriptor, as a fork would.

@@ -286,7 +286,7 @@ mod tests {
 
     /// A container can replace a file while it is being packed (CVE-2026-41568).
     #[test]
-    fn packer_does_not_open_links_or_pipes() {
+    fn packing_a_layer_does_not_open_symlinks_or_pipes() {
         let temp = tempfile::tempdir().unwrap();
         let dir = File::from(rustix::fs::open(temp.path(), OPEN_DIRECTORY, Mode::empty()).unwrap());
         rustix::fs::symlinkat("/etc/passwd", &dir, "link").unwrap();

@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ingress_address_allocation_skips_the_gateway_address() {
+    fn gateway_address_is_skipped_when_ingress_addresses_are_allocated() {
         let network = IngressNetwork {
             subnet: "10.11.0.0/29".parse().unwrap(),
             gateway: [10, 11, 0, 2].into(),

@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_a_backend_changes_one_firewall_rule() {
+    fn only_one_firewall_rule_is_changed_when_a_backend_is_added() {
         let mut ports = Ports::default();
         publish(&mut ports, 2, &[80, 81]);
         let mut have = Snapshot::default();
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn port_map_entry_is_removed_before_its_chain() {
+    fn port_is_removed_from_the_map_before_its_chain_is_deleted() {
         let mut ports = Ports::default();
         publish(&mut ports, 2, &[80]);
         let mut have = Snapshot::default();

@@ -109,7 +109,7 @@ fn seccomp_conditions_on_the_same_argument_are_combined_with_or() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn seccomp_profile_must_enable_32_bit_calls_explicitly() {
+fn system_calls_of_32_bit_programs_work_only_if_the_seccomp_profile_enables_them() {
     let rules = r#""syscalls": [{"names": ["read", "socketcall"], "action": "SCMP_ACT_ALLOW"}]"#;
     let with = |more: &str| compiled(&format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", {more} {rules}}}"#));
     let call = Call { architecture: compat::ARCHITECTURE, number: 102, arguments: [0; 6] };

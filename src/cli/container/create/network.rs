@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_host_needs_a_name_and_an_address() {
+    fn add_host_flag_requires_a_name_and_an_address() {
         assert_eq!(extra_host("h:1.2.3.4").unwrap(), "h:1.2.3.4");
         assert_eq!(extra_host("h=[::1]").unwrap(), "h:::1");
         assert_eq!(extra_host("h:host-gateway").unwrap(), "h:host-gateway");

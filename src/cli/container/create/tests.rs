@@ -58,7 +58,7 @@ fn assert_same(path: &str, sent: &Value, recorded: &Value) {
 }
 
 #[test]
-fn container_create_request_matches_the_docker_client() {
+fn request_to_create_a_container_is_the_same_as_in_docker() {
     let line = "--rm --mount type=bind,src=/tmp,dst=/x --tmpfs /y --init --cap-add NET_ADMIN --ulimit nofile=100 \
                 --sysctl net.core.somaxconn=99 --annotation k=v --add-host h:1.2.3.4 busybox true";
     let sent = body(false, &line.split_whitespace().collect::<Vec<_>>()).unwrap();

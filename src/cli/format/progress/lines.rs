@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn ended_task_has_no_progress_bar() {
+    fn completed_task_has_no_progress_bar() {
         assert_eq!(slot_line(&slot(2, state("complete")), false), "2/3: complete");
     }
 

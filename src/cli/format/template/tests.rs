@@ -179,7 +179,7 @@ fn template_can_look_up_a_label_by_key() {
 }
 
 #[test]
-fn missing_field_error_lists_the_existing_fields() {
+fn error_for_a_missing_field_shows_the_existing_fields() {
     let text = "evaluate <.Foo> of the template at 1:3: can't evaluate field Foo; the fields here are Big, Empty, ID, Label, \
                 Labels, Name, NoLabels, None, Nothing, Ports, Ratio, Replicas, Self, Spec, Zero";
     assert_eq!(chain("{{.Foo}}"), text);
@@ -223,7 +223,7 @@ fn template_error_describes_the_invalid_value() {
 }
 
 #[test]
-fn template_syntax_errors_contain_their_position() {
+fn syntax_error_in_a_template_is_reported_with_its_position() {
     let cases = [
         ("ab {{.Name", "read the template at 1:4: the action is not closed with }}"),
         ("{{/* x", "read the template at 1:1: the comment is not closed with */}}"),

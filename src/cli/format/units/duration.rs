@@ -217,7 +217,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_duration_text_causes_no_panic(text in ".{0,40}") {
+        fn parsing_arbitrary_text_as_a_duration_does_not_panic(text in ".{0,40}") {
             let _ = parse_duration(&text);
         }
     }

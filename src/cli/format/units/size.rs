@@ -216,7 +216,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_size_text_causes_no_panic(text in ".{0,40}") {
+        fn parsing_arbitrary_text_as_a_size_does_not_panic(text in ".{0,40}") {
             let _ = (parse_size(&text), parse_cpus(&text));
         }
     }

@@ -47,7 +47,7 @@ fn arguments_after_the_image_belong_to_the_command() {
 }
 
 #[test]
-fn single_value_flags_are_copied_to_the_spec() {
+fn flags_with_a_single_value_are_copied_to_the_spec() {
     let line = "--replicas 3 --replicas-max-per-node 2 -w /srv -u 1:2 --hostname h --read-only --stop-signal SIGINT \
                 --stop-grace-period 1s --limit-cpu 0.5 --limit-memory 64m --limit-pids 9 --reserve-cpu .25 \
                 --reserve-memory 32m --restart-condition on-failure --restart-delay 2s --restart-max-attempts 4 \
@@ -79,7 +79,7 @@ fn single_value_flags_are_copied_to_the_spec() {
 }
 
 #[test]
-fn list_flags_are_copied_to_the_spec() {
+fn repeatable_flags_are_copied_to_the_spec() {
     let line = "-l a=1 --label b --container-label c=2 -e A=1 --env HOME -e GONE --host db:10.0.0.1 --dns 8.8.8.8 \
                 --cap-add net_admin --cap-drop CHOWN --cap-drop NET_ADMIN --constraint node.role!=manager \
                 --placement-pref spread=node.labels.zone -p 8080:80 -p target=53,protocol=udp,mode=host x";
@@ -198,7 +198,7 @@ fn options_that_would_have_no_effect_are_refused() {
 }
 
 #[test]
-fn update_tolerates_an_ineffective_option_if_it_is_unchanged() {
+fn update_accepts_an_option_that_has_no_effect_if_its_value_is_unchanged() {
     let before = spec(&["--restart-max-attempts", "3", "box"]).unwrap();
     let mut after = before.clone();
     after.task.restart.condition = RestartCondition::None;

@@ -125,7 +125,7 @@ fn delays_keep_nanosecond_precision() {
 }
 
 #[test]
-fn rollback_config_turns_the_rollback_action_into_pause() {
+fn failure_action_of_a_rollback_is_changed_from_rollback_to_pause() {
     let config = json!({"FailureAction": "rollback"});
     let shown = shown(&created(&json!({"UpdateConfig": config, "RollbackConfig": config})));
     assert_eq!(shown["UpdateConfig"]["FailureAction"], "rollback");
@@ -180,7 +180,7 @@ fn update_from_a_docker_client_keeps_skep_specific_settings() {
 }
 
 #[test]
-fn shared_pid_namespace_survives_inspect_and_update() {
+fn shared_pid_namespace_is_kept_when_a_service_is_inspected_and_then_updated() {
     let mut stored = spec_of_skep();
     container(&mut stored).privileges.as_mut().unwrap().pid_container = "db".into();
     let body = shown(&stored);
@@ -189,7 +189,7 @@ fn shared_pid_namespace_survives_inspect_and_update() {
 }
 
 #[test]
-fn update_changes_a_local_image_only_if_the_image_id_differs() {
+fn local_image_of_a_service_is_replaced_only_if_the_image_id_differs() {
     let [old, new] = ["1", "2"].map(|digit| format!("sha256:{}", digit.repeat(64)));
     let mut stored = spec_of_skep();
     container(&mut stored).image_digest.clone_from(&old);

@@ -6,7 +6,7 @@ use super::*;
 use crate::container::WaitCondition;
 
 #[tokio::test(start_paused = true)]
-async fn restarted_daemon_monitors_running_containers() {
+async fn daemon_continues_to_monitor_containers_after_it_is_restarted() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("exit 5 1000")).await;

@@ -224,7 +224,7 @@ async fn anonymous_volumes_are_removed_with_their_container() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn runtime_container_is_created_together_with_a_task_container() {
+async fn container_of_a_task_exists_in_the_runtime_before_it_is_started() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     let id = "task-0123456789".to_owned();
@@ -303,7 +303,7 @@ async fn exit_code_is_available_after_an_exec_finishes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn health_check_timeouts_make_a_container_unhealthy() {
+async fn container_becomes_unhealthy_if_its_health_checks_time_out() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     let test = HealthTest::Command(vec!["check".into()]);
@@ -345,7 +345,7 @@ async fn daemon_restart_does_not_restore_an_old_health_status() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_start_waits_while_its_files_are_in_use() {
+async fn container_waits_to_start_while_its_files_are_in_use() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "c1", config("sleep")).await;

@@ -122,7 +122,7 @@ async fn large_upload_is_retried_in_chunks_after_an_early_disconnect() {
 }
 
 #[tokio::test]
-async fn resent_bytes_do_not_count_as_upload_progress() {
+async fn bytes_that_are_sent_again_do_not_count_as_upload_progress() {
     let registry = FakeRegistry::start().await;
     let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
     let name = format!("{}/web", registry.address);

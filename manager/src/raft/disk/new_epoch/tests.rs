@@ -90,7 +90,7 @@ fn failure_to_start_a_new_epoch_leaves_the_raft_directory_unchanged() {
 }
 
 #[test]
-fn new_epoch_cleans_up_after_an_interrupted_attempt() {
+fn starting_a_new_epoch_cleans_up_after_an_interrupted_attempt() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("manager");
     let old = follower(&path);

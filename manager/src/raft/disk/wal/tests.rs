@@ -156,7 +156,7 @@ fn unfinished_last_log_file_is_ignored() {
 }
 
 #[test]
-fn record_of_a_failed_write_is_ignored() {
+fn log_record_is_ignored_if_writing_it_failed() {
     let temp = tempfile::tempdir().unwrap();
     let dir = RaftDir::open(temp.path(), StartMode::Create, None).unwrap();
     let mut wal = Wal::begin(&dir, RecoveredLog::read(&dir, false).unwrap()).unwrap();

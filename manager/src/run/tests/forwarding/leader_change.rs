@@ -145,7 +145,7 @@ async fn error_message_contains_the_address_of_the_unreachable_leader() {
 }
 
 #[tokio::test]
-async fn follower_checks_the_leader_identity_before_forwarding() {
+async fn follower_verifies_the_identity_of_the_leader_before_forwarding_a_call() {
     let group = ForwardingGroup::new(3).await;
     group.cluster.set_address(group.manager(1).identity.node, 1, group.manager(3).address).await;
     let refused = status(&response(start_call(&group, 2, "CreateHang")).await);
@@ -183,7 +183,7 @@ async fn interrupted_read_is_retried_on_the_new_leader() {
 }
 
 #[tokio::test]
-async fn calls_to_an_unresponsive_leader_end_after_an_election() {
+async fn calls_to_an_unresponsive_leader_are_cancelled_when_a_new_leader_is_elected() {
     let group = ForwardingGroup::new(3).await;
     let (change, read) = (start_call(&group, 2, "CreateHang"), start_call(&group, 2, "GetHang"));
     group.manager(1).counter.wait_for_open(2).await;

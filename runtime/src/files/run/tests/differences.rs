@@ -36,7 +36,7 @@ fn changed_container() -> Container {
 }
 
 #[test]
-fn file_changes_are_listed_as_in_docker() {
+fn changed_files_are_listed_as_in_docker() {
     needs_root!();
     let container = changed_container();
     let changes = container.files.changes().unwrap();
@@ -107,7 +107,7 @@ fn file_with_the_whiteout_prefix_is_refused() {
 }
 
 #[test]
-fn commit_refuses_overlayfs_redirect_and_metacopy_files() {
+fn commit_refuses_files_that_overlayfs_marked_as_redirect_or_metacopy() {
     needs_root!();
     for (file, attribute) in [("moved", "trusted.overlay.redirect"), ("moved/f", "trusted.overlay.metacopy")] {
         let container = Container::new();
@@ -133,7 +133,7 @@ fn export_contains_only_the_containers_own_files() {
 }
 
 #[test]
-fn container_size_counts_a_hard_linked_file_only_once() {
+fn hard_linked_file_is_counted_only_once_in_the_container_size() {
     let container = Container::new();
     assert_eq!(container.files.size_bytes().unwrap(), 0);
     container.put("home/upper/a", &"x".repeat(1000)).put("home/upper/d/b", &"x".repeat(7));

@@ -132,7 +132,7 @@ fn later_archive_member_replaces_an_earlier_member() {
 /// Every root filesystem from debootstrap has devices below `/dev`. Images of name servers also
 /// have devices in their chroot directories.
 #[test]
-fn image_import_drops_devices_in_the_dev_directory() {
+fn devices_in_the_dev_directory_are_not_imported() {
     let Some(()) = root_or_skip("only root can create devices") else { return };
     let fixture = Fixture::new();
     let tar = Tar::new().directory("dev/", 0o755).node("dev/null", b'3', 1, 3).node("./dev/sda", b'4', 8, 0);
@@ -206,7 +206,7 @@ fn layer_of_the_hello_image_has_the_correct_digest() {
 }
 
 #[test]
-fn missing_layer_error_shows_the_layer_path() {
+fn error_for_a_missing_layer_contains_the_path_of_the_layer() {
     let fixture = Fixture::new();
     let image = fixture.import(&Tar::new().file("a", b"a").finish(), "web").unwrap();
     fs::remove_dir_all(&image.layers[0]).unwrap();

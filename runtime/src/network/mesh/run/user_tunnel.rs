@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handshake_retries_back_off_to_once_a_second() {
+    fn delay_between_handshake_attempts_grows_to_one_second() {
         let (start, mut backoff) = (Instant::now(), HandshakeBackoff::default());
         assert!(!backoff.is_early());
         let mut attempt = |ms| backoff.attempt(start + Duration::from_millis(ms)).then(|| (ms, backoff.is_early()));

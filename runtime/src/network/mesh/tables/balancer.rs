@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn starting_a_service_changes_no_nftables_rules() {
+    fn starting_a_service_does_not_change_the_nftables_rules() {
         let (mut content, backends) = (TableContent::default(), [address(1), address(2), address(3)]);
         set(&mut content, address(10), Some(&backends));
         let first = layout(sets(&[&content]));

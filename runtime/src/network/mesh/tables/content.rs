@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_list_value_changes_only_two_set_elements() {
+    fn removing_a_value_from_a_list_changes_only_two_nftables_elements() {
         let mut content = TableContent::default();
         content.put_list(BACKENDS, b"web", values(0..200));
         content.take_changes();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_changes_keeps_the_original_and_the_final_value() {
+    fn merged_changes_contain_the_original_and_the_final_value() {
         let (mut content, mut all) = (TableContent::default(), ContentChanges::default());
         content.put_list(BACKENDS, b"web", values([1]));
         content.take_changes();

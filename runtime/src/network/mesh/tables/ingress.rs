@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn load_balancer_entries_per_peer_are_capped() {
+    fn load_balancer_has_a_limited_number_of_entries_for_each_peer() {
         let port = IngressPort { peers: vec![(1, 800), (2, 200), (3, 1)], ..IngressPort::default() };
         assert_eq!(shares(&port), [1, 2, 3, 1, 2, 1, 1, 1, 1, 1, 1]);
     }
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn changing_a_port_address_removes_the_old_entries() {
+    fn changing_the_address_of_a_port_removes_the_old_entries() {
         let (id, mut content) = ((Protocol::Udp, 53), TableContent::default());
         let old = PortRules {
             address: Some([0, 0, 0, 0].into()),

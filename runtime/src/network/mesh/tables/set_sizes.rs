@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn growing_nftables_sets_rarely_need_a_table_replacement() {
+    fn nftables_table_is_rarely_replaced_when_its_sets_grow() {
         let (mut content, mut sizes, mut replacements) = (TableContent::default(), SetSizes::default(), 0);
         for count in 1..=10_000_u32 {
             balancer::set(&mut content, count.to_be_bytes().into(), Some(&[[10, 0, 0, 1].into()]));

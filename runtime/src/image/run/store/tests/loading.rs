@@ -138,7 +138,7 @@ fn images_for_other_platforms_are_reported_as_skipped() {
 }
 
 #[test]
-fn load_error_for_a_root_filesystem_suggests_image_import() {
+fn loading_a_root_filesystem_fails_and_suggests_the_import_command() {
     let fixture = Fixture::new();
     let tar = Tar::new().directory("/", 0o755).link("bin/sh", "/bin/busybox").link("etc/mtab", "../../proc/mounts");
     let tar = tar.node("dev/sda", b'4', 8, 0).file("etc/motd", b"hi").link("etc/mtab", "../proc/mounts").finish();
@@ -232,7 +232,7 @@ fn image_for_another_platform_is_loaded_on_request() {
 }
 
 #[test]
-fn platform_mismatch_error_lists_the_available_platforms() {
+fn error_for_a_platform_mismatch_shows_the_available_platforms() {
     let fixture = Fixture::new();
     let a = layer("a");
     let mut layout = Layout::default();
@@ -338,7 +338,7 @@ fn damage_at_the_end_of_a_compressed_archive_is_detected() {
 }
 
 #[test]
-fn load_result_lists_only_the_image_names_in_the_archive() {
+fn loading_an_archive_returns_only_the_image_names_from_that_archive() {
     let fixture = Fixture::new();
     let a = layer("a");
     load(&fixture, &old_layout(json!(["old"]), &config(&[&a]), &[&a]).finish()).unwrap();

@@ -158,7 +158,7 @@ fn least_recently_used_image_is_removed_first() {
 }
 
 #[test]
-fn disk_usage_reports_shared_layers_separately() {
+fn shared_layers_are_reported_separately_in_the_disk_usage() {
     let fixture = Fixture::new();
     let base = image(&fixture, b"12345", "base");
     let new = crate::image::NewLayer { parent: base.id.clone(), name: "web".to_owned(), ..Default::default() };
