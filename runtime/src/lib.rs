@@ -18,6 +18,7 @@
 //! The complete state of each container is in files. So a restarted daemon can find out which
 //! containers ended while the daemon was down.
 
+pub mod bpf;
 pub mod cgroup;
 pub mod container;
 pub mod disk;

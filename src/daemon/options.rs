@@ -50,6 +50,9 @@ pub(crate) struct DaemonOptions {
     /// Parent cgroup of all containers, in each cgroup hierarchy
     #[arg(long, default_value = "skep", value_name = "NAME")]
     pub cgroup_parent: String,
+    /// Send all packets between containers through their bridge, so that the firewall and tcpdump see them
+    #[arg(long)]
+    pub no_fast_path: bool,
     /// Mirror of Docker's registry, as a URL; may be given several times
     #[arg(long, value_name = "URL")]
     pub registry_mirror: Vec<String>,

@@ -123,6 +123,9 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let _run_lock = disk::lock_run_dir(&options.run_dir)?;
     let runtime =
         Runtime::open(runtime_config(&options.data_dir, &options.run_dir, &options.checked_cgroup_parent()?)?).await?;
+    if options.no_fast_path {
+        runtime.network().turn_off_fast_path();
+    }
     let registries = Registries::new(runtime.images().clone(), registry_settings);
     let engine = LocalResources::open(options, &runtime, registries.clone()).await?;
     let docker = options.docker.listen(&options.run_dir).await?;

@@ -4,31 +4,15 @@
 //! `bpf/standardization/instruction-set.rst`.
 
 use super::devices::DeviceRule;
+use crate::bpf::Instruction;
+use crate::bpf::instruction::{EXIT, LOAD, RESULT};
 
-/// An eBPF instruction. *Source:* `struct bpf_insn` of `linux/bpf.h`, little endian.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(C)]
-pub struct Instruction {
-    /// The opcode.
-    pub code: u8,
-    /// Target register in the lower four bits, source register in the upper four.
-    pub registers: u8,
-    /// Byte offset of a load, or number of instructions that a jump skips.
-    pub offset: i16,
-    /// Constant operand of the operation.
-    pub operand: i32,
-}
-
-const LOAD: u8 = 0x61;
 const COPY: u8 = 0xbc;
 const COPY_CONSTANT: u8 = 0xb4;
 const AND: u8 = 0x54;
 const SHIFT_RIGHT: u8 = 0x74;
 const JUMP_UNEQUAL: u8 = 0x56;
-const EXIT: u8 = 0x95;
 
-/// Register that contains the return value when the program ends.
-const RESULT: u8 = 0;
 /// Register that contains the address of the context when the program starts.
 const CONTEXT: u8 = 1;
 const ACCESS: u8 = 2;
@@ -90,7 +74,7 @@ enum Condition {
 
 impl Condition {
     fn instructions(&self, skip: i16) -> Vec<Instruction> {
-        let unequal = |register, operand| Instruction { offset: skip, ..constant(JUMP_UNEQUAL, register, operand) };
+        let unequal = |register, operand| constant(JUMP_UNEQUAL, register, operand).at(skip);
         match *self {
             Self::Equal(register, value) => vec![unequal(register, value)],
             Self::Within(access) => vec![copy(RESULT, ACCESS), constant(AND, RESULT, !access), unequal(RESULT, 0)],
@@ -103,15 +87,15 @@ fn return_value(value: i32) -> [Instruction; 2] {
 }
 
 fn load(register: u8, offset: i16) -> Instruction {
-    Instruction { code: LOAD, registers: register | CONTEXT << 4, offset, operand: 0 }
+    Instruction::with_registers(LOAD, register, CONTEXT).at(offset)
 }
 
 fn copy(register: u8, from: u8) -> Instruction {
-    Instruction { code: COPY, registers: register | from << 4, offset: 0, operand: 0 }
+    Instruction::with_registers(COPY, register, from)
 }
 
 fn constant(code: u8, register: u8, operand: i32) -> Instruction {
-    Instruction { code, registers: register, offset: 0, operand }
+    Instruction::with_constant(code, register, operand)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@
 //! the daemon:
 //! - one bridge for each network (except macvlan and ipvlan networks), and the veth pairs on each
 //!   bridge,
+//! - an eBPF filter on each veth pair, which lets most packets bypass the bridge (see `fast_path`),
 //! - up to three nftables tables: one for IPv4, one for frames on bridges, and one for IPv6 if a
 //!   network uses IPv6,
 //! - two rules for each bridge in the FORWARD chain of the machine's own firewall,
@@ -99,6 +100,7 @@ mod conntrack;
 mod disk;
 mod endpoints;
 mod error;
+mod fast_path;
 mod firewall;
 mod firewalld;
 mod forwarding;

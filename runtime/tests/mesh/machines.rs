@@ -173,6 +173,11 @@ impl Machine {
         });
     }
 
+    /// Runs the two reconciles after which new containers use the fast path.
+    pub(crate) fn start_fast_path(&self) {
+        self.namespace.inside(|| (0..2).for_each(|_| self.network.reconcile().unwrap()));
+    }
+
     /// Simulates a daemon restart: replaces the mesh with a new, empty one.
     pub(crate) fn restart(&mut self) {
         self.mesh = Mesh::new(Arc::clone(&self.network), self.directory.path().join("key"));

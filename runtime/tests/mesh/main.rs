@@ -58,6 +58,30 @@ fn overlay_works_over_both_ip_versions() {
 }
 
 #[test]
+fn packets_for_other_machines_bypass_the_bridge() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let (a, _b) = pair(&one, &two);
+    let [client, server, neighbour] = [11, 12, 13].map(|host| overlay_addresses(host)[0]);
+    let drop_tcp = "nft 'add table bridge t; add chain bridge t c { type filter hook forward priority 0; }; \
+                    add rule bridge t c ip protocol tcp drop'";
+    for machine in [&one, &two] {
+        machine.start_fast_path();
+        machine.namespace.run(drop_tcp);
+    }
+    let (answer, stream) = a.namespace.inside(|| open(server, 80)).unwrap();
+    assert_eq!(answer, format!("12 sees {client}"));
+    echo(&stream);
+
+    // A new local container takes the bridge. Its packets must not go to the VXLAN device.
+    one.namespace.run("nft delete table bridge t");
+    let _c = one.start(13);
+    wait_for("an answer of the new container", || a.namespace.ask(neighbour, 80).is_ok());
+
+    one.namespace.run("ip link del $(ip -o link show type vxlan | grep -o 'sk0-v[0-9a-f]*')");
+    wait_for("an answer through the new device", || a.namespace.ask(server, 80).is_ok());
+}
+
+#[test]
 fn overlay_supports_ipv6_even_if_the_host_disables_ipv6() {
     let Some([one, two]) = machines(ipv4) else { return };
     one.namespace.run("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6");

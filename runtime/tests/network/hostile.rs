@@ -23,12 +23,18 @@ fn checksum(bytes: &[u8]) -> [u8; 2] {
 /// Returns an Ethernet frame for the bridge. The frame contains a UDP datagram from `source` to the
 /// gateway.
 fn datagram(hardware: [u8; 6], source: Ipv4Addr) -> Vec<u8> {
+    datagram_between((hardware, source), (BRIDGE, GATEWAY))
+}
+
+/// Returns an Ethernet frame that contains a UDP datagram for port 81. Each argument is a hardware
+/// address and an IP address.
+pub(super) fn datagram_between((hardware, source): ([u8; 6], Ipv4Addr), to: ([u8; 6], Ipv4Addr)) -> Vec<u8> {
     let mut header = vec![0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0];
-    header.extend(source.octets().into_iter().chain(GATEWAY.octets()));
+    header.extend(source.octets().into_iter().chain(to.1.octets()));
     let sum = checksum(&header);
     header[10..12].copy_from_slice(&sum);
     let udp = [0x30, 0x39, 0, 81, 0, 9, 0, 0, b'?'];
-    [&BRIDGE[..], &hardware, &[8, 0], &header, &udp].concat()
+    [&to.0[..], &hardware, &[8, 0], &header, &udp].concat()
 }
 
 /// Returns a frame with an ARP reply. The reply tells the bridge that `address` belongs to the

@@ -8,6 +8,7 @@
 )]
 
 mod addresses;
+mod fast_path;
 mod hostile;
 mod networks;
 mod support;

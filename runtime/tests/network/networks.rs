@@ -16,24 +16,24 @@ fn subnet(gateway: &str) -> Subnet {
 }
 
 /// Returns a bridge network with the subnet 10.`number`.0.0/24.
-fn bridge(number: u8) -> NetworkSpec {
+pub(super) fn bridge(number: u8) -> NetworkSpec {
     let id = format!("n{number}");
     NetworkSpec { name: id.clone(), id, ipv4: subnet(&format!("10.{number}.0.1/24")), ..NetworkSpec::default() }
 }
 
-fn on(network: &NetworkSpec) -> EndpointSpec {
+pub(super) fn on(network: &NetworkSpec) -> EndpointSpec {
     EndpointSpec { network: network.clone(), ..EndpointSpec::default() }
 }
 
 /// A container with servers on port 80. The servers reply with the container's name.
-struct Member {
-    id: ContainerId,
-    netns: Netns,
-    endpoints: Vec<Endpoint>,
+pub(super) struct Member {
+    pub(super) id: ContainerId,
+    pub(super) netns: Netns,
+    pub(super) endpoints: Vec<Endpoint>,
 }
 
 impl Member {
-    fn start(network: &Network, name: &'static str, specs: &[EndpointSpec]) -> Self {
+    pub(super) fn start(network: &Network, name: &'static str, specs: &[EndpointSpec]) -> Self {
         let mut member = Self { id: ContainerId::new(name).unwrap(), netns: Netns::new(), endpoints: Vec::new() };
         member.connect(network, specs);
         member.netns.inside(|| serve(name));
@@ -46,17 +46,17 @@ impl Member {
         self.endpoints.extend(new);
     }
 
-    fn address(&self) -> IpAddr {
+    pub(super) fn address(&self) -> IpAddr {
         self.endpoints[0].ipv4.into()
     }
 
-    fn assert_reaches(&self, address: impl Into<IpAddr>, port: u16, name: &str) {
+    pub(super) fn assert_reaches(&self, address: impl Into<IpAddr>, port: u16, name: &str) {
         let address = address.into();
         let what = format!("an answer of {name} at {address} to {}", self.id);
         wait_for(&what, || self.netns.inside(|| call_tcp(address, port)).as_deref() == Some(name));
     }
 
-    fn assert_cannot_reach(&self, address: impl Into<IpAddr>) {
+    pub(super) fn assert_cannot_reach(&self, address: impl Into<IpAddr>) {
         let address = address.into();
         let answer = self.netns.inside(|| probe_udp(&UdpSocket::bind("0.0.0.0:0").unwrap(), address, 80));
         assert_eq!(answer, None, "{} reaches {address}", self.id);

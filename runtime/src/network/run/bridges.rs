@@ -105,6 +105,12 @@ impl Bridges {
         self.found.get(name).copied()
     }
 
+    /// Returns the interfaces in `links` that are ports of these bridges.
+    pub(super) fn ports<'a>(&self, links: &'a [Link]) -> Vec<&'a Link> {
+        let bridges: BTreeSet<u32> = self.found.values().map(|bridge| bridge.index).collect();
+        links.iter().filter(|link| bridges.contains(&link.master)).collect()
+    }
+
     /// Returns the state of each wanted bridge after the last repair.
     pub(super) fn report(&self) -> impl Iterator<Item = MeshPart> {
         self.wanted.iter().map(|Bridge { name, .. }| {

@@ -7,6 +7,7 @@
 //!   namespaces in advance.
 //! - `table` manages the nftables tables, and the rules in tables of other programs. It uses
 //!   `firewalld` for the zones of that firewall.
+//! - `fast_path` manages the filters that move packets between containers without the bridge.
 //! - `reserved_ports` holds the sockets that reserve published ports. `relay` serves the ports on
 //!   IPv6 addresses.
 //! - `pair_repair` repairs the interface pairs of running containers. `repair_log` remembers all
@@ -16,6 +17,7 @@
 //! links and another one for all changes of tables, so several locks here would not be faster.
 
 mod bridges;
+mod fast_path;
 mod firewalld;
 mod inside;
 mod link_remover;

@@ -3,7 +3,7 @@
 //! A reconcile cannot access container namespaces, so it only detects which containers need a
 //! repair. The caller then repairs each one by passing in its namespace.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::BorrowedFd;
 
 use super::super::NetworkError;
@@ -15,6 +15,16 @@ impl Network {
     /// Sets the MTUs of the overlays, by bridge name. The next reconcile applies them.
     pub(crate) fn set_overlay_mtus(&self, mtus: BTreeMap<String, u32>) {
         self.state.lock().bridges.set_overlay_mtus(mtus);
+    }
+
+    /// Sets the interface indexes of the overlays' VXLAN devices, which the fast path needs.
+    pub(crate) fn set_uplinks(&self, uplinks: BTreeSet<u32>) {
+        self.state.lock().fast_path.set_uplinks(uplinks);
+    }
+
+    /// Makes all packets between containers take their bridge, and so pass the machine's firewall.
+    pub fn turn_off_fast_path(&self) {
+        self.state.lock().fast_path.turn_off();
     }
 
     /// Returns the containers that need a repair with [`Self::reattach`]. Such a container has a

@@ -2,7 +2,6 @@
 //! the right order.
 
 use std::collections::BTreeSet;
-use std::os::fd::BorrowedFd;
 
 use super::super::bridge::Bridge;
 use super::super::conntrack::StaleConnections;
@@ -11,13 +10,16 @@ use super::super::mesh::MeshReport;
 use super::super::nftables::anti_spoofing::PortAddress;
 use super::super::ports::{PortKey, Ports, Publication, port_keys};
 use super::super::{Endpoint, GATEWAY_NETWORK, NetworkDriver, NetworkError, NetworkSpec, disk};
-use super::bridges::{Bridges, FoundBridge};
+use super::bridges::Bridges;
+use super::fast_path::FastPath;
 use super::links::Links;
 use super::network::NetworkConfig;
 use super::repair_log::RepairLog;
 use super::reserved_ports::ReservedPorts;
 use super::table::Table;
 use crate::container::{ContainerId, Protocol};
+
+mod interfaces;
 
 #[derive(Debug)]
 pub(super) struct NetworkState {
@@ -33,6 +35,7 @@ pub(super) struct NetworkState {
     settings: disk::WatchedSettings,
     pub(super) bridges: Bridges,
     pub(super) links: Links,
+    pub(super) fast_path: FastPath,
     table: Table,
     /// The error of the last repair of the tables.
     table_problem: Option<String>,
@@ -59,6 +62,7 @@ impl NetworkState {
             settings: disk::WatchedSettings::default(),
             bridges: Bridges::new(config.bridge_name.clone()),
             links: Links::default(),
+            fast_path: FastPath::default(),
             table: Table::new(config.nft_table.clone(), config.bridge_name.clone()),
             table_problem: None,
             repairs: RepairLog::default(),
@@ -148,7 +152,7 @@ impl NetworkState {
                 self.update_bridges();
             }
         }
-        self.is_active = true;
+        (self.is_active, self.fast_path.needs_repair) = (true, true);
         self.restored.insert(id.clone());
     }
 
@@ -171,7 +175,12 @@ impl NetworkState {
         if self.endpoints.remove_unused() {
             self.update_bridges();
         }
-        if self.is_active { self.repair().and_then(|()| self.bridges.take_failure(None)) } else { Ok(()) }
+        if !self.is_active {
+            return Ok(());
+        }
+        self.repair()?;
+        self.fast_path.advance();
+        self.bridges.take_failure(None)
     }
 
     /// Adds the bridges, the tables and their repairs to a report.
@@ -197,7 +206,8 @@ impl NetworkState {
     fn repair_links(&mut self) -> Result<(), NetworkError> {
         let ports = self.bridges.take_changed_ports()?;
         let is_intact = |port: &u32| self.links.is_intact(*port, &self.bridges);
-        if ports.is_some_and(|ports| ports.iter().all(is_intact)) && !self.settings.have_changed() {
+        let are_intact = ports.is_some_and(|ports| ports.iter().all(is_intact));
+        if are_intact && !self.settings.have_changed() && !self.fast_path.needs_repair {
             return Ok(());
         }
         self.read_links()?;
@@ -211,7 +221,10 @@ impl NetworkState {
         let links = self.bridges.repair(&mut self.repairs)?;
         self.table.set_refused(self.bridges.refused());
         self.table.forget(self.bridges.take_removed());
-        self.links.repair(&links, &self.bridges)
+        let repaired = self.links.repair(&links, &self.bridges);
+        let containers = self.endpoints.all().filter_map(|(id, endpoint)| self.fast_port(id, endpoint)).collect();
+        self.fast_path.repair(containers, &self.bridges.ports(&links));
+        repaired
     }
 
     /// Repairs the tables first and the forwarding settings second. Forwarding must stay off until
@@ -246,72 +259,6 @@ impl NetworkState {
         }
     }
 
-    /// Creates the interface of an endpoint in `netns`, and returns the current name of the
-    /// interface in that namespace.
-    pub(super) fn make_interface(
-        &mut self,
-        id: &ContainerId,
-        netns: BorrowedFd<'_>,
-        endpoint: &Endpoint,
-    ) -> Result<String, NetworkError> {
-        match &endpoint.network().driver {
-            NetworkDriver::Macvlan { parent, .. } | NetworkDriver::Ipvlan { parent } => {
-                self.links.make_child(id, netns, endpoint, parent)
-            }
-            NetworkDriver::Bridge | NetworkDriver::Overlay => {
-                self.make_pair(id, netns, endpoint).map(|()| endpoint.interface.clone())
-            }
-        }
-    }
-
-    /// Creates an endpoint's veth pair. Adds the endpoint's addresses to the anti-spoofing table
-    /// before the pair is connected to the bridge, so that even the first frame is checked.
-    fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, endpoint: &Endpoint) -> Result<(), NetworkError> {
-        let name = endpoint.network().bridge();
-        let bridge = self.bridges.found(&name).map_or_else(|| self.find_again(&name), Ok)?;
-        let port = self.links.make_pair(id, netns, endpoint, bridge.mtu)?;
-        let all = || port_addresses(&self.links, &self.endpoints);
-        self.table.add_port_addresses(&PortAddress::of(port, endpoint), all)?;
-        if self.links.connect(id, port, (&name, bridge)).is_ok() {
-            return Ok(());
-        }
-        // The bridge may have been deleted since the last check.
-        let bridge = self.find_again(&name);
-        self.links.remember(id, &name, port);
-        self.links.connect(id, port, (&name, bridge?))
-    }
-
-    /// Repairs all bridges, and returns the bridge called `name`.
-    fn find_again(&mut self, name: &str) -> Result<FoundBridge, NetworkError> {
-        self.read_links()?;
-        self.bridges.take_failure(Some(name))?;
-        let source = std::io::ErrorKind::NotFound.into();
-        self.bridges.found(name).ok_or(NetworkError::Bridge { action: "find", bridge: name.to_owned(), source })
-    }
-
-    pub(super) const fn keep_damaged(&mut self) {
-        self.has_new_links = true;
-    }
-
-    pub(super) fn take_damaged(&mut self) -> Vec<ContainerId> {
-        if !std::mem::take(&mut self.has_new_links) {
-            return Vec::new();
-        }
-        let all = self.endpoints.all();
-        let found = all.filter(|(id, it)| self.is_lost(id, it) || self.links.missing_mtu(id, it).is_some());
-        let mut damaged: Vec<ContainerId> = found.map(|(id, _)| id.clone()).collect();
-        damaged.dedup();
-        damaged
-    }
-
-    pub(super) fn lost_endpoints(&self, id: &ContainerId) -> Vec<Endpoint> {
-        self.endpoints.of(id).iter().filter(|endpoint| self.is_lost(id, endpoint)).cloned().collect()
-    }
-
-    fn is_lost(&self, id: &ContainerId, endpoint: &Endpoint) -> bool {
-        self.links.port(id, endpoint).is_none() && self.bridges.found(&endpoint.network().bridge()).is_some()
-    }
-
     /// Releases the ports and all endpoints of a container.
     pub(super) fn release(&mut self, id: &ContainerId) -> Result<(), NetworkError> {
         // Release the addresses last. Otherwise, another container could get one of them while a
@@ -329,6 +276,7 @@ impl NetworkState {
     }
 
     pub(super) fn release_interface(&mut self, id: &ContainerId, endpoint: &Endpoint) -> Result<(), NetworkError> {
+        self.fast_port(id, endpoint).into_iter().for_each(|port| self.fast_path.remove(port));
         let port = self.links.release(id, endpoint);
         port.map_or(Ok(()), |port| self.table.delete_port_addresses(&PortAddress::of(port, endpoint)))
     }

@@ -63,6 +63,8 @@ pub(super) struct MeshState {
     underlay: Option<Underlay>,
     /// The MTUs that were last given to the bridges of the overlays, by bridge name.
     mtus: BTreeMap<String, u32>,
+    /// The indexes of the overlays' devices that were last given to the network component.
+    uplinks: BTreeSet<u32>,
     sockets: Option<(Socket, NotificationQueue)>,
     /// Names of changed links whose check was postponed until the next periodic check.
     postponed_links: BTreeSet<String>,
@@ -89,6 +91,7 @@ impl MeshState {
             changed_peers: BTreeSet::new(),
             underlay: None,
             mtus: BTreeMap::new(),
+            uplinks: BTreeSet::new(),
             sockets: None,
             postponed_links: BTreeSet::new(),
             repairs: VecDeque::new(),
@@ -230,6 +233,7 @@ impl MeshState {
         let encrypted = PeerRoute { transport: encrypted, locate: &inside };
         self.ingress.update(&underlay, if local.ingress.is_encrypted { &encrypted } else { &clear }, access, pass);
         self.overlays.update_devices(&[clear, encrypted], access, pass);
+        self.update_uplinks();
         self.overlays.update_clients(pass);
         if !is_connected {
             self.update_guard(None, pass);
@@ -296,6 +300,15 @@ impl MeshState {
             device.entries.touch(|remote| remote.peer.is_some_and(|peer| changed.contains(&peer)));
         }
         self.ingress.ports.touch_all();
+    }
+
+    /// Tells the fast path of the bridges about new and removed VXLAN devices.
+    fn update_uplinks(&mut self) {
+        let uplinks: BTreeSet<u32> = self.overlays.by_id.values().filter_map(|it| it.device.index()).collect();
+        if uplinks != self.uplinks {
+            self.ingress.network.set_uplinks(uplinks.clone());
+            self.uplinks = uplinks;
+        }
     }
 
     fn update_guard(&mut self, underlay: Option<&Underlay>, pass: &mut Pass<'_>) {

@@ -1,0 +1,191 @@
+//! Keeps the map and the filters of the fast path in their desired state. The module
+//! [`fast_path`](super::super::fast_path) explains the design.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use super::super::fast_path::{FastPort, MapKey, MapValue, program, requests};
+use super::super::link::Link;
+use super::super::netlink::Message;
+use super::super::veth;
+use super::machine_links::MachineLinks;
+use crate::bpf::sys::{Map, load};
+
+/// Maximum number of entries in the map. Each port needs two. If the map is full, the fast path is
+/// turned off.
+const ENTRIES_MAX: u32 = 16_384;
+
+/// Maximum number of ports that one reconcile works on. The other ports wait for a later reconcile.
+const PORTS_AT_ONCE: usize = 128;
+
+/// The type of programs that filter the packets of an interface (`BPF_PROG_TYPE_SCHED_CLS`).
+const PROGRAM_TYPE: u32 = 3;
+
+/// Identifies a port by the index of its bridge and the hardware address of its container.
+type PortId = (u32, [u8; 6]);
+
+/// The next step for a port that does not use the fast path yet.
+#[derive(Clone, Copy, Debug)]
+enum SetupStep {
+    AddQdisc,
+    AddFilter,
+}
+
+/// The map and the programs in the kernel.
+#[derive(Debug)]
+struct Programs {
+    map: Map<{ size_of::<MapKey>() }, { size_of::<MapValue>() }>,
+    for_container: OwnedFd,
+    for_uplink: OwnedFd,
+}
+
+/// The fast path of all bridges. An error turns it off until the daemon restarts, and all packets
+/// then take their bridge.
+#[derive(Debug, Default)]
+pub(super) struct FastPath {
+    ports: BTreeMap<PortId, FastPort>,
+    pending: BTreeMap<PortId, SetupStep>,
+    /// `None` until the first port is ready for its filter.
+    programs: Option<Programs>,
+    kernel: MachineLinks,
+    /// The interface indexes of the overlays' VXLAN devices.
+    uplinks: BTreeSet<u32>,
+    has_removed_old_filters: bool,
+    /// Whether [`Self::repair`] must be called, even if no interface has changed.
+    pub(super) needs_repair: bool,
+    is_off: bool,
+}
+
+impl FastPath {
+    /// Adds a port. Call this before the container can send or receive packets.
+    pub(super) fn add(&mut self, port: FastPort) {
+        let id = (port.bridge, port.mac);
+        if self.is_off || self.ports.get(&id) == Some(&port) {
+            return;
+        }
+        if let Some(old) = self.ports.get(&id) {
+            self.remove(*old);
+        }
+        self.ports.insert(id, port);
+        self.pending.insert(id, SetupStep::AddQdisc);
+        self.edit_map(|programs| programs.insert(port.receiver_entry(false)));
+    }
+
+    /// Removes a port. Its filter can stay, because the filter ignores ports that are not in the
+    /// map.
+    pub(super) fn remove(&mut self, port: FastPort) {
+        let id = (port.bridge, port.mac);
+        if self.ports.get(&id) == Some(&port) {
+            self.ports.remove(&id);
+            self.pending.remove(&id);
+            let keys = [port.sender_entry().0, port.receiver_entry(false).0];
+            self.edit_map(|programs| keys.iter().try_for_each(|key| programs.map.remove(key)));
+        }
+    }
+
+    /// Sets the VXLAN devices of the overlays. Old devices are removed at once, because packets for
+    /// a deleted device would be lost.
+    pub(super) fn set_uplinks(&mut self, uplinks: BTreeSet<u32>) {
+        let old = self.ports.values().filter(|port| port.is_uplink() && !uplinks.contains(&port.index));
+        old.copied().collect::<Vec<_>>().into_iter().for_each(|port| self.remove(port));
+        (self.uplinks, self.needs_repair) = (uplinks, true);
+    }
+
+    /// Replaces all ports. `containers` are the ports of containers, and `links` are all interfaces
+    /// on this node's bridges.
+    pub(super) fn repair(&mut self, containers: Vec<FastPort>, links: &[&Link]) {
+        self.needs_repair = false;
+        if !std::mem::replace(&mut self.has_removed_old_filters, true) {
+            self.delete_filters(links.iter().map(|link| link.index).collect());
+        }
+        // A bridge with a port of another program gets no uplink. The filters do not know the
+        // addresses behind that port, and would send their packets to the uplink.
+        let others = links.iter().filter(|link| veth::owner(link).is_none());
+        let (uplinks, foreign): (Vec<&Link>, _) = others.partition(|link| self.uplinks.contains(&link.index));
+        let uplinks = uplinks.iter().filter(|link| foreign.iter().all(|other| other.master != link.master));
+        let uplinks = uplinks.map(|link| FastPort::uplink(link.master, link.index));
+        let all = containers.into_iter().chain(uplinks);
+        let wanted: BTreeMap<PortId, FastPort> = all.map(|port| ((port.bridge, port.mac), port)).collect();
+        let old = self.ports.iter().filter(|(id, _)| !wanted.contains_key(id)).map(|(_, port)| *port);
+        old.collect::<Vec<_>>().into_iter().for_each(|port| self.remove(port));
+        wanted.into_values().for_each(|port| self.add(port));
+    }
+
+    /// Takes the next step for each port that does not use the fast path yet.
+    pub(super) fn advance(&mut self) {
+        let due: Vec<_> = self.pending.iter().take(PORTS_AT_ONCE).map(|(id, step)| (*id, *step)).collect();
+        for (id, step) in due {
+            self.pending.remove(&id);
+            let Some(&port) = self.ports.get(&id) else { return };
+            let result = match step {
+                SetupStep::AddQdisc => self.add_qdisc(port),
+                SetupStep::AddFilter => self.add_filter(port),
+            };
+            // The interface disappears when its container exits.
+            if let Some(error) = result.err().filter(|error| error.raw_os_error() != Some(libc::ENODEV)) {
+                self.fail(&error);
+            }
+        }
+    }
+
+    fn add_qdisc(&mut self, port: FastPort) -> io::Result<()> {
+        match self.send(&requests::add_qdisc(port.index)) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => self.pending.insert((port.bridge, port.mac), SetupStep::AddFilter),
+        };
+        Ok(())
+    }
+
+    fn add_filter(&mut self, port: FastPort) -> io::Result<()> {
+        let programs = self.programs.take().map_or_else(|| Programs::load(self.ports.values()), Ok)?;
+        let programs = self.programs.insert(programs);
+        let program = if port.is_uplink() { &programs.for_uplink } else { &programs.for_container };
+        self.kernel.socket()?.request(&requests::set_filter(port.index, program.as_raw_fd().cast_unsigned()))?;
+        programs.insert(port.sender_entry())?;
+        programs.insert(port.receiver_entry(true))
+    }
+
+    /// Removes all filters. From now on, all packets take their bridge.
+    pub(super) fn turn_off(&mut self) {
+        let ports = std::mem::take(&mut self.ports);
+        self.delete_filters(ports.values().map(|port| port.index).collect());
+        (self.programs, self.pending, self.is_off) = (None, BTreeMap::new(), true);
+    }
+
+    fn fail(&mut self, error: &io::Error) {
+        tracing::warn!(%error, "failed to set up the fast path between containers; their packets take the bridge");
+        self.turn_off();
+    }
+
+    fn edit_map(&mut self, edit: impl FnOnce(&Programs) -> io::Result<()>) {
+        if let Some(Err(error)) = self.programs.as_ref().map(edit) {
+            self.fail(&error);
+        }
+    }
+
+    /// Ignores errors, because an interface may have no filter.
+    fn delete_filters(&mut self, interfaces: Vec<u32>) {
+        interfaces.into_iter().for_each(|index| drop(self.send(&requests::delete_filter(index))));
+    }
+
+    fn send(&mut self, request: &Message) -> io::Result<()> {
+        self.kernel.socket()?.request(request)
+    }
+}
+
+impl Programs {
+    /// Loads the programs. Their map sends the packets for all `ports` to the bridge.
+    fn load<'a>(mut ports: impl Iterator<Item = &'a FastPort>) -> io::Result<Self> {
+        let map = Map::new("skep_ports", ENTRIES_MAX)?;
+        let for_container = load(PROGRAM_TYPE, "skep_container", &program::for_container(map.descriptor()))?;
+        let for_uplink = load(PROGRAM_TYPE, "skep_uplink", &program::for_uplink(map.descriptor()))?;
+        let programs = Self { map, for_container, for_uplink };
+        ports.try_for_each(|port| programs.insert(port.receiver_entry(false)))?;
+        Ok(programs)
+    }
+
+    fn insert(&self, (key, value): (MapKey, MapValue)) -> io::Result<()> {
+        self.map.insert(&key, &value)
+    }
+}

@@ -1,0 +1,87 @@
+//! The methods of [`NetworkState`] that create the interfaces of endpoints, and find damaged ones.
+
+use std::os::fd::BorrowedFd;
+
+use super::super::bridges::FoundBridge;
+use super::{NetworkState, port_addresses};
+use crate::container::ContainerId;
+use crate::network::fast_path::FastPort;
+use crate::network::nftables::anti_spoofing::PortAddress;
+use crate::network::{Endpoint, NetworkDriver, NetworkError};
+
+impl NetworkState {
+    /// Creates the interface of an endpoint in `netns`, and returns the current name of the
+    /// interface in that namespace.
+    pub(in crate::network::run) fn make_interface(
+        &mut self,
+        id: &ContainerId,
+        netns: BorrowedFd<'_>,
+        endpoint: &Endpoint,
+    ) -> Result<String, NetworkError> {
+        match &endpoint.network().driver {
+            NetworkDriver::Macvlan { parent, .. } | NetworkDriver::Ipvlan { parent } => {
+                self.links.make_child(id, netns, endpoint, parent)
+            }
+            NetworkDriver::Bridge | NetworkDriver::Overlay => {
+                self.make_pair(id, netns, endpoint)?;
+                self.fast_port(id, endpoint).into_iter().for_each(|port| self.fast_path.add(port));
+                Ok(endpoint.interface.clone())
+            }
+        }
+    }
+
+    /// Creates an endpoint's veth pair. Adds the endpoint's addresses to the anti-spoofing table
+    /// before the pair is connected to the bridge, so that even the first frame is checked.
+    fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, endpoint: &Endpoint) -> Result<(), NetworkError> {
+        let name = endpoint.network().bridge();
+        let bridge = self.bridges.found(&name).map_or_else(|| self.find_again(&name), Ok)?;
+        let port = self.links.make_pair(id, netns, endpoint, bridge.mtu)?;
+        let all = || port_addresses(&self.links, &self.endpoints);
+        self.table.add_port_addresses(&PortAddress::of(port, endpoint), all)?;
+        if self.links.connect(id, port, (&name, bridge)).is_ok() {
+            return Ok(());
+        }
+        // The bridge may have been deleted since the last check.
+        let bridge = self.find_again(&name);
+        self.links.remember(id, &name, port);
+        self.links.connect(id, port, (&name, bridge?))
+    }
+
+    /// Repairs all bridges, and returns the bridge called `name`.
+    fn find_again(&mut self, name: &str) -> Result<FoundBridge, NetworkError> {
+        self.read_links()?;
+        self.bridges.take_failure(Some(name))?;
+        let source = std::io::ErrorKind::NotFound.into();
+        self.bridges.found(name).ok_or(NetworkError::Bridge { action: "find", bridge: name.to_owned(), source })
+    }
+
+    pub(in crate::network::run) const fn keep_damaged(&mut self) {
+        self.has_new_links = true;
+    }
+
+    pub(in crate::network::run) fn take_damaged(&mut self) -> Vec<ContainerId> {
+        if !std::mem::take(&mut self.has_new_links) {
+            return Vec::new();
+        }
+        let all = self.endpoints.all();
+        let found = all.filter(|(id, it)| self.is_lost(id, it) || self.links.missing_mtu(id, it).is_some());
+        let mut damaged: Vec<ContainerId> = found.map(|(id, _)| id.clone()).collect();
+        damaged.dedup();
+        damaged
+    }
+
+    pub(in crate::network::run) fn lost_endpoints(&self, id: &ContainerId) -> Vec<Endpoint> {
+        self.endpoints.of(id).iter().filter(|endpoint| self.is_lost(id, endpoint)).cloned().collect()
+    }
+
+    fn is_lost(&self, id: &ContainerId, endpoint: &Endpoint) -> bool {
+        self.links.port(id, endpoint).is_none() && self.bridges.found(&endpoint.network().bridge()).is_some()
+    }
+
+    /// Returns the bridge port of an endpoint, if the port exists and may use the fast path.
+    pub(super) fn fast_port(&self, id: &ContainerId, endpoint: &Endpoint) -> Option<FastPort> {
+        let index = self.links.port(id, endpoint).filter(|_| !endpoint.network().isolates_containers)?;
+        let bridge = self.bridges.found(&endpoint.network().bridge())?.index;
+        Some(FastPort { bridge, index, mac: endpoint.mac, ipv4: endpoint.ipv4 })
+    }
+}
