@@ -15,10 +15,10 @@ fn finish_setup(network: &Network) {
 
 /// Returns whether a request from `client` to `server` and its reply pass a bridge.
 fn takes_the_bridge(client: &Member, (server, name): (&Member, &str)) -> bool {
-    run("nft 'add table bridge count; add chain bridge count all { type filter hook forward priority 0; }; \
-         flush chain bridge count all; add rule bridge count all tcp flags & syn == syn counter'");
+    run("nft 'add table bridge count; add chain bridge count syns { type filter hook forward priority 0; }; \
+         flush chain bridge count syns; add rule bridge count syns tcp flags & syn == syn counter'");
     client.assert_reaches(server.address(), 80, name);
-    let counter = run("nft list chain bridge count all");
+    let counter = run("nft list chain bridge count syns");
     assert!(!counter.contains("packets 1 "), "only one direction passes the bridge");
     !counter.contains("packets 0 ")
 }
