@@ -20,8 +20,9 @@ use mimalloc::MiMalloc;
 static USES_LIBC: AtomicBool = AtomicBool::new(false);
 
 /// A startup hook that sets [`USES_LIBC`]. It must run before `main`, because the standard library
-/// allocates memory before `main`. The hook needs the program's arguments, which only glibc passes.
-/// A process counts as a daemon if any argument is `daemon`. A wrong guess affects only the speed.
+/// already allocates memory then. The hook needs the program's arguments, and only glibc passes
+/// them to such hooks. If any argument is `daemon`, the process counts as a daemon. A wrong guess
+/// affects only the speed.
 #[cfg(target_env = "gnu")]
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -46,8 +47,9 @@ unsafe extern "C" {
     fn mi_collect(force: bool);
 }
 
-/// Returns the free memory of this thread and of exited threads to the kernel. By itself, mimalloc
-/// does this only during later allocations, so an idle daemon would stay at its peak memory use.
+/// Returns free memory to the kernel, both from this thread and from threads that have exited.
+/// Without this call, mimalloc returns memory only during later allocations. An idle daemon would
+/// then stay at its peak memory use.
 pub(crate) fn return_free_memory() {
     // SAFETY: any thread may call this function at any time. It changes no block that is in use.
     unsafe { mi_collect(true) };

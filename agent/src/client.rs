@@ -37,9 +37,9 @@ const CONNECT_MAX: Duration = Duration::from_secs(3);
 /// new leader within three seconds.
 const SILENCE_MS_MAX: u32 = 2_000;
 
-/// Interval of HTTP/2 pings on an idle connection. The pings detect connections that hang before a
-/// session exists. In a session, heartbeats detect a dead manager earlier. So the pings can be
-/// rare, and cost little in a large swarm.
+/// Interval of HTTP/2 pings on an idle connection. The pings detect a hung connection before a
+/// session has begun. During a session, heartbeats detect a dead manager sooner. So the interval
+/// can be long, which keeps the cost low in a large swarm.
 const PING_AFTER: Duration = Duration::from_secs(30);
 
 /// Timeout for the response to a ping.

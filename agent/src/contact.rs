@@ -19,17 +19,16 @@ const UNCONFIRMED_MAX: usize = 16;
 pub struct LeaderContact {
     now: Duration,
     last: Option<Duration>,
-    /// Whether the last contact happened in this process. Otherwise, its time was read from a file
-    /// that an earlier process wrote.
+    /// Whether the last leader contact happened in this process. If `false`, the contact time was
+    /// read from a file that an earlier process wrote.
     is_from_this_process: bool,
     seq: u64,
     unconfirmed: VecDeque<(u64, Duration)>,
 }
 
 impl LeaderContact {
-    /// Creates the state at process startup. `last` is the time of the previous process's last
-    /// contact. A `last` that is later than `now` is ignored, because it must have been stored
-    /// before the machine rebooted.
+    /// Creates the state at process startup. `last` is the contact time that the previous process
+    /// stored. If `last` is later than `now`, it was stored before a reboot and is ignored.
     #[must_use]
     pub fn restored(last: Option<Duration>, now: Duration) -> Self {
         Self { now, last: last.filter(|last| *last <= now), ..Self::default() }
@@ -72,9 +71,9 @@ impl LeaderContact {
         self.last.is_some_and(|last| self.now < last + after)
     }
 
-    /// Returns whether a task may start. `after` is the task's disconnect timeout. Only a contact
-    /// since this process started counts, because the managers may have made a decision that this
-    /// process has missed.
+    /// Returns whether a task may start. `after` is the task's disconnect timeout. Ignores any
+    /// leader contact from before this process started, because the managers may have made new
+    /// decisions since then.
     #[must_use]
     pub fn allows_start(&self, after: Duration) -> bool {
         self.is_from_this_process && self.allows_running(after)
@@ -103,7 +102,7 @@ mod tests {
     const AFTER: Duration = Duration::from_secs(30);
 
     #[test]
-    fn time_of_the_last_contact_is_when_the_confirmed_heartbeat_was_sent() {
+    fn last_contact_is_the_send_time_of_the_confirmed_heartbeat() {
         let mut contact = LeaderContact::restored(None, SECOND * 100);
         let seq = contact.next_heartbeat();
         contact.advance(SECOND * 120);

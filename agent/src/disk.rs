@@ -32,9 +32,9 @@ const FILE_LEN_MAX: u64 = 256 << 20;
 /// before its program writes anything.
 const ROOM_MIN: u64 = 128 << 10;
 
-/// The disk counts as almost full below this many free bytes. A manager frees its reserved space
-/// when the disk fills up. This threshold is much higher than [`ROOM_MIN`], so that the disk still
-/// counts as almost full after that.
+/// The disk counts as almost full below this many free bytes. The threshold is much higher than
+/// [`ROOM_MIN`], because a manager releases its reserved space when the disk fills up. The disk
+/// must still count as almost full after that release.
 const AVAILABLE_MIN: u64 = 32 << 20;
 
 /// The directory with the agent's files.

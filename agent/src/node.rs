@@ -30,8 +30,8 @@ use crate::task::TaskInput;
 use crate::worker::{TaskList, Worker, WorkerEffect};
 use crate::write_schedule::WriteSchedule;
 
-/// Minimum number of heartbeats within a task's disconnect timeout. With four, the task keeps
-/// running even if two heartbeats and one confirmation are lost.
+/// Minimum number of heartbeats within a task's disconnect timeout. Four heartbeats keep the task
+/// running even if two of them are lost, and the confirmation of a third is lost too.
 const HEARTBEATS_MIN: u32 = 4;
 
 /// The state machine of one node.
@@ -45,8 +45,8 @@ pub struct NodeMachine {
     description: NodeDescription,
     /// The description of the machine that was last sent in this session.
     sent_description: NodeDescription,
-    /// Tasks that are not in the task list on disk yet. The map value is the sequence number of the
-    /// disk write that will store the task.
+    /// Tasks that are not yet in the task list on disk. Maps each task to the sequence number of
+    /// the disk write that will store it.
     unwritten: BTreeMap<TaskId, u64>,
     /// Tasks that start as soon as the task list on disk contains them.
     waiting_starts: BTreeSet<TaskId>,
@@ -101,8 +101,8 @@ impl NodeMachine {
         &self.session
     }
 
-    /// Returns `None` while the agent runs normally. During shutdown, returns whether the node is
-    /// leaving the cluster.
+    /// Returns `None` unless the agent is shutting down. Returns `Some(true)` if the node is
+    /// leaving the cluster, and `Some(false)` if only the daemon is stopping.
     #[must_use]
     pub fn ending(&self) -> Option<bool> {
         self.ending.map(|ending| ending.leaving)
@@ -264,8 +264,8 @@ impl NodeMachine {
     }
 
     /// Adjusts the heartbeat interval, so that several heartbeats fit into each task's disconnect
-    /// timeout. Also sends a heartbeat immediately if a task cannot start until the leader confirms
-    /// one.
+    /// timeout. If a task needs leader contact in order to start, also sends a heartbeat
+    /// immediately.
     fn request_contact(&mut self, now: Moment) -> Vec<NodeEffect> {
         self.session.set_max_period(now, self.worker.shortest_stop_after().map(|after| after / HEARTBEATS_MIN));
         if self.session.is_open() && self.worker.needs_contact() { vec![self.heartbeat()] } else { Vec::new() }
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn updating_the_node_description_does_not_clear_the_error_message_of_the_node() {
+    fn node_keeps_its_error_message_when_its_description_changes() {
         let (now, managers) = (Moment(0), vec!["a:1".to_owned()]);
         let mut machine = NodeMachine::new(NodeId::new(1), String::new(), managers, Seed::new(1), now);
         assert!(machine.set_trouble("full".into()).is_empty(), "there is no session yet");
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn node_sends_heartbeats_more_often_if_a_task_has_the_stop_on_disconnect_policy() {
+    fn disconnect_timeout_shortens_the_heartbeat_interval() {
         let (mut machine, effects) = fenced();
         assert_eq!(heartbeats(&effects), [1], "immediately, because a task waits for the confirmation");
         machine.receive(Moment(0), FromManager::Heartbeat(pb::HeartbeatPeriod { heartbeat_ms: 600_000 }));
@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn time_of_the_last_contact_with_the_leader_is_stored_before_a_task_starts() {
+    fn node_saves_the_last_contact_time_before_starting_a_task() {
         let (mut machine, _) = fenced();
         machine.step(Moment(0), TaskId::new(7), TaskInput::Prepared(Ok(())));
         assert!(machine.begin_write(Moment(0)).is_some());

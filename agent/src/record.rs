@@ -27,7 +27,7 @@ const MAGIC_2: &[u8; 8] = b"SKEPTL2\n";
 /// Length of the salt in bytes. Each write uses a new salt, and so a new key.
 pub const SALT_LEN: usize = 32;
 
-/// Identifies the purpose of the encrypted data. Decryption must use the same string.
+/// Context string for encrypting the task list. Decryption must use the same string.
 const PURPOSE: &str = "skep task list";
 
 /// The reason why a task list cannot be decoded.

@@ -25,8 +25,8 @@ pub struct ReportBatch {
 /// The tasks whose status must still be sent.
 #[derive(Debug, Default)]
 pub struct Reporter {
-    /// For each task, the sequence number of the disk write that stores the task's status. The
-    /// status is sent only after this write has succeeded.
+    /// Maps each task to the sequence number of the disk write that stores its status. The status
+    /// is sent only after that write has succeeded.
     pending: BTreeMap<TaskId, u64>,
     seq: u64,
     acked: u64,
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_sends_only_a_limited_number_of_batches_without_an_acknowledgement() {
+    fn agent_limits_the_number_of_unacknowledged_batches() {
         let mut reporter = Reporter::default();
         for n in 0..10_000 {
             reporter.status_changed(id(n), 0);

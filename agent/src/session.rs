@@ -10,8 +10,8 @@
 //! - After all managers have failed, a new round begins. The delay between rounds doubles each
 //!   time. The new round also tries the configured addresses, because they may still work when all
 //!   stored manager addresses are stale.
-//! - The delay stays short if a manager answered that there is no leader. No backoff is needed,
-//!   because that manager has already waited for an election before it answered.
+//! - The delay stays short if a manager replied that there is no leader. That manager waited for an
+//!   election before it replied, so no further backoff is needed.
 
 mod message;
 
@@ -53,9 +53,9 @@ pub const MANAGERS_MAX: usize = 64;
 const UNANSWERED_MAX: u32 = 2;
 
 /// Minimum time without a message before a manager is considered dead, even with a short heartbeat
-/// interval. A lower value would give up on a manager that is only busy with thousands of new
-/// connections. A higher value would be too late, because a new leader marks the node as down after
-/// three seconds. In a large swarm, both the agent and the leader wait longer.
+/// interval. A shorter timeout would drop a manager that is just busy with thousands of new
+/// connections. A longer one would expire too late, because a new leader marks the node as down
+/// after three seconds. In a large swarm, both the agent and the leader wait longer.
 const SILENCE_MIN: Duration = Duration::from_millis(2_900);
 
 /// Minimum heartbeat interval, even if a manager requests a shorter one.
@@ -148,8 +148,8 @@ impl ManagerSession {
         &self.managers
     }
 
-    /// Sets an upper limit of the heartbeat interval. With `None`, only the manager's value
-    /// applies.
+    /// Sets an upper limit for the heartbeat interval. If `max_period` is `None`, the interval that
+    /// the manager requested is used.
     pub fn set_max_period(&mut self, now: Moment, max_period: Option<Duration>) {
         if std::mem::replace(&mut self.max_period, max_period) == max_period {
             return;
@@ -312,8 +312,8 @@ impl ManagerSession {
         }
         self.redirects += 1;
         self.leader = Some(leader);
-        // The manager sends this message to all its agents at the same moment. A random delay
-        // prevents them from all reconnecting at once.
+        // All agents of this manager get the redirect at the same moment. A random delay prevents
+        // them from all reconnecting at once.
         self.phase = SessionPhase::Waiting { until: now + self.random_delay(Duration::ZERO, NEXT_DELAY_MAX) };
         vec![AgentSessionEffect::Disconnect]
     }

@@ -39,7 +39,7 @@ pub const IDLE_TEMPLATES_MAX: usize = 256;
 pub enum WorkerEffect {
     /// Fetch the image and create the container.
     Prepare(TaskOrder),
-    /// Interrupt the prepare or start step of a task while that step is waiting.
+    /// Cancel a task's prepare or start step if it is waiting, for example for a download.
     CancelStep(TaskId),
     /// Start the program.
     Start(TaskId),
@@ -49,17 +49,17 @@ pub enum WorkerEffect {
     Stop(TaskId, Duration),
     /// Remove the container.
     Remove(TaskId),
-    /// Report the status to the managers. With `true`, send the report only after the task list is
-    /// on disk.
+    /// Report the status to the managers. If the flag is `true`, send the report only after the
+    /// task list is on disk.
     Report(TaskId, bool),
     /// The task no longer exists, so do not report it.
     Forget(TaskId),
     /// Write the task list. If the value is `true`, write as soon as possible, because a report is
     /// waiting for the write.
     Persist(bool),
-    /// Begin a new session, because a task refers to an unknown template. This is not requested
-    /// during a full sync of the assignments, because a new session would send the same data again.
-    /// In that case, the worker refuses the task.
+    /// Begin a new session, because a task refers to an unknown template. If this happens during a
+    /// full sync of the assignments, the worker refuses the task instead, because a new session
+    /// would send the same data again.
     Resync,
 }
 
@@ -68,7 +68,7 @@ struct WorkerTask {
     machine: TaskMachine,
     slot: u32,
     template: TemplateKey,
-    /// The task as a part of the file with the task list. Each step of the task clears this cache.
+    /// The cached encoding of this task for the task list file. Each step clears the cache.
     encoded: Option<Box<[u8]>>,
 }
 

@@ -41,7 +41,7 @@ pub(crate) struct Size {
     pub(crate) tasks_each: usize,
     /// How long the idle cluster is measured, in seconds.
     pub(crate) idle_s: u64,
-    /// Number of the tasks that are on an overlay network.
+    /// Number of tasks that are attached to an overlay network.
     pub(crate) connected: usize,
 }
 

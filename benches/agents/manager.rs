@@ -36,8 +36,8 @@ const OBJECTS: usize = 100;
 /// a busy machine. It is also longer than the interval at which the manager checks all objects.
 const PROGRESS_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// Ratio of the pause between two counts of nodes or tasks to the duration of one count. With this
-/// minimum pause, counting uses at most 5% of the manager's time.
+/// The benchmark polls the number of nodes or tasks. After each poll, it sleeps for at least this
+/// multiple of the poll's duration. So polling uses at most 5% of the manager's time.
 const PAUSE_FACTOR: u32 = 20;
 
 /// Resource usage of both processes at one time.
@@ -109,7 +109,7 @@ async fn spawn(manager: &Manager, size: Size) -> anyhow::Result<Child> {
 }
 
 impl Bench {
-    /// Waits until the count from the callback `number` reaches `wanted`.
+    /// Polls the function `number` until it returns at least `wanted`.
     async fn wait_until(&self, number: fn(&State) -> usize, wanted: usize) -> anyhow::Result<()> {
         let (mut most, mut grew) = (0, Instant::now());
         loop {

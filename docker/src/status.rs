@@ -239,8 +239,8 @@ fn registry_error(error: &RegistryError) -> HttpError {
             RegistryError::NotFound { .. } => {
                 HttpError::not_found(format!("manifest for {image} not found: manifest unknown: manifest unknown"))
             }
-            // Use the message of the outer error, which names the failed operation. The inner
-            // search error states only the cause.
+            // Take the HTTP status from the inner error, but the message from the outer error. Only
+            // the outer message names the failed operation.
             RegistryError::Search(_) => other(registry_error(source).status, error),
             source => registry_error(source),
         },

@@ -203,8 +203,8 @@ fn check_path(path: &str) -> Result<(), &'static str> {
     )
 }
 
-/// Returns whether a part of the path consists of words `[a-z0-9]+` that are joined by `.`, `_`,
-/// `__` or any number of `-`.
+/// Returns whether a path component is valid: it must consist of words (`[a-z0-9]+`), separated by
+/// `.`, `_`, `__` or any number of `-`.
 fn is_path_part(part: &str) -> bool {
     let word = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let separators = part.split(|letter: char| letter.is_ascii() && word(letter as u8)).filter(|run| !run.is_empty());

@@ -1,9 +1,9 @@
 //! Decides which tasks must move to rebalance a replicated service. The API calls this module when
 //! a user requests a rebalance. The orchestrator calls it for services with automatic rebalancing.
 //!
-//! The nodes form the same tree as in the scheduler: one level for each spread preference, and then
-//! the individual nodes. A task moves between two branches of one level if their task counts differ
-//! by at least two. Such a move never unbalances a higher level, so the rebalancing terminates.
+//! The nodes are grouped into a tree, as in the scheduler: one level for each spread preference,
+//! with the nodes as leaves. A task moves between two sibling branches if their task counts differ
+//! by at least two. Such a move never unbalances a higher level, so rebalancing always terminates.
 //!
 //! A move creates a new task on the target node, with the old task's id in its `replaces` field.
 //! The orchestrator stops the old task once the new task has run for the update's monitoring
@@ -82,8 +82,8 @@ pub fn unfinished(state: &State, service: &Service) -> usize {
     state.tasks_of(service.id).filter(|task| task.is_move && is_wanted(task)).filter(has_old_task).count()
 }
 
-/// Returns at most `limit` moves, most important first. A node gets tasks only if it has been ready
-/// since the time `ready_by` or earlier.
+/// Returns at most `limit` moves, most important first. Nodes that became ready after the time
+/// `ready_by` get no tasks.
 #[must_use]
 pub fn moves<'a>(state: &'a State, service: &'a Service, limit: usize, ready_by: Moment) -> Vec<Move<'a>> {
     let mut shares = shares(state, service, ready_by);
@@ -183,7 +183,7 @@ fn room(state: &State, service: &Service, node: &Node, neighbors: &[ResolvedAffi
     limits.into_iter().flatten().fold(state.room_for_units(node, revision, None), u64::min)
 }
 
-/// A branch of the node tree: the number of tasks, the index of the first node, and the nodes.
+/// A branch of the node tree, as a tuple: (task count, index of its first node, its nodes).
 type BalanceBranch<'s, 'a> = (u64, usize, &'s [Share<'a>]);
 
 /// Groups the nodes by their value for the spread preference at `level`. Each group is one branch

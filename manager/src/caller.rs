@@ -36,8 +36,7 @@ impl PeerAddress {
     }
 }
 
-/// The manager that forwarded a call. The [`Caller`] of such a call is the user or node that made
-/// the call, not the forwarding manager.
+/// The manager that forwarded a call. The [`Caller`] is still the original user or node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForwardedBy(pub NodeId);
 

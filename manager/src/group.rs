@@ -25,9 +25,9 @@ pub struct Leadership {
     pub before: Option<Predecessor>,
 }
 
-/// The previous leader, and how long that leader was silent before this manager was elected. This
-/// silence counts towards the grace period of the previous leader's node. So the new leader marks
-/// that node as down sooner than other silent nodes.
+/// The previous leader, and how long it had been silent when this manager was elected. The new
+/// leader subtracts this time from that node's grace period, and so marks it as down sooner than
+/// other silent nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Predecessor {
     /// Raft id.

@@ -21,9 +21,9 @@ use std::time::Duration;
 // Limits on connections to the managers' port.
 
 /// Maximum number of TLS handshakes in progress. At the limit, a new connection evicts the oldest
-/// handshake from the busiest address. The limit is high because thousands of agents reconnect at
-/// once when a manager fails. Each handshake takes a millisecond, and needs [`HANDSHAKE_BYTES_MAX`]
-/// plus a few kilobytes of memory (at most 50 MB in total).
+/// handshake of the address that has the most. The limit is high because thousands of agents
+/// reconnect at once when a manager fails. Each handshake takes a millisecond, and needs
+/// [`HANDSHAKE_BYTES_MAX`] plus a few kilobytes of memory (at most 50 MB in total).
 pub const HANDSHAKES_MAX: usize = 2_048;
 
 /// Time limit for a TLS handshake, including the wait for its first byte. A distant node on a slow
@@ -34,20 +34,20 @@ pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 /// KB, and each certificate of a chain has 1 to 2 KB.
 pub const HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 
-/// Rate limit cost of a handshake that fails or presents no certificate. This allows each address a
-/// burst of 200 handshakes, and then 20 a second. A joining machine needs two. The costs add up in
-/// a leaky bucket, and new handshakes wait while it is above [`ALLOWANCE`]. A handshake with a
-/// certificate empties the bucket.
+/// Rate limit cost of a handshake that fails or presents no certificate. Each address has a leaky
+/// bucket for these costs, and its handshakes are delayed while the bucket is above [`ALLOWANCE`].
+/// This allows a burst of 200 handshakes, and then 20 a second. A joining machine needs only two. A
+/// handshake with a certificate empties the bucket.
 pub const HANDSHAKE_PRICE: Duration = Duration::from_millis(50);
 
-/// Maximum time that the rate limit ([`HANDSHAKE_PRICE`]) delays a handshake. A real node may share
-/// its address with an attacker, and must still connect within its two-second timeout. This cap
-/// lets the attacker make one handshake a second per connection.
+/// Maximum time that the rate limit ([`HANDSHAKE_PRICE`]) delays a handshake. The cap lets a real
+/// node connect within its two-second timeout, even if it shares its address with an attacker. The
+/// drawback is that the attacker can make one handshake a second per connection.
 pub const HANDSHAKE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of connections without a certificate. Only a joining machine needs such a
 /// connection, for less than a second. At the limit, a new connection evicts the oldest connection
-/// from the busiest address.
+/// of the address that has the most.
 pub const ANONYMOUS_CONNECTIONS_MAX: usize = 256;
 
 /// Idle timeout for a connection without a certificate. A joining machine sends its request
@@ -89,13 +89,13 @@ pub const FORWARDED_CALLS_MAX: usize = 512;
 /// Normal use needs far fewer connections.
 pub const FORWARD_CONNECTIONS_MAX: usize = 8;
 
-/// Maximum number of bytes that a node may send in one call before the manager reads them.
+/// HTTP/2 flow control window of one call: how many unread bytes a node may send.
 pub const CALL_WINDOW: u32 = 1 << 20;
 
-/// Maximum number of unread bytes across all calls on a node's connection. Log and tunnel data
-/// stays unread while its user is slow. The window is large enough for all 64 log readers and
-/// [`TUNNELS_MAX`] tunnels of a node. So slow users can never fill it and block the node's
-/// heartbeats.
+/// HTTP/2 flow control window of a node's connection: how many unread bytes all its calls may have.
+/// Log and tunnel data stays unread while the receiving user is slow. The window is large enough
+/// for all 64 log readers and [`TUNNELS_MAX`] tunnels of a node. So slow users can never fill it
+/// and block the node's heartbeats.
 pub const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 
 /// Maximum number of open connections between users and tasks. A command such as `exec` needs one
@@ -135,17 +135,17 @@ pub const ANONYMOUS_CALLS_FREE: usize = 4;
 /// 2,000 calls a second.
 pub const ANONYMOUS_PAUSE: Duration = Duration::from_millis(500);
 
-/// Maximum number of bytes that a caller without a certificate may send before the manager reads
-/// them. This is the smallest window that HTTP/2 allows for a connection. All these callers
-/// together can fill 16 MB of memory.
+/// HTTP/2 flow control window for a caller without a certificate: how many unread bytes it may
+/// send. This is the smallest window that HTTP/2 allows for a connection. Together, all such
+/// callers can use at most 16 MB of memory.
 pub const ANONYMOUS_WINDOW: u32 = (64 << 10) - 1;
 
 /// Maximum size of all headers of one request in bytes. gRPC sends a few hundred bytes.
 pub const HEADERS_BYTES_MAX: u32 = 16 << 10;
 
 /// Maximum size in bytes of a certificate or membership request. A signing request has 500 bytes,
-/// and a machine description has a few hundred. Callers without a certificate can send only these
-/// requests, so their unfinished requests need at most 32 MB of memory.
+/// and a machine description has a few hundred. Callers without a certificate can send no other
+/// requests, so this limit also caps the memory for their partly received requests at 32 MB.
 pub const JOIN_BYTES_MAX: usize = 32 << 10;
 
 /// Maximum number of certificate or membership requests that are read from workers at the same
@@ -153,17 +153,17 @@ pub const JOIN_BYTES_MAX: usize = 32 << 10;
 pub const WORKER_REQUESTS_MAX: usize = 1_024;
 
 /// Maximum number of certificate or membership requests that are read from one node at the same
-/// time. Further requests must wait. An agent needs only one, but its old requests on broken
-/// connections may still be counted. With this limit, an attacker must control at least 256 nodes
-/// to delay the other nodes.
+/// time. Further requests must wait. An agent sends one at a time, but requests on its broken
+/// connections may still count. With this limit, an attacker must control at least 256 nodes to
+/// delay the other nodes.
 pub const WORKER_REQUESTS_PER_NODE_MAX: usize = 4;
 
 /// Timeout for receiving a complete certificate or membership request.
 pub const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Default maximum size of a request in bytes, as in the gRPC library. Every valid service update
-/// is smaller: see `api::validate`. This also limits the copy of a forwarded request that a manager
-/// keeps for retries until the leader responds. A larger streaming request is not buffered.
+/// is smaller: see `api::validate`. When a manager forwards a request, it also buffers up to this
+/// many bytes for retries, until the leader responds. A larger streaming request is not buffered.
 pub const REQUEST_BYTES_MAX: usize = 4 << 20;
 
 // Limits on strings in requests.
@@ -185,9 +185,9 @@ pub use skep_proto::model::text::{ENGINE_LABELS_BYTES_MAX, NAME_BYTES_MAX, REASO
 /// larger.
 pub const MANAGERS_NAMED_MAX: usize = 64;
 
-/// Maximum size in bytes of a message in which an agent sends log lines. An agent sends up to 256
-/// KiB, plus one more line of up to 16 KiB. The manager adds names to each line, and must then fit
-/// these lines into one message of 4 MiB for the user.
+/// Maximum size in bytes of a log message from an agent. An agent sends up to 256 KiB of lines,
+/// plus one more line of up to 16 KiB. The lines must still fit into a 4 MiB message to the user
+/// after the manager has added names to each line.
 pub const LOG_MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 // Limits on calls about tasks and networks.
@@ -220,8 +220,8 @@ pub const NETWORK_REPORT_TIME_MAX: Duration = Duration::from_secs(30);
 /// task fails. The limit is low so that the user sees this error soon.
 pub const IMAGE_SOURCES_MAX: usize = 8;
 
-/// Maximum number of tasks, and of nodes, that the leader scans to find a source for an image. Any
-/// node can start a search, so the cost must not grow with the cluster size.
+/// Limits the search for a node that has an image: the leader scans at most this many tasks and
+/// this many nodes. Any node can start a search, so the cost must not grow with the cluster size.
 pub const IMAGE_SEARCH_MAX: usize = 2_000;
 
 // Limits on the streams of agents and managers.
@@ -251,9 +251,9 @@ pub const RAFT_MESSAGE_BYTES_MAX: usize = 40 << 20;
 /// But after a leader change, the transfers from the old and the new leader can overlap.
 pub const RECEIVED_SNAPSHOTS_MAX: usize = 2;
 
-/// Maximum number of managers that are contacted when a node reports a newer cluster epoch (a
-/// recovery of the cluster). This limit and a pause after each report bound the work that false
-/// reports can cause.
+/// Maximum number of managers to contact when a node claims that the cluster was recovered and has
+/// a newer epoch. Together with a pause after each claim, this limits the work that false claims
+/// can cause.
 pub const CLAIM_MANAGERS_MAX: usize = 16;
 
 // Rate limits on the work that one node can cause for the leader. Each message has a cost, measured
@@ -267,8 +267,8 @@ pub const CLAIM_MANAGERS_MAX: usize = 16;
 pub const ALLOWANCE: Duration = Duration::from_secs(10);
 
 /// Rate limit cost of each message from an agent. It allows 2,000 messages a second. An agent
-/// normally sends one heartbeat a second. It sends up to 20 if it has tasks that must stop when the
-/// node is disconnected.
+/// normally sends one heartbeat a second, or up to 20 a second if it runs tasks that must stop when
+/// the node is disconnected.
 pub const MESSAGE_PRICE: Duration = Duration::from_micros(500);
 
 /// Additional rate limit cost per KiB of a message. It allows 2 MiB a second.
@@ -344,8 +344,8 @@ pub const MOUNTS_MAX: usize = 512;
 /// or stop more slowly.
 pub const HOOKS_MAX: usize = 32;
 
-/// Maximum number of disks in one I/O limit of a container, such as the read rate. The value for
-/// each disk is written to the cgroup when a task starts. Few machines have more disks.
+/// Maximum number of disks that one I/O limit of a container (such as the read rate) may list. Each
+/// disk's value is written to the cgroup when a task starts. Few machines have more disks.
 pub const DISKS_MAX: usize = 64;
 
 /// Maximum number of values in the list of one constraint. The scheduler checks every value for
@@ -356,9 +356,9 @@ pub const CONSTRAINT_VALUES_MAX: usize = 1_000;
 /// node of each such replica, and must fit into one message.
 pub const VOLUME_SLOTS_MAX: u32 = 10_000;
 
-/// Maximum number of services in one stack deploy. The stack's other objects have a separate limit
-/// of the same size. A larger stack is refused, because the state stays locked while a deploy is
-/// planned.
+/// Maximum number of services in one stack deploy. The same limit applies separately to the total
+/// of its networks, secrets and configs. A larger stack is refused, because the state stays locked
+/// while a deploy is planned.
 pub const STACK_PARTS_MAX: usize = 1_024;
 
 /// Maximum size of a registry login in bytes. The tokens of some cloud registries have a few
@@ -378,8 +378,8 @@ pub const TOKEN_USES_MAX: u32 = 1_000_000;
 /// keeps a copy of every object that changes.
 pub const BACKUPS_MAX: usize = 2;
 
-/// Timeout for a backup. A manager can send a million tasks (110 to 200 MB) in a few seconds. Even
-/// a client that reads just a third of a megabyte per second finishes in time.
+/// Timeout for a backup. A manager can send a million tasks (110 to 200 MB) in a few seconds, and
+/// the timeout is long enough even for a client that reads only 1/3 MB per second.
 ///
 /// A running backup keeps a copy of each object that changes. In the worst case, these copies need
 /// as much memory as the state itself. So a client that has stopped reading must not keep a backup

@@ -14,7 +14,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use crate::ca::certificate::Root;
 use crate::store::Store;
 
-/// Subject of the certificates that serve as proofs. It is informational, for people who read such
+/// Subject name of the certificates that serve as proofs. It only helps a person who inspects such
 /// a certificate.
 const SUBJECT: &str = "skep-epoch";
 
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn signed_proof_is_valid_only_for_the_statement_it_was_issued_for() {
+    fn signed_proof_is_valid_only_for_its_own_claim() {
         let (ours, other) = (cluster(u64::MAX), cluster(7));
         let (own, another) = (NodeId::new(1), NodeId::new(2));
         let epoch = |epoch| epoch_name(ours.id, ClusterEpoch(epoch));

@@ -14,10 +14,10 @@ use crate::limits::ALLOWANCE;
 /// A rate limiter that tracks the debt of each caller. `K` identifies a caller.
 #[derive(Debug)]
 pub struct RateLimit<K> {
-    /// For each caller, the time at which its debt is zero.
+    /// For each caller, the time at which its debt will reach zero.
     clear_at: BTreeMap<K, Moment>,
-    /// Map size above which callers with no debt are removed. It is twice the size after the last
-    /// cleanup, so the amortized cost per call is small.
+    /// When the map grows beyond this size, callers without debt are removed. Each cleanup sets the
+    /// threshold to twice the remaining size, so the amortized cost per call is small.
     cleanup_above: usize,
 }
 

@@ -39,8 +39,8 @@ impl From<CallerError> for Status {
             | CallerError::NotAManager { .. } => Code::PermissionDenied,
         };
         match error {
-            // Tag this error so that clients can recognize it. Users get it from a manager that was
-            // demoted but does not know its new role yet.
+            // Tag this error so that clients can recognize it. It occurs when a user calls a
+            // manager that was demoted but does not know that yet.
             CallerError::NotAManager { .. } => Reason::NotAManager.add_to(status(code, &error)),
             _ => status(code, &error),
         }

@@ -77,14 +77,14 @@ pub fn thread_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
-/// Measures the CPU time of consecutive steps. There must be no `await` between the steps. Short
-/// steps are measured with the wall clock, because the system call in [`thread_time`] would take as
-/// long as the step itself.
+/// Measures the CPU time of consecutive steps. There must be no `await` between the steps. For a
+/// short step, the elapsed time is used instead, because calling [`thread_time`] would take as long
+/// as the step itself.
 #[derive(Debug)]
 pub struct StepTimer {
     step_began: Instant,
-    /// The thread's CPU time at the last system call, plus the duration of the short steps since
-    /// then.
+    /// Estimated CPU time of the thread: the last value from [`thread_time`], plus the duration of
+    /// the short steps since then.
     used: Duration,
 }
 
@@ -134,9 +134,9 @@ impl SteadyClock {
     }
 }
 
-/// A monotonic clock for deadlines. It starts at the wall-clock time, and then only adds the
-/// elapsed time. With the wall clock, a forward jump of an hour would look like an hour without
-/// heartbeats from every node.
+/// A monotonic clock for deadlines. It starts at the wall-clock time, but ignores later jumps of
+/// the wall clock. Otherwise, a forward jump of an hour would look as if no node had sent a
+/// heartbeat for an hour.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     started: Instant,

@@ -41,8 +41,8 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Makes the name of a file durable, so that a new or renamed file still has this name after a
-/// crash.
+/// Syncs the file's parent directory, so that a newly created or renamed file keeps its name after
+/// a crash.
 ///
 /// # Errors
 /// If a system call fails.

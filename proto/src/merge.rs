@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 #[derive(Debug)]
 pub struct Merge<K, T> {
     sources: BTreeMap<K, Source<T>>,
-    /// For each source with buffered items: the time of its oldest item, and the source.
+    /// The timestamp of each source's oldest buffered item, paired with the source.
     heads: BTreeSet<(u64, K)>,
     /// The sources for which the merge is waiting. The merge returns nothing until each of these
     /// sources has delivered an item.
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn last_item_of_each_source_is_marked_during_a_merge() {
+    fn merge_marks_the_last_item_of_a_source() {
         let mut merge = Merge::default();
         merge.open(1, false);
         merge.push(1, items(&[1, 2]));

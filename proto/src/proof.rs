@@ -7,9 +7,9 @@
 //! removal needs an additional proof.
 //!
 //! A proof is a certificate signed by the cluster's root key, which only managers have. Its DNS
-//! name encodes the whole claim, for example the cluster and the removed node. This prevents
-//! replaying the proof for another node. The proof contains the root's own public key, so it is
-//! useless as a TLS certificate without the root's private key.
+//! name encodes the whole claim, for example the cluster and the removed node. So the proof cannot
+//! be replayed for another node. Nor can it be misused as a TLS certificate: it certifies the
+//! root's own public key, so using it would require the root's private key.
 //!
 //! The receiver checks a proof against its currently trusted roots. During a root rotation, the
 //! proof's certificate chain is valid under both roots. After the rotation, all proofs and

@@ -1,6 +1,6 @@
-//! Encrypts secrets on disk with AES-256-GCM. The key is stored elsewhere. Each secret has a
-//! `purpose` string, which is used as additional authenticated data. So decryption fails if the
-//! caller passes a different purpose.
+//! Encrypts secrets on disk with AES-256-GCM. The key is stored elsewhere. Each secret is bound to
+//! a `purpose` string (the additional authenticated data), and can be decrypted only with the same
+//! purpose.
 
 use ring::aead::{self, AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use zeroize::{Zeroize, Zeroizing};

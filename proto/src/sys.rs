@@ -52,8 +52,8 @@ pub fn end_process(why: &str) -> ! {
     if tracing::dispatcher::has_been_set() {
         tracing::error!(why, "this process ends and must be started again; containers continue to run");
     } else {
-        // There is no logger, for example in tests. Write directly to standard error, because the
-        // test harness would lose captured output when the process ends.
+        // No logger is installed, for example in tests. Write directly to standard error, because
+        // output that the test harness captures is lost when the process exits.
         drop(writeln!(std::io::stderr(), "the process ends: {why}"));
     }
     #[expect(clippy::exit, reason = "the process cannot continue; an abort would write keys to a core file")]

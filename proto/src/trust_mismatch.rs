@@ -91,8 +91,8 @@ pub fn is_trust_mismatch(error: &(dyn Error + 'static)) -> bool {
     })
 }
 
-/// The TLS alerts that a server sends when it rejects our certificate. The server has already
-/// proved its own identity when it sends them.
+/// The TLS alerts that a server sends when it rejects our certificate. They arrive only after we
+/// have verified the server's identity.
 const ALERTS: [AlertDescription; 2] = [AlertDescription::UnknownCA, AlertDescription::DecryptError];
 
 fn is_tls_mismatch(error: &rustls::Error) -> bool {
@@ -121,7 +121,7 @@ mod tests {
     struct ConnectFailure(#[source] io::Error);
 
     #[test]
-    fn error_about_an_unknown_root_certificate_is_recognized() {
+    fn unknown_root_certificate_is_detected_as_a_trust_mismatch() {
         let outer = |error: rustls::Error| ConnectFailure(io::Error::new(io::ErrorKind::InvalidData, error));
         for alert in ALERTS.map(rustls::Error::AlertReceived) {
             let as_text = ConnectFailure(io::Error::new(io::ErrorKind::InvalidData, alert.to_string()));

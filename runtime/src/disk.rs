@@ -92,8 +92,8 @@ impl BackgroundRemover {
     /// Removes these files in the background.
     pub fn remove(&self, paths: Vec<TempPath>) {
         self.waiting.fetch_add(1, Ordering::Relaxed);
-        // `send` fails only if the background thread has crashed. The error then contains the
-        // files, and `drop` removes them on this thread.
+        // `send` fails only if the background thread has crashed. The error then owns the paths, so
+        // dropping it removes the files on this thread.
         drop(self.queue.send(paths));
     }
 

@@ -99,8 +99,8 @@ pub(crate) async fn complete(flags: &CompleteFlags) -> anyhow::Result<Exit> {
     Ok(if completions.is_file { Exit::Failed } else { Exit::Done })
 }
 
-/// Rejoins the words that bash has split at `:` and `=`. Also returns the byte offset of the last
-/// piece within the last word, because bash replaces only that piece.
+/// Rejoins the words that bash has split at `:` and `=`. Also returns the byte offset after the
+/// last such character in the last word. Bash replaces only the text from that offset on.
 fn joined(pieces: &[String]) -> (Vec<String>, usize) {
     let (mut words, mut goes_on, mut shown_from) = (Vec::<String>::new(), false, 0);
     for piece in pieces {
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_bash_has_split_are_joined_again_for_completion() {
+    fn completion_rejoins_words_split_by_bash() {
         let joined = |pieces: &[&str]| {
             let pieces: Vec<String> = pieces.iter().map(|piece| (*piece).to_owned()).collect();
             let (words, shown_from) = joined(&pieces);

@@ -18,9 +18,8 @@ use super::docker::DockerClient;
 /// Default socket of the daemon.
 pub(crate) const HOST_DEFAULT: &str = "unix:///run/skep/skep.sock";
 
-/// Maximum number of attempts to apply a change that conflicts with concurrent changes. Each
-/// conflict means that another user's change has succeeded. After the last attempt, the user gets
-/// an error.
+/// Maximum number of attempts to apply a change. An attempt is retried if it conflicts with another
+/// user's change, which has succeeded first. After the last attempt, the user gets an error.
 pub(crate) const TRIES_MAX: u32 = 100;
 
 /// A connection to the daemon.

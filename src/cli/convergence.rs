@@ -50,8 +50,8 @@ impl ConvergenceTarget {
         Self { id: service::id(service), name, spec_version: service.spec_version, global, monitor }
     }
 
-    /// Returns whether the wait is over: the target version or a newer version has converged, or
-    /// the service was removed.
+    /// Returns whether the command can stop waiting. It can stop if the service has converged to at
+    /// least the target version, or if the service was removed.
     pub(crate) fn is_met(&self, progress: &pb::ServiceProgress) -> bool {
         progress.converged && (progress.removed || progress.spec_version >= self.spec_version)
     }
@@ -72,8 +72,8 @@ pub(crate) fn phase(progress: &pb::ServiceProgress, target: &ConvergenceTarget) 
     }
 }
 
-/// Returns whether every replica slot has a running or completed task of the target version, and
-/// all old tasks have stopped. Ignores how long the tasks have been running.
+/// Returns whether all old tasks have stopped and every replica slot has a task of the target
+/// version. These tasks must be running or completed; their running time does not matter.
 pub(crate) fn all_run(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> bool {
     let served = progress.running + progress.done;
     progress.spec_version >= target.spec_version && served == progress.desired && progress.leftover == 0
@@ -158,7 +158,7 @@ pub(crate) fn snapshot(
 }
 
 /// Assigns each replica slot to a line of the progress display. Slot N normally gets line N. After
-/// a scale-down, a slot number can exceed the number of lines. Such a slot gets an unused line.
+/// a scale-down, there can be fewer than N lines. Slot N then gets any unused line.
 fn slots_by_line(progress: &pb::ServiceProgress, shown: u32) -> BTreeMap<u32, &pb::SlotProgress> {
     let (own, beyond): (Vec<_>, Vec<_>) = progress.slots.iter().partition(|slot| slot.slot <= shown);
     let mut lines: BTreeMap<u32, &pb::SlotProgress> = own.into_iter().map(|slot| (slot.slot, slot)).collect();
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn command_waits_until_the_service_has_converged_to_the_requested_version() {
+    fn command_waits_for_the_requested_service_version() {
         let converged = pb::ServiceProgress { converged: true, spec_version: 2, ..Default::default() };
         assert!(target(2, false).is_met(&converged) && target(1, false).is_met(&converged));
         assert!(!target(3, false).is_met(&converged));
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn command_detects_that_a_service_with_permanently_failed_tasks_cannot_converge() {
+    fn permanently_failed_tasks_prevent_convergence() {
         let given_up = pb::ServiceProgress { ended: 3, ..progress() };
         assert!(cannot_converge(&given_up, &target(2, false)));
         assert!(
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_is_shown_even_if_its_number_is_higher_than_the_number_of_replicas() {
+    fn progress_display_handles_gaps_in_slot_numbers() {
         let slots = [4, 2].map(|number| slot(number, pb::TaskState::Running, "")).to_vec();
         let progress = pb::ServiceProgress { desired: 2, running: 2, slots, ..Default::default() };
         let drawn = lines(&snapshot(&progress, &target(0, false), WaitPhase::Working));

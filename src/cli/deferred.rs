@@ -10,7 +10,7 @@ use clap::{ArgMatches, Args, Command, Error, FromArgMatches, Subcommand};
 
 use super::usage_error::allow_hyphen_values;
 
-/// The flags or the subcommands of a command. They are defined only when the parser reaches that
+/// A wrapper that defines a command's flags or subcommands lazily, when the parser reaches that
 /// command. Code that inspects all commands must call [`Command::build`] first.
 #[derive(Debug)]
 pub(crate) struct Deferred<T>(Box<T>);

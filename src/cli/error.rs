@@ -52,8 +52,8 @@ pub(crate) fn split_results<T>(results: Vec<anyhow::Result<T>>) -> (Vec<T>, Vec<
     (good, bad)
 }
 
-/// Joins the errors of a command that handles several arguments. If all errors have the same exit
-/// code, the joined error has that code. Otherwise, its code is [`Exit::Failed`].
+/// Combines several errors into one, for a command that handles several arguments. If all errors
+/// have the same exit code, the result keeps that code. Otherwise, its code is [`Exit::Failed`].
 ///
 /// # Errors
 /// If `errors` is not empty.
@@ -92,8 +92,8 @@ pub(crate) fn message(error: &anyhow::Error) -> String {
     text
 }
 
-/// If the error is a broken connection, returns its innermost cause. The outer errors add no
-/// information. Returns `None` if the daemon itself sent the error.
+/// If the error is a broken connection, returns its innermost cause, because the outer errors add
+/// no information. Returns `None` for an error that the daemon sent.
 fn connection_error(error: &(dyn Error + 'static)) -> Option<String> {
     let mut cause = error.downcast_ref::<tonic::Status>()?.source()?;
     while let Some(deeper) = cause.source() {

@@ -85,9 +85,9 @@ async fn find(daemon: &Daemon, name: &str, flags: &InspectArguments) -> anyhow::
     Err(not_found_error(name, unavailable.as_ref()))
 }
 
-/// Returns a [`Miss`] if the search can continue with the next kind of object despite this error.
-/// Otherwise returns the error. For example, the search skips swarm objects if this machine is not
-/// a manager, is locked, or finds no leader.
+/// Converts a lookup error to a [`Miss`] if the search can continue with the next kind of object.
+/// Returns any other error unchanged. For example, the search skips swarm objects if this machine
+/// is not a manager, is locked, or finds no leader.
 fn miss(error: anyhow::Error) -> Result<Miss, anyhow::Error> {
     let unavailable = [Code::FailedPrecondition, Code::Unavailable, Code::PermissionDenied, Code::Unimplemented];
     match (error.downcast_ref::<Status>().map(Status::code), status(&error)) {
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_for_a_missing_object_says_why_the_swarm_could_not_be_searched() {
+    fn not_found_error_explains_why_the_swarm_is_unavailable() {
         assert!(not_found_error("web", None).to_string().contains("service, node, task, config or secret"));
         let locked = miss(Status::failed_precondition("this manager is locked: ...").into());
         let Ok(Miss::Unavailable(locked)) = locked else { panic!("{locked:?}") };

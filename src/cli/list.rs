@@ -36,8 +36,8 @@ impl ListFlags {
         ListFilters::parse(&self.filters, known)
     }
 
-    /// Returns whether the output is the default table. Only this table may contain hints for
-    /// people, because scripts read the other formats.
+    /// Returns whether the output is the default table. Hints for the user may be printed only with
+    /// this table, because scripts parse the other formats.
     pub(crate) fn is_table(&self) -> bool {
         !self.quiet && matches!(Format::parse(self.format.as_deref()), Ok(Format::Table))
     }
@@ -133,8 +133,9 @@ impl PrettyFlags {
         Ok(())
     }
 
-    /// Prints the objects that were found, then returns an error for each missing object. Formats
-    /// with the callback `page` if `--pretty` is set, and otherwise with the callback `json`.
+    /// Prints the objects that were found, then returns an error for each missing object. If
+    /// `--pretty` is set, the callback `page` formats each object. Otherwise, the callback `json`
+    /// does.
     ///
     /// # Errors
     /// Same as [`InspectFlags::show`].

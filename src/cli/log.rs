@@ -107,8 +107,7 @@ impl LineAssembler {
 #[derive(Debug)]
 pub(crate) struct Tail<T> {
     most: usize,
-    /// Start time of new lines. Lines written at or after this time are always kept, even if this
-    /// exceeds the line limit.
+    /// Time from which lines count as new. New lines are always kept, even beyond the line limit.
     new_from: u64,
     held: VecDeque<(u64, T)>,
 }
@@ -120,8 +119,8 @@ impl<T> Tail<T> {
         Self { most, new_from, held: VecDeque::new() }
     }
 
-    /// Adds the next line. If there are now too many lines, drops the oldest line, unless it was
-    /// written at or after `new_from`.
+    /// Adds a line. If the line limit is exceeded, drops the oldest line. Lines written at or after
+    /// `new_from` are never dropped.
     pub(crate) fn push(&mut self, at: u64, line: T) {
         self.held.push_back((at, line));
         while self.held.len() > self.most && self.held.front().is_some_and(|(at, _)| *at < self.new_from) {
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_option_applies_only_to_log_lines_that_already_exist() {
+    fn tail_option_does_not_drop_new_log_lines() {
         let kept = |new_from| {
             let mut tail = Tail::new(2, new_from);
             (1..=5).for_each(|at| tail.push(at, at));

@@ -91,8 +91,8 @@ fn usage(error: &clap::Error) -> ExitCode {
     use clap::error::ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand, DisplayVersion};
     match error.kind() {
         DisplayHelp | DisplayVersion | DisplayHelpOnMissingArgumentOrSubcommand => {
-            // Ignore errors: printing fails only if the output is closed, so the failure cannot be
-            // reported.
+            // Ignore errors. Printing fails only if the output is closed, and then there is nowhere
+            // to report the failure.
             let _ = error.print();
         }
         _ => {

@@ -29,9 +29,9 @@ pub(crate) fn failed_task(name: &str, failure: &pb::SlotProgress) -> String {
     format!("task {task}{at}{} did not keep running: {}", failure.node_name, failure.error)
 }
 
-/// If a task failed because it could not be scheduled, appends the scheduler's explanation to its
-/// error. The user cannot get it from `service ps`, because the managers delete the task. The
-/// parameter `reason` keeps the last explanation between calls.
+/// If a task failed because it could not be scheduled, appends the scheduler's explanation to the
+/// task's error. `service ps` cannot show this explanation, because the managers delete the task.
+/// The parameter `reason` stores the latest explanation between calls.
 pub(crate) fn explain_missing_node(progress: &mut pb::ServiceProgress, reason: &mut Option<String>) {
     let is_pending = |slot: &&pb::SlotProgress| slot.state() == pb::TaskState::Pending && !slot.error.is_empty();
     let has_failed = progress.failure.is_some() || progress.rollback_cause.is_some();

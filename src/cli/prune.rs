@@ -69,7 +69,8 @@ struct Pruned {
     space_reclaimed: u64,
 }
 
-/// A removed image name, or a removed image. Only one of the two fields is set.
+/// One entry of a prune report: either an image name that was untagged, or an image that was
+/// deleted. Only one of the two fields is set.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct RemovedImage {

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn force_new_cluster_cannot_be_combined_with_flags_that_configure_the_swarm() {
+    fn force_new_cluster_flag_conflicts_with_swarm_configuration_flags() {
         let SwarmCommand::Init(flags) = parsed("init --force-new-cluster --advertise-addr 10.0.0.9") else { panic!() };
         assert!(flags.request().force_new_cluster);
         for flag in ["--autolock", "--cert-expiry 2h", "--availability drain", "--task-history-limit 3"] {

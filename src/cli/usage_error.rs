@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_usage_of_the_run_command_gives_the_same_exit_code_as_in_docker() {
+    fn run_command_exits_with_code_125_on_a_usage_error() {
         let code = |line: &str| {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let mut tree = Arguments::command();

@@ -97,7 +97,7 @@ pub(crate) struct Volume {
     mountpoint: String,
     #[serde(deserialize_with = "null_as_default")]
     labels: BTreeMap<String, String>,
-    /// Set only in the response to `system df`.
+    /// Usage of the volume. The daemon sends it only in the response to `system df`.
     pub(crate) usage_data: Option<VolumeUsage>,
 }
 

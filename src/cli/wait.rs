@@ -32,8 +32,8 @@ use crate::exit::Exit;
 const RETRIES_MAX: u32 = 60;
 /// Delay between two attempts to reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The timeout that is used if `--timeout` is not given. It stands for "forever", which an
-/// [`Instant`] cannot represent.
+/// The timeout if `--timeout` is not given. This very long duration stands for "forever", because
+/// an [`Instant`] cannot be infinite.
 const ENDLESS: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// Flags of a command that waits.

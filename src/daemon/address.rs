@@ -24,7 +24,7 @@ pub(crate) struct NodeAddresses {
     /// IP address at which the other nodes reach this one. If it is empty, the managers use the
     /// source address of the node's connection.
     pub advertise: String,
-    /// Address for the traffic of containers between nodes. `None`: the advertised address.
+    /// Address for container traffic between nodes. If `None`, the advertised address is used.
     pub data_path: Option<IpAddr>,
 }
 
@@ -47,9 +47,9 @@ fn parse(text: &str, port: u16) -> Option<SocketAddr> {
     text.parse().ok().or_else(ip)
 }
 
-/// Returns the address that this node advertises to the other nodes. In order of preference: the
-/// user's choice (`IP|INTERFACE[:PORT]`), the listen address, or the machine's only address. An
-/// IPv6 address is chosen automatically only on a machine without IPv4.
+/// Returns the address that this node advertises to the other nodes. Uses the user's choice
+/// (`IP|INTERFACE[:PORT]`) if there is one. Otherwise falls back to the listen address, and then to
+/// the machine's only address. Chooses IPv6 automatically only if the machine has no IPv4.
 ///
 /// # Errors
 /// In three cases: `asked` is neither an IP address nor an interface with an IP address; the node
@@ -159,9 +159,9 @@ pub(crate) fn host(advertise: &str) -> String {
     advertise.parse().map_or_else(|_| advertise.to_owned(), |address: SocketAddr| address.ip().to_string())
 }
 
-/// Returns the address at which the agent of a manager node connects to its local manager. The
-/// connection stays on the machine, so it does not depend on the network. A manager that listens on
-/// all addresses also listens on 127.0.0.1.
+/// Returns the address that an agent uses to connect to the manager on the same machine. This
+/// connection does not depend on the network. If the manager listens on all addresses, the agent
+/// uses 127.0.0.1.
 pub(crate) fn local_agent_address(listen: SocketAddr) -> SocketAddr {
     if listen.ip().is_unspecified() { SocketAddr::from(([127, 0, 0, 1], listen.port())) } else { listen }
 }

@@ -12,8 +12,8 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use skep_proto::disk::{create_private_dir, replace};
 
-/// Lock on a directory. Another daemon cannot use the directory until this process ends or drops
-/// this value.
+/// An exclusive lock on a directory, which keeps other daemons from using it. The lock is released
+/// on drop, or when the process ends.
 #[derive(Debug)]
 pub(crate) struct Lock {
     _file: Flock<File>,
@@ -33,7 +33,7 @@ pub(crate) struct SwarmFile {
     pub advertise: String,
     /// Addresses of managers, in the order in which the node tries them.
     pub managers: Vec<String>,
-    /// Address for the traffic of containers between nodes. `None`: the advertised address.
+    /// Address for container traffic between nodes. If `None`, the advertised address is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_path: Option<IpAddr>,
     /// Raft election timeout of the swarm. A manager saves it here before it archives its Raft

@@ -70,9 +70,9 @@ pub(crate) struct DockerServer {
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
-/// Creates the handler for tunnel connections to tasks. The handler needs the Docker API, but the
-/// agent needs the handler before that API exists. So the caller provides the API later through the
-/// returned sender. Until then, tunnel connections wait.
+/// Creates the handler for tunnel connections to tasks. The handler uses the Docker API, but the
+/// agent needs the handler before that API is created. So the function also returns a channel on
+/// which the caller sends the API later. Until then, tunnel connections wait.
 pub(super) fn guest_api(mesh: Mesh) -> (watch::Sender<Option<DockerApi>>, GuestApi) {
     let (sender, receiver) = watch::channel(None::<DockerApi>);
     let api = GuestApi(Arc::new(move |stream: UnixStream, offer: pb::TunnelOffer| {
@@ -108,8 +108,8 @@ impl DockerOptions {
     pub(crate) async fn listen(&self, run_dir: &Path) -> anyhow::Result<DockerListeners> {
         let unix = match self.socket(run_dir) {
             Some(path) => {
-                // Only a socket outside the run directory can belong to another daemon, because
-                // this daemon has locked the run directory.
+                // Outside the run directory, another daemon may be using the socket. Inside it, no
+                // check is needed, because this daemon has locked the directory.
                 if !path.starts_with(run_dir) {
                     check_is_unused(&path)?;
                 }
@@ -248,8 +248,8 @@ async fn serve_tcp(listener: TcpListener, acceptor: TlsAcceptor, api: DockerApi)
 #[derive(Debug)]
 pub(crate) struct SwarmInfo {
     membership: Arc<Membership>,
-    /// The last known state. The Docker API gets this copy while an operation such as a join is in
-    /// progress.
+    /// The last known swarm state. It is reported to the Docker API while an operation such as a
+    /// join is in progress.
     last: parking_lot::Mutex<SwarmStatus>,
 }
 

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_grpc_calls_meant_for_users_are_forwarded_to_the_manager() {
+    async fn daemon_forwards_only_user_api_calls_to_the_manager() {
         let cases = [
             ("/skep.v1.Control/ListTasks", true),
             ("/skep.v1.Authority/Get", true),

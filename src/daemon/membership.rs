@@ -107,8 +107,8 @@ pub(crate) struct Membership {
     config: MembershipConfig,
     vault: Vault,
     state: Mutex<MembershipState>,
-    /// Held while the node becomes a manager in the background, and while it leaves the swarm. Lock
-    /// order: first this lock, then `state`.
+    /// Lock that is held while the node becomes a manager in the background, or leaves the swarm.
+    /// Always take this lock before `state`.
     role_lock: Mutex<()>,
 }
 
@@ -129,8 +129,8 @@ struct Active {
     identity: Identity,
     agent: Agent,
     manager: Option<Manager>,
-    /// Latest cluster epoch that this node has heard of. It can be newer than the epoch in which
-    /// the agent last connected to a manager.
+    /// Newest cluster epoch that this node knows. The agent may still have an older epoch from its
+    /// last connection to a manager.
     known_epoch: ClusterEpoch,
     /// Whether the node has received manager addresses for the epoch `known_epoch`.
     has_new_managers: bool,
@@ -180,8 +180,8 @@ impl Membership {
                 tokio::time::sleep(delay).await;
                 let Some(membership) = membership.upgrade() else { return };
                 let mut state = membership.state.lock().await;
-                // End the retries if the node has started, if the user has left the swarm
-                // meanwhile, or if the daemon stops.
+                // Stop retrying in three cases: the node has started, the user has left the swarm,
+                // or the daemon is shutting down.
                 if !matches!(*state, MembershipState::Failed(_)) || !membership.try_start(&mut state).await {
                     return;
                 }

@@ -61,8 +61,8 @@ struct ObjectSummary {
     name: String,
     /// Version of the object. A new version causes an event, even if no value has changed.
     version: u64,
-    /// Pairs of a name and a value. If a value changes, the event contains the old and the new
-    /// value.
+    /// The object's properties as (name, value) pairs. If a value changes, the event contains the
+    /// old and the new value.
     values: Vec<(&'static str, String)>,
 }
 
@@ -72,7 +72,7 @@ impl SwarmEvents {
         Self { events, task: parking_lot::Mutex::default() }
     }
 
-    /// Publishes all further changes of this store. With `None`, stops publishing.
+    /// Starts publishing the changes of this store. If `store` is `None`, stops publishing.
     pub(crate) fn follow(&self, store: Option<&Store>) {
         *self.task.lock() = store.map(|store| {
             let subscription =

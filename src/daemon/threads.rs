@@ -1,6 +1,7 @@
 //! Starts the threads of the daemon, and makes them return their free memory to the kernel.
 //!
-//! Each thread has its own memory pages in the allocator. Only this thread can release them.
+//! Each thread has its own memory pages in the allocator, and only the owning thread can release
+//! them.
 
 use std::cell::Cell;
 use std::io;
@@ -13,8 +14,9 @@ use tokio::runtime::{Builder, Runtime};
 /// threads would only need more memory, because no call needs a CPU for long.
 const THREADS: usize = 2;
 
-/// Idle time after which a blocking thread exits and releases its memory. It must be short: work is
-/// distributed round-robin, so even a few periodic checks could keep many threads alive.
+/// Idle time after which a blocking thread exits and releases its memory. The threads get work in
+/// round-robin order. So with a longer time, even a few periodic checks could keep many threads
+/// alive.
 const UNUSED_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Interval at which the async worker threads return their free memory to the kernel.

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hello_page_shows_the_task_the_slot_the_node_and_the_number_of_requests() {
+    fn hello_page_shows_the_task_details_and_the_request_count() {
         let values = PageValues { task: "hello.2.<x>".into(), slot: "2".into(), node: "one".into(), requests: 7 };
         for part in ["hello.2.<x>", "slot:     2", "node:     one", "requests: 7"] {
             assert!(text(&values).contains(part), "{part}");

@@ -152,7 +152,8 @@ impl HelloServer {
             _ = connection.as_mut() => return,
             () = stop.cancelled() => {}
         }
-        // Wait for the first request, because a client that has just connected will send it soon.
+        // During shutdown, still wait for the connection's first request. A client that has just
+        // connected will send it soon.
         tokio::select! {
             _ = connection.as_mut() => return,
             () = asked.notified() => {}

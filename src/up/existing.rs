@@ -43,7 +43,7 @@ impl ExistingNode {
     }
 }
 
-/// Returns the error with which `skep down` refuses to remove a node that `skep up` did not create.
+/// Returns the error for an attempt to run `skep down` on a node that `skep up` did not create.
 /// Returns `None` if the machine has no node.
 pub(super) fn refusal(data_dir: &Path, run_dir: &Path) -> Option<anyhow::Error> {
     if !has_files(data_dir) && !has_files(run_dir) {

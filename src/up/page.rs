@@ -23,8 +23,8 @@ pub(super) const PORT_FIRST: u16 = 8080;
 /// Time limit for one request. A successful request takes a millisecond.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Returns the nodes on which a task of the service is running. The port is an ingress port, so the
-/// other nodes forward connections to these nodes.
+/// Returns the nodes that run a task of the service. The other nodes forward connections to them,
+/// because the service publishes an ingress port.
 ///
 /// # Errors
 /// If the manager does not answer.

@@ -53,7 +53,7 @@ pub(crate) struct UpNode {
     pub run_dir: PathBuf,
     /// Cgroup parent of the node.
     pub cgroup_parent: String,
-    /// Network namespace and address of the node. `None` means the network of the machine.
+    /// Network namespace and address of the node. If `None`, the node uses the machine's network.
     pub network: Option<NodeNetwork>,
 }
 
@@ -80,8 +80,8 @@ impl UpNode {
     }
 }
 
-/// Plans the given number of nodes, with their files below the two directories. The first node uses
-/// the default socket, so that `skep` connects to it by default.
+/// Creates the plan for `count` nodes, with their files below `data_dir` and `run_dir`. The first
+/// node uses the default socket, so that `skep` connects to it by default.
 ///
 /// # Errors
 /// If `count` is out of range.

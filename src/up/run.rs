@@ -348,15 +348,15 @@ fn shown_name(node: &UpNode) -> &str {
     if node.name.is_empty() { "1" } else { &node.name }
 }
 
-/// Makes the node leave its swarm, stops the daemon of the node, and removes the containers and
-/// files of the node.
+/// Removes a node: makes it leave its swarm, stops its daemon, and then deletes its containers and
+/// files.
 async fn remove_node(node: &UpNode, existing: ExistingNode) -> anyhow::Result<()> {
     if let Ok(daemon) = Daemon::connect(&node.host()).await {
         let is_member = is_member(&daemon).await;
         let left = daemon.local().swarm_leave(pb::SwarmLeaveRequest { force: true }).await;
-        // If the daemon existed before `skep up`, it keeps running, so report a failure to leave.
-        // Any other daemon is stopped and its files are removed below, so the failure does not
-        // matter.
+        // A daemon that existed before `skep up` keeps running, so it is an error if it cannot
+        // leave the swarm. For any other daemon, ignore that error, because the code below stops
+        // the daemon and removes its files.
         if existing.daemon {
             return if is_member? { left.map(drop).map_err(Into::into) } else { Ok(()) };
         }

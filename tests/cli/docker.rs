@@ -117,7 +117,7 @@ fn run_command_pulls_a_missing_image() {
 }
 
 #[test]
-fn run_command_exits_with_the_same_code_as_docker_if_the_container_cannot_start() {
+fn run_command_uses_docker_exit_codes_for_start_failures() {
     let result = fake(&[]).run("run --pull never nosuch");
     assert_exit_code(&result, 125);
     assert_eq!(result.err, "skep: no such object\n");

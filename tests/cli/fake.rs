@@ -44,7 +44,8 @@ pub(crate) struct DaemonState {
     pub(crate) uploaded: (pb::ImageUploadHeader, Vec<u8>),
     /// Predefined responses of the fake Docker API.
     pub(crate) docker: Vec<DockerAnswer>,
-    /// Calls that the Docker API has received, each as (method with path and query, request body).
+    /// Calls that the Docker API has received. Each entry holds the request line (method, path and
+    /// query) and the request body.
     pub(crate) docker_calls: Vec<(String, String)>,
 }
 

@@ -104,7 +104,7 @@ fn interrupted_command_says_that_the_operation_continues() {
 }
 
 #[test]
-fn create_command_succeeds_even_if_the_progress_stream_is_interrupted() {
+fn create_command_tolerates_an_interrupted_progress_stream() {
     let fake = FakeDaemon::start(DaemonState { broken_watches: 2, ..state(&[], vec![running(1)]) });
     assert_exit_code(&fake.run("service create --name web busybox"), 0);
 }

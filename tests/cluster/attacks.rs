@@ -31,8 +31,8 @@ use tokio_util::sync::CancellationToken;
 use crate::support::swarm::{Swarm, statuses};
 use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for, write_script};
 
-/// Duration of the first attack round, from when the attack reaches full load. If the attack
-/// disconnects a node, this is long enough for the managers to mark the node as down.
+/// Duration of the first attack round, counted from the time the attack reaches full load. It is
+/// long enough for the managers to mark a node as down if the attack disconnects that node.
 const ATTACK: Duration = Duration::from_secs(8);
 
 /// Time after which the test starts no more rounds.
@@ -41,8 +41,8 @@ const ROUNDS_TIME_MAX: Duration = Duration::from_secs(180);
 /// Minimum number of commands in a measurement. They go to the managers round-robin.
 const SAMPLES_MIN: usize = 21;
 
-/// Maximum additional memory that a manager may use during an attack. Partly read requests need at
-/// most 32 MB. The rest is for about ten thousand in-flight calls.
+/// Maximum additional memory that a manager may use during an attack. Up to 32 MB are allowed for
+/// partly read requests, and the rest for about ten thousand in-flight calls.
 const GROWTH_MAX: u64 = 64 << 20;
 
 /// Limit on open files of each daemon. It is low, so that a few thousand connections are enough to
@@ -297,7 +297,7 @@ fn flood_of_node_descriptions_does_not_slow_down_the_managers() {
 }
 
 #[test]
-fn worker_that_floods_the_managers_with_network_requests_does_not_block_other_workers() {
+fn flood_of_network_attach_requests_does_not_block_other_workers() {
     if !can_run() {
         return;
     }

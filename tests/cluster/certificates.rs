@@ -141,8 +141,8 @@ fn swarm_with_expired_certificates_recovers_by_itself() {
     manager.start();
     wait_until_ready(&manager, 2);
     assert!(manager.log().contains("this manager renewed its certificate by itself"), "{}", manager.log());
-    // The worker's stored state is still `Ready` from before, so it proves nothing. Check the log
-    // to see that the worker has reconnected.
+    // The worker's stored state `Ready` may be stale. So check the worker's log to verify that it
+    // has reconnected.
     wait_for("the worker to renew its certificate and open a session", SOON, || {
         let log = worker.log();
         log.split_once("requesting a new one from the managers")?.1.contains("session opened").then_some(())

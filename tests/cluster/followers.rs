@@ -157,8 +157,8 @@ fn killing_the_leader_does_not_interrupt_a_service() {
     wait_for_change(at, "after");
     eprintln!("leader killed to a change made through a follower: {:?}", killed.elapsed());
 
-    // Keep following the log until the new leader's grace period has passed. By then, the leader
-    // would have marked the worker as down if it had not reconnected.
+    // Keep following the log until the new leader's grace period for nodes has passed. If the
+    // worker failed to reconnect, the leader would mark it as down within this time.
     let (mut gap, until) = (Duration::ZERO, Instant::now() + Duration::from_secs(7));
     while Instant::now() < until {
         let waited = Instant::now();

@@ -15,7 +15,7 @@ use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 /// Time at which a join is interrupted.
 #[derive(Clone, Copy, Debug)]
 enum KillTime {
-    /// As soon as this file exists.
+    /// The daemon is killed as soon as this file exists.
     FileExists(&'static str),
     /// The daemon is killed this long after it has created `join.json`. At that time, the managers
     /// are handling the join request.
@@ -29,7 +29,8 @@ fn new_joiner(network: &TestNetwork) -> Machine {
 }
 
 /// Waits until it is time to kill the daemon. Busy-waits, because each join step takes only
-/// milliseconds. Also returns if the join has ended, in case this thread missed a short-lived file.
+/// milliseconds. A file can exist so briefly that this thread misses it, so the wait also stops
+/// when the join ends.
 fn wait_for_kill_time(time: KillTime, data_dir: &Path, has_ended: impl Fn() -> bool) {
     let there = |file: &str| {
         let deadline = Instant::now() + SOON;
@@ -191,8 +192,8 @@ fn node_with_an_unfinished_join_can_join_another_swarm() {
     });
     assert_no_join_files(&joiner);
     joiner.skep(&["swarm", "leave"]).ok();
-    // Test the two other ways in which an unfinished join can end: the node finishes it when a
-    // manager is back, or the user cancels it.
+    // Test two more ways to end an unfinished join. First, the node finishes the join when the
+    // manager is running again. Second, the user cancels the join.
     manager.start();
     kill_both_during_join(&mut joiner, &mut manager, &first);
     joiner.start();

@@ -63,7 +63,7 @@ fn join_survives_a_leader_failure() {
     let token = all[0].skep(&["swarm", "join-token", "-q", "manager"]).ok();
     let first = leader(&all);
     let remote = format!("{}:2377", all[(first + 1) % 3].address);
-    // The leader is suspended, so the join cannot finish before the leader is killed.
+    // Suspend the leader, so that the join cannot finish before the test kills the leader.
     all[first].signal(nix::sys::signal::Signal::SIGSTOP);
     std::thread::scope(|scope| {
         let note = joiner.data_dir().join("join.json");
@@ -117,8 +117,8 @@ fn printed_join_command_works_over_ipv6() {
     let words: Vec<&str> = printed.split_whitespace().skip(1).collect();
     second.skep(&words).ok();
     wait_for_status(&first, "m2 Ready");
-    // The same port also accepts IPv4. The other nodes reach a manager at the source address of its
-    // join request.
+    // The manager's port also accepts joins over IPv4. The new manager is then reachable at the
+    // source address of its join request.
     let token = first.skep(&["swarm", "join-token", "-q", "manager"]).ok();
     third.skep(&["swarm", "join", "--token", token.trim(), &format!("{}:2377", first.address)]).ok();
     wait_for_status(&first, "m3 Ready Reachable");

@@ -77,8 +77,8 @@ fn restore_is_refused_while_the_old_managers_are_running() {
         assert!(refused.contains(words), "{refused}");
     }
     assert_eq!(spare.skep(&["info", "--format", "{{.Swarm.LocalNodeState}}"]).ok().trim(), "inactive");
-    // After the root certificate is replaced, the old managers and the new machine reject each
-    // other's certificates. The command must still notice that the old managers are running.
+    // Replace the root certificate, so that the old managers and the spare machine reject each
+    // other's certificates. `restore` must still notice that the old managers are running.
     all[0].skep(&["swarm", "ca", "--rotate"]).ok();
     assert!(spare.skep(&["restore", "--key-file", &key, &file]).refused(1).contains("2 of the 2 managers"));
     assert_eq!(all[0].column(&["service", "ls"], "{{.Name}}"), ["newer"]);

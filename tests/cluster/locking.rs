@@ -142,7 +142,7 @@ fn all_logs(machines: &[&Machine]) -> Vec<String> {
 }
 
 #[test]
-fn manager_accepts_the_old_unlock_key_if_it_missed_the_rotation() {
+fn manager_that_missed_a_key_rotation_accepts_the_old_unlock_key() {
     if !can_run() {
         return;
     }

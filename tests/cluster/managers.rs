@@ -123,8 +123,8 @@ fn tasks_keep_running_after_quorum_loss() {
         let parts = ["2 of its 3 managers do not answer", "start the missing managers"];
         parts.iter().all(|part| sentence.contains(part)).then_some(())
     });
-    // The last manager may run additional tasks now, because tasks may have moved here from the
-    // first manager before the quorum was lost.
+    // The last manager may now run more tasks than before. Tasks from the first manager may have
+    // moved to it before the quorum was lost.
     let now = all[last].container_pids();
     assert!(!pids.is_empty() && pids.iter().all(|task| now.contains(task)), "tasks must continue: {pids:?} {now:?}");
     all[first].start();

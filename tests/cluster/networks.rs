@@ -29,7 +29,7 @@ macro_rules! run_scenarios {
 }
 
 #[test]
-fn five_node_swarm_keeps_its_networks_working_in_fault_scenarios() {
+fn swarm_networks_keep_working_under_faults() {
     if !can_run() {
         return;
     }

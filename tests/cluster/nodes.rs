@@ -122,7 +122,7 @@ fn node_is_shown_as_down_immediately_after_leaving() {
     });
     workers[1].stop();
     wait_for("the stop to be seen", SOON, || manager.log().contains("to=Disconnected").then_some(()));
-    // The manager logs the new state before it stores this state.
+    // The log line appears before the manager has stored the new state, so wait for the state too.
     wait_for("the state to be stored", SOON, || (status("m3") != "m3 Ready").then_some(()));
     workers[1].start();
     wait_for("the node to be back", SOON, || (status("m3") == "m3 Ready").then_some(()));

@@ -103,7 +103,7 @@ fn services_are_reachable_from_other_nodes() {
 }
 
 #[test]
-fn mtu_of_an_overlay_is_limited_by_the_mtu_of_the_host_network() {
+fn host_mtu_limits_the_overlay_mtu() {
     if !can_run() {
         return;
     }
@@ -129,7 +129,7 @@ fn mtu_of_an_overlay_is_limited_by_the_mtu_of_the_host_network() {
 }
 
 #[test]
-fn task_adapts_when_the_mtu_of_its_node_is_changed() {
+fn changing_the_node_mtu_updates_the_task_mtu() {
     if !can_run() {
         return;
     }

@@ -39,7 +39,7 @@ impl Registry {
         Self::start_with(network, false)
     }
 
-    /// Does the same as [`Self::start`]. A private registry accepts only [`LOGIN`].
+    /// Like [`Self::start`], but if `is_private` is set, the registry accepts only [`LOGIN`].
     fn start_with(network: &TestNetwork, is_private: bool) -> Self {
         let files = tempfile::tempdir().expect("make a directory");
         let config = files.path().join("config.yml");

@@ -159,8 +159,8 @@ fn former_manager_can_recover_the_cluster_from_its_archived_state() {
         names(&all[1]).contains(&"kept".to_owned()).then_some(())
     });
     all.iter_mut().for_each(Machine::kill);
-    // Arrange the files as if the manager had archived its Raft state. A manager does this after
-    // another manager has forced a new cluster, or after its own removal.
+    // Make the files look as if the manager had archived its Raft state. A manager archives its
+    // state when it is removed, or when another manager forces a new cluster.
     let data = all[1].data_dir();
     fs::rename(data.join("manager"), data.join("manager.before")).unwrap();
     let settings = fs::read_to_string(data.join("swarm.json")).unwrap();

@@ -60,7 +60,8 @@ fn timeout_message_says_why_no_node_is_suitable() {
     let machine = network.machine();
     machine.init();
     let create = ["service", "create", "--timeout", "2s", "--constraint", "node.labels.zone==moon", "skep/hello"];
-    // On a busy machine, the timeout can end before the scheduler has seen the task.
+    // Retry, because on a busy machine the command can time out before the scheduler has seen the
+    // task.
     wait_for("the reason in the message", SOON, || {
         machine.skep(&create).refused(4).contains("no suitable node").then_some(())
     });

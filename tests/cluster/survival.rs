@@ -50,7 +50,8 @@ fn restarted_daemon_notices_that_a_container_has_exited() {
     let mut machine = network.machine();
     machine.init();
     machine.import_busybox("box");
-    // The program prints the second half of its lines after the daemon was killed.
+    // The program prints half of its lines, waits until the test has killed the daemon, and then
+    // prints the rest.
     let script = "for i in $(seq 0 149); do echo line $i; done; until [ -e /go ]; do sleep 0.05; done; \
                   for i in $(seq 150 299); do echo line $i; done; exit 3";
     machine

@@ -183,7 +183,7 @@ fn new_image_with_the_same_name_causes_an_update() {
 }
 
 #[test]
-fn creating_a_global_service_prints_a_warning_if_no_node_can_run_it() {
+fn create_command_warns_about_an_unschedulable_global_service() {
     if !can_run() {
         return;
     }

@@ -96,8 +96,8 @@ impl Load {
 }
 
 /// Restarts one manager with the old or the new version, and returns whether it was the leader. To
-/// prove that the quorum holds, waits for a successful write while the manager is down, and for
-/// another one after the restart.
+/// prove that the quorum holds, the function waits for two successful writes: one while the manager
+/// is down, and one after the restart.
 fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, is_old: bool) -> bool {
     let was_leader = swarm.leader() == index;
     let machine = &mut swarm.machines[index];
@@ -116,7 +116,7 @@ fn upgrade(swarm: &mut Swarm, load: &Load) {
     load.wait_for_write("a write before the upgrade");
     let (first_term, mut stopped_leaders) = (term(swarm), 0);
     for (index, is_old) in [(0, false), (1, false), (1, true), (1, false), (2, false)] {
-        // At least one manager still has the old version.
+        // The command must fail, because at least one manager still runs the old version.
         create_network(&swarm.machines[0], "early").refused(1);
         stopped_leaders += u64::from(replace_manager(swarm, load, index, is_old));
     }

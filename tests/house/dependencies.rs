@@ -42,7 +42,7 @@ fn all_dependencies_come_from_one_registry() {
 }
 
 #[test]
-fn every_advisory_ignored_in_deny_toml_still_affects_a_dependency() {
+fn cargo_deny_config_lists_no_obsolete_advisories() {
     let (packages, rules) = (packages(), fs::read_to_string(root().join("deny.toml")).unwrap());
     let mut ignored: Vec<&str> = rules.split('"').filter(|text| text.starts_with("RUSTSEC-")).collect();
     ignored.sort_unstable();

@@ -43,7 +43,7 @@ pub(crate) struct AgentDaemon {
     pub(crate) networks: NetworkView,
     time: SteadyTime,
     pub(crate) conn: Option<ConnId>,
-    /// The agent has sent its last message on this stream.
+    /// Whether the agent has sent its last message on the current stream.
     is_stream_finished: bool,
     list_in_write: Option<Vec<u8>>,
     timer_at: Micros,
@@ -63,7 +63,7 @@ pub(crate) struct SimAgent {
     pub(crate) executor: FakeExecutor,
     pub(crate) disk: AgentDisk,
     pub(crate) labels: BTreeMap<String, String>,
-    /// The node has left the cluster.
+    /// Whether the node has left the cluster.
     pub(crate) has_left: bool,
     /// The simulated process is frozen until this time.
     pub(crate) frozen_until: Micros,
@@ -161,8 +161,8 @@ impl SimAgent {
         })
     }
 
-    /// Passes an input to the agent's state machine and executes the effects. Then writes the task
-    /// list, sends reports and sets timers, if necessary.
+    /// Passes an input to the agent's state machine and executes the effects. Then performs any
+    /// necessary follow-up work: writing the task list, sending reports and setting timers.
     fn run_machine(
         &mut self,
         ctx: &mut SimContext,
@@ -205,7 +205,7 @@ impl SimAgent {
                     daemon.conn.iter().for_each(|conn| ctx.send(*conn, Side::Manager, Packet::End));
                 }
                 NodeEffect::Removed => daemon.is_removed = true,
-                // The node renews its certificate. This takes some time.
+                // Simulate a certificate renewal, which takes some time.
                 NodeEffect::ApplyPolicy(_) => {
                     let delay = ctx.rng.delay(100 * MS, 3 * SECOND);
                     ctx.schedule_in(delay, SimEvent::ApplyRole(index));

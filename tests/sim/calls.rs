@@ -129,8 +129,9 @@ impl Simulation {
         }
     }
 
-    /// Reads from every manager right after a change. This tests that a deposed leader does not
-    /// return stale data. Random reads almost never hit this short window.
+    /// Reads from every manager right after a change, to test that a former leader does not return
+    /// stale data. This could happen only for a short time, so random reads would almost never
+    /// detect it.
     fn read_from_all_managers(&mut self) {
         for manager in 0..self.managers.len() {
             let number = self.user.next_read(self.ctx.now);

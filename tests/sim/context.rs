@@ -24,7 +24,7 @@ pub(crate) struct EventLog {
     pub(crate) lines: VecDeque<String>,
 }
 
-/// How often simulated operations fail, and how slow they are.
+/// Failure rates and delays of simulated operations.
 #[derive(Clone, Debug)]
 pub(crate) struct FaultSettings {
     /// True after the end of the fault phase. From then on, nothing fails, and programs exit only

@@ -197,8 +197,8 @@ impl Simulation {
                 self.answer_membership_query(manager, asking, incarnation)
             }
             ProposalOwner::UserRead(_) | ProposalOwner::MembershipQuery(..) => {}
-            // The agent's stream always needs an answer, even if the read barrier belongs to an
-            // earlier term.
+            // Always handle this result, even if the read barrier is from an earlier term. The
+            // agent's stream is waiting for an answer.
             ProposalOwner::Admission(_) => self.managers[manager].handle_result(&mut self.ctx, owner, result),
             _ if self.is_current_term(term_id) => self.managers[manager].handle_result(&mut self.ctx, owner, result),
             _ => {}

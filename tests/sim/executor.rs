@@ -94,7 +94,8 @@ pub(crate) struct FakeExecutor {
     awaited: BTreeSet<TaskId>,
     /// The tasks whose start the agent has cancelled.
     cancelled: BTreeSet<TaskId>,
-    /// When each task has passed its health check. A task without a check passes at its start.
+    /// Time at which each task passed its health check. For a task without a health check, this is
+    /// its start time.
     pub(crate) healthy: BTreeMap<TaskId, Micros>,
     pub(crate) clock: BootClock,
     /// Uptime at which the agent last refreshed the watchdogs.
@@ -375,8 +376,8 @@ impl FakeExecutor {
         started
     }
 
-    /// Ends all programs because the machine has lost its power. After the reboot, the agent finds
-    /// either all containers or none.
+    /// Simulates a power loss, which ends all programs. At random, either all containers or none of
+    /// them still exist after the reboot.
     pub(crate) fn power_cut(&mut self, ctx: &mut SimContext) {
         self.awaited.clear();
         self.steps.clear();

@@ -180,8 +180,8 @@ impl Simulation {
         usize::try_from(self.ctx.rng.below(count)).expect("few agents")
     }
 
-    /// In half of the calls, returns a random agent that is writing its task list, if there is one.
-    /// Otherwise returns `None`.
+    /// Picks a random agent that is writing its task list. Returns `None` if there is no such
+    /// agent, and also with a probability of 50%.
     fn random_writing_agent(&mut self) -> Option<usize> {
         let writes = |agent: &&SimAgent| agent.daemon.as_ref().is_some_and(AgentDaemon::is_writing);
         let writing: Vec<usize> = self.agents.iter().filter(writes).map(|agent| agent.index).collect();

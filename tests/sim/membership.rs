@@ -22,7 +22,7 @@ const AGENTS_MIN: usize = 4;
 /// Retry delay for a role change or a join.
 const RETRY: Micros = 2 * SECOND;
 
-/// If a manager has had no leader for this time, it asks whether it was removed from the group.
+/// Time without a leader after which a manager asks whether it was removed from the group.
 pub(super) const LEADERLESS_MAX: Micros = 3 * SECOND;
 
 /// Maximum duration of a request to demote a manager.
@@ -77,9 +77,9 @@ impl Simulation {
         }
     }
 
-    /// Flips a bit in a manager's synced log. The manager must not start from this log, because
-    /// acknowledged entries may be missing. An operator lets the manager join again as a new
-    /// member.
+    /// Simulates disk corruption by flipping a bit in a manager's synced log. The manager must
+    /// refuse to start, because acknowledged entries may be missing. The simulated operator then
+    /// adds the manager again as a new member.
     pub(crate) fn corrupt_disk(&mut self, manager: usize) {
         if !self.tolerates_disk_loss() || !self.stop_manager(manager) {
             return;
@@ -138,8 +138,8 @@ impl Simulation {
         }
     }
 
-    /// Gives the current manager addresses to agents whose addresses are all stale, as an operator
-    /// would. This is needed if all managers were replaced while a node was disconnected.
+    /// Simulates an operator who gives the current manager addresses to agents that know only stale
+    /// ones. This is needed if all managers were replaced while a node was disconnected.
     pub(super) fn update_manager_addresses(&mut self) {
         let address = |manager: &SimManager| format!("m{}", manager.index);
         let addresses: Vec<String> = self.managers.iter().filter(|manager| !manager.is_retired).map(address).collect();

@@ -215,9 +215,9 @@ impl SimContext {
         }
     }
 
-    /// Temporarily cuts the link between an agent and a manager. The parameter `to` lists the sides
-    /// that receive no packets. A side closes its connections if the cut is longer than its
-    /// timeout.
+    /// Cuts the link between an agent and a manager for the time `span`. The sides listed in `to`
+    /// receive no packets during the cut. If the cut outlasts a side's timeout, that side closes
+    /// its connections.
     pub(crate) fn cut_link(&mut self, agent: usize, manager: usize, to: &[Side], span: Micros) {
         let until = self.now + span;
         for side in to {

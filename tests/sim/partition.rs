@@ -62,7 +62,8 @@ impl Simulation {
     }
 
     /// Connects the managers in a ring, so that each manager reaches only its two neighbours. With
-    /// five managers, each manager still sees a majority, but no two managers see the same one.
+    /// five managers, each manager still reaches a majority, but each majority has different
+    /// members.
     pub(crate) fn ring(&mut self) {
         let (cut, mut managers) = (self.random_cut(), self.active_managers());
         for index in (1..managers.len()).rev() {

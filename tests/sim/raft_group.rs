@@ -56,8 +56,8 @@ impl Simulation {
         else {
             return;
         };
-        // A manager may crash after it has sent a vote. This tests that the manager still knows its
-        // vote after the restart.
+        // With frequent faults, sometimes crash a manager right after it has sent a vote. This
+        // tests that the manager remembers its vote after the restart.
         let has_voted =
             self.has_frequent_faults() && !self.ctx.faults.is_off && packets.iter().any(RaftPacket::is_vote);
         let verdict = self.invariant_member_votes_once_per_term(&packets);
@@ -179,7 +179,7 @@ impl Simulation {
         if arrives {
             self.managers[to].send_to_raft(&mut self.ctx, RaftInput::RaftPacket(packet), false);
         } else if self.ctx.rng.chance(100) {
-            // The connection breaks, and both sides notice it.
+            // Simulate a broken connection, and notify both sides.
             self.managers[from].send_to_raft(&mut self.ctx, RaftInput::Unreachable(raft_id(to)), false);
             self.end_stream(to, from, sender);
         }
@@ -239,8 +239,9 @@ impl Simulation {
         }
     }
 
-    /// Makes one of the manager's next two writes fail. The manager then crashes, or it becomes
-    /// read-only for a while and restarts from its Raft log on disk.
+    /// Makes one of the manager's next two writes fail. If `survives_write_failure` is set, the
+    /// manager becomes read-only for a while and then reloads its Raft log from disk. Otherwise, it
+    /// crashes.
     pub(crate) fn plan_write_failure(&mut self, manager: usize, torn_write: TornWrite, survives_write_failure: bool) {
         let at_save = usize::try_from(self.ctx.rng.below(2)).unwrap_or(0);
         self.managers[manager].write_failure = Some(CrashPoint { at_save, torn_write });

@@ -21,16 +21,16 @@ use super::time::{Micros, TICK, monotonic};
 pub(crate) enum RaftInput {
     Tick,
     RaftPacket(Box<RaftPacket>),
-    /// The connection to this member is broken.
+    /// The connection to the member with this Raft id is broken.
     Disconnected(u64),
-    /// Whether a snapshot has reached this member.
+    /// A snapshot was sent to the member with this Raft id. The flag says whether it arrived.
     SnapshotSent(u64, bool),
     Propose(Box<Proposal>),
     /// Hand over leadership.
     Transfer,
     /// Start an election, as after an election timeout.
     Campaign,
-    /// Messages to this member were dropped.
+    /// Messages to the member with this Raft id were dropped.
     Unreachable(u64),
     /// Change the members of the group. Contains the term in which the membership loop requested
     /// the change.

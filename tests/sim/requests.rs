@@ -30,8 +30,8 @@ pub(crate) enum ApiRequest {
     Edit(ServiceId, SpecEdit),
     /// Pauses, resumes, aborts or rolls back a service update.
     UpdateAction(ServiceId, UpdateAction),
-    /// Not a real request. It records that a rollback, the autoscaler or a new secret version has
-    /// changed the service spec.
+    /// A pseudo-request that records an automatic change of a service spec. Such changes come from
+    /// a rollback, the autoscaler or a new secret version.
     SpecChanged(ServiceId, Box<ServiceSpec>),
     Remove(ServiceId),
     Availability(NodeId, Availability),
@@ -101,8 +101,8 @@ pub(crate) enum ApiAnswer {
     Read(ClusterSpecs),
 }
 
-/// An API call and its answer. A call without an answer may have been carried out, may be carried
-/// out later, or may never be carried out.
+/// An API call and its answer. If there is no answer, the outcome is unknown: the call may take
+/// effect at any time after its start, or never.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiCall {
     pub(crate) request: ApiRequest,
@@ -192,7 +192,8 @@ impl ApiRequest {
                 }
             }
             Self::Edit(_, edit) => apply_edit(edit, &mut spec),
-            // The spec after a rollback depends on the history, so `SpecChanged` records it.
+            // Do not compute the new spec here, because after a rollback it depends on the history.
+            // A separate `SpecChanged` entry records it.
             Self::UpdateAction(..) => {}
             Self::SpecChanged(_, new) => spec.clone_from(new),
             _ => return None,

@@ -48,8 +48,8 @@ impl SimRng {
         values.get(index).copied()
     }
 
-    /// Returns a random delay. The upper limit is normally the parameter `usual`. Sometimes it is
-    /// the parameter `worst`, to simulate a busy machine.
+    /// Returns a random delay of at most `usual`. To simulate a busy machine, the limit is
+    /// sometimes `worst` instead.
     pub(crate) fn delay(&mut self, usual: Micros, worst: Micros) -> Micros {
         if self.chance(20) { self.between(usual, worst) } else { self.between(usual / 4, usual) }
     }

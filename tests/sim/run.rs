@@ -23,8 +23,8 @@ const SHOWN_LINES_MAX: usize = 120;
 /// Share of clusters with 100 nodes, in permille.
 const LARGE_PERMILLE: u64 = 10;
 
-/// Share of clusters with several manager faults per second, in permille. Elections often overlap
-/// in these clusters, but almost never in the others.
+/// Share of simulated clusters that get several manager faults per second, in permille. These
+/// clusters test overlapping elections, which almost never occur at the normal fault rate.
 const FREQUENT_FAULTS_PERMILLE: u64 = 200;
 
 /// Share of clusters whose managers start with the old version, in permille.

@@ -39,7 +39,7 @@ pub(crate) const REQUIRED: [&str; 31] = [
     "volume moves",
 ];
 
-/// How often each situation has occurred.
+/// Number of times that each situation has occurred.
 #[derive(Debug, Default)]
 pub(crate) struct Scenarios(pub(crate) BTreeMap<&'static str, u64>);
 

@@ -94,8 +94,9 @@ impl Simulation {
         (is_reachable && manager.daemon.as_ref()?.term.is_some()).then_some(index)
     }
 
-    /// Fetches the secrets and configs that an executor step needs. To test access control, also
-    /// requests the files of the slot's other tasks, and impersonates another node.
+    /// Fetches the secrets and configs that an executor step needs. Also tests access control in
+    /// two ways: by requesting the files of other tasks in the slot, and by impersonating another
+    /// node.
     pub(super) fn fetch_files(&mut self, agent: usize, step: u64) -> Option<Vec<pb::TaskFile>> {
         let task = self.agents[agent].executor.task_that_needs_files(step)?;
         let store = self.managers[self.reachable_leader(agent)?].daemon.as_ref()?.store.clone();

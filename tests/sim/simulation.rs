@@ -30,7 +30,7 @@ const CONVERGENCE_MAX: Micros = 400 * SECOND;
 /// this time once per node.
 const ROLLOUT_STEP_MAX: Micros = 15 * SECOND;
 
-/// How long the cluster must stay converged before the run ends.
+/// Time for which the cluster must stay converged before the simulation ends.
 const CONVERGED_FOR: Micros = 3 * SECOND;
 
 /// Maximum number of events in a run. An average run has about 20,000, and a run with 100 nodes has
@@ -65,14 +65,14 @@ pub(crate) struct Simulation {
     pub(crate) events: u64,
     /// Index of the newest log entry that any manager has applied.
     pub(super) newest_applied: u64,
-    /// The index of the leader in each term. The key is the term.
+    /// Map from each Raft term to the index of the manager that was its leader.
     pub(super) leaders: BTreeMap<u64, usize>,
-    /// The candidate that each member has voted for. The key is the Raft id of the member and the
+    /// Map from (Raft id of a member, term) to the candidate that the member voted for in that
     /// term.
     pub(super) votes: BTreeMap<(u64, u64), u64>,
-    /// When a leader first decided to raise the feature level.
+    /// Time at which a leader first decided to raise the feature level.
     pub(super) first_raise_at: Option<Micros>,
-    /// How often a manager was found to be too old for the cluster.
+    /// Number of times that a manager's version was too old for the cluster.
     pub(super) too_old_managers: u64,
     faults_end_at: Micros,
     fault_interval_max: Micros,
@@ -275,7 +275,7 @@ impl Simulation {
         self.fault_interval_max < FAULT_INTERVAL_MAX
     }
 
-    /// Remembers when a leader first decided to raise the feature level.
+    /// Records the time at which a leader first decided to raise the feature level.
     pub(super) fn record_raise(&mut self, manager: usize) {
         if self.first_raise_at.is_none() && self.managers[manager].raises_level() {
             self.first_raise_at = Some(self.ctx.now);
@@ -311,8 +311,8 @@ impl Simulation {
 
     pub(super) fn check_convergence(&mut self) {
         self.update_manager_addresses();
-        // If an agent was asked to stop just before the faults ended, it may have stopped only now.
-        // It must start again.
+        // Start all stopped agents. An agent that was asked to stop just before the faults ended
+        // may have stopped since the last check.
         for index in 0..self.agents.len() {
             let observations = self.agents[index].start(&mut self.ctx);
             self.check_observations(index, observations);

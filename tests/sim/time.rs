@@ -40,8 +40,8 @@ pub(crate) fn monotonic(now: Micros) -> Duration {
     Duration::from_micros(now)
 }
 
-/// Returns the simulation time at which a timer fires. The deadline (`at`) and the current time
-/// (`here`) are both read from the machine's own clock. A timer never fires early.
+/// Returns the simulation time at which a timer fires. `at` is the timer's deadline, and `here` is
+/// the current time, both on the machine's own clock. A timer never fires early.
 pub(crate) fn timer_time(now: Micros, here: Moment, at: Moment) -> Micros {
     now + micros(at.since(here)) + MS
 }
@@ -56,7 +56,7 @@ pub(crate) fn micros(span: Duration) -> Micros {
 /// slightly too fast or too slow.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BootClock {
-    /// When the machine was started.
+    /// Simulation time at which the machine booted.
     pub(crate) booted_at: Micros,
     /// Error of the clock's speed in parts per million. Positive if the clock is too fast.
     pub(crate) error_ppm: i64,

@@ -20,7 +20,7 @@ use super::time::{MS, Micros, SECOND};
 /// The newest feature level that the old version supports.
 pub(super) const OLD: FeatureLevel = FeatureLevel(NEWEST.0 - 1);
 
-/// Maximum time until a manager notices that a peer has stopped while the link between them is cut.
+/// Maximum time that a manager needs to notice a stopped peer if the link between them is cut.
 const NOTICE_MAX: Micros = 5 * SECOND;
 
 /// Maximum time until the operator upgrades a manager that is too old.
@@ -100,8 +100,8 @@ impl Simulation {
     }
 
     /// The leader must not raise the feature level while a member runs the old version, because
-    /// this member would stop. One race is tolerated: the operator downgrades a member, and the
-    /// leader makes its decision before it can notice the downgrade.
+    /// this member would stop. There is one exception: if the operator has just downgraded the
+    /// member, the leader may not have noticed it yet.
     fn invariant_level_rises_after_all_members_are_upgraded(&self, manager: usize) -> Verdict {
         let own = &self.managers[manager];
         let was_old = |raised_at: Micros| own.installed_at + NOTICE_MAX < raised_at;
@@ -129,8 +129,8 @@ impl Simulation {
             self.report_too_old(if own.newest < packet.levels.newest { to } else { from });
             return false;
         }
-        // The last messages of a process can arrive after it has exited. Its stream is already
-        // closed then, so do not record the stream.
+        // A process's last messages can arrive after it has exited and its stream has closed. In
+        // that case, do not record the stream as open.
         if is_running && !packet.has_snapshot() {
             daemon.streams.insert((from, incarnation), packet.levels.newest);
             daemon.update_newest_level(from);

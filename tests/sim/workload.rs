@@ -68,8 +68,8 @@ pub(crate) fn add_health_check(rng: &mut SimRng, spec: &mut ServiceSpec) {
     }
 }
 
-/// If there are fewer than three services, returns a request to create one in half of the calls.
-/// The placement features need several services.
+/// Returns a request that creates a service, with a probability of 50%. The placement features need
+/// several services. Returns `None` once there are at least three.
 fn random_placement_request(rng: &mut SimRng, state: &State, number: u64) -> Option<ApiRequest> {
     (requests::services(state).count() < 3 && rng.chance(500)).then(|| super::user::random_creation(rng, state, number))
 }

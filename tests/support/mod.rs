@@ -52,8 +52,8 @@ pub(crate) const SKEP: &str = env!("CARGO_BIN_EXE_skep");
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// Every test network holds this lock for reading. A test that must run alone holds the lock for
-/// writing.
+/// Lock that lets a test run alone. Such a test holds the write lock. Every other test network
+/// holds a read lock.
 static PROCESSORS: RwLock<()> = RwLock::new(());
 
 /// Returns whether a test that needs root can run. If it cannot, prints SKIP with the reason, or
@@ -484,8 +484,9 @@ impl Machine {
         }
         let mut arguments = vec!["inspect", "--format", "{{.Name}} {{.State.Pid}}"];
         arguments.extend(ids.lines());
-        // A container may end between the two commands. `inspect` then shows the process id 0. If
-        // the container was also removed, `inspect` prints an error, but still shows the others.
+        // A container may end after it was listed. `inspect` then shows the process id 0. If the
+        // container was also removed, `inspect` prints an error, but still shows the other
+        // containers.
         let text = self.skep(&arguments).out;
         let pair = |line: &str| {
             let (name, pid) = line.trim().split_once(' ').expect("a name and a process id");

@@ -102,8 +102,7 @@ pub(crate) fn voters(lines: &[String]) -> usize {
     lines.iter().filter(|line| line.ends_with(" Leader") || line.ends_with(" Reachable")).count()
 }
 
-/// Joins `machine` to a swarm as a manager. The parameter `at` is an existing manager of that
-/// swarm.
+/// Makes `machine` join a swarm as a manager, through the existing manager `at`.
 pub(crate) fn join_as_manager(machine: &Machine, at: &Machine) -> CommandResult {
     let token = at.skep(&["swarm", "join-token", "-q", "manager"]).ok();
     machine.skep(&["swarm", "join", "--token", token.trim(), &format!("{}:2377", at.address)])

@@ -96,9 +96,9 @@ fn target() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("target")
 }
 
-/// Builds the runtime's container tests if necessary, and returns the path of their binary. Builds
-/// with the whole workspace selected. Selecting one crate would change the Cargo features and
-/// recompile everything.
+/// Builds the runtime's container tests if necessary, and returns the path of their binary. The
+/// build selects the whole workspace, because selecting one crate would change the Cargo features
+/// and recompile everything.
 pub(crate) fn container_tests() -> PathBuf {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = Command::new(cargo);
@@ -109,7 +109,7 @@ pub(crate) fn container_tests() -> PathBuf {
     let messages = String::from_utf8_lossy(&output.stdout).into_owned();
     let mut built = messages.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let executable = built.find_map(|message| {
-        // The engine has a test program with the same name.
+        // Select the test binary by its source path, because the engine has one with the same name.
         let ours = message["target"]["src_path"].as_str()?.ends_with("runtime/tests/containers/main.rs");
         message["executable"].as_str().filter(|_| ours).map(PathBuf::from)
     });

@@ -21,8 +21,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(300);
 /// programs: in the archive, in the initramfs and in the final root filesystem.
 const MEMORY_MIB: &str = "1024";
 
-/// With `quiet` and `loglevel=1`, the kernel prints only panics. Other messages could appear in the
-/// middle of a test result.
+/// The kernel command line. `quiet` and `loglevel=1` suppress all kernel messages except panics,
+/// because a message could appear in the middle of a test result.
 const KERNEL_ARGUMENTS: &str = "console=ttyS0 quiet loglevel=1 panic=-1 cgroup_no_v1=all";
 
 /// Settings of one virtual machine.

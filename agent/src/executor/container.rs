@@ -126,9 +126,9 @@ fn limits(limits: Resources) -> skep_runtime::Resources {
     skep_runtime::Resources { nano_cpus, memory_bytes, pids, ..Default::default() }
 }
 
-/// Returns the configuration of the watchdog that stops a task on a disconnected node, or `None` if
-/// the task may keep running. The watchdog's deadline is slightly later than the agent's. So
-/// normally the agent stops the task first, and can report the reason.
+/// Returns the configuration of the watchdog, which stops a task when its node is disconnected.
+/// Returns `None` if the task may keep running. The watchdog fires slightly after the agent's own
+/// deadline, so normally the agent stops the task first and can report the reason.
 fn watchdog(spec: &TaskSpec) -> Option<Watchdog> {
     let after = spec.on_disconnect.stops_after()?;
     Some(Watchdog { after: after + WATCHDOG_DELAY, grace: spec.container.stop_grace })
@@ -161,8 +161,8 @@ pub fn started(info: &ContainerInfo) -> Started {
     Started { pid: info.pid.unwrap_or(0), container_id: info.id.to_string(), ports }
 }
 
-/// Converts a port whose number this node has allocated. It is always a host-mode port, because the
-/// managers allocate all other port numbers.
+/// Converts a published port that this node has allocated. The result is always a host-mode port,
+/// because the managers allocate all other ports.
 fn host_port(port: &PublishedPort) -> PortConfig {
     let protocol = match port.protocol {
         skep_runtime::Protocol::Tcp => Protocol::Tcp,

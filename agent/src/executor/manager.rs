@@ -24,8 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// without a delay the agent would retry in a busy loop.
 const LISTEN_DELAY: Duration = Duration::from_secs(5);
 
-/// Maximum number of unread file change notices per task. On overflow, the task fetches its files
-/// again, even though they may be unchanged.
+/// Capacity of each task's queue of file change notices. If the queue overflows, the task fetches
+/// its files again, even though they may be unchanged.
 const NOTICES_MAX: usize = 64;
 
 /// The content of one secret or config of a task.
@@ -54,7 +54,7 @@ impl FileNotices {
                 break;
             }
         }
-        // The next fetch also covers the notices that have already arrived.
+        // Drop the queued notices, because the next fetch gets the newest files anyway.
         self.0 = self.0.resubscribe();
     }
 }
@@ -62,8 +62,8 @@ impl FileNotices {
 /// The connection to the manager, while there is a session.
 #[derive(Debug)]
 pub(super) struct ManagerLink {
-    /// The number and connection of the newest session. The connection is valid only while `serve`
-    /// runs for that session.
+    /// The newest session's sequence number and its connection. The connection is valid only while
+    /// `serve` runs for that session.
     session: watch::Sender<(u64, Option<Channel>)>,
     /// Whether any task on this node has ever subscribed to updates of its secrets or configs.
     has_followers: watch::Sender<bool>,
@@ -165,7 +165,7 @@ impl ManagerLink {
             };
             let result = tokio::select! {
                 result = call(TaskAccessClient::new(channel)) => result,
-                // If the manager hangs, the agent ends the session. The call is then retried.
+                // If the manager hangs, the agent ends the session. Retry in the next session.
                 _ = session.changed() => continue,
             };
             match result {

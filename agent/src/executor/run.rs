@@ -135,7 +135,7 @@ impl RuntimeExecutor {
     async fn fail(&self, task: TaskId, reason: String) -> Exited {
         let id = container_id(&self.runtime, task);
         if !self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Running) {
-            // The engine also reports a container as unhealthy when it has exited.
+            // The program has already exited, which the engine also reports as "unhealthy".
             return self.exit(task).await;
         }
         self.supervisor.note_failure(task, &reason);
@@ -205,8 +205,8 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn wait_until_ready(&self, task: TaskId) -> Result<(), Exited> {
-        // After a restart, the daemon forwards connections to every running task, even if the task
-        // is not ready. So close this task's ports until it is ready.
+        // A restarted daemon forwards connections to all running tasks, including tasks that are
+        // not ready. So close this task's ports until the task is ready.
         self.networks.close_ports(task);
         let ready = tokio::select! {
             biased;
@@ -356,9 +356,9 @@ fn failed(action: &'static str, error: RuntimeError) -> ExecError {
     ExecError { action, kind: fault_kind(&error), source: Box::new(error) }
 }
 
-/// Classifies a runtime error. Only a failed fork counts as temporary, because the runtime itself
-/// retries most other temporary problems. Any other machine error is a node fault: the task may
-/// succeed on another node.
+/// Classifies a runtime error. A failed fork is the only temporary fault, because the runtime
+/// already retries most other temporary errors. Other errors caused by the machine are node faults,
+/// so the task may succeed on another node.
 fn fault_kind(error: &RuntimeError) -> FaultKind {
     match error {
         RuntimeError::NoCommand { .. }

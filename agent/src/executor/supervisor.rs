@@ -64,7 +64,7 @@ pub(super) struct Supervisor {
     containers: Containers,
     pub(super) settings: TaskSettings,
     pub(super) manager: ManagerLink,
-    /// This lock is held while the [`TaskMetadata`] of any task are changed.
+    /// This lock is held while the [`TaskMetadata`] of any task is being changed.
     metadata_lock: Mutex<()>,
 }
 
@@ -155,7 +155,7 @@ impl Supervisor {
     }
 
     /// Unmounts a task's secrets and configs from the host. Call this after trying to create the
-    /// container. The files stay mounted if the container exists and gets live updates of them.
+    /// container. Does nothing if the container was created and the task uses live file updates.
     pub(super) fn created(&self, task: TaskId, has_container: bool) {
         if !has_container || !self.dir(task).notes().follows_files {
             self.dir(task).detach_files();
@@ -193,7 +193,7 @@ impl Supervisor {
         }
     }
 
-    /// Uses the [`TaskMetadata`] to correct the task state that was found after a daemon restart.
+    /// Corrects the task state `found` after a daemon restart, using the stored [`TaskMetadata`].
     pub(super) fn complete(&self, task: TaskId, found: Recovered) -> Recovered {
         let has_check = self.containers.has_health_check(container_id(self.containers.runtime(), task).as_str());
         match found {

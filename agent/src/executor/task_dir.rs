@@ -30,10 +30,10 @@ const LEASE_RETRY_DELAY: Duration = Duration::from_millis(2);
 /// Everything that the executor must know about a task after its container was created.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct TaskMetadata {
-    /// The hooks that have not succeeded yet.
+    /// The post-start hooks that have not succeeded yet.
     #[prost(message, repeated, tag = "1")]
     pub(super) post_start: Vec<pb::Hook>,
-    /// The hooks that were not started yet.
+    /// The pre-stop hooks that have not been started yet.
     #[prost(message, repeated, tag = "2")]
     pub(super) pre_stop: Vec<pb::Hook>,
     /// Ids of the images that the container has mounted.
@@ -99,8 +99,8 @@ impl TaskDir {
         self.detach_files();
         let dir = self.files();
         create_private(&dir)?;
-        // The tmpfs hides these empty placeholder files. `docker cp` needs them as mount sources
-        // after the container has ended.
+        // Create empty placeholder files, which the tmpfs will hide. `docker cp` needs them as
+        // mount sources after the container has exited.
         (0..files.len()).try_for_each(|position| File::create(self.file(position)).map(drop))?;
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
         // Kernels before 6.4 do not know the option `noswap`.
@@ -116,8 +116,7 @@ impl TaskDir {
     }
 
     /// Opens a file for [`overwrite`] if its content differs from `data`. Returns `None` if the
-    /// tmpfs is no longer mounted, so that a secret is never written to the directory under the
-    /// mount point.
+    /// tmpfs is no longer mounted, because secrets must never be written outside the tmpfs.
     pub(super) fn open_if_changed(&self, position: usize, data: &[u8]) -> io::Result<Option<File>> {
         let file = OpenOptions::new().write(true).open(self.file(position))?;
         let is_mounted = rustix::fs::fstat(&file)?.st_dev != rustix::fs::stat(&self.0)?.st_dev;
@@ -180,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn overwrite_waits_for_an_active_reader() {
+    async fn file_is_not_overwritten_while_a_reader_has_it_open() {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let (mut reader, writer) = opened_twice(dir.path());
         let reading = async move {
@@ -195,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn overwrite_stops_waiting_for_a_reader_after_a_timeout() {
+    async fn open_file_is_overwritten_after_a_timeout() {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let (_reader, writer) = opened_twice(dir.path());
         assert!(!overwrite(writer, b"new", Duration::from_millis(10)).await.unwrap());

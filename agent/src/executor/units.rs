@@ -24,7 +24,7 @@ const UNITS_LABEL: &str = "skep.units";
 pub struct NodeUnits {
     resources: Vec<GenericResource>,
     devices: Vec<CdiDevice>,
-    /// Held from the moment a task's units are chosen until the task's container exists.
+    /// This lock is held from choosing a task's units until the task's container has been created.
     choosing: Mutex<()>,
 }
 
@@ -161,8 +161,8 @@ fn used_units(containers: impl Iterator<Item = ContainerInfo>) -> BTreeSet<Strin
     labels.iter().flat_map(|label| label.split(',')).map(str::to_owned).collect()
 }
 
-/// Adds a number of units, or one named unit. Returns `false` if the value is malformed or
-/// conflicts with earlier values for the same kind of resource.
+/// Adds `value`, which is either a unit count or the name of one unit, to the resource `kind`.
+/// Returns `false` if `value` is malformed or conflicts with an earlier value for `kind`.
 fn add_units(resources: &mut Vec<GenericResource>, kind: &str, value: &str) -> bool {
     let (count, known) = (value.parse::<u64>().ok(), resources.iter().position(|resource| resource.is_kind(kind)));
     let is_new_name = |names: &[String]| !names.is_empty() && !names.iter().any(|name| name == value);

@@ -34,8 +34,8 @@ pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> O
     let id = container_id(runtime, TaskId::from_bytes(&probe.task).ok()?);
     let pid = runtime.inspect(&id).ok()?.pid?;
     let namespace = File::open(format!("/proc/{pid}/ns/net"));
-    // This call also guards against PID reuse. It fails if the task has ended, so on success the
-    // PID used above still belongs to the task.
+    // This call also guards against PID reuse, because it fails if the task has ended. If it
+    // succeeds, `pid` still belonged to the task when the namespace was opened.
     let usage = runtime.usage(&id).await.ok()?;
     let counter = |name: &str| usage.memory_stats.iter().find(|(key, _)| key == name).map(|(_, bytes)| *bytes);
     let cached = counter("total_inactive_file").or(counter("inactive_file")).unwrap_or(0);

@@ -32,8 +32,8 @@ pub struct JoinOptions {
     pub address: String,
     /// Digest of the root certificate of the expected cluster.
     pub digest: RootDigest,
-    /// The join token, or `None` if the machine lost the token in a power failure. Without a token,
-    /// the node can only fetch the result of an earlier request with the same attempt id.
+    /// The join token, or `None` if it was lost in a power failure. Without a token, the node
+    /// cannot start a new join. It can only fetch the result of its earlier request, by attempt id.
     pub token: Option<JoinToken>,
     /// Description of the machine.
     pub description: NodeDescription,
@@ -86,8 +86,8 @@ pub async fn join(order: &JoinOptions) -> Result<IssuedIdentity, IdentityError> 
     loop {
         let error = match ask_to_join(order).await {
             Err(error) if error.is_outcome_unknown() => error,
-            // A manager that answered an earlier request may now be restarting, so retry. Keep its
-            // earlier error, which is more helpful than a connection error.
+            // If the manager answered an earlier request, it may be restarting now, so retry. Keep
+            // the earlier error, because it is more helpful than a connection error.
             Err(error) if !error.is_final() => asked.ok_or(error)?,
             joined => return joined,
         };

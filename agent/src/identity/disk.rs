@@ -28,7 +28,7 @@ const SEALED: (&str, &str) = ("-----BEGIN SKEP SEALED KEY-----\n", "\n-----END S
 /// of the daemon.
 const EXPOSED: &str = "Lay-In-Clear: yes\n";
 
-/// Identifies the purpose of the encrypted data. Decryption must use the same string.
+/// Context string for encrypting the TLS key. Decryption must use the same string.
 const PURPOSE: &str = "skep tls key";
 
 /// The key as it is stored in the file.
@@ -278,7 +278,7 @@ mod tests {
         set_sealed(&vault, true).unwrap();
         assert!(is_exposed(&vault).unwrap() && is_sealed(&vault).unwrap());
         set_sealed(&vault, true).unwrap();
-        // The same key gets another certificate, for example after a change of the trusted roots.
+        // Store a new certificate for the same key, as happens when the trusted roots change.
         store(&vault, &identity("one", "b")).unwrap();
         assert!(is_exposed(&vault).unwrap());
         store(&vault, &identity("two", "c")).unwrap();

@@ -128,7 +128,7 @@ impl IdentityError {
         matches!(self, Self::NotAdmitted { is_final: false, .. })
     }
 
-    /// Returns whether the join failed before a manager received the join request.
+    /// Returns whether this error occurred before the join request reached a manager.
     #[must_use]
     pub fn is_before_request(&self) -> bool {
         self.is_final() || matches!(self, Self::Unreachable { .. } | Self::Refused { .. })

@@ -75,8 +75,8 @@ fn with_h2(mut config: ClientConfig) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-/// Accepts every server certificate. The TLS handshake signatures are still verified, because the
-/// TLS library provides that check without extra work.
+/// A verifier that accepts every server certificate. It still verifies the TLS handshake
+/// signatures, because the TLS library already provides that check.
 #[derive(Debug)]
 struct NoVerification {
     provider: Arc<CryptoProvider>,

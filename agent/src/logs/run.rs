@@ -138,8 +138,8 @@ impl TaskLogReader {
 struct TaskLog {
     task: TaskId,
     stream: ReadyChunks<LogStream>,
-    /// Timestamp of the latest fragment of an incomplete line, for stdout and for stderr. `None` if
-    /// the last line is complete.
+    /// Timestamp of the latest fragment of an incomplete line: one entry for stdout and one for
+    /// stderr. An entry is `None` if that stream's last line is complete.
     unfinished: [Option<Moment>; 2],
 }
 
@@ -156,8 +156,8 @@ impl TaskLog {
         self.unfinished[usize::from(line.stderr)] = line.partial.then_some(line.at);
     }
 
-    /// Returns an empty final fragment for each output stream whose last line has no newline. The
-    /// fragment completes the line, because no more output will come.
+    /// Returns an empty fragment for each output stream that ended without a newline. This fragment
+    /// marks the last line as complete.
     fn ends(&self) -> impl Iterator<Item = LogLine> {
         let end =
             |(at, stderr): (Option<Moment>, bool)| Some(LogLine { at: at?, stderr, data: Vec::new(), partial: false });
@@ -177,8 +177,8 @@ struct OutgoingLines<'a> {
 }
 
 impl OutgoingLines<'_> {
-    /// Adds lines from a task's log. If `items` is an empty batch, returns `log`, which the caller
-    /// must read again immediately.
+    /// Adds the lines in `items`, which were read from `log`. If the batch contains no lines,
+    /// returns `log` so that the caller can read from it again immediately.
     async fn take(&mut self, mut log: TaskLog, items: Items) -> Result<Option<TaskLog>, Closed> {
         let task = log.task;
         let Some(items) = items else {

@@ -12,9 +12,9 @@ use super::sockets::TcpSocket;
 /// A connection counts as idle if the task has answered and then sent nothing for this time.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 
-/// Minimum time for a program to exit after its stop signal, even if draining has used up the grace
-/// period. This time must be much shorter than the safety margin that the managers wait before they
-/// start a replacement task.
+/// Minimum time that a program gets to exit after its stop signal, even if draining has used up the
+/// grace period. It must be much shorter than the managers' safety margin, which is the extra time
+/// that they wait before they start a replacement task.
 const EXIT_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// Returns how long a program may run between its stop signal and SIGKILL. `drained` is the part of
@@ -26,12 +26,13 @@ pub(super) fn rest_of_grace(grace: Duration, drained: Duration) -> Duration {
 /// The requests that were in flight when a task stopped getting new connections.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
-    /// For each connection, the number of bytes received when the agent first saw the task respond.
+    /// For each connection, its received byte count at the moment when the agent first saw a
+    /// response.
     answered: BTreeMap<u64, u64>,
-    /// For each connection, the number of bytes sent when the agent first saw the connection.
+    /// For each connection, its sent byte count at the moment when the agent first saw it.
     first_sent: BTreeMap<u64, u64>,
-    /// For each connection, the number of bytes sent when a new request directly followed a
-    /// response. This is recorded because such a request can no longer be detected after a TCP
+    /// For each connection, its sent byte count at the moment when [`request_followed_response`]
+    /// last returned `true`. The result is remembered because that check stops working after a TCP
     /// keepalive probe.
     followed: BTreeMap<u64, u64>,
 }
@@ -66,13 +67,13 @@ impl OpenRequests {
     }
 }
 
-/// Returns whether a new request arrived just after the last response, within the same kernel clock
-/// tick. Timestamps alone cannot tell this case from a request that was answered within one tick.
+/// Returns whether a new request arrived after the last response, but in the same kernel clock
+/// tick. The send and receive timestamps are then equal. They are also equal if the task answered a
+/// request within one tick.
 ///
-/// The time of the TCP ACK tells the two cases apart. A busy client acknowledges a response
-/// together with its next request, or a few ticks later if it has no next request. Other clients
-/// always acknowledge immediately. For those clients the order is unknown, so their connections
-/// count as idle.
+/// The time of the last TCP ACK tells the two cases apart. A busy client sends the ACK with its
+/// next request, or a few ticks later if it has no next request. Other clients always send the ACK
+/// immediately, so their ACK time reveals nothing. Their connections count as idle.
 fn request_followed_response(socket: &TcpSocket) -> bool {
     let acknowledgements = socket.packets_received.saturating_sub(socket.data_packets_received);
     let is_busy_client = acknowledgements < socket.data_packets_received / 2;
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_waits_for_a_request_that_directly_follows_a_response() {
+    fn draining_waits_for_a_request_sent_right_after_a_response() {
         let sample = |sent, since, since_acknowledged, packets_received| TcpSocket {
             since_acknowledged: Duration::from_millis(since_acknowledged),
             packets_received,
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_does_not_wait_for_requests_that_arrive_during_draining() {
+    fn new_requests_do_not_extend_draining() {
         let samples = [(90, 700), (180, 1_400), (270, 2_100)].map(|bytes| connection(bytes, (0, 0)));
         assert_eq!(remain(&samples), [true, true, false]);
     }

@@ -10,8 +10,8 @@ use skep_proto::pb;
 
 use super::view::NetworkView;
 
-/// Minimum number of changes that can be appended before a new snapshot is written, even if the
-/// view is small.
+/// Number of changes that may always be appended after a snapshot. A large view allows more changes
+/// before the next snapshot is needed.
 const ROOM_MIN: usize = 1_000;
 
 /// The pages of network updates that are not written to the file yet.
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn journal_appends_most_network_updates_instead_of_rewriting_the_file() {
+    fn journal_file_is_rarely_rewritten() {
         let mut stored = StoredView::default();
         (0..5_000).for_each(|number| stored.add_peer(number, false));
         assert_eq!(stored.copies, 4);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn update_with_several_pages_is_restored_completely_or_not_at_all() {
+    fn partly_written_network_update_is_not_restored() {
         let mut stored = StoredView::default();
         stored.add_peer(1, true);
         stored.add_peer(2, false);

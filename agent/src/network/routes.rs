@@ -23,9 +23,8 @@ pub(super) struct LocalTask {
     /// The target port for each published port. The values are from the spec with which the task
     /// was created.
     pub(super) targets: BTreeMap<(Protocol, u16), u16>,
-    /// Whether the task is about to stop. Other nodes may still forward connections to this node.
-    /// Such connections go to the service's other local tasks, and to this task only if there are
-    /// none.
+    /// Whether the task is about to stop. Other nodes may still forward connections to this node. A
+    /// stopping task gets these connections only if its service has no other local task.
     pub(super) is_leaving: bool,
 }
 

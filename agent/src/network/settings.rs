@@ -38,15 +38,14 @@ pub(super) enum TrafficSetting {
 pub(super) struct GivenSettings {
     data_path: Option<pb::DataPath>,
     pub(super) networks: BTreeSet<ObjectId>,
-    /// The networks that the runtime has failed to create. Their settings are passed to the runtime
-    /// again.
+    /// The networks that the runtime failed to create and that must be retried.
     pub(super) failed: BTreeSet<ObjectId>,
     ports: BTreeMap<ServiceId, Vec<(Protocol, u16)>>,
 }
 
 impl GivenSettings {
-    /// Returns the settings for all changes of the view, and records these settings as given to the
-    /// runtime.
+    /// Converts all pending view changes into runtime settings. Also records these settings, so
+    /// that they can be removed later.
     pub(super) fn catch_up(&mut self, view: &mut NetworkView, local: &LocalTasks) -> Vec<TrafficSetting> {
         let (changed, view) = (view.take_changed(), &*view);
         let mut settings = Vec::new();
@@ -73,8 +72,8 @@ impl GivenSettings {
         settings
     }
 
-    /// Returns the setting for a network that was added, has failed or was removed. The settings of
-    /// an existing network never change.
+    /// Returns the runtime setting that adds, retries or removes a network. Returns `None` if there
+    /// is nothing to do. An existing network never needs an update.
     fn network(&mut self, view: &NetworkView, id: ObjectId) -> Option<TrafficSetting> {
         let has_failed = self.failed.remove(&id);
         let Some((content, spec)) = view.content(id).zip(view.network_spec(id)) else {
@@ -85,8 +84,8 @@ impl GivenSettings {
         (self.networks.insert(id) || has_failed).then(|| TrafficSetting::Network(Box::new(spec), overlay))
     }
 
-    /// Returns a setting for each port that these services publish now or published before. A port
-    /// may have moved between these services.
+    /// Returns a setting for each current or former published port of `services`. The services are
+    /// handled together, because a port may have moved from one service to another.
     fn ports(&mut self, view: &NetworkView, local: &LocalTasks, services: &BTreeSet<ServiceId>) -> Vec<TrafficSetting> {
         let old = services.iter().filter_map(|id| self.ports.remove(id)).flatten();
         let mut ports: BTreeMap<_, _> = old.map(|key| (key, None)).collect();

@@ -41,7 +41,7 @@ pub(super) struct TcpSocket {
     pub(super) since_sent: Duration,
     pub(super) since_received: Duration,
     pub(super) since_acknowledged: Duration,
-    /// Total number of received packets. The next field counts only the packets that carry data.
+    /// Total number of received packets, including packets without data.
     pub(super) packets_received: u32,
     pub(super) data_packets_received: u32,
 }

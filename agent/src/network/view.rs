@@ -105,7 +105,7 @@ impl NetworkView {
         containers.map(|(endpoint, id)| (endpoint.container_id.clone(), id)).collect()
     }
 
-    /// Finds the endpoint whose id and addresses match the argument `like`, and returns its key.
+    /// Returns the key of the endpoint that has the same task id and addresses as `like`.
     pub(super) fn find_endpoint(&self, network: ObjectId, like: &pb::NetworkEndpoint) -> Option<(ServiceId, TaskId)> {
         let (network, task) = (self.networks.get(&network)?, TaskId::from_bytes(&like.task_id).ok()?);
         let service = *network.owners.get(&task)?;

@@ -27,8 +27,8 @@ use crate::node::{NodeEffect, NodeMachine};
 use crate::sys::{ExecError, Executor};
 use crate::task::TaskInput;
 
-/// Maximum number of queued messages to process before the agent checks whether the manager has
-/// timed out. Even a busy agent has only a few queued messages.
+/// Maximum number of queued messages that the agent processes before it checks for a manager
+/// timeout. This is enough, because even a busy agent has only a few queued messages.
 const CATCH_UP_MAX: usize = 64;
 
 /// Minimum interval between status reports while tasks are being prepared or started. Each report
@@ -38,7 +38,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An event of the loop.
 pub(crate) enum DriverEvent {
-    /// A command from the daemon. `None`: the daemon has dropped the agent.
+    /// A command from the daemon, or `None` if the daemon has dropped the agent.
     Command(Option<AgentCommand>),
     /// Result of a step, or the end of a program.
     Task(TaskId, TaskInput),

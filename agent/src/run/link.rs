@@ -64,14 +64,14 @@ struct LinkStream {
     outbound: Option<mpsc::Sender<pb::AgentMessage>>,
     inbound: Streaming<pb::ManagerMessage>,
     channel: Channel,
-    /// Time when the hello message was sent, by the wall clock and by the monotonic clock.
+    /// Time when the hello message was sent, as a pair of wall-clock time and monotonic time.
     hello_sent: (Moment, Instant),
     /// Time when the last heartbeat was sent. `None` if the manager has already answered it.
     beat: Option<Instant>,
     /// The lowest measured one-way latency to the manager.
     delay: Option<Duration>,
     logs: Option<AbortOnDropHandle<()>>,
-    /// The background job that measures tasks for the autoscaler's last request.
+    /// The background job that measures task usage for the autoscaler's latest request.
     measurement: Option<AbortOnDropHandle<()>>,
 }
 
@@ -145,7 +145,8 @@ impl SessionLink {
         }
     }
 
-    /// Handles the parts of a message from `manager` that need no decision of the state machine.
+    /// Handles the parts of a manager's message that do not involve the state machine: logging, the
+    /// clock check and usage requests.
     pub(crate) fn inspect(&mut self, message: &FromManager, manager: &str, executor: &Arc<dyn Executor>) {
         match message {
             FromManager::EndSession(pb::EndSession { reason, removed, leader, .. }) => {
@@ -289,9 +290,9 @@ impl SessionLink {
     }
 }
 
-/// Removes unauthenticated statements from a manager's message. Two statements need a proof, which
-/// is a signature by the cluster's root key: that there is a newer epoch, and that this node was
-/// removed. Without a valid proof, they are ignored.
+/// Removes unproven claims from a manager's message. A manager can claim that there is a newer
+/// epoch, or that this node was removed. Each of these claims needs a proof: a signature made with
+/// the cluster's root key.
 ///
 /// A removed manager still has its certificate, but only current managers can create proofs.
 /// Without this check, a removed manager could make this node ignore all other managers or

@@ -23,10 +23,9 @@ const RETRY_MIN: Duration = Duration::from_secs(5);
 /// least one more attempt happens before the certificate expires.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
-/// Minimum and maximum delay between two renewal attempts after the certificate has expired. These
-/// delays are short, because the node cannot open a session without a new certificate. After a
-/// restart of the whole cluster, the managers wait only a few seconds for this node, and then move
-/// its tasks.
+/// Minimum and maximum retry delay for renewing a certificate that has already expired. The delays
+/// are short, because the node cannot open a session until the renewal succeeds. After a full
+/// cluster restart, the managers wait only a few seconds before they move this node's tasks.
 const EXPIRED_RETRY_MIN: Duration = Duration::from_millis(100);
 const EXPIRED_RETRY_MAX: Duration = Duration::from_secs(2);
 
@@ -48,8 +47,8 @@ pub(crate) struct Renewal {
 }
 
 impl Renewal {
-    /// Creates the renewal state. If the identity has no readable certificate, it is never renewed:
-    /// such an identity is used only for connections without TLS.
+    /// Creates the renewal state. An identity without a readable certificate is never renewed,
+    /// because such an identity is used only for connections without TLS.
     pub(crate) fn new(vault: Vault, identity: Arc<Identity>) -> Self {
         let (due, until) = (due(&identity), until(&identity));
         let credentials = tls::credentials(&identity);

@@ -17,9 +17,9 @@ use crate::order::{Exited, Fault, FaultKind, Started, TaskOrder};
 use crate::sys::{ExecError, Executor};
 use crate::task::TaskInput;
 
-/// Maximum number of containers that are created at the same time. Eight are enough to keep two
-/// cores busy, although half of the creation time is spent waiting for the kernel. More would only
-/// contend for the same kernel locks.
+/// Maximum number of containers that are created concurrently. Each creation spends half of its
+/// time waiting for the kernel, but eight of them still keep two cores busy. A higher limit would
+/// only add contention on kernel locks.
 const PREPARES_MAX: usize = 8;
 
 /// Result of a step.
@@ -31,8 +31,8 @@ pub(crate) struct Steps {
     running: JoinSet<StepEnd>,
     waits: FuturesUnordered<BoxFuture<'static, StepEnd>>,
     prepares: Arc<Semaphore>,
-    /// A cancellation signal for each task that is being prepared or started. It interrupts the
-    /// step when the step waits for a download, a hook or the health check.
+    /// A cancellation signal for each task that is being prepared or started. The signal interrupts
+    /// a step that is waiting for a download, a hook or the health check.
     cancels: BTreeMap<TaskId, Arc<Notify>>,
 }
 
@@ -60,7 +60,7 @@ impl Steps {
         });
     }
 
-    /// Interrupts the prepare or start step of a task while that step is waiting.
+    /// Cancels a task's prepare or start step if it is waiting, for example for a download.
     pub(crate) fn cancel_step(&self, task: TaskId) {
         self.cancels.get(&task).iter().for_each(|signal| signal.notify_one());
     }

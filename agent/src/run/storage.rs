@@ -86,9 +86,9 @@ impl AgentStorage {
         self.files.remove()
     }
 
-    /// Stores the time of the last leader contact. The container watchdogs read this time, so if
-    /// the write fails, they eventually stop their containers. That is the safe outcome, because a
-    /// task must never run at the same time as its replacement.
+    /// Stores the time of the last leader contact. If the write fails, the container watchdogs see
+    /// an old time and eventually stop their containers. That is the safe outcome, because a task
+    /// must never run at the same time as its replacement.
     pub(crate) fn store_contact(&self, contact: Duration) {
         if let Err(error) = self.executor.keep_contact(contact) {
             tracing::error!(error = %chain(&error), "failed to store the last contact with the leader; tasks that stop on a disconnected node will be stopped");

@@ -48,8 +48,8 @@ use crate::vault::Vault;
 #[path = "../../../tests/support/watchdog.rs"]
 mod watchdog;
 
-/// Number of random seeds. Each seed makes different calls to the manager fail. One extra case runs
-/// without a seed and without failures.
+/// Number of random seeds to test. The seed decides which calls to the manager fail. One extra case
+/// runs with no seed, so no call fails.
 const SEEDS: u64 = 2;
 const TROUBLED_CALLS: usize = 4;
 
@@ -65,7 +65,7 @@ const RECONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum time for a clean stop. The steps in progress take a few milliseconds.
 const STOP_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Maximum number of steps in a run. The agent needs fewer steps to reach the goal.
+/// Upper limit on the steps in one test run. The agent needs fewer steps to start all tasks.
 const STEPS_MAX: usize = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +103,7 @@ struct Now {
     running: BTreeSet<TaskId>,
 }
 
-/// The only manager, and the simulated machine of the agent. Clones share their state.
+/// The test fixture: one fake manager and the agent's simulated machine. Clones share their state.
 #[derive(Clone, Debug)]
 struct Bed {
     case: Case,

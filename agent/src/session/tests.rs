@@ -173,7 +173,7 @@ fn removed_node_does_not_reconnect() {
 }
 
 #[test]
-fn current_manager_is_stored_first_in_the_list_of_managers() {
+fn agent_puts_the_connected_manager_first_in_its_list() {
     let mut session = session(&["b:1"]);
     session.step(NOW, AgentSessionInput::Tick);
     let effects = session.step(NOW, welcome(&["c:1", "a:1", "b:1"]));
@@ -231,7 +231,7 @@ proptest! {
         let mut session = ManagerSession::new(vec!["a:1".into(), "b:1".into()], Seed::new(seed), NOW);
         session.step(NOW, AgentSessionInput::Tick);
         session.step(NOW, AgentSessionInput::Welcome { heartbeat: period, managers: Vec::new() });
-        // The agent itself may be suspended before the first heartbeat.
+        // Simulate an agent that is suspended for `asleep_ms` before its first heartbeat.
         let first = session.wake_at().unwrap() + Duration::from_millis(asleep_ms);
         let (mut now, mut beats) = (first, 0);
         while session.step(now, AgentSessionInput::Tick) == [AgentSessionEffect::Heartbeat] {

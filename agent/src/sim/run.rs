@@ -21,8 +21,7 @@ pub struct SimConfig {
     pub hostname: String,
     /// CPUs and memory of the machine.
     pub resources: Resources,
-    /// Time that is needed to create a container. If the time is zero, the call completes at its
-    /// first poll.
+    /// Time that it takes to create a container. If zero, the call completes on its first poll.
     pub prepare: Duration,
     /// Time to start a program.
     pub start: Duration,

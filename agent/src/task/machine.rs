@@ -45,8 +45,7 @@ pub struct TaskMachine {
     step: Option<TaskStep>,
     tries: u32,
     retry_at: Option<Moment>,
-    /// Set when the task must be removed. If the value is `true`, the program is killed
-    /// immediately.
+    /// `Some` if the task must be removed. `Some(true)` also kills the program immediately.
     forget: Option<bool>,
     /// Whether the program may still be running although the task is already in a final state.
     may_still_run: bool,

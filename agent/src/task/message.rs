@@ -50,13 +50,14 @@ pub enum TaskEffect {
     Start,
     /// Wait for the end of the program.
     Wait,
-    /// Stop the program. With `true`, kill it immediately.
+    /// Stop the program. If the value is `true`, kill it immediately.
     Stop(bool),
     /// Remove the container.
     Remove,
     /// Report the new status to the managers.
     Report,
-    /// Write the task to disk. With `true`, the write must succeed before the status is reported.
+    /// Write the task to disk. If the value is `true`, the status is reported only after the write
+    /// has succeeded.
     Persist(bool),
     /// Send [`TaskInput::Tick`] at this time.
     WakeAt(Moment),

@@ -137,7 +137,7 @@ fn new_task_is_prepared_before_it_is_started() {
 
 /// The desired state READY means "prepare, but do not start" (Swarm rule 4).
 #[test]
-fn prepared_task_is_not_started_until_the_managers_request_it() {
+fn ready_task_waits_until_its_desired_state_is_running() {
     let mut task = TaskMachine::new(DesiredState::Ready, 1, NOW);
     task.step(NOW, TaskInput::Tick);
     assert_eq!(task.step(NOW, TaskInput::Prepared(Ok(()))), [TaskEffect::Report]);
@@ -164,7 +164,7 @@ fn task_can_be_stopped_in_every_non_final_state() {
 }
 
 #[test]
-fn agent_stops_preparing_an_unwanted_task() {
+fn stopping_a_task_cancels_its_preparation() {
     for input in [TaskInput::Desired(DesiredState::Shutdown, 6), TaskInput::Forget(false)] {
         let mut task = at(TaskState::Preparing);
         assert_eq!(task.step(NOW, input.clone()).first(), Some(&TaskEffect::CancelStep), "{input:?}");

@@ -52,7 +52,7 @@ impl Vault {
         &self.data_dir
     }
 
-    /// Reads `lock.json`. If the vault already knows the node key, the vault keeps this key.
+    /// Reads `lock.json`. A node key that is already in memory is kept.
     ///
     /// # Errors
     /// If the file cannot be read or is damaged.
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn outdated_change_of_the_unlock_key_is_ignored() {
+    fn vault_does_not_go_back_to_an_older_unlock_key() {
         let dir = tempfile::tempdir().unwrap();
         let vault = opened(dir.path());
         let first = Autolock::default().with_key(Some(key(1)));

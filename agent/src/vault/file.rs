@@ -41,7 +41,7 @@ impl SealedKey {
     }
 }
 
-/// Identifies the purpose of the encrypted data. Decryption must use the same string.
+/// Context string for encrypting the node key. Decryption must use the same string.
 const PURPOSE: &str = "skep node key";
 
 impl LockFile {

@@ -17,8 +17,9 @@ impl Worker {
         self.contact = contact;
     }
 
-    /// Marks a task as fenced if its template has a disconnect timeout. A fenced task cannot start
-    /// before the next contact with a leader.
+    /// Marks a task as fenced if its template has a disconnect timeout. A fenced task runs only
+    /// while the node has contact with a leader, so it must wait for the next contact before it
+    /// starts.
     pub(super) fn fence(&mut self, id: TaskId) {
         if self.stops_after(id).is_some() {
             self.fenced.insert(id);
@@ -48,8 +49,8 @@ impl Worker {
         effects
     }
 
-    /// Returns the number of the heartbeat that is sent now. Returns zero if no task needs a
-    /// confirmation of this heartbeat.
+    /// Returns the sequence number for a new heartbeat. Returns zero if no task needs the leader to
+    /// confirm the heartbeat.
     pub fn next_heartbeat(&mut self) -> u64 {
         if self.shortest_stop_after().is_some() { self.contact.next_heartbeat() } else { 0 }
     }
@@ -158,8 +159,8 @@ mod tests {
         Assignments { complete: true, complete_end: true, templates, tasks: vec![task], ..Assignments::default() }
     }
 
-    /// Returns a worker with one task, 100 seconds after boot. `in_contact` sets whether the node
-    /// has contact with a leader at that time.
+    /// Returns a worker with one task, 100 seconds after boot. If `in_contact` is set, the leader
+    /// has just confirmed a heartbeat.
     fn prepared(in_contact: bool) -> Worker {
         let mut worker = Worker::new(NodeId::new(9));
         worker.restore_contact(LeaderContact::restored(None, SECOND * 100));
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn task_with_a_disconnect_timeout_does_not_start_without_contact_with_the_leader() {
+    fn task_with_a_disconnect_timeout_needs_the_leader_to_start() {
         let mut worker = prepared(false);
         let effects = worker.step(NOW, TASK, TaskInput::Prepared(Ok(())));
         assert!(!effects.contains(&WorkerEffect::Start(TASK)) && worker.needs_contact());
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn task_with_a_disconnect_timeout_keeps_running_while_the_leader_confirms_heartbeats() {
+    fn confirmed_heartbeats_reset_the_disconnect_timeout() {
         let mut worker = running();
         for second in 101..400 {
             let seq = worker.next_heartbeat();
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_for_stopping_begins_when_the_disconnect_timeout_expires() {
+    fn stop_grace_period_begins_when_the_disconnect_timeout_expires() {
         assert_eq!(stops(&running().advance_uptime(NOW, SECOND * 134)), [SECOND * 6]);
         assert_eq!(stops(&running().advance_uptime(NOW, SECOND * 9_000)), [Duration::ZERO]);
     }
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn task_with_a_disconnect_timeout_waits_for_the_leader_after_a_daemon_restart() {
+    fn restored_task_with_a_disconnect_timeout_waits_for_the_leader() {
         let list = prepared(true).list();
         let mut worker = Worker::new(NodeId::new(9));
         worker.restore_contact(LeaderContact::restored(Some(SECOND * 100), SECOND * 101));

@@ -265,7 +265,7 @@ fn crash_while_leaving_the_swarm_does_not_restart_tasks() {
 }
 
 #[test]
-fn ports_published_in_host_mode_are_reported_once_the_task_is_running() {
+fn host_ports_are_reported_once_the_task_is_running() {
     let mut worker = Worker::new(NODE);
     let mut assignments = page(1, &[task(1, 1)], true);
     let port = |mode| PortConfig::new(Protocol::Tcp, 80, 8080, mode);

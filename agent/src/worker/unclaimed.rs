@@ -14,9 +14,9 @@ use skep_proto::model::TaskId;
 use super::{Worker, WorkerEffect};
 use crate::task::{TaskEffect, TaskInput};
 
-/// The leftover containers whose task was not in the task list at startup, by task id. A new task
-/// with the same id must wait until the container is removed. The map value is the new task's
-/// postponed step, if any.
+/// Containers that were found at startup but are not in the task list, by task id. A new task with
+/// the same id must wait until the old container is removed. The map value is the step that this
+/// new task has postponed, if any.
 pub(super) type Unclaimed = BTreeMap<TaskId, Option<TaskEffect>>;
 
 impl Worker {
@@ -27,8 +27,8 @@ impl Worker {
         WorkerEffect::Stop(id, Duration::ZERO)
     }
 
-    /// Handles the result of a step for an unclaimed container. Returns `None` if the input belongs
-    /// to a new task with the same id instead.
+    /// Handles the result of stopping or removing an unclaimed container. Returns `None` for any
+    /// other input, which the caller must pass to the task with this id.
     pub(super) fn unclaimed_step(&mut self, id: TaskId, input: &TaskInput) -> Option<Vec<WorkerEffect>> {
         self.unclaimed.get(&id)?;
         match input {

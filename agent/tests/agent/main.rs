@@ -296,7 +296,7 @@ async fn agent_removes_its_containers_only_when_leaving_the_swarm() {
 }
 
 #[tokio::test]
-async fn agent_believes_that_its_node_was_removed_only_if_the_message_has_a_valid_signature() {
+async fn agent_ignores_an_unsigned_node_removal_message() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let executor: Arc<SimExecutor> = Arc::default();
     let (agent, session) = running(dir.path(), &mut manager, &executor, &ids(1..2)).await;
@@ -314,7 +314,7 @@ async fn agent_believes_that_its_node_was_removed_only_if_the_message_has_a_vali
 }
 
 #[tokio::test]
-async fn agent_ignores_a_newer_epoch_without_a_valid_signature() {
+async fn agent_accepts_a_newer_epoch_only_with_a_valid_signature() {
     let (dir, mut manager) = (tempfile::tempdir().unwrap(), Manager::start().await);
     let agent = start(dir.path(), &manager, &Arc::default()).await;
     let mut view = agent.view();

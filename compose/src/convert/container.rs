@@ -17,8 +17,7 @@ impl Converter<'_> {
         let texts = |key| service.get(key).texts();
         let flag = |key| service.get(key).flag();
         // Mark these keys as read, so that they are not reported as unknown. The loader normally
-        // removes them. They remain only if a file is missing, which the loader has already
-        // reported.
+        // removes the keys, but keeps them if it has reported a missing file.
         service.get("env_file");
         service.get("label_file");
         Ok(pb::ContainerSpec {
@@ -96,8 +95,8 @@ fn environment(field: Field<'_>) -> Result<Vec<String>> {
     Ok(field.pairs()?.into_iter().map(|(name, value)| format!("{name}={value}")).collect())
 }
 
-/// Escapes `{{` unless the text is a valid swarm template. Many programs have their own template
-/// syntax in environment variables, and `docker compose` does not change such values.
+/// Escapes `{{` unless the text is a valid swarm template. Such text is usually meant for the
+/// program's own template engine, and `docker compose` also passes it on unchanged.
 pub(super) fn escape_braces(text: &str) -> String {
     if pieces(text).is_ok() { text.to_owned() } else { text.replace("{{", "{{\"{{\"}}") }
 }

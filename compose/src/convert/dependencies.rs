@@ -41,9 +41,9 @@ impl Converter<'_> {
         Ok(all)
     }
 
-    /// Sets the restart condition `on-failure` for services that others wait for with
-    /// `service_completed_successfully`. With the default condition, such a service would restart
-    /// forever.
+    /// Sets the restart condition to `on-failure` for each service that is a dependency with the
+    /// condition `service_completed_successfully`. By default, such a service would restart forever
+    /// and never complete.
     pub(super) fn end_awaited_services(
         &mut self,
         fields: &[Fields<'_>],

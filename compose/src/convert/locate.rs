@@ -21,7 +21,8 @@ const ENTRIES_MAX: usize = 100;
 /// reported at the first line of their service.
 const SERVICES_MAX: usize = 8;
 
-/// Validates a spec and returns the first error. The text completes the sentence "failed to ...".
+/// A function that validates a spec and returns the first error message. The message is worded to
+/// follow "failed to".
 pub type ServiceCheck = fn(&ServiceSpec) -> Option<String>;
 
 impl Project {
@@ -70,9 +71,9 @@ impl Project {
                     suspects.push((left.is_none(), place, position));
                 }
             }
-            // Prefer an entry whose removal makes the spec valid. If a removal only leads to a
-            // different error, that error may have been hidden before, or may be caused by the
-            // removal. So blame such an entry only if there is no other suspect.
+            // Prefer an entry whose removal makes the spec valid. An entry whose removal only
+            // changes the error is weaker evidence, because the removal itself may have caused the
+            // new error. Blame such an entry only if it is the only suspect.
             let is_only = suspects.len() == 1;
             match suspects.into_iter().max() {
                 Some((is_solved, place, position)) if is_solved || is_only => {
@@ -103,9 +104,9 @@ fn problem_of(spec: pb::ServiceSpec, check: ServiceCheck) -> Option<String> {
     }
 }
 
-/// Returns a copy of a service with one entry removed, and the line of that entry. `path` holds the
-/// child indexes that lead to the entry's list or mapping. Returns `None` if there is no such
-/// entry.
+/// Returns a copy of `service` with one entry removed, and that entry's source line. `path` is the
+/// sequence of child indexes that leads to a list or mapping, and `position` is the entry's index
+/// there. Returns `None` if there is no such entry.
 fn without(service: &YamlNode, path: &[usize], position: usize) -> Option<(YamlNode, Place)> {
     let mut rest = service.clone();
     let mut parent = &mut rest;

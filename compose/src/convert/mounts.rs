@@ -148,8 +148,8 @@ impl Converter<'_> {
     }
 }
 
-/// Parses `on_change`. Returns whether a new version of the secret or config replaces the tasks,
-/// and which signal the tasks get (empty for none).
+/// Parses `on_change`, the action for a new version of a secret or config. Returns a pair: whether
+/// to replace the tasks, and the signal to send to them (empty for none).
 fn reaction(text: &str) -> Option<(bool, String)> {
     match text {
         "nothing" => Some((false, String::new())),

@@ -30,7 +30,7 @@ struct Declaration {
     /// The spec of the object. An external object has no content.
     spec: pb::ObjectSpec,
     place: Place,
-    /// Remarks that matter only if a service uses the object.
+    /// Remarks about this object. They are reported only if a service uses the object.
     remarks: Remarks,
     is_used: bool,
 }

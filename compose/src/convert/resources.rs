@@ -34,8 +34,8 @@ impl Converter<'_> {
         });
         task.reservations = Some(pb::Resources {
             nano_cpus: reservations.get("cpus").nano_cpus()?.unwrap_or(0),
-            // If both keys are set, `mem_reservation` still has an effect: it is also the soft
-            // memory limit.
+            // `reservations.memory` takes precedence here. Even then, `mem_reservation` is not
+            // ignored, because it also sets the soft memory limit.
             memory_bytes: reservations.get("memory").or(service.get("mem_reservation")).bytes()?.unwrap_or(0),
             pids: 0,
         });

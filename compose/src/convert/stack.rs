@@ -193,7 +193,7 @@ impl<'a> Converter<'a> {
         Ok(labels)
     }
 
-    /// If the key is set, adds a notice that the key has no effect.
+    /// Adds a "no effect" notice for the user if `field` is set in the Compose file.
     pub(super) fn no_effect(&mut self, field: Field<'_>, reason: &str) {
         if field.is_set() {
             self.remarks.notice(field.place, format!("{:?} has no effect: {reason}", field.key));

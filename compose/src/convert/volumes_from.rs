@@ -88,8 +88,8 @@ fn copy(source: &VolumesFromItem<'_>, mut theirs: Vec<pb::Mount>, own: &mut Vec<
         }
         mount.read_only |= source.is_read_only;
         if mount.kind() == pb::MountKind::Volume {
-            // Do not fill an empty volume from this service's image. Its content must come from the
-            // other service's image.
+            // An empty volume must be populated from the image of the service named in
+            // `volumes_from`, not from this service's image.
             mount.volume.get_or_insert_default().no_copy = true;
         }
         own.push(mount);

@@ -32,9 +32,9 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// Copies the content of env files and label files into the services. A variable without a
-    /// value takes the value of the project variable with the same name. If the project has no such
-    /// variable, the variable is removed from the service.
+    /// Copies the content of env files and label files into the services. A variable that has no
+    /// value inherits it from the project's variables. If the project does not define the variable
+    /// either, it is removed from the service.
     pub(super) fn read_service_files(&mut self, document: &mut YamlNode, variables: &Variables) -> Result<()> {
         if self.options.keeps_variables {
             return Ok(());
@@ -59,8 +59,8 @@ impl Loader<'_> {
                     all.append(own.map_mut().unwrap_or(&mut Map::new()));
                 }
                 service.insert(key, YamlNode::new(&files.place, Value::Map(all)));
-                // Keep the key if a file is missing, so that the printed project does not look
-                // complete.
+                // If a file is missing, put the `env_file` or `label_file` key back. The printed
+                // project then shows that the file was not merged.
                 if self.remarks.missing.len() > missing_before {
                     service.insert(files_key, files);
                 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::yaml::{MergeTag, Value, YamlNode};
 
-/// Merges `later` into `earlier`. Both are values of the same `key`.
+/// Merges `later` into `earlier`. `key` is the YAML key to which both values belong.
 ///
 /// The result keeps the YAML tags. So if a service uses both `extends` and `!reset`, the reset also
 /// applies to the earlier files. [`remove_resets`] removes the tagged values at the end.
@@ -58,8 +58,8 @@ fn identity(item: &YamlNode, key: &str) -> Option<String> {
     match (item.text(), key) {
         (Some(text), _) => Some(text.to_owned()),
         (None, "volumes" | "devices") => Some(target.to_owned()),
-        // A relative target is relative to the default folder. Strip the folder, so that both
-        // spellings compare equal.
+        // A relative target is relative to `/run/secrets/`. Strip this prefix, so that an absolute
+        // and a relative path to the same file compare equal.
         (None, "secrets") => Some(target.strip_prefix("/run/secrets/").unwrap_or(target).to_owned()),
         (None, "configs") => Some(target.trim_start_matches('/').to_owned()),
         (None, "ports") => {

@@ -19,8 +19,8 @@ pub const STANDARD_INPUT: &str = "-";
 /// Maximum length of a chain of `extends` or `include`. A longer chain is refused.
 const CHAIN_MAX: usize = 32;
 
-/// Minimum number of bytes that each file is charged against the memory budget. This limits a
-/// project to a few thousand file reads, even if small files include each other many times.
+/// Each file read counts as at least this many bytes in the memory budget. This limits a project to
+/// a few thousand file reads, even if small files include each other many times.
 const FILE_BYTES_MIN: usize = 16 << 10;
 
 /// Access to the files of the machine on which the user runs the command.
@@ -210,8 +210,8 @@ impl Loader<'_> {
         Ok(documents)
     }
 
-    /// Reads a text file. Removes the byte order mark and replaces CRLF by LF. The outer error is
-    /// fatal. The inner error is a read error, which the caller may tolerate.
+    /// Reads a text file, removes the byte order mark and replaces CRLF with LF. An error in the
+    /// outer `Result` is fatal. The inner `Result` holds an I/O error, which the caller may ignore.
     pub(super) fn text(&mut self, path: &str) -> Result<io::Result<String>> {
         let (place, bytes) = (self.place(path), self.machine.read(path));
         self.budget.spend(bytes.as_ref().map_or(0, Vec::len).max(FILE_BYTES_MIN), &place)?;

@@ -106,7 +106,7 @@ fn ignored_compose_keys_are_reported_as_notices() {
 }
 
 #[test]
-fn dependency_that_must_complete_is_restarted_only_on_failure() {
+fn one_shot_dependency_is_restarted_only_on_failure() {
     let stack =
         stack(&(web("depends_on: {init: {condition: service_completed_successfully}}") + "  init: {image: i}\n"));
     let condition = |key| stack.task(key).restart.as_ref().unwrap().condition();
@@ -137,7 +137,7 @@ fn default_network_can_be_configured_without_a_declaration() {
 }
 
 #[test]
-fn restart_policy_accepts_no_and_unless_stopped_as_conditions() {
+fn restart_condition_accepts_the_values_of_docker_run() {
     for (word, wanted) in [("unless-stopped", pb::RestartCondition::Any), ("no", pb::RestartCondition::None)] {
         let stack = stack(&web(&format!("deploy: {{restart_policy: {{condition: {word}}}}}")));
         assert_eq!(stack.task("web").restart.as_ref().unwrap().condition(), wanted);
@@ -154,7 +154,7 @@ fn external_secret_can_have_a_fixed_version() {
 }
 
 #[test]
-fn service_with_one_replica_runs_its_pre_start_steps_inside_the_task() {
+fn single_replica_runs_pre_start_steps_inside_its_task() {
     let stack = stack(&web("pre_start: [{command: a b, environment: [TAG]}, {image: tools}]"));
     let steps = &stack.container("web").pre_start;
     let first = steps[0].hook.as_ref().unwrap();
@@ -203,7 +203,7 @@ fn volumes_from_copies_the_mounts_of_other_services() {
 }
 
 #[test]
-fn on_change_setting_selects_how_a_service_reacts_to_an_updated_secret() {
+fn service_can_choose_how_it_reacts_to_a_secret_update() {
     let keys = "secrets: [{source: a, x-skep: {on_change: roll}}, {source: b, x-skep: {on_change: 'signal:USR1'}}]";
     let stack = stack(&(web(keys) + "secrets: {a: {external: true}, b: {content: x}}\n"));
     let reactions: Vec<_> = stack.container("web").secrets.iter().map(|it| (it.roll, it.signal.as_str())).collect();

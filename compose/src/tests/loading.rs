@@ -50,7 +50,7 @@ fn environment_of_a_service_overrides_its_env_files() {
 }
 
 #[test]
-fn variable_without_a_value_in_a_hook_is_read_from_the_project_environment() {
+fn hook_can_inherit_a_variable_from_the_project_environment() {
     let hooks =
         "post_start: [{command: a, environment: [TAG, UNSET]}]\npre_stop: [{command: b, environment: {TAG: null}}]";
     let stack = stack(&web(hooks));

@@ -74,7 +74,7 @@ fn validation_error_shows_the_line_in_the_compose_file() {
 }
 
 #[test]
-fn error_for_a_port_that_the_managers_refuse_shows_the_line_in_the_compose_file() {
+fn port_error_shows_the_line_in_the_compose_file() {
     let stack = stack(&web("ports:\n  - 81:80\n  - 2376-2378:90-92\n  - 2377:53/udp\n  - 99"));
     let (tcp, udp) = (pb::Protocol::Tcp, pb::Protocol::Udp);
     for (protocol, port, line) in [(tcp, 2377, 6), (udp, 2377, 7), (tcp, 99, 8), (pb::Protocol::Unspecified, 0, 2)] {

@@ -11,7 +11,8 @@ const PROJECT_BYTES_MAX: usize = 64 << 20;
 /// The entries of a mapping.
 pub(crate) type Map = BTreeMap<String, YamlNode>;
 
-/// A value with its file and line. A value in a mapping has the line of its key.
+/// A YAML value with its source file and line. For a value in a mapping, this is the line of its
+/// key.
 #[derive(Clone, Debug)]
 pub(crate) struct YamlNode {
     pub(crate) place: Place,

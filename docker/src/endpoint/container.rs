@@ -126,7 +126,8 @@ async fn update(mut call: Call) -> Answer {
         resources: Some(resources(host, cpus)?),
         restart: if has_policy { Some(restart_policy(host)?) } else { None },
         removed_link: None,
-        // Only containers that were created through this API have a stored request.
+        // Update the stored create request only if there is one. Containers that were not created
+        // through this API have none.
         api_data: Some(request.text()).filter(|_| !container.config.api_data.is_empty()),
     };
     containers.update(&call.name, update).await?;

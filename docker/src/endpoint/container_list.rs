@@ -103,7 +103,7 @@ async fn prune(call: Call) -> Answer {
                 removed.push(container.id);
                 space_reclaimed += writable;
             }
-            // A client may have started the container after it was listed.
+            // The removal can fail if a client has started the container since it was listed.
             Err(error) => tracing::info!(%error, container = container.id, "a container was not pruned"),
         }
     }

@@ -186,8 +186,8 @@ impl Attachment {
         let container = self.container;
         let streams = match streams {
             Ok(streams) => streams,
-            // Only log the error. The client gets the same error in the response to its start
-            // request.
+            // Logging is enough, because the client also gets this error in the response to its
+            // start request.
             Err(error) => return tracing::debug!(%error, container = container.id, "a client was not attached"),
         };
         match attach(connection, streams, self.options, ready(()), &self.stop).await {

@@ -37,7 +37,8 @@ async fn follow(call: Call) -> Answer {
         loop {
             let event = match events.next_kept() {
                 Some(event) => event,
-                // The time limit applies to the wait for new events. Stored events are always sent.
+                // Apply the deadline only when waiting for a new event. Stored events are sent even
+                // after the deadline.
                 None => match timeout_at(end, events.next()).await {
                     Ok(Some(event)) => event,
                     _ => return,

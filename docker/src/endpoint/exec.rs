@@ -49,8 +49,8 @@ async fn start(mut call: Call) -> Answer {
     let body: ExecStart = call.json_or_default().await?;
     let (containers, id, size) = (call.api.config.containers.clone(), call.name.clone(), body.terminal_size());
     let spec = containers.startable_exec(&id)?.spec;
-    // Check the privileges again, because another client may have created this exec. Also, the
-    // swarm may have forbidden privileged programs after the exec was created.
+    // Check the privileges again at start. A different client may have created this exec, or the
+    // swarm may have forbidden privileged programs since it was created.
     call.guest.iter().try_for_each(|guest| guest.admit_program(spec.privileged))?;
     if body.detach {
         containers.start_exec(&id, true, size).await?;
@@ -85,9 +85,9 @@ fn start_error(error: ContainerError) -> String {
     }
 }
 
-/// Sends an error message as program output, because `docker exec` cannot show this error in any
-/// other way. `docker exec` then returns the program's exit code, for example 127 if the program
-/// does not exist.
+/// Sends an error message to the client as if it were program output, because `docker exec` has no
+/// other way to show it. `docker exec` then exits with the program's exit code, for example 127 if
+/// the program does not exist.
 async fn show(mut connection: ClientConnection, message: &str, has_frames: bool) {
     let mut text = format!("{message}\r\n").into_bytes();
     if has_frames {

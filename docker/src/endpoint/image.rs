@@ -198,8 +198,9 @@ async fn search(_: Call) -> Answer {
 async fn describe_remote(call: Call) -> Answer {
     let name = parse_name(&call.name)?;
     if let Some(descriptor) = loaded_descriptor(&call, &name).await {
-        // Return no platforms, because the `docker` command would restrict the service to the
-        // listed ones. A node with another platform may have its own local image with this name.
+        // Return an empty platform list. Otherwise the `docker` command would restrict the service
+        // to the listed platforms, although a node with a different platform may have its own local
+        // image with this name.
         return Ok(Reply::json(&Distribution { descriptor, platforms: Vec::new() }));
     }
     let credentials = call.registry_credentials();
@@ -219,10 +220,10 @@ async fn describe_remote(call: Call) -> Answer {
     }))
 }
 
-/// Returns a descriptor for an image that was loaded or created locally instead of pulled. The
-/// descriptor refers to the image configuration, so its digest is the image id. The `docker`
-/// command pins a service's image to this digest. So loading new content under the same name causes
-/// a service update.
+/// Returns a descriptor for a local image, that is, one that was loaded or created instead of
+/// pulled. The descriptor's digest is the image id (the digest of the image configuration). The
+/// `docker` command pins a service to this digest, so loading a new image under the same name
+/// causes a service update.
 ///
 /// Returns `None` for clients other than the `docker` command, because they may want to know
 /// whether the registry has the image.

@@ -66,8 +66,8 @@ async fn pull(call: Call) -> Answer {
     .await
 }
 
-/// Waits until a transfer ends, and reports its progress to the client. The report begins with the
-/// line in the argument `first`, followed by the progress of each layer.
+/// Waits until a transfer ends, and reports its progress to the client. Sends the line `first`, and
+/// then progress lines for each layer.
 async fn report<T>(
     sender: &StreamSender,
     direction: Direction,

@@ -77,7 +77,8 @@ async fn prune(call: Call) -> Answer {
         let mut pruned = VolumesPruned { volumes_deleted: Vec::new(), space_reclaimed: 0 };
         for volume in volumes.list().into_iter().filter(|volume| is_prunable(&filters, all, volume)) {
             let size = volumes.size_bytes(&volume.name).unwrap_or(0);
-            // A new container may have begun to use the volume after it was listed.
+            // The removal can fail if a container has started to use the volume since it was
+            // listed.
             if let Err(error) = volumes.remove(&volume.name, false) {
                 tracing::info!(%error, volume = volume.name, "a volume was not pruned");
                 continue;

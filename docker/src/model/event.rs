@@ -65,8 +65,8 @@ impl<'a> EventMessage<'a> {
 /// ignored.
 pub(crate) fn wants_event(filters: &Filters, event: &Event) -> bool {
     let name = event.attributes.get("name").map_or("", String::as_str);
-    // The filter `container` rejects all events that are not about containers. The filters for
-    // volumes, networks and other kinds work in the same way.
+    // A filter that is named after an object kind, such as `container` or `volume`, rejects all
+    // events about other kinds of objects.
     let kinds = ["container", "volume", "network", "daemon", "plugin", "node", "service", "secret", "config"];
     let is_named = |kind: &&str| {
         !filters.has(kind)
@@ -88,8 +88,9 @@ fn wants_action(filters: &Filters, action: &str) -> bool {
     filters.allows("event", action) || filters.values("event").any(is_short)
 }
 
-/// Returns whether the event matches the `image` filter. It matches if it is about one of the
-/// listed images, or about a container that uses one. The filter may omit the tag.
+/// Returns whether the event matches the `image` filter. The event must be about one of the
+/// filter's images, or about a container that uses such an image. The filter may omit the image
+/// tag.
 fn wants_image(filters: &Filters, event: &Event) -> bool {
     let attribute = if event.kind == EventKind::Image { "name" } else { "image" };
     let name = event.attributes.get(attribute).map_or("", String::as_str);

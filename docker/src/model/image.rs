@@ -9,8 +9,8 @@ use skep_runtime::image::Image;
 
 use crate::request::{ApiVersion, rfc3339_s};
 
-/// Container settings that were part of an image's description before API version 1.50. Their
-/// values are always empty or false.
+/// Names of legacy container settings that `docker image inspect` shows before API version 1.50.
+/// Their values are always empty or false.
 const OLD_CONFIG_FIELDS: [&str; 9] =
     ["AttachStderr", "AttachStdin", "AttachStdout", "Domainname", "Hostname", "Image", "OpenStdin", "StdinOnce", "Tty"];
 

@@ -27,8 +27,8 @@ pub(crate) struct ImageFilter {
 }
 
 impl ImageFilter {
-    /// Parses the filters. The value of the filter `before` or `since` is an image name. `created`
-    /// returns the creation time of that image in Unix seconds.
+    /// Parses the filters. The `before` and `since` filters each name an image. The callback
+    /// `created` must return that image's creation time in Unix seconds.
     ///
     /// # Errors
     /// If a value is invalid, or if a filter refers to an image that does not exist.

@@ -182,9 +182,8 @@ impl NetworkResource {
         self
     }
 
-    /// Returns whether the filters select the network. `dangling` is the value of the filter
-    /// `dangling`, which selects unused networks that can be removed. Predefined networks cannot be
-    /// removed.
+    /// Returns whether the network matches the filters. `dangling` is the parsed `dangling` filter.
+    /// A network is dangling if it is unused and can be removed, so a predefined network never is.
     pub(crate) fn is_wanted(&self, filters: &Filters, dangling: Option<bool>) -> bool {
         dangling.is_none_or(|wanted| wanted == self.is_dangling)
             && filters.allows("driver", self.driver)

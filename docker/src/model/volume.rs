@@ -58,8 +58,8 @@ impl Volume {
     }
 }
 
-/// Returns whether the filters select a volume. `dangling` is the value of the filter `dangling`,
-/// which selects volumes that no container uses.
+/// Returns whether a volume matches the filters. `dangling` is the parsed `dangling` filter. A
+/// volume is dangling if no container uses it.
 pub(crate) fn wants_volume(filters: &Filters, dangling: Option<bool>, volume: &skep_engine::volume::Volume) -> bool {
     dangling.is_none_or(|dangling| dangling == volume.users.is_empty())
         && filters.allows("driver", &volume.driver)

@@ -95,8 +95,9 @@ impl Filters {
         !self.has(name) || self.values(name).any(is_match)
     }
 
-    /// Returns whether `labels` contains all labels in the filter `label`, and no label in the
-    /// filter `label!`. A label without `=` in a filter matches any value.
+    /// Returns whether `labels` passes both label filters. It must contain every label in the
+    /// `label` filter, and none of the labels in the `label!` filter. A filter entry without `=`
+    /// matches any value.
     pub(crate) fn allows_labels(&self, labels: &BTreeMap<String, String>) -> bool {
         let has = |wanted: &str| match wanted.split_once('=') {
             Some((key, value)) => labels.get(key).is_some_and(|found| found == value),

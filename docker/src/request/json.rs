@@ -77,8 +77,8 @@ impl de::Error for WrongValue {
 /// A parsed JSON value that is deserialized by Docker's rules.
 struct Lenient(Value);
 
-/// Defines the deserializer methods for single value types. As in Go, `null` becomes the type's
-/// zero value, for example 0.
+/// Defines the deserializer methods for simple types, such as numbers and strings. As in Go, `null`
+/// becomes the type's zero value, for example 0.
 macro_rules! null_is {
     ($($method:ident => $visit:ident($default:expr),)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, WrongValue> {

@@ -24,8 +24,9 @@ pub(crate) fn rfc3339_s(at_s: u64) -> String {
     rfc3339_ns(at_s.saturating_mul(1_000_000_000))
 }
 
-/// Parses `since` and `until` of events and logs: Unix seconds with an optional fraction. Returns
-/// Unix nanoseconds, or `None` for an empty text. Times before 1970 become 0.
+/// Parses the `since` or `until` parameter of an events or logs request. The input is Unix seconds
+/// with an optional fraction. Returns Unix nanoseconds, or `None` for an empty string. Times before
+/// 1970 become 0.
 ///
 /// # Errors
 /// If the text is not a number of seconds.
@@ -76,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn since_and_until_are_parsed_as_unix_seconds() {
+    fn event_times_are_parsed_as_unix_seconds() {
         for (text, expected) in [
             ("", None),
             ("0", Some(0)),

@@ -35,9 +35,8 @@ const TERMINAL_PAUSE: Duration = Duration::from_millis(20);
 /// The options for the connection between a client and a program.
 #[derive(Clone, Debug)]
 pub(crate) struct AttachOptions {
-    /// Whether the output is sent in frames. The header of a frame marks its data as standard
-    /// output or standard error. A program in a terminal has only one output, which is sent without
-    /// frames.
+    /// Whether the output is multiplexed: each frame has a header that says whether its data is
+    /// stdout or stderr. A program in a terminal has only one output stream, so it needs no frames.
     pub(crate) has_frames: bool,
     /// The keys with which the user can detach. `None` if the program has no terminal.
     pub(crate) detach_keys: Option<DetachKeys>,

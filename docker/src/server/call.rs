@@ -97,9 +97,9 @@ impl Call {
         Some(self.header(UPGRADE.as_str())).filter(|protocol| wants && !protocol.is_empty())
     }
 
-    /// Sends the response head, and then passes the connection to the callback `run`, which
-    /// forwards a program's streams. If the client did not request a protocol upgrade, the data is
-    /// sent as a response body that ends at EOF.
+    /// Takes over the connection to forward a program's streams. Sends the HTTP response headers,
+    /// and then passes the connection to `run`. If the client did not request a protocol upgrade,
+    /// the data is sent as a response body that ends at EOF.
     pub(crate) fn hijack<F, Run>(&self, has_frames: bool, run: F) -> Reply
     where
         F: FnOnce(ClientConnection) -> Run + Send + 'static,

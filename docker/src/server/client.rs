@@ -22,16 +22,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for checking whether a client has read the response head.
 const HEAD_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Maximum number of checks for whether a client has read the response head. After the last check,
-/// the server sends the program's output anyway.
+/// Maximum number of times that the server checks whether a client has read the response headers.
+/// After that, the server sends the program's output anyway.
 const HEAD_CHECKS_MAX: usize = 1000;
 
 /// Idle time before the kernel sends TCP keepalive probes. Without these probes, the daemon would
 /// never notice that a client's machine has lost power.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
-/// How long the server keeps reading after a client has closed its socket. This way, the last
-/// request still runs if the client does not wait for the response.
+/// How long the server keeps reading after a client has closed its socket. A client may send a
+/// request and close the socket without waiting for the response. That request must still run.
 const LAST_REQUEST_TIME: Duration = Duration::from_millis(200);
 
 /// A connection that [`super::DockerApi::serve`] accepts.
@@ -109,8 +109,8 @@ pub(super) fn hang_up(socket: BorrowedFd<'_>) -> impl Future<Output = ()> + Send
     let _ = rustix::net::sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE);
     let copy = socket.try_clone_to_owned().and_then(watch_writes);
     async move {
-        // If the process has no free file descriptor, a disconnect is noticed only when a write
-        // fails.
+        // If the socket could not be duplicated (no free file descriptor), wait forever. A
+        // disconnect is then noticed only when a write fails.
         let Ok(copy) = copy else { return std::future::pending().await };
         while let Ok(mut event) = copy.writable().await {
             if event.ready().is_write_closed() {

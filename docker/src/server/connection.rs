@@ -23,8 +23,8 @@ use super::restricted::RestrictedClient;
 /// closed after this time. Clients then reconnect automatically.
 const HEAD_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// Maximum time that a connection stays open after API shutdown begins. Only a client that does not
-/// read its response reaches this limit. That client loses the rest of the response.
+/// Maximum time that a connection stays open after API shutdown begins. This timeout expires only
+/// if the client is not reading its response. The rest of the response is then dropped.
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Serves requests until the client disconnects, the API closes, or a call hijacks the connection.

@@ -31,8 +31,7 @@ pub(super) async fn dispatch(
         Err(error) => return with_headers(Reply::error(&error)),
     };
     let Some((handler, name)) = endpoint::find(&head.method, path) else {
-        // Omit the usual API headers. From the missing headers, clients can tell that the path is
-        // unknown.
+        // Omit the usual API headers. Their absence tells clients that the path itself is unknown.
         return Reply::error(&HttpError::not_found("page not found"));
     };
     let name = match &guest {

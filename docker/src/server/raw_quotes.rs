@@ -175,7 +175,7 @@ mod tests {
 
     #[tokio::test]
     async fn quotes_are_percent_encoded_only_in_the_first_line_of_a_request() {
-        // In these cases, `'` stands for a `"` that must be encoded.
+        // In the test inputs, `'` is a placeholder for a `"` that must be percent-encoded.
         let cases = [
             "GET /a?b={'c':['']} HTTP/1.1\r\nA: \"b\"\r\n\r\n\r\nGET /a?'b' HTTP/1.1\r\n\r\n",
             "POST /a?' HTTP/1.1\r\nContent-Length: 8\r\n\r\n{\"d\":\n1}GET /a?' HTTP/1.1\r\n\r\n",

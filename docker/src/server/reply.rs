@@ -100,8 +100,8 @@ impl Reply {
         Self { status: StatusCode::OK, headers: HeaderMap::new(), content: Content::Hijack(takeover) }
     }
 
-    /// Returns the response for hyper. If the call hijacks the connection, returns the [`Hijack`]
-    /// as the error.
+    /// Converts the reply to a hyper response. Returns `Err` with the [`Hijack`] if the call takes
+    /// over the connection instead.
     pub(super) fn into_response(self) -> Result<Response<ReplyBody>, Hijack> {
         let body = match self.content {
             Content::Whole(content) => ReplyBody::Whole(content),

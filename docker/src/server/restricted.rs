@@ -40,7 +40,8 @@ impl RestrictedClient {
     /// Translates the task id in `name` to the container id. The client knows only the task id.
     pub(super) fn container_for(&self, containers: &Containers, name: String) -> String {
         let id = self.task.container_id();
-        // Earlier versions of Skep used the task id as the container id.
+        // Keep `name` if no container has the new id: earlier Skep versions used the task id as the
+        // container id.
         if name == self.task.to_string() && containers.get(&id).is_ok() { id } else { name }
     }
 
@@ -61,8 +62,8 @@ impl RestrictedClient {
         let container = CONTAINER_CALLS.iter().find_map(|call| match_path(&format!("/containers/{{}}/{call}"), path));
         let exec = || EXEC_CALLS.iter().find_map(|call| match_path(&format!("/exec/{{}}/{call}"), path));
         let is_own = |name: String| name == self.task.container_id() || name == self.task.to_string();
-        // Reject `DELETE` explicitly. A name can contain slashes, so these paths would also match
-        // the route `DELETE /containers/NAME`.
+        // Reject `DELETE` explicitly. Names can contain slashes, so `DELETE /containers/ID/json`
+        // would match the route that removes a container.
         method != Method::DELETE && container.or_else(|| container_of(&exec()?)).is_some_and(is_own)
     }
 }
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn client_restricted_to_a_task_can_access_only_the_container_of_that_task() {
+    fn restricted_client_can_access_only_the_container_of_its_task() {
         let guest = RestrictedClient { task: TaskId::new(77), user: "root@m1".into(), denies_privileges: false };
         let may_call = |method, path: &str| {
             let path = path.replace("own", &guest.task.container_id()).replace("task", &guest.task.to_string());

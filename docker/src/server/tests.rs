@@ -351,10 +351,10 @@ async fn hijacked_connection_still_sends_output_after_its_input_ends() {
     }
 }
 
-/// If output arrives together with the head, docker-py loses it. *Source:* the buffer of
-/// `http.client` in Python.
+/// docker-py loses any output that arrives together with the HTTP response headers. *Source:* the
+/// buffer of `http.client` in Python.
 #[tokio::test]
-async fn output_of_an_attached_container_is_sent_after_the_client_has_read_the_headers() {
+async fn container_output_is_delayed_until_the_client_reads_the_headers() {
     let mut session = Session::begin().await;
     session.send(post("/test/attach", "Connection: Upgrade\r\nUpgrade: tcp\r\n", "")).await;
     session.client.readable().await.unwrap();

@@ -130,8 +130,8 @@ async fn forward_input(
             let count = usize::try_from(rest).unwrap_or(usize::MAX).min(MESSAGE_BYTES_MAX);
             let data = &mut buffer[..count];
             reader.read_exact(data).await?;
-            // The mask can restart at its first byte for each chunk, because the size of a full
-            // chunk is a multiple of the mask length.
+            // Each chunk starts at the first byte of the mask. This is correct because the size of
+            // a full chunk is a multiple of the mask length.
             data.iter_mut().zip(mask.iter().cycle()).for_each(|(byte, mask)| *byte ^= mask);
             match kind {
                 CLOSE => return Ok(()),

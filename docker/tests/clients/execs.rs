@@ -56,7 +56,7 @@ fn exec_errors_have_the_same_text_as_in_docker(env: &TestEnv) {
     let (code, output) = env.run_with_input(&["exec", "up", "nosuch"], "");
     assert!(code == 127 && output.contains("exec: \"nosuch\": executable file not found in $PATH"), "{code} {output}");
     let (code, output) = env.run_with_input(&["exec", "--user", "nobody9", "up", "true"], "");
-    // Docker looks up the user before it starts the program, so the client exits with code 1.
+    // Docker looks up the user before it starts the program, so the exit code is 1 instead of 126.
     let expected = if env.is_skep() { 126 } else { 1 };
     assert!(code == expected && output.contains("unable to find user nobody9"), "{code} {output}");
     env.run(&["pause", "up"]);

@@ -65,7 +65,7 @@ fn published_port_can_be_reached(env: &TestEnv) {
         assert!(start.elapsed() < Duration::from_secs(20), "the port does not answer");
         answer.clear();
         if let Ok(mut stream) = TcpStream::connect(&port) {
-            // The server may not listen yet.
+            // Ignore read errors: the server may not be listening yet.
             let _ = stream.read_to_string(&mut answer);
         }
         std::thread::sleep(Duration::from_millis(50));

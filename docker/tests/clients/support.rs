@@ -187,9 +187,9 @@ impl TestEnv {
         (output.status.code().unwrap(), String::from_utf8_lossy(&text).trim().to_owned())
     }
 
-    /// Runs a `docker` command in a terminal. For each pair in `steps`, waits until the terminal
-    /// shows the first string, and then types the second string. Returns the exit code and the
-    /// whole output of the terminal.
+    /// Runs a `docker` command in a terminal. Each step is a pair `(prompt, input)`: the function
+    /// waits until the terminal shows `prompt`, and then types `input`. Returns the exit code and
+    /// the whole terminal output.
     pub(crate) fn run_in_terminal(&self, args: &[&str], steps: &[(&str, &str)]) -> (i32, String) {
         let command = self.command(args);
         let words = [command.get_program()].into_iter().chain(command.get_args());

@@ -33,8 +33,8 @@ pub struct ContainerConfig {
     /// Volumes of the container. When the engine creates the container, it adds the volumes of the
     /// image.
     pub volumes: Vec<VolumeMount>,
-    /// Names or ids of other containers. This container also gets the volumes and bind mounts of
-    /// those containers. The suffix `:ro` makes these mounts read-only.
+    /// Names or ids of containers whose volumes and bind mounts are also mounted in this container.
+    /// The suffix `:ro` makes those mounts read-only.
     pub volumes_from: Vec<String>,
     /// The local networks of the container. If this field is set, these networks replace the
     /// endpoints in `spec`.
@@ -68,8 +68,8 @@ pub struct VolumeMount {
     pub access: MountAccess,
     /// The part of the volume that is mounted, as a path in the volume. Empty for the whole volume.
     pub subpath: String,
-    /// Whether an empty volume stays empty. By default, the engine fills an empty volume with the
-    /// files that the image has at `target`.
+    /// If `true`, an empty volume stays empty. Otherwise, the engine fills it with the image's
+    /// files at `target`.
     pub no_copy: bool,
     /// Driver for a new volume. Empty for `local`.
     pub driver: String,

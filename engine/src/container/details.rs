@@ -64,8 +64,8 @@ pub struct ContainerDetails {
     pub command: Vec<String>,
     /// State of the container.
     pub state: ContainerState,
-    /// Whether `docker restart` has stopped the container and will start it again. Meanwhile, the
-    /// container has the state `Running`.
+    /// Whether the container is between the stop and the start of a `docker restart`. During this
+    /// time, `state` is `Running`.
     pub is_restarting_by_user: bool,
     /// Host PID of the container's first process, or 0.
     pub pid: u32,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// Maximum number of exec programs that the engine remembers. At this limit, a new program evicts
-/// the oldest one that is not running. If all programs are running, the new program is refused.
+/// Maximum number of `docker exec` entries that the engine keeps. At this limit, a new exec evicts
+/// the oldest entry that is not running. If all entries are running, the new exec is refused.
 const EXECS_MAX: usize = 4096;
 
 /// How long an exited program stays in the table, in nanoseconds. Clients must read its exit code
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_exec_that_is_not_running_is_evicted_when_the_table_is_full() {
+    fn full_table_evicts_the_oldest_inactive_exec() {
         let mut table = ExecTable::default();
         for number in 0..EXECS_MAX {
             let stage = if number == 1 { ExecStage::Prepared } else { ExecStage::Running };

@@ -69,8 +69,9 @@ impl HealthCheck {
 }
 
 impl HealthState {
-    /// Resets the status to `Starting` if no check has run since `started_ns`. The status is stored
-    /// only when it changes, so the stored status may still be from the container's previous run.
+    /// Resets the status to `Starting` if no check has run since the container started at
+    /// `started_ns`. This is needed because the status is written to disk only when it changes, so
+    /// it may be left over from the container's previous run.
     pub(super) fn forget_runs_before(&mut self, started_ns: u64) {
         if self.log.last().is_none_or(|result| result.start_ns < started_ns) {
             (self.status, self.failing_streak) = (HealthStatus::Starting, 0);

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn id_that_is_reserved_for_a_future_container_is_not_found() {
+    fn container_lookup_ignores_reserved_ids() {
         let mut index = index();
         assert!(index.reserve_id("abc2") && !index.reserve_id("abc2") && !index.reserve_id("f0"));
         assert!(index.find("abc2").is_err());

@@ -82,8 +82,8 @@ pub(super) struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// Returns the fallback for a container whose stored state was lost. The container is treated
-    /// as running, so its restart policy decides whether it starts again.
+    /// Returns the lifecycle to assume for a container whose stored state was lost. The container
+    /// is treated as running, so its restart policy decides whether it starts again.
     pub(super) fn unknown() -> Self {
         Self { state: ContainerState::Running, started_ns: 1, ..Self::default() }
     }
@@ -108,9 +108,9 @@ impl Lifecycle {
         if self.is_restarting_by_user() { ContainerState::Running } else { self.state }
     }
 
-    /// Records that a user wants to end the run. If users send several requests, the last `stop` or
-    /// `restart` decides whether the container starts again. A later `kill` does not change that
-    /// decision.
+    /// Records a user's request to stop, kill or restart the container. If there are several
+    /// requests, the last `stop` or `restart` decides whether the container starts again. A later
+    /// `kill` does not change that decision.
     pub(super) fn request_end(&mut self, reason: EndReason) -> RunAtStop {
         match self.state {
             ContainerState::Running | ContainerState::Paused => {

@@ -26,8 +26,8 @@ pub(super) struct LastRun {
     pub(super) delay: Duration,
 }
 
-/// Returns the delay before the next start, or `None` if the container does not start again. Must
-/// not be called if a user has ended the run.
+/// Returns the delay before the next start, or `None` if the container should not restart. Do not
+/// call this for a container that a user has stopped.
 pub(super) fn restart_delay(policy: RestartPolicy, last: &LastRun) -> Option<Duration> {
     let restarts = match policy {
         RestartPolicy::No => false,
@@ -40,8 +40,8 @@ pub(super) fn restart_delay(policy: RestartPolicy, last: &LastRun) -> Option<Dur
     })
 }
 
-/// Returns whether a container starts after a reboot of the machine. `was_stopped` says whether a
-/// user has ended its last run. Must not be called if the container was never started.
+/// Returns whether a container starts after a reboot. `was_stopped` is `true` if a user stopped the
+/// container. Do not call this for a container that was never started.
 pub(super) fn starts_after_reboot(policy: RestartPolicy, last: &LastRun, was_stopped: bool) -> bool {
     match policy {
         RestartPolicy::No => false,

@@ -82,7 +82,8 @@ impl Record {
         spec.name.clone_from(&self.name);
         spec.image.clone_from(&self.image_id);
         spec.home = home;
-        // Task ports are not exclusive: several tasks of a service can publish the same host port.
+        // Ports are exclusive except for swarm tasks, because several tasks of a service can
+        // publish the same host port.
         spec.ports.iter_mut().for_each(|port| port.is_exclusive = !self.has_early_run());
         let volumes = self.config.volumes.iter().zip(volume_dirs).map(|(volume, path)| Mount {
             target: volume.target.clone(),
@@ -107,8 +108,8 @@ impl Record {
         self.config.spec.labels.clone().into_iter().chain(own).collect()
     }
 
-    /// Returns whether the engine creates the runtime's container (the run) in advance, at
-    /// `create`. This is true for swarm tasks. Other containers get their run at `start`.
+    /// Returns whether the engine creates the container in the runtime during `create`, instead of
+    /// waiting for `start`. This is true only for swarm tasks.
     pub(super) fn has_early_run(&self) -> bool {
         self.is_transient && !self.config.auto_remove
     }

@@ -55,8 +55,8 @@ impl Events {
         let _ = log.sender.send(event);
     }
 
-    /// Publishes an event for an image. Pass the affected image name as `name`, or the image id if
-    /// the event affects the whole image.
+    /// Publishes an image event. `name` is the image name that the event is about. If the event is
+    /// about the image itself rather than one of its names, pass the image id as `name`.
     pub fn publish_image(&self, action: &str, id: &str, name: &str, labels: &BTreeMap<String, String>) {
         let mut attributes = labels.clone();
         attributes.insert("name".to_owned(), name.to_owned());

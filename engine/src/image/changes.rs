@@ -73,7 +73,8 @@ impl ChangedConfig {
             }
             "ENTRYPOINT" => {
                 self.config.entrypoint = self.command(rest)?;
-                // Remove the old command, because it contains the arguments for the old entrypoint.
+                // Clear the image's old `CMD`, because it holds the arguments for the old
+                // entrypoint. Keep a `CMD` that an earlier instruction has set.
                 if !self.has_command {
                     self.config.cmd.clear();
                 }

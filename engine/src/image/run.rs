@@ -145,9 +145,9 @@ impl Images {
         Ok(removed)
     }
 
-    /// Removes images that no container uses. Removes named images only if the flag `all` is set.
-    /// Skips an image if the callback `keep` returns true; see [`PruneFilter`](super::PruneFilter)
-    /// for Docker's filters. Returns the removed images and the number of freed bytes.
+    /// Removes images that no container uses, and returns them with the number of freed bytes.
+    /// Named images are kept unless `all` is set. An image is also kept if `keep` returns `true`
+    /// for it. See [`PruneFilter`](super::PruneFilter) for Docker's filters.
     ///
     /// # Errors
     /// If the disk fails.
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn future_that_pushes_an_image_can_be_sent_to_another_thread() {
+    async fn future_returned_by_push_implements_send() {
         let (_directory, images) = images();
         fn movable<T: Send>(future: T) -> T {
             future

@@ -177,9 +177,9 @@ impl UsedAddresses<'_> {
         Ok(subnet(&WantedSubnet { net, ..WantedSubnet::default() }))
     }
 
-    /// Refuses a subnet that overlaps with another network, or that conflicts with a route of the
-    /// machine. A route to a larger range that contains the subnet is no conflict, because the
-    /// kernel prefers the more specific route.
+    /// Rejects a subnet that overlaps another network or conflicts with one of the machine's
+    /// routes. A broader route that contains the subnet is allowed, because the kernel prefers the
+    /// more specific route.
     fn check(&self, subnet: IpNet, driver: &NetworkDriver) -> Result<(), NetworksError> {
         let network = self.network_at(&subnet).map(|network| format!("network {}", network.name));
         let route = self.routes.iter().find(|to| *driver == NetworkDriver::Bridge && subnet.contains(*to));

@@ -30,7 +30,8 @@ pub struct NetworkRequest {
     pub mac: Option<[u8; 6]>,
     /// Further DNS names of the container on this network.
     pub aliases: Vec<String>,
-    /// Additional DNS names for other containers. Only this container can resolve these names.
+    /// Aliases by which this container can reach other containers. Only this container can resolve
+    /// these aliases.
     pub links: Vec<NameLink>,
     /// Options of the driver, with Docker's names.
     pub options: BTreeMap<String, String>,
@@ -89,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_of_a_local_network_is_not_mistaken_for_the_id_of_an_overlay_network() {
+    fn local_network_name_is_not_mistaken_for_an_overlay_network_id() {
         let overlay = NetworkSpec { id: "db12".into(), driver: NetworkDriver::Overlay, ..NetworkSpec::default() };
         let local = NetworkRequest { network_id: "7f".into(), ..NetworkRequest::named("db") };
         assert!(NetworkRequest::named("db").is_for(&overlay));

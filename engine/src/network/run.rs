@@ -139,9 +139,9 @@ impl Networks {
         Ok(())
     }
 
-    /// Returns the runtime spec of a network. `reference` can also name the default network. If
-    /// `user` (a container id) is set, the network cannot be removed until [`Self::release`] is
-    /// called.
+    /// Returns the runtime spec of a network, which may be the default network. If `user` is set to
+    /// a container id, also reserves the network for that container. A reserved network cannot be
+    /// removed until [`Self::release`] is called.
     pub(crate) fn resolve(&self, reference: &str, user: Option<&str>) -> Result<NetworkSpec, NetworksError> {
         if reference == DEFAULT_NETWORK {
             let [default, _] = self.0.host.built_in();

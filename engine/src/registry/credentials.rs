@@ -166,8 +166,8 @@ impl DockerConfig {
     }
 }
 
-/// Returns the registry for a server name or URL that a user has entered. An empty name means
-/// Docker Hub.
+/// Converts a server name or URL from the user to a registry name. An empty string means Docker
+/// Hub.
 ///
 /// # Errors
 /// If the name is not valid as the registry in an image name. Credentials for such a name could
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_found_under_every_form_of_registry_name_that_docker_uses() {
+    fn credential_lookup_accepts_registry_names_and_urls() {
         let auth = STANDARD.encode("me:pass:word");
         for (key, registry) in [
             ("https://index.docker.io/v1/", "docker.io"),

@@ -111,7 +111,7 @@ pub enum RegistryError {
         /// Description of the violation.
         reason: &'static str,
     },
-    /// The token service is not trusted with the credentials, because an attacker could intercept
+    /// The credentials were not sent to the token service, because an attacker could intercept
     /// them.
     #[error(
         "send the password to {service}: {server} names this token service, but one of the two connections is not encrypted, so an attacker could get the password"

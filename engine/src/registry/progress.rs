@@ -12,8 +12,8 @@ pub struct PullProgress {
 /// The state of one layer.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LayerProgress {
-    /// Digest of the compressed layer. In a push, it is the digest of the unpacked layer, as in
-    /// Docker.
+    /// Digest of the layer. A pull reports the digest of the compressed layer. A push reports the
+    /// digest of the unpacked layer, as Docker does.
     pub digest: Digest,
     /// Size of the compressed layer in bytes. A push reports the unpacked size until the layer has
     /// been compressed.

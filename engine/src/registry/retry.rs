@@ -9,8 +9,8 @@ const ATTEMPTS_MAX: u32 = 5;
 /// Delay before the second attempt. Each further delay is twice as long.
 const DELAY_MIN: Duration = Duration::from_millis(500);
 
-/// Maximum delay that a registry can demand with the header `Retry-After`. Docker Hub demands hours
-/// when its rate limit is reached. An immediate error is more useful than such a long wait.
+/// Longest `Retry-After` delay that the client is willing to wait. Docker Hub asks for hours when
+/// its rate limit is reached. Failing immediately is more useful than such a long wait.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 /// Counts the attempts of one request.
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_uses_the_delay_that_the_registry_requests_up_to_a_limit() {
+    fn backoff_respects_the_retry_after_header() {
         let after = |text| Backoff::default().next(retry_after(text), 0);
         assert_eq!(after("30"), Some(Duration::from_secs(30)));
         assert_eq!(after("0"), Some(DELAY_MIN));

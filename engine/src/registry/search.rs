@@ -7,9 +7,9 @@ use serde::de::IgnoredAny;
 use skep_runtime::image::oci::{Descriptor, Document, OciIndex, OciManifest, Platform};
 use skep_runtime::image::{Digest, ImageError};
 
-/// Maximum number of manifests and indexes that are read for one image. Five are enough even with a
-/// nested index and a few candidate manifests. The limit is needed because an index can refer to
-/// itself or to thousands of other documents.
+/// Maximum number of manifests and indexes to read for one image. A normal image needs at most
+/// five, even with a nested index and several candidate manifests. The limit is needed because an
+/// index can refer to itself or to thousands of other documents.
 const DOCUMENTS_MAX: usize = 16;
 
 /// Build tools use this annotation to mark an index entry as an attestation. An attestation is not
@@ -186,8 +186,8 @@ mod tests {
             self.add(&json!({"schemaVersion": 2, "config": config, "layers": []}))
         }
 
-        /// Searches for a manifest. Returns the number that the test gave to the found manifest
-        /// (stored as its configuration size), and how many documents were read.
+        /// Searches for a manifest. Returns the found manifest's test id, and the number of
+        /// documents read. The tests store this id in the manifest's configuration size field.
         fn search(&self, first: &Digest, wanted: &str) -> Result<(u64, usize), SearchError> {
             let mut search = ManifestSearch::new(Platform::parse(wanted).unwrap());
             let mut step = search.read(&self.0[first])?;

@@ -133,9 +133,10 @@ impl RegistrySettings {
     /// Returns whether connections to a server may be unencrypted or have an invalid certificate.
     /// `server` is HOST or HOST:PORT, and `addresses` are the addresses of the next connection.
     ///
-    /// A server counts as insecure if the operator has listed its name, or if *all* its addresses
-    /// are loopback addresses or in a listed network. If one such address were enough, a DNS server
-    /// could disable encryption by adding a loopback address to its answer.
+    /// A server counts as insecure if the operator has listed its name. It also counts as insecure
+    /// if *every* address is a loopback address or in a listed network. One matching address is not
+    /// enough, because a DNS server could then disable encryption by adding a loopback address to
+    /// its answer.
     pub(super) fn is_insecure(&self, server: &str, addresses: &[IpAddr]) -> bool {
         let is_listed = |address: &IpAddr| {
             let address = address.to_canonical();

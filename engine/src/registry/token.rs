@@ -37,8 +37,8 @@ pub(super) struct TokenRequest {
     pub(super) form: Option<String>,
 }
 
-/// Returns whether a token service may receive the credentials of a registry. `registry` is the URL
-/// of the registry that has referred the client to this service.
+/// Returns whether the token service at the URL `service` may receive a registry's credentials.
+/// `registry` is the URL of the registry that named this token service.
 ///
 /// If the registry uses TLS, the service must use TLS, too. If the registry is unencrypted, the
 /// service must be unencrypted and on the same host. The reason: without TLS, a network attacker
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_read_from_either_of_its_two_possible_json_fields() {
+    fn both_json_field_names_for_the_token_are_accepted() {
         let read = |text: &str| serde_json::from_str::<TokenReply>(text).unwrap().authorization();
         assert_eq!(read(r#"{"token":"a","expires_in":300}"#), Some(("Bearer a".into(), Duration::from_secs(300))));
         assert_eq!(read(r#"{"access_token":"b"}"#), Some(("Bearer b".into(), LIFETIME_DEFAULT)));

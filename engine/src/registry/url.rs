@@ -30,8 +30,8 @@ pub(super) fn is_server(authority: &Authority) -> bool {
     !host.is_empty() && port.is_some_and(|port| port.is_empty() || authority.port_u16().is_some())
 }
 
-/// Returns whether both URLs lead to the same server with the same encryption. If so, credentials
-/// for one URL may be sent to the other URL.
+/// Returns whether both URLs have the same scheme, host and port. If so, they may share
+/// credentials.
 pub(super) fn same_server(one: &Uri, two: &Uri) -> bool {
     one.scheme() == two.scheme() && same_host(one, two) && port(one) == port(two)
 }
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_of_the_same_server_are_recognized() {
+    fn servers_are_compared_by_scheme_host_and_port() {
         let base = url("https://reg.io/v2/");
         assert!(same_server(&base, &url("https://REG.io:443/x")));
         for other in ["http://reg.io/", "https://reg.io:444/", "https://reg.io.evil/", "https://cdn.reg.io/"] {

@@ -15,8 +15,8 @@
 //!   removed together with its container, if the user asks for this.
 //! - A removal never deletes the files of another mount, such as a file server or a second disk.
 //! - An acknowledged volume creation survives a power loss.
-//! - A new volume is filled with the image's files at the mount point. The copy is atomic: the
-//!   volume gets all files or none.
+//! - A new volume is filled with the files that the image has at the volume's mount point. The copy
+//!   is atomic: the volume gets all files or none.
 //!
 //! **Events**: `create`, `destroy` and `prune`. The component `container` publishes `mount` and
 //! `unmount`, because it knows the mount point.

@@ -51,8 +51,8 @@ impl VolumeRecord {
         self.labels.contains_key(ANONYMOUS)
     }
 
-    /// Returns whether this existing volume satisfies a create request. The labels are ignored, as
-    /// in Docker. A request without options matches every volume.
+    /// Returns whether a create request matches this existing volume. Labels are ignored, as in
+    /// Docker. A request without options matches any volume.
     pub(super) fn fits(&self, request: &NewVolume) -> bool {
         request.options.is_empty() || request.options == self.options
     }

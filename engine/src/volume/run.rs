@@ -64,7 +64,7 @@ impl StoredVolume {
     }
 }
 
-/// A lock on one volume name. While this value exists, no other thread can change the volume. The
+/// A lock on one volume name. While the lock is held, no other thread can change the volume. The
 /// volume does not need to exist yet.
 struct VolumeLock<'a> {
     inner: &'a VolumesInner,
@@ -170,8 +170,8 @@ impl Volumes {
                     removed.push(volume.name);
                     freed += bytes;
                 }
-                // The list is stale: a container now uses this volume, or another client has
-                // removed it.
+                // Since the volumes were listed, a container has started to use this one, or
+                // another client has removed it.
                 Err(VolumeError::InUse { .. } | VolumeError::NotFound { .. }) => {}
                 Err(error) => {
                     tracing::warn!(volume = volume.name, %error, source = ?std::error::Error::source(&error), "an unused volume cannot be removed");

@@ -109,7 +109,7 @@ pub(crate) async fn run(containers: &Containers, name: &str, config: ContainerCo
     assert!(containers.start(name).await.unwrap());
 }
 
-/// Waits until the container has this state, or until it is removed (`None`).
+/// Waits until the container reaches `state`. If `state` is `None`, waits until it is removed.
 pub(crate) async fn until(containers: &Containers, name: &str, state: Option<ContainerState>) {
     let what = format!("{name} to be {state:?}");
     wait_for(&what, async || containers.get(name).ok().map(|details| details.state) == state).await;

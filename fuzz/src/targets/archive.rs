@@ -69,7 +69,7 @@ fn from_lines(lines: &[u8], outside: &str) -> Vec<u8> {
         let kind = EntryType::new(kind.first().copied().unwrap_or_default());
         let (link, content): (&[u8], Vec<u8>) = match kind {
             EntryType::Link | EntryType::Symlink => (value, Vec::new()),
-            // The length field of a PAX record counts its own three digits, a space and a newline.
+            // A PAX record's length includes 5 extra bytes: three digits, a space and a newline.
             EntryType::XHeader => (b"", [format!("{:03} ", value.len() + 5).as_bytes(), value, b"\n"].concat()),
             _ => (b"", value.to_vec()),
         };

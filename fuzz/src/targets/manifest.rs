@@ -30,7 +30,7 @@ struct Parts {
     layer: Vec<u8>,
     config: Vec<u8>,
     manifest: Vec<u8>,
-    /// Empty if the image comes from a registry.
+    /// The image index. Empty if the image comes from a registry.
     index: Vec<u8>,
 }
 

@@ -1,9 +1,8 @@
 //! Parses tmpfs options and volume options, and normalizes a mount target. The input lines are: the
 //! options, the volume type, the volume device, and the target.
 //!
-//! Properties: tmpfs options cannot turn the mount into another kind of mount, and the last option
-//! wins. The kernel receives only options that the user wrote. A normalized target stays below the
-//! root.
+//! Properties: tmpfs options cannot change the mount type. If options conflict, the last one wins.
+//! The kernel receives only options that the user wrote. A normalized target stays below the root.
 
 // Include the file directly, because depending on the whole engine would double the build time.
 #[path = "../../../engine/src/volume/options.rs"]

@@ -37,7 +37,7 @@ fn round_trip<T: Debug + PartialEq>(input: &[u8], decode: fn(&[u8]) -> Option<T>
     true
 }
 
-/// Checks the messages and files that are JSON.
+/// Checks that the JSON messages and JSON files survive a round trip.
 fn check_json(input: &[u8]) -> bool {
     macro_rules! survives {
         ($kind:ty) => {

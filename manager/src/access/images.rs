@@ -14,9 +14,8 @@ use crate::limits::{
 use crate::rate_limit::RateLimit;
 use crate::store::State;
 
-/// The list of image sources starts with at most this many nodes that have run a task with the
-/// image. The rest of the list is for managers and other nodes, because an operator may have pulled
-/// the image there.
+/// Maximum number of image sources that are chosen because they have run the image. The remaining
+/// sources are managers and other nodes, where an operator may have pulled the image.
 const USERS_MAX: usize = 4;
 
 /// Returns whether a container spec refers to the image with this registry digest.
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_has_the_image_is_preferred_as_the_copy_source() {
+    fn image_is_preferably_copied_from_a_node_that_runs_it() {
         let (mut world, [task, _, running]) = world();
         world.report(running, TaskState::Running);
         world.set_node_state(2, NodeState::Down);

@@ -16,7 +16,7 @@ use crate::store::{ChangedObjects, ResolvedFiles, State};
 /// the nodes then check all their files.
 const CHANGED_FILES_MAX: usize = 1_000;
 
-/// A task that should run on the calling node. It can be used without holding the state lock.
+/// A task that should run on the calling node. This struct can be used without the state lock.
 #[derive(Debug)]
 pub struct OwnTask {
     id: TaskId,

@@ -65,7 +65,7 @@ struct TunnelTable {
 /// A tunnel that was offered to a node and is waiting for the node to accept it.
 struct OfferedTunnel {
     from_user: Replies<pb::TunnelPart>,
-    /// Receives the stream of the node.
+    /// Passes the node's stream to the waiting user call, once the node accepts the tunnel.
     accepted: oneshot::Sender<Parts>,
 }
 
@@ -83,8 +83,7 @@ struct OfferListener {
 }
 
 impl OfferListener {
-    /// Adds the node to the table. If the node already has a stream of offers, that older stream
-    /// ends.
+    /// Registers the node as a listener. This ends the node's previous offer stream, if any.
     fn new(table: &Arc<Mutex<TunnelTable>>, node: NodeId) -> Self {
         let (sender, offers) = mpsc::channel(TUNNELS_MAX);
         table.lock().listeners.insert(node, sender);
@@ -106,7 +105,8 @@ impl Drop for OfferListener {
     fn drop(&mut self) {
         self.offers.close();
         let mut table = self.table.lock();
-        // Remove only a closed sender. An open one belongs to the node's newer stream.
+        // Remove the sender only if it is closed. An open sender belongs to a newer offer stream
+        // from the same node.
         if table.listeners.get(&self.node).is_some_and(mpsc::Sender::is_closed) {
             table.listeners.remove(&self.node);
         }
@@ -144,8 +144,8 @@ impl AccessService {
         self.store.read().node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
     }
 
-    /// Admits and logs a new tunnel. Returns the node of the target task, and the offer to send to
-    /// that node.
+    /// Checks and logs a tunnel request. Returns the node that runs the target task, and the offer
+    /// to send to that node.
     fn admit(&self, start: &pb::TunnelStart, manager: NodeId) -> Result<(NodeId, pb::TunnelOffer), AccessError> {
         let task = TaskId::from_bytes(&start.task)?;
         let found = {
@@ -363,7 +363,7 @@ impl Tunnels for AccessService {
         let start = from_user.message().await?.and_then(|part| part.start).ok_or(AccessError::NoStart)?;
         let (node, offer) = self.admit(&start, manager)?;
         let from_node = self.connect(node, offer, from_user.boxed()).await?;
-        // The stream keeps the permit until the user's call ends.
+        // Move the permit into the stream, so that it is held until the user's call ends.
         let parts = relayed(from_node, &self.stop).inspect(move |_| {
             let _held = &permit;
         });

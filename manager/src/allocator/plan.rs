@@ -87,7 +87,7 @@ impl AllocatorPass {
         None
     }
 
-    /// Schedules an earlier full scan after a proposal was refused.
+    /// Records that a proposal was refused, so that the next full scan runs sooner.
     pub fn refused(&mut self) {
         self.wait = RETRY_AFTER;
     }
@@ -147,8 +147,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Each generated service needs some dynamic ports, and may also request a fixed port from
-        /// the dynamic range.
+        /// Each randomly generated service asks for some dynamically assigned ports. It may also
+        /// ask for one specific port in the dynamic range.
         #[test]
         fn allocator_never_assigns_the_same_port_twice_in_one_pass(services in prop::collection::vec((0u16..4, any::<bool>()), 1..8)) {
             let mut world = World::new(1);

@@ -46,7 +46,7 @@ pub enum ApiError {
         /// Kind and name of the object.
         what: String,
     },
-    /// The request is not possible in the current state of the service's update.
+    /// The request is not allowed in the service's current update state.
     #[error(transparent)]
     Rollout(#[from] super::rollout::RolloutError),
     /// The name in the new spec differs from the name of the service.
@@ -162,7 +162,7 @@ pub enum ApiError {
     /// Another request replaced the new join token before this call could return the token.
     #[error("make a join token: another one has already replaced it; see `skep swarm join-token`")]
     TokenGone,
-    /// The standard join token in the state cannot be parsed.
+    /// The standard (unlimited) join token that is stored in the cluster state cannot be parsed.
     #[error("replace the join token")]
     Token(#[from] TokenError),
     /// The request changes the Raft timing. The timing must be the same on all managers, so it is

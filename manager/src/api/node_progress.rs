@@ -1,5 +1,5 @@
-//! Reports whether a node has reached its requested availability. The report contains each task
-//! that must still leave the node or start on the node, and explains why the task waits.
+//! Reports whether a change of a node's availability, such as a drain, is complete. The report
+//! lists each task that must still leave the node or start on it, and explains why the task waits.
 
 use std::collections::BTreeSet;
 
@@ -103,9 +103,9 @@ impl<'a> NodeProgressBuilder<'a> {
             self.state.slot(task.service, task.slot).skip_while(|other| other.id != task.id).skip(1).collect();
         let next = newer.iter().rev().find(|next| next.is_live());
         let failed = newer.iter().rev().find(|ended| ended.status.state.is_failure());
-        // Mention the service's minimum of running tasks only if it can be what keeps the old task
-        // here: the replacement has no node, or an earlier one has failed. Otherwise the old task
-        // stops as soon as its replacement runs.
+        // Mention the service's minimum of running tasks only if the replacement is stuck: it has
+        // no node, or an earlier replacement has failed. In all other cases, the old task stops as
+        // soon as its replacement runs.
         let is_held = failed.is_some() || next.is_none_or(|next| next.node.is_none());
         let minimum = if is_held { self.minimum_reason(task) } else { None };
         let failed = failed.map(|ended| format!("its replacement failed: {}", ended.status.error));
@@ -151,8 +151,9 @@ impl<'a> NodeProgressBuilder<'a> {
             let newest = self.state.slot(service.id, Slot::Node(self.node.id)).last();
             match newest {
                 Some(task) if task.status.state == TaskState::Running && task.desired.is_live() => {}
-                // This task has ended and will never be replaced. The orchestrator stops and
-                // replaces a task in one transaction, so any replacement would already exist.
+                // Do not wait for this task: it has ended and will never be replaced. A replacement
+                // would already exist, because the orchestrator stops and replaces a task in one
+                // transaction.
                 Some(task) if task.status.state.has_ended_by_itself() => {}
                 Some(task) if task.is_live() => {
                     let why = self.waiting(task);

@@ -62,7 +62,7 @@ pub fn pause(state: &State, service: &Service, now: Moment) -> Result<Change, Ro
     Ok(set_status(service, status))
 }
 
-/// Returns the change that resumes a paused update. Earlier failures no longer count.
+/// Returns the change that resumes a paused update and resets its failure count.
 ///
 /// # Errors
 /// If the update is not paused.
@@ -80,8 +80,8 @@ pub fn resume(service: &Service, now: Moment) -> Result<Change, RolloutError> {
 /// Returns `None` if the update is in another state, or if `spec` changes more than the replica
 /// count.
 ///
-/// A new spec version must be avoided because it would restart the failed update. That would stop
-/// one more running task, and use the failed spec for the new slots.
+/// A new spec version would restart the failed update. The update would then stop another running
+/// task, and the new slots would get the spec that failed.
 #[must_use]
 pub fn scale_in_pause(state: &State, service: &Service, if_version: u64, spec: &ServiceSpec) -> Option<Change> {
     let Mode::Replicated { replicas } = spec.mode else { return None };
@@ -107,8 +107,8 @@ pub fn abort(state: &State, service: &Service, now: Moment) -> Result<Change, Ro
     rollback(service, service.last_good_version())
 }
 
-/// Returns the update status if the update still has tasks to replace or monitor. An update also
-/// counts as unfinished right after a spec change, before the orchestrator has stored a status.
+/// Returns the status of an unfinished update, that is, one with tasks left to replace or monitor.
+/// This includes an update that is so new that the orchestrator has not yet stored its status.
 fn unfinished(state: &State, service: &Service, now: Moment, verb: &'static str) -> Result<UpdateStatus, RolloutError> {
     let freshness = service.freshness();
     let node_of = |task: &Task| task.node.and_then(|node| state.node(node)).map(Arc::as_ref);

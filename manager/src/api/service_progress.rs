@@ -131,8 +131,8 @@ impl<'a> ServiceProgressBuilder<'a> {
         }
     }
 
-    /// Returns whether the service needs a running task in this slot. A global service needs no
-    /// task on a paused node, although an old task continues to run there.
+    /// Returns whether the service needs a running task in this slot. Returns false for a global
+    /// service's slot on a paused node, even if an old task still runs there.
     fn is_counted(&self, slot: Slot) -> bool {
         match slot {
             Slot::Replica(_) => true,
@@ -164,9 +164,9 @@ impl<'a> ServiceProgressBuilder<'a> {
         self.freshness.is_current(task, || node_of(self.state, task))
     }
 
-    /// Explains why a task does not run. Returns the first available of these: the task's own
-    /// error, the reason why it waits, or the error of the slot's previous task. The last one helps
-    /// in a crash loop, where the newest task is often just starting and has no error yet.
+    /// Explains why a task is not running. Returns the task's own error or, if there is none, the
+    /// reason why it waits. Falls back to the error of the slot's previous task. This helps in a
+    /// crash loop, where the newest task is often just starting and has no error yet.
     fn error<'b>(&'b self, task: &'b Task, slot_tasks: &[&'b Task]) -> &'b str {
         let status = self.leader_state.status(task);
         if !status.error.is_empty() || status.state >= TaskState::Running {

@@ -6,8 +6,8 @@ use skep_proto::model::{DesiredState, Node, NodeId, NodeRole, NodeState, Task};
 use super::error::ApiError;
 use crate::store::State;
 
-/// Returns a message if a prepared task must wait for an older task in the same slot. The older
-/// task is on a node that is down, so it may still be running.
+/// Returns a message if a task is ready to start but must wait for an older task in its slot. This
+/// happens when the older task's node is down, because that task may still be running.
 #[must_use]
 pub fn wait_reason(state: &State, task: &Task) -> Option<String> {
     if task.desired != DesiredState::Ready {
@@ -32,8 +32,8 @@ pub fn count_single_writers(state: &State, node: NodeId) -> usize {
 ///
 /// Without `force`, the node must be down, and all its single-writer tasks must have stopped.
 /// Otherwise the node's containers could continue to run while their replacements start on other
-/// nodes. With `force`, the operator confirms that the machine is off. That cannot be true of a
-/// connected node. So even `force` does not remove a connected node that has single-writer tasks.
+/// nodes. By passing `force`, the operator confirms that the machine is off. A connected node is
+/// clearly not off, so its removal is still refused if it has single-writer tasks.
 ///
 /// A manager can be removed only if it is down, and only with `force`. The caller must also check
 /// that the remaining managers keep a quorum.

@@ -21,7 +21,7 @@ pub(super) struct TaskLoad {
     pub(super) metric_millis: Option<u64>,
 }
 
-/// The number of replicas that is needed according to one measurement.
+/// The replica count that one kind of measurement, such as CPU usage, calls for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReplicaNeed {
     pub(super) replicas: u32,

@@ -12,12 +12,12 @@ use crate::store::{Change, State, UsageAnswers};
 /// Time between two rounds. An agent must answer within this time.
 pub const PERIOD: Duration = Duration::from_secs(3);
 
-/// Number of consecutive rounds that must need a change before a service is scaled. A single round
-/// may only show a short spike, such as a program's startup.
+/// A service is scaled only after at least this many consecutive rounds ask for a change. A single
+/// round may only show a short spike, such as a program's startup.
 const ROUNDS_MIN: u32 = 2;
 
-/// One scaling step may add this many replicas or double the replica count, whichever adds more.
-/// The limit prevents one wrong measurement from filling the cluster.
+/// Limit for one scale-up step: the step adds at most this many replicas, or doubles the count if
+/// that is more. This prevents one wrong measurement from filling the cluster.
 const SCALE_UP_STEP: u32 = 4;
 
 /// The data that the autoscaler keeps between two rounds.
@@ -35,8 +35,8 @@ struct Trend {
     /// The service's spec version and replica count during the trend.
     basis: (u64, u32),
     rounds: u32,
-    /// The most cautious result of all rounds in the trend: the replica count that is closest to
-    /// the current count.
+    /// The smallest change that any round in the trend asked for, that is, the needed replica count
+    /// closest to the current count.
     need: ReplicaNeed,
 }
 

@@ -49,7 +49,7 @@ impl ScaledWorld {
     }
 
     /// Answers the previous round's measurement requests, plans a round, and returns the new
-    /// replica count. `measure` gets the task index and the round number.
+    /// replica count. The callback `measure` is called with the task index and the round number.
     fn round(&mut self, measure: impl Fn(usize, u64) -> Option<pb::TaskUsage>) -> u32 {
         self.rounds += 1;
         let asked = self.plan.requests.values().flat_map(|request| &request.tasks).enumerate();

@@ -1,5 +1,5 @@
-//! Creates root certificates and node certificates. Callers pass in the current time. Signatures
-//! are randomized, but no code here depends on their exact bytes.
+//! Creates root certificates and node certificates. Callers pass in the current time. The only
+//! nondeterministic part is the signatures, and no code here depends on their exact bytes.
 
 use std::time::Duration;
 
@@ -61,8 +61,8 @@ impl<'a> Root<'a> {
     }
 }
 
-/// Signs a certificate for the key in the signing request, and returns it as PEM. Uses the given
-/// subject, and ignores the subject in the request.
+/// Issues a certificate for the key in the signing request, and returns it as PEM. The subject
+/// comes from the caller. The subject in the signing request is ignored.
 ///
 /// # Errors
 /// If the request or the root cannot be used.
@@ -80,8 +80,9 @@ pub fn sign_request(root: &Root<'_>, request: &str, subject: Subject, now: Momen
     Ok(signed.pem() + root.chain)
 }
 
-/// Signs a new certificate for a node's existing key. The caller has the root key, so no other
-/// manager is needed. Do not use this if the node's key was stolen: the node then needs a new key.
+/// Issues a new certificate for a node's existing key. This works without another manager, because
+/// the caller has the root key. Do not use this if the node's key was stolen: the node then needs a
+/// new key.
 ///
 /// # Errors
 /// If the key or the root cannot be used.

@@ -26,7 +26,8 @@ pub enum CaError {
     /// The request resumes an earlier join attempt, but that attempt created no node.
     #[error("join: the interrupted join had not created a node yet; run the join command again")]
     UnknownAttempt,
-    /// The request resumes an earlier join attempt, but that attempt's node has already connected.
+    /// The request resumes an earlier join attempt, but the node that it created has already
+    /// connected.
     #[error(
         "join: node {node} of this join attempt has already connected; leave the swarm on this machine and join again"
     )]

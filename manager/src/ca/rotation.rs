@@ -22,8 +22,8 @@ use crate::store::{LeaderState, RotationProgress, State};
 /// milliseconds.
 pub const RENEWALS_MAX: usize = 30;
 
-/// Time after which an unfinished renewal no longer counts towards [`RENEWALS_MAX`]. Another node
-/// can then start its renewal, and the slow node continues to try.
+/// Time after which an unfinished renewal no longer counts towards [`RENEWALS_MAX`]. This lets
+/// another node start its renewal while the slow node keeps retrying.
 pub const RENEWAL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The progress of one node in the rotation.
@@ -44,8 +44,8 @@ pub struct RotationNode {
 /// What the caller must do next to advance the root rotation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RotationPlan {
-    /// Nodes that must renew their certificates now. The value is the time at which the node was
-    /// told to renew.
+    /// The nodes that must renew their certificates now, each with the time at which it was told to
+    /// renew.
     pub renewing: BTreeMap<NodeId, Moment>,
     /// Whether the rotation is complete: every node has a certificate from the new root, except for
     /// nodes that the rotation has skipped (abandoned).
@@ -114,10 +114,10 @@ fn progress(nodes: &[RotationNode]) -> RotationProgress {
     }
 }
 
-/// Returns the cluster object with the rotation finished, or `None` if no rotation is running. The
-/// new root replaces the old root. All join tokens become invalid, because they contain the old
-/// root's digest. So the given tokens replace the standard tokens, and all additional tokens are
-/// removed.
+/// Finishes the rotation and returns the updated cluster, or `None` if no rotation is running. The
+/// new root replaces the old root. This invalidates all join tokens, because they contain the old
+/// root's digest. So `worker_token` and `manager_token` become the standard tokens, and all
+/// additional tokens are removed.
 #[must_use]
 pub fn finished(cluster: &Cluster, worker_token: String, manager_token: String) -> Option<Cluster> {
     let mut after = cluster.clone();

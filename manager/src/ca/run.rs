@@ -98,10 +98,10 @@ impl InitialCluster {
     }
 }
 
-/// Lets this manager renew its own certificate if it expires soon. This is needed after the cluster
-/// was off for months: all manager certificates have then expired, so no manager can ask another
-/// one for a renewal. Returns `None` if no renewal is needed, or if this manager is not in the
-/// state.
+/// Renews this manager's own certificate locally if it expires soon. This is needed after the
+/// cluster was shut down for months: all manager certificates have expired, so no manager can ask
+/// another one for a renewal. Returns `None` if no renewal is needed, or if the cluster state does
+/// not list this manager.
 ///
 /// # Errors
 /// If the key or the root cannot be used.

@@ -59,8 +59,8 @@ impl CaService {
         }
     }
 
-    /// Signs a new certificate for the caller, and returns the updated node object. The role comes
-    /// from the state, not from the old certificate.
+    /// Signs a new certificate for the caller, and returns the updated node object. The certificate
+    /// gets the node's current role from the cluster state, not the role in the old certificate.
     fn renewed_node(&self, caller: Caller, csr: &str) -> Result<Node, CaError> {
         let cluster = self.cluster()?;
         let mut node = {

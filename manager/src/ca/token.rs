@@ -43,8 +43,8 @@ pub fn check_token(cluster: &Cluster, token: &str, now: Moment) -> Result<Accept
     Ok(accepted)
 }
 
-/// Gives one use back to a join token, after a machine joined with it but never connected. Returns
-/// the updated cluster, or `None` if the token has no usage limit.
+/// Refunds one use of a join token. Called when a machine joined with the token but never
+/// connected. Returns the updated cluster, or `None` if the token has no usage limit.
 #[must_use]
 pub fn return_use(cluster: &Cluster, token: &str, role: NodeRole) -> Option<Cluster> {
     let token: JoinToken = token.parse().ok()?;

@@ -15,12 +15,12 @@ pub enum StreamAdmission {
     Served(NodeId),
     /// This manager does not serve the node, but another manager may.
     Redirected,
-    /// The node was removed from the cluster. Before this manager sends the contained message to
-    /// the node, it must confirm that it is still the leader.
+    /// The node was removed from the cluster, and the message tells it so. This manager must
+    /// confirm that it is still the leader before it sends the message.
     Refused(NodeId, pb::EndSession),
 }
 
-/// Decides whether this manager serves a stream of this caller.
+/// Decides whether this manager accepts the caller's stream.
 ///
 /// A removed node is told about its removal, even if the node was away for a long time. Otherwise
 /// its containers would run forever. Only the leader sends this message, because a follower with a

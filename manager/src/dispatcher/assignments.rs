@@ -79,8 +79,8 @@ impl SentAssignments {
         pages.finish()
     }
 
-    /// Like [`Self::refresh`], but checks only the changed tasks in `news` if possible. This keeps
-    /// the cost of an update independent of the number of tasks on the node.
+    /// Like [`Self::refresh`], but where possible checks only the tasks that `news` lists as
+    /// changed. So the cost of an update does not grow with the number of tasks on the node.
     pub fn update(&mut self, node: NodeId, state: &State, news: &ChangedTasks) -> Vec<pb::Assignments> {
         let ChangedTasks::Known(changed) = news else { return self.refresh(node, state) };
         if !self.complete || state.node(node).is_none() {

@@ -26,9 +26,8 @@ pub enum PendingWrite {
         /// The statuses.
         reported: Vec<ObservedStatus>,
     },
-    /// Task statuses that need no acknowledgement, for example for tasks that stopped on an
-    /// unreachable node. They must be committed before any later write that marks the node as
-    /// ready.
+    /// Task statuses that need no acknowledgement, such as those of tasks that stopped on an
+    /// unreachable node. They must be committed before that node is marked ready again.
     Statuses(Vec<ObservedStatus>),
     /// The status of a node. The newest status replaces earlier ones in the same proposal.
     Node {

@@ -31,8 +31,8 @@ impl ClockLag {
         Self { as_of: now, late: Duration::ZERO }
     }
 
-    /// Returns the lag of a heartbeat check that was planned for the time `due`. The other two
-    /// arguments are the times when the leader started and finished reading the waiting messages.
+    /// Returns the lag of a heartbeat check that was scheduled for `due`. The leader started to
+    /// read the waiting messages at `began`, and finished at `ended`.
     #[must_use]
     pub fn measured(due: Moment, began: Moment, ended: Moment) -> Self {
         Self { as_of: began, late: ended.since(due) }
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deadline_check_is_considered_late_after_a_delay_of_more_than_one_second() {
+    fn clock_lag_of_up_to_one_second_is_tolerated() {
         let quick = ClockLag::measured(Moment(3_000), Moment(3_001), Moment(3_002));
         assert_eq!((quick.as_of, quick.is_too_long()), (Moment(3_001), false));
         let busy = ClockLag::measured(Moment(3_000), Moment(3_100), Moment(4_000));

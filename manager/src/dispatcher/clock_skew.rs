@@ -2,8 +2,8 @@
 //!
 //! Each heartbeat contains its send time and its expected network delay. A heartbeat can arrive
 //! later than expected, but never earlier. So the fastest of the last few heartbeats gives the most
-//! accurate result. One late heartbeat looks the same as a clock that is behind. So the leader
-//! reports such a clock only after at least two heartbeats.
+//! accurate result. A single late heartbeat would make the node's clock seem to be behind. So the
+//! leader needs at least two heartbeats before it reports that a clock is behind.
 
 use std::collections::VecDeque;
 
@@ -20,8 +20,8 @@ const STEP_MS: u64 = 100;
 /// A clock is out of sync if it differs from the leader's clock by at least this much. Log
 /// timestamps from different nodes are then no longer comparable.
 const OFF_MS: u64 = 1_000;
-/// A clock counts as in sync again when the skew falls below this value. The gap between this value
-/// and [`OFF_MS`] prevents repeated reports when the skew stays near the limit.
+/// A clock counts as in sync again when its skew falls below this threshold. The threshold is lower
+/// than [`OFF_MS`], so that a skew near the limit does not cause repeated reports.
 const IN_SYNC_MS: u64 = 500;
 
 /// The measured difference between one node's clock and the leader's clock.
@@ -38,7 +38,7 @@ pub struct SkewReport {
     /// Number of milliseconds by which the node's clock is ahead of the leader's clock. Negative if
     /// the node's clock is behind.
     pub ahead_ms: i64,
-    /// `Some(true)` if the clock has just gone out of sync, `Some(false)` if it is back in sync.
+    /// Set if the sync state has just changed: `true` for out of sync, `false` for back in sync.
     pub became_off: Option<bool>,
 }
 

@@ -33,7 +33,7 @@ pub enum DispatchError {
     TooLarge {
         /// The task.
         task: TaskId,
-        /// The field's unit and name, for the error message.
+        /// The unit and the name of the field, as they appear in the error message.
         what: &'static str,
         /// Size of the field.
         size: usize,

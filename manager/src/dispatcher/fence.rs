@@ -7,10 +7,10 @@
 //! the managers' part: it records how long each node was silent. If a node is down and was silent
 //! for a task's fence time, the module reports the task as stopped.
 //!
-//! The orchestrator waits for this report before it starts a replacement. The node can never start
-//! the old task again, for the following reason. To start the task, the node needs the leader to
-//! confirm a heartbeat. The leader does that only after the node is marked ready again. In the Raft
-//! log, the report comes before that entry. So the node is told to remove the task before any
+//! The orchestrator waits for this report before it starts a replacement. The node can never
+//! restart the old task, because a restart requires a heartbeat that the leader has confirmed. The
+//! leader confirms heartbeats only after the node is marked ready again. In the Raft log, the
+//! report comes before that "ready" entry. So the node is told to remove the task before any
 //! heartbeat is confirmed.
 
 use std::collections::BTreeMap;
@@ -33,8 +33,8 @@ pub struct FenceTimers {
 }
 
 impl FenceTimers {
-    /// Starts the timers of a node that is down. The argument `heard` is the time of the node's
-    /// last message to any leader. A later time is safe, but an earlier one is not.
+    /// Starts the timers of a node that is down. `heard` is the time at which any leader last heard
+    /// from the node. It is safe to pass a later time, but never an earlier one.
     pub fn start(&mut self, state: &State, node: NodeId, heard: Moment) {
         self.heard.insert(node, heard);
         let first = fenced_tasks(state, node).map(|(_, fence)| heard + fence).min();
@@ -44,8 +44,8 @@ impl FenceTimers {
         };
     }
 
-    /// Recomputes a node's timers. Call this once the node's "down" status is committed, because
-    /// the node may have received more tasks until then.
+    /// Recomputes a node's timers. Call this after the node's "down" status is committed, because
+    /// the node can still be assigned new tasks until that commit.
     pub fn restart(&mut self, state: &State, node: NodeId) {
         if let Some(&heard) = self.heard.get(&node) {
             self.start(state, node, heard);
@@ -99,9 +99,9 @@ fn has_left(state: &State, node: NodeId) -> bool {
     state.node(node).is_some_and(|node| node.has_left())
 }
 
-/// Returns the node's tasks that are configured to stop when it loses contact with the managers.
-/// Each task comes with its fence time: how long after the loss of contact it has certainly
-/// stopped. If the node has left the swarm, returns all its tasks with a fence time of zero.
+/// Returns the node's tasks that must stop when the node loses contact with the managers. Each task
+/// is paired with its fence time, the time without contact after which it has certainly stopped. If
+/// the node has left the swarm, returns all its tasks with a fence time of zero.
 fn fenced_tasks(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, Duration)> {
     let left = has_left(state, node);
     state.tasks_on(node).filter(|task| task.holds_resources()).filter_map(move |task| {

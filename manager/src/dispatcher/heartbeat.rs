@@ -26,17 +26,16 @@ const HEARTBEATS_PER_SECOND_MAX: usize = 1_000;
 /// twenty times a second, even with thousands of nodes.
 const DEADLINE_STEP_MS: u64 = 50;
 /// Minimum time that agents get to find a new leader, even if the heartbeat period is very short.
-/// An agent notices a dead manager when a ping times out. The ping timeout and the election
-/// together fit into this time.
+/// It covers the ping timeout, after which an agent notices the dead leader, plus one election.
 const RETURN_TIME_MIN: Duration = Duration::from_millis(2_900);
 /// Time that a new leader needs for each reconnecting agent, to do the TLS handshake and send all
 /// assignments.
 const RETURN_COST: Duration = Duration::from_millis(2);
 
-/// Returns the heartbeat period for all nodes, without jitter. In a large cluster, the configured
-/// period (`wanted`) is multiplied by the smallest whole number that keeps the heartbeat rate
-/// within the limit. With whole numbers, the period rarely changes. This matters because each
-/// change must be sent to every node.
+/// Returns the heartbeat period for all nodes, without jitter. In a large cluster, this is the
+/// smallest multiple of the configured period (`wanted`) that keeps the heartbeat rate within the
+/// limit. Using multiples makes the period change rarely, which matters because each change must be
+/// sent to every node.
 #[must_use]
 pub fn scaled_period(wanted: Duration, nodes: usize) -> Duration {
     let least = nodes.saturating_mul(1_000) / HEARTBEATS_PER_SECOND_MAX;
@@ -74,8 +73,8 @@ impl HeartbeatSettings {
         Self { period, previous_grace: None }
     }
 
-    /// Changes the heartbeat period. If the grace period gets shorter, the old one stays in effect
-    /// for one more grace period, so that the nodes have time to learn of the change.
+    /// Changes the heartbeat period. If this shortens the grace period, the old grace period
+    /// applies one last time, so that the nodes have time to learn of the change.
     pub fn set_period(&mut self, period: Duration, now: Moment) {
         let grace = self.grace(now);
         if std::mem::replace(&mut self.period, period) != period {
@@ -98,8 +97,8 @@ impl HeartbeatSettings {
 }
 
 /// Returns how long the nodes have to connect to a new leader: the grace period, plus the time that
-/// the leader needs to accept all agents. Docker allows twice the grace period. A small cluster
-/// does not need that long, and the old leader's tasks would be replaced later than necessary.
+/// the leader needs to accept all agents. Docker allows twice the grace period. In a small cluster,
+/// that would needlessly delay replacing the tasks that ran on the old leader's node.
 #[must_use]
 pub fn return_grace(period: Duration, nodes: usize) -> Duration {
     grace(period).max(RETURN_TIME_MIN) + RETURN_COST.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX))
@@ -140,10 +139,10 @@ impl Deadlines {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// Returns the nodes that were silent for the whole grace period, and stops watching them.
-    /// Other nodes whose deadline has passed get a new deadline. Returns no nodes if the leader
-    /// itself was delayed for too long. The callback `heard` returns the time of a node's last
-    /// message, or `None` if the node has no session.
+    /// Returns the nodes that were silent for the whole grace period, and stops watching them. Any
+    /// other expired deadline is moved forward. Returns no nodes if the leader itself was delayed
+    /// for too long. The callback `heard` returns the time of a node's last message, or `None` if
+    /// the node has no session.
     pub fn expire(&mut self, lag: ClockLag, grace: Duration, heard: impl Fn(NodeId) -> Option<Moment>) -> Vec<NodeId> {
         let now = lag.as_of;
         let mut silent = Vec::new();

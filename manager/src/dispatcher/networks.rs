@@ -38,8 +38,8 @@ pub struct SentNetworks {
 impl SentNetworks {
     /// Adds the node's network changes to the assignment messages (`pages`), and records them as
     /// sent. Network changes come first, because the agent needs a task's networks to prepare the
-    /// task. They are a field of the assignment message, because older agents ignore unknown fields
-    /// but not unknown message types.
+    /// task. They have no message type of their own, because older agents ignore unknown fields but
+    /// not unknown message types.
     pub fn add_to(&mut self, mut pages: Vec<pb::Assignments>, node: NodeId, state: &State) -> Vec<pb::Assignments> {
         let mut updates = self.update(node, state);
         let Some(last) = updates.pop() else { return pages };
@@ -103,7 +103,7 @@ fn add_network(state: &State, id: ObjectId, seen: Option<u64>, changes: &mut Vec
             changes.push(Change::Network(pb::Object::from(&**object)));
             changes.extend(state.networks().members(id).map(describe));
         }
-        // The network was removed, and its last tasks are stopping.
+        // Nothing to send: the network was removed, and its last tasks are stopping.
         (None, None) => {}
     }
 }

@@ -18,9 +18,9 @@ use super::settings::{SessionSettings, read_settings};
 use crate::group::Predecessor;
 use crate::store::{ChangedObjects, State};
 
-/// Minimum time from an agent's `Goodbye` message until its node is marked down and its tasks are
-/// replaced. The normal grace period applies if it is longer. This is enough time for an agent to
-/// restart during an upgrade.
+/// Minimum delay between an agent's `Goodbye` message and marking its node as down, which replaces
+/// its tasks. The delay is long enough for an agent to restart during an upgrade. If the normal
+/// grace period is longer, it is used instead.
 const GOODBYE_GRACE_MIN: Duration = Duration::from_secs(3);
 
 /// Status message of a node whose agent has stopped.
@@ -91,11 +91,11 @@ pub struct NodeMonitor {
     heartbeat: HeartbeatSettings,
     /// Number of nodes.
     nodes: usize,
-    /// For each node without a session, the last node state that the monitor has written. This
-    /// write may not be committed yet.
+    /// For each node without a session, the last node state that the monitor has proposed. The
+    /// proposal may not be committed yet.
     written_states: BTreeMap<NodeId, NodeState>,
     /// For each node without a session, the time of its last message. If the exact time is unknown,
-    /// this is the latest possible time.
+    /// an upper bound is stored.
     heard: BTreeMap<NodeId, Moment>,
     fence: FenceTimers,
 }
@@ -168,8 +168,8 @@ impl NodeMonitor {
     ) -> Vec<MonitorEffect> {
         self.heard.insert(node, now);
         match end {
-            // Move the deadline to one grace period after the node's last message. The stored
-            // deadline can be earlier than that, because heartbeats do not update it.
+            // Reset the deadline to one grace period after the node's last message. The old
+            // deadline may be too early, because heartbeats do not update it.
             SessionEnd::Lost | SessionEnd::Closed(_) => {
                 if self.deadlines.watches(node) {
                     self.deadlines.set(node, heard + self.heartbeat.grace(now));
@@ -277,9 +277,9 @@ impl NodeMonitor {
     }
 }
 
-/// Returns the write that marks a node as ready and stores its description. Returns `None` if the
-/// write would change nothing. Set `is_latest` only if all earlier writes for this node are known
-/// to be committed.
+/// Returns the write that marks a node as ready and stores its description. The write is skipped
+/// (`None`) if `is_latest` is set and nothing would change. Set `is_latest` only if all earlier
+/// writes for this node are known to be committed.
 fn ready_write(
     known: Option<&Arc<Node>>,
     is_latest: bool,
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_returns_quickly_is_marked_as_ready_again() {
+    fn node_that_reconnects_quickly_is_marked_as_ready_again() {
         let (mut world, mut monitor) = two_nodes();
         world.wait(SECOND * 4);
         let effects = monitor.check_deadlines(&world.state, ClockLag::none(world.now), |_| None);
@@ -483,7 +483,7 @@ mod tests {
                 SessionEvent::Started { node, address, description: Box::default() },
             );
         }
-        // Wait until just before the stored deadlines expire. Heartbeats do not extend them.
+        // Advance to just before the initial deadlines. Heartbeats do not move these deadlines.
         world.wait(Duration::from_millis(2_800));
         let heard = world.now;
         let lost = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Lost, heard };

@@ -16,8 +16,8 @@ use skep_proto::pb::agent_message::Message as FromAgent;
 
 use crate::limits::{ALLOWANCE, ENTRY_PRICE, KIB_PRICE, MESSAGE_PRICE, TASK_PRICE};
 
-/// The rate limit of one node, as a leaky bucket. Each message adds to the node's debt, which
-/// decreases as real time passes.
+/// Rate limiter for one node (a leaky bucket). Each message adds its cost to the node's debt, and
+/// the debt drains over time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RateLimiter {
     debt: Duration,

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::rate_limiter::RateLimiter;
 
-/// [`SessionHandle::last_heard_ms`] has this value while the session has paused reading. The node
-/// cannot miss its heartbeat deadline during the pause.
+/// Sentinel for [`SessionHandle::last_heard_ms`] while the session has paused reading. The node's
+/// heartbeat timeout is suspended during the pause.
 const NOT_READING: u64 = u64::MAX;
 
 /// The handle through which the leader's loops communicate with a session.
@@ -59,7 +59,7 @@ impl SessionHandle {
 
     /// Records that the session has paused reading from its node. The node counts as alive until
     /// the next call to [`SessionHandle::record_message`].
-    pub fn pause_silence(&self) {
+    pub fn pause_timeout(&self) {
         self.last_heard_ms.store(NOT_READING, Ordering::Relaxed);
     }
 
@@ -120,8 +120,8 @@ pub struct Registry(Arc<Mutex<Sessions>>);
 #[derive(Debug, Default)]
 struct Sessions {
     open: BTreeMap<NodeId, Arc<SessionHandle>>,
-    /// The rate limiters of nodes that have no session. An entry can be removed once the node's
-    /// rate limit has fully recovered (see [`RateLimiter`]).
+    /// Rate limiters of disconnected nodes, kept so that reconnecting does not reset the limit. An
+    /// entry can be removed once its debt is zero (see [`RateLimiter`]).
     debts: BTreeMap<NodeId, RateLimiter>,
 }
 
@@ -225,9 +225,9 @@ mod tests {
     }
 
     #[test]
-    fn node_does_not_time_out_while_the_leader_has_paused_reading_from_the_node() {
+    fn node_does_not_time_out_while_the_leader_throttles_it() {
         let handle = SessionHandle::new(SessionId::new(1), Moment(1));
-        handle.pause_silence();
+        handle.pause_timeout();
         assert_eq!(handle.last_heard(Moment(99)), Moment(99));
         handle.record_message(Moment(100));
         assert_eq!(handle.last_heard(Moment(200)), Moment(100));

@@ -31,10 +31,10 @@ const CONFIRMATIONS_MAX: usize = 4_096;
 /// Delay before a failed proposal is retried. It gives the Raft log time to recover, and this
 /// manager time to learn of a new leader.
 const RETRY: Duration = Duration::from_millis(100);
-/// Number of times that the monitor yields to Tokio so that all waiting messages are read. In each
-/// round, Tokio runs all ready async tasks, which read from up to a thousand sockets and pass the
-/// messages on. So eight rounds are enough for 5,000 nodes. On an idle manager, the rounds take
-/// only microseconds.
+/// Number of times that the monitor yields to Tokio, to let sessions read all waiting messages.
+/// During each yield, Tokio runs all ready async tasks, which read from up to a thousand sockets
+/// and pass the messages on. So eight yields are enough for 5,000 nodes. On an idle manager, they
+/// take only microseconds.
 const READ_ROUNDS: usize = 8;
 /// Maximum time that the monitor loop sleeps. The exact value does not matter, because every
 /// deadline wakes the loop anyway.

@@ -80,7 +80,8 @@ impl Dispatcher {
         Self { store, registry, clock: Clock::start(), channels, own, leader, before: None }
     }
 
-    /// Returns a copy of this service for the leader's loops to use during one Raft term.
+    /// Returns a clone of this service for the Raft term that this manager has just won. The
+    /// leader's loops use this clone.
     #[must_use]
     pub fn in_term(&self, won: Leadership) -> Self {
         Self { store: self.store.in_term(won.term), before: won.before, ..self.clone() }
@@ -164,7 +165,7 @@ impl pb::dispatcher_server::Dispatcher for Dispatcher {
     }
 }
 
-/// Ends a stream for which no session was opened. `end_session` is the only message on this stream.
+/// Rejects a stream without opening a session. Sends `end_session` as the stream's only message.
 fn send_end(out: &Outgoing, end_session: pb::EndSession) {
     out.try_send(Ok(say(ToAgent::EndSession(end_session)))).expect("the channel is new and has room");
 }
@@ -185,9 +186,8 @@ impl AgentStream {
         let (clock, registry) = (&self.dispatcher.clock, &self.dispatcher.registry);
         let session = SessionId::new(sys::random_bits());
         let handle = Arc::new(SessionHandle::new(session, clock.now()));
-        // Register the session before reading the `Hello` message, because registering ends the
-        // node's older sessions. So a node that opens many streams uses memory only for the newest
-        // one.
+        // Register the session before reading the `Hello` message. Registering ends the node's
+        // older sessions, so a node cannot use up memory by opening many streams.
         registry.register(self.node, Arc::clone(&handle));
         let end = self.serve(&handle, inbound, out).await;
         tracing::debug!(node.id = %self.node, %session, ?end, "session ended");
@@ -243,7 +243,7 @@ impl AgentStream {
         let wait = handle.spend(self.dispatcher.clock.now(), price);
         if !wait.is_zero() {
             tracing::warn!(node.id = %self.node, wait_ms = millis(wait), "a node sends too much; its session must wait");
-            handle.pause_silence();
+            handle.pause_timeout();
             tokio::time::sleep(wait).await;
             handle.record_message(self.dispatcher.clock.now());
         }
@@ -266,16 +266,16 @@ fn close(out: &Outgoing, end_session: pb::EndSession) -> SessionEnd {
     SessionEnd::Closed(end_session)
 }
 
-/// If the message tells a node that it was removed, adds a proof that is signed with the root key.
-/// Agents require this proof, because a removed manager still has its certificate and could forge
-/// the message.
+/// If the message tells a node that it was removed, adds a proof signed with the root key. Without
+/// this proof, a removed manager could forge the message, because it still has its certificate. So
+/// agents require the proof.
 fn with_removal_proof(store: &Store, node: NodeId, end_session: pb::EndSession) -> pb::EndSession {
     let proof = if end_session.removed { proof(store, Claim::Removed(node)) } else { String::new() };
     pb::EndSession { proof, ..end_session }
 }
 
-/// Adds a signed proof of the current cluster epoch to the `Welcome` message, if the agent knows
-/// only an older epoch.
+/// If the agent's cluster epoch is outdated, adds a signed proof of the current epoch to the
+/// `Welcome` message.
 fn with_epoch_proof(store: &Store, mut message: pb::ManagerMessage, known: ClusterEpoch) -> pb::ManagerMessage {
     if let Some(ToAgent::Welcome(welcome)) = &mut message.message
         && known < ClusterEpoch(welcome.epoch)

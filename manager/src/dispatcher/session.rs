@@ -27,9 +27,9 @@ pub struct NodeSession {
     credentials: Option<NodeCredentials>,
     /// Whether the agent must renew its certificate now.
     is_to_renew: bool,
-    /// The certificate policy that was last sent to the agent. It has three parts: the node's role,
-    /// the digest of the new root certificates, and whether the agent must renew its certificate.
-    /// The digest is empty if the agent already trusted these roots.
+    /// The certificate policy that was last sent to the agent: (node role, digest of the new root
+    /// certificates, whether to renew). The digest is empty if the agent already trusted these
+    /// roots.
     sent_policy: Option<(NodeRole, Vec<u8>, bool)>,
     /// Why some items in a report were refused. The next acknowledgement carries this text to the
     /// agent.
@@ -201,7 +201,7 @@ impl NodeSession {
     /// Returns the acknowledgement of a report whose statuses are committed.
     pub fn acknowledge_report(&mut self, seq: u64) -> pb::ManagerMessage {
         self.stored_seq = self.stored_seq.max(seq);
-        // Also acknowledge later reports if they contained nothing that must be committed.
+        // Also acknowledge any newer reports, if none of them has statuses to commit.
         let upto = if self.stored_seq == self.storing_seq { self.newest_seq } else { seq };
         self.ack(upto)
     }
@@ -243,10 +243,10 @@ impl NodeSession {
     /// memory.
     ///
     /// Skips unknown tasks and already stored states, because an agent reports every task again in
-    /// each new session. An invalid item is refused, but the rest of the report is accepted. Ending
-    /// the session would not help, because the agent would send the same item again. Also, a
-    /// correct agent can send an invalid item: after a restore from a backup, its task may belong
-    /// to another node.
+    /// each new session. An invalid item is refused, but the rest of the report is accepted. The
+    /// session stays open for two reasons: the agent would only resend the item, and even a correct
+    /// agent can send one. For example, after a restore from a backup, its task may belong to
+    /// another node.
     fn sort_report(&mut self, reports: Vec<pb::TaskReport>, state: &State) -> SortedReport {
         let mut sorted = SortedReport::default();
         for report in reports {
@@ -284,7 +284,7 @@ struct SortedReport {
     refused: RefusedItems,
 }
 
-/// The reason why the first item was refused, and the number of further refused items.
+/// Summary of a report's refused items: why the first one was refused, and how many more there are.
 #[derive(Debug, Default)]
 struct RefusedItems {
     first: Option<DispatchError>,

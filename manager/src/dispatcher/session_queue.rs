@@ -45,8 +45,8 @@ pub enum SessionAction {
 }
 
 /// Adds two timestamps to a `Welcome` message: the arrival time of the agent's `Hello`, and the
-/// current time. The caller must do this immediately before it sends the message. Otherwise the
-/// agent would mistake the time in the queue for a network delay.
+/// current time. Call this right before the message is sent. Otherwise the agent would count the
+/// time that the message spent in the send queue as network delay.
 #[must_use]
 pub fn with_timestamps(mut message: pb::ManagerMessage, hello_at: Moment, now: Moment) -> pb::ManagerMessage {
     if let Some(ToAgent::Welcome(welcome)) = &mut message.message {

@@ -1,5 +1,5 @@
-//! The HTTP bodies of forwarded calls. A request body can be sent again, and a response body can
-//! end early.
+//! The HTTP bodies of forwarded calls: request bodies that can be replayed for a retry, and
+//! response bodies that can be aborted with an error.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -69,8 +69,8 @@ impl ReplayBody {
         (first || kept.is_stored).then(|| AttemptBody { kept: Arc::clone(&self.0), number, next: 0 })
     }
 
-    /// Returns the whole body, so that this manager can serve the call itself. The call can then no
-    /// longer be forwarded. If it was never forwarded, the result is the original body.
+    /// Returns the whole body, so that this manager can serve the call itself. After this, the call
+    /// cannot be forwarded. If no forwarding was attempted, returns the original body unwrapped.
     #[must_use]
     pub fn into_body(self) -> Option<Body> {
         let shared = match Arc::try_unwrap(self.0) {
@@ -158,8 +158,8 @@ fn frame(part: BodyPart) -> Frame<Bytes> {
 }
 
 /// Relays the leader's response to the caller. If the connection breaks, the error is sent in the
-/// trailers, where gRPC clients expect it. The value in the field `held` is dropped only after the
-/// response has ended.
+/// trailers, where gRPC clients expect it. The guard in `_held` is kept alive until the response
+/// has ended.
 #[derive(Debug)]
 pub struct ResponseRelay<T> {
     leader: String,
@@ -226,8 +226,8 @@ impl<F: Future<Output = ()>> HttpBody for WhileLeading<F> {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Some(inner) = self.inner.as_mut() else { return Poll::Ready(None) };
-        // Send all available data before the leadership error. If the caller's change has
-        // succeeded, the caller then still gets the reply.
+        // Send all available data before the leadership error, so that the caller still gets the
+        // reply to a change that has succeeded.
         if let Poll::Ready(frame) = Pin::new(inner).poll_frame(cx) {
             return Poll::Ready(frame);
         }

@@ -58,8 +58,8 @@ struct Pool {
 #[derive(Clone, Debug)]
 pub struct LeaderConnection {
     sender: SendRequest<AttemptBody>,
-    /// Counts the calls on this connection through its reference count. Each call holds one
-    /// reference, and the pool holds one more.
+    /// Reference counter for the calls on this connection. Each call holds one reference, and the
+    /// pool holds one more.
     load: Arc<()>,
 }
 

@@ -28,7 +28,7 @@ pub enum ForwardError {
         #[source]
         source: Arc<DialError>,
     },
-    /// The call was retried several times, but the receiving manager was never the leader.
+    /// The call was retried several times, but never reached a manager that was still the leader.
     #[error(
         "find the leader of the swarm: {asked} does not lead it any more; nothing was changed; try again in a moment"
     )]

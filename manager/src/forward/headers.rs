@@ -39,9 +39,9 @@ pub struct RequestOrigin {
 
 impl RequestOrigin {
     /// Returns the origin of a request, and removes the caller header. The header is trusted only
-    /// if the sender has a manager certificate. Any other sender counts as the caller itself.
-    /// [`RequestOrigin::admit`] checks later whether the forwarding manager is in the cluster
-    /// state.
+    /// if the sender has a manager certificate. Otherwise the sender is treated as the original
+    /// caller. [`RequestOrigin::admit`] checks later whether the forwarding manager is in the
+    /// cluster state.
     ///
     /// # Errors
     /// If a manager sent a header that this version of Skep cannot read. If the header were

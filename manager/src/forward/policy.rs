@@ -7,9 +7,9 @@ use skep_proto::pb::{authority_server, ca_server, control_server, membership_ser
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::store::State;
 
-/// Exceptions in gRPC services that otherwise need the leader: any manager answers these calls
-/// itself. Every manager can give the root certificate to a joining node. A probe is meant to check
-/// the manager that receives it.
+/// Calls that any manager answers itself, although the rest of their gRPC service needs the leader.
+/// Any manager can give the root certificate to a joining node, and a probe must check the manager
+/// that receives it.
 const ANSWERED_BY_ALL: [(&str, &str); 2] =
     [(ca_server::SERVICE_NAME, "GetRoot"), (membership_server::SERVICE_NAME, "Probe")];
 
@@ -62,8 +62,8 @@ pub fn is_read_only(path: &str) -> bool {
 }
 
 /// Returns whether a manager may answer the call from its own, possibly stale state while there is
-/// no leader. Only reading the unlock key is allowed, because users need that key when locked
-/// managers prevent a quorum. The caller can detect a stale key by its id.
+/// no leader. This is true only for reading the unlock key: users need that key to restore the
+/// quorum when managers are locked. The caller can detect a stale key by its id.
 #[must_use]
 pub fn allows_stale_read(path: &str) -> bool {
     parts(path) == (control_server::SERVICE_NAME, "GetUnlockKey")
@@ -77,8 +77,8 @@ pub fn needs_linearizable_read(path: &str) -> bool {
     [control_server::SERVICE_NAME, tunnels_server::SERVICE_NAME].contains(&parts(path).0) || is_read_only(path)
 }
 
-/// Returns whether each request of this call consists of one small message. This is true for all
-/// calls about certificates and membership.
+/// Returns whether the call's request is always a single small message. This is true for all
+/// certificate and membership calls.
 #[must_use]
 pub fn is_small(path: &str) -> bool {
     [ca_server::SERVICE_NAME, membership_server::SERVICE_NAME].contains(&parts(path).0)

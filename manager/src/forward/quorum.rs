@@ -51,8 +51,8 @@ impl QuorumStatus {
     }
 
     /// Records which managers have missed a root rotation and still use the old root certificate.
-    /// Such a manager is reachable, but its TLS handshakes fail. `trust_mismatch` says whether this
-    /// manager is affected. The set `behind` contains the Raft ids of the other affected managers.
+    /// Such a manager is reachable, but its TLS handshakes fail. `trust_mismatch` is true if this
+    /// manager missed the rotation. `behind` lists the Raft ids of other managers that missed it.
     #[must_use]
     pub fn trust_mismatch(self, trust_mismatch: bool, behind: &BTreeSet<u64>) -> Self {
         let (behind, silent) = self.silent.into_iter().partition::<Vec<_>, _>(|(id, _)| behind.contains(id));

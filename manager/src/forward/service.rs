@@ -41,8 +41,8 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Delay before another attempt if the leader did not answer, or if the state does not contain the
 /// leader yet.
 const RECHECK_DELAY: Duration = Duration::from_millis(100);
-/// After an election, this manager waits this long for late responses from the former leader. A
-/// short time is enough: if the former leader is alive, it also learns of the election now and ends
+/// How long to wait for late responses from the former leader after an election. A short time is
+/// enough: if the former leader is alive, it learns of the election at about the same time and ends
 /// its calls.
 const LATE_ANSWER_TIME_MAX: Duration = Duration::from_millis(300);
 /// Maximum number of attempts for a read-only call that loses its connection to the leader.
@@ -105,7 +105,7 @@ impl<S: RequestHandler> Forward<S> {
         self.forwarder.connections.reconnect();
     }
 
-    /// Returns the same service for the daemon's socket.
+    /// Returns a clone of this service that handles the calls on the daemon's local socket.
     #[must_use]
     pub fn local(&self) -> LocalCalls<S> {
         LocalCalls(self.clone())

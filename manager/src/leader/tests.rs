@@ -179,17 +179,17 @@ fn leader_notifies_all_former_managers_despite_any_interruption() {
             (cluster.epoch, cluster.former_managers) = (ClusterEpoch(7), vec!["a:1".to_owned(), "b:1".to_owned()]);
         });
     })
-    // Calls to an unreachable manager are retried with exponential backoff: 1 s, 2 s, 4 s, and so
-    // on.
+    // Allow time for the backoff: calls to an unreachable manager are retried after 1 s, 2 s, 4 s,
+    // and so on.
     .within(Duration::from_secs(20))
     .run(|bed| bed.store.read().cluster().unwrap().former_managers.is_empty());
 }
 
 #[test]
-fn leader_removes_nodes_that_never_connected_despite_any_interruption() {
+fn interrupted_leader_still_removes_nodes_that_never_connected() {
     Trial::new("unconnected nodes", |bed| membership::run::remove_unconnected_nodes(bed.store(), bed.stop()))
         .given(|world| world.edit_node(3, |node| node.status = NodeStatus::new(NodeState::Unknown, "", "")))
-        // A node has one hour to connect. Each new leader restarts this timer.
+        // Allow two hours: a node has one hour to connect, and a leader change restarts that timer.
         .within(Duration::from_secs(2 * 3600))
         .run(|bed| bed.store.read().node(node_id(3)).is_none());
 }

@@ -51,8 +51,8 @@ pub(super) enum LogEvent {
     CaughtUp,
     /// The agent cannot read some of the logs.
     Warning(String),
-    /// The agent's stream has ended. `true` means that the agent has sent everything. `false` means
-    /// that the stream broke.
+    /// The agent's stream has ended. The value is `true` if the agent has sent everything, and
+    /// `false` if the stream broke.
     Ended(bool),
 }
 

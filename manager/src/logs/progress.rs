@@ -16,7 +16,7 @@ pub struct ReadProgress {
     pub tasks: Vec<TaskId>,
     /// Options of the reader's request.
     options: pb::LogOptions,
-    /// Tasks whose subscription is open or has ended successfully.
+    /// Tasks that need no new subscription, because theirs is open or has ended successfully.
     subscribed: BTreeSet<TaskId>,
     /// Tasks whose lines cannot be read at the moment.
     missing: BTreeSet<TaskId>,
@@ -36,9 +36,9 @@ struct ReadPosition {
     at: u64,
     /// Number of received lines whose timestamp equals `at`.
     lines: usize,
-    /// Number of duplicate lines that must still be skipped. These lines have the timestamp
-    /// [`ReadPosition::at`], and the reader already has them. Set only while the task's log is read
-    /// again after a failure.
+    /// Number of duplicate lines that must still be skipped when a task's log is read again after a
+    /// failure. These are the lines with the timestamp [`ReadPosition::at`] that the reader already
+    /// has. `None` if the log is not being read again.
     skip: Option<usize>,
 }
 
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn log_subscription_is_retried_with_the_same_options_if_no_line_arrived() {
+    fn log_subscription_is_retried_if_no_line_arrived() {
         let (world, service) = running();
         let mut progress = follow(service, 0);
         let first = progress.next(&world.state).subscriptions.remove(0);

@@ -33,9 +33,9 @@ const LINES_MAX: usize = 256;
 const BYTES_MAX: usize = 256 << 10;
 /// Maximum number of replies that wait to be sent to the reader.
 const REPLIES_MAX: usize = 4;
-/// Maximum time to wait for a node. If a node has not started to answer by then, the reader gets a
-/// warning. If a node stops in the middle of its answer, the lines of other nodes wait at most this
-/// long.
+/// Timeout for a node's log stream. If the node has not started to send by then, the reader gets a
+/// warning. If the node stalls in mid-stream, the lines of other nodes are held back for at most
+/// this long.
 const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
 /// How often to check whether the nodes still answer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -105,7 +105,7 @@ struct Reader {
 /// The id, the receiver and the next event of a subscription.
 type NextEvent = (SubscriptionId, mpsc::Receiver<LogEvent>, Option<LogEvent>);
 
-/// A node that could not get its subscription because it was not connected to the broker.
+/// A node whose subscription could not be sent, because the node was not connected to the broker.
 struct AbsentNode {
     since: Instant,
     tasks: usize,
@@ -215,9 +215,9 @@ impl Reader {
         }
     }
 
-    /// Handles the end of a node's log stream. Some tasks may still be running, for example after a
-    /// daemon restart. With the option `follow`, the next periodic check subscribes to these tasks
-    /// again.
+    /// Handles the end of a node's log stream. The stream can end while tasks are still running,
+    /// for example when the daemon restarts. With the option `follow`, the next periodic check
+    /// subscribes to these tasks again.
     fn finish(&mut self, id: SubscriptionId) {
         self.broker.close(id);
         self.merge.close(id);
@@ -346,7 +346,8 @@ impl Reader {
         for (id, why) in failing {
             self.abort(id, why).await?;
         }
-        // If a node stops in the middle of its answer, do not delay the lines of other nodes.
+        // Stop waiting for nodes that have stalled in mid-stream, so that they do not delay the
+        // lines of other nodes.
         let silent = |(id, subscription): (&SubscriptionId, &OpenSubscription)| {
             (self.merge.waits_for(*id) && subscription.last_event_at.elapsed() > OPEN_TIME_MAX).then_some(*id)
         };

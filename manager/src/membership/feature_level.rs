@@ -7,8 +7,8 @@ use crate::store::State;
 
 /// Returns the newest level that every manager supports, if it is higher than the current one.
 ///
-/// Returns `None` while a manager is not connected, because that manager may come back with an
-/// older version. This includes managers that are still joining or leaving the Raft group.
+/// Returns `None` while any manager is disconnected, because it may reconnect with an older Skep
+/// version. Managers that are still joining or leaving the Raft group count too.
 #[must_use]
 pub fn next_level(state: &State, group: &Group) -> Option<FeatureLevel> {
     let newest = group.members.iter().map(|member| member.newest_level.filter(|_| member.is_reachable));

@@ -1,14 +1,14 @@
-//! Decides when to call former managers, and interprets their replies. A former manager was left
-//! out when the cluster was recovered and started a new epoch.
+//! Decides when to call former managers, and interprets their replies. A former manager is one that
+//! was excluded when a cluster recovery started a new epoch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::model::{ClusterEpoch, Moment};
 
-/// Initial delay before a manager that did not answer is called again. The delay doubles after each
-/// call, up to one minute. This keeps the cost low if the machine never returns. If it does return,
-/// even years later, it learns of the new epoch within a minute.
+/// Initial retry delay for a former manager that did not answer. The delay doubles after each call,
+/// up to one minute. The backoff keeps the cost low if the machine is gone for good. The cap
+/// ensures that a machine that returns, even years later, learns of the new epoch within a minute.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 

@@ -34,9 +34,9 @@ pub fn demotion_change(state: &State, node: NodeId) -> Option<Change> {
     (there.spec.role != NodeRole::Worker).then_some(change)
 }
 
-/// Returns whether a node is still a Raft member with this Raft id, as far as the leader knows. It
-/// is enough if either the state or the Raft group contains the id, because a new manager appears
-/// in the state before it joins the group. The caller must add a signed proof to the reply (see
+/// Returns whether a node is still a Raft member with this Raft id, as far as the leader knows. The
+/// id may be in either the state or the Raft group, because a new manager appears in the state
+/// before it joins the group. The caller must add a signed proof to the reply (see
 /// [`crate::proof`]).
 #[must_use]
 pub fn raft_membership(state: &State, group: &Group, node: NodeId, raft_id: u64) -> pb::RaftMembershipReply {

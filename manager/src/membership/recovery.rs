@@ -14,8 +14,9 @@ const NOT_CONNECTED: &str = "not connected since the swarm was recreated";
 
 /// Returns the transaction that makes this node the only manager and starts a new epoch. Returns
 /// `None` if there is no cluster, or if this node is not in the state. The other managers lose
-/// their Raft membership, but keep their node objects and their role. If one comes back, it rejoins
-/// as if it had lost its log. An operator must demote and remove those that never come back.
+/// their Raft membership, but keep their node objects and their role. If such a manager reconnects,
+/// it rejoins with an empty log. An operator must demote and remove the managers that are gone for
+/// good.
 #[must_use]
 pub fn force_new_cluster(state: &State, node: NodeId, status: &ManagerStatus, now: Moment) -> Option<Transaction> {
     let own = as_manager(state.node(node)?, status);
@@ -32,8 +33,8 @@ pub fn restore_backup(state: &State, newcomer: &Node, status: &ManagerStatus, no
 fn new_epoch(state: &State, own: Node, now: Moment) -> Option<Transaction> {
     let cluster = state.cluster()?;
     let epoch = cluster.epoch.next(now);
-    // Raise the version of the autolock settings, so that former managers switch to the recovered
-    // cluster's unlock key. They may have changed their own key in the meantime.
+    // Raise the version of the autolock settings, so that former managers adopt the recovered
+    // cluster's unlock key, even if they have rotated their own key in the meantime.
     let lock = cluster.lock.in_epoch(epoch);
     let others = || state.managers().filter(|other| other.id != own.id);
     let former_managers = former_addresses(others().filter_map(|other| other.manager.as_ref()), cluster, &own);
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn new_epoch_marks_every_node_as_unknown_except_nodes_that_are_down() {
+    fn forcing_a_new_cluster_marks_live_nodes_as_unknown() {
         let mut world = World::new(3);
         world.create_cluster(5);
         world.set_node_state(2, NodeState::Disconnected);
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn node_unknown_to_the_store_cannot_force_a_new_cluster() {
+    fn unknown_node_cannot_force_a_new_cluster() {
         let state = manager_state(&[(1, "10.0.0.1:2377")]);
         assert_eq!(force_new_cluster(&state, node_id(99), &status(), Moment(1)), None);
         assert_eq!(force_new_cluster(&State::default(), node_id(1), &status(), Moment(1)), None);

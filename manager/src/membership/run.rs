@@ -75,8 +75,7 @@ async fn apply_step(store: &Store, consensus: &dyn Consensus, step: MembershipSt
         MembershipStep::TransferLeadership => {
             tracing::info!("this manager must leave, so it transfers leadership");
             consensus.transfer(None).await;
-            // If the leadership transfer succeeds, this loop is stopped. Otherwise the loop tries
-            // again.
+            // Request a retry in case the transfer failed. A successful transfer stops this loop.
             Err(())
         }
         MembershipStep::Write(change) => {

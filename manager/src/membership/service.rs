@@ -113,8 +113,8 @@ impl MembershipService {
             can_go?;
         }
         self.write(|state| Ok(demotion_change(state, node))).await?;
-        // Fail if the remaining managers have no quorum. The membership loop cannot remove the
-        // voter until they have one, and the missing managers may never come back.
+        // Even with `force`, report an error if the remaining managers have no quorum. Waiting
+        // could take forever, because the membership loop needs that quorum to remove the voter.
         can_go?;
         self.wait_until(|group, state| {
             let stays = state.node(node).is_some_and(|node| node.manager.is_some());
@@ -165,8 +165,8 @@ impl MembershipService {
     }
 }
 
-/// Returns the address of a new manager. If the given address has no host, the host of the
-/// connection is used.
+/// Returns the address of a new manager. If `address` has no host, fills in the caller's IP
+/// address.
 fn complete_address(address: &str, peer: Option<PeerAddress>) -> Result<String, MembershipError> {
     let malformed = || MembershipError::Address { address: address.to_owned() };
     let (host, port) = address.rsplit_once(':').ok_or_else(malformed)?;
@@ -214,9 +214,8 @@ impl Membership for MembershipService {
         Ok(Response::new(pb::RaftMembershipReply { proof: proof(&self.store, claim), ..reply }))
     }
 
-    /// Returns this manager's identity and epoch. A manager that has not joined yet has no node
-    /// list to check callers against. So it answers any node with a certificate from the cluster's
-    /// root.
+    /// Returns this manager's identity and epoch. Before this manager has joined, it has no node
+    /// list, so it answers any caller whose certificate is signed by the cluster's root.
     async fn probe(&self, request: Request<pb::RaftProbeRequest>) -> Result<Response<pb::RaftProbeReply>, Status> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
@@ -255,8 +254,8 @@ impl MembershipService {
 }
 
 /// Checks whether a caller may probe this manager. Any node of the cluster is allowed. An unknown
-/// node is allowed if it has proven a later cluster epoch, because it may have joined in that
-/// epoch.
+/// node is allowed only with proof of a later cluster epoch, because it may have joined the cluster
+/// in that epoch.
 fn may_probe(caller: Caller, has_proven_epoch: bool, state: &State) -> Result<(), CallerError> {
     match caller.require_node(state) {
         Ok(_) | Err(CallerError::NoState) => Ok(()),

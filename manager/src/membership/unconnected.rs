@@ -8,10 +8,10 @@ use skep_proto::model::{Moment, NodeId};
 
 use crate::store::{Change, State};
 
-/// Timeout for a new node's first connection. Each new leader restarts this timer. It is much
-/// longer than the ten seconds after which `skep swarm join` reports a failure. So a machine that
-/// was shut down during the join can finish joining after it restarts. A node that connects too
-/// late learns that it was removed.
+/// Timeout for a new node's first connection. Each new leader restarts this timer. The timeout is
+/// much longer than the ten seconds that `skep swarm join` waits, so that a machine that was shut
+/// down during the join can finish it after a reboot. A node that connects too late is told that it
+/// was removed.
 const FIRST_CONNECTION_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// For each node that has never connected, the time when this leader first saw the node. The

@@ -93,9 +93,9 @@ impl Dialer {
 async fn connect_tls(address: String, config: Arc<ClientConfig>) -> std::io::Result<TokioIo<TlsStream<TcpStream>>> {
     let mut stream = handshake(connect_tcp(&address).await?, config).await?;
     // Wait for the server's first message, to find out whether it accepted our certificate. In TLS
-    // 1.3, it checks the certificate after our side of the handshake has ended, and then sends
-    // either its HTTP/2 settings or an alert. The HTTP/2 library would often report such an alert
-    // only as a closed connection.
+    // 1.3, the server checks the certificate only after our side of the handshake is done. It then
+    // sends its HTTP/2 settings on success, or a TLS alert on failure. The HTTP/2 library would
+    // often report that alert as just a closed connection.
     let failure = stream.fill_buf().await.err();
     match failure {
         Some(error) if is_trust_mismatch(&error) => Err(error),

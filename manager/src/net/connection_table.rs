@@ -20,7 +20,7 @@ pub struct ConnectionTable<O, H> {
     count: usize,
     next: u64,
     owners: BTreeMap<O, BTreeMap<u64, H>>,
-    /// The number of connections of each owner. The owner with the most connections comes last.
+    /// All owners, sorted by their number of connections in ascending order.
     by_count: BTreeSet<(usize, O)>,
 }
 

@@ -1,8 +1,8 @@
 //! Rate-limits TLS handshakes from an address that makes many connections without a certificate.
 //!
 //! A handshake is the most expensive work that a client without a certificate can cause. The
-//! manager learns only at the end of a handshake whether the client has a certificate. So it counts
-//! such handshakes afterwards, and delays later handshakes from the same address.
+//! manager cannot reject such a handshake in advance, because the certificate arrives only at its
+//! end. So it counts these handshakes afterwards, and delays later ones from the same address.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -148,7 +148,7 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     let is_all = address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED);
     let (socket, address) = match TcpSocket::new_v6() {
         _ if address.is_ipv4() => (TcpSocket::new_v4()?, address),
-        // A kernel without IPv6 can listen on IPv4 addresses only.
+        // Fall back to IPv4 if the kernel has no IPv6 support.
         Err(_) if is_all => (TcpSocket::new_v4()?, SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port())),
         socket => (socket?, address),
     };
@@ -185,8 +185,8 @@ struct Incoming {
     permit: ConnectionPermit<IpAddr>,
 }
 
-/// Runs the handshakes of all clients in one async task. So even a flood of handshakes gets only
-/// one async task's share of the CPU time.
+/// Runs the handshakes of all clients in a single async task, so that a flood of handshakes cannot
+/// take more CPU time than any other async task.
 async fn run_handshakes<S: RequestHandler>(
     mut incoming: mpsc::Receiver<Incoming>,
     context: ConnectionContext<S>,
@@ -345,7 +345,7 @@ struct CallCounts {
     active: usize,
 }
 
-/// Counts a call as in progress until this value is dropped.
+/// A guard that counts a call as in progress until the guard is dropped.
 struct ActiveCall(watch::Sender<CallCounts>);
 
 impl ActiveCall {

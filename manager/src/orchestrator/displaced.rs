@@ -8,8 +8,9 @@
 //! - Another slot, which was not running before, has taken the capacity of this slot's last task.
 //!   So the service has as many running tasks as before.
 //!
-//! These cases are narrow on purpose, because a new spec may fit on no node. If such slots counted
-//! as displaced, the update would stop more running tasks than its parallelism allows.
+//! These cases are narrow on purpose. If the new spec itself fits on no node, its slots must not
+//! count as displaced. Otherwise the update would stop more running tasks than its parallelism
+//! allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,7 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{monitor, room};
 
 /// Returns the displaced slots: those that lack capacity for a reason other than the update. The
-/// argument `unplaced` lists the slots for whose newest task the scheduler found no node.
+/// candidates are the slots in `unplaced`, whose newest task fits on no node.
 pub(super) fn among(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>]) -> BTreeSet<Slot> {
     if unplaced.is_empty() {
         return BTreeSet::new();
@@ -31,8 +32,8 @@ pub(super) fn among(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>]) -> BTre
 fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arrivals<'_>) -> bool {
     let Some(head) = tasks.head() else { return false };
     let earlier = || tasks.all.iter().rev().filter(|task| task.id != head.id && task.node.is_some());
-    // Use the last task that ran, because a newer task can lose its node before it starts. An
-    // orphaned task may have run, so assume that it did.
+    // Prefer the last task that actually ran, because newer tasks may have lost their node before
+    // they started. Assume that an orphaned task ran.
     let may_have_run = |task: &&&Task| task.status.running_since.is_some() || task.status.state == TaskState::Orphaned;
     let last = earlier().find(may_have_run).or(earlier().next());
     let Some(last) = last else { return head.replaces.is_none() };
@@ -40,9 +41,9 @@ fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arriva
     (lost_its_node(view, last) && is_lost()) || arrivals.has_taken_room_of(view, last)
 }
 
-/// Returns whether this stopped task must stay in the history until the update is complete. It must
-/// stay if the update has moved its slot to another node, because it is the only record of the
-/// move. Without it, the slot would look like a new slot that has taken another slot's capacity.
+/// Returns whether this stopped task must stay in the history until the update is complete. This is
+/// the case if the task is the only record that the update moved its slot to another node. Without
+/// that record, the slot would look like a new slot that took another slot's capacity.
 pub(super) fn needs(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     let status = view.service.update_status.as_ref();
     let is_open = status.is_some_and(|status| status.replaces && status.state != UpdateState::Completed);
@@ -53,15 +54,15 @@ pub(super) fn needs(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) 
         && monitor::fallback(view, tasks).is_some_and(|fallback| fallback.id == task.id)
 }
 
-/// For each node, the slot that arrived there most recently. A slot arrives on a node if the slot's
-/// new task is on this node and its previous task was on another node.
+/// For each node, the slot that most recently moved to it. A slot moves to a node when it gets a
+/// task there and its previous task was not on that node.
 #[derive(Debug, Default)]
 struct Arrivals<'a>(BTreeMap<NodeId, Arrival<'a>>);
 
 #[derive(Clone, Copy, Debug)]
 struct Arrival<'a> {
     at: Moment,
-    /// Version of the task that has arrived.
+    /// Object version of the slot's first task on the new node.
     version: u64,
     slot: Slot,
     /// The previous task of the slot, on another node.
@@ -90,16 +91,16 @@ impl<'a> Arrivals<'a> {
         arrivals
     }
 
-    /// Returns whether the capacity of the ended task (`last`) went to a slot that was not running
-    /// before. It may first have gone to a slot that the update moved here from another node. In
-    /// that case, the check is repeated for the capacity that this move freed on the other node.
+    /// Returns whether a slot that was not running before has taken the capacity that the ended
+    /// task `last` freed. The check follows chains of moves: if the update moved another slot into
+    /// that capacity, it continues with the capacity that this slot freed on its old node.
     ///
     /// Uses both timestamps and versions to order the events. Timestamps alone are unreliable,
     /// because they come from different leaders' clocks. Versions alone are unreliable, because
     /// every change gives a task a new version.
     fn has_taken_room_of(&self, view: &PlannerView<'_>, last: &Task) -> bool {
         let mut left = last;
-        // Bound the loop, because slots that have swapped nodes would make it run forever.
+        // Limit the number of iterations, because slots that have swapped nodes form a cycle.
         for _ in 0..self.0.len() {
             let is_later = |arrival: &&Arrival<'_>| {
                 let is_later_in_log = arrival.version >= left.meta.version || left.status.state != TaskState::Shutdown;

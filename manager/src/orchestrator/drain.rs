@@ -22,9 +22,9 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{restart, room};
 use crate::store::Change;
 
-/// Time for which a replacement may wait for a node. After that, the orchestrator checks whether it
-/// fits anywhere. If not, the old task may stop first. A task that fits is normally assigned much
-/// sooner (the scheduler handles thousands a second), except during an election or a slow commit.
+/// How long a replacement may wait for a node. After this time, the orchestrator checks whether the
+/// replacement fits on any node, and if not, the old task may stop first. The scheduler assigns
+/// thousands of tasks a second, so only an election or a slow commit delays a task this long.
 pub const PLACEMENT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Minimum delay before a failed replacement is retried, even if the restart delay is shorter.
@@ -45,8 +45,8 @@ pub(super) fn allowed_stops<'a>(view: &PlannerView<'_>, slots: impl Iterator<Ite
     available.saturating_sub(usize::try_from(demand.of(replicas.saturating_sub(finished))).unwrap_or(usize::MAX))
 }
 
-/// Returns whether the slot's last task has ended and will not be restarted. If the minimum number
-/// of running tasks is given as a percentage, such slots are left out of the total.
+/// Returns whether the slot's last task has ended and will not be restarted. Such slots are not
+/// counted when a percentage is converted into the minimum number of running tasks.
 fn is_finished(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> bool {
     tasks.head().is_none() && tasks.newest().is_some_and(|last| restart::is_finished(view, last))
 }
@@ -155,7 +155,7 @@ fn is_exclusive(view: &PlannerView<'_>, task: &Task) -> bool {
     view.service.is_single_writer(task) || view.service.current().task.is_single_writer()
 }
 
-/// Returns whether the task is running on a node that the task must leave.
+/// Returns whether the task is still running on a drained node.
 pub(super) fn runs_on_drained_node(view: &PlannerView<'_>, task: &Task) -> bool {
     task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Drained
 }

@@ -73,9 +73,8 @@ fn reconcile_slot<'a>(
     if eligibility == Eligibility::Eligible || node.is_some_and(|node| keeps_its_place(view, node, tasks)) {
         rollout.add(view, tasks, phase);
     } else if node.is_some_and(|node| is_awaited(view, node)) && is_starting(tasks) {
-        // This slot's task is still starting, and an earlier update may have stopped its old task.
-        // So the slot counts towards the update parallelism, even though the spec has changed
-        // again.
+        // Count this slot towards the update parallelism, even though the spec has changed again.
+        // Its task is still starting, and an earlier update may have stopped its old task.
         rollout.add_changing(view, tasks);
     }
     phase

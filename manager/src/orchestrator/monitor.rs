@@ -33,8 +33,8 @@ const REFUSALS_MAX: usize = 3;
 /// has passed.
 pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let since = task.status.running_since.unwrap_or(task.status.applied_at);
-    // A start time in the future was recorded by an earlier leader whose clock was ahead. In that
-    // case, start monitoring at the current leader's election.
+    // If the start time is in the future, it came from an earlier leader whose clock was fast. Use
+    // the current leader's election time instead.
     let since = if since > view.now { view.led_since } else { since.max(view.led_since) };
     let end = since + view.service.rollout().monitor;
     (end > view.now).then_some(end)
@@ -50,8 +50,7 @@ pub(super) fn old_task_stop_time(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, 
     old_beside(view, tasks, new).filter(|old| !view.service.is_single_writer(old)).and_then(|_| end(view, new))
 }
 
-/// Returns the slot's outdated task if that task is still running on a suitable node. Ignores the
-/// task passed as `new`.
+/// Returns the slot's outdated task, other than `new`, if it is still running on a suitable node.
 pub(super) fn old_beside<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>, new: &Task) -> Option<&'a Task> {
     let serves = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     tasks.wanted().filter(serves).find(|task| task.id != new.id && view.is_outdated(task))
@@ -82,7 +81,7 @@ pub(super) fn deadline(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     if view.state.is_on_unavailable_node(task) {
         return None;
     }
-    // Ignore a time in the future. It was recorded by an earlier leader whose clock was ahead.
+    // Ignore a timestamp in the future, which came from an earlier leader whose clock was fast.
     let resumed_at = under_way(view).map(|status| status.started_at);
     let starts = resumed_at.into_iter().chain([task.meta.updated_at]).filter(|at| *at <= view.now);
     Some(starts.fold(view.led_since, Moment::max) + view.service.rollout().deadline)

@@ -13,9 +13,9 @@ use crate::store::{Change, State, Transaction};
 /// readers wait for a few milliseconds at most.
 pub const PROPOSED_MAX: usize = 4_096;
 
-/// Maximum number of changes in one plan. The next plan contains the remaining changes. A plan may
-/// fill several proposals, because planning is expensive: it reads the whole service. With a
-/// million tasks, that takes longer than creating a few thousand tasks.
+/// Maximum number of changes in one plan. The next plan contains the remaining changes. The limit
+/// covers several proposals, because each plan must read the whole service. For a service with a
+/// million tasks, that read takes longer than creating a few thousand tasks.
 pub const CHANGES_MAX: usize = 8 * PROPOSED_MAX;
 
 /// Maximum number of explanations in one plan. They are only logged, and nobody would read a longer
@@ -25,11 +25,11 @@ pub const REASONS_MAX: usize = 64;
 /// The changes that a service needs now, and when to plan it again.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TaskPlan {
-    /// Each transaction is applied completely or not at all. A transaction is refused if one of its
-    /// objects has changed in the meantime.
+    /// The transactions to propose. Each one is atomic, and is refused if one of its objects has
+    /// changed since planning.
     pub transactions: Vec<Transaction>,
-    /// When the service must be planned again even if no object changes. If some changes did not
-    /// fit into the plan, the value is the current time.
+    /// Time at which the service must be planned again, even if no object changes. If some changes
+    /// did not fit into this plan, it is set to the current time.
     pub wake_at: Option<Moment>,
     /// One sentence that explains each decision of the plan, for log messages.
     pub reasons: Vec<String>,
@@ -116,8 +116,8 @@ impl PlanDraft {
     }
 
     /// Adds changes as one transaction. If the changes do not fit into this plan, they are dropped,
-    /// and the service is planned again immediately. An empty plan accepts a transaction of any
-    /// size. Otherwise a very large transaction would never be proposed.
+    /// and the service is planned again immediately. The first transaction of a plan is always
+    /// accepted, so that even a very large one is eventually proposed.
     pub(super) fn add_atomic(&mut self, changes: Vec<Change>, reason: impl FnOnce() -> String) {
         if changes.is_empty() {
             return;

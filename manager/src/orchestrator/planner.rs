@@ -20,7 +20,7 @@ pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 #[derive(Debug, Default)]
 pub struct Planner {
     queue: WorkQueue,
-    /// When this leader started its first round.
+    /// Time at which this leader started its first planning round.
     led_since: Option<Moment>,
     /// Whether this manager's disk may be full. With a full disk, a manager refuses proposals that
     /// add tasks, but accepts other changes. So while this flag is set, new tasks are proposed
@@ -71,8 +71,8 @@ impl Planner {
         self.queue.due(now)
     }
 
-    /// Begins a planning round. If it is time to check for nodes that have been down for too long,
-    /// plans that check first.
+    /// Begins a planning round. The round starts with the check for nodes that have been down too
+    /// long, if that check is due.
     pub fn begin_round(&mut self, state: &State, now: Moment, seed: Seed) -> PlanningRound {
         self.led_since.get_or_insert(now);
         self.queue.add_due(state, now);

@@ -49,8 +49,8 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
 }
 
 /// Returns whether this task is the only record of which node holds the slot's volumes. This
-/// happens after a cancelled move: the service object then names the wrong node until the slot's
-/// next task is assigned.
+/// happens after a cancelled move, because the node recorded in the service object is then wrong
+/// until the slot's next task is assigned.
 fn records_volume_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     task.desired != DesiredState::Remove
         && task.status.running_since.is_some()
@@ -69,9 +69,8 @@ fn delete(task: &Task) -> Change {
 }
 
 /// Returns how many of the oldest ended tasks must be deleted, so that the slot stays within the
-/// history limit. Live tasks count towards the limit. If the restart policy allows no new task in
-/// the slot, the slot's last task is always kept. Without this task, the slot would look empty and
-/// get a new task.
+/// history limit. Live tasks count towards the limit. If the restart policy forbids a restart, the
+/// slot's last task is always kept. Otherwise the slot would look empty and get a new task.
 fn surplus(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, history: usize) -> usize {
     let spec = view.state.cluster().map_or_else(ClusterSpec::default, |cluster| cluster.spec);
     let Ok(limit) = usize::try_from(spec.task_history_limit) else { return 0 };

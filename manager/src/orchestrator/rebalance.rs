@@ -28,7 +28,7 @@ pub(super) fn begin_when_due(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     if draft.changes_left() < CHANGES_MAX || balance::obstacle(service).is_some() {
         return;
     }
-    // The time of the last move can be in the future if a leader with a fast clock has recorded it.
+    // The last move may have a future timestamp, if the leader that recorded it had a fast clock.
     let last = service.placement_status.last_move.as_ref().map(|last| last.at);
     let due = last.map(|at| if at > view.now { view.led_since } else { at } + every);
     if let Some(due) = due.filter(|due| *due > view.now) {
@@ -47,8 +47,8 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
     let Some(new) = tasks.head().filter(|head| head.is_move) else { return false };
     let serves = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let old = tasks.wanted().filter(serves).find(|task| Some(task.id) == new.replaces);
-    // If the old task is gone and the new task has a node, the usual slot rules apply. If the new
-    // task has no node yet, it is deleted, because it is bound to the move's target node.
+    // Once the old task is gone, a new task that has a node follows the usual slot rules. A new
+    // task without a node is deleted instead, because it may run only on the move's target node.
     if old.is_none() && new.status.state != TaskState::Pending {
         return false;
     }

@@ -67,9 +67,9 @@ fn reconcile_if_needed(phase: SlotPhase, tasks: &SlotTasks<'_>, view: &PlannerVi
 
 /// Marks tasks as REJECTED if their node's labels have changed and now violate the placement
 /// constraints. These tasks are then replaced like other ended tasks, and users see the reason.
-/// There are two exceptions. Single-writer tasks are moved as in a drain, because a rejected task
-/// counts as ended while it may still run. If the user changes the service's constraints, the tasks
-/// become outdated, and the update replaces them.
+/// There are two exceptions. First, single-writer tasks are moved as in a drain, because a rejected
+/// task counts as ended although it may still run. Second, if the user has changed the constraints,
+/// the rolling update replaces the tasks.
 fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     if !view.is_constrained {
         return false;
@@ -123,9 +123,8 @@ fn shrink(
     ended
 }
 
-/// Returns the vacant slots (slots with no task that should run) that will get no new task.
-/// `missing` is the number of tasks that the service lacks. New tasks fill the slots with the
-/// lowest free numbers.
+/// Returns the vacant slots (slots with no task that should run) that will stay vacant. The service
+/// needs `missing` new tasks, and these go into the lowest free slot numbers.
 fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: usize) -> Vec<usize> {
     let (mut free, mut last, mut surplus_free_slots) = (0, 0, Vec::new());
     for (index, tasks) in slots.iter().enumerate() {
@@ -140,10 +139,10 @@ fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: us
     surplus_free_slots
 }
 
-/// Sorts the slots for a scale-down, which removes slots from the end of the list. The nodes with
-/// the most tasks must lose tasks first. So the slots of each node are ranked 1, 2, 3 and so on
-/// (running slots first), and the list is sorted by rank. Slots without a node or with several
-/// tasks come last, because removing them has the least effect.
+/// Sorts the slots so that a scale-down can remove slots from the end of the list. Each node's
+/// slots are ranked 1, 2, 3 and so on (running slots first), and the list is sorted by rank. This
+/// way, the nodes with the most tasks lose tasks first. Slots without a node or with several tasks
+/// go to the very end, because removing them has the least effect.
 fn scale_down_order(slots: &[SlotTasks<'_>], mut indexes: Vec<usize>) -> Vec<usize> {
     indexes.sort_by_key(|&index| !runs(&slots[index]));
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();

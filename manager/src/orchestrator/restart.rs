@@ -58,7 +58,7 @@ fn failures_after(view: &PlannerView<'_>, task: &Task) -> SlotFailures {
     SlotFailures { in_a_row: if counts { earlier.in_a_row.saturating_add(1) } else { 0 }, ..earlier }
 }
 
-/// Returns the failure counts that the successor inherits if this task did not fail.
+/// Returns the failure counts for the successor of a task that did not fail.
 pub(super) fn carried_failures(view: &PlannerView<'_>, task: &Task) -> SlotFailures {
     let ran = match task.status.running_since {
         Some(since) if task.status.state == TaskState::Running => view.now.since(since),
@@ -141,9 +141,9 @@ fn counted_restarts(view: &PlannerView<'_>, policy: &RestartPolicy, task: &Task)
     task.restarts.iter().copied().filter(|&at| at >= since).collect()
 }
 
-/// Adds a restart to the list. `at` is the successor's start time, not the failure time. Otherwise
-/// a long restart delay could push the restart out of the restart window. The list keeps at most
-/// `max_attempts` entries, and is empty if restarts are not limited.
+/// Adds a restart to the list. `at` is the successor's start time. Using the failure time would be
+/// wrong, because a long restart delay could push it out of the restart window. The list keeps at
+/// most `max_attempts` entries, and is empty if restarts are not limited.
 fn record_restart(policy: &RestartPolicy, restarts: &mut Vec<Moment>, at: Moment) {
     let Some(max) = policy.max_attempts else {
         restarts.clear();

@@ -13,8 +13,8 @@ use super::plan::{PlanDraft, stop_task};
 use super::view::{PlannerView, SlotTasks};
 use crate::store::{Change, State};
 
-/// Stops the old task if the new task could start without it, but cannot start while it runs.
-/// Returns whether the old task was stopped.
+/// Stops the old task if it is the only thing that keeps the new task from starting. Returns
+/// whether the old task was stopped.
 pub(super) fn make_room(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Task, draft: &mut PlanDraft) -> bool {
     if new.status.state != TaskState::Pending || view.is_outdated(new) || view.is_paused() {
         return false;
@@ -77,8 +77,8 @@ pub(super) fn fits_in_place_of(view: &PlannerView<'_>, new: &Task, old: &Task) -
     is_there && wanted.task.placement.allows(node) && fits(view, node, wanted, Some(held))
 }
 
-/// Returns whether a task of the `wanted` revision fits on the node. If `held` is `Some`, the check
-/// assumes that one task of that revision has stopped on the node.
+/// Returns whether a task of the revision `wanted` fits on the node. If `held` is set, the
+/// resources of one task of the revision `held` count as free.
 fn fits(view: &PlannerView<'_>, node: &Node, wanted: &Revision, held: Option<&Revision>) -> bool {
     let (usage, has) = (view.state.usage(node.id), &node.description.resources);
     let (needs, gives) = (&wanted.task.reservations, held.map(|held| held.task.reservations).unwrap_or_default());

@@ -32,9 +32,9 @@ use super::{drain, monitor, room};
 use crate::store::Change;
 
 /// Extra time to wait for an old task after its stop grace period. Then the successor starts, even
-/// if the node has not reported that the old task stopped. The margin covers a lost heartbeat, the
-/// report, the commit, and a slow process exit. If the old task still runs after that, the slot has
-/// two running tasks, which is better than none.
+/// if the node has not reported that the old task stopped. The margin allows for a lost heartbeat,
+/// a slow process exit, and sending and committing the report. If the old task is still alive then,
+/// the slot has two running tasks, which is better than none.
 pub const STOP_MARGIN: Duration = Duration::from_secs(10);
 
 /// A time so far in the future that it is never reached.
@@ -94,8 +94,8 @@ pub(super) fn phase(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPhase 
     SlotPhase::Outdated { running: tasks.wanted().any(|task| task.status.state == TaskState::Running) }
 }
 
-/// Returns whether the task belongs to an earlier update attempt, that is, it was created before a
-/// user resumed the update or started a new one. The update then retries the slot.
+/// Returns whether the task was created before a user resumed the update or started a new one. If
+/// so, the task belongs to an earlier attempt, and the update retries its slot.
 fn is_from_earlier_attempt(view: &PlannerView<'_>, task: &Task) -> bool {
     under_way(view).is_some_and(|status| task.meta.created_at < status.started_at && status.started_at <= view.now)
 }
@@ -163,9 +163,8 @@ fn replace_when_due(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, 
 }
 
 /// Marks an ended task as stopped and creates its successor. Both happen in one transaction, so
-/// there is never a moment when both tasks or neither task should run. The ended task may itself
-/// have been a replacement for tasks on lost nodes. If it gets no successor, those tasks are
-/// stopped too.
+/// exactly one of the two tasks should run at any time. If the ended task gets no successor, also
+/// stops any tasks on lost nodes that it was meant to replace.
 fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) {
     let mut changes: Vec<Change> = stop_task(head, DesiredState::Shutdown).into_iter().collect();
     if view.is_paused() && monitor::has_failed(view, head) && roll_back(view, tasks, head, draft) {
@@ -214,10 +213,10 @@ fn roll_back(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: 
     true
 }
 
-/// Stops the slot's older tasks that are no longer needed. A task is not needed if it has ended, or
-/// if a newer task runs on a suitable node. On a lost or drained node, a task that is not running
-/// is stopped too. On a drained node, a running task is stopped once another task serves the slot:
-/// any task on a suitable node, or the newest task (`head`) on a drained node.
+/// Stops the slot's older tasks that are no longer needed. These are: tasks that have ended; tasks
+/// with a newer task running on a suitable node; and tasks on a lost or drained node that are not
+/// running. A running task on a drained node is stopped once any task runs on a suitable node, or
+/// once the newest task (`head`) runs on a drained node.
 fn stop_superseded(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let last = tasks.wanted().rfind(runs).map(|task| task.id);
@@ -277,10 +276,10 @@ fn replace_lost(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draf
     });
 }
 
-/// Resolves a deadlock between two single-writer tasks of a slot. The deadlock occurs if the old
-/// task's node was lost and came back, and the spec changed in the meantime. The prepared
-/// replacement cannot start while the outdated old task runs. So the old task is stopped. If both
-/// tasks are outdated, the prepared task is deleted instead.
+/// Resolves a deadlock between two single-writer tasks of a slot. It occurs if the old task's node
+/// was lost and came back, and the spec changed in the meantime. The replacement is then waiting
+/// (READY) for the old task, which is outdated but keeps running. To resolve this, stops the old
+/// task, or deletes the replacement if that is outdated too.
 fn unblock(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let is_old =
         |task: &&Task| task.id != head.id && view.is_outdated(task) && view.node_fit(task) == NodeFit::Suitable;
@@ -328,8 +327,8 @@ fn start_at(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> Momen
     delay_end(view, head).max(stopped).unwrap_or(Moment(0))
 }
 
-/// Returns the time when a task's start delay ends, or `None` if the delay is over. A remaining
-/// delay that is longer than the restart policy allows also counts as over. Such a delay comes from
+/// Returns the time when a task's start delay ends, or `None` if the delay is over. Also returns
+/// `None` if the remaining delay is longer than the restart policy allows. Such a delay was set by
 /// a leader with a fast clock, and would make the task wait far too long.
 pub(super) fn delay_end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let longest = view.now + view.service.current().task.restart.delay_after(task.failures.in_a_row);

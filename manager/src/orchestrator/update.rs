@@ -41,8 +41,8 @@ pub(super) struct Rollout<'a> {
     idle: Vec<&'a SlotTasks<'a>>,
     /// Number of all slots.
     slots: usize,
-    /// Number of slots that have a running task with any spec. A slot also counts if its task has
-    /// the newest spec and has ended successfully.
+    /// Number of slots that have a running task, with any spec. This includes slots whose task has
+    /// the newest spec and has completed successfully.
     running: usize,
     /// Number of slots that have a running task but still count towards the update's parallelism.
     taken_places: usize,
@@ -61,8 +61,9 @@ pub(super) struct Rollout<'a> {
     monitor_ends_at: Option<Moment>,
     /// Number of slots whose newest task does not run yet.
     open: usize,
-    /// Number of slots that have failed in this update, and whose newest task has not run for the
-    /// monitor time yet. These slots count as running, so that they do not block the update.
+    /// Number of slots that have failed in this update and have not recovered yet (their newest
+    /// task has not run for the monitor time). They count as running, so that they do not block the
+    /// update.
     failed: usize,
     /// The failed slots whose new task was not scheduled before its deadline.
     overdue: Vec<&'a SlotTasks<'a>>,
@@ -162,9 +163,8 @@ impl<'a> Rollout<'a> {
     /// Checks the slots whose new task has no node yet. If that task fits on a node, its slot
     /// counts as starting.
     fn check_unplaced(&mut self, view: &PlannerView<'_>) {
-        // Some slots have missed their deadline because the cluster lacks capacity even without the
-        // update. Do not count these slots as running. Otherwise the update would exceed its
-        // parallelism by one task.
+        // Overdue slots normally count as running. Exclude the displaced ones, which lack capacity
+        // even without the update. Otherwise the update would exceed its parallelism by one task.
         self.displaced = displaced::among(view, &self.overdue).len();
         self.running -= self.displaced;
         let waits = |tasks: &SlotTasks<'_>| tasks.head().is_some_and(|head| room::will_get_node(view, tasks, head));
@@ -204,9 +204,9 @@ impl<'a> Rollout<'a> {
             }
             return;
         }
-        // The first rollout of a new service replaces no tasks, so a failed task does not pause it.
-        // But a lost node can return later with an outdated task. If any task has failed, wait
-        // until all new tasks have run for the monitor time before replacing the outdated one.
+        // A new service's first rollout replaces no tasks, so a failure does not pause it. But it
+        // may have to replace one later, if a lost node returns with an outdated task. After a
+        // failure, delay that until all new tasks have run for the monitor time.
         let has_failed = status.is_some_and(|status| {
             status.state == UpdateState::Updating && !status.replaces && status.failure.is_some()
         });
@@ -246,19 +246,19 @@ impl<'a> Rollout<'a> {
         places.saturating_sub(self.taken_places + missing.max(self.starting + self.idle.len()))
     }
 
-    /// Returns how many slots are expected to run. The parallelism limit is measured against this
-    /// number. It is the larger of two counts: the one stored in the update status, and the slots
-    /// with a running or assigned task. Slots for which the cluster lacks capacity are excluded.
+    /// Returns how many slots are expected to run, which is the baseline for the parallelism limit.
+    /// This is the count stored in the update status, or the number of slots with a running or
+    /// assigned task if that is larger. Slots for which the cluster lacks capacity are excluded.
     fn expected(&self, view: &PlannerView<'_>) -> usize {
         let ran = under_way(view).map_or(0, |status| usize::try_from(status.running).unwrap_or(usize::MAX));
         ran.max(self.running + self.placed).min(self.slots - self.displaced)
     }
 
-    /// Returns the change that records the update's start and the number of running slots
+    /// Returns the change that records the update's start and the expected number of running slots
     /// ([`Self::expected`]), or `None` if both are up to date. The number must grow when more slots
-    /// run. Otherwise, if the service was down when the update began, the update could later stop
-    /// all its tasks at once. The number must shrink when slots lose their node, because these
-    /// slots may take the capacity that the update frees.
+    /// run. Otherwise, an update that began while the service was down could later stop all tasks
+    /// at once. The number must shrink when slots lose their node, because these slots may take the
+    /// capacity that the update frees.
     fn begin(&self, view: &PlannerView<'_>) -> Option<Change> {
         let running = u32::try_from(self.expected(view)).unwrap_or(u32::MAX);
         match under_way(view) {
@@ -323,8 +323,8 @@ fn has_failed(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, phase: SlotPhase) -
 fn delay_end(view: &PlannerView<'_>, task: &Task, since: Moment) -> Option<Moment> {
     let status = under_way(view)?;
     let until = since + view.service.rollout().delay;
-    // If the start time is in the future, it was written by a leader with a fast clock. The delay
-    // is then ignored.
+    // Skip the delay if the start time is in the future. Such a time was written by a leader with a
+    // fast clock.
     (task.meta.created_at >= status.started_at && since <= view.now && until > view.now).then_some(until)
 }
 
@@ -350,8 +350,8 @@ fn replace(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft)
     let waits =
         stays.is_none() && (goes.iter().any(|task| task.holds_resources()) || blockers(view, tasks).next().is_some());
     let desired = if waits { DesiredState::Ready } else { DesiredState::Running };
-    // If the slot's newest task has no node yet, that task is deleted immediately. The new task
-    // then inherits the field `replaces` from the deleted task.
+    // A previous task that has no node yet is deleted immediately, so `replaces` cannot point to
+    // it. In that case, copy that task's own `replaces` value.
     let before = |task: &Task| if task.status.state < TaskState::Assigned { task.replaces } else { Some(task.id) };
     let replaces = stays.or(tasks.head()).or(tasks.newest()).and_then(before);
     let mut changes: Vec<Change> =

@@ -33,8 +33,8 @@ pub(super) struct PlannerView<'a> {
     pub(super) state: &'a State,
     pub(super) service: &'a Service,
     pub(super) now: Moment,
-    /// When this manager became the leader. Tasks may have ended before this time without being
-    /// reported yet.
+    /// Time at which this manager became the leader. Reports of tasks that ended before then may
+    /// still be missing.
     pub(super) led_since: Moment,
     /// Whether any revision of the service has placement constraints.
     pub(super) is_constrained: bool,
@@ -59,8 +59,8 @@ impl<'a> SlotTasks<'a> {
         self.all.iter().map(|task| task.meta.created_at).max().unwrap_or_default()
     }
 
-    /// Returns the tasks that should run. Some of them may have ended, because the orchestrator has
-    /// not replaced them yet.
+    /// Returns the tasks that should run. This can include tasks that have ended but that the
+    /// orchestrator has not replaced yet.
     pub(super) fn wanted(&self) -> impl DoubleEndedIterator<Item = &'a Task> + '_ {
         self.all.iter().copied().filter(|task| task.desired.is_live())
     }
@@ -91,9 +91,9 @@ impl<'a> PlannerView<'a> {
 
     /// Returns the deadline by which a pending task must find a node, or `None` if it has passed.
     ///
-    /// A creation time far in the future comes from a leader with a fast clock. In that case, the
-    /// wait counts from this leader's election, so that the old task does not block the slot for
-    /// hours.
+    /// If the task's creation time is far in the future (set by a leader with a fast clock), the
+    /// deadline is measured from this leader's election. Otherwise the old task could block the
+    /// slot for hours.
     pub(super) fn placement_due(&self, task: &Task) -> Option<Moment> {
         let due = task.meta.created_at + PLACEMENT_TIME_MAX;
         let is_far = due > self.now + 2 * PLACEMENT_TIME_MAX;
@@ -160,9 +160,9 @@ impl<'a> PlannerView<'a> {
     }
 
     /// Returns whether the task must leave its node because of placement constraints. This is the
-    /// case if the node violates both the task's own constraints and the service's current ones.
-    /// Always returns `false` for a paused node, which keeps its tasks, and for a drained node,
-    /// whose tasks are moved anyway.
+    /// case if the node violates both the constraints in the task's spec and those in the service's
+    /// current spec. Always returns `false` for a paused node, which keeps its tasks, and for a
+    /// drained node, whose tasks are moved anyway.
     pub(super) fn is_misplaced(&self, task: &Task) -> bool {
         let active = |node: &&Node| node.spec.availability == Availability::Active;
         let Some(node) = self.node_of(task).filter(|node| self.is_constrained && active(node)) else { return false };

@@ -11,10 +11,10 @@ use crate::store::{ChangedObjects, State};
 /// takes milliseconds. It is a safety net in case a bug loses a change notification.
 pub const FULL_SCAN_EVERY: Duration = Duration::from_secs(30);
 
-/// If a plan has no changes, the service is not planned again during a cooldown. The cooldown is
-/// the planning time multiplied by this factor. So a service with a million tasks cannot keep the
-/// loop busy, or block readers of the state all the time. For a service with a thousand tasks, the
-/// cooldown is a few milliseconds.
+/// Ratio between a service's cooldown and its planning time. After a plan without changes, the
+/// service is not planned again until the cooldown ends. So a service with a million tasks cannot
+/// keep the loop busy or constantly block readers of the state. With a thousand tasks, the cooldown
+/// is only a few milliseconds.
 pub const COOLDOWN_FACTOR: u32 = 8;
 
 /// Maximum cooldown of a service, even if there are many large services. When a task ends, the
@@ -33,12 +33,12 @@ pub(super) struct WorkQueue {
     /// The same entries as `later`, ordered by time.
     later_by_time: BTreeSet<(Moment, ServiceId)>,
     cooling_down: BTreeMap<ServiceId, Moment>,
-    /// The time at which the last cooldown would end, ignoring [`COOLDOWN_MAX`]. The cooldowns of
-    /// all services run one after another.
+    /// End of the last queued cooldown, before [`COOLDOWN_MAX`] is applied. The cooldowns of all
+    /// services are queued one after another.
     cooldowns_end: Moment,
     nodes_at: Option<Moment>,
     scan_at: Moment,
-    /// The parts of the cluster object that planners read, as of the last full scan.
+    /// The cluster settings that affect planning, as they were at the last full scan.
     settings: Option<(ClusterSpec, FeatureLevel)>,
 }
 
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn service_that_is_queued_several_times_is_due_once_at_the_earliest_time() {
+    fn work_queue_keeps_only_the_earliest_due_time_of_a_service() {
         let (mut queue, state, service) = (WorkQueue::default(), State::default(), ServiceId::new(1));
         queue.add_due(&state, Moment(0));
         assert!(queue.pop_nodes(Moment(0)));

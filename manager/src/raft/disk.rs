@@ -206,8 +206,8 @@ fn create_member(dir: &Path, mode: StartMode) -> Result<MemberIdentity, RaftErro
 pub(super) struct DirLock(File);
 
 impl Drop for DirLock {
-    /// Unlocks the file explicitly. A child process that is just starting may have inherited the
-    /// open file, and would otherwise keep the lock.
+    /// Unlocks the file explicitly. Closing it is not enough, because a newly forked child process
+    /// may have inherited the file descriptor and would keep the lock.
     fn drop(&mut self) {
         let _ = self.0.unlock();
     }

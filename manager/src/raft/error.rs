@@ -62,7 +62,7 @@ pub enum RaftError {
         /// The raft directory.
         path: PathBuf,
     },
-    /// A log file is corrupt. The damage is not just an interrupted last write.
+    /// A log file is corrupt in a way that an interrupted last write cannot explain.
     #[error(
         "read the log: {path} is damaged at byte {offset} and acknowledged writes follow, so nothing was changed; \
          restore the directory `manager` of the data directory from a backup, or remove this manager with `skep \

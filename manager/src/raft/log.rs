@@ -10,8 +10,8 @@ use raft::{Error, StorageError};
 
 use super::record::LogRecord;
 
-/// Maximum total size in bytes of the entries from before the last snapshot that stay in memory.
-/// Members that need older entries receive the snapshot.
+/// Maximum total size in bytes of the entries that stay in memory although the last snapshot covers
+/// them. Members that need older entries receive the snapshot.
 const TRAILING_BYTES_MAX: u64 = 8 << 20;
 
 /// The part of the Raft log that is kept in memory. All these entries are also on disk.
@@ -22,7 +22,7 @@ pub(super) struct Log {
     members: ConfState,
     /// Metadata of the last durable snapshot.
     snapshot: SnapshotMetadata,
-    /// Index and term of the entry before the first one in `entries`.
+    /// Index and term of the entry just before `entries[0]`.
     base: (u64, u64),
     entries: VecDeque<Entry>,
     bytes: u64,
@@ -98,8 +98,8 @@ impl Log {
     }
 
     /// Appends one entry. Ignores entries that the base snapshot already covers. Also ignores
-    /// entries with a lower term than that snapshot: they are left over from a log that a received
-    /// snapshot has replaced.
+    /// entries with a lower term than that snapshot. These are stale: they were written before a
+    /// snapshot from another member replaced the log.
     fn push(&mut self, entry: Entry) -> bool {
         if entry.index <= self.base.0 || entry.term < self.base.1 {
             return true;
@@ -129,8 +129,8 @@ impl Log {
         metadata
     }
 
-    /// Stores the metadata of a new durable snapshot and drops the entries that it covers. The
-    /// argument `kept` is the maximum number of covered entries that stay in memory.
+    /// Stores the metadata of a new durable snapshot and drops the entries that it covers, except
+    /// for at most `kept` of the newest ones.
     pub(super) fn compact(&mut self, snapshot: SnapshotMetadata, kept: u64) {
         let covered = self.entries.iter().take_while(|entry| entry.index <= snapshot.index);
         self.bytes_since_snapshot -= covered.filter(|entry| entry.index > self.snapshot.index).map(size).sum::<u64>();
@@ -230,9 +230,9 @@ impl Storage for Log {
     }
 }
 
-/// The log of a new cluster starts after this index. No entry exists at this index, so every new
-/// member must receive a snapshot first. This is intended: only the snapshot lists the cluster's
-/// first manager as a member, because no log entry adds that manager.
+/// The log of a new cluster starts after this index. The entry at this index is missing on purpose,
+/// which forces every new member to receive a snapshot first. Only a snapshot can tell it that the
+/// cluster's first manager is a member, because no log entry adds that manager.
 const FIRST_INDEX: u64 = 1;
 
 /// Returns the snapshot metadata with which the log of a new cluster starts. The cluster's first

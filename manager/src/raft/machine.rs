@@ -39,9 +39,9 @@ pub(super) struct RaftMachine {
     ticks: u64,
     /// For each other member, the tick at which its last message arrived.
     last_heard: BTreeMap<u64, u64>,
-    /// The raft crate's election timer after the previous input. If the timer is later found below
-    /// this value, the crate has reset it and chosen a random timeout. This module then replaces
-    /// that timeout with a deterministic one from the seed.
+    /// Value of the raft crate's election timer after the previous input. Used to detect a timer
+    /// reset, at which the crate picks a random timeout. This module then replaces that timeout
+    /// with a deterministic one from the seed.
     last_elapsed: usize,
     /// Acknowledged entries that this member's disk has lost. This field stays set until the leader
     /// has sent these entries again.
@@ -62,8 +62,8 @@ pub(super) struct MachineOutput {
     pub(super) install: Option<SnapshotMetadata>,
     /// Record to make durable, if any.
     pub(super) record: Option<LogRecord>,
-    /// Confirmed reads, as (read round, log index) pairs. The reads of a round can be answered once
-    /// that index is applied.
+    /// Reads for which leadership is confirmed, as (read round, log index) pairs. A round's reads
+    /// can be answered once its log index is applied.
     pub(super) reads: Vec<(u64, u64)>,
 }
 
@@ -203,9 +203,9 @@ impl RaftMachine {
         true
     }
 
-    /// Steps down as leader after this member was removed. A removed member can win an election
-    /// before it learns of its removal. Without this step, the raft crate would keep this member as
-    /// leader, but refuse all proposals.
+    /// Steps down as leader after this member was removed from the group. This is needed because a
+    /// removed member can win an election before it learns of its removal. The raft crate would
+    /// then keep it as leader, but refuse all proposals.
     fn step_down(&mut self) {
         if let Some(to) = self.successor() {
             self.transfer(to);

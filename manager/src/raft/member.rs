@@ -145,9 +145,9 @@ impl LocalMember {
         changes.filter_map(|change| change.missing_level(level)).max().map(|needed| Refusal::Level { needed, level })
     }
 
-    /// Registers a read. If `awaits_writes` is set, the read waits until the last proposed entry is
-    /// applied. It need not wait for entries from earlier leaders, because a new leader has already
-    /// applied them.
+    /// Registers a read. If `awaits_writes` is set, the read waits until this member's last
+    /// proposed entry is applied. Entries from earlier leaders need no wait, because this leader
+    /// has already applied them.
     fn read(&mut self, Proposal { awaits_writes, reply, .. }: Proposal) {
         if awaits_writes {
             self.append_batch();
@@ -260,10 +260,10 @@ impl LocalMember {
         Ok(())
     }
 
-    /// Applies an entry that contains transactions. If the entry cannot be decoded, every manager
-    /// skips it. But if it contains a kind of change from a newer Skep version, this method fails
-    /// and applies nothing. If this member proposed the entry, the argument `kept` has the original
-    /// messages, which saves decoding.
+    /// Applies an entry that contains transactions. An entry that cannot be decoded is skipped, on
+    /// every manager. An entry with a change from a newer Skep version is not applied, and causes
+    /// an error. If this member proposed the entry, `kept` holds the original messages, so that the
+    /// entry need not be decoded.
     fn apply_data(
         &mut self,
         entry: &Entry,

@@ -60,8 +60,8 @@ impl EntryBatch {
 /// Channel for the answer to a proposer.
 pub(super) type ProposalReply = oneshot::Sender<Result<Vec<TransactionResult>, ProposeError>>;
 
-/// A caller that waits for the results of its transactions. Callers that share a log entry are
-/// stored in the same order as their transactions.
+/// A caller that waits for the results of its transactions. If several callers share a log entry,
+/// they are listed in the order of their transactions in that entry.
 #[derive(Debug)]
 pub(super) struct WaitingProposer {
     pub(super) transactions: usize,
@@ -95,9 +95,9 @@ impl PendingEntries {
         self.entries.back_mut().map(|entry| &mut entry.waiting)
     }
 
-    /// Returns the proposers of a committed entry. The list is empty if this member did not propose
-    /// the entry. Another leader may have replaced some entries that this member proposed. The
-    /// proposers of these entries get the error `NotLeader`.
+    /// Removes and returns the callers that wait for a committed entry. The list is empty if this
+    /// member did not propose the entry. Callers whose entries were overwritten by another leader
+    /// get the error `NotLeader`.
     pub(super) fn take(&mut self, index: u64, term: u64) -> Vec<WaitingProposer> {
         while let Some(first) = self.entries.pop_front() {
             if (first.index, first.term) == (index, term) {
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_transactions_equal_those_decoded_from_the_log_entry() {
+    fn cached_transactions_match_the_log_entry() {
         let proposal = |levels: &[u32]| {
             let raise = |level: &u32| Change::RaiseFeatureLevel(FeatureLevel(*level));
             let transactions = levels.iter().map(|level| Transaction { changes: vec![raise(level)], at: Moment(1) });

@@ -59,7 +59,7 @@ pub struct RaftOptions {
     /// Interval between a leader's heartbeats. It is a tenth of the election timeout, so that nine
     /// lost heartbeats cause no election.
     pub heartbeat: Duration,
-    /// A follower starts an election after this time without a message from a leader.
+    /// Election timeout: a follower starts an election if it hears from no leader for this long.
     pub election: Duration,
 }
 
@@ -149,8 +149,8 @@ pub(super) enum RaftCommand {
     SnapshotWritten(Result<WrittenSnapshot, RaftError>),
     /// Changes the membership of the Raft group.
     ChangeGroup(MemberChange, ChangeReply),
-    /// Stores the data key: encrypted with the given node key if the flag is `true`, otherwise
-    /// unencrypted.
+    /// Stores the data key. If the `bool` is `true`, the data key is encrypted with the given node
+    /// key. Otherwise it is stored unencrypted.
     SetKeySealed(NodeKey, bool, oneshot::Sender<Result<(), RaftError>>),
     /// Transfers leadership to the member with this Raft id. `None` means the most up-to-date
     /// member.
@@ -275,8 +275,8 @@ impl RaftHandle {
     /// If a file operation fails.
     pub async fn set_key_sealed(&self, node_key: NodeKey, sealed: bool) -> Result<(), RaftError> {
         let (reply, answer) = oneshot::channel();
-        // If the member stops before it answers, the caller repeats the request after the next
-        // start.
+        // It is not an error if the member stops before it answers, because the caller repeats the
+        // request after the next start.
         drop(self.commands.send(RaftCommand::SetKeySealed(node_key, sealed, reply)).await);
         answer.await.unwrap_or(Ok(()))
     }

@@ -91,8 +91,9 @@ pub(super) fn scan(bytes: &[u8], header: &SegmentHeader, limit: Option<u64>) -> 
     if is_complete { Ok(scan) } else { Err(SegmentDamage { offset: scan.end }) }
 }
 
-/// Returns whether a log file has only zeros after its header. If the last file has an invalid
-/// header and no records, a crash interrupted its creation, and the file can be ignored.
+/// Returns whether a log file has only zeros after its header. The caller uses this to detect a
+/// last file whose creation a crash interrupted: with an invalid header and no records, it can be
+/// ignored.
 pub(super) fn is_unused(bytes: &[u8]) -> bool {
     bytes.get(HEADER_LEN..).is_none_or(|rest| rest.iter().all(|&byte| byte == 0))
 }

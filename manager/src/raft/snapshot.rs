@@ -18,13 +18,13 @@ pub(super) const HEADER_LEN: usize = 64;
 
 const MAGIC: &[u8; 8] = b"skepsnp1";
 
-/// Maximum number of snapshot intervals between two snapshots. After that, a snapshot is due even
-/// if the log is much smaller than the state.
+/// A snapshot is forced after this many times the configured snapshot interval, even if the log is
+/// still much smaller than the state.
 const INTERVALS_MAX: u64 = 10;
 
-/// A snapshot is due when the log reaches this size or the size of the last snapshot, whichever is
-/// larger. The limit exists because the log is kept in memory, and a starting manager reads the whole
-/// log.
+/// Log size in bytes that triggers a snapshot. If the last snapshot is larger, its size is used
+/// instead. The limit exists because the log is kept in memory, and a starting manager reads the
+/// whole log.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
 /// A snapshot is due when there are more than this many log files. The manager creates a new file
@@ -63,8 +63,8 @@ pub(super) struct LogSinceSnapshot {
 
 impl LogSinceSnapshot {
     /// Returns whether a new snapshot is due. A small state gets a snapshot every `interval`
-    /// entries. For a larger state, the log must grow more first. This limits the bytes written for
-    /// snapshots to a few times the bytes written for the log.
+    /// entries. A large state gets one less often, so that snapshots write at most a few times as
+    /// many bytes as the log does.
     pub(super) fn is_due(&self, interval: u64) -> bool {
         let is_log_larger = self.bytes >= self.snapshot_bytes;
         self.entries > 0

@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use raft::Config;
 
-/// Staggers the voters' election timeouts, so that they are `base timeout / VOTER_OFFSETS` apart.
-/// With a base timeout of one second, that is 80 ms, which is enough for a typical disk to store a
-/// vote. The last of seven voters starts its election after 1.5 seconds.
+/// The base election timeout is divided by this number to get the gap between the voters' timeouts.
+/// For a base timeout of one second, the gap is 80 ms, which is enough for a typical disk to store
+/// a vote. The last of seven voters then starts its election after 1.5 seconds.
 const VOTER_OFFSETS: usize = 12;
 
-/// Returns the configuration of the raft crate. `heartbeat_tick` is the number of ticks between two
-/// heartbeats. `heartbeats` is the number of missed heartbeats that starts an election.
+/// Returns the configuration for the `raft` crate. `heartbeat_tick` is the heartbeat interval in
+/// ticks. A follower starts an election after it has missed `heartbeats` heartbeats.
 pub(super) fn config(raft_id: u64, heartbeat_tick: usize, heartbeats: usize) -> Config {
     Config {
         id: raft_id,
@@ -41,8 +41,8 @@ pub(super) fn config(raft_id: u64, heartbeat_tick: usize, heartbeats: usize) -> 
 }
 
 /// Returns how many ticks a member waits without a leader before it starts an election. `election`
-/// is the election timeout in ticks. `voters_before` is the number of voters with a lower id.
-/// `random` can be any number.
+/// is the base timeout in ticks. `voters_before` is the number of voters with a lower id. `random`
+/// is a random number for the jitter.
 pub(super) fn election_timeout(election: usize, voters_before: usize, random: u128) -> usize {
     let voter_offset = (election / VOTER_OFFSETS).max(1);
     let jitter_max = u128::try_from((voter_offset / 2).max(1)).unwrap_or(1);
@@ -52,9 +52,8 @@ pub(super) fn election_timeout(election: usize, voters_before: usize, random: u1
 /// A write is slow if it takes longer than the election timeout divided by this number.
 const SLOW_WRITE_SHARE: u32 = 4;
 
-/// The leader transfers leadership after this many slow writes in a row. A single slow write is
-/// normal on a busy machine. Transferring after each one would often not help, because the next
-/// leader may share the same machine or disk.
+/// The leader transfers leadership after this many slow writes in a row. A single slow write is not
+/// enough: it is normal on a busy machine, and the next leader may use the same machine or disk.
 const SLOW_WRITES_MAX: u32 = 3;
 
 /// Minimum time between two leadership transfers that are caused by a slow disk. If this member is

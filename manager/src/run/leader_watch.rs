@@ -11,9 +11,9 @@ use crate::group::{Group, Leadership};
 
 /// Publishes the leader and the reachable members until Raft stops.
 ///
-/// A follower that loses its leader does not know which members are reachable until they answer its
-/// vote requests. So it publishes an empty set until `election_time` has passed. A former leader
-/// need not wait, because it has contacted all members recently.
+/// When a follower loses its leader, it does not know which members are reachable until they answer
+/// its vote requests. So it reports no reachable members until `election_time` has passed. A leader
+/// that steps down need not wait, because it has contacted all members recently.
 pub(super) async fn watch_leader(
     (mut leadership, mut group): (watch::Receiver<Leadership>, watch::Receiver<Group>),
     leader_sender: watch::Sender<Option<u64>>,
@@ -72,8 +72,8 @@ mod tests {
         Leadership { leader, is_leader: leader == Some(1), ..Leadership::default() }
     }
 
-    /// Simulates a scenario in which member 1 hears from member 2 and then loses its leader.
-    /// Returns the members that member 1 then reports as reachable.
+    /// Simulates member 1 receiving a message from member 2 and then losing its leader. Returns the
+    /// members that member 1 reports as reachable afterwards.
     async fn reachable_after(leader: u64, election_time: Duration) -> BTreeSet<u64> {
         let (lead_in, leadership) = watch::channel(led_by(Some(leader)));
         let (group_in, groups) = watch::channel(group(&[1, 2]));
@@ -84,8 +84,8 @@ mod tests {
             led.wait_for(|led| *led == Some(leader)).await.unwrap();
             group_in.send_replace(group(&[1]));
             lead_in.send_replace(led_by(None));
-            // Both changes are sent before `watch_leader` runs again, so `watch_leader` sees both
-            // at the same time.
+            // Both changes were sent while `watch_leader` was not running, so it sees them
+            // together.
             drop((lead_in, group_in));
         };
         tokio::join!(watching, losing);

@@ -41,10 +41,10 @@ pub struct Manager {
     reachable: Reachability,
     pub(super) dialer: Dialer,
     pub(super) config: ManagerConfig,
-    /// Publishes the leader and the reachable members.
+    /// The async task that publishes the current leader and the reachable members.
     leader_watch: JoinHandle<()>,
-    /// Background tasks. They report this manager's address, and detect this manager's removal or a
-    /// later cluster epoch.
+    /// The async tasks that report this manager's address, detect this manager's removal, and
+    /// detect a later cluster epoch.
     background_tasks: Vec<AbortOnDropHandle<()>>,
 }
 
@@ -97,8 +97,9 @@ impl Manager {
     /// true, there is no state, and [`Manager::join`] can make this machine a manager again.
     pub async fn open(config: ManagerConfig) -> Result<Self, ManagerError> {
         let mut manager = Self::start(StartMode::Resume, &config, RaftOptions::default()).await?;
-        // If this is the only manager, wait until it is the leader. Before that, the manager has no
-        // state, and its first calls would fail. In a larger group, calls wait for a leader anyway.
+        // If this is the only manager, wait until it has elected itself. Until then it has no
+        // state, so calls to it would fail. With several managers, each call waits for a leader by
+        // itself.
         if manager.is_alone() {
             drop(manager.wait_to_lead().await);
         }
@@ -301,9 +302,9 @@ impl Manager {
         self.store.read().cluster().map(|cluster| cluster.worker_token.clone())
     }
 
-    /// Signs a new certificate for this node if the current one expires soon, and returns the
-    /// updated identity. Otherwise returns `None`. This is the fallback if no other manager could
-    /// renew the certificate in time. Call [`Manager::use_identity`] to use the new certificate.
+    /// Renews this node's certificate locally if it expires soon, and returns the updated identity.
+    /// Returns `None` if no renewal is due. This is the fallback if no other manager could renew
+    /// the certificate in time. Call [`Manager::use_identity`] to use the new certificate.
     ///
     /// # Errors
     /// If the key or the root certificate cannot be used.
@@ -311,8 +312,9 @@ impl Manager {
         renew_own_certificate(&self.store.read(), identity)
     }
 
-    /// Stores the data key of the Raft log. If `sealed` is true, the data key is encrypted with
-    /// `node_key`. When encryption is turned on, a new data key replaces the unencrypted key.
+    /// Stores the data key, which encrypts the Raft log. If `sealed` is true, the data key is
+    /// itself encrypted with `node_key`. If the old data key was stored unencrypted, sealing
+    /// replaces it with a new one.
     ///
     /// # Errors
     /// If the disk cannot be written. The caller should try again.

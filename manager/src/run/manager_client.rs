@@ -81,8 +81,8 @@ impl Manager {
     /// Returns whether this manager has missed a root rotation, so that the other managers use a
     /// newer root certificate.
     pub async fn has_trust_mismatch(&self) -> bool {
-        // Usually the Raft streams have already detected the mismatch. If not, ask the other
-        // managers, because a stream can break before it delivers the certificate error.
+        // The Raft streams usually detect a certificate mismatch. But a stream can break before it
+        // delivers the certificate error, so ask the other managers as a fallback.
         self.store.has_trust_mismatch() || self.client().has_trust_mismatch().await
     }
 
@@ -107,8 +107,8 @@ impl Manager {
     pub async fn leave(&self, force: bool) -> Result<(), ManagerError> {
         let client = self.client();
         match client.request(&MembershipRequest::Leave(pb::RaftLeaveRequest { force })).await {
-            // This error means that the node is no longer a manager, so it has left successfully.
-            // It happens when this manager was the leader and its successor handled the request.
+            // Treat this error as success, because it means that the node is no longer a manager.
+            // It happens if this manager was the leader and the next leader handled the request.
             Err(ManagerError::Membership(status)) if status.code() == Code::PermissionDenied => Ok(()),
             left => left.map(drop),
         }
@@ -187,7 +187,7 @@ impl ManagerClient {
         let known = state.nodes().filter_map(|node| node.manager.as_ref()).map(|manager| manager.address.clone());
         let mut addresses = self.managers.clone();
         addresses.extend(known.filter(|address| !self.managers.contains(address)));
-        // A single manager sends requests to itself, so its own address is included.
+        // Include this manager's own address, because a single manager sends requests to itself.
         addresses.push(self.address.clone());
         addresses.retain(|address| !address.starts_with(':'));
         addresses
@@ -254,9 +254,9 @@ impl ManagerClient {
         self.store.outdated_root(error) == Some(OutdatedRoot::Ours)
     }
 
-    /// Returns whether another manager has a newer root certificate than this manager. Asks all
-    /// managers concurrently. Retries a request if the connection breaks too early to show a
-    /// certificate error.
+    /// Asks all other managers concurrently, and returns whether any of them has a newer root
+    /// certificate. A request is retried if its connection breaks before a certificate error can
+    /// arrive.
     pub(super) async fn has_trust_mismatch(&self) -> bool {
         let addresses = self.other_addresses();
         let results =

@@ -1,7 +1,7 @@
-//! Detects whether this manager was removed from the Raft group. Raft does not tell a removed
-//! member, because the remaining members simply stop sending messages to it. So a manager that has
-//! no leader or is not a voter asks the other managers. The same node may even have rejoined the
-//! group with another Raft id in the meantime.
+//! Detects whether this manager was removed from the Raft group. Raft does not notify a removed
+//! member: the others simply stop sending messages to it. So a manager asks the other managers
+//! about its membership whenever it has no leader or is not a voter. Its node may even have
+//! rejoined the group under a new Raft id in the meantime.
 
 use std::time::Duration;
 
@@ -20,9 +20,9 @@ use crate::limits::CLAIM_MANAGERS_MAX;
 use crate::store::EpochClaim;
 use crate::sys::Consensus as _;
 
-/// A manager asks whether it is still a member after it has had no leader, or has been a learner,
-/// for this long. The time covers several elections. It doubles after each attempt, because the
-/// other managers may have no leader either.
+/// How long a manager stays without a leader, or stays a learner, before it asks whether it is
+/// still a member. This is long enough for several elections. The wait doubles after each attempt,
+/// because the other managers may have no leader either.
 const LEADERLESS_TIME: Duration = Duration::from_secs(2);
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(24);
 
@@ -102,10 +102,10 @@ impl ManagerClient {
         Ok(EpochClaim { epoch, managers, proof: reply.proof })
     }
 
-    /// Asks the other managers whether this manager was removed or belongs to an earlier epoch.
-    /// Returns true if any answer confirms this with a signed proof, even if other answers
-    /// disagree. Answers without a proof are ignored, because they could come from a removed
-    /// manager that still has its old certificate.
+    /// Asks the other managers whether this manager was removed or belongs to an earlier epoch. One
+    /// confirmation with a signed proof is enough, even if other answers disagree. Answers without
+    /// a proof are ignored, because they could come from a removed manager that still has its old
+    /// certificate.
     pub(super) async fn was_removed(&self) -> bool {
         let addresses = self.other_addresses();
         // Ask all managers at the same time, because some addresses may be outdated.
@@ -151,9 +151,9 @@ impl ManagerClient {
     }
 }
 
-/// Returns whether this member would notice its own removal. A voter that has a leader would
-/// notice, because it would lose that leader. A learner would not: it never starts an election, so
-/// it never forgets its last leader.
+/// Returns whether this member would notice being removed from the Raft group. A voter with a
+/// leader would notice, because it would lose the leader. A learner would not notice, because it
+/// never starts an election and so never forgets its last leader.
 fn notices_removal(group: &Group, own: u64) -> bool {
     group.leadership.leader.is_some() && group.member(own).is_some_and(|member| member.is_voter)
 }

@@ -84,8 +84,8 @@ impl Manager {
         Ok((Self::open(config).await?, identity))
     }
 
-    /// Calls each manager that is listed in `state`, and returns the hostnames and addresses of the
-    /// running ones. A manager is detected even if its root certificate was rotated after `state`
+    /// Contacts each manager that is listed in `state`, and returns the hostnames and addresses of
+    /// those that are running. This works even if the root certificate was rotated after `state`
     /// was saved.
     ///
     /// # Errors

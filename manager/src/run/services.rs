@@ -49,7 +49,7 @@ pub(super) struct ServiceSet {
     pub(super) dispatcher: DispatcherServer<Dispatcher>,
     pub(super) logs: LogBrokerServer<LogBroker>,
     pub(super) membership: MembershipServer<MembershipService>,
-    /// `None` if this manager has no connections to other Raft members, as in some tests.
+    /// The Raft service. `None` in some tests, where the manager has no Raft peers.
     pub(super) raft: Option<RaftServer<RaftService>>,
 }
 

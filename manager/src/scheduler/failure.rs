@@ -1,6 +1,6 @@
-//! Gives a penalty to nodes on which a service's tasks have failed recently. If tasks fail
-//! immediately on a node, that node always has the fewest tasks. So without a penalty, the
-//! scheduler would place every replacement there again.
+//! Penalizes nodes on which a service's tasks have failed recently. A node on which tasks fail
+//! immediately always has the fewest tasks. Without a penalty, the scheduler would therefore choose
+//! that node for every replacement.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

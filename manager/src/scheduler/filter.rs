@@ -19,8 +19,8 @@ pub(super) struct TaskRequirements<'a> {
     pub(super) priority: u32,
     pub(super) revision: &'a Revision,
     pub(super) placement: &'a Placement,
-    /// The affinities to other services. Each entry also lists the nodes that got tasks of the
-    /// other service in this pass.
+    /// The affinities to other services. Each is paired with the nodes on which this pass has
+    /// placed tasks of the other service.
     pub(super) neighbors: Vec<(ResolvedAffinity<'a>, BTreeSet<usize>)>,
 }
 
@@ -78,7 +78,7 @@ impl<'a> TaskRequirements<'a> {
         Ok(room.min(self.room_for_replicas(nodes, index)?))
     }
 
-    /// Returns whether the node meets all of the task's requirements, ignoring free resources.
+    /// Returns whether the node would be suitable for the task if it had enough free resources.
     pub(super) fn lacks_only_resources(&self, nodes: &NodeSet<'_>, index: usize) -> bool {
         self.check_rules(nodes, index).is_ok() && self.room_for_replicas(nodes, index).is_ok()
     }
@@ -133,7 +133,7 @@ impl<'a> TaskRequirements<'a> {
     }
 }
 
-/// Returns `free / need`, rounded down, or `None` if the result would be zero.
+/// Returns how many times `need` fits into `free`, or `None` if it does not fit at all.
 fn fitting(free: u64, need: u64) -> Option<u32> {
     match free.checked_div(need) {
         None => Some(u32::MAX),

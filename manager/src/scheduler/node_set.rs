@@ -74,9 +74,9 @@ impl<'a> NodeSet<'a> {
         Self { state, candidates, service: None, service_tasks, taken: BTreeMap::new(), placed: Vec::new() }
     }
 
-    /// Selects the service to schedule next, and counts its live tasks on each node. If the service
-    /// has more tasks than there are nodes, reads the store's per-node counters instead, which is
-    /// faster. A pass handles one service at a time, so only one set of counts is kept.
+    /// Selects the service to schedule next, and counts its live tasks on each node. The counts
+    /// replace those of the previous service. If the service has more tasks than there are nodes,
+    /// the counts are copied from the store's per-node counters, which is faster.
     pub(super) fn select_service(&mut self, service: ServiceId) {
         if self.service.replace(service) == Some(service) {
             return;
@@ -112,7 +112,7 @@ impl<'a> NodeSet<'a> {
         self.candidates.binary_search_by_key(&node, |candidate| candidate.node.id).ok()
     }
 
-    /// Returns how many of the selected service's tasks are on the node and meant to keep running.
+    /// Returns how many live (not stopping) tasks of the selected service are on the node.
     pub(super) fn service_tasks(&self, index: usize) -> u32 {
         self.service_tasks[index]
     }
@@ -178,8 +178,8 @@ impl<'a> Candidate<'a> {
         }
     }
 
-    /// Returns whether the node has a task of the service that is meant to keep running. Ignores
-    /// the placements of this pass.
+    /// Returns whether the node has a live (not stopping) task of the service. Ignores the
+    /// placements of this pass.
     pub(super) fn has_task_of(&self, service: ServiceId) -> bool {
         self.usage.by_service.contains_key(&service)
     }

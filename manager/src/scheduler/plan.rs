@@ -36,8 +36,8 @@ pub struct SchedulePlan {
     pub complete: bool,
     /// The changes that stop low-priority tasks.
     pub preempted: Vec<Change>,
-    /// When to run another pass even if the state does not change, because more tasks may fit by
-    /// then.
+    /// Time at which more tasks may fit. Another pass must run then, even if the state has not
+    /// changed.
     pub wake_at: Option<Moment>,
 }
 
@@ -112,9 +112,8 @@ impl<'a> PassBuilder<'a> {
                 return false;
             }
         }
-        // A group that was handled earlier may be waiting for a task of another service (an
-        // affinity). This pass may have placed such a task since then, so run another pass
-        // immediately.
+        // A group with an affinity may be waiting for a task that was placed later in this pass.
+        // Run another pass immediately to check that group again.
         if waits_for_neighbor && !self.plan.placed.is_empty() {
             self.wake_at(self.now);
         }
@@ -124,9 +123,9 @@ impl<'a> PassBuilder<'a> {
     /// Places the tasks of one group. Tasks that are bound to a specific node are placed first.
     fn place_group(&mut self, service: &Service, need: &TaskRequirements<'_>, tasks: &BTreeSet<TaskId>) -> Unplaced {
         let (state, mut left, mut free) = (self.state, Unplaced::default(), Vec::new());
-        // A task with per-slot volumes must run on the node that has these volumes. So place it
-        // before the tasks that can run anywhere. Finding such tasks is cheap, because the API
-        // limits the number of slots with volumes.
+        // A task with per-slot volumes must run on the node that has its volumes, so it is placed
+        // before the tasks that can run anywhere. Searching for such tasks is cheap, because the
+        // API limits the number of slots with volumes.
         let has_volumes = !service.placement_status.volume_nodes.is_empty() && need.revision.task.has_slot_volumes();
         for task in tasks.iter().filter_map(|id| state.task(*id)) {
             if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {

@@ -24,8 +24,8 @@ use crate::store::{Change, State};
 /// pass, which continues the work.
 const VICTIMS_MAX: usize = 1_024;
 
-/// Maximum number of tasks that are examined to find tasks to preempt for one group. The search
-/// begins at a random node, so later passes examine other nodes.
+/// Maximum number of tasks to examine when searching for tasks to preempt, per task group. The
+/// search begins at a random node, so later passes examine other nodes.
 pub(super) const SEARCHED_TASKS_MAX: u32 = 20_000;
 
 /// Maximum total number of tasks that the scheduler reads for one group. It is higher than
@@ -44,12 +44,12 @@ type PreemptionRank = Reverse<(Option<u32>, usize, u32, usize)>;
 #[derive(Debug)]
 pub(super) struct Preemption<'a> {
     state: &'a State,
-    /// For each examined node: the resources that stopping tasks will release, minus those already
-    /// reserved for waiting tasks.
+    /// For each examined node, the resources that its stopping tasks will release. Resources that
+    /// are already reserved for waiting tasks are not included.
     released: BTreeMap<usize, Amounts>,
     victims: BTreeSet<TaskId>,
-    /// For each service that has a minimum number of running tasks: how many more of its tasks may
-    /// stop.
+    /// How many more tasks of each service may be stopped. Only services with a minimum number of
+    /// running tasks have an entry.
     spare: BTreeMap<ServiceId, u32>,
     /// Number of tasks that were read for the current group.
     read: u32,
@@ -109,9 +109,9 @@ impl<'a> Preemption<'a> {
         Some(Reverse((highest, victims.len(), nodes.service_tasks(index), index)))
     }
 
-    /// Returns the tasks that must be preempted on a node so that the waiting task fits. Returns
-    /// `None` if preemption cannot free enough resources there. Chooses no more victims once
-    /// `limit` tasks have been read for this group.
+    /// Returns the tasks to preempt on a node so that the waiting task fits, or `None` if
+    /// preemption cannot free enough resources there. After `limit` tasks have been read for this
+    /// group, no more tasks are chosen for preemption.
     fn victims_on(
         &mut self,
         nodes: &NodeSet<'_>,
@@ -138,8 +138,8 @@ impl<'a> Preemption<'a> {
         if !may_read {
             return None;
         }
-        // Cap the count. Otherwise one very large node could use up `READ_TASKS_MAX` during the
-        // search, and no victims could be chosen afterwards.
+        // Cap the amount that one node adds. Otherwise, ranking one very large node could use up
+        // `READ_TASKS_MAX`, and leave no budget for choosing the tasks to preempt.
         self.read += candidate.active.min(SEARCHED_TASKS_MAX);
         let tasks = state.tasks_on(candidate.node.id).filter(|task| task.holds_resources());
         let mut others: Vec<&Task> = tasks.filter(|task| self.may_stop(task, need)).collect();
@@ -156,8 +156,8 @@ impl<'a> Preemption<'a> {
         if !covers(&freed) {
             return None;
         }
-        // A large preempted task may free so much that tasks chosen earlier need not be preempted.
-        // Remove those tasks from the list, highest priority first.
+        // Preempting one large task can make earlier choices unnecessary. Remove the unnecessary
+        // tasks from the list, highest priority first.
         for place in (0..victims.len()).rev() {
             let task = victims.remove(place);
             if !covers(&total(state, victims.iter().copied())) {
@@ -193,8 +193,8 @@ impl<'a> Preemption<'a> {
         usize::try_from(*spare).ok()
     }
 
-    /// Stops the victims, and reserves resources for one task. Resources that stopping tasks will
-    /// release are used first.
+    /// Stops the preempted tasks (`victims`), and reserves resources for one waiting task. The
+    /// reservation first uses the resources that stopping tasks will release.
     fn reserve(&mut self, nodes: &mut NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, victims: &[&Task]) {
         let released = self.released.entry(index).or_default();
         for task in victims {

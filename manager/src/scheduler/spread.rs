@@ -1,7 +1,7 @@
 //! Chooses a node for each task of a group. Each task goes to the node that is currently the best,
 //! so the tasks are distributed evenly.
 //!
-//! The scheduler compares these properties of the nodes, and the first difference decides:
+//! The scheduler prefers nodes by these criteria, in order of importance:
 //! 1. the lowest penalty for recent failures of this spec version,
 //! 2. the fewest violated soft constraints and soft affinities,
 //! 3. the fewest tasks of this service,
@@ -39,20 +39,19 @@ struct RankedNode {
     room: u32,
 }
 
-/// How full a node is, as one number that is quick to compare. From the highest bits to the lowest,
-/// it contains the task count of the service (24 bits), the reserved share of resources (16 bits),
-/// and the total task count (24 bits).
+/// How full a node is, packed into one number for fast comparison. From the highest bits to the
+/// lowest, it contains the service's task count (24 bits), the reserved share of resources (16
+/// bits), and the total task count (24 bits).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Fill(u64);
 
 impl Fill {
-    /// Returns how full the node would be with additional tasks of the group. The argument `more`
-    /// is the number of these tasks.
+    /// Returns how full the node would be after adding `more` tasks of the group.
     fn of(nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, more: u32) -> Self {
         let (node, is_binpack) = (nodes.get(index), need.placement.strategy == Strategy::Binpack);
         let count = |tasks: u32| u64::from(tasks + more).min((1 << 24) - 1);
-        // Ignore the reserved share for tasks without reservations. Placing such a task does not
-        // change the share, so the same node would win every time.
+        // If the task reserves no CPU or memory, do not rank nodes by their reserved share. Such a
+        // task does not change the share, so the same node would be chosen every time.
         let share = if is_binpack || need.nano_cpus > 0 || need.memory_bytes > 0 {
             let has = &node.node.description.resources;
             let left = |free: u64, each: u64| free.saturating_sub(each.saturating_mul(u64::from(more) + 1));
@@ -79,8 +78,8 @@ pub(super) struct Spread {
 #[derive(Debug)]
 enum Branch {
     Leaf(BinaryHeap<Reverse<RankedNode>>),
-    /// A branch with sub-branches, which are stored in the vector. The heap has one pair per
-    /// sub-branch: the service's task count in that sub-branch, and its index in the vector.
+    /// An inner branch of the tree. The vector holds its children. The heap sorts the children by
+    /// task count, with one (task count, vector index) pair for each child.
     Fork(BinaryHeap<Reverse<(u64, usize)>>, Vec<Branch>),
 }
 

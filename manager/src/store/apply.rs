@@ -45,19 +45,19 @@ pub(super) struct ApplyContext<'a> {
     pub(super) state: &'a mut State,
     pub(super) at: Moment,
     pub(super) effects: Effects,
-    /// Whether resources of a node became free. This matters only if a task is still waiting for
-    /// the scheduler after the transaction.
+    /// Whether the transaction has freed resources on a node. If so, and if any task is still
+    /// waiting for a node, the scheduler must run again.
     pub(super) freed: bool,
-    /// In a stack deployment, the services that this transaction has not updated yet. Other
-    /// services may take their ports. This is safe: if a service in this set still wants such a
-    /// port, its own update is refused later.
+    /// The services that this stack deployment will update later in the transaction. Their ports
+    /// are treated as free. This is safe: if such a service still wants a port that another service
+    /// has taken, its own update is refused.
     pub(super) updated_later: BTreeSet<ServiceId>,
-    /// The last service that was marked as changed. A batch often has many consecutive tasks of one
-    /// service, and this field avoids marking the service again for each of them.
+    /// The service that was most recently marked as changed. It is cached because a batch often has
+    /// many consecutive tasks of one service, and marking the service once is enough.
     last_service: Option<ServiceId>,
     undo_log: Vec<UndoEntry>,
-    /// Whether another change follows in the transaction. If that change is refused, the current
-    /// one must be undone.
+    /// Whether the current change must be recorded for undo. This is needed if another change
+    /// follows in the transaction, because that change may be refused.
     needs_undo: bool,
 }
 
@@ -120,8 +120,8 @@ impl<'a> ApplyContext<'a> {
         Ok(self.effects)
     }
 
-    /// Tries every change, even after one is refused. Returns the index and the reason of each
-    /// refused change.
+    /// Applies all changes, and continues even if one is refused. Returns the index and the reason
+    /// of each refused change.
     pub(super) fn refusals(mut self, changes: &[Change]) -> Vec<(usize, Refusal)> {
         self.updated_later = updated_by_stack(changes);
         let results = changes.iter().map(|change| self.apply_change(change.clone()));

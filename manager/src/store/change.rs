@@ -24,9 +24,9 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Returns whether a manager with a full disk may still accept the transaction, by using the
-    /// Raft log's reserved disk space. This is allowed for changes that free resources, stop or
-    /// move tasks, or report a state.
+    /// Returns whether the transaction may use the Raft log's reserved disk space when the disk is
+    /// full. This is allowed for changes that free resources, stop or move tasks, or report a
+    /// state.
     #[must_use]
     pub fn may_use_reserve(&self, state: &State) -> bool {
         self.changes.iter().all(|change| change.may_use_reserve(state))
@@ -104,9 +104,8 @@ fn is_demoted_or_drained(before: &NodeSpec, after: &NodeSpec) -> bool {
 pub enum Change {
     /// Creates the cluster if `meta.version` is 0. Replaces it otherwise.
     PutCluster(Box<Cluster>),
-    /// Uses a join token. Refused if the token is not valid. If the token may be used only a
-    /// limited number of times, this use is counted. Another change in the same transaction creates
-    /// the new node.
+    /// Checks a join token, and counts this use if the token has a use limit. Refused if the token
+    /// is not valid. Another change in the same transaction creates the new node.
     UseToken(TokenText),
     /// Creates a node if `meta.version` is 0. Replaces it otherwise.
     PutNode(Box<Node>),
@@ -126,7 +125,7 @@ pub enum Change {
         node: NodeId,
         /// The new status.
         status: NodeStatus,
-        /// The agent's description of the machine. `None` keeps the old description.
+        /// The agent's description of the machine. If `None`, the old description is kept.
         description: Option<Box<NodeDescription>>,
     },
     /// Removes a node. Its tasks become ORPHANED.
@@ -156,8 +155,8 @@ pub enum Change {
         spec: Box<ServiceSpec>,
     },
     /// Starts a rollback: an earlier spec is stored as a new version, as with
-    /// [`Change::UpdateService`]. If the rollback is automatic (`cause` is set) and that spec is no
-    /// longer valid, the update is paused instead.
+    /// [`Change::UpdateService`]. If the earlier spec is no longer valid, an automatic rollback
+    /// (one with a `cause`) pauses the update instead.
     RollbackService {
         /// The service.
         service: ServiceId,
@@ -219,7 +218,7 @@ pub enum Change {
     SetMoveStatus {
         /// The service.
         service: ServiceId,
-        /// Expected version of the service. 0 accepts any version.
+        /// Expected version of the service. If it is 0, the version is not checked.
         if_version: u64,
         /// The new status of the move.
         status: MoveStatus,
@@ -283,7 +282,7 @@ pub enum Change {
         id: ObjectId,
         /// Expected version of the object.
         if_version: u64,
-        /// Contains the new data. The object keeps its template driver.
+        /// The new content. Only its data is used: the object's template driver does not change.
         content: skep_proto::model::FileContent,
     },
     /// Replaces the labels of a named object.

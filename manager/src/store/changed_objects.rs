@@ -14,8 +14,8 @@ pub struct ChangedObjects {
     /// Nodes whose agent must be notified, because the node's assignments or role changed. A node
     /// is not added for changes that its own agent reported, because the agent already knows them.
     pub assignments: BTreeSet<NodeId>,
-    /// For each node, the tasks whose assignments have changed. This list is delivered only to
-    /// per-node watchers (`Watch`), not to subscriptions.
+    /// For each node, the tasks whose assignments have changed. Only a `Watch` on that node
+    /// receives the list. Subscriptions do not.
     pub tasks: BTreeMap<NodeId, Vec<TaskId>>,
     /// Nodes whose agent must be notified of a change in the node's networks or in the ingress
     /// ports. Such a change wakes only per-node watchers (`Watch`).

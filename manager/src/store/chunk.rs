@@ -13,8 +13,8 @@ use skep_proto::pb::{self, SnapshotChunk};
 use super::freeze::FrozenState;
 use super::state::State;
 
-/// Size in bytes at which a chunk is full. A chunk can be larger than this, because its last object
-/// can exceed the limit.
+/// A chunk is full once it reaches this size in bytes. The last object is added whole, so the chunk
+/// can end up larger.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Number of task table rows in one chunk. A task takes about 200 bytes, so a chunk has about 100
@@ -123,8 +123,8 @@ impl StateBuilder {
         for node in chunk.nodes {
             self.node(node.try_into()?)?;
         }
-        // Registry logins are stored in the same order as their services, and older object versions
-        // in the same order as their objects. So one pass can match them.
+        // Registry logins are stored in the same order as their services, so a single pass can
+        // match them up. The same is true for older object versions and their objects.
         let (mut logins, mut versions) = (chunk.logins.into_iter().peekable(), chunk.versions.into_iter().peekable());
         for service in chunk.services {
             let mut service = Service::try_from(service)?;

@@ -1,9 +1,9 @@
 //! Encodes and decodes the transactions in the Raft log.
 //!
-//! Encoding has two steps: a transaction is converted to a protobuf message, and the message is
-//! serialized. The conversion can alter a value. So the leader must also convert the messages back
-//! before it applies them, to get the same state as the followers. Serialization alters nothing, so
-//! the leader caches the messages and need not parse the bytes.
+//! Encoding has two steps: convert a transaction to a protobuf message, then serialize the message.
+//! The first step can alter a value. To get the same state as the followers, the leader therefore
+//! applies the result of converting the message back. The second step is lossless, so the leader
+//! caches the messages instead of parsing the bytes.
 //!
 //! An unknown kind of change means that a newer Skep version wrote the entry. A manager that
 //! skipped the change would diverge from the other managers. So the manager stops before it applies

@@ -115,7 +115,7 @@ pub enum Refusal {
         /// The name.
         name: String,
     },
-    /// With the new object, all configs and secrets together would be too large.
+    /// The new object would exceed the total size limit for configs and secrets.
     #[error(
         "create {kind} {name}: all configs and secrets together may have {} MiB, and there is no room for this one; \
          remove some that are not used", max >> 20
@@ -165,8 +165,8 @@ pub enum ProposeError {
          made; check this before you try again"
     )]
     NotLeader,
-    /// The Raft log cannot be written, so the change was not applied. But the failed write may have
-    /// reached the disk. If this manager is then killed before its next successful write, it may
+    /// Writing the Raft log failed, so the change was not applied. However, the entry may still
+    /// have reached the disk. If this manager is killed before its next successful write, it may
     /// apply the change after the restart.
     #[error("write the change: this manager is read-only: {0}; free space on its disk, and it accepts changes again")]
     ReadOnly(String),

@@ -78,8 +78,8 @@ pub enum FileError {
     },
 }
 
-/// The secrets and configs of one container, in the order of [`ContainerSpec::files`]. This value
-/// shares the objects with the state, and can be used without a lock.
+/// The secrets and configs of one container, in the order of [`ContainerSpec::files`]. The objects
+/// are reference-counted, so they can be used after the state is unlocked.
 #[derive(Debug)]
 pub struct ResolvedFiles {
     files: Vec<(FileReference, Arc<Object>)>,
@@ -153,9 +153,8 @@ pub(super) fn referenced_files(service: &Service) -> impl Iterator<Item = Object
 }
 
 impl State {
-    /// Resolves a spec's references to secrets and configs, in the same way as `apply`. Each
-    /// reference gets the id of its object. A reference with `OnChange::Roll` and no version gets
-    /// the newest version.
+    /// Fills in the object id of each secret and config reference in a spec, as `apply` does. If a
+    /// reference has `OnChange::Roll` and no version, it is set to the newest version.
     ///
     /// # Errors
     /// If an object or a version does not exist, or if a template cannot be expanded.

@@ -78,7 +78,7 @@ impl State {
     }
 
     /// Returns how many more tasks of the `wanted` revision fit into a node's generic resources. If
-    /// `held` is `Some`, assumes that one task of that revision has stopped.
+    /// `held` is set, the resources of one task of that revision are counted as free.
     #[must_use]
     pub fn room_for_units(&self, node: &Node, wanted: &Revision, held: Option<&Revision>) -> u64 {
         let rooms = wanted.task.generic_reservations.iter().map(|need| {
@@ -103,8 +103,8 @@ impl State {
         let Slot::Replica(number) = slot else { return None };
         let found = service.placement_status.volume_nodes.get(&number)?;
         let never_ran = |task: &Task| task.status.state == TaskState::Rejected && task.status.running_since.is_none();
-        // Check the slot's other tasks too. One of them may have been assigned to this node before
-        // the managers learned that the first task was rejected.
+        // The volumes may hold data even if the first task was rejected. Another task of the slot
+        // may have been assigned to this node before the managers learned of the rejection.
         let may_have_run = |task: &Task| {
             let is_there = task.node == Some(found.node) && task.status.state >= TaskState::Assigned;
             is_there && Some(task.id) != ignored && !never_ran(task)
@@ -114,9 +114,9 @@ impl State {
         (!is_empty).then_some(found.node)
     }
 
-    /// Returns the node on which the slot's previous task used the volumes. Usually this is the
-    /// recorded volume node. The two differ if a move to another node was cancelled because the old
-    /// node came back.
+    /// Returns the node on which the slot's previous task used its volumes. This is usually the
+    /// recorded volume node. It differs if the slot began to move to another node, and the move was
+    /// cancelled because the old node became available again.
     fn previous_volume_node(&self, service: &Service, task: &Task) -> Option<NodeId> {
         let Slot::Replica(number) = task.slot else { return None };
         service.placement_status.volume_nodes.get(&number)?;

@@ -13,8 +13,8 @@ use skep_proto::model::{Cluster, Node, Object, Service, Task};
 use super::state::State;
 use super::task_table::Handle;
 
-/// Identifies one frozen state (a point-in-time view). Ids are compared by pointer. A counter in
-/// the state would not stay unique, because installing a snapshot would reset it.
+/// Identifies one frozen state (a point-in-time view). Ids are compared by pointer. A counter would
+/// not work as an id, because installing a snapshot would reset it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FrozenId(Arc<()>);
 
@@ -83,9 +83,9 @@ impl State {
         Some(self.frozen.remove(position))
     }
 
-    /// Reads `count` positions of a frozen task table, starting at the position `from`. Returns the
-    /// tasks, and the next position if there is one. Returns `None` if a snapshot from another
-    /// manager has replaced the state, which removes all frozen states.
+    /// Reads the tasks in `count` rows of a frozen task table, starting at row `from`. Also returns
+    /// the next row to read, if any. Returns `None` if the frozen state is gone because a snapshot
+    /// from another manager was installed.
     pub(super) fn frozen_tasks(&self, id: &FrozenId, from: usize, count: usize) -> Option<(Vec<&Task>, Option<usize>)> {
         let frozen = self.frozen.iter().find(|frozen| frozen.id == *id)?;
         let end = from.saturating_add(count).min(frozen.positions);

@@ -67,7 +67,7 @@ pub(super) struct ServiceEntry {
     pub(super) on_nodes: BTreeMap<NodeId, Handle>,
     /// Number of tasks by spec version. A version without tasks has no entry.
     pub(super) tasks_by_version: BTreeMap<u64, u32>,
-    /// Empty unless the service is a replicated job.
+    /// The index of the job's slots. Empty if the service is not a replicated job.
     pub(super) job: JobIndex,
 }
 

@@ -1,8 +1,9 @@
 //! An index of the slots of a replicated job. The orchestrator uses this index to skip the slots
 //! that have finished their work.
 //!
-//! A slot is *closed* if all its tasks have ended and are marked as stopped, and every job run that
-//! used the slot has succeeded in it. Every other slot with tasks is *open*.
+//! A slot is *closed* (finished) if two conditions hold. First, all its tasks have ended and are
+//! marked as stopped. Second, it has a successful task for every job run that used it. All other
+//! slots with tasks are *open*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +13,8 @@ use skep_proto::model::{Task, TaskState};
 #[derive(Clone, Debug, Default)]
 pub struct JobIndex {
     open: BTreeSet<u32>,
-    /// For each job run, the closed (finished) slots in which the run has succeeded. A run without
-    /// such slots has no entry.
+    /// For each job run, the closed (finished) slots that have a successful task of that run. A run
+    /// without such slots has no entry.
     closed: BTreeMap<u64, NumberRanges>,
 }
 
@@ -34,8 +35,8 @@ impl JobIndex {
         self.closed.get(&run).map_or(0, |slots| slots.count)
     }
 
-    /// Returns the slot numbers from 1 to `total`, except the closed (finished) slots in which this
-    /// job run has succeeded.
+    /// Returns the slot numbers from 1 to `total` that this job run still has to finish. Skips each
+    /// closed (finished) slot that has a successful task of the run.
     pub fn remaining_slots(&self, run: u64, total: u32) -> impl Iterator<Item = u32> {
         let closed = self.closed.get(&run);
         let first_from = move |number: u32| match closed.and_then(|slots| slots.range_of(number)) {

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-/// Minimum number of changes that a journal keeps. A session that falls further behind sends its
-/// agent a full update.
+/// Minimum number of changes that a journal keeps. If an agent session needs changes that were
+/// already dropped, it sends a full update instead.
 const JOURNAL_MIN: usize = 1_024;
 
 /// The keys that have changed recently. Each key is stored with the position of its change.
@@ -27,9 +27,9 @@ impl<K: Copy + Ord> Journal<K> {
         Self { entries: VecDeque::new(), complete_after: position }
     }
 
-    /// Adds a change, and drops the oldest changes if the journal is too long. `keys` is the total
-    /// number of keys. A journal need not be longer than that, because sending all keys would be
-    /// cheaper than replaying it.
+    /// Adds a change, and drops the oldest changes if the journal is too long. The length is
+    /// limited by `keys`, the total number of keys, because sending all keys is cheaper than
+    /// replaying a longer journal.
     pub(super) fn add(&mut self, position: u64, key: K, keys: usize) {
         self.entries.push_back((position, key));
         while self.entries.len() > JOURNAL_MIN.max(keys) {

@@ -56,8 +56,8 @@ impl LeaderState {
         self.renewals.contains(&node)
     }
 
-    /// Stores the credentials of a node. Returns whether they changed. Also prunes the entries of
-    /// removed nodes, once the map has more entries than the cluster has nodes.
+    /// Stores the credentials of a node, and returns whether they changed. If there are now more
+    /// entries than nodes, also deletes the entries of removed nodes.
     pub(super) fn set_credentials(&mut self, state: &State, node: NodeId, credentials: NodeCredentials) -> bool {
         let is_new = self.credentials.get(&node) != Some(&credentials);
         self.credentials.insert(node, credentials);
@@ -74,8 +74,8 @@ impl LeaderState {
         before.symmetric_difference(&self.renewals).copied().collect()
     }
 
-    /// Stores how far a node's clock is ahead of the leader's clock. Also prunes the entries of
-    /// removed nodes, once the map has more entries than the cluster has nodes.
+    /// Stores the offset between a node's clock and the leader's clock. If there are now more
+    /// entries than nodes, also deletes the entries of removed nodes.
     pub(super) fn set_clock_ahead(&mut self, state: &State, node: NodeId, ahead_ms: i64) {
         self.clocks.insert(node, ahead_ms);
         if self.clocks.len() > state.nodes_max() {
@@ -99,8 +99,8 @@ impl LeaderState {
         Some(task.service)
     }
 
-    /// Drops the in-memory statuses that are no longer ahead of the replicated status. Checks only
-    /// the tasks in the list `advanced`.
+    /// Drops the in-memory status of each task in `advanced` if the replicated status has caught up
+    /// with it, or if the task is gone.
     pub(super) fn drop_outdated(&mut self, state: &State, advanced: &[TaskId]) {
         let is_outdated =
             |id: &TaskId, status: &TaskStatus| state.task(*id).is_none_or(|t| t.status.state >= status.state);
@@ -142,7 +142,7 @@ pub struct RotationProgress {
     pub trusting: usize,
     /// Number of these nodes that have a certificate signed by the new root.
     pub certified: usize,
-    /// Nodes that do not have a certificate signed by the new root yet. `true` means that the node
-    /// is down.
+    /// Nodes that do not have a certificate signed by the new root yet. The flag says whether the
+    /// node is down.
     pub waiting: Vec<(NodeId, bool)>,
 }

@@ -27,8 +27,8 @@ impl Change {
                 let spec = pb::ServiceSpec::from(&**spec);
                 spec != older_service(spec.clone())
             }
-            // Use the level in the change itself. A new cluster has no level in its state until
-            // this first change is applied.
+            // Check the feature level in the change, not the one in the state. A new cluster's
+            // state has no level until this first change is applied.
             Self::PutCluster(cluster) if cluster.feature_level < feature::WORKLOADS => {
                 let spec = pb::ClusterSpec::from(&cluster.spec);
                 spec != older_cluster(&spec)

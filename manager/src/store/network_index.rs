@@ -1,8 +1,8 @@
 //! Indexes of the overlay networks and ingress ports. They show which addresses are taken, which
 //! nodes take part in a network, and what has changed recently.
 //!
-//! An address is in use exactly as long as a live task, a service or an attached container has it.
-//! So addresses cannot leak, and need no separate release step.
+//! An address is in use only while a live task, a service or an attached container has it. So
+//! addresses cannot leak, and need not be released explicitly.
 //!
 //! All dispatcher sessions read the same journals (lists of recent changes). A session remembers
 //! only its position in them, and needs no copy of the data that it has sent. The journals are not
@@ -63,7 +63,7 @@ pub(super) struct TaskTraffic {
 }
 
 impl TaskTraffic {
-    /// Returns `None` if the task is not assigned or has ended.
+    /// Extracts a task's network properties. Returns `None` if it is unassigned or has ended.
     pub(super) fn of(task: &Task) -> Option<Self> {
         let node = task.node.filter(|_| task.holds_resources())?;
         let addresses = task.addresses.clone();
@@ -116,7 +116,7 @@ impl NetworkIndex {
         self.position
     }
 
-    /// Returns the used addresses of a network. The argument `like` selects the IP version.
+    /// Returns a network's used addresses that have the same IP version as `like`.
     #[must_use]
     pub fn taken(&self, network: ObjectId, like: IpAddr) -> &BTreeSet<IpAddr> {
         static NONE: BTreeSet<IpAddr> = BTreeSet::new();
@@ -394,7 +394,7 @@ impl NetworkIndex {
     }
 }
 
-/// Returns the parts of a service that must be sent to the nodes on the service's networks.
+/// Returns the service's networks and virtual addresses, which the nodes on those networks need.
 fn connections(service: &Service) -> impl PartialEq + '_ {
     (&service.spec.task.networks, &service.virtual_addresses)
 }

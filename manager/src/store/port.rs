@@ -21,9 +21,9 @@ pub(super) fn ingress_ports(service: &Service) -> Vec<(Protocol, u16)> {
     numbers
 }
 
-/// Returns the service's host-mode ports that have a fixed number. Several services may share a
-/// host-mode port. But no other service may use that number as an ingress port, because the port
-/// would then route to the tasks of both services.
+/// Returns the service's host-mode ports that have a fixed number. Several services may use the
+/// same host-mode port. But no other service may publish it as an ingress port, because traffic
+/// would then reach the tasks of both services.
 pub(super) fn fixed_host_ports(service: &Service) -> Vec<(Protocol, u16)> {
     if service.removing {
         return Vec::new();
@@ -31,9 +31,9 @@ pub(super) fn fixed_host_ports(service: &Service) -> Vec<(Protocol, u16)> {
     host_ports(&service.spec.ports).collect()
 }
 
-/// Returns the ports of a new spec. An ingress port without a published number reuses the number
-/// that it had in the old ports (`before`). If any port still has no number, returns an empty list,
-/// and the allocator must choose the number.
+/// Returns the ports of a new spec with their published numbers filled in. An ingress port without
+/// a number keeps the one that it had in `before`. If an ingress port still lacks a number, returns
+/// an empty list, so that the allocator chooses one.
 pub(super) fn resolve_ports(wanted: &[PortConfig], before: &[PortConfig]) -> Vec<PortConfig> {
     let named = |port: &PortConfig| wanted.iter().any(|w| (w.protocol, w.published) == (port.protocol, port.published));
     let mut left: Vec<PortConfig> = before.iter().filter(|port| !named(port)).copied().collect();

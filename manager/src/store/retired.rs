@@ -20,9 +20,9 @@ impl RetiredReason {
     /// Returns the `new` reason if it should replace the stored one (`before`), or `None`
     /// otherwise.
     ///
-    /// `NewerEpoch` replaces `Removed`, because an operator may then want to inspect the old
-    /// cluster's data. A `NewerEpoch` with manager addresses replaces one without addresses,
-    /// because this node needs an address to join the cluster.
+    /// `NewerEpoch` takes precedence over `Removed`, because an operator may want to inspect the
+    /// old cluster's data after a recovery. Between two `NewerEpoch` reasons, the one with manager
+    /// addresses takes precedence, because this node needs an address to rejoin.
     #[must_use]
     pub fn merge(before: Option<&Self>, new: Self) -> Option<Self> {
         let is_better = match (before, &new) {
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn manager_keeps_the_more_informative_reason_why_it_is_no_longer_a_member() {
+    fn retired_manager_keeps_the_most_informative_reason() {
         let with_managers =
             || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: vec!["10.0.0.9:2377".to_owned()] };
         let without_managers = || RetiredReason::NewerEpoch { epoch: ClusterEpoch(7), managers: Vec::new() };

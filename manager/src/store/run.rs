@@ -49,15 +49,14 @@ pub type TransactionResult = Result<u64, Refusal>;
 /// receiver that is returned by [`Store::new`].
 #[derive(Debug)]
 pub struct Proposal {
-    /// The transactions. They are applied in order, and if one is refused, the others are still
-    /// applied. An empty list means a read request, which waits until the state contains all
-    /// previously acknowledged changes.
+    /// The transactions, which are applied in order. A refused transaction does not affect the
+    /// others. If the list is empty, the proposal is a read request: it waits until the state
+    /// contains all previously acknowledged changes.
     pub transactions: Vec<Transaction>,
-    /// For a read request: whether it also waits for all earlier transactions that are still
-    /// pending.
+    /// Whether a read request must also wait for earlier transactions that are still pending.
     pub awaits_writes: bool,
-    /// The Raft term in which the transactions were computed. The transactions are refused in any
-    /// other term. `None` means that they are valid in every term.
+    /// The Raft term in which the transactions were computed. They are refused in any other term.
+    /// If `None`, the term is not checked.
     pub term: Option<u64>,
     /// Receives the results after the transactions were applied, or an error if there are no
     /// results.
@@ -81,7 +80,7 @@ struct Inner {
     state: RwLock<State>,
     leader_state: RwLock<LeaderState>,
     proposals: mpsc::Sender<Proposal>,
-    /// Whether this manager is the leader and the only manager. In this case, no other manager can
+    /// Whether this manager is the leader of a single-manager cluster. If so, no other manager can
     /// acknowledge a write.
     is_sole: AtomicBool,
     /// Managers that are reachable, but whose TLS handshake with this manager fails because of a
@@ -93,8 +92,8 @@ struct Inner {
     /// Wakes its receivers when the credentials of a node change.
     credentials: watch::Sender<()>,
     rotation: watch::Sender<Option<RotationProgress>>,
-    /// A later epoch that a node reported without a signed proof, and HOST:PORT of managers in that
-    /// epoch.
+    /// A later epoch that a node reported without a signed proof. It is paired with the addresses
+    /// (HOST:PORT) of managers in that epoch.
     unproven_epoch: watch::Sender<Option<(ClusterEpoch, Vec<String>)>>,
     /// The reason why this manager has retired (stopped permanently), or `None` if it is active.
     retired: watch::Sender<Option<RetiredReason>>,
@@ -131,8 +130,8 @@ impl Store {
     }
 
     /// Returns a handle whose proposals are valid only in the given Raft term. The leader's loops
-    /// use such a handle. So a loop from an earlier term cannot change anything, even if this
-    /// manager becomes the leader again.
+    /// use it, so that a loop left over from an earlier term cannot change anything, even if this
+    /// manager is elected again.
     #[must_use]
     pub fn in_term(&self, term: u64) -> Self {
         Self { inner: Arc::clone(&self.inner), term: Some(term) }
@@ -152,8 +151,8 @@ impl Store {
         ManagerLevels { current, newest: self.inner.newest_level }
     }
 
-    /// Locks the leader state for reading, under the same conditions as [`Store::read`]. If you
-    /// need both locks, lock the state first.
+    /// Locks the leader's in-memory state for reading. The rules for [`Store::read`] apply to this
+    /// guard too. If you need both locks, call [`Store::read`] first.
     #[track_caller]
     pub fn leader_state(&self) -> ReadGuard<'_, LeaderState> {
         ReadGuard::new(&self.inner.leader_state)
@@ -220,9 +219,9 @@ impl Store {
     }
 
     /// Sets whether [`Store::barrier`] may skip its round trip to the other managers. Skipping is
-    /// safe if this manager is the only manager, is the leader, and has applied all earlier
-    /// entries. The `raft` module must set `false` before another manager can be elected. Otherwise
-    /// a barrier could miss writes that the new leader has acknowledged.
+    /// safe if this manager leads a single-manager cluster and has applied all earlier entries. The
+    /// `raft` module must reset the flag before another manager can be elected. Otherwise a barrier
+    /// could miss writes that the new leader has acknowledged.
     pub fn set_sole_manager(&self, is_sole: bool) {
         self.inner.is_sole.store(is_sole, Ordering::Release);
     }
@@ -338,8 +337,8 @@ impl Store {
         let mut effects = Effects::default();
         let mut state = self.inner.state.write();
         let results = state.apply_with(index, transactions, &mut effects);
-        // Keep only a read lock. Readers can then continue while the leader state is updated, but
-        // no other writer can change the state.
+        // Downgrade to a read lock. This lets readers continue while the leader state is updated,
+        // but still blocks other writers.
         let state = parking_lot::RwLockWriteGuard::downgrade(state);
         if !effects.advanced.is_empty() {
             self.inner.leader_state.write().drop_outdated(&state, &effects.advanced);

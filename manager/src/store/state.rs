@@ -35,8 +35,8 @@ pub struct State {
     pub(super) networks: NetworkIndex,
     /// Lower-case names of services that are not being removed.
     pub(super) names: Names,
-    /// Ingress ports of services that are not being removed. Each port belongs to one service. It
-    /// can briefly have two, inside a transaction in which two services swap ports.
+    /// Ingress ports of services that are not being removed. Each port belongs to one service.
+    /// While a transaction swaps ports between two services, a port can briefly belong to both.
     pub(super) ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// Host-mode ports that have a fixed number. Services that are being removed are not included.
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
@@ -108,8 +108,9 @@ impl State {
         self.nodes.get(&id)?.node.as_ref()
     }
 
-    /// Returns whether a task of this state is on a node that accepts no tasks or was removed. This
-    /// is much faster than a lookup of the node, because most clusters have few such nodes.
+    /// Returns whether the task's node was removed or accepts no tasks. The task must belong to
+    /// this state. This is much faster than looking up the node, because most clusters have few
+    /// such nodes.
     #[must_use]
     pub fn is_on_unavailable_node(&self, task: &Task) -> bool {
         task.node.is_some_and(|node| self.unavailable.contains(&node))
@@ -208,7 +209,7 @@ impl State {
         self.tasks.linked_from(self.services.get(&service).map_or(Handle::NONE, |entry| entry.oldest(slot)))
     }
 
-    /// Returns the index of the slots of a replicated job. It is empty for other services.
+    /// Returns the slot index of a replicated job. For any other service, the index is empty.
     #[must_use]
     pub fn job_index(&self, service: ServiceId) -> Option<&JobIndex> {
         self.services.get(&service).map(|entry| &entry.job)

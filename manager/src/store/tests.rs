@@ -335,8 +335,8 @@ fn desired_task_state_never_moves_backwards() {
     assert_eq!(store.apply_refused(vec![store.set_desired(1, DesiredState::Running)]), Refusal::Backward(task_id(1)));
 }
 
-/// A function that returns a placement of task 2, and changes the store to make that placement
-/// stale.
+/// A function that builds a placement for task 2, and then changes the store so that the placement
+/// is stale.
 type Prepare = fn(&mut TestStore) -> Change;
 
 #[test]
@@ -412,7 +412,7 @@ fn unaffected_objects_are_not_marked_as_changed() {
 }
 
 #[test]
-fn changing_the_address_of_a_node_does_not_mark_services_as_changed() {
+fn node_address_change_does_not_mark_services_as_changed() {
     let mut store = TestStore::with_running_task();
     let mut global = service(2, "global");
     global.spec = spec("global", Mode::Global);
@@ -433,7 +433,7 @@ fn changing_the_address_of_a_node_does_not_mark_services_as_changed() {
 }
 
 #[test]
-fn timestamp_of_the_node_state_is_updated_only_when_the_state_changes() {
+fn node_status_timestamp_changes_only_with_the_node_state() {
     let mut store = TestStore::with_running_task();
     let set = |status| Change::SetNodeStatus { node: node_id(1), status, description: None };
     store.apply(vec![set(status(NodeState::Down))]);

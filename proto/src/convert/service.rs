@@ -95,8 +95,8 @@ impl TryFrom<pb::UpdateStatus> for UpdateStatus {
                 pb::UpdateState::Unspecified if part.completed => UpdateState::Completed,
                 pb::UpdateState::Unspecified => UpdateState::Updating,
             },
-            // If `state` is unspecified, an older Skep version stored this update. Those versions
-            // stored only updates that replace tasks, so `replaces` is true.
+            // An unspecified `state` means that an older Skep version stored this update. Those
+            // versions stored an update only if it replaced tasks.
             replaces: part.replaces || state == pb::UpdateState::Unspecified,
             started_at: Moment(part.started_at),
             completed_at: moment(part.completed_at),

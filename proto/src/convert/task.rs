@@ -68,9 +68,9 @@ impl TryFrom<pb::TaskStatus> for TaskStatus {
 
 impl From<&TaskStatus> for pb::TaskStatus {
     fn from(status: &TaskStatus) -> Self {
-        // Skip the copy for empty strings, which are the common case. With AVX-512, copying an
-        // empty string is slower than copying a short one, because its pointer refers to unmapped
-        // memory.
+        // Do not copy empty strings, which are the common case. On CPUs with AVX-512, copying an
+        // empty string is slower than copying a short one, because an empty string points to
+        // unmapped memory.
         let copy = |text: &str| if text.is_empty() { String::new() } else { text.to_owned() };
         Self {
             state: pb::TaskState::from(status.state).into(),

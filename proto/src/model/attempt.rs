@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_id_is_derived_from_the_id_of_the_join_attempt() {
+    fn node_id_is_derived_from_the_join_attempt_id() {
         let (first, second) = (JoinAttempt::new([0x5a; ATTEMPT_LEN]), JoinAttempt::new([0x5b; ATTEMPT_LEN]));
         assert_eq!(JoinAttempt::from_bytes(&first.to_bytes()), Some(first));
         assert_eq!(first.node(), JoinAttempt::new([0x5a; ATTEMPT_LEN]).node());

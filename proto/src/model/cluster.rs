@@ -15,8 +15,8 @@ use super::subnet::OverlaySettings;
 /// managers that missed a root rotation. A manager with an even older root is not recognized.
 pub const PAST_ROOTS_MAX: usize = 8;
 
-/// Time by which a certificate's start of validity is backdated. This lets a machine whose clock is
-/// behind accept a new certificate. The lifetime is still counted from the creation time.
+/// A new certificate becomes valid this long before its creation, so that a machine with a slow
+/// clock accepts it. The expiry time is still counted from the creation time.
 pub const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// The cluster object. The managers' state contains exactly one.
@@ -36,8 +36,8 @@ pub struct Cluster {
     pub worker_token: String,
     /// Join token for managers.
     pub manager_token: String,
-    /// Tracks the expiry, use count and revocation of join tokens, oldest first. `worker_token` and
-    /// `manager_token` have no restrictions if they have no entry here.
+    /// The limits of join tokens (expiry, use count and revocation), oldest first. `worker_token`
+    /// and `manager_token` are unlimited unless they have an entry here.
     pub grants: Vec<Grant>,
     /// The root certificate rotation that is in progress, if any.
     pub rotation: Option<Box<Rotation>>,
@@ -45,7 +45,8 @@ pub struct Cluster {
     pub lock: Autolock,
     /// The current epoch.
     pub epoch: ClusterEpoch,
-    /// HOST:PORT of the managers from earlier epochs that have not connected in the current epoch.
+    /// Addresses (HOST:PORT) of former managers: they belonged to an earlier epoch, and have not
+    /// connected since the cluster was recreated.
     pub former_managers: Vec<String>,
     /// PEM of the replaced root certificates, newest first. A manager whose certificate was signed
     /// by one of these roots has missed a rotation.
@@ -73,7 +74,7 @@ impl std::fmt::Display for FeatureLevel {
 }
 
 /// The epoch of a cluster. A new epoch begins when an operator recreates the cluster from one
-/// manager or from a backup. Nodes must stop operating under an earlier epoch.
+/// manager or from a backup. Nodes must then stop using any earlier epoch.
 ///
 /// The number is the time of the operator's command in Unix milliseconds. If necessary, the number
 /// is increased so that it is larger than the previous epoch. So the latest command creates the
@@ -135,8 +136,8 @@ impl std::fmt::Debug for Cluster {
 /// Settings of the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterSpec {
-    /// Maximum number of tasks that are kept for each slot, including the current task. Negative:
-    /// all tasks are kept.
+    /// Maximum number of tasks that are kept for each slot, including the current task. If
+    /// negative, all tasks are kept.
     pub task_history_limit: i32,
     /// Heartbeat interval of agents. A node without a heartbeat for three intervals is down.
     pub heartbeat: Duration,
@@ -159,11 +160,12 @@ pub struct ClusterSpec {
 /// Decides when a manager writes a snapshot, and how much of the older log it keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotSettings {
-    /// Number of log entries after which a snapshot is due. If the log is still smaller than the
-    /// last snapshot, the manager waits for up to ten times as many entries.
+    /// Number of log entries between two snapshots. While the log is smaller than the last
+    /// snapshot, the manager postpones the next snapshot, up to ten times this number.
     pub interval: u64,
-    /// Maximum number of log entries from before the last snapshot that stay in memory. A manager
-    /// that is slightly behind can catch up from these entries, which is cheaper than a snapshot.
+    /// Maximum number of log entries that stay in memory although the last snapshot covers them. A
+    /// manager that is slightly behind can catch up from these entries, which is cheaper than
+    /// receiving a snapshot.
     pub kept_entries: u64,
 }
 
@@ -202,9 +204,9 @@ impl Default for RaftTiming {
 }
 
 impl Default for ClusterSpec {
-    /// The history limit and the certificate lifetime are the same as in Docker. The heartbeat
-    /// interval is one second, a fifth of Docker's interval. One message per second is cheap on an
-    /// open stream, and a dead node is detected after three seconds.
+    /// Returns the default settings. The history limit and the certificate lifetime match Docker's.
+    /// The heartbeat interval is one second instead of Docker's five, so a dead node is detected
+    /// after three seconds. One message per second is cheap on an open stream.
     fn default() -> Self {
         Self {
             task_history_limit: 5,

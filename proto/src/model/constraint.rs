@@ -16,8 +16,8 @@ pub struct Constraint {
     /// Property of the node, such as `node.labels.zone`, `node.hostname`, `node.role` or
     /// `node.platform.os`.
     pub key: String,
-    /// `true` if the property must match the operand (`==`, `in`, `exists`), and `false` if it must
-    /// not match.
+    /// Whether the constraint is positive (`==`, `in`, `exists`) or negated (`!=`, `not in`, `not
+    /// exists`).
     pub equal: bool,
     /// The values with which the property is compared.
     pub operand: Operand,
@@ -30,7 +30,7 @@ pub enum Operand {
     Value(String),
     /// At least one value, after `in` or `not in`.
     List(Vec<String>),
-    /// Any value of a label, after `exists` or `not exists`.
+    /// No value: `exists` and `not exists` only test whether the label is set.
     Exists,
 }
 
@@ -96,8 +96,9 @@ impl Constraint {
         }
     }
 
-    /// Returns `true` if no node can satisfy both this constraint and `other`. Addresses and
-    /// architectures are not compared, because different strings can match the same node.
+    /// Returns whether this constraint contradicts `other`, so that no node can satisfy both.
+    /// Always false for addresses and architectures, because different strings can match the same
+    /// node.
     #[must_use]
     pub fn excludes(&self, other: &Self) -> bool {
         if !self.equal || self.key != other.key || matches!(attribute(&self.key), Some(Attribute::Ip | Attribute::Arch))

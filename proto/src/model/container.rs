@@ -51,7 +51,7 @@ pub struct ContainerSpec {
     pub secrets: Vec<FileReference>,
     /// Configs that appear as files.
     pub configs: Vec<FileReference>,
-    /// The health check. With the default value, the health check of the image is used.
+    /// The health check. If it is left at its default, the image's health check is used.
     pub health: HealthCheck,
     /// Names or numbers of additional groups of the user.
     pub groups: Vec<String>,
@@ -74,7 +74,7 @@ pub struct ContainerSpec {
     pub oom_score_adj: i32,
     /// Settings that change how the container is isolated from its node.
     pub privileges: Privileges,
-    /// Size of `/dev/shm` in bytes. Zero: 64 MiB.
+    /// Size of `/dev/shm` in bytes. If zero, the size is 64 MiB.
     pub shm_bytes: u64,
     /// Domain name.
     pub domainname: String,
@@ -143,8 +143,9 @@ impl Default for ContainerSpec {
 }
 
 impl ContainerSpec {
-    /// Returns the image reference that a node uses if it lacks the pinned image. For a loaded
-    /// image, the `docker` command appends the image id to the name. This function strips that id.
+    /// Returns the image name that a node uses if the pinned image is not available. If the image
+    /// came from `docker load`, the `docker` command has appended the image id to the name, and
+    /// this function strips that id.
     #[must_use]
     pub fn fallback_image(&self) -> &str {
         match self.image.split_once('@') {
@@ -293,7 +294,8 @@ pub struct Device {
     pub access: String,
 }
 
-/// Cgroup settings that the scheduler does not use. Zero or empty: the kernel's default.
+/// Cgroup settings that the scheduler does not use. If a field is zero or empty, the kernel's
+/// default applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CgroupSettings {
     /// Weight of the container when all CPUs are busy. The normal weight is 1024.
@@ -305,7 +307,7 @@ pub struct CgroupSettings {
     /// Soft limit in bytes. If the node is short of memory, the kernel first reclaims the memory
     /// above this limit.
     pub memory_reservation_bytes: u64,
-    /// Limit in bytes for memory and swap together. -1: no limit.
+    /// Combined limit for memory and swap, in bytes. -1 means no limit.
     pub memory_swap_bytes: i64,
     /// Tendency of the kernel to swap out the container's memory, from 0 to 100.
     pub memory_swappiness: Option<u32>,
@@ -360,6 +362,6 @@ pub struct Hook {
 pub struct PreStartStep {
     /// Image reference. Empty for the image of the task.
     pub image: String,
-    /// The program. Its command replaces the command of the image, but not the entrypoint.
+    /// The program to run. It replaces the image's command, but not the image's entrypoint.
     pub hook: Hook,
 }

@@ -42,8 +42,8 @@ impl DangerousOption {
         }
     }
 
-    /// Returns whether the task uses an option of this group. For a privileged container, the
-    /// result is always `true`, because such a container has the rights of all groups.
+    /// Returns whether the task uses an option of this group. A privileged container counts as
+    /// using every group, because it has all those rights.
     #[must_use]
     pub fn is_used_by(self, task: &TaskSpec) -> bool {
         let (container, privileges) = (&task.container, &task.container.privileges);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn sharing_a_namespace_with_another_container_is_treated_as_host_access() {
+    fn sharing_a_container_namespace_counts_as_host_access() {
         let edits: [fn(&mut TaskSpec); 3] = [
             |task| task.container.privileges.pid_container = "db".into(),
             |task| task.container.privileges.ipc_container = "db".into(),

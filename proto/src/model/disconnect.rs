@@ -64,16 +64,17 @@ pub const STOP_AFTER_MIN: Duration = Duration::from_secs(5);
 /// [`OnDisconnect::Keep`] is the better choice.
 pub const STOP_AFTER_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// On a disconnected node, the shim stops a task this much later than the daemon would. The delay
-/// lets a working daemon act first, because only the daemon can report why the task was stopped.
+/// Extra time that the shim waits before it stops a task on a disconnected node. This lets a
+/// working daemon stop the task first, which is better because only the daemon can report the
+/// reason.
 pub const WATCHDOG_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum time from the kill signal until the task has ended. It includes late timers, a busy
 /// machine, and the time in which the kernel ends the processes.
 pub const KILL_TIME: Duration = Duration::from_secs(5);
 
-/// Maximum error of a machine's clock in percent. With a larger error, two tasks of one slot could
-/// run at the same time.
+/// The largest clock drift, in percent, that the wait for a disconnected node allows for. If a
+/// clock drifts more, two tasks of one slot could run at the same time.
 pub const CLOCK_ERROR_PERCENT_MAX: u32 = 1;
 
 /// What happens to a task when its node loses contact with the managers.
@@ -113,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn managers_wait_until_tasks_on_a_disconnected_node_stop_even_if_its_clock_is_slow() {
+    fn managers_wait_long_enough_for_a_disconnected_node_with_a_slow_clock() {
         for (after, grace) in [(5_000, 0), (30_000, 10_000), (86_400_000, 3_600_000)] {
             let policy = OnDisconnect::StopAfter(Duration::from_millis(after));
             let waited = policy.fence(Duration::from_millis(grace)).unwrap();
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn keep_on_disconnect_policy_does_not_delay_task_replacement() {
+    fn task_replacement_is_not_delayed_if_the_disconnect_policy_is_keep() {
         assert_eq!(OnDisconnect::Keep.fence(Duration::ZERO), None);
     }
 }

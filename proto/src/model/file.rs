@@ -23,7 +23,7 @@ pub struct FileReference {
     pub gid: u32,
     /// Permissions of the file.
     pub mode: u32,
-    /// The version of the content. `None`: each new task gets the newest version.
+    /// The version of the content. If `None`, each new task gets the newest version.
     pub version: Option<u32>,
     /// What happens to running tasks when the object gets a new version.
     pub on_change: OnChange,
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn relative_target_path_of_a_secret_is_resolved_in_the_secrets_directory() {
+    fn relative_secret_path_is_resolved_in_the_secrets_directory() {
         let path = |target: &str, kind| FileReference { target: target.into(), ..FileReference::named("a") }.path(kind);
         assert_eq!(path("db/key", ObjectKind::Secret), "/run/secrets/db/key");
         assert_eq!(path("/etc//key", ObjectKind::Secret), "/etc/key");

@@ -5,8 +5,8 @@ use super::moment::Moment;
 use super::node::NodeRole;
 use std::time::Duration;
 
-/// Maximum number of stored [`Grant`]s (join token limits). Grants of invalid tokens are deleted
-/// first, because they only serve to improve error messages.
+/// Maximum number of stored [`Grant`]s (join token limits). At the limit, the grants of invalid
+/// tokens are deleted, because they are kept only for better error messages.
 pub const GRANTS_MAX: usize = 64;
 
 /// The limits of one join token (expiry time and number of uses), and whether the token was
@@ -17,9 +17,9 @@ pub struct Grant {
     pub token: String,
     /// Role of the nodes that join with the token.
     pub role: NodeRole,
-    /// Time at which the token expires. `None`: never.
+    /// Time at which the token expires, or `None` if it never expires.
     pub expires_at: Option<Moment>,
-    /// Number of nodes that may join with the token. `None`: no limit.
+    /// Number of nodes that may join with the token, or `None` if there is no limit.
     pub uses: Option<u32>,
     /// Number of nodes that have joined with the token.
     pub used: u32,
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_that_are_expired_or_used_up_or_rotated_give_different_errors() {
+    fn error_explains_why_a_token_is_no_longer_valid() {
         let timed = grant(Some(NOW), None);
         assert_eq!(timed.check(Moment(NOW.0 - 1)), Ok(()));
         let late = timed.check(NOW + Duration::from_secs(7_300)).unwrap_err().to_string();

@@ -21,8 +21,8 @@ pub struct ParseIdError {
 #[must_use]
 pub fn to_text(mut number: u128) -> String {
     let mut text = [b'0'; ID_TEXT_LEN];
-    // Dividing a 128-bit number is slow, so each division produces 12 digits at once. More digits
-    // would not fit into 64 bits.
+    // Dividing a 128-bit number is slow, so extract 12 digits with each division. Twelve is the
+    // most that fits into a `u64`.
     const CHUNK_DIGITS: usize = 12;
     const CHUNK_BASE: u128 = 36u128.pow(12);
     for chunk in text.rchunks_mut(CHUNK_DIGITS) {

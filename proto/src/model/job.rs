@@ -17,19 +17,19 @@ pub const ACTIVE_RUNS_MAX: usize = 10;
 /// The settings that only jobs have.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct JobSettings {
-    /// A run fails if more than this number of its tasks fail. `None`: no limit.
+    /// A run fails if more than this number of its tasks fail. If `None`, there is no limit.
     pub backoff_limit: Option<u32>,
-    /// A run fails if it takes longer than this. `None`: no limit.
+    /// A run fails if it takes longer than this. If `None`, there is no limit.
     pub time_limit: Option<Duration>,
-    /// How long after its last run has ended the service is removed automatically. `None`: the
-    /// service is never removed.
+    /// Delay between the end of the job's last run and the automatic removal of the service. If
+    /// `None`, the service is never removed automatically.
     pub remove_after: Option<Duration>,
-    /// Number of runs in the job's history. The tasks of these runs are kept too. `None`:
-    /// [`JOB_HISTORY_DEFAULT`].
+    /// Number of runs to keep in the job's history, together with their tasks. If `None`,
+    /// [`JOB_HISTORY_DEFAULT`] is used.
     pub history: Option<u32>,
     /// What happens if a run is due while another run is still active.
     pub concurrency: ConcurrencyPolicy,
-    /// The times at which a run starts. `None`: each change of the spec starts a run.
+    /// The times at which the job runs. If `None`, the job runs whenever its spec changes.
     pub schedule: Option<Schedule>,
 }
 
@@ -117,7 +117,7 @@ impl Mode {
         matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
     }
 
-    /// Returns whether each slot belongs to a node.
+    /// Returns whether the mode runs one task per node (a global service or a global job).
     #[must_use]
     pub fn is_global(self) -> bool {
         matches!(self, Self::Global | Self::GlobalJob)
@@ -172,8 +172,8 @@ impl JobStatus {
         Some(status)
     }
 
-    /// Returns the job's new status after a change of the spec. A new run starts if neither the old
-    /// nor the new spec has a schedule.
+    /// Returns the job's status after a spec update. If the job has no schedule before or after the
+    /// update, a new run starts.
     #[must_use]
     pub fn after_update(&self, before: &ServiceSpec, (after, version): (&ServiceSpec, u64), now: Moment) -> Self {
         let mut status = self.clone();
@@ -206,7 +206,7 @@ impl JobStatus {
     }
 
     /// Starts a run with this spec and spec version. The caller must first check
-    /// [`JobStatus::obstacle`], unless a spec change caused the run.
+    /// [`JobStatus::obstacle`]. A run that is caused by a spec change needs no such check.
     pub fn begin_run(&mut self, (spec, spec_version): (&ServiceSpec, u64), cause: RunCause, now: Moment) {
         let iteration = self.runs.last().map_or(0, |run| run.iteration) + 1;
         if cause == RunCause::Change || spec.job.concurrency == ConcurrencyPolicy::Replace {

@@ -151,8 +151,8 @@ impl fmt::Debug for Autolock {
 }
 
 impl Autolock {
-    /// Returns a copy of this setting with `key` as the new unlock key. `None` turns autolock off.
-    /// The version grows, so all managers apply the change.
+    /// Returns a copy of this setting with `key` as the new unlock key. If `key` is `None`,
+    /// autolock is turned off. The version is incremented, so that all managers apply the change.
     #[must_use]
     pub fn with_key(&self, key: Option<UnlockKey>) -> Self {
         let previous_keys = self.key.iter().chain(&self.previous_keys).take(PREVIOUS_KEYS_MAX).cloned().collect();
@@ -183,8 +183,8 @@ impl Autolock {
         self.key.iter().chain(&self.previous_keys).find(|key| key.id() == id)
     }
 
-    /// Returns a copy of this setting with the previous keys removed, because a manager does not
-    /// need them.
+    /// Returns a copy of this setting without the previous keys. The copy is sent to a joining
+    /// manager, which does not need them.
     #[must_use]
     pub fn without_previous_keys(&self) -> Self {
         Self { previous_keys: Vec::new(), ..self.clone() }

@@ -57,9 +57,9 @@ impl Seed {
         Self(bits)
     }
 
-    /// Returns the next 128 pseudorandom bits. They are predictable, but distributed well enough
-    /// for ids. The generator applies two rounds of the SplitMix64 finalizer to each half of a Weyl
-    /// sequence.
+    /// Returns the next 128 pseudorandom bits. They are not cryptographically secure, but good
+    /// enough for ids. The algorithm applies two rounds of the SplitMix64 finalizer to each half of
+    /// a Weyl sequence.
     ///
     /// *Source*: Steele, Lea, Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014,
     /// section 4.

@@ -14,7 +14,7 @@ pub struct Mount {
     pub target: String,
     /// Whether the mount is read-only.
     pub read_only: bool,
-    /// The path to mount, relative to the volume or image. Empty: the whole source is mounted.
+    /// The path to mount, relative to the volume or image. If empty, the whole source is mounted.
     pub subpath: String,
 }
 
@@ -85,9 +85,9 @@ pub const PROPAGATIONS: [&str; 6] = ["rprivate", "private", "rshared", "shared",
 /// Options of a filesystem in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TmpfsOptions {
-    /// Maximum size in bytes. Zero: the kernel's default.
+    /// Maximum size in bytes. If zero, the kernel's default is used.
     pub size_bytes: u64,
-    /// Permissions of the root directory. Zero: 01777.
+    /// Permissions of the root directory. If zero, 01777 is used.
     pub mode: u32,
     /// Further mount options, such as `exec` or `uid=1000`.
     pub options: Vec<String>,

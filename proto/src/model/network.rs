@@ -305,8 +305,8 @@ pub struct AttachedContainer {
 }
 
 impl AttachedContainer {
-    /// Returns a key that can be used in place of a task id for this container. The key is a hash,
-    /// so a node cannot make it equal to the id of a real task.
+    /// Returns a key that identifies this standalone container wherever a task id is expected. The
+    /// key is a hash, so a malicious node cannot make it collide with a real task id.
     #[must_use]
     pub fn key(&self, node: NodeId) -> u128 {
         let digest = Sha256::new().chain_update(node.to_bytes()).chain_update(&self.id).finalize();

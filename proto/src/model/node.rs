@@ -33,8 +33,8 @@ pub struct Node {
     pub manager: Option<ManagerStatus>,
     /// The most recently issued certificate, in PEM format.
     pub certificate: String,
-    /// Fingerprint of the key that authenticated the node's last certificate request. The node
-    /// still uses this key if it never received the new certificate.
+    /// Fingerprint of the key with which the node authenticated its last certificate request. If
+    /// the new certificate never arrived, the node is still using this key.
     pub proven_key: Option<KeyFingerprint>,
 }
 
@@ -87,8 +87,8 @@ impl FromStr for KeyFingerprint {
 /// The settings of a node that a user can change.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeSpec {
-    /// A name that a user has chosen, or an empty string. As in Docker, lookups and constraints use
-    /// the hostname instead.
+    /// An optional name that a user has chosen. As in Docker, lookups and constraints ignore it and
+    /// use the hostname.
     pub name: String,
     /// Labels for placement constraints.
     pub labels: BTreeMap<String, String>,
@@ -182,8 +182,8 @@ pub struct NodeStatus {
     /// A number that identifies the node in ingress traffic, or 0 if none is assigned. The store
     /// sets this field, and ignores the value that a transaction supplies.
     pub number: u16,
-    /// The node's standalone containers that are connected to overlay networks. The store ignores
-    /// this list when it applies a status change.
+    /// The node's standalone containers that are connected to overlay networks. A status update
+    /// does not change this list.
     pub containers: Vec<AttachedContainer>,
 }
 

@@ -26,9 +26,9 @@ pub struct Placement {
     /// spread over the values of the first label. Within each value, they are then spread over the
     /// values of the next label.
     pub spread: Vec<String>,
-    /// Maximum number of tasks of the service on one node. `None`: no limit.
+    /// Maximum number of the service's tasks on one node. If `None`, there is no limit.
     pub max_replicas_per_node: Option<u32>,
-    /// The node must have one of these platforms. Empty: any platform.
+    /// The node must have one of these platforms. If the list is empty, any platform is allowed.
     pub platforms: Vec<Platform>,
     /// Soft constraints. A node that satisfies more of them is preferred.
     pub preferred: Vec<Constraint>,
@@ -39,11 +39,10 @@ pub struct Placement {
     /// Priority of the tasks. If a task fits on no node, it can preempt tasks with a lower
     /// priority.
     pub priority: u32,
-    /// How long a slot waits for the node that holds its volumes, if that node is unavailable.
-    /// After this timeout, the task starts on another node, with empty volumes. `None`: the slot
-    /// waits forever.
+    /// How long a slot waits if the node with its volumes is unavailable. After this timeout, the
+    /// task starts on another node, with empty volumes. If `None`, the slot waits forever.
     pub volume_move_after: Option<Duration>,
-    /// Minimum time between two automatic rebalancing moves. `None`: tasks are not moved
+    /// Minimum time between two automatic rebalancing moves. If `None`, tasks are not moved
     /// automatically.
     pub rebalance_every: Option<Duration>,
 }
@@ -54,8 +53,8 @@ pub struct Placement {
 pub struct Affinity {
     /// Name of the other service.
     pub service: String,
-    /// If `false`, the node must have a task of the other service. If `true`, the node must have no
-    /// such task.
+    /// Whether this is an anti-affinity, which avoids nodes that run the other service. A normal
+    /// affinity requires such a node.
     pub is_anti: bool,
     /// Whether the rule is only a preference.
     pub is_soft: bool,
@@ -97,8 +96,8 @@ pub struct PlacementStatus {
 pub struct VolumeNode {
     /// The node.
     pub node: NodeId,
-    /// The slot's first task on this node. It shows whether the volumes may hold data: if the node
-    /// rejected the task, they are still empty.
+    /// The slot's first task on this node. If the node rejected this task, the task has written no
+    /// data to the volumes.
     pub first_task: TaskId,
 }
 
@@ -151,8 +150,9 @@ impl TaskSpec {
     }
 }
 
-/// Returns whether the mount is a per-slot volume, which the successive tasks of one slot share. A
-/// volume on a file server does not count, because every node can mount it.
+/// Returns whether the mount is a node-local volume that belongs to one slot and is reused by each
+/// new task of that slot. A volume on a file server does not count, because every node can mount
+/// it.
 fn is_slot_volume(mount: &Mount) -> bool {
     let MountKind::Volume(options) = &mount.kind else { return false };
     let is_remote = options.driver_options.get("type").is_some_and(|kind| REMOTE_FILESYSTEMS.contains(&kind.as_str()));

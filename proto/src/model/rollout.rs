@@ -11,8 +11,8 @@ use super::spec::{RestartPolicy, ServiceSpec, UpdateConfig};
 /// Default timeout for a new task to start running. It is long enough to pull a large image.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(600);
 
-/// Default upper limit for the restart delay. For example, if a program keeps crashing while its
-/// database is down, it restarts at most one minute after the database is back.
+/// Default upper limit for the restart delay. It bounds the recovery time: a program that crashes
+/// while its database is down restarts at most one minute after the database recovers.
 pub const RESTART_MAX_DELAY_DEFAULT: Duration = Duration::from_secs(60);
 
 /// The restart backoff of a slot is reset after a task has run for this long.
@@ -73,14 +73,14 @@ pub struct Rollback {
     pub cause: Option<TaskFailure>,
 }
 
-/// The failure history of a slot. Only tasks with the same spec version count. A replacement task
-/// inherits this value from the task that it replaces.
+/// The failures of a slot's tasks under one spec version. Each replacement task inherits them from
+/// the task that it replaces.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotFailures {
     /// Number of consecutive tasks that failed soon after they started.
     pub in_a_row: u32,
-    /// Start time of the update during which a task of this slot failed. The time identifies that
-    /// update. Zero: no task has failed during an update.
+    /// The update during which a task of this slot failed, identified by its start time. Zero if no
+    /// task has failed during an update.
     pub in_update: Moment,
 }
 
@@ -92,7 +92,8 @@ pub struct SpecHistory {
     /// Time at which the current spec was stored. `None` if this is unknown, or if the spec has
     /// never changed.
     pub changed_at: Option<Moment>,
-    /// If the current spec is the result of a rollback: the spec version that was copied.
+    /// The spec version that a rollback has restored. `None` if the current spec does not come from
+    /// a rollback.
     pub restores: Option<u64>,
 }
 
@@ -105,7 +106,8 @@ pub struct SpecRecord {
     pub spec: ServiceSpec,
     /// Time at which the spec was stored. `None` if the spec was stored by an older Skep version.
     pub created_at: Option<Moment>,
-    /// If this spec is the result of a rollback: the spec version that was copied.
+    /// The spec version that a rollback has restored. `None` if this spec does not come from a
+    /// rollback.
     pub restores: Option<u64>,
     /// The result of the update to this spec.
     pub outcome: SpecOutcome,
@@ -177,10 +179,10 @@ impl Service {
         record.map(|record| &record.spec).or(previous)
     }
 
-    /// Returns the spec version to restore if an update fails. This is the newest past version that
-    /// has not failed and has the same task spec and ports as the last completed update. Other
-    /// settings may differ, so a rollback keeps a recent change of the replica count. If no update
-    /// has ever completed, returns the previous version.
+    /// Returns the spec version to restore if an update fails. The base is the last completed
+    /// update. A newer version is preferred if it has the same task spec and ports and has not
+    /// failed. That way, a rollback keeps a recent change of the replica count. If no update has
+    /// ever completed, returns the previous version.
     #[must_use]
     pub fn last_good_version(&self) -> Option<u64> {
         let newest_first = || self.history.past.iter().rev();

@@ -74,8 +74,8 @@ struct Calendar {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// If `true`, a date must match `days` or `weekdays`. If `false`, it must match both. As in
-    /// cron, the value is `true` if neither field begins with `*`.
+    /// Whether a date needs to match only one of `days` and `weekdays`, instead of both. As in
+    /// cron, this is the case if neither field begins with `*`.
     is_either_day: bool,
 }
 
@@ -105,9 +105,9 @@ impl Schedule {
     /// Returns the first scheduled time after `after`, or `None` if that time is beyond the
     /// supported range of dates.
     ///
-    /// Daylight saving time can skip or repeat an hour. A run in a skipped hour is delayed by the
-    /// length of the gap. A run in a repeated hour starts only the first time. The exception is a
-    /// job that runs every hour, which starts both times.
+    /// Daylight saving time can skip or repeat an hour. If a run falls in a skipped hour, it is
+    /// delayed by the length of the gap. If it falls in a repeated hour, it starts only at the
+    /// first occurrence. A job that runs every hour starts at both occurrences.
     #[must_use]
     pub fn next_after(&self, after: Moment) -> Option<Moment> {
         match self.cron.times {

@@ -89,8 +89,7 @@ enum Difference {
 pub struct UpdateStatus {
     /// State of the update.
     pub state: UpdateState,
-    /// Whether the update had to replace older tasks. If not, Docker's API does not report the
-    /// update.
+    /// Whether the update had to replace older tasks. Docker's API reports only such updates.
     pub replaces: bool,
     /// Time when the first slot was changed.
     pub started_at: Moment,
@@ -114,9 +113,9 @@ pub struct UpdateStatus {
 pub enum UpdateState {
     /// New tasks are starting, or are still in their monitoring period.
     Updating,
-    /// New tasks have failed, or a user has paused the update. No more tasks are replaced until a
-    /// user resumes the update or changes the task spec. After a failure, any other change to the
-    /// service spec also resumes the update.
+    /// The update is paused, either by a user or because new tasks have failed. It continues when a
+    /// user resumes it or changes the task spec. If a failure caused the pause, any change to the
+    /// service spec resumes it.
     Paused,
     /// Every slot has a task with the newest spec. If no failure is recorded, these tasks have also
     /// run for the whole monitoring period.
@@ -202,9 +201,9 @@ impl Service {
 }
 
 impl Freshness<'_> {
-    /// Returns whether the task is up to date. If only the placement rules have changed, it is
-    /// enough that the task's node satisfies the new rules. The callback `node` looks up that node,
-    /// and is called only in this case.
+    /// Returns whether the task is up to date. If only the placement rules have changed, a task is
+    /// up to date as long as its node satisfies the new rules. The callback `node` returns the
+    /// task's node, and is called only for that check.
     pub fn is_current<'n>(&self, task: &Task, node: impl FnOnce() -> Option<&'n Node>) -> bool {
         match self.by_spec_version.get(&task.spec_version) {
             Some(Difference::Same) => true,

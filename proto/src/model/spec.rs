@@ -49,7 +49,7 @@ pub struct ServiceSpec {
 /// The minimum applies only to replicated services, and has no effect when a node fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MinAvailable {
-    /// Number of tasks. Zero: no minimum.
+    /// A fixed number of tasks. Zero means no minimum.
     Tasks(u32),
     /// Percentage of the replicas, rounded up.
     Percent(u32),
@@ -88,8 +88,8 @@ pub enum Mode {
     Global,
     /// A fixed number of tasks, each of which runs until it succeeds.
     ReplicatedJob {
-        /// Maximum number of tasks that are active at the same time in one run of the job. Zero: no
-        /// limit.
+        /// Maximum number of tasks that are active at the same time in one run of the job. Zero
+        /// means no limit.
         max_concurrent: u32,
         /// Number of tasks that must succeed.
         total_completions: u32,
@@ -104,9 +104,9 @@ pub enum Mode {
 pub struct TaskSpec {
     /// The container.
     pub container: ContainerSpec,
-    /// The networks of the container. Empty: the default bridge of its node.
+    /// The networks of the container. If the list is empty, the node's default bridge is used.
     pub networks: Vec<NetworkAttachment>,
-    /// Resource limits that the kernel enforces. Zero: no limit.
+    /// Resource limits that the kernel enforces. Zero means no limit.
     pub limits: Resources,
     /// Resources that the scheduler reserves for the task.
     pub reservations: Resources,
@@ -178,7 +178,7 @@ impl fmt::Debug for SharedTaskSpec {
 }
 
 /// Amounts of CPU, memory and processes. This type is used for limits, for reservations, and for
-/// the resources of a node. Zero: no limit or no reservation.
+/// the resources of a node. In a limit or reservation, zero means that none is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Resources {
     /// CPU time, in billionths of one CPU.
@@ -198,9 +198,9 @@ pub struct RestartPolicy {
     pub delay: Duration,
     /// Upper limit for the growing restart delay.
     pub max_delay: Duration,
-    /// Maximum number of restarts per slot and spec version. `None`: no limit.
+    /// Maximum number of restarts per slot and spec version. If `None`, there is no limit.
     pub max_attempts: Option<u32>,
-    /// Time after which a restart no longer counts towards `max_attempts`. `None`: all restarts
+    /// Time after which a restart no longer counts towards `max_attempts`. If `None`, all restarts
     /// count.
     pub window: Option<Duration>,
 }
@@ -243,7 +243,7 @@ pub struct PortConfig {
     pub published: u16,
     /// Nodes that accept connections to the port.
     pub mode: PublishMode,
-    /// If set, the port is open only on this address of a node. `None`: all addresses.
+    /// The node address on which the port is open. If `None`, it is open on all addresses.
     pub bind_address: Option<IpAddr>,
     /// If `true`, a node does not forward connections on this ingress port to other nodes. A node
     /// without a ready task then refuses the connections.
@@ -257,8 +257,8 @@ impl PortConfig {
         Self { protocol, target, published, mode, bind_address: None, local_only: false }
     }
 
-    /// Returns whether the two ports are identical except that one binds an IPv4 address and the
-    /// other an IPv6 address. Only such a pair may share a published port number.
+    /// Returns whether the two ports are the IPv4 and IPv6 bindings of the same port, and are
+    /// otherwise identical. Only such a pair may share a published port number.
     #[must_use]
     pub fn pairs_with(&self, other: &Self) -> bool {
         let addresses = self.bind_address.zip(other.bind_address);
@@ -302,7 +302,8 @@ pub enum PublishMode {
 /// How tasks are replaced after a spec change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UpdateConfig {
-    /// Maximum number of slots that are updated at the same time. Zero: all slots.
+    /// Maximum number of slots that are updated at the same time. If zero, all slots are updated at
+    /// once.
     pub parallelism: u32,
     /// Delay after the update of a slot, before the next slot is updated.
     pub delay: Duration,

@@ -30,13 +30,13 @@ pub fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(NAMESPACE_LABEL).map(String::as_str)
 }
 
-/// Returns whether two names refer to the same image. The argument `written` is the name in the
-/// Compose file. The arguments `stored` and `labels` are the image name and labels of the existing
-/// service. The names can differ, because the `docker` command adds the default tag and a digest.
+/// Returns whether the image name in the Compose file (`written`) refers to the image of the
+/// existing service (`stored`). The names can differ, because the `docker` command adds the default
+/// tag and a digest. `labels` are the labels of the existing service.
 #[must_use]
 pub fn is_same_image_name(labels: &BTreeMap<String, String>, stored: &str, written: &str) -> bool {
-    // Ignore the digest only if the service was deployed with the same image name. If the name was
-    // different, the digest may come from an earlier version of the Compose file.
+    // Ignore the stored digest only if the Compose file has the same image name as in the last
+    // deploy. Otherwise, the digest may come from an earlier version of the file.
     let was_written = labels.get(IMAGE_LABEL).is_some_and(|label| label == written);
     let name = stored.split_once('@').filter(|_| was_written).map_or(stored, |(name, _)| name);
     stored == written || name == written || name.strip_suffix(":latest") == Some(written)
@@ -68,8 +68,8 @@ impl StackContent {
         self.revisions.last().map(pb::StackRevision::state)
     }
 
-    /// Returns the stack's first deploy if it failed and was rolled back, which leaves the stack
-    /// without services. Later deploys are never returned, because rolling them back adds a new
+    /// Returns the newest revision if it was rolled back, which leaves the stack without services.
+    /// This can only be the stack's first deploy, because rolling back a later deploy adds a new
     /// revision.
     #[must_use]
     pub fn undone_deploy(&self) -> Option<&pb::StackRevision> {

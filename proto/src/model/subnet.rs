@@ -24,7 +24,8 @@ pub struct Subnet {
     /// The gateway address, which is never assigned to a task. It exists because Docker's clients
     /// expect each subnet to have a gateway.
     pub gateway: IpAddr,
-    /// The part of the subnet from which addresses are allocated. `None`: the whole subnet.
+    /// The part of the subnet from which addresses are allocated. If `None`, the whole subnet is
+    /// used.
     pub range: Option<IpNet>,
     /// Addresses that are never allocated. The key is a name for the address.
     pub reserved: BTreeMap<String, IpAddr>,
@@ -50,8 +51,8 @@ impl Subnet {
         size - reserved.len() as u128
     }
 
-    /// Returns how many addresses can still be allocated. Used addresses (`taken`) outside the
-    /// allocation range do not count. They exist because users can assign addresses manually.
+    /// Returns how many addresses can still be allocated. `taken` lists the addresses in use. Those
+    /// outside the allocation range, which users can assign manually, are ignored.
     #[must_use]
     pub fn free(&self, taken: &BTreeSet<IpAddr>) -> u128 {
         let (first, size) = self.span();

@@ -68,8 +68,8 @@ impl TaskState {
         self > Self::Running
     }
 
-    /// Returns whether managers store this state through Raft. The other states exist only in the
-    /// memory of the leader.
+    /// Returns whether this state is written to the Raft log. States that are not written exist
+    /// only in the leader's memory.
     #[must_use]
     pub fn is_stored(self) -> bool {
         self <= Self::Assigned || self >= Self::Running
@@ -148,7 +148,7 @@ impl DesiredState {
 pub enum Slot {
     /// Slot number in a replicated service, starting at 1.
     Replica(u32),
-    /// The node, in a global service.
+    /// The slot of a global service, which is identified by its node.
     Node(NodeId),
 }
 
@@ -186,8 +186,8 @@ pub struct Task {
     pub status: TaskStatus,
     /// Earliest time at which the task may start. Applies only while the desired state is `Ready`.
     pub start_after: Option<Moment>,
-    /// The task that this task replaces. While its desired state is `Ready`, the new task must wait
-    /// for the old task to stop.
+    /// The old task that this task replaces. While the new task has the desired state `Ready`, it
+    /// must wait for the old task to stop.
     pub replaces: Option<TaskId>,
     /// Restart times of this slot with this spec version, oldest first. Only restarts within the
     /// restart policy's window are kept.

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_an_invalid_placeholder_explains_how_to_write_literal_braces() {
+    fn placeholder_error_explains_how_to_escape_braces() {
         for bad in
             ["{{.Task.Colour}}", "a{{b", "{{}}", "{{\"}}", "{{.Service.Labels.}}", "{{\"a\" \"b\"}}", "{{\"\\q\"}}"]
         {

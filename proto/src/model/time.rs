@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::moment::Moment;
 
-/// [`SteadyTime`] jumps forward if the wall clock is ahead by at least this much. Smaller
-/// differences are ignored. Jumps are needed because the first clock synchronization after boot can
-/// move the wall clock by years.
+/// [`SteadyTime`] jumps forward to the wall-clock time if it is behind by more than this amount.
+/// Jumps are needed because the first clock synchronization after boot can move the wall clock by
+/// years.
 const STEP_MIN: Duration = Duration::from_secs(1);
 
 /// A clock that follows the machine's wall clock but never goes backwards. If the wall clock is set
@@ -40,8 +40,7 @@ impl SteadyTime {
 /// Difference between the clocks of two machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockOffset {
-    /// How far our clock is ahead of the peer's clock, in milliseconds. Negative if our clock is
-    /// behind.
+    /// Our clock minus the peer's clock, in milliseconds. Negative if our clock is behind.
     pub ahead_ms: i64,
     /// One-way message delay: half of the round-trip time.
     pub delay: Duration,
@@ -84,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn steady_time_keeps_advancing_when_the_system_clock_jumps_back() {
+    fn steady_clock_ignores_a_backward_jump_of_the_system_clock() {
         let second = Duration::from_secs(1);
         let mut time = SteadyTime::new(second, Moment(10_000));
         assert_eq!(time.now(second * 2, Moment(11_000)), Moment(11_000));

@@ -149,9 +149,9 @@ async fn sequence(runtime: &Arc<Runtime>, count: usize, rest: Duration) {
     }
 }
 
-/// Runs containers with Skep, crun and runc in turn. The order changes in each round, because it
-/// affects the caches and therefore the results. Also prints the 10th percentile: on a busy
-/// machine, this is the best estimate of the time on an idle machine.
+/// Compares Skep, crun and runc by running containers with each of them. Their order changes in
+/// each round, because it affects the caches. The output includes the 10th percentile, which best
+/// estimates the time on an idle machine even if this machine is busy.
 async fn versus(runtime: &Arc<Runtime>, root: &Path, count: usize, rest: Duration) {
     let (meter, parent) = (CpuMeter::new(&name()), name());
     let others = ["crun", "runc"].map(|name| OciRuntime::new(name, root, &root.join("layer"), &parent));

@@ -65,9 +65,9 @@ pub fn is_frozen(text: &str) -> bool {
     text.lines().any(|line| line == "FROZEN" || line == "frozen 1")
 }
 
-/// Returns the cgroup v1 setting that makes new child groups inherit the parent's cpuset. This is
-/// needed because processes cannot join a v1 group with an empty cpuset. The runtime first fills
-/// the parent's cpuset by copying [`CPUSET_FILES`] from the root group.
+/// Returns the cgroup v1 setting that makes new child groups inherit the parent's cpuset. Without
+/// it, a new group would have an empty cpuset, and no process could join it. The parent's own
+/// cpuset is copied from the root group first (see [`CPUSET_FILES`]).
 #[must_use]
 pub fn cpuset_inheritance() -> Vec<Setting> {
     vec![Setting::required("cgroup.clone_children", 1)]
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn same_cgroup_file_is_used_to_freeze_and_to_resume() {
+    fn freezing_and_resuming_use_the_same_cgroup_file() {
         for version in [Version::V1, Version::V2] {
             assert_eq!(freeze(version, true).file, freeze(version, false).file);
             assert_ne!(freeze(version, true).value, freeze(version, false).value);

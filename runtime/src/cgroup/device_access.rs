@@ -73,8 +73,8 @@ pub fn all_rules(more: &[DeviceRule]) -> Vec<DeviceRule> {
     rules
 }
 
-/// Moves a container's v1 `devices` group below the unrestricted parent group, by changing its
-/// path. Does nothing if the machine uses cgroup v2 for device rules.
+/// Changes the path of a container's v1 `devices` group, so that its parent is the group that
+/// allows all devices. Does nothing if the machine uses cgroup v2 for device rules.
 pub fn use_own_rules(groups: &mut [ControlGroup]) {
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
         if let Some((parent, id)) = group.dir.parent().zip(group.dir.file_name()) {
@@ -95,8 +95,9 @@ pub fn add_settings(groups: &mut [ControlGroup], access: &DeviceAccess) {
     }
 }
 
-/// Returns the unrestricted parent group for containers that need extra devices, and the index of
-/// its hierarchy in `parents`. Returns `None` if the machine uses cgroup v2 for device rules.
+/// Returns the v1 parent group that allows all devices, which is used for containers with extra
+/// devices. Also returns the index of its hierarchy in `parents`. Returns `None` if the machine
+/// uses cgroup v2 for device rules.
 #[must_use]
 pub fn own_rules_parent(parents: &[ControlGroup]) -> Option<(usize, ControlGroup)> {
     let (position, parent) = parents.iter().enumerate().find(|(_, group)| has_rule_file(group))?;
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_cgroup_for_custom_device_rules_has_no_rules_itself() {
+    fn separate_parent_cgroup_has_no_device_rules() {
         let mut parents = [group(Version::V1, "cpu", "/c/cpu/a/b"), group(Version::V1, "devices", "/c/devices/a/b")];
         parents[1].settings =
             vec![Setting::required("cgroup.clone_children", 1), Setting::required("devices.deny", "a")];

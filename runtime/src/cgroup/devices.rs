@@ -27,8 +27,8 @@ pub struct DeviceRule {
     pub access: u32,
 }
 
-/// The device rules of all containers. The first two rules allow creating any device node. This is
-/// safe, because they do not allow opening it. The remaining rules allow using these devices:
+/// The device rules of all containers. The first two rules allow creating any device node, which is
+/// safe because they do not allow opening the node. The remaining rules allow using these devices:
 /// `null`, `zero`, `full`, `random`, `urandom`, `tty`, `console`, `ptmx`, the pseudoterminals in
 /// `/dev/pts`, and the TUN device.
 pub const ALLOWED: [DeviceRule; 12] = [

@@ -19,8 +19,8 @@ pub struct HiddenHierarchy {
     pub options: String,
 }
 
-/// Returns the cgroup hierarchies to mount: either all or none. All are mounted if a needed
-/// controller exists in the kernel but is not mounted.
+/// Returns the cgroup hierarchies that the daemon must mount. If a needed controller exists in the
+/// kernel but is not mounted, the result lists all hierarchies. Otherwise it is empty.
 ///
 /// The argument `found` lists the hierarchies that are already mounted. `memberships` is the text
 /// of `/proc/self/cgroup`, which lists every hierarchy in use, even if it is not mounted here.
@@ -35,7 +35,7 @@ pub fn hidden_hierarchies(found: &[Hierarchy], memberships: &str) -> Vec<HiddenH
     if guards && !NEEDED_CONTROLLERS.iter().any(lacks) {
         return Vec::new();
     }
-    // Skip cgroup v2 if v1 has the devices controller and nothing uses v2.
+    // Mount cgroup v2 only if it is already in use, or if v1 lacks the devices controller.
     let new = (unified || !is_old("devices")).then(|| HiddenHierarchy {
         version: Version::V2,
         name: if old.is_empty() { String::new() } else { "unified".to_owned() },

@@ -18,9 +18,9 @@ pub enum Version {
 pub struct Hierarchy {
     /// Cgroup version of the hierarchy.
     pub version: Version,
-    /// Names of the controllers, for example `memory`. A v1 hierarchy without controllers lists its
-    /// own name instead, for example `name=systemd`. A v2 hierarchy has an empty list if all
-    /// controllers are attached to v1.
+    /// Names of the controllers, for example `memory`. For a v1 hierarchy without controllers, the
+    /// list holds the hierarchy's name, for example `name=systemd`. For v2, the list is empty if v1
+    /// has all controllers.
     pub controllers: Vec<String>,
     /// Mount point of the hierarchy.
     pub mount: PathBuf,

@@ -141,8 +141,8 @@ fn cpu_weight(shares: u64) -> u64 {
     (10_f64.powf(exponent) - 1e-6).ceil() as u64
 }
 
-/// Returns the cpuset settings (CPUs and memory nodes). To remove such a limit, the runtime writes
-/// the parent's value on cgroup v1, and an empty line on v2.
+/// Returns the cpuset settings (CPUs and memory nodes). To remove the limit on cgroup v1, the
+/// parent's value is written. On v2, an empty line is written.
 fn cpuset(version: Version, resources: &Resources, read: ReadFile<'_>) -> [LimitSetting; 2] {
     [("cpuset.cpus", &resources.cpuset_cpus), ("cpuset.mems", &resources.cpuset_mems)].map(|(file, list)| {
         let unlimited = match version {
@@ -201,8 +201,8 @@ const BLOCK_FILES: [&str; 9] = [
     "io.max",
 ];
 
-/// Returns the settings for block I/O. Each I/O scheduler of the kernel has its own file for the
-/// weight. So the weight is written to the file of every available scheduler.
+/// Returns the settings for block I/O. The weight is written to several files, because each of the
+/// kernel's I/O schedulers has its own weight file.
 fn blocks(version: Version, limits: Limits<'_>, read: ReadFile<'_>) -> Vec<LimitSetting> {
     let weight = u64::from(limits.resources.block_weight);
     let weights = match version {
@@ -267,8 +267,8 @@ fn io_weight(weight: u64) -> u64 {
 }
 
 /// Returns the names of the limits that would have no effect on this machine. The callback `exists`
-/// must return true if the parent group has the given file and the kernel enforces that file's
-/// value.
+/// gets a parent group and a cgroup file name. It returns whether that file exists and is enforced
+/// by the kernel.
 #[must_use]
 pub fn unsupported(
     parents: &[ControlGroup],

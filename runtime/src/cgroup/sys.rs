@@ -102,9 +102,9 @@ fn ensure(group: &ControlGroup, mount: &Path) -> Result<(), CgroupError> {
     if group.version == Version::V2 {
         return enable_controllers(&group.dir, &group.settings);
     }
-    // Write the rules only if they are missing, because the kernel refuses deny rules once a group
-    // has children. Checking that the group exists is not enough: an earlier daemon may have been
-    // killed right after it created the group.
+    // Write the device rules only if they are missing, because the kernel refuses deny rules once a
+    // group has children. An existing group may still lack its rules, if an earlier daemon was
+    // killed right after creating it.
     if group.has("devices") {
         let path = group.dir.join(devices::LIST_FILE);
         let list = fs::read_to_string(&path).map_err(|source| CgroupError::Open { path, source })?;
@@ -156,8 +156,8 @@ fn move_members(from: &Path, to: &Path) {
 }
 
 /// Undoes [`enable_controllers`]: disables the controllers that no other group uses, and moves the
-/// processes from [`HOST_GROUP`] back to `group`. Returns true if [`HOST_GROUP`] existed. In that
-/// case another program created `group`, so the caller must not remove it.
+/// processes from [`HOST_GROUP`] back to `group`. Returns whether [`HOST_GROUP`] existed. If it
+/// did, `group` belongs to another program, and the caller must not remove it.
 fn disable_controllers(group: &Path, settings: &[Setting]) -> bool {
     let host_group = group.join(HOST_GROUP);
     if !host_group.exists() {
@@ -207,9 +207,9 @@ pub fn oom_killed(groups: &[ControlGroup]) -> bool {
     controllers::oom_kills(&events.unwrap_or_default()) > 0
 }
 
-/// Kills every process in the groups. On v2 with Linux 5.14 or newer, a single write is enough. In
-/// all other cases, the groups are frozen first, so that the processes cannot fork while they are
-/// being killed.
+/// Kills every process in the groups. On cgroup v2 with Linux 5.14 or newer, one write to
+/// `cgroup.kill` does this. Otherwise, the groups are frozen first, so that the processes cannot
+/// fork while they are being killed.
 pub fn kill_all(groups: &[ControlGroup]) {
     let kill = Setting::required("cgroup.kill", 1);
     let groups: Vec<&ControlGroup> =
@@ -299,8 +299,8 @@ pub fn children(parents: &[ControlGroup]) -> Vec<String> {
 }
 
 /// Removes the parent groups. For a nested name such as `a/b`, also removes the empty ancestors. A
-/// parent group stays if it directly contains processes. They are not killed, because they belong
-/// to programs outside containers, such as this daemon.
+/// group that directly contains processes is kept. These processes are not killed, because they run
+/// outside containers (this daemon, for example).
 ///
 /// # Errors
 /// Returns the same errors as [`remove`].
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn error_for_a_failed_write_contains_the_file_name_and_the_value() {
+    fn write_error_shows_the_file_name_and_the_value() {
         let root = tempfile::tempdir().unwrap();
         let group = group(&root.path().join("web"), vec![Setting::required("pids.max", 9)]);
         let text = create(&group).unwrap_err().to_string();
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_for_host_processes_is_removed_with_the_parent_cgroup() {
+    fn removing_the_parent_cgroup_also_removes_the_host_cgroup() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("unit");
         fs::create_dir_all(dir.join(HOST_GROUP)).unwrap();

@@ -50,9 +50,9 @@ fn add_old(usage: &mut ResourceUsage, group: &ControlGroup, read: ReadFile<'_>) 
     }
 }
 
-/// Name prefixes of the cgroup v1 files with block I/O statistics. Each I/O scheduler has its own
-/// files. The kernel updates the `blkio.throttle` files only if a disk has a limit. The runtime
-/// tries the prefixes in this order until it finds statistics.
+/// Name prefixes of the cgroup v1 files with block I/O statistics. The runtime uses the first
+/// prefix whose files contain data. Each I/O scheduler has its own files. The `blkio.throttle`
+/// files are updated only if a disk has a limit.
 const BLOCK_POLICIES: [&str; 3] = ["blkio.bfq", "blkio", "blkio.throttle"];
 
 fn add_blocks(usage: &mut ResourceUsage, policy: &str, read: ReadFile<'_>) {

@@ -29,9 +29,9 @@ pub fn command(spec: &ContainerSpec, image: &ImageConfig) -> Vec<String> {
     [entrypoint.as_slice(), arguments].concat()
 }
 
-/// Returns the environment variables of the program. The image's variables override the defaults of
-/// `PATH` and `HOSTNAME`, and the spec's variables override both. A name without `=` in the spec
-/// removes the variable with this name.
+/// Returns the environment variables of the program. The spec's variables override the image's
+/// variables, which override the defaults for `PATH` and `HOSTNAME`. A spec entry without `=`
+/// unsets that variable.
 #[must_use]
 pub fn environment(spec: &ContainerSpec, image: &ImageConfig, hostname: &str) -> Vec<String> {
     let mut defaults = vec![format!("PATH={PATH}"), format!("HOSTNAME={hostname}")];

@@ -21,9 +21,8 @@ pub fn own_lines(hostname: &str, addresses: impl Iterator<Item = IpAddr>, spec: 
     addresses.map(|address| format!("{address}\t{names}\n")).collect()
 }
 
-/// Returns the endpoint addresses to list in `/etc/hosts`. The container's name must resolve only
-/// to addresses that other containers can reach. This excludes the gateway network, and IPv6 on the
-/// default network.
+/// Returns the endpoint addresses to list in `/etc/hosts`. Skips addresses that other containers
+/// cannot reach: all addresses on the gateway network, and IPv6 addresses on the default network.
 pub fn named_addresses(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
     let (network, has_names) = (endpoint.network(), endpoint.network().has_names());
     endpoint.addresses().filter(move |address| has_names || (network.id != GATEWAY_NETWORK && address.is_ipv4()))
@@ -39,9 +38,9 @@ pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
     text.split_inclusive('\n').filter(is_kept).collect()
 }
 
-/// Returns the text of `/etc/resolv.conf` for a container that uses the daemon's name server. The
-/// argument `machine` is the host's `resolv.conf`. The option `ndots:0` makes programs try a short
-/// name as it is, before they append the search domains. *Source:* Docker.
+/// Returns the text of `/etc/resolv.conf` for a container that uses the daemon's name server.
+/// `machine` is the content of the host's `resolv.conf`. The option `ndots:0` makes programs look
+/// up a short name unchanged before they append the search domains. *Source:* Docker.
 #[must_use]
 pub fn resolv_conf_with_names(spec: &ContainerSpec, machine: &str) -> String {
     let spec = ContainerSpec {
@@ -64,9 +63,9 @@ pub fn resolv_conf_with_fallback(spec: &ContainerSpec, machine: [&str; 2]) -> St
     if spec.dns.is_empty() { format!("nameserver {DNS_ADDRESS}\n{text}") } else { text }
 }
 
-/// Returns whether the machine has a name server to which the daemon can forward queries. The first
-/// argument holds the contents of two host files (see [`resolv_conf`]). The callback `is_listening`
-/// checks whether a server runs on a loopback address.
+/// Returns whether the machine has a name server to which the daemon can forward queries. `own` is
+/// the host's `/etc/resolv.conf`, and `upstream` is the server list of systemd-resolved. The
+/// callback `is_listening` checks whether a server runs on a loopback address.
 #[must_use]
 pub fn has_name_server([own, upstream]: [&str; 2], is_listening: impl Fn(IpAddr) -> bool) -> bool {
     const SYSTEMD_RESOLVED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
@@ -80,7 +79,7 @@ pub fn has_name_server([own, upstream]: [&str; 2], is_listening: impl Fn(IpAddr)
 }
 
 /// Returns the text of `/etc/hosts` for a container that shares the network of the machine or of
-/// another container. The argument `text` is the `/etc/hosts` of the network's owner.
+/// another container. `text` is the `/etc/hosts` of that machine or container.
 #[must_use]
 pub fn inherited_hosts(text: &str, spec: &ContainerSpec) -> String {
     let mut text = text.to_owned();
@@ -108,9 +107,9 @@ fn own_names(hostname: &str, domainname: &str) -> String {
 /// contents of two host files: `/etc/resolv.conf`, and the upstream server list of
 /// systemd-resolved.
 ///
-/// Name servers, search domains and options come from the spec if it sets them, and otherwise from
-/// the host files. The first host file with a server that containers can reach provides the name
-/// servers.
+/// Name servers, search domains and options in the spec override those in the host files. By
+/// default, the name servers come from the first host file that lists a server that containers can
+/// reach.
 #[must_use]
 pub fn resolv_conf(spec: &ContainerSpec, machine: [&str; 2]) -> String {
     let source = machine.into_iter().find(|text| reachable(text).next().is_some());
@@ -119,8 +118,8 @@ pub fn resolv_conf(spec: &ContainerSpec, machine: [&str; 2]) -> String {
 }
 
 /// Returns the text of `/etc/resolv.conf` for a container that shares the network of the machine or
-/// of another container. The argument `text` is the `/etc/resolv.conf` of the network's owner. The
-/// new container can reach all servers in that file.
+/// of another container. `text` is the `/etc/resolv.conf` of that machine or container. All its
+/// servers are reachable, because the network is the same.
 #[must_use]
 pub fn inherited_resolv_conf(spec: &ContainerSpec, text: &str) -> String {
     with_settings(spec, text, name_servers(text))
@@ -196,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_name_server_of_the_daemon_is_listed_in_resolv_conf() {
+    fn resolv_conf_lists_only_the_embedded_dns_server() {
         let machine = "nameserver 10.1.1.1\nsearch lan\n";
         let text = resolv_conf_with_names(&with_server("9.9.9.9"), machine);
         assert_eq!(text, "nameserver 127.0.0.11\nsearch lan\noptions ndots:0\n");
@@ -205,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn name_servers_of_the_host_are_the_fallback_on_the_default_network() {
+    fn default_network_falls_back_to_the_dns_servers_of_the_host() {
         let (plain, machine) = (ContainerSpec::default(), "nameserver 10.1.1.1\nsearch lan\n");
         assert_eq!(resolv_conf_with_fallback(&plain, [machine, ""]), format!("nameserver 127.0.0.11\n{machine}"));
         assert_eq!(resolv_conf_with_fallback(&plain, ["nameserver 127.0.0.1\n", ""]), "nameserver 127.0.0.11\n");

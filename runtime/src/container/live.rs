@@ -18,16 +18,16 @@ pub struct StreamSelection {
     pub stderr: bool,
 }
 
-/// The caller's descriptors for the standard streams of a program. They are blocking pipes, with
-/// one exception: if the program runs in a terminal, `stdin` is that terminal. The terminal is
-/// non-blocking, and this mode is shared by all clients.
+/// The caller's descriptors for the standard streams of a program. Normally they are blocking
+/// pipes. If the program runs in a terminal, `stdin` is the terminal instead, which is non-blocking
+/// for all clients.
 ///
 /// If the caller reads the output too slowly, the program waits, as with a pipe in a shell. If the
 /// caller drops an output stream, the program continues to run.
 #[derive(Debug, Default)]
 pub struct ProgramStreams {
-    /// The caller writes the standard input here. With [`super::StdinMode::Once`], the program's
-    /// input ends when the caller drops this descriptor.
+    /// The caller writes the standard input here. In the mode [`super::StdinMode::Once`], dropping
+    /// this descriptor closes the program's input.
     pub stdin: Option<OwnedFd>,
     /// The caller reads the standard output here. If the program runs in a terminal, the standard
     /// error also arrives here.

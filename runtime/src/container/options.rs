@@ -104,9 +104,11 @@ pub struct Namespaces {
     pub pid: NamespaceMode,
     /// Shared memory, semaphores and message queues, including `/dev/shm`.
     pub ipc: NamespaceMode,
-    /// Hostname. [`NamespaceMode::Container`] is not supported.
+    /// The UTS namespace (hostname). It cannot be shared with another container
+    /// ([`NamespaceMode::Container`]).
     pub uts: NamespaceMode,
-    /// View of the cgroups. [`NamespaceMode::Container`] is not supported.
+    /// The cgroup namespace. It cannot be shared with another container
+    /// ([`NamespaceMode::Container`]).
     pub cgroup: NamespaceMode,
 }
 
@@ -205,10 +207,11 @@ pub enum LogTarget {
     /// running, and the server misses some lines. The fields have the same format as the options of
     /// Docker's `syslog` log driver.
     Syslog {
-        /// `udp://HOST[:PORT]`, `tcp://HOST[:PORT]` or `unix://PATH`. Empty for the server of this
-        /// machine. If HOST is a name, it is resolved when the container is created.
+        /// Server address: `udp://HOST[:PORT]`, `tcp://HOST[:PORT]` or `unix://PATH`. If empty,
+        /// this machine's syslog server is used. A hostname is resolved when the container is
+        /// created.
         address: String,
-        /// Name or number of the facility. Empty for `daemon`.
+        /// Name or number of the syslog facility. If empty, `daemon` is used.
         facility: String,
         /// `rfc3164`, `rfc5424` or `rfc5424micro`. If empty, the format for local syslog servers is
         /// used.

@@ -134,7 +134,7 @@ pub struct ContainerSpec {
     pub resources: Resources,
     /// Ports of this machine that are forwarded to the container.
     pub ports: Vec<PublishedPort>,
-    /// An optional watchdog. It stops the container if the daemon stops refreshing it.
+    /// An optional watchdog, which stops the container if the daemon's periodic refreshes stop.
     #[serde(rename = "lifeline")]
     pub watchdog: Option<Watchdog>,
     /// Whether the program runs in a terminal. Its standard error is then part of its standard
@@ -304,12 +304,13 @@ pub struct PublishedPort {
     /// `::` means all IPv6 addresses, and `None` means all addresses.
     #[serde(default)]
     pub address: Option<IpAddr>,
-    /// If true, no other container can publish the same port at the same time. False for the tasks
-    /// of a service, because these tasks share their ports.
+    /// Whether other containers are prevented from publishing the same port at the same time. This
+    /// is false for service tasks, which share their ports.
     #[serde(default)]
     pub is_exclusive: bool,
-    /// The last port of a range that begins at `published`. On each container start, the runtime
-    /// chooses the first free port in the range. Ignored unless it is greater than `published`.
+    /// The end of the port range `published..=last_choice`. On each container start, the runtime
+    /// chooses the first free port in this range. If `last_choice` is not greater than `published`,
+    /// there is no range.
     #[serde(default)]
     pub last_choice: u16,
 }
@@ -369,8 +370,8 @@ pub struct ContainerInfo {
     pub created_ms: u64,
     /// Start time of the program in Unix milliseconds. `None` if it was not started.
     pub started_ms: Option<u64>,
-    /// Published ports, in the same order as in the spec. Where the spec has port 0, this list has
-    /// the port that the runtime assigned at container start.
+    /// Published ports, in the same order as in the spec. Port 0 in the spec is replaced by the
+    /// port that the runtime assigned at container start.
     pub ports: Vec<PublishedPort>,
     /// The result of the program. `None` if the program has not ended.
     pub exit: Option<ContainerExit>,

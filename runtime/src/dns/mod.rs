@@ -1,7 +1,7 @@
 //! The name server that containers reach at 127.0.0.11.
 //!
-//! **State.** The server owns the names of each network, in memory (`records.rs`). Each name has an
-//! owner, such as a container, and a caller replaces all records of one owner at once. The next
+//! **State.** The server keeps the names of each network in memory (`records.rs`). Each name has an
+//! owner, such as a container. A caller replaces all records of one owner at once, and the next
 //! query sees the change.
 //!
 //! **Input and output.** [`NameServer::serve`] opens a UDP and a TCP socket inside the network
@@ -21,10 +21,11 @@
 //! - A container can use port 53 itself. The server's sockets use another port, and two firewall
 //!   rules in the namespace redirect the queries to that port (`network/port_alias.rs`).
 //!
-//! **Crash and restart.** The sockets close when the daemon exits. For containers on networks with
-//! DNS names, UDP queries are then dropped silently, so the client times out and retries. All other
-//! containers get an error and immediately try the next server in their `resolv.conf`. After the
-//! restart, the daemon reopens the sockets and the records are registered again.
+//! **Crash and restart.** The sockets close when the daemon exits. What happens to queries then
+//! depends on the container. If it is on a network with DNS names, UDP queries are dropped
+//! silently, so the client times out and retries. Otherwise, the client gets an error and
+//! immediately asks the next server in its `resolv.conf`. After the restart, the daemon reopens the
+//! sockets and the records are registered again.
 //!
 //! **Why not `/etc/hosts`?** Each name change would require a file write in every container on the
 //! network, and many programs read this file only once.

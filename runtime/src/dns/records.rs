@@ -9,7 +9,7 @@ use std::net::IpAddr;
 pub struct NameRecord {
     /// The name without a final dot. Case does not matter.
     pub name: String,
-    /// The addresses. With an empty list, the name still exists, so queries for it are not
+    /// The addresses. The name exists even if the list is empty, so queries for it are never
     /// forwarded.
     pub addresses: Vec<IpAddr>,
     /// Whether a reverse lookup of the addresses returns this name.

@@ -38,9 +38,9 @@ const FORWARDED_MAX: usize = 256;
 /// container resolve names even when other containers have used up the shared limit.
 const FORWARDED_RESERVED: usize = 4;
 
-/// Limit for in-flight upstream queries, shared by all containers. Reserved queries do not count.
-/// Each query needs a socket in the daemon. At the limit, queries for unknown names fail
-/// immediately.
+/// Maximum number of in-flight upstream queries of all containers together, not counting each
+/// container's reserve. The limit exists because each query needs a socket in the daemon. At the
+/// limit, queries for unknown names fail immediately.
 const FORWARDED_SHARED_MAX: usize = 1_024;
 
 /// Maximum number of TCP connections of one container. Further connections are closed at once.
@@ -105,8 +105,8 @@ struct Resolver {
     records: Arc<RwLock<Records>>,
     view: RwLock<DnsView>,
     namespace: Arc<OwnedFd>,
-    /// Limits for forwarded queries: first this container's own semaphore, then the semaphore that
-    /// all containers share.
+    /// Two semaphores that limit forwarded queries. The first is this container's reserve. The
+    /// second is shared by all containers, and is used when the reserve is exhausted.
     permits: [Arc<Semaphore>; 2],
 }
 
@@ -159,8 +159,9 @@ impl DnsListener {
 
 impl Resolver {
     fn resolve(&self, query: &[u8], transport: QueryTransport) -> Resolution {
-        // Hash the counter before using it to rotate the addresses. Otherwise, a client that sends
-        // a fixed number of queries per lookup could always get the same address first.
+        // The query counter is hashed to get the rotation of the addresses. With a plain counter, a
+        // client that sends a fixed number of queries per lookup could always get the same address
+        // first.
         static QUERIES: AtomicUsize = AtomicUsize::new(0);
         let rotation = QUERIES.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9) >> 13;
         resolve(query, transport, &self.records.read(), &self.view.read().networks, rotation)
@@ -177,9 +178,9 @@ impl Resolver {
     }
 }
 
-/// Opens the DNS sockets in the thread's network namespace. Set `has_names` if the container is on
-/// a network with DNS names. Such a container has no fallback name server, so during a daemon
-/// restart its queries are dropped (and retried) instead of refused.
+/// Opens the DNS sockets in the thread's network namespace. `has_names` says whether the container
+/// is on a network with DNS names. Such a container has no fallback name server. So while the
+/// daemon restarts, its queries are dropped instead of refused, which makes clients retry.
 fn open_sockets(has_names: bool) -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
     let address = SocketAddr::from((DNS_ADDRESS, SOCKET_PORT));
     let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);

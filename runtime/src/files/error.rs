@@ -27,7 +27,7 @@ pub enum FilesError {
     ReadOnly {
         /// The path.
         path: String,
-        /// `root filesystem` or `mount`.
+        /// The part that is read-only: `root filesystem` or `mount`.
         what: &'static str,
     },
     /// A directory would replace a file, or a file would replace a directory.

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hard_links_refer_to_the_first_path_seen_for_the_file() {
+    fn later_hard_links_point_to_the_first_path() {
         let mut links = HardLinks::default();
         assert_eq!(links.first_name((1, 1), 1, b"single"), None);
         assert_eq!(links.first_name((1, 2), 3, b"a"), None);

@@ -127,8 +127,8 @@ fn fits(text: &[u8], length_max: usize) -> bool {
     text.len() <= length_max && text.is_ascii()
 }
 
-/// Writes the name to the tar header, in two parts if necessary. Returns false if the name does not
-/// fit. The header then holds only its beginning, and the full name needs a pax record.
+/// Writes the name to the tar header, in two parts if necessary. Returns false if the name is too
+/// long. In that case, the header has a truncated name, and a pax record must store the full name.
 fn set_name(header: &mut Header, name: &[u8]) -> bool {
     let Some(ustar) = header.as_ustar_mut() else { return false };
     let split = if fits(name, NAME_BYTES) { Some((&b""[..], name)) } else { split_name(name) };

@@ -16,8 +16,8 @@ pub struct ContainerFiles {
     pub home: PathBuf,
     /// Volumes and other mounts. A mount comes before the mounts that are nested in it.
     pub mounts: Vec<Mount>,
-    /// The working directory of a container that was never started, otherwise `None`. The directory
-    /// is created at the first start, but as in Docker, users can copy files into it before that.
+    /// The container's working directory, or `None` once the container has been started. The first
+    /// start creates this directory. As in Docker, users can copy files into it even earlier.
     pub workdir: Option<String>,
     /// Whether the root filesystem is read-only.
     pub is_read_only: bool,
@@ -49,7 +49,8 @@ pub struct WriteOptions {
     /// directory.
     pub no_overwrite_dir_non_dir: bool,
     /// The owner of the new files, `user[:group]`, with names or numbers. Names are looked up in
-    /// the container's `/etc/passwd` and `/etc/group`. `None` means the owner from the archive.
+    /// the container's `/etc/passwd` and `/etc/group`. If `None`, the owner from the archive is
+    /// used.
     pub owner: Option<String>,
 }
 
@@ -73,8 +74,8 @@ pub enum ChangeKind {
     Deleted,
 }
 
-/// Returns two names for a path: the value of [`PathStat::name`], and the name of the first member
-/// in an archive of this path. *Source:* measured with Docker 28.5.
+/// Returns two names for `path`: the name to report in [`PathStat::name`], and the name of the
+/// top-level entry when the path is archived. *Source:* measured with Docker 28.5.
 ///
 /// A path that ends in `/.` means the content of a directory, so both names are `.`.
 pub(super) fn names(path: &str) -> (String, String) {

@@ -152,7 +152,8 @@ impl ContainerFiles {
         }
     }
 
-    /// Opens the root filesystem that the container had before its first start.
+    /// Opens the container's original root filesystem, without the changes that the container has
+    /// made.
     fn image_view(&self) -> Result<RootView, FilesError> {
         let layers = [&self.base].into_iter().chain(&self.layers).cloned().collect();
         RootView::of_layers(layers, &[])
@@ -183,7 +184,7 @@ impl ContainerFiles {
 }
 
 /// Returns whether `layer` hides the base layer's file at `path`. This happens if `layer` contains
-/// `path`, or if `layer` replaces one of its parent directories with a link or a file.
+/// `path`, or if it has a link or a file in place of a parent directory of `path`.
 fn has(layer: BorrowedFd<'_>, path: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let found = openat2(layer, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH);

@@ -81,8 +81,8 @@ pub(crate) struct ArchiveLimits {
     /// Maximum total number of archive members in all layers. This includes implied directories,
     /// which appear only in the paths of other members.
     pub(crate) members: u64,
-    /// Maximum size of the metadata in memory, in bytes. For a layer, the metadata is the paths and
-    /// attributes of its directories. For a saved image, it is the paths and links in the archive.
+    /// Maximum size of the metadata in memory, in bytes. For a layer, this counts directory paths
+    /// and attributes. For a saved image, it counts the paths and links in the archive.
     pub(crate) metadata_bytes: u64,
     /// Maximum ratio of unpacked to compressed bytes. This limit applies only to archives with more
     /// than `bomb_free_bytes` unpacked bytes.
@@ -101,12 +101,12 @@ pub(crate) struct ArchiveLimits {
 impl ArchiveLimits {
     /// The default limits.
     ///
-    /// The byte and member limits allow the largest public images (for machine learning), with
-    /// layers of 5 to 15 GB and about 300,000 files. The compression ratio is checked only above 1
-    /// GiB, an amount that every node can store. The reason is that harmless data can have a high
-    /// ratio too: 20 for text, and 1,000 for empty disk images. JSON documents usually have a few
-    /// KiB, and registries accept at most 4 MiB. Docker's builder accepts at most 127 layers, and
-    /// overlayfs accepts 500.
+    /// The byte and member limits fit the largest public images (for machine learning), which have
+    /// layers of 5 to 15 GB and about 300,000 files. Harmless data can have a high compression
+    /// ratio: 20 for text, and 1,000 for empty disk images. So the ratio is checked only above 1
+    /// GiB, which every node can store. JSON documents usually have a few KiB, and registries
+    /// accept at most 4 MiB. Docker's builder accepts at most 127 layers, and overlayfs accepts
+    /// 500.
     pub(crate) const DEFAULT: Self = Self {
         layer_bytes: 20 << 30,
         image_bytes: 40 << 30,
@@ -131,7 +131,7 @@ pub(crate) struct BudgetUsage {
 }
 
 impl BudgetUsage {
-    /// Adds the bytes and members of one layer, given as the usage before and after unpacking it.
+    /// Adds the usage of one layer to this total. The layer's usage is `after` minus `before`.
     pub(crate) fn add(&mut self, before: Self, after: Self) {
         self.image_bytes += after.image_bytes.saturating_sub(before.image_bytes);
         self.members += after.members.saturating_sub(before.members);
@@ -152,7 +152,7 @@ impl BudgetUsage {
     }
 }
 
-/// The remaining [`ArchiveLimits`] during an import, a load or a pull.
+/// Tracks how much more an import, load or pull may unpack before it exceeds the [`ArchiveLimits`].
 #[derive(Debug)]
 pub(crate) struct Budget<'a> {
     pub(crate) limits: &'a ArchiveLimits,
@@ -220,8 +220,8 @@ const NAME_BYTES_MAX: usize = 255;
 pub(crate) const DEPTH_MAX: usize = 128;
 
 /// A relative path without `..`, so it cannot lead outside its base directory. The root is the
-/// empty path. To save memory, the path is one byte string instead of a list of names, because an
-/// archive can have a million paths.
+/// empty path. An archive can have a million paths, so each is stored as one byte string, which
+/// needs less memory than a list of names.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct MemberPath {
     joined: Vec<u8>,
@@ -327,9 +327,9 @@ pub(crate) fn name_kind(name: &[u8]) -> Result<NameKind<'_>, ArchiveRefusal> {
     }
 }
 
-/// Returns whether this extended attribute is copied from the archive to the unpacked file. For
-/// example, `trusted.*` is not copied, because overlayfs would interpret it. `security.selinux` and
-/// `security.ima` are not copied, because they belong to the host.
+/// Returns whether this extended attribute is kept during unpacking. For example, `trusted.*` is
+/// dropped, because overlayfs would interpret it. `security.selinux` and `security.ima` are
+/// dropped, because they belong to the host.
 pub(crate) fn keeps_xattr(name: &[u8]) -> bool {
     let user = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
     user || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn sibling_path_with_the_same_prefix_is_not_a_descendant() {
+    fn descendants_of_a_path_exclude_siblings_with_the_same_prefix() {
         let path = |text: &str| MemberPath::parse(text.as_bytes()).unwrap();
         let content = path("a").descendants();
         assert!(["a/b", "a/0", "a/\u{ff}/c"].iter().all(|below| content.contains(&path(below))));

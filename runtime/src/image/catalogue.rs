@@ -32,8 +32,8 @@ pub(crate) struct Index {
 }
 
 /// The blobs that were received from registries, by digest. A blob is a manifest, an index or a
-/// compressed layer. For a compressed layer, the value is the digest of the unpacked layer. For
-/// manifests and indexes, the value is `None`.
+/// compressed layer. A compressed layer maps to the digest of the unpacked layer. Other blobs map
+/// to `None`.
 pub(crate) type BlobTable = BTreeMap<Digest, Option<Digest>>;
 
 /// Size of a layer.
@@ -86,13 +86,13 @@ pub(crate) struct ImageRecord {
     /// The parent image, if this image was created on this machine.
     #[serde(default)]
     pub(crate) parent: Option<Digest>,
-    /// Time at which a user last tagged the image, in Unix seconds, or 0. Pulls and loads do not
-    /// change this time.
+    /// Time at which a user last tagged the image, in Unix seconds, or 0 if this never happened.
+    /// Pulls and loads do not change this time.
     #[serde(default)]
     pub(crate) tagged_s: u64,
 }
 
-/// The id of the built-in image, and the file attributes that identify its executable.
+/// Identifies the built-in image and the executable from which it was built.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Builtin {
     pub(crate) image: Digest,
@@ -199,8 +199,8 @@ impl Catalogue {
     }
 
     /// Removes an image and its names, so that users can no longer find it. If `is_needed` is true,
-    /// existing containers can still use the image. Its layers and blobs stay until
-    /// [`Self::remove_unused_content`] is called.
+    /// existing containers can still use the image. The image's layers and blobs are removed later,
+    /// by [`Self::remove_unused_content`].
     pub(crate) fn remove_image(&mut self, id: &Digest, is_needed: bool) {
         if let Some(mut entry) = self.images.remove(id) {
             if is_needed {
@@ -220,9 +220,8 @@ impl Catalogue {
         }
     }
 
-    /// Removes unused layers and blobs, except the digests in the map `kept`. A compressed layer
-    /// stays as long as its unpacked form exists, because it may be the only copy of the original
-    /// archive.
+    /// Removes unused layers and blobs, except those listed in `kept`. A compressed layer is kept
+    /// while its unpacked layer exists, because it may be the only copy of the original archive.
     pub(crate) fn remove_unused_content(&mut self, kept: &BTreeMap<Digest, usize>) {
         let entries = || self.images.values().chain(self.removed.values());
         let used = used_layers(entries().map(|entry| &*entry.oci_config));
@@ -379,8 +378,8 @@ impl From<IndexVersion> for u32 {
 }
 
 /// Returns the layers of an image, lowest first, without duplicates. Images often repeat the empty
-/// layer, but overlayfs accepts each directory only once. Only the highest occurrence is kept,
-/// because it overrides the lower ones.
+/// layer, but overlayfs accepts each directory only once. If a layer is repeated, its topmost copy
+/// is kept, because that copy overrides the lower ones.
 pub(crate) fn distinct_layers<'a>(diff_ids: impl IntoIterator<Item = &'a Digest>) -> Vec<&'a Digest> {
     let mut seen = BTreeSet::new();
     let mut layers: Vec<&Digest> = diff_ids.into_iter().collect();

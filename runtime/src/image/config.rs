@@ -54,7 +54,7 @@ pub struct ImageConfig {
     pub other: BTreeMap<String, Value>,
 }
 
-/// A command that checks whether a container works. Zero values mean Docker's defaults.
+/// The health check of an image. If a field is zero, Docker's default is used.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ImageHealthCheck {
@@ -145,8 +145,8 @@ pub fn unix_seconds(time: &str) -> i64 {
     time.parse::<Timestamp>().map_or(0, Timestamp::as_second)
 }
 
-/// The parts of the OCI image configuration that are used by Skep. The store keeps the original
-/// bytes, because their digest is the image's id.
+/// The parts of the OCI image configuration that Skep uses. The store also keeps the original JSON
+/// bytes, because the image id is their digest.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct OciConfig {
     #[serde(default, deserialize_with = "null_is_default")]
@@ -171,7 +171,7 @@ pub(crate) struct RootFs {
 }
 
 impl RootFs {
-    /// Returns whether the type is `layers`, the only type that exists.
+    /// Returns whether the rootfs type is `layers`, which is the only valid type.
     pub(crate) fn has_layers_type(&self) -> bool {
         self.kind == "layers"
     }
@@ -255,9 +255,9 @@ impl OciConfig {
         }
     }
 
-    /// Checks for a platform mismatch. Returns `None` if the image can run on the wanted platform,
-    /// and the image's own platform otherwise. An image without a platform runs everywhere. The
-    /// processor variant is ignored, because it is unreliable in image configurations.
+    /// Returns the image's platform if the image cannot run on the `wanted` platform, otherwise
+    /// `None`. An image without a platform runs everywhere. The processor variant is ignored,
+    /// because it is unreliable in image configurations.
     pub(crate) fn other_platform(&self, wanted: &Platform) -> Option<Platform> {
         let or_wanted = |said: &String, wanted: &String| if said.is_empty() { wanted.clone() } else { said.clone() };
         let platform = Platform {

@@ -62,8 +62,8 @@ impl ImageDocument {
         }
     }
 
-    /// Creates the configuration of a child image. The child has all layers of this image, plus
-    /// `layer` as its top layer. `layer` is `None` if `step` changed no files.
+    /// Creates the configuration of a child image, which adds `layer` on top of this image's
+    /// layers. `layer` is `None` if the history step changed no files.
     pub(crate) fn child(self, config: ImageConfig, layer: Option<Digest>, step: HistoryEntry) -> Self {
         let Self { base: parent, mut history, mut other, .. } = self;
         let mut base = OciConfig::new(config, parent.rootfs.diff_ids, step.created.clone());

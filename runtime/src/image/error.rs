@@ -38,7 +38,7 @@ pub enum ImageError {
     /// A container uses the image.
     #[error("remove image {image}: conflict: container {user} uses it; remove the container first{}", hint(image, id, *is_running))]
     InUse {
-        /// The image name to remove, or the short image id if the whole image is being removed.
+        /// What the user tried to remove: an image name, or the short id for the whole image.
         image: String,
         /// Short id of the image.
         id: String,

@@ -167,8 +167,8 @@ impl Extensions {
         Ok(())
     }
 
-    /// Returns the size of the member's content: the size from an extended header if there is one,
-    /// and otherwise the argument `header`.
+    /// Returns the member's content size from its extended header. If no extended header sets a
+    /// size, returns `header`, the size from the normal header.
     pub(crate) fn size_or(&self, header: u64) -> u64 {
         self.size.unwrap_or(header)
     }
@@ -212,8 +212,8 @@ fn or_blank<T: Default>(field: &[u8], number: std::io::Result<T>) -> Result<T, A
     if is_blank { Ok(T::default()) } else { number.map_err(|_| ArchiveRefusal::BadHeader) }
 }
 
-/// Validates a user or group id. Rejects `u32::MAX`, because the kernel reads it as "do not change
-/// the owner", so the file would belong to root.
+/// Validates a user or group id. Rejects `u32::MAX`, which the kernel reads as "do not change the
+/// owner". With that id, the file would belong to root.
 fn owner_id(number: u64) -> Result<u32, ArchiveRefusal> {
     u32::try_from(number).ok().filter(|id| *id != u32::MAX).ok_or(ArchiveRefusal::OutOfRange)
 }
@@ -240,8 +240,8 @@ fn symlink(target: Vec<u8>) -> Result<MemberKind, ArchiveRefusal> {
     Ok(MemberKind::Symlink(target))
 }
 
-/// Converts the error `AboveRoot` to `LinkOutOfRoot`. The `AboveRoot` message talks about a member
-/// path, so it would be misleading for a hard link target.
+/// Converts `AboveRoot` to `LinkOutOfRoot`, so that the error message blames the hard link's target
+/// and not the member's own path.
 fn link_refusal(refusal: ArchiveRefusal) -> ArchiveRefusal {
     match refusal {
         ArchiveRefusal::AboveRoot => ArchiveRefusal::LinkOutOfRoot,
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn negative_timestamp_is_parsed_with_positive_nanoseconds() {
+    fn fractional_timestamps_are_parsed_even_if_negative() {
         assert_eq!(parse_time(b"-1.25"), Ok((-2, 750_000_000)));
         assert_eq!(parse_time(b"1600000000.123456789123"), Ok((1_600_000_000, 123_456_789)));
         assert_eq!(parse_time(b"x"), Err(ArchiveRefusal::OutOfRange));

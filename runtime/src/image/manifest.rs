@@ -71,8 +71,8 @@ pub(crate) fn is_blob(path: &MemberPath) -> bool {
 
 impl Descriptor {
     /// Reads the image name from the descriptor's annotations, and returns it in short form. A
-    /// single word, such as `web`, could be a name or a tag. Such a word is read as a name, because
-    /// most tools use it that way.
+    /// single word such as `web` is treated as a name and not as a tag, because most tools mean a
+    /// name.
     ///
     /// # Errors
     /// If the name is invalid.

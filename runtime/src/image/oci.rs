@@ -114,7 +114,7 @@ impl Descriptor {
         INDEX_TYPES.contains(&self.media_type.as_str())
     }
 
-    /// Returns whether the media type begins with one of `types`, or is missing.
+    /// Returns true if the media type is missing, or if it begins with one of `types`.
     fn has_media_type(&self, types: &[&str]) -> bool {
         self.media_type.is_empty() || types.iter().any(|start| self.media_type.starts_with(start))
     }
@@ -155,8 +155,8 @@ impl Document {
         &self.bytes
     }
 
-    /// Returns the media type of a manifest or an index. If the document has no known media type,
-    /// defaults to the OCI manifest type, because OCI manifests may omit this field.
+    /// Returns the media type of a manifest or an index. OCI manifests may omit the media type, so
+    /// a document without a known type is treated as an OCI manifest.
     #[must_use]
     pub fn manifest_type(&self) -> &'static str {
         #[derive(Default, Deserialize)]
@@ -178,8 +178,8 @@ impl Document {
         serde_json::from_slice(&self.bytes).map_err(invalid)
     }
 
-    /// Checks an image configuration for a platform mismatch. Returns `None` if the image can run
-    /// on the wanted platform, and the image's own platform otherwise.
+    /// Reads this document as an image configuration. Returns the image's platform if the image
+    /// cannot run on the wanted platform, otherwise `None`.
     ///
     /// # Errors
     /// If the document is not an image configuration.
@@ -233,9 +233,9 @@ impl Platform {
         Ok(Self { os, architecture, variant })
     }
 
-    /// Returns how well the offered image platform matches this platform. Lower is better, and 0 is
-    /// best. Returns `None` if the image cannot run on this platform. Images for older versions of
-    /// the same architecture can run.
+    /// Returns how well the image platform `offered` matches this platform. Lower is better, and 0
+    /// is best. Returns `None` if the image cannot run here. An image for an older version of this
+    /// architecture is accepted.
     ///
     /// *Source*: the OCI image specification, "Platform Variants".
     #[must_use]

@@ -96,9 +96,8 @@ impl Catalogue {
         }
     }
 
-    /// Returns the images to prune: the untagged ones, plus the tagged ones if the flag `all` is
-    /// set. Skips untagged images with children, because they are removed together with their last
-    /// child.
+    /// Returns the images to prune: all images if `all` is set, otherwise only untagged images. An
+    /// untagged parent image is skipped, because it is removed together with its last child.
     pub(crate) fn prunable(&self, all: bool) -> Vec<Digest> {
         let is_prunable = |id: &&Digest| (all && !self.names_of(id).is_empty()) || self.is_dangling(id);
         self.images.keys().filter(is_prunable).cloned().collect()
@@ -209,7 +208,7 @@ impl Catalogue {
     }
 
     /// Adds the deleted layers to the removal report (`removed`). Each layer is listed after the
-    /// first deleted image that contained it. Call this on the catalogue from before the removal.
+    /// first deleted image that contained it. `self` must be the catalogue before the removal.
     pub(crate) fn with_layers(&self, removed: Vec<RemovedImage>, layers: &[Digest]) -> Vec<RemovedImage> {
         let mut left: BTreeSet<&Digest> = layers.iter().collect();
         let mut result = Vec::new();
@@ -239,8 +238,8 @@ pub(super) fn repository(name: &str) -> &str {
     }
 }
 
-/// Returns one digest for each layer. This digest identifies the layer together with all layers
-/// below it. *Source:* the OCI image specification, "Layer `ChainID`".
+/// Returns the chain id of each layer: a digest that covers the layer and all layers below it.
+/// *Source:* the OCI image specification, "Layer `ChainID`".
 fn chain_ids(diff_ids: &[Digest]) -> Vec<Digest> {
     let next = |below: &mut Option<Digest>, layer: &Digest| {
         let chain_id =

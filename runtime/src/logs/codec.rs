@@ -20,8 +20,7 @@ pub const TRAILER: usize = 4;
 
 const FLAG_STDERR: u8 = 1;
 const FLAG_PARTIAL: u8 = 2;
-/// With this flag, the time of the record is in nanoseconds. Without this flag, the time is in
-/// milliseconds.
+/// Flag that marks a record whose time is in nanoseconds. Records without it use milliseconds.
 const FLAG_NANOSECONDS: u8 = 4;
 
 /// Nanoseconds in one millisecond.
@@ -170,8 +169,8 @@ impl FileLimits {
         size > 0 && size.saturating_add(adding) > self.file_bytes
     }
 
-    /// Returns whether the log file with this number must be deleted when the writer starts the
-    /// file with the number `newest`.
+    /// Returns whether log file `number` is too old to keep when the writer starts log file
+    /// `newest`.
     #[must_use]
     pub fn is_expired(&self, number: u64, newest: u64) -> bool {
         number.saturating_add(self.files.max(1)) <= newest

@@ -107,8 +107,8 @@ pub struct LogReader {
     number: u64,
     file: Option<File>,
     at: u64,
-    /// The file number and offset where the reader stops, or `None` if the reader waits for new
-    /// lines. Without this limit, a reader might never reach the end of a growing log.
+    /// The file number and offset where the reader stops, so that it ends even if the log keeps
+    /// growing. `None` if the reader waits for new lines.
     until: Option<(u64, u64)>,
 }
 
@@ -130,8 +130,8 @@ impl LogReader {
     pub fn next_lines(&mut self) -> Vec<LogLine> {
         while self.until.is_none_or(|until| (self.number, self.at) < until) {
             // Look for the next file before reading the current one, to avoid a race with the
-            // writer. If the next file already exists, the read is guaranteed to see the complete
-            // current file.
+            // writer. If the next file exists, the writer has finished the current file, so the
+            // read misses no lines.
             let successor = file_numbers(&self.dir).into_iter().find(|n| *n > self.number);
             let (lines, used) = self.read_chunk();
             self.at += used as u64;
@@ -184,8 +184,9 @@ fn log_end(dir: &Path, numbers: &[u64]) -> (u64, u64) {
 /// long line count as one line.
 fn tail_start(dir: &Path, numbers: &[u64], query: &LogQuery, newest: (u64, u64)) -> Option<(u64, u64)> {
     let (mut start, mut missing) = (None, query.tail?);
-    // Whether the loop has already seen a record of stdout and of stderr. The loop reads backwards,
-    // so from then on a partial record of that stream belongs to a line that was already counted.
+    // For stdout and for stderr: whether the loop has already seen a record of that stream. If so,
+    // a partial record is an earlier piece of a line that was already counted, because the loop
+    // reads backwards.
     let mut is_continued = [false; 2];
     for number in numbers.iter().rev() {
         let mut bytes = fs::read(dir.join(codec::file_name(*number))).unwrap_or_default();
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn split_line_is_counted_as_one_line_for_the_tail_option() {
+    fn tail_option_counts_a_split_line_once() {
         let (dir, mut writer) = written(2);
         let mut line = Vec::new();
         ["x", "y"].into_iter().for_each(|piece| codec::encode(&mut line, 9, Stream::Stdout, piece.as_bytes(), true));

@@ -21,8 +21,8 @@ use super::{LogLine, LogOptionError, ReceiverConfig, SyslogServer, journal, sysl
 /// this time, the receiver is treated as unavailable.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Delay before reconnecting to an unavailable log receiver. Lines are dropped during the delay,
-/// and the first line after it triggers the reconnect.
+/// Delay before reconnecting to an unavailable log receiver. Lines are dropped during the delay.
+/// After the delay, the next line triggers the reconnect.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// Connect timeout for each syslog server address during a container start.
@@ -31,11 +31,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Socket of the journal. *Source:* "Native Journal Protocol" of systemd.
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 
-/// Sends log lines to a receiver (syslog or the journal) without blocking. Lines that it cannot
-/// accept immediately are queued. The caller must wait for an empty queue before it pushes more
-/// lines, so the queue never holds more than one call of [`Self::push`] has added.
+/// Sends log lines to a receiver (syslog or the journal) without blocking. If the receiver is busy,
+/// the lines are queued. To keep the queue small, the caller must wait until it is empty before
+/// calling [`Self::push`] again.
 #[derive(Debug)]
-pub struct LogReceiver {
+pub struct LogForwarder {
     config: ReceiverConfig,
     pid: u32,
     zone: TimeZone,
@@ -48,13 +48,13 @@ pub struct LogReceiver {
     queue: VecDeque<Vec<u8>>,
     /// How many bytes of the oldest message were already sent.
     sent: usize,
-    /// If the receiver accepts no data before this time, it is treated as unavailable. `None` if
-    /// the receiver is not blocked.
+    /// Time by which a blocked receiver must accept data, or else it is treated as unavailable.
+    /// `None` if the receiver is not blocked.
     deadline: Option<Instant>,
     absent_until: Option<Instant>,
 }
 
-impl LogReceiver {
+impl LogForwarder {
     /// Creates a sender. The connection to the receiver is opened when the first line is sent.
     /// `pid` is the process id that appears in the messages.
     #[must_use]
@@ -251,10 +251,10 @@ mod tests {
     use super::*;
     use crate::logs::{Stream, SyslogConfig, SyslogFormat};
 
-    fn receiver(server: SyslogServer) -> LogReceiver {
+    fn receiver(server: SyslogServer) -> LogForwarder {
         let (tag, hostname) = ("tag".to_owned(), "host".to_owned());
         let config = SyslogConfig { server, facility: 3, format: SyslogFormat::Local, tag, hostname };
-        LogReceiver::new(ReceiverConfig::Syslog(config), 7)
+        LogForwarder::new(ReceiverConfig::Syslog(config), 7)
     }
 
     fn records(texts: &[&str]) -> Vec<u8> {

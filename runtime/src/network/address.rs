@@ -17,11 +17,11 @@ pub struct Lease {
 }
 
 /// Manages the addresses of a subnet. A released address is reused as late as possible, because
-/// other machines may still send packets that are meant for its previous owner.
+/// other machines may still send packets for the container that had the address.
 #[derive(Debug)]
 pub(crate) struct AddressPool {
     subnet: Subnet,
-    /// The search for a free address begins at this number.
+    /// The address (as an integer) at which the search for a free address begins.
     next: u128,
     used: BTreeSet<IpAddr>,
 }

@@ -31,8 +31,8 @@ const VXLAN_BYTES: u32 = 50;
 /// The IPv6 address family (`AF_INET6`), as stored in the first byte of a netlink message.
 pub(crate) const FAMILY_IPV6: u8 = 10;
 
-/// A suffix in a bridge's alias (its description in the kernel). It records that IPv6 forwarding
-/// was off until Skep enabled it for this bridge.
+/// Marker that is appended to a bridge's alias (its description in the kernel). It records that
+/// IPv6 forwarding was off until Skep enabled it for this bridge.
 pub(crate) const IPV6_MARK: &str = "; IPv6 forwarding was off";
 
 /// The desired state of a bridge.
@@ -94,9 +94,9 @@ impl Bridge {
         self.addresses().any(|address| address.addr().is_ipv6())
     }
 
-    /// Returns the MTU of the bridge and its veth pairs. The argument `outside` is the MTU of the
-    /// machine's default route. If the argument `current` is set, it overrides the MTU that an
-    /// overlay network was created with.
+    /// Returns the MTU of the bridge and its veth pairs. `outside` is the MTU of the machine's
+    /// default route. `current` is an updated MTU for an overlay network. If set, it overrides the
+    /// network's original MTU.
     pub(crate) fn mtu(&self, outside: u32, current: Option<u32>) -> u32 {
         let default = if self.is_overlay { outside.saturating_sub(VXLAN_BYTES) } else { outside };
         let mtu = current.or(self.chosen_mtu).unwrap_or(default);
@@ -114,8 +114,8 @@ impl Bridge {
     }
 }
 
-/// Returns the alias (the description in the kernel) by which a restarted daemon recognizes its own
-/// bridges. The alias contains the name of the default network's bridge (`main`).
+/// Returns a bridge's alias (its description in the kernel). A restarted daemon recognizes its own
+/// bridges by this alias. The alias contains `main`, the name of the default bridge.
 pub(crate) fn alias(main: &str, has_ipv6_mark: bool) -> String {
     format!("skep: a network beside {main}{}", if has_ipv6_mark { IPV6_MARK } else { "" })
 }
@@ -149,10 +149,10 @@ pub(crate) fn next_change(
     mtu: u32,
 ) -> Option<BridgeChange> {
     let Some(have) = have else {
-        // Create an overlay's bridge with a wrong MTU on purpose, so that a later step sets the MTU
-        // explicitly. Only an explicit change stops a bridge from following the smallest MTU of its
-        // ports (1500 without ports). An overlay needs a fixed MTU, because its VXLAN device copies
-        // the value.
+        // By default, a bridge uses the smallest MTU of its ports (1500 without ports). An overlay
+        // needs a fixed MTU, because its VXLAN device copies the value. The MTU becomes fixed only
+        // when it is changed explicitly. So create an overlay's bridge with a wrong MTU, which a
+        // later step corrects.
         let first_mtu = mtu.saturating_add(want.is_overlay.into());
         return Some(BridgeChange { action: "create", message: create(want, first_mtu) });
     };
@@ -250,9 +250,9 @@ pub(crate) fn list_routes() -> Message {
     Message::new(RTM_GETROUTE, 0, &[0; 12], &Attributes::new())
 }
 
-/// Parses the body of a route message, and returns its destination. Ignores prefixes shorter than 8
-/// bits, because VPN programs use them in place of a default route. The machine's own addresses are
-/// also returned, because the kernel has a local route for each of them.
+/// Parses the body of a route message, and returns its destination. The destination can be one of
+/// the machine's own addresses, because each has a local route. Ignores prefixes shorter than 8
+/// bits, because VPN programs use them in place of a default route.
 pub(crate) fn parse_destination(body: &[u8]) -> Option<IpNet> {
     let (head, list) = body.split_at_checked(12)?;
     let net = IpNet::new(from_octets(attribute(list, RTA_DST)?)?, head[1]).ok()?;

@@ -23,7 +23,8 @@ pub(super) struct ChangedLinks {
     pub(super) up: BTreeSet<u32>,
     /// Interfaces that were down or removed, or whose routes or settings have changed.
     pub(super) others: BTreeSet<u32>,
-    /// Whether a notification was lost, or was not about a single interface.
+    /// Whether the sets may be incomplete, because a notification was lost or did not name one
+    /// specific interface.
     pub(super) is_incomplete: bool,
 }
 
@@ -68,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn changing_a_route_an_address_or_a_global_setting_forces_a_full_resync() {
+    fn route_address_and_global_changes_force_a_full_resync() {
         for (kind, body) in [(RTM_NEWNETCONF, setting_of(-1)), (RTM_NEWROUTE, vec![0; 12]), (RTM_NEWADDR, vec![0; 8])] {
             let mut changed = ChangedLinks::default();
             changed.add(kind, &body);

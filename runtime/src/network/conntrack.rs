@@ -44,14 +44,14 @@ const ANSWERED_OR_TRANSLATED: u32 = 0x32;
 /// Describes which connections are stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StaleConnections {
-    /// The backends that were removed, each with its published port. UDP connections from such a
-    /// port to its removed backend are stale.
+    /// The removed backends, each with its published port. UDP connections that still go through
+    /// the port to the removed backend are stale.
     pub(crate) removed_backends: Vec<(PortKey, PortBackend)>,
     /// Ports that were just published. Older UDP connections to these ports are stale, because they
     /// are not forwarded to a container.
     pub(crate) new_ports: Vec<PortKey>,
-    /// Subnets whose NAT rules were just restored. Their connections that have neither NAT nor a
-    /// reply are stale. Deleting such a connection makes its next packet start a new one.
+    /// Subnets whose NAT rules were just restored. A connection from such a subnet is stale if it
+    /// has no NAT and got no reply. After it is deleted, its next packet starts a new connection.
     pub(crate) repaired_subnets: Vec<IpNet>,
 }
 
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn repairing_a_subnet_deletes_only_unanswered_connections_without_nat() {
+    fn restoring_nat_rules_deletes_only_stale_connections() {
         let is_deleted = |subnet: &str, protocol, status: u32| {
             let stale = StaleConnections { repaired_subnets: vec![subnet.parse().unwrap()], ..Default::default() };
             let status = Attributes::new().bytes(CTA_STATUS, &status.to_be_bytes());
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn repairing_a_subnet_deletes_ipv6_connections_without_nat() {
+    fn restoring_nat_rules_deletes_stale_ipv6_connections() {
         let one_way = |from: &str, to: &str| {
             let [from, to] = [from, to].map(|text| text.parse::<Ipv6Addr>().unwrap().octets());
             let ip = Attributes::new().bytes(CTA_IP_V6_SRC, &from).bytes(CTA_IP_V6_DST, &to);

@@ -23,9 +23,9 @@ fn setting_path(family: &str, interface: &str, name: &str) -> PathBuf {
     Path::new("/proc/sys/net").join(family).join("conf").join(interface).join(name)
 }
 
-/// Sysctl settings for a container's new network namespace. They are written first, so that all
-/// interfaces inherit them. Changing each interface later would take a global kernel lock. IPv4
-/// redirects must be disabled for both the `default` and the `all` pseudo-interface.
+/// Sysctl settings for a container's new network namespace. They are written before interfaces are
+/// added, so that the interfaces inherit them. Changing each interface later would take a global
+/// kernel lock. IPv4 redirects must be disabled for both `default` and `all`.
 const NAMESPACE_SETTINGS: [(&str, &str, &str, &str); 3] = [
     ("ipv6", "default", "disable_ipv6", "1"),
     ("ipv4", "default", "accept_redirects", "0"),
@@ -61,15 +61,15 @@ pub(super) fn configure_bridge(bridge: &Bridge) -> Result<(), NetworkError> {
     }
 }
 
-/// A bridge's sysctl files, kept open to detect changes. Each file has the first byte of its last
-/// known value. Reopening would be slow (a millisecond per file with a thousand containers),
-/// because the kernel compares the path with the entries of every network namespace.
+/// A bridge's open sysctl files, each paired with the first byte of its last known value. They are
+/// used to detect changes. The files stay open because opening one takes a millisecond with a
+/// thousand containers: the kernel searches the entries of every network namespace.
 #[derive(Debug, Default)]
 pub(super) struct WatchedSettings(Vec<(Option<u8>, File)>);
 
 impl WatchedSettings {
-    /// Records the current settings of a bridge, and then writes the correct values. Reading first
-    /// ensures that a concurrent change by another program is never recorded as the correct value.
+    /// Records the current settings of a bridge, and then writes the correct values. In the
+    /// opposite order, a concurrent change by another program could be recorded as correct.
     pub(super) fn apply(bridge: &Bridge) -> Result<Self, NetworkError> {
         let common = INTERFACE_SETTINGS.iter().map(|(family, name, _)| (*family, *name));
         let names = common.chain([("ipv6", "disable_ipv6"), ("ipv4", "route_localnet")]);
@@ -105,8 +105,8 @@ pub(super) fn is_forwarding_ipv6() -> bool {
 }
 
 /// Enables IPv6 forwarding for the whole machine. First changes `accept_ra` from 1 to 2 on each
-/// interface. With the value 1, a forwarding machine ignores router advertisements and loses its
-/// default route. Calling this again also updates new interfaces.
+/// interface. Otherwise, the machine would ignore router advertisements and lose its default route.
+/// A repeated call applies this change to new interfaces.
 pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str>) -> Result<(), NetworkError> {
     for path in interfaces.map(|interface| setting_path("ipv6", interface, "accept_ra")) {
         if fs::read(&path).is_ok_and(|value| value.trim_ascii() == b"1") {

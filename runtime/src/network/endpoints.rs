@@ -95,9 +95,9 @@ impl EndpointTable {
         self.containers.iter().flat_map(|(id, endpoints)| endpoints.iter().map(move |endpoint| (id, endpoint)))
     }
 
-    /// Adds an endpoint to a container, and chooses its addresses and interface name. Avoids the
-    /// interface names requested by the endpoints that will be added next (`later`). After an
-    /// error, nothing is leased.
+    /// Adds an endpoint to a container, and chooses its addresses and interface name. `later` lists
+    /// the endpoints that will be added next, so that their requested interface names stay free.
+    /// After an error, nothing is leased.
     pub(crate) fn lease(
         &mut self,
         id: &ContainerId,
@@ -130,8 +130,8 @@ impl EndpointTable {
         Ok(endpoint)
     }
 
-    /// Stores an endpoint that an earlier daemon has leased. Returns whether the endpoint's network
-    /// is new or has changed.
+    /// Restores an endpoint from before a daemon restart. Returns whether the endpoint's network is
+    /// new or has changed.
     pub(crate) fn restore(&mut self, id: &ContainerId, endpoint: Endpoint) -> bool {
         let is_new = !self.networks.contains_key(&endpoint.network().id) || self.add_ipv6(endpoint.network());
         self.free(id, &endpoint.network().id);

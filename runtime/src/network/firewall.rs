@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn firewall_rules_of_the_administrator_stay_before_the_rules_of_skep() {
+    fn skep_inserts_its_firewall_rules_after_the_user_rules() {
         let rules = [rule(7, "", "DOCKER-USER"), rule(8, "", "DOCKER")];
         let after = |handle| insert(&Rule::AcceptFrom { bridge: "br0".into() }, "skep br0", handle);
         assert_eq!(repair(&rules, "br0")[0], after(Some(7)));

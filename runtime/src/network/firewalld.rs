@@ -65,8 +65,8 @@ pub(crate) fn zone_names(main_bridge: &str, interfaces: &BTreeSet<String>) -> BT
 }
 
 /// Returns the arguments for each necessary `firewall-cmd` call. `found` lists the interfaces in
-/// firewalld's rules. An empty `found` means that firewalld is not running, because firewalld
-/// always has a rule for `lo`.
+/// firewalld's rules. A running firewalld always has a rule for `lo`, so an empty `found` means
+/// that firewalld is not running.
 pub(crate) fn calls(
     found: &BTreeSet<String>,
     wanted: &BTreeSet<String>,
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn only_bridges_with_a_custom_name_need_their_own_entry_in_the_zone() {
+    fn zone_uses_wildcards_for_bridges_with_default_names() {
         assert_eq!(zone_names("skep0", &set("skep0 skep0-gw sk-abc lan eth+")), set("skep0+ sk-+ lan"));
         assert_eq!(zone_names("skep0", &set("")), set(""));
     }

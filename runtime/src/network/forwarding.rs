@@ -10,9 +10,9 @@
 //! If `ip_forward` is already on, the operator or another program uses this machine as a router. In
 //! this case, Skep drops no packets between other interfaces.
 //!
-//! Skep stores the list of interfaces that already had forwarding enabled in the bridge's alias (a
-//! free text field). A restarted daemon, or the command that removes the network, uses this list to
-//! restore the old settings. The kernel removes the alias together with the bridge.
+//! The bridge's alias (a free text field) lists the interfaces that already had forwarding enabled.
+//! A restarted daemon, or the command that removes the network, uses this list to restore the old
+//! settings. The kernel removes the alias together with the bridge.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interfaces_that_had_forwarding_enabled_are_stored_in_the_alias_of_the_bridge() {
+    fn bridge_alias_stores_the_original_forwarding_settings() {
         for names in [&[][..], &["eth1"], &["eth1", "wg0"]] {
             let before: BTreeSet<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let bridge = Link { alias: to_alias(&before), ..Link::default() };

@@ -18,8 +18,8 @@ pub(crate) const PREFIX_LEN: u8 = 64;
 /// The range that contains all subnets.
 pub(crate) const OWN_RANGE: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd73, 0x6b65, 0, 0, 0, 0, 0, 0), 32);
 
-/// Returns an IPv6 address whose subnet is derived from the IPv4 address `network`, and whose host
-/// part is `host`.
+/// Builds an IPv6 address in Skep's own range. The subnet is derived from the IPv4 address
+/// `network`, and `host` is the host part.
 pub(crate) fn own_address(network: Ipv4Addr, host: u32) -> Ipv6Addr {
     Ipv6Addr::from_bits(OWN_RANGE.addr().to_bits() | (u128::from(network.to_bits()) << 64) | u128::from(host))
 }
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn address_is_not_routable_if_it_is_loopback_or_link_local_or_generated_by_skep() {
+    fn local_and_skep_internal_addresses_are_not_routable() {
         let all = ["::1", "fe80::1", "fd73:6b65:ac1e::1", "fd00::1", "2001:db8::1"];
         assert_eq!(all.map(|text| is_routable(text.parse().unwrap())), [false, false, false, true, true]);
     }

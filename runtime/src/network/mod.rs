@@ -37,8 +37,8 @@
 //!   But the kernel checks all jumps in the table for each batch, which takes about 0.6 us per
 //!   published port.
 //! - New connections are distributed over the backends by round robin, and never go to an
-//!   unpublished container. Existing TCP connections continue until the container ends. UDP
-//!   connections are never closed, so this component deletes them when their port is unpublished.
+//!   unpublished container. Existing TCP connections continue until the container ends. UDP has no
+//!   explicit close, so this component deletes UDP connections when their port is unpublished.
 //! - After a failed call, the published ports are as before: the kernel rejects a batch as a whole,
 //!   and the state in memory is restored.
 //! - Packets from outside reach a container only through a published port, or as replies. A

@@ -68,9 +68,8 @@ impl Socket {
         Err(io::ErrorKind::Interrupted.into())
     }
 
-    /// Applies all messages atomically. Each message comes with an index that the caller has
-    /// chosen. If the kernel rejects a message, returns the index of the first rejected message and
-    /// its error.
+    /// Applies all messages atomically. The caller pairs each message with an index of its choice.
+    /// On failure, returns the index and the error of the first message that the kernel rejected.
     pub(super) fn batch(&mut self, messages: &[(usize, Message)]) -> Result<(), (usize, io::Error)> {
         let first = self.sequence.wrapping_add(1);
         let mut bytes = batch_boundary(NFNL_MSG_BATCH_BEGIN).to_bytes(self.next_sequence(), 0);
@@ -84,9 +83,8 @@ impl Socket {
         Err((messages.get(position).map_or(0, |(change, _)| *change), error))
     }
 
-    /// Returns the first error of a batch, and the sequence number of the failed message. When
-    /// `send` returns, the kernel has already processed the batch. So an empty receive queue means
-    /// success.
+    /// Returns the first error of a batch, and the sequence number of the failed message. An empty
+    /// receive queue means success, because the kernel processes the batch before `send` returns.
     fn batch_error(&mut self) -> Option<(u32, io::Error)> {
         let mut first = None;
         let mut overflow = None;
@@ -134,9 +132,9 @@ pub(crate) fn switch_on_loopback() -> io::Result<()> {
     Socket::open(Family::Route)?.request(&link::set_link_up(veth::LOOPBACK))
 }
 
-/// Makes `port` on a loopback address also reachable under the second port number `alias`, in this
-/// thread's network namespace. Does nothing if the alias already exists. `is_silent` suppresses the
-/// "connection refused" error that UDP clients get if nothing listens on the port.
+/// Redirects the port `alias` to `port` on a loopback address, in this thread's network namespace.
+/// Does nothing if the alias already exists. If `is_silent` is set, UDP clients get no "connection
+/// refused" error when nothing listens on the port.
 pub(crate) fn add_port_alias(address: std::net::Ipv4Addr, alias: u16, port: u16, is_silent: bool) -> io::Result<()> {
     let messages: Vec<_> =
         super::port_alias::messages(address, alias, port, is_silent).into_iter().enumerate().collect();

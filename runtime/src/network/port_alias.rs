@@ -46,8 +46,8 @@ const DESTINATION: (HeaderField, HeaderField) = ((1, 16), (2, 2));
 const REGISTER: u32 = 1;
 
 /// Returns the messages that create the table. The kernel rejects them if the table already exists.
-/// `is_silent` suppresses the "connection refused" error that UDP clients get if nothing listens on
-/// the port.
+/// If `is_silent` is set, UDP clients get no "connection refused" error when nothing listens on the
+/// port.
 pub(super) fn messages(address: Ipv4Addr, alias: u16, port: u16, is_silent: bool) -> Vec<Message> {
     let table = message(NFT_MSG_NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, &Attributes::new().text(NFTA_TABLE_NAME, TABLE));
     let hook = Attributes::new().be32(NFTA_HOOK_HOOKNUM, NF_INET_LOCAL_OUT).be32(NFTA_HOOK_PRIORITY, LAST);
@@ -84,9 +84,10 @@ fn change_port(
     rule(&add(list, "payload", &place(port_field, 2).be32(5, REGISTER)))
 }
 
-/// Returns the rule that rewrites the port in ICMP "destination unreachable" messages from `old` to
-/// `new`. Such a message embeds the refused packet, whose port was rewritten. Without this rule,
-/// the kernel cannot match the message to a socket, so the client gets no error.
+/// Returns the rule that changes the port from `old` back to `new` in ICMP "destination
+/// unreachable" messages. Such a message contains the refused packet with its rewritten port.
+/// Without this rule, the kernel would not find the client's socket, and the client would get no
+/// error.
 fn report_refusals(address: Ipv4Addr, (old, new): (u16, u16)) -> Message {
     let (icmp, unreachable, internet_checksum, checksum_offset) = (1, 3, 1, 2);
     let list = require(Attributes::new(), SOURCE.0, 4, &address.octets());

@@ -72,8 +72,8 @@ impl Publication {
 #[derive(Debug, Default)]
 pub(crate) struct Ports {
     by_container: BTreeMap<ContainerId, Publication>,
-    /// Counts how often each backend is published, because a container can publish the same port
-    /// twice. Without this count, removing one of the two entries would remove both.
+    /// The backends of each port, with a reference count. A container can publish the same port
+    /// twice, and the backend must stay until both entries are removed.
     backends: BTreeMap<PortKey, BTreeMap<PortBackend, usize>>,
     /// Counts how often each port is published as exclusive. No other container can publish an
     /// exclusive port.
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn published_port_applies_only_to_packets_sent_to_its_address() {
+    fn published_port_matches_packets_by_destination_address() {
         let (here, there) = (Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2));
         let bound = PortKey { address: here.into(), ..WEB };
         assert!(bound.includes(Protocol::Tcp, (here, 80)) && !bound.includes(Protocol::Tcp, (there, 80)));

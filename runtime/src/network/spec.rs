@@ -40,8 +40,8 @@ pub struct NetworkSpec {
     pub ipv6: Option<Subnet>,
     /// Whether the network is internal: its containers cannot reach other networks.
     pub is_internal: bool,
-    /// The MTU in bytes. `None` means the MTU of the machine's default route. An overlay network
-    /// starts with that MTU minus the VXLAN headers, until the mesh computes the final value.
+    /// The MTU in bytes. If `None`, the MTU of the machine's default route is used. An overlay
+    /// network subtracts the VXLAN headers from it, until the mesh computes the final MTU.
     pub mtu: Option<u32>,
     /// Whether containers reach each other only through published ports.
     pub isolates_containers: bool,
@@ -127,9 +127,11 @@ pub struct EndpointSpec {
     pub names: Vec<String>,
     /// Aliases for other containers (`--link`). Only this container can resolve these aliases.
     pub links: Vec<NameLink>,
-    /// Name of the interface in the container. `None` means the first free name of `eth0`, `eth1`…
+    /// Name of the interface in the container. If `None`, the first free name is used (`eth0`,
+    /// `eth1`, …).
     pub interface: Option<String>,
-    /// The endpoint with the highest priority gets the default route and the published ports.
+    /// Priority of this endpoint. The container's endpoint with the highest priority gets the
+    /// default route and the published ports.
     pub gateway_priority: i32,
 }
 
@@ -360,7 +362,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn published_ports_are_forwarded_to_the_endpoint_with_the_highest_priority() {
+    fn published_ports_use_the_highest_priority_endpoint() {
         let open = network("a", "10.0.0.1/24");
         let internal = NetworkSpec { is_internal: true, ..open.clone() };
         let last = |endpoints: &[Endpoint]| port_address(endpoints).map(|address| address.octets()[3]);

@@ -65,8 +65,8 @@ pub(super) fn netlink(family: Family) -> io::Result<OwnedFd> {
 }
 
 /// Runs `work` in the network namespace `netns`. Normally, the calling thread enters `netns`
-/// temporarily, which is much cheaper than starting a thread. If the calling thread would not be
-/// allowed to return to its original namespace, `work` runs on a new thread instead.
+/// temporarily, which is much cheaper than starting a thread. A new thread is used only if the
+/// calling thread lacks the permission to switch back afterwards.
 pub(crate) fn in_namespace<T: Send>(
     netns: BorrowedFd<'_>,
     work: impl FnOnce() -> io::Result<T> + Send,
@@ -113,9 +113,9 @@ impl HomeNamespace {
 }
 
 impl Drop for HomeNamespace {
-    /// Re-enters the original namespace, and retries after each error. The thread must never run
-    /// other work in the namespace of a container. After the check in [`Self::open`], only a lack
-    /// of memory can cause an error.
+    /// Re-enters the original namespace. Retries until this succeeds, because the thread must never
+    /// run other work in a container's namespace. Only a lack of memory can cause an error, because
+    /// [`Self::open`] has checked the permission.
     fn drop(&mut self) {
         while enter_namespace(self.0.as_fd()).is_err() {
             std::thread::yield_now();
@@ -149,7 +149,7 @@ pub(super) fn receive(fd: &OwnedFd, buffer: &mut [u8], wait: bool) -> io::Result
 }
 
 /// Binds a socket to a port, so that no other program can use the port. Port 0 means any free port.
-/// IPv6 TCP sockets also listen, because the relay accepts their connections. Other sockets do not.
+/// Only IPv6 TCP sockets also start to listen, because the relay accepts their connections.
 pub(super) fn reserve(protocol: Protocol, address: SocketAddr) -> io::Result<OwnedFd> {
     let (kind, number) = match protocol {
         Protocol::Tcp => (SocketType::STREAM, None),

@@ -116,9 +116,9 @@ pub(crate) fn delete(name: &str) -> Message {
 }
 
 /// Returns the request that connects a veth host end to the bridge, brings it up, and sets its
-/// alias and `group`. The request also disables automatic IPv6 addresses. With an address, the host
-/// end would send router solicitations and multicast listener reports to all containers. Set
-/// `has_ipv6` to false if the interface has no IPv6, because the kernel then refuses this setting.
+/// alias and `group`. The request also disables automatic IPv6 addresses. Otherwise, the host end
+/// would send router solicitations and multicast listener reports to all containers. If the
+/// interface has no IPv6, the kernel refuses this setting, so `has_ipv6` must be false.
 pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str, has_ipv6: bool) -> Message {
     let quiet = Attributes::new().u8(IFLA_INET6_ADDR_GEN_MODE, IN6_ADDR_GEN_MODE_NONE);
     let families = Attributes::new().nest(AF_INET6, &quiet);
@@ -128,10 +128,10 @@ pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str, 
     Message::new(RTM_NEWLINK, 0, &link::header(index, true), &attributes)
 }
 
-/// Returns the request that enables hairpin mode: the bridge may send a frame back out of the port
-/// where it arrived. With `bridge-nf-call-iptables`, the firewall rewrites bridged frames, and a
-/// container then needs hairpin mode to reach its own published port. The interface must already be
-/// a port of the bridge.
+/// Returns the request that enables hairpin mode, which lets a frame leave the bridge through the
+/// port where it arrived. A container needs this to reach its own published port if the firewall
+/// rewrites bridged frames (`bridge-nf-call-iptables`). The interface must already be a port of the
+/// bridge.
 pub(crate) fn enable_hairpin(index: u32) -> Message {
     let data = Attributes::new().u8(IFLA_BRPORT_MODE, 1);
     let info = Attributes::new().text(IFLA_INFO_SLAVE_KIND, "bridge").nest(IFLA_INFO_SLAVE_DATA, &data);

@@ -153,8 +153,8 @@ impl fmt::Display for RootStep {
     }
 }
 
-/// Files that the runtime generates for each container. Lists of their contents or descriptors
-/// always use this order.
+/// Files that the runtime generates for each container. Other code lists their contents and
+/// descriptors in this same order.
 pub const FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 
 /// Directories of the root filesystem that are mount points or contain mount points.
@@ -203,8 +203,8 @@ const MASKED_PATHS: [&str; 12] = [
     "/sys/firmware",
 ];
 
-/// Kernel parameters that let every user of the container listen on ports below 1024 and send
-/// pings. This is safe, because the container has its own network. *Source:* Docker since 20.10.
+/// Kernel parameters that let every user of the container send pings and listen on ports below
+/// 1024. This is safe, because the container has its own network. *Source:* Docker since 20.10.
 const PARAMETERS: [(&str, &str); 2] =
     [("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"), ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")];
 
@@ -298,8 +298,8 @@ fn cgroups(groups: &[ControlGroup], is_writable: bool) -> Vec<RootStep> {
     if v1.peek().is_none() {
         return groups.iter().take(1).map(|_| mount("cgroup2", "/sys/fs/cgroup", "", restrict)).collect();
     }
-    // Mount the tmpfs writable at first, so that the cgroup directories can be created. This is
-    // safe, because the mount becomes read-only before the container's program starts.
+    // The tmpfs starts as writable, so that the cgroup directories can be created. This is safe,
+    // because the mount becomes read-only before the container's program starts.
     let mut steps = vec![mount("tmpfs", "/sys/fs/cgroup", "mode=755,size=64k", NO_EXEC_NO_DEV)];
     for group in v1 {
         let at = format!("/sys/fs/cgroup/{}", group.label);
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn every_filesystem_is_mounted_below_a_prepared_mount_point() {
+    fn all_default_mounts_are_under_the_known_mount_points() {
         let at = |step: &RootStep| match step {
             RootStep::Mount { at, .. } => Some(at.clone()),
             RootStep::File { at, .. } => Some((*at).to_owned()),

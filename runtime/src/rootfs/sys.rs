@@ -50,9 +50,9 @@ pub fn make_private() -> io::Result<()> {
 /// the container.
 const FILES_SPACE: &str = "mode=755,size=4m";
 
-/// Creates the generated files in a new memory filesystem, which is mounted over `dir`. Returns
-/// each file as a mount that can be attached after `pivot_root`. The kernel removes the files when
-/// the container ends.
+/// Creates the generated files, such as `/etc/hosts`, in a new tmpfs on `dir`. Returns each file as
+/// a mount that can be attached after `pivot_root`. The kernel removes the files when the container
+/// ends.
 ///
 /// # Errors
 /// If a system call fails.
@@ -122,10 +122,9 @@ pub fn make_root_readonly() -> io::Result<()> {
     Ok(mount_remount("/", MountFlags::BIND | MountFlags::RDONLY, "")?)
 }
 
-/// Mounts a filesystem on a directory. Refuses a symbolic link as the mount point. With a link, the
-/// filesystem would be mounted at another path, where later steps would not protect it. For
-/// example, if `/proc` were a link to `/`, the container could change the machine's kernel
-/// parameters.
+/// Mounts a filesystem on a directory. The mount point must not be a symlink, because later steps
+/// would not protect the link's target. For example, if `/proc` were a link to `/`, the container
+/// could change the machine's kernel parameters.
 fn mount_filesystem(kind: &str, at: &str, options: &str, restrict: MountRestrictions) -> io::Result<()> {
     match fs::symlink_metadata(at) {
         Ok(found) if !found.is_dir() => {
@@ -187,9 +186,9 @@ fn make_readonly(at: &str) -> io::Result<()> {
     }
 }
 
-/// Hides a path. The argument `null` is the path of a null device. Files and directories need
-/// different kinds of mounts, so the file type is checked first. Trial and error would be slow: to
-/// undo a failed mount, the kernel has to wait for all CPUs.
+/// Hides a path. `null` is the path of a null device. Files and directories need different kinds of
+/// mounts, so the file type is checked first. Simply trying both kinds would be slow, because the
+/// kernel waits for all CPUs after a failed mount.
 fn mask(at: &str, null: &str) -> io::Result<()> {
     match fs::symlink_metadata(at) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -215,8 +214,8 @@ pub fn enter_workdir(path: &str, may_create: bool) -> io::Result<()> {
 }
 
 /// Creates a volume's directory if the image lacks it. If the root filesystem is read-only, also
-/// makes the directory a separate, writable mount. A directory on another filesystem gets no such
-/// mount, because a second mount of `/proc`, for example, would undo its protection.
+/// makes the directory a separate, writable mount. This step is skipped for directories on other
+/// filesystems. For example, mounting `/proc` a second time would undo its protection.
 ///
 /// # Errors
 /// If a system call fails, for example because the path is a file.
@@ -250,9 +249,9 @@ pub fn read_text(path: &str, bound: u64) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Opens a regular file in the image. Refuses files on other filesystems: this process is still
-/// privileged, so a symlink could otherwise expose a file such as the kernel log. Never blocks,
-/// even if the path is a pipe.
+/// Opens a regular file in the image. Refuses files on other filesystems. Otherwise, a symlink
+/// could make this privileged process read a file such as the kernel log. Never blocks, even if the
+/// path is a pipe.
 fn open_regular_file(path: &str) -> Option<fs::File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let resolve = ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;

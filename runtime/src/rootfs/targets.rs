@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn sensitive_paths_stay_protected_below_a_user_mount() {
+    fn mounting_proc_or_sys_does_not_expose_sensitive_paths() {
         assert!(protection_steps("/sys").contains(&RootStep::Mask { at: "/sys/firmware" }));
         assert!(protection_steps("/proc").contains(&RootStep::ReadonlyPath { at: "/proc/sys" }));
         assert!(protection_steps("/srv").is_empty());

@@ -3,9 +3,10 @@
 /// The profile for containers that do not specify a profile.
 pub const DEFAULT_PROFILE: &str = "skep-default";
 
-/// The default profile for containers with the `init` option. Their init process has no profile,
-/// because it never calls `execve`, where AppArmor applies profiles. So this profile allows signals
-/// to unconfined processes. This is safe, because such a container has its own pid namespace.
+/// The default profile for containers with the `init` option. Their init process is unconfined,
+/// because AppArmor applies profiles only at `execve`, which that process never calls. So this
+/// profile allows signals to unconfined processes. This is safe, because such a container has its
+/// own pid namespace.
 pub const INIT_PROFILE: &str = "skep-default-init";
 
 /// Returns the default profiles in the language of `apparmor_parser`. *Source:* apparmor.d(5).

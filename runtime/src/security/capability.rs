@@ -89,9 +89,9 @@ impl CapabilitySet {
     /// Returns the default set of capabilities, plus the capabilities in `add`, minus the
     /// capabilities in `drop`. Names can have the prefix `CAP_` and are not case-sensitive.
     ///
-    /// `ALL` stands for all capabilities. With `ALL` in `drop`, the set has only the names in
-    /// `add`. With `ALL` in `add`, the set has all capabilities except the names in `drop`.
-    /// *Source:* Docker's `TweakCapabilities`.
+    /// `ALL` stands for all capabilities. If `drop` contains `ALL`, the result has only the
+    /// capabilities in `add`. If `add` contains `ALL`, the result has all capabilities except those
+    /// in `drop`. *Source:* Docker's `TweakCapabilities`.
     ///
     /// # Errors
     /// [`UnknownCapability`] if a name is not the name of a capability.
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_or_dropping_a_named_capability_overrides_the_keyword_all() {
+    fn specific_capability_takes_precedence_over_the_wildcard() {
         assert_eq!(set(&["KILL"], &["ALL"]).bits(), 1 << 5);
         assert_eq!(set(&["ALL"], &["KILL"]).bits(), CapabilitySet::ALL.bits() & !(1 << 5));
         assert_eq!(set(&[], &["KILL"]).bits(), 0xa80425fb & !(1 << 5));

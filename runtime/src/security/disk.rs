@@ -153,8 +153,9 @@ fn detect_selinux(root: &Path) -> SelinuxSupport {
     }
 }
 
-/// Gives a label to a file, or to a directory and all files in it. Does nothing if `path` already
-/// has the label, or if its filesystem cannot store labels. `subpath` selects a part of `path`.
+/// Sets the SELinux label of `path` recursively. If `subpath` is not empty, only that path below
+/// `path` is relabeled. Does nothing if the label is already set, or if the filesystem cannot store
+/// labels.
 pub(crate) fn relabel(path: &Path, subpath: &str, label: &str) -> io::Result<()> {
     let mut top = openat2(CWD, path, HANDLE, Mode::empty(), ResolveFlags::empty())?;
     if !subpath.is_empty() {
@@ -178,7 +179,8 @@ fn descriptor_path(file: &OwnedFd) -> String {
 }
 
 /// Sets an extended attribute on the directory tree `top`. Does nothing if the top directory
-/// already has the value. The top directory is changed last, so an interrupted call is redone.
+/// already has the value. That directory is changed last, so after an interruption the next call
+/// starts again.
 fn set_on_tree(top: &OwnedFd, attribute: (&str, &str)) -> Result<(), Errno> {
     let mut value = [0; 1024];
     let length = getxattr(descriptor_path(top), attribute.0, &mut value[..]).unwrap_or(0);
@@ -221,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn selinux_is_used_only_if_a_container_policy_exists_and_the_daemon_has_the_right_label() {
+    fn selinux_support_requires_a_container_policy_and_a_daemon_label() {
         let dir = tempfile::tempdir().unwrap();
         let (root, warning) = (dir.path(), || SecurityModules::detect(dir.path()).warning());
         put(root, "sys/fs/selinux/enforce", "1");
@@ -260,7 +262,8 @@ mod tests {
         put(dir.path(), "outside/file", "");
         symlink("../outside", dir.path().join("volume/link")).unwrap();
         let top = rustix::fs::open(dir.path().join("volume"), HANDLE, Mode::empty()).unwrap();
-        // This attribute behaves like a label, but works with every kernel.
+        // Use a `trusted.*` attribute in place of an SELinux label, so that the test works on every
+        // kernel.
         set_on_tree(&top, ("trusted.label", "new")).unwrap();
         let has = |path: &str| rustix::fs::lgetxattr(dir.path().join(path), "trusted.label", &mut [0; 8][..]).is_ok();
         assert!(["volume", "volume/a", "volume/a/file", "volume/link"].into_iter().all(has));

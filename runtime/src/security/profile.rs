@@ -5,8 +5,8 @@
 //! - A rule without conditions overrides all other rules for the same call. If a call has no such
 //!   rule, the first rule whose conditions are met applies.
 //! - System calls that are newer than all calls in the profile fail with `ENOSYS`, which makes
-//!   programs fall back to older calls. If the default action is to allow, they are allowed
-//!   instead.
+//!   programs fall back to older calls. The exception is a profile that allows calls by default: it
+//!   allows the newer calls too.
 //!
 //! *Source:* Docker's documentation of seccomp profiles, and the OCI runtime specification.
 
@@ -258,9 +258,9 @@ fn result_code(action: &str, value: Option<u16>) -> Result<u32, InvalidProfile> 
     })
 }
 
-/// Returns the cases in which a rule matches. Normally there is one case, which requires all
-/// conditions (AND). But if two conditions are for the same argument, each condition is a case of
-/// its own (OR), as in Docker.
+/// Returns the alternative condition lists of a rule. Normally there is one list, and all its
+/// conditions must match (AND). If two conditions test the same argument, each condition gets its
+/// own list, so one match is enough (OR), as in Docker.
 fn conditions(arguments: &[ProfileArgument]) -> Result<Vec<Vec<ArgumentCondition>>, InvalidProfile> {
     let conditions: Vec<ArgumentCondition> = arguments.iter().map(condition).collect::<Result<_, _>>()?;
     let is_repeated = |c: &ArgumentCondition| conditions.iter().filter(|other| other.index == c.index).count() > 1;
@@ -277,8 +277,8 @@ fn condition(argument: &ProfileArgument) -> Result<ArgumentCondition, InvalidPro
         return Err(invalid(format!("it has a condition for argument {index}, and system calls have {ARGUMENTS}")));
     }
     let equal = Comparison::Equal { mask: u64::MAX, value: *value };
-    // No argument can be greater than the highest 64-bit number. In that case, use a comparison
-    // that is always false: `argument & 0 == 1`.
+    // If `value` is `u64::MAX`, no argument can be greater. In that case, use a comparison that is
+    // always false: `argument & 0 == 1`.
     let greater = value.checked_add(1).map_or(Comparison::Equal { mask: 0, value: 1 }, Comparison::AtLeast);
     let (comparison, is_negated) = match op.as_str() {
         "SCMP_CMP_EQ" => (equal, false),

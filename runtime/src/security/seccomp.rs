@@ -96,8 +96,8 @@ pub fn filter(capabilities: CapabilitySet) -> Vec<FilterInstruction> {
 /// Returns a shorter, equivalent program by merging duplicate return instructions. The kernel
 /// compiles the filter at each container start, and a shorter filter compiles faster.
 fn share_returns(program: &[FilterInstruction]) -> Vec<FilterInstruction> {
-    // `reach[i]` is the highest position to which instruction `i` can be moved. Beyond that
-    // position, the instructions that jump or fall through to `i` could no longer reach it.
+    // `reach[i]` is the highest position to which instruction `i` can be moved. The limit exists
+    // because other instructions jump or fall through to `i`, and their range is limited.
     let mut reach = vec![usize::MAX; program.len()];
     for (at, i) in program.iter().enumerate() {
         let (skips, skip_max) = match i.code {
@@ -236,9 +236,9 @@ fn action_code(action: FilterAction) -> Vec<FilterInstruction> {
     }
 }
 
-/// Returns instructions that check the first argument of a system call. They return the action
-/// `found` if the argument is in `values`, and the action `otherwise` if it is not. Only 32 bits
-/// are compared, because the kernel ignores the upper half of these arguments.
+/// Returns instructions that check the first argument of a system call. If the argument is in
+/// `values`, the action is `found`. If not, the action is `otherwise`. Only 32 bits are compared,
+/// because the kernel ignores the upper half of these arguments.
 fn match_argument(values: &[u32], found: FilterAction, otherwise: FilterAction) -> Vec<FilterInstruction> {
     let mut program = vec![instruction(LOAD, AT_ARGUMENT)];
     for (index, value) in values.iter().enumerate() {

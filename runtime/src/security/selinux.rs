@@ -15,8 +15,8 @@ pub const DISABLE: &str = "disable";
 const CATEGORIES: u16 = 1024;
 
 /// Number of MCS categories per container. The categories are derived from the container id, so
-/// they need no allocator and survive restarts. With the usual two categories, 1,000 containers
-/// would probably have a collision. With four, the probability of a collision is 0.001 %.
+/// they need no allocator and survive restarts. The usual number is two, but then 1,000 containers
+/// would probably have a collision. With four, the probability is 0.001 %.
 const CATEGORIES_PER_CONTAINER: usize = 4;
 
 /// The level without categories. All containers can use files with this level.
@@ -106,8 +106,8 @@ impl SelinuxPolicy {
     }
 }
 
-/// Returns whether the text is a valid value of `--security-opt label=`. A valid value cannot
-/// inject mount options.
+/// Returns whether the text is a valid value of `--security-opt label=`. This check prevents the
+/// injection of mount options.
 #[must_use]
 pub fn is_option(option: &str) -> bool {
     let Some((name, value)) = option.split_once(':') else { return option == DISABLE };

@@ -27,8 +27,8 @@ pub enum FilterAction {
 /// clone(2).
 const NAMESPACE_FLAGS: u32 = 0x7E02_0000;
 
-/// Harmless arguments of the system call `personality`. The first four select Linux or 32-bit
-/// Linux, with or without the flag `UNAME26`. The last value only reads the current personality.
+/// Allowed arguments of the system call `personality`. The first four select Linux or 32-bit Linux,
+/// with or without the flag `UNAME26`. The last one only queries the current setting.
 const PERSONALITIES: &[u32] = &[0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
 /// Address family for connections to the hypervisor. It is refused because no namespace isolates

@@ -7,8 +7,8 @@ pub struct UserIds {
     pub uid: u32,
     /// Group id.
     pub gid: u32,
-    /// Supplementary groups. The list includes the main group. Without it, a program could drop its
-    /// main group and then open files that deny access to this group. *Source:* CVE-2022-36109.
+    /// Supplementary groups. The main group is listed here too, so that a program cannot drop it
+    /// and then open files that deny access to that group. *Source:* CVE-2022-36109.
     pub groups: Vec<u32>,
     /// Home directory, for the variable `HOME`.
     pub home: String,
@@ -37,8 +37,8 @@ pub enum UnknownUser {
     },
 }
 
-/// Highest valid id. A limit is needed because the kernel interprets the highest 32-bit number as
-/// "do not change the user", so the program would run as root. *Source:* Docker.
+/// Highest valid user or group id. The limit excludes `u32::MAX`, which the kernel reads as "do not
+/// change the user". With that id, the program would run as root. *Source:* Docker.
 const NUMBER_MAX: u32 = i32::MAX.cast_unsigned();
 
 /// A line of `/etc/passwd`.

@@ -30,10 +30,10 @@ pub mod file {
     pub const PORTS: &str = "ports";
 }
 
-/// Version of this protocol. A shim runs as long as its container, so the daemon may be newer or
-/// older than the shim. The daemon sends the requests `Start` and `Signal` to every shim, so these
-/// two requests must never change. All other requests are sent only to shims that have the same
-/// version as the daemon. If the format of such a request changes, this number must be increased.
+/// Version of this protocol. Increase it whenever the format of a request changes. A shim runs as
+/// long as its container, so the daemon may be newer or older than the shim. The requests `Start`
+/// and `Signal` must never change, because the daemon sends them to shims of any version. All other
+/// requests are sent only to shims with the daemon's version.
 pub const VERSION: u32 = 1;
 
 /// Process name of a shim.
@@ -159,8 +159,8 @@ pub struct Failure {
     /// The error text, which is printed after the words "failed to". Exception: if the program
     /// could not be executed, the text is a complete message.
     pub text: String,
-    /// The container's exit code if the program could not be executed, as a shell would report it.
-    /// `None` for other errors.
+    /// If the program could not be executed, the exit code that a shell would report for this
+    /// failure. `None` for other errors.
     pub code: Option<i32>,
 }
 
@@ -171,9 +171,9 @@ pub enum ShimRequest {
     Start,
     /// Send a signal to the container's init process.
     Signal(i32),
-    /// Connect a client to the program's streams. The datagram carries the write end of a pipe for
-    /// each selected output stream. If the client selects standard input and the program has one,
-    /// the reply carries a descriptor for writing to it.
+    /// Connect a client to the program's streams. The request carries the write end of a pipe for
+    /// each selected output stream. The reply carries a descriptor for writing to the program's
+    /// standard input, if that stream exists and was selected.
     Attach(StreamSelection),
     /// Set the size of the program's terminal.
     Resize(TerminalSize),
@@ -185,8 +185,8 @@ pub enum ShimRequest {
     Execute {
         /// The streams for which the datagram carries a pipe.
         streams: StreamSelection,
-        /// Whether the program runs in a terminal. The datagram then carries no pipe for the
-        /// standard input, and the reply carries the terminal.
+        /// Whether the program runs in a terminal. If so, the request carries no pipe for standard
+        /// input, and the reply carries the terminal's descriptor.
         terminal: bool,
     },
 }
@@ -210,9 +210,9 @@ pub enum ShimReply {
     Ended(i32),
 }
 
-/// A message from a new process of the container to the shim. Each message is one datagram. A
-/// successful `execve` closes the connection. So the program has started if the connection closes
-/// and no failure was reported.
+/// A message from a new process of the container to the shim. Each message is one datagram. There
+/// is no message for a successful start. Instead, `execve` closes the connection, and no failure is
+/// reported before that.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InitReport {
     /// The process waits for the start request, which is the datagram [`START`].

@@ -35,16 +35,16 @@ pub enum InitStage {
     /// Mounts `/proc`, `/dev` and the other filesystems. This comes after `pivot_root`, so that a
     /// link in the image cannot lead out of the container.
     MountFilesystems,
-    /// Looks up user and groups in the files of the image. This step comes after `pivot_root`,
-    /// because the files are in the new root. The step comes before the change of user, because the
-    /// files may be readable only by the user root.
+    /// Looks up the user and the groups in the image's files. This step comes after `pivot_root`,
+    /// because the files are in the new root. It comes before `ChangeUser`, because the files may
+    /// be readable only by root.
     FindUser,
     /// Sets the standard streams. Makes the user the owner of the pipes, so that the program can
     /// open `/dev/stdout`. Also opens the terminal or `/dev/null` of the container, so this step
     /// must come after the devices are created.
     PrepareStreams,
-    /// Attaches the user's mounts. This comes after the steps that use the container's files and
-    /// devices, because a mount can cover them with files that another container controls.
+    /// Attaches the user's mounts. A mount can replace the container's files and devices with files
+    /// that another container controls. So all steps that use these files come earlier.
     AttachMounts,
     /// Creates the image's volumes.
     CreateVolumes,
@@ -185,9 +185,9 @@ pub fn candidates(program: &str, path: &str) -> Vec<String> {
     dirs.map(|dir| format!("{dir}/{program}")).collect()
 }
 
-/// Returns the error text for a failed `execve`, and the exit code that a shell would return. The
-/// flag `found` is true if the program file exists. If the kernel reports "not found" for an
-/// existing file, the program's interpreter or loader is missing.
+/// Returns the error text for a failed `execve`, and the exit code that a shell would return.
+/// `found` is true if the program file exists. In that case, the error "not found" means that the
+/// program's interpreter or loader is missing.
 #[must_use]
 pub fn exec_failure(program: &str, errno: i32, found: bool) -> (String, i32) {
     let missing = matches!(errno, libc::ENOENT | libc::ENOTDIR);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_are_attached_after_the_user_is_looked_up_and_the_streams_are_prepared() {
+    fn user_lookup_and_stdio_setup_run_before_mounts_are_attached() {
         assert!(at(InitStage::FindUser) < at(InitStage::AttachMounts));
         assert!(at(InitStage::PrepareStreams) < at(InitStage::AttachMounts));
     }

@@ -86,8 +86,8 @@ fn clone(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
 }
 
 /// Reaps one ended child process, and returns its id and its exit code. If a signal ended the
-/// child, the code is 128 plus the signal number. Returns `None` if no child has ended. If the
-/// ended child has the process id `kept`, leaves it unreaped and also returns `None`.
+/// child, the code is 128 plus the signal number. Returns `None` if no child has ended. The process
+/// with the id `kept` is never reaped. If it is the ended child, the result is `None` too.
 ///
 /// This function uses libc, because the safe wrappers cannot return the id of a child that was
 /// killed by a real-time signal.
@@ -168,15 +168,15 @@ pub fn reset_signals() {
     unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut()) };
 }
 
-/// Sets the disposition of a signal. Uses the raw system call, because libc refuses to change the
-/// two signals that it reserves for itself. The daemon may ignore these two signals, and a
-/// container must not inherit that setting.
+/// Sets the disposition of a signal. libc reserves two signals and refuses to change them, so the
+/// raw system call is used. These two signals might be ignored in the daemon, and a container must
+/// not inherit that setting.
 fn set_disposition(number: i32, disposition: libc::sighandler_t) {
     // The kernel's `sigaction`: handler, flags, restorer and mask. Only the handler is set.
     let action: [libc::sighandler_t; 4] = [disposition, 0, 0, 0];
     let (number, mask_size) = (c_long::from(number), size_of::<u64>());
     // SAFETY: `SIG_DFL` and `SIG_IGN` call no function of this process, and `action` stays valid
-    // until the call returns. The kernel refuses SIGKILL and SIGSTOP, which does no harm.
+    // until the call returns. For SIGKILL and SIGSTOP, the call fails harmlessly.
     unsafe { libc::syscall(libc::SYS_rt_sigaction, number, action.as_ptr(), 0 as c_long, mask_size) };
 }
 
@@ -187,9 +187,9 @@ pub fn close_on_exec() {
     unsafe { libc::close_range(3, libc::c_uint::MAX, flags) };
 }
 
-/// Closes all descriptors except the standard streams and the descriptor `kept`. The caller must
-/// not have any other `File` or `OwnedFd`. Dropping such a value later could close an unrelated
-/// descriptor with the same number.
+/// Closes all descriptors except the standard streams and `kept`. The caller must not own any other
+/// `File` or `OwnedFd`. Its descriptor number could be reused, and dropping it would then close an
+/// unrelated file.
 pub fn close_all_except(kept: &OwnedFd) {
     let kept = kept.as_fd().as_raw_fd().cast_unsigned();
     for (first, last) in [(3, kept.saturating_sub(1)), (kept + 1, libc::c_uint::MAX)] {

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_of_the_last_watchdog_refresh_is_stored() {
+    fn watchdog_file_stores_the_last_refresh_time() {
         let dir = tempfile::tempdir().unwrap();
         let path = file_path(dir.path());
         assert_eq!(read(&path, "b"), None);

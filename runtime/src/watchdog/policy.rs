@@ -13,8 +13,8 @@ pub struct Watchdog {
     pub grace: Duration,
 }
 
-/// The last time the daemon refreshed (reset) the watchdogs, as stored in the watchdog file. One
-/// refresh applies to all containers.
+/// Records when the daemon last refreshed (reset) the watchdogs. It is stored in the watchdog file.
+/// One refresh applies to all containers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchdogRefresh {
     /// Boot id of the machine at the time of the refresh.
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn refreshing_the_watchdog_does_not_save_a_container_that_is_already_stopping() {
+    fn late_watchdog_refresh_does_not_cancel_a_container_stop() {
         assert_eq!(WATCHDOG.next_action(Some(seconds(139)), Some(seconds(140)), seconds(141)), WatchdogAction::Kill);
     }
 

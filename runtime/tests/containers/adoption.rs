@@ -101,8 +101,8 @@ fn container_with_a_suspended_shim_can_be_removed() {
     });
 }
 
-/// Simulates a daemon that started a shim, and was killed before the shim wrote its state file.
-/// Instead of a real shim, the test starts another program with the same process name.
+/// Simulates a daemon that is killed just after it has started a shim, before the shim's state file
+/// exists. Another program with the same process name takes the place of the shim.
 fn restarted_daemon_kills_a_shim_without_a_state_file() {
     with_env(async |env| {
         drop(env.open().await);

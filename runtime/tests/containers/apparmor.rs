@@ -31,8 +31,7 @@ fn compiled_profile(name: &str) -> Vec<u8> {
     };
     let number = |value: u32| [&[2][..], &value.to_le_bytes()].concat();
     let structure = |name: &str, content: Vec<u8>| [text(4, name), vec![7], content, vec![8]].concat();
-    // The three flags mean: the profile is not a subprofile ("hat"), complain mode is on, audit is
-    // off.
+    // Set three flags: subprofile ("hat") off, complain mode on, and audit off.
     let flags = structure("flags", [0, 1, 0].map(number).concat());
     let capabilities = [0; 4].map(number).concat();
     [text(4, "version"), number(5), structure("profile", [text(5, name), flags, capabilities].concat())].concat()

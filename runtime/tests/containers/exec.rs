@@ -244,8 +244,8 @@ fn exec_program_inherits_no_file_descriptors_of_the_shim() {
         let _other = runtime.exec(&id("a"), command(&["cat"]), ALL).await.unwrap();
         let (_, text) = exec(&runtime, command(&["ls", "-l", "/proc/self/fd"])).await;
         let links: Vec<&str> = text.lines().filter_map(|line| line.split(" -> ").nth(1)).collect();
-        // `ls` also lists a fourth descriptor, for the directory that it reads. That descriptor has
-        // no link target, because `ls` closes it before reading the links.
+        // `ls` also lists a fourth descriptor, which it opened to read the directory. No link
+        // target is shown for it, because `ls` closes it before reading the links.
         assert!(links.len() == 3 && links[0] == "/dev/null" && text.matches(":").count() >= 4, "{text}");
         assert!(links[1].starts_with("pipe:") && links[2].starts_with("pipe:"), "{text}");
         let terminal = ExecSpec { terminal: true, ..command(&["ls", "-l", "/proc/self/fd"]) };
@@ -398,9 +398,9 @@ fn exec_works_if_dev_null_was_replaced() {
     });
 }
 
-/// A program such as systemd creates child cgroups below the cgroup of its container, moves itself
-/// into a child cgroup, and enables controllers for the child cgroups. The kernel then allows no
-/// process directly in the cgroup of the container.
+/// Simulates a program such as systemd, which moves itself into a child cgroup and enables
+/// controllers for the child cgroups. After that, the kernel refuses new processes in the
+/// container's top cgroup.
 fn exec_works_if_the_container_has_created_cgroups() {
     let trees = skep_runtime::cgroup::mounted().unwrap();
     let tree = trees.iter().find(|tree| tree.version == skep_runtime::cgroup::Version::V2);

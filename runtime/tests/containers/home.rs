@@ -25,8 +25,8 @@ fn new_container_reuses_the_files_in_its_home_directory() {
             "echo first >> /file; busybox chmod 700 /; busybox rm /etc/noexec; busybox mv /tmp /moved; sync; echo one";
         let (exit, _) = run(&runtime, "a", with(script)).await;
         assert_eq!(exit.code, 0);
-        // A volatile overlay creates the `incompat` directory, and the kernel then refuses to mount
-        // the overlay again after a crash. So this directory must not exist.
+        // The `incompat` directory must not exist. Only a volatile overlay creates it, and it would
+        // prevent the kernel from mounting the overlay again after a crash.
         assert!(!home.join("work/work/incompat").exists() && home.join("work/work").exists());
         runtime.remove(&id("a")).await.unwrap();
         assert!(home.join("upper/file").exists());
@@ -36,8 +36,8 @@ fn new_container_reuses_the_files_in_its_home_directory() {
                 run(&runtime, "b", with("cat /file; stat -c %a / /moved; ls /tmp /etc/noexec; echo two")).await;
             assert!(text.starts_with(if round == 0 { "one\nfirst\n700\n" } else { "one\n" }), "{text}");
             assert_eq!(text.matches("No such file").count(), 2 * (round + 1), "{text}");
-            // The next container starts immediately, while the kernel still unmounts the files of
-            // the removed container.
+            // Start the next container immediately, while the kernel is still unmounting the files
+            // of the removed container.
             runtime.remove(&id("b")).await.unwrap();
         }
         let plain = run(&runtime, "c", shell("ls /file /etc/noexec")).await.1;

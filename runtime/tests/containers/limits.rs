@@ -65,9 +65,8 @@ fn setting(env: &TestEnv, files: [&str; 2]) -> Option<String> {
     texts.map(|text| text.trim().to_owned()).next()
 }
 
-/// Checks the content of a cgroup file of container `a`. `files` has the file names and `values`
-/// has the expected contents, each for cgroup v1 and v2. Does nothing if this machine has neither
-/// file.
+/// Asserts that a cgroup file of container `a` has the expected content. `files` and `values` each
+/// have one entry for cgroup v1 and one for v2. Does nothing if neither file exists.
 fn assert_setting(env: &TestEnv, files: [&str; 2], values: [&str; 2]) {
     if let Some(value) = setting(env, files) {
         assert!(values.contains(&value.as_str()), "{files:?} is {value:?} and not {values:?}");
@@ -227,8 +226,8 @@ fn container_cannot_open_devices_of_the_machine() {
     });
 }
 
-/// The eBPF program does not depend on the cgroup version that the runtime uses. So this test also
-/// runs on machines that use cgroup v1 for device rules.
+/// The test loads the eBPF program into its own v2 cgroup. So it also works on machines where the
+/// runtime uses cgroup v1 for device rules.
 fn ebpf_program_denies_access_to_devices() {
     let trees = cgroup::mounted().unwrap();
     let Some(tree) = trees.iter().find(|h| h.version == Version::V2) else {

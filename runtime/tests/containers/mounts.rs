@@ -272,8 +272,8 @@ fn image_volume_is_not_created_below_a_mount() {
     });
 }
 
-/// Without this protection, an image could present fake files to programs that trust `/proc`.
-/// *Source:* CVE-2019-16884, CVE-2019-19921, CVE-2025-52881.
+/// If a symlink could redirect a mount, an image could show fake files to programs that trust
+/// `/proc`. *Source:* CVE-2019-16884, CVE-2019-19921, CVE-2025-52881.
 fn symlinks_in_the_image_cannot_redirect_mounts_to_protected_paths() {
     with_env(async |env| {
         let data = directory(&env, "data");

@@ -103,8 +103,8 @@ fn only_a_running_container_can_be_paused() {
     });
 }
 
-/// Suspending processes is built into every v2 cgroup. So this test also runs on machines where the
-/// runtime uses cgroup v1 to suspend containers.
+/// Every v2 cgroup can suspend its processes, without an extra controller. So this test also works
+/// on machines where the runtime uses cgroup v1 to suspend containers.
 fn cgroup_v2_can_suspend_its_processes() {
     let trees = cgroup::mounted().unwrap();
     let Some(tree) = trees.iter().find(|tree| tree.version == Version::V2) else {

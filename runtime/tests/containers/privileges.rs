@@ -36,7 +36,8 @@ fn privileged_container_has_all_privileges() {
                       d=/sys/fs/cgroup/memory; test -d $d || d=/sys/fs/cgroup; mkdir $d/inner && echo group; \
                       test -c /dev/full && test -L /dev/ptmx && test ! -e /dev/console && ls /dev/pts";
         let (_, output) = run(&runtime, "a", ContainerSpec { privileged: true, ..shell(script) }).await;
-        // Compare with the test process's own capabilities, because it may not have all of them.
+        // Use the capabilities of the test process as the expected value, because this process may
+        // lack some capabilities.
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let all = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap();
         assert_eq!(output, format!("CapEff:{all}\nSeccomp:\t0\nkmsg\nproc\nmount\ngroup\nptmx\n"));
@@ -94,8 +95,8 @@ fn container_can_use_requested_devices() {
     });
 }
 
-/// The eBPF program does not depend on the cgroup version that the runtime uses. So this test also
-/// runs on machines that use cgroup v1 for device rules.
+/// The test loads the eBPF program into its own v2 cgroup. So it also works on machines where the
+/// runtime uses cgroup v1 for device rules.
 fn ebpf_program_allows_access_to_requested_devices() {
     let trees = cgroup::mounted().unwrap();
     let Some(tree) = trees.iter().find(|h| h.version == Version::V2) else {

@@ -415,8 +415,8 @@ fn program_continues_if_the_syslog_server_does_not_answer() {
             RuntimeError::Log { source: skep_runtime::logs::LogOptionError::Unreachable { .. }, .. }
         ));
         let _stuck = UnixDatagram::bind(&path).unwrap();
-        // The server never reads. If the shim waited for it after each line, this run would time
-        // out.
+        // This syslog server never reads. If the shim waited for it after each line, the test would
+        // time out.
         let stuck = ContainerSpec { log: syslog(&path), ..spec(&["seq", "1", &scaled(30_000).to_string()]) };
         let (exit, stored) = run(&runtime, "b", stuck).await;
         assert_eq!((exit.code, stored.lines().count()), (0, scaled(30_000)));

@@ -33,7 +33,8 @@ fn with_watchdog(script: &str, after: Duration, grace: Duration) -> ContainerSpe
 fn container_with_expired_watchdog_is_not_started() {
     with_env(async |env| {
         let runtime = env.open().await;
-        // The timeout must be shorter than the uptime, even in a freshly booted virtual machine.
+        // Use a short timeout, because the test subtracts it from the uptime, which is low in a
+        // freshly booted virtual machine.
         let after = Duration::from_secs(1);
         runtime.create(id("a"), with_watchdog("true", after, SHORT)).await.unwrap();
         let refused = runtime.start(&id("a")).await.unwrap_err().to_string();

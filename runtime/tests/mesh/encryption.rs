@@ -17,7 +17,7 @@ fn give_key(machine: &Machine, other: &Machine, address: fn(u8) -> IpAddr) {
     machine.mesh.set_peer(other.number.into(), Some(peer));
 }
 
-/// Starts two containers, with the host numbers 11 and 12, on an encrypted overlay.
+/// Starts two containers on an encrypted overlay. Their addresses end in 11 and 12.
 fn pair(one: &Machine, two: &Machine) -> (Container, Container) {
     let (a, b) = (one.start_with(11, true), two.start_with(12, true));
     announce(&[one, two], &[&a, &b]);

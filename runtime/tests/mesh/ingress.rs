@@ -67,7 +67,7 @@ fn ingress_preserves_the_address_of_an_ipv6_client() {
         echo(&open(ipv6(2), 8080).unwrap().1);
         wait_for_udp(&socket, ipv6(2), 8080, answer);
     };
-    // A backend without IPv6 receives IPv6 clients through the relay on the backend's machine.
+    // If a backend has no IPv6, the relay on its machine forwards the IPv6 connections to it.
     for address in [Some(ipv6(2)), None] {
         for (backend, answer) in [(&plain, "12 sees 10.98.255.1"), (&dual, "11 sees fd92::63")] {
             publish(&both, &[backend], &IngressPort { address, ..IngressPort::default() });

@@ -165,8 +165,7 @@ impl Machine {
     }
 
     /// Retries until the kernel has the desired state. An attempt can fail if another test has just
-    /// forked a child process. Until the child calls `exec`, it still holds sockets that this
-    /// process has closed.
+    /// forked, because the child keeps this process's old sockets open until it calls `exec`.
     pub(crate) fn wait_until_idle(&self) {
         self.namespace.inside(|| {
             wait_for("the desired state", || self.mesh.apply().inspect_err(|error| println!("{error:?}")).is_ok())

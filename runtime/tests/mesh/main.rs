@@ -21,7 +21,7 @@ use machines::{
 };
 use skep_runtime::network::mesh::{Balancer, MeshReport};
 
-/// Starts two containers, with the host numbers 11 and 12, one on each machine.
+/// Starts one container on each machine. Their addresses end in 11 and 12.
 fn pair(one: &Machine, two: &Machine) -> (Container, Container) {
     let (a, b) = (one.start(11), two.start(12));
     announce(&[one, two], &[&a, &b]);
@@ -179,7 +179,7 @@ fn changed_mtu_of_the_vxlan_device_is_repaired() {
 }
 
 #[test]
-fn overlay_keeps_working_during_the_cleanup_after_a_restart() {
+fn cleanup_after_a_restart_does_not_interrupt_overlay_traffic() {
     let Some([mut one, two]) = machines(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     balance(&one, 2, &[12]);
@@ -212,7 +212,8 @@ fn faulty_links_are_detected_with_test_packets() {
     announce(&[&one, &two, &three], &[&a, &b, &c]);
     let sizes = || examine(&one).paths.iter().map(|path| (path.peer, path.passed_size)).collect::<Vec<_>>();
     wait_for("both paths", || sizes() == [(2, 1450), (3, 1450)]);
-    // An interface accepts four bytes more than its MTU, to allow for a VLAN tag.
+    // Break both paths. The size limit below has four extra bytes, because an interface allows a
+    // VLAN tag on top of its MTU.
     run("ip link set port2 mtu 1400 && ip link set port3 down");
     wait_for("the faults", || matches!(sizes()[..], [(2, 1300..=1354), (3, 0)]));
 }

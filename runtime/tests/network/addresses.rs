@@ -73,7 +73,7 @@ fn neighbour_machine_cannot_reach_a_port_published_on_loopback() {
     let (network, neighbour) = (network(), neighbour());
     let a = Container::start(&network, "a");
     network.publish(&a.id, a.lease, &[on(LOCALHOST, tcp(8080))]).unwrap();
-    // Some programs enable this setting for all interfaces.
+    // Simulate a program that enables `route_localnet` for all interfaces.
     run("echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet");
     neighbour.inside(|| {
         run("ip addr del 127.0.0.1/8 dev lo; ip route add 127.0.0.0/8 via 192.168.77.1; echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet");
@@ -127,7 +127,7 @@ fn automatically_chosen_ports_are_freed_if_publishing_fails() {
     let mut numbers: Vec<u16> = ports.iter().map(|port| port.published).collect();
     numbers.sort_unstable();
     assert_eq!(numbers, [40_000, 40_001, 40_002, 40_003]);
-    // The relay needs a free port for its connection to the container.
+    // Restore the port range, because the relay needs a free port to connect to the container.
     run("echo 32768 60999 > /proc/sys/net/ipv4/ip_local_port_range");
     assert_eq!(call_tcp(LOCALHOST6, 40_001).as_deref(), Some("a"));
     network.remove_all().unwrap();

@@ -142,8 +142,8 @@ fn container_cannot_use_the_address_of_another_container() {
     network.remove_all().unwrap();
 }
 
-/// The kernel deletes a container's veth pair when the container ends. Reconciliation can notice
-/// this before the container is released.
+/// The kernel deletes a container's veth pair when the container ends. This test simulates a
+/// reconcile that runs after this deletion, but before the container is released.
 #[test]
 fn firewall_forgets_the_addresses_of_a_deleted_interface() {
     if !enter_test_machine() {

@@ -206,7 +206,7 @@ fn ipv6_traffic_follows_the_same_rules_as_ipv4() {
 }
 
 #[test]
-fn port_is_published_on_the_host_address_of_its_network_by_default() {
+fn network_sets_the_default_host_address_for_published_ports() {
     if !enter_test_machine() {
         return;
     }
@@ -215,7 +215,8 @@ fn port_is_published_on_the_host_address_of_its_network_by_default() {
     let web = Member::start(&network, "web", &[on(&bridge(1)), on(&bound)]);
     let open = network.publish_at(&web.id, web.endpoints[0].ipv4, &[tcp(8080)]).unwrap();
     assert_eq!(open[0].address, None);
-    // A child process of another test can hold the released sockets until it calls `exec`.
+    // Retry, because a process that another test has forked can keep the released sockets open
+    // until it calls `exec`.
     wait_for("the port on one address", || {
         network.publish_at(&web.id, web.endpoints[1].ipv4, &open).is_ok_and(|ports| ports[0].address == Some(local))
     });
@@ -224,7 +225,7 @@ fn port_is_published_on_the_host_address_of_its_network_by_default() {
 }
 
 #[test]
-fn wrong_mtu_on_the_host_end_of_a_veth_pair_is_repaired() {
+fn wrong_mtu_of_a_host_side_veth_is_repaired() {
     if !enter_test_machine() {
         return;
     }
@@ -249,7 +250,7 @@ fn wrong_mtu_on_the_host_end_of_a_veth_pair_is_repaired() {
 }
 
 #[test]
-fn container_uses_the_same_mtu_as_the_default_route_of_the_host() {
+fn container_inherits_the_mtu_of_the_host_default_route() {
     if !enter_test_machine() {
         return;
     }

@@ -22,7 +22,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for a reply. It is long, because the server's thread may have to wait for a CPU.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Every test holds this lock. A test that must run alone holds it for writing.
+/// A lock that lets a test run alone. Such a test takes the write lock, and all other tests take
+/// the read lock.
 static TESTS: RwLock<()> = RwLock::new(());
 
 thread_local! {
@@ -191,7 +192,7 @@ pub(crate) fn serve(name: &'static str) {
     });
 }
 
-/// Sends the name of the server immediately, and again for each received byte.
+/// Sends the server's name once when the connection opens, and once more for each received byte.
 fn answer(mut stream: TcpStream, name: &str) {
     let mut byte = [0];
     while stream.write_all(name.as_bytes()).is_ok() && stream.read_exact(&mut byte).is_ok() {}

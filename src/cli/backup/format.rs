@@ -3,9 +3,10 @@
 //! The header contains the format version, the key derivation parameters and a key check value. The
 //! check value distinguishes a wrong key from a corrupt file.
 //!
-//! Each frame is encrypted with AES-256-GCM. Each file has its own key. The nonce is the number of
-//! the frame, and the header is authenticated with each frame. A flag marks the last frame. So the
-//! reader detects every changed, missing, repeated or reordered frame.
+//! Each frame is encrypted with AES-256-GCM, and each file has its own key. The nonce is the frame
+//! number. The encryption of each frame also authenticates the file header. A flag marks the last
+//! frame. Together, these measures let the reader detect every changed, missing, repeated or
+//! reordered frame.
 
 use std::io::{ErrorKind, Read, Write};
 
@@ -19,9 +20,8 @@ const MAGIC: &[u8; 8] = b"skepbkup";
 /// Format version of new files. Files with an older version can still be read.
 const VERSION: u32 = 1;
 
-/// Length of the header in bytes. The header begins with the magic bytes, the version, and a CRC of
-/// these two fields. The remaining fields are the number of hash rounds, the salt, the key check
-/// value, and a CRC of all previous bytes.
+/// Length of the header in bytes. Its fields are, in order: magic bytes, version, CRC of these two
+/// fields, number of hash rounds, salt, key check value, CRC of all previous bytes.
 const HEADER_LEN: usize = 72;
 
 /// Maximum size of a frame in bytes. A frame contains one part of the backup, and every part is
@@ -162,8 +162,8 @@ pub(super) struct FrameReader<R> {
 }
 
 impl<R: Read> FrameReader<R> {
-    /// Creates a frame reader. The caller must already have read the header from the input
-    /// (`from`), and must derive `key` with the salt in that header.
+    /// Creates a frame reader. The caller must first read the file header from the input. The
+    /// caller must then derive `key` with the salt from that header.
     ///
     /// # Errors
     /// If the key does not match the header.

@@ -51,9 +51,9 @@ pub(super) struct DerivedKey {
 }
 
 impl Secret {
-    /// Creates a secret from a string. Generated keys are normalized, because users may copy them
-    /// by hand: letter case and separators are ignored, and lookalikes such as `o` and `0` are
-    /// equal.
+    /// Creates a secret from a string. If the string is a generated key, it is normalized, because
+    /// users may copy keys by hand. Normalization ignores letter case and separators, and treats
+    /// lookalike characters such as `o` and `0` as equal.
     pub(super) fn new(text: &str) -> Self {
         let text = text.trim();
         let lower = text.to_ascii_lowercase();
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn similar_looking_characters_in_a_backup_key_are_treated_as_equal() {
+    fn backup_key_tolerates_look_alike_characters() {
         let (secret, text) = Secret::generate();
         assert_eq!(text.len(), PREFIX.len() + 4 * 9);
         let by_hand = text.to_uppercase().replace('-', " ").replace('0', "O").replace('1', "l");
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn key_file_for_a_backup_is_rejected_if_it_is_missing_or_too_short() {
+    fn backup_rejects_a_missing_or_too_short_key_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         let say = |path: &Path| format!("{:#}", Secret::from_file(path).err().unwrap());

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn shell_completion_offers_the_kind_of_object_that_the_command_expects() {
+    fn shell_completion_suggests_objects_of_the_expected_type() {
         let cases = [
             ("service ps ", Some(LookupKind::Services)),
             ("service ps a b ", Some(LookupKind::Services)),

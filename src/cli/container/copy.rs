@@ -128,8 +128,8 @@ pub(super) async fn run(client: &DockerClient, flags: &CopyFlags) -> anyhow::Res
 async fn stat(client: &DockerClient, container: &str, path: &str) -> anyhow::Result<Option<PathStat>> {
     let answer = match client.send(ApiRequest::new(Method::HEAD, ARCHIVE, container).with("path", path)).await {
         Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => {
-            // The response to a HEAD request does not say whether the file or the container is
-            // missing. If the container is missing, this second request returns the error.
+            // A 404 response to a HEAD request can mean a missing file or a missing container. To
+            // tell them apart, inspect the container. This call fails if the container is missing.
             client.call(ApiRequest::get("/containers/{}/json", container)).await?;
             return Ok(None);
         }
@@ -249,7 +249,8 @@ async fn copy_in(
     }
     let (body, sent) = archive_body(move |writer| pack(writer, &source, &name, follows));
     match client.call(request(&dir).body("application/x-tar", body)).await {
-        // If the request was interrupted, the reason is usually a local file that cannot be read.
+        // An error without an HTTP status means that the request was interrupted. The usual cause
+        // is an unreadable local file, so report any error from packing the archive first.
         Err(error) if status(&error).is_none() => sent.finish().await.and(Err(error)),
         Err(error) => Err(error),
         Ok(()) => sent.finish().await,

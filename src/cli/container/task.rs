@@ -31,8 +31,8 @@ pub(super) async fn redirect(
     }
     match client.call(ApiRequest::get("/containers/{}/json", name)).await {
         Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => {}
-        // The name belongs to a local container, or the request has failed. In both cases, run the
-        // command locally; it reports any failure itself.
+        // Either a local container has this name, or the request has failed. In both cases, run the
+        // command locally. If the failure persists, the command reports it.
         _ => return Ok(None),
     }
     let length = name.len();
@@ -44,8 +44,8 @@ pub(super) async fn redirect(
         argument.replace_range(..length, &id);
         return Ok(None);
     }
-    // The connection fails for members of the group `docker`, who cannot open the main socket. In
-    // that case, treat the name as a container name.
+    // Members of the group `docker` cannot open the main socket, so this connection can fail. In
+    // that case, treat the argument as the name of a local container.
     let Ok(daemon) = Daemon::connect(&client.main_socket().display().to_string()).await else { return Ok(None) };
     let Some(tunnel) = TaskTunnel::find(daemon.tunnels(), name, purpose).await? else { return Ok(None) };
     argument.replace_range(..length, &tunnel.container());

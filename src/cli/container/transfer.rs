@@ -21,8 +21,8 @@ use crate::cli::output::{Sink, write};
 
 /// Size of the chunks of an archive in bytes.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Maximum number of chunks in the queue between the connection and the archive thread, which packs
-/// or unpacks the archive. While the queue is full, the sender waits.
+/// Maximum number of chunks queued between the connection and the thread that packs or unpacks the
+/// archive. While the queue is full, the sender waits.
 const CHUNKS_MAX: usize = 4;
 
 /// The thread that writes an archive into the body of a request.
@@ -148,8 +148,8 @@ pub(crate) fn check_output(path: Option<&Path>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes a response body to a file or to standard output. Returns the body size in bytes. After an
-/// error, an existing file is unchanged, and no incomplete file remains.
+/// Writes a response body to a file or to standard output. Returns the body size in bytes. On
+/// error, leaves no partial file behind, and does not change an existing file.
 ///
 /// # Errors
 /// If the connection breaks, or if the file cannot be written.
@@ -165,8 +165,8 @@ pub(crate) async fn save(answer: Response<Incoming>, path: Option<&Path>) -> any
 /// A file that is written under a temporary name, and renamed when it is complete.
 struct OutputFile {
     file: File,
-    /// The temporary path and the final path. `None` for a device or pipe, which is written
-    /// directly.
+    /// The temporary path and the final path. If the output is a device or pipe, it is written
+    /// directly, and this field is `None`.
     paths: Option<(PathBuf, PathBuf)>,
 }
 
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn existing_archive_is_replaced_only_by_a_complete_archive() {
+    fn incomplete_archive_does_not_overwrite_an_existing_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("image.tar");
         std::fs::write(&path, "old").unwrap();

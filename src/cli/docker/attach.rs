@@ -37,7 +37,8 @@ pub(crate) struct AttachSettings {
     pub(crate) resize_path: Option<&'static str>,
     /// The id that replaces `{}` in `resize_path`.
     pub(crate) id: String,
-    /// The container to which the client forwards signals. With `None`, a signal ends the client.
+    /// The container to which the client forwards signals. If `None`, a signal terminates the
+    /// client.
     pub(crate) signal_target: Option<String>,
     /// The key sequence for detaching from the container. An empty string selects the default.
     pub(crate) detach_keys: String,
@@ -132,7 +133,8 @@ impl LastKeys {
     fn new(names: &str) -> Self {
         let names = if names.is_empty() { DETACH_KEYS } else { names };
         let key = |name: &str| match name.strip_prefix("ctrl-").map(str::as_bytes) {
-            // For ctrl plus a letter, a terminal sends the lowest five bits of the letter.
+            // When the user presses Ctrl and a letter, the terminal sends the letter's lowest five
+            // bits.
             Some([letter]) => letter & 0x1f,
             _ => name.bytes().next().unwrap_or_default(),
         };

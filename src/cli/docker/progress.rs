@@ -70,8 +70,8 @@ impl TransferDisplay {
             return String::new();
         }
         if message.id.is_empty() {
-            // This message is about the whole image, and stays on the screen. Reset the display, so
-            // that later layer lines appear below the message.
+            // A message without a layer id is about the whole image, and must not be overwritten.
+            // Reset the display, so that later progress lines appear below the message.
             *self = Self::new(self.output);
             return format!("{}\n", message.status);
         }

@@ -5,8 +5,8 @@ use std::io::{self, IsTerminal};
 use anyhow::Context;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
-/// Keeps the user's terminal in raw mode while this value exists. In raw mode, each key is passed
-/// on immediately and without echo. So the terminal in the container interprets the keys.
+/// A guard that keeps the user's terminal in raw mode until it is dropped. Raw mode passes on each
+/// key immediately and without echo, so that the container's terminal can interpret the keys.
 pub(super) struct RawTerminal(Termios);
 
 impl RawTerminal {

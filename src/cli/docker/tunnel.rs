@@ -58,8 +58,8 @@ impl TaskTunnel {
         let inbound = self.managers.clone().open_tunnel(parts).await?.into_inner();
         let (near, mut far) = UnixStream::pair().context("create a socket")?;
         let broken = Arc::clone(&self.broken);
-        // The flag `broken` is set before the socket closes. So a reader that sees EOF can rely on
-        // the flag to detect a broken connection.
+        // If the relay fails, set `broken` before the socket closes. After EOF, a reader can then
+        // check this flag to learn whether the connection broke.
         tokio::spawn(async move { relay(&mut far, out, inbound).await.inspect_err(|_| *broken.get_or_init(|| ())) });
         Ok(near)
     }

@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn long_env_file_is_read_in_linear_time() {
-        // Use so many lines that a quadratic algorithm would take many minutes.
+        // The input is so large that a quadratic algorithm would take many minutes.
         let lines: Vec<String> = (0..100_000).map(|number| format!("V{number}=1")).collect();
         let text = lines.join("\n") + "\nV0=2";
         let (sender, result) = mpsc::channel();

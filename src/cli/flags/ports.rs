@@ -27,9 +27,9 @@ pub(crate) struct PortRemoval {
 }
 
 impl PortRemoval {
-    /// Parses a value that selects published ports for removal. The notation is the same as for
-    /// [`ports()`]. A target port alone selects all published ports with this target. If the value
-    /// also has an address, a mode or a scope, the ports must match these too.
+    /// Parses a value of `--publish-rm`, in the same notation as for [`ports()`]. If the value is
+    /// only a target port, it selects all ports that are published for this target. An address, a
+    /// mode or a scope in the value narrows the selection.
     ///
     /// # Errors
     /// If the text is not a port.

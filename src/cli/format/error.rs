@@ -44,8 +44,8 @@ pub(crate) enum FormatError {
         /// Text from the user.
         text: String,
     },
-    /// A duration has no number, an unknown unit or a minus sign, or does not fit in 63 bits of
-    /// nanoseconds.
+    /// A duration is invalid: the number is missing, the unit is unknown, the value is negative, or
+    /// its nanoseconds do not fit in 63 bits.
     #[error(
         "read the duration {text:?}: give numbers with the units ms, s, m, h, d or w, such as 1m30s; it must not be negative, and \
          must be less than 292 years"

@@ -1,7 +1,8 @@
 //! Parses the `--filter name=value` flags of a command.
 //!
-//! An object must match every filter. If the same filter is given several times, one matching value
-//! is enough. Labels are an exception, as in Docker: the object must have all given labels.
+//! An object must match all filters. If one filter has several values, the object must match any
+//! one of them. The label filter is an exception: as in Docker, the object must have all given
+//! labels.
 
 use super::error::FormatError;
 use std::collections::BTreeMap;
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn filter_value_is_replaced_only_for_the_given_key() {
+    fn replacing_a_filter_value_does_not_affect_other_keys() {
         let mut filters = filters(&["name=self", "name=web", "id=self"]);
         filters.replace("name", "self", "api");
         assert!(

@@ -147,8 +147,8 @@ fn short_pattern(pattern: &str) -> &str {
     short.strip_prefix("library/").filter(|_| short.len() != pattern.len()).unwrap_or(short)
 }
 
-/// Splits an image reference into name and tag. If a slash follows the colon, as in
-/// `host:5000/web`, the text after the colon is a port and not a tag.
+/// Splits an image reference into name and tag. A colon that comes before a slash, as in
+/// `host:5000/web`, starts a port number and not a tag.
 fn split_reference(reference: &str) -> (&str, &str) {
     match reference.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, tag),

@@ -75,15 +75,15 @@ pub(super) async fn send(
     }
 }
 
-/// An error from reading the archive. The struct also keeps the upload channel open by holding its
-/// sender. Otherwise, the daemon would treat the partial archive as complete.
+/// An error from reading the archive. The struct also holds the sender of the upload channel. If
+/// the channel closed, the daemon would treat the partial archive as complete.
 struct ReadFailure {
     error: io::Error,
     _sender: Sender<pb::ImageUpload>,
 }
 
-/// Waits for a read error. Never returns if the whole archive was read, because then only the
-/// daemon's reply matters.
+/// Waits until reading the archive fails. If reading succeeds, this function never returns, so that
+/// the caller keeps waiting for the daemon's reply.
 async fn read_failure(reading: JoinHandle<Result<(), ReadFailure>>) -> ReadFailure {
     match reading.await {
         Ok(Err(failure)) => failure,

@@ -14,8 +14,8 @@ const REASONS_MAX: usize = 3;
 /// Progress of the tasks that must leave a node or start on it.
 #[derive(Debug, Default)]
 pub(super) struct TaskMoves {
-    /// The total in the progress display: the highest number of unfinished tasks reported so far. A
-    /// task is unfinished if it must still move or start.
+    /// The total that the progress display shows. It is the highest number of tasks that still had
+    /// to move or start, over all progress reports so far.
     total: u32,
     last: pb::NodeProgress,
 }
@@ -62,9 +62,8 @@ impl TaskMoves {
         )
     }
 
-    /// Returns the warnings to print when the command ends. There is one warning if some moved
-    /// tasks are not running. There is another if the node is down, because its tasks may still be
-    /// running.
+    /// Returns the warnings to print when the command ends. Warns if some moved tasks are not
+    /// running. Also warns if the node is down, because its old tasks may still be running there.
     pub(super) fn warnings(&self, node: &str) -> Vec<String> {
         let (count, unconfirmed) = (self.last.unschedulable, self.last.unconfirmed);
         let reasons = task_reasons(&self.last.moves).join("; ");

@@ -101,8 +101,8 @@ async fn change(daemon: &Daemon, word: &str, role: pb::NodeRole) -> anyhow::Resu
     loop {
         let node = match (get(daemon, word).await, asked.take()) {
             (Ok(entry), _) => entry.node.unwrap_or_default(),
-            // The daemon that we are connected to has demoted itself, but the reply was lost. It
-            // refuses the retry because it is now a worker.
+            // The previous attempt demoted the connected daemon, but the reply was lost. The daemon
+            // now refuses the retry because it is a worker. So the demotion has succeeded.
             (Err(error), Some(asked)) if role == pb::NodeRole::Worker && is_not_a_manager_error(&error) => {
                 return Ok(asked);
             }
@@ -173,8 +173,8 @@ fn is_not_a_manager_error(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Status>().is_some_and(is_not_a_manager)
 }
 
-/// Returns whether the request failed because the daemon is not a manager. The leader also returns
-/// this error if a daemon forwards a request before it has learned of its own demotion.
+/// Returns whether the request failed because the daemon is not a manager. The error can also come
+/// from the leader, if a demoted daemon still acts as a manager and forwards the request.
 fn is_not_a_manager(status: &Status) -> bool {
     Reason::of(status) == Some(Reason::NotAManager)
 }

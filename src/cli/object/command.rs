@@ -129,7 +129,7 @@ mod tests {
     use crate::cli::args::Arguments;
 
     #[test]
-    fn help_text_says_config_or_secret_instead_of_object() {
+    fn config_and_secret_help_texts_avoid_the_word_object() {
         for (kind, value) in [(ObjectKind::Config, "<CONFIG>..."), (ObjectKind::Secret, "<SECRET>...")] {
             let mut tree = Arguments::command();
             let family = tree.find_subcommand_mut(kind.word()).unwrap();

@@ -86,8 +86,8 @@ pub(super) async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> any
     reading.await.with_context(context)?.with_context(context)
 }
 
-/// Reads the content, up to the managers' size limit plus one byte. The limit protects against
-/// endless input. The extra byte lets the managers detect that the content is too large.
+/// Reads at most one byte more than the managers' size limit, as a protection against endless
+/// input. The extra byte lets the managers detect that the content is too large.
 fn read(kind: ObjectKind, from: impl Read) -> io::Result<Vec<u8>> {
     let max = match kind {
         ObjectKind::Config | ObjectKind::Network | ObjectKind::Stack => CONFIG_BYTES_MAX,

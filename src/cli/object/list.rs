@@ -78,7 +78,8 @@ fn row(kind: ObjectKind, meta: &pb::Meta, spec: &pb::ObjectSpec, now: Moment) ->
         "Labels": labels(&spec.labels),
     });
     if kind == ObjectKind::Secret {
-        // Docker shows the plugin that provides the secret. Skep has no such plugins.
+        // In Docker, `Driver` is the plugin that provides the secret. Skep has no such plugins, so
+        // the field is empty.
         fields["Driver"] = "".into();
     }
     Row::new(fields).with_lookup("Label", json!(spec.labels))

@@ -36,8 +36,8 @@ pub(super) struct AutoscaleSettings {
 struct MetricArg(Option<MetricTarget>);
 
 impl AutoscaleSettings {
-    /// Applies the autoscaling flags to the spec. Clamps the replica count to the autoscaling
-    /// range, unless the user has set it with `--replicas`.
+    /// Applies the autoscaling flags to the spec. If the user did not give `--replicas`, also
+    /// clamps the replica count to the autoscaling range.
     ///
     /// # Errors
     /// If the resulting spec has no maximum number of replicas.

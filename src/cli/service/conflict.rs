@@ -28,8 +28,8 @@ const SETS: &[&str] = &[
     "Groups",
 ];
 
-/// Detects a conflict between two edited copies (`mine`, `theirs`) of the spec `before`. Returns
-/// the name of a field that the two copies changed to different values, if there is one.
+/// Detects a conflict between two edits of the spec `before`. If the edited specs `mine` and
+/// `theirs` changed a field to different values, returns the name of that field.
 pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs: &ServiceSpec) -> Option<String> {
     let [before, mine, theirs] = [before, mine, theirs].map(fields);
     let all: BTreeSet<&String> = before.keys().chain(mine.keys()).chain(theirs.keys()).collect();
@@ -40,9 +40,9 @@ pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs
     all.into_iter().find(is_contested).map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
 }
 
-/// Returns the first field whose change was overwritten by a later update. The change is the
-/// difference between the specs `before` and `mine`. Ignores the counter `ForceUpdate`: a later
-/// `--force` overwrites it, but the tasks are still replaced.
+/// Returns the first field that this command changed (from `before` to `mine`) and a later update
+/// overwrote. Ignores the `ForceUpdate` counter: if a later `--force` overwrites the counter, the
+/// tasks are replaced anyway.
 pub(crate) fn overwritten_field(before: &ServiceSpec, mine: &ServiceSpec, current: &ServiceSpec) -> Option<String> {
     let current = fields(current);
     let is_lost =
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn field_that_another_update_has_overwritten_is_detected() {
+    fn conflict_check_finds_an_overwritten_field() {
         let (before, mine) = (spec(|_| {}), env("V=1"));
         let with_more = spec(|spec| spec.task.container.env.extend(["V=1".into(), "W=1".into()]));
         assert_eq!(overwritten_field(&before, &mine, &with_more), None);

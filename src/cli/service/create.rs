@@ -63,8 +63,8 @@ pub(crate) struct ServiceCreateFlags {
     words: Vec<String>,
 }
 
-/// Flags that set the lists in the container spec. `service update` does not share them, because
-/// its flags add or remove single elements.
+/// Flags of `service create` that set whole lists in the container spec. `service update` has
+/// different flags, which add or remove single elements.
 #[derive(Args, Clone, Debug, Default)]
 struct ContainerFlags {
     /// Container labels

@@ -86,10 +86,11 @@ impl ListEdits {
         Ok(missing)
     }
 
-    /// Removes and adds published ports. A new port replaces an old port with the same published
-    /// number and protocol. If the two have different bind addresses, the function fails, because
-    /// the user probably wants both. But it keeps both if they differ only in IPv4 versus IPv6. A
-    /// new port without a published number replaces only an identical port.
+    /// Removes and adds published ports. A new port replaces an old port that has the same
+    /// published number and protocol. If their bind addresses differ, the function fails instead,
+    /// because the user probably wants both ports. As an exception, ports that differ only in the
+    /// IP version are both kept. A new port without a published number replaces only an identical
+    /// port.
     fn edit_ports(&self, current: &mut Vec<PortConfig>) -> anyhow::Result<()> {
         let gone = read(&self.publish_rm, PortRemoval::read)?;
         current.retain(|port| !gone.iter().any(|gone| gone.covers(port)));
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn add_and_rm_flags_edit_the_lists_in_a_service_spec() {
+    fn service_update_can_add_and_remove_list_items() {
         let spec = edited(
             "--label-rm a --label-add b=2 --env-rm A --env-add B=3 --env-add C=4 --constraint-rm node.role==manager \
              --host-add db:10.0.0.1 --dns-add 8.8.8.8 \
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn publish_rm_flag_can_remove_one_of_two_ports_with_the_same_target() {
+    fn port_can_be_removed_without_affecting_others_with_the_same_target() {
         let mut spec = start();
         spec.ports = ports("8080-8081:80-81").unwrap();
         spec.ports.extend(ports("9090:80").unwrap());

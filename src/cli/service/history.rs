@@ -96,7 +96,8 @@ pub(crate) async fn network_names(daemon: &Daemon) -> anyhow::Result<BTreeMap<St
 
 fn state_word(records: &[SpecRecord], place: usize) -> &'static str {
     match records[place].outcome {
-        // Jobs have no rolling updates. Each change starts a new run instead.
+        // A job has no rolling updates, so its newest version is never shown as "updating". Each
+        // change starts a new run instead.
         SpecOutcome::Unfinished if place + 1 == records.len() && records[place].spec.mode.is_job() => "current",
         SpecOutcome::Unfinished if place + 1 == records.len() => "updating",
         SpecOutcome::Unfinished => "replaced",
@@ -141,7 +142,8 @@ fn diff(records: &[SpecRecord], flags: &ServiceDiffFlags) -> anyhow::Result<Stri
     let from = flags.from.map_or_else(|| before.with_context(|| missing("earlier version".to_owned())), find)?;
     let mut text = format!("--- version {}\n+++ version {}\n", from.spec_version, to.spec_version);
     for change in changes(&from.spec, &to.spec) {
-        // The short form omits ids. If the values differ only in their ids, show the full values.
+        // `short_text` omits ids. If the old and the new value differ only in their ids, show both
+        // values in full.
         let needs_ids = change.old.as_ref().map(short_text) == change.new.as_ref().map(short_text);
         let show = |value: &serde_json::Value| if needs_ids { value.to_string() } else { short_text(value) };
         for (sign, value) in [('-', &change.old), ('+', &change.new)] {

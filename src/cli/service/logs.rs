@@ -17,9 +17,9 @@ use crate::exit::Exit;
 /// Maximum number of consecutive attempts to reconnect a log stream. In each attempt, the daemon
 /// waits a few seconds for a leader. After the last attempt, the user gets the daemon's error.
 const RETRIES_MAX: u32 = 10;
-/// With `--tail`, buffered lines are printed if nothing arrives for this long. Normally, they are
-/// printed when the manager reports that it has sent all existing lines. But older managers never
-/// report this.
+/// Maximum time without a new message before the lines buffered for `--tail` are printed. Normally,
+/// they are printed when the manager reports that it has sent all existing lines. The timeout is
+/// needed for older managers, which never report this.
 const HOLD_MAX: Duration = Duration::from_secs(10);
 /// Delay between two attempts to restart a stream.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -86,9 +86,9 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceLogsFlags) -> anyhow::Re
     printer.finish()
 }
 
-/// Returns the buffer for `--tail`, or `None` if no buffer is needed, as for `--tail 0`. The flag
-/// applies to the combined log, but each task sends its own last lines. So the command must collect
-/// the lines of all tasks before it can select the last ones.
+/// Returns the buffer for `--tail`, or `None` if no buffer is needed (for example, for `--tail 0`).
+/// Each task sends its own last lines, but `--tail` limits the combined log. So the command must
+/// buffer the lines of all tasks, and then keep only the last ones.
 fn tail(options: pb::LogOptions, now: u64) -> Option<Tail<(Sink, Vec<u8>)>> {
     let most = usize::try_from(options.tail).ok().filter(|most| *most > 0)?;
     Some(Tail::new(most, if options.follow { now } else { u64::MAX }))
@@ -188,8 +188,8 @@ async fn existing(daemon: &Daemon, words: &[String]) -> anyhow::Result<Vec<Strin
     Ok(existing)
 }
 
-/// Returns the width to which slot numbers in log prefixes are padded. This is the number of digits
-/// in the highest slot number of the given services, or 0 if none of them is replicated.
+/// Returns the width of the slot number in log prefixes. The width is the number of digits in the
+/// highest slot number. Returns 0 if none of the given services is replicated.
 async fn slot_width(daemon: &Daemon, words: &[String]) -> anyhow::Result<usize> {
     let mut widest = 0;
     for word in words {

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn option_for_gateway_priority_is_refused_for_overlay_networks() {
+    fn overlay_network_rejects_the_gateway_priority_option() {
         let error = attachment("name=back,gw-priority=1").unwrap_err().to_string();
         assert!(error.contains("an overlay network has no gateway"), "{error}");
     }

@@ -1,8 +1,8 @@
-//! Waits for `service scale` and `service update --replicas` while an update is paused.
+//! Implements the wait in `service scale` and `service update --replicas` for a service whose
+//! update is paused.
 //!
-//! A service with a paused update cannot converge, because its old tasks keep running. So the
-//! command waits only until the requested number of tasks, old or new, has run for the monitor
-//! time.
+//! Such a service cannot converge, because its old tasks keep running. So the command waits only
+//! until the requested number of tasks has run for the monitor time. Both old and new tasks count.
 
 use anyhow::bail;
 use skep_proto::pb;
@@ -33,7 +33,7 @@ enum ScaleStep {
 /// The state of the command while it waits.
 struct PausedWait {
     target: ConvergenceTarget,
-    /// `None` if the command prints no progress.
+    /// The progress display, or `None` if the command prints no progress.
     screen: Option<Screen>,
     last: Option<pb::ServiceProgress>,
 }
@@ -91,7 +91,8 @@ impl PausedWait {
         }
     }
 
-    /// Watches the service until it leaves the given [`ScaleStep`], and returns the new step.
+    /// Watches the service until its [`ScaleStep`] differs from `current`, and returns the new
+    /// step.
     async fn step_after(&mut self, daemon: &Daemon, current: ScaleStep) -> anyhow::Result<ScaleStep> {
         let (id, mut step, mut tries) = (self.target.id.clone(), current, 0);
         loop {
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn scaling_is_done_when_exactly_the_desired_number_of_tasks_is_running() {
+    fn scaling_waits_for_the_exact_replica_count() {
         for (serving, stopping) in [(2, 0), (4, 0), (3, 1)] {
             assert_eq!(step(serving, stopping, None).unwrap(), ScaleStep::Scaling);
         }

@@ -87,7 +87,8 @@ enum StrategyArg {
     Binpack,
 }
 
-/// The value of `--volume-move`. `None`: never.
+/// The value of `--volume-move`: the time to wait before a move. If `None`, tasks never move away
+/// from their volumes.
 #[derive(Clone, Copy, Debug)]
 struct VolumeMove(Option<Duration>);
 

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 
 use skep_proto::pb;
 
-/// After an interruption, the new request starts this many milliseconds before the newest printed
-/// line. So the command also gets delayed lines, and lines from a node whose clock is behind.
+/// Overlap in milliseconds when the log is requested again after an interruption. The new request
+/// starts this long before the newest printed line. The overlap catches lines that were delayed, or
+/// that come from a node whose clock is behind.
 const OVERLAP_MS: u64 = 10_000;
 
 /// A source of lines: the id of a task, and whether the lines are from its standard error. Lines of
@@ -20,7 +21,8 @@ struct Position {
     at: u64,
     /// Number of printed lines with exactly this timestamp.
     count: u32,
-    /// How many of the lines with this timestamp were received again since the last interruption.
+    /// Number of lines with this timestamp that have arrived a second time since the last
+    /// interruption.
     repeated: u32,
 }
 
@@ -28,9 +30,9 @@ struct Position {
 #[derive(Debug)]
 pub(super) struct PrintedLines {
     options: pb::LogOptions,
-    /// Start time of the command, in Unix milliseconds. It is needed for `--tail`: the request
-    /// after an interruption omits this flag, so it also returns lines that should stay hidden. For
-    /// a task without printed lines, all lines before this time are dropped.
+    /// Start time of the command, in Unix milliseconds. After an interruption, the log is requested
+    /// without `--tail`, so old lines can arrive that `--tail` would hide. If no line of a task has
+    /// been printed yet, its lines from before the start time are dropped.
     started_at: u64,
     newest: u64,
     positions: BTreeMap<SourceKey, Position>,

@@ -59,8 +59,8 @@ impl UpdateActionFlags {
         self != Self::default()
     }
 
-    /// Pauses, resumes, aborts or rolls back the update, and prints the service name. For every
-    /// action except pause, then waits until the service has converged.
+    /// Pauses, resumes, aborts or rolls back the update, and prints the service name. Then waits
+    /// until the service has converged, unless the action was a pause.
     ///
     /// # Errors
     /// If the action is not possible in the current state of the update, or if the service does not

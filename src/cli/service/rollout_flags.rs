@@ -133,8 +133,8 @@ struct GivenConfig {
 
 impl GivenConfig {
     fn apply(self, config: &mut UpdateConfig) {
-        // As in Docker, zero means the default. Other values are raised to at least one
-        // millisecond, which is the API's resolution.
+        // As in Docker, a duration of zero selects the default. Any other duration is raised to at
+        // least one millisecond, the smallest unit of the API.
         let span =
             |given: Duration, default| if given.is_zero() { default } else { given.max(Duration::from_millis(1)) };
         *config = UpdateConfig {

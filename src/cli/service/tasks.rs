@@ -203,8 +203,8 @@ impl DisplayedTask {
 
     fn fits(&self, filters: &ListFilters) -> bool {
         let desired = desired_word(self.task.desired);
-        // Docker uses the word `accepted` for tasks that are not started yet. So the filter value
-        // `accepted` also selects tasks whose desired state is `ready`.
+        // Docker calls a task `accepted` if it has not started yet. For compatibility, the filter
+        // `desired-state=accepted` also matches the desired state `ready`.
         let desired =
             if desired == "ready" && filters.is_exact("desired-state", "accepted") { "accepted" } else { desired };
         filters.is_prefix("id", &self.id())
@@ -214,8 +214,8 @@ impl DisplayedTask {
             && filters.is_exact("state", displayed_state(&self.entry).word)
     }
 
-    /// Returns the host-mode ports of a running task. Fixed port numbers come from the spec. The
-    /// other port numbers were chosen by the node.
+    /// Returns the host-mode ports of a running task. These are the ports with a fixed number in
+    /// the spec, plus the ports whose number the node has chosen.
     fn host_ports(&self, status: &pb::TaskStatus) -> Vec<PortConfig> {
         if status.state != i32::from(pb::TaskState::Running) {
             return Vec::new();

@@ -155,9 +155,9 @@ impl ServiceUpdateFlags {
     /// sets replicas or service labels. Such a command can succeed while an update is paused.
     fn needs_no_new_tasks(&self, before: &ServiceSpec, after: &ServiceSpec) -> bool {
         let has_same_tasks = |a: &ServiceSpec, b: &ServiceSpec| a.task == b.task && a.ports == b.ports;
-        // A flag such as `--image` always requests new tasks, even if the spec already has that
-        // value. Comparing the specs would miss this case, so also apply the flags to an empty
-        // spec.
+        // A flag such as `--image` asks for new tasks even if its value is already in the spec.
+        // Comparing `before` and `after` would miss such a flag. To detect it, also apply the flags
+        // to an empty spec.
         let empty = ServiceSpec { task: TaskSpec::default().into(), ports: Vec::new(), ..before.clone() };
         let mut edited = empty.clone();
         (self.settings.has_replicas() || before != after)
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_that_need_no_new_tasks_are_allowed_while_an_update_is_paused() {
+    fn service_update_detects_whether_its_flags_need_new_tasks() {
         let mut task = TaskSpec::default();
         (task.container.image, task.container.env) = ("box".to_owned(), vec!["A=1".to_owned()]);
         let (task, mode) = (Some((&task).into()), Some(Mode::Replicated(pb::Replicated { replicas: 2 })));

@@ -147,8 +147,8 @@ fn image(spec: Option<&pb::ServiceSpec>) -> &str {
     spec.and_then(|spec| spec.task.as_ref()?.container.as_ref()).map_or("", |container| &container.image)
 }
 
-/// Resolves each image name to its current digest or id, and stores the result in the specs. If an
-/// unchanged name cannot be resolved, the service keeps its previous digest.
+/// Resolves each image name to its current digest or id, and stores the result in the specs. If the
+/// lookup fails and the image name has not changed, the service keeps its previous digest.
 async fn resolve_images(
     daemon: &Daemon,
     request: &mut pb::DeployStackRequest,

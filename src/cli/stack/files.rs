@@ -103,14 +103,14 @@ fn convert(project: &Project) -> anyhow::Result<(Stack, Vec<Remark>)> {
     Ok((stack, problems))
 }
 
-/// Converts problems in the Compose files, such as a missing file or variable, to an error with one
-/// line per problem. Succeeds if the list is empty.
+/// Returns an error with one line for each problem in the Compose files, such as a missing file or
+/// variable. Returns `Ok` if there are no problems.
 pub(super) fn refuse_remarks(remarks: &[Remark]) -> anyhow::Result<()> {
     error::all(remarks.iter().map(|remark| anyhow::anyhow!("read {remark}")).collect())
 }
 
-/// Validates the Compose files and prints them as one file. A missing env file or secret is only a
-/// warning, because the output just refers to it and does not need its content.
+/// Validates the Compose files and prints them as one file. A missing env file or secret causes
+/// only a warning, because the output does not include their content.
 pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
     let project = flags.files.project(flags.stack.as_deref(), flags.skip_interpolation)?;
     if !flags.skip_interpolation {

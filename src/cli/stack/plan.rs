@@ -10,8 +10,8 @@ use skep_proto::pb::{self, StackAction};
 use crate::cli::service::conflict::{changes, short_text};
 use crate::cli::service::list::without_digest;
 
-/// Returns a symbol and two verbs for an action, such as `+`, `create` and `Creating`. A plan shows
-/// the symbol and the first verb. A deploy shows the second verb.
+/// Returns the labels of an action: a symbol and a verb for `stack plan` (such as `+` and
+/// `create`), and a verb for `stack deploy` (such as `Creating`).
 fn words(action: StackAction) -> Option<(char, &'static str, &'static str)> {
     match action {
         StackAction::Create => Some(('+', "create", "Creating")),
@@ -114,7 +114,7 @@ fn port_text(port: &PortConfig) -> String {
     format!("port {published}:{}/{}{mode}", port.target, port.protocol)
 }
 
-/// Returns the old and the new values of the changed fields. The old values of a field come first.
+/// Returns diff lines for the changed fields. Each field's old values come before its new values.
 fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
     let mut values = Vec::new();
     for change in changes(before, after) {

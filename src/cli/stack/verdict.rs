@@ -18,7 +18,7 @@ pub(super) enum Verdict {
     RolledBack(String),
 }
 
-/// Returns the state of the revision with this number. The number is 0 if the stack has no history.
+/// Returns the state of the stack revision `number`. If the stack has no history, `number` is 0.
 pub(super) fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
     let revisions = progress.stack.as_ref().map_or(&[][..], |stack| &stack.revisions);
     let is_removed =
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn rollback_of_a_new_stack_is_complete_when_its_services_are_removed() {
+    fn rollback_of_a_new_stack_waits_for_service_removal() {
         let mut progress = progress(&[StackState::RolledBack], false);
         assert_eq!(verdict(&progress, 1), Verdict::Waiting);
         progress.services.clear();

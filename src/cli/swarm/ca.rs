@@ -169,8 +169,8 @@ fn line(progress: &pb::RotationProgress) -> String {
         line +=
             &format!("; waiting for {names}{more} (down): start it, or give it up with `{}`", abandon_command(first));
     }
-    // Nodes that are up renew their certificates without help. But if only a few are left, list
-    // their names, because one of them may be stuck.
+    // Running nodes renew their certificates automatically. If only a few of them have not done so
+    // yet, list their names, because one of them may be stuck.
     if down.is_empty() && (1..=NAMES_MAX).contains(&waiting.len()) {
         let names: Vec<&str> = waiting.iter().map(|wait| wait.name.as_str()).collect();
         line += &format!("; waiting for {}", names.join(", "));

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn warning_about_the_unlock_key_shows_which_managers_are_down() {
+    fn unlock_key_warning_lists_the_unreachable_managers() {
         let wait = |name: &str| pb::PendingLock { name: name.into(), down: true };
         let (first, second) = (wait("m2"), wait("m3"));
         assert!(absent_warning(&names(&[&first, &second])).starts_with("WARNING: no answer from m2, m3;"));

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_a_token_are_shown() {
+    fn join_token_output_shows_the_remaining_time_and_uses() {
         let now = Moment(1_000_000);
         let grant = |expires_at, uses, used| pb::TokenGrant { expires_at, uses, used, ..Default::default() };
         let hour = now + Duration::from_secs(3_600);

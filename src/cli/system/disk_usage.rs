@@ -104,7 +104,7 @@ impl ImageUsageEntry {
     }
 }
 
-/// Number and disk usage of all objects of one kind.
+/// The count and the disk usage for one kind of object, such as images.
 struct KindUsage {
     kind: &'static str,
     total: usize,

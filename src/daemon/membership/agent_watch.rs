@@ -20,9 +20,9 @@ use crate::daemon::disk::{self, SwarmFile};
 /// leader, which must accept the new manager.
 const MANAGER_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Interval at which a manager checks whether its certificate must be renewed. Renewal is due when
-/// a tenth of the lifetime is left. That tenth is at least six minutes, so one check per minute is
-/// enough.
+/// Interval at which a manager checks whether its certificate must be renewed. A certificate is
+/// renewed in the last tenth of its lifetime, which is at least six minutes. So one check per
+/// minute is enough.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Membership {
@@ -145,7 +145,7 @@ impl Membership {
     }
 
     /// Returns the manager settings for this node, and the latest known cluster epoch. The node may
-    /// join only the managers of that epoch, so the function fails if it knows none of them yet.
+    /// join only managers of that epoch. Fails if no such manager has been found yet.
     async fn manager_settings(
         &self,
         swarm: SwarmFile,

@@ -188,9 +188,8 @@ impl Membership {
         CHECK_INTERVAL
     }
 
-    /// Encrypts or decrypts the keys if necessary. When encrypting, the vault is changed first.
-    /// When decrypting, the vault is changed last. The documentation of the vault explains this
-    /// order.
+    /// Encrypts or decrypts the keys if necessary. The vault is changed before the keys are
+    /// encrypted, but after they are decrypted. The vault's documentation explains this order.
     async fn change_keys(&self, lock: &Autolock, manager: Option<&Manager>) -> anyhow::Result<()> {
         let key_change = key_change(lock, self.vault.version());
         if key_change == KeyChange::Seal {
@@ -237,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outdated_change_of_the_autolock_setting_is_ignored() {
+    fn stale_autolock_setting_is_ignored() {
         let key = |number| Some(UnlockKey::new([number; 32]));
         let off = Autolock::default();
         let on = off.with_key(key(1));

@@ -18,7 +18,7 @@ pub(crate) struct InitOptions {
     pub listen: SocketAddr,
     /// Address at which the other nodes reach this one.
     pub advertise: SocketAddr,
-    /// Address for the traffic of containers between nodes. `None`: the advertised address.
+    /// Address for container traffic between nodes. If `None`, the advertised address is used.
     pub data_path: Option<IpAddr>,
     /// Whether tasks may run on this node.
     pub availability: Availability,

@@ -106,8 +106,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Builds the join options from the user's token and the address of a manager. The error
-    /// "already part of a swarm" takes priority over the error for an invalid token.
+    /// Builds the join options from the user's token and a manager address. If the token is invalid
+    /// and the node is already in a swarm, the error is "already part of a swarm".
     ///
     /// # Errors
     /// If the token is invalid.
@@ -121,9 +121,9 @@ impl Membership {
         }
     }
 
-    /// Reconnects a node that has lost all known managers, by giving its agent a new manager
-    /// address. The node does not need to leave and join again. Returns `None` if the node is still
-    /// connected to a manager, or if the token belongs to another swarm.
+    /// Gives the agent a new manager address, so that a node that has lost all known managers can
+    /// reconnect without leaving the swarm. Returns `None` if the node is still connected to a
+    /// manager, or if the token belongs to another swarm.
     pub(crate) async fn reconnect(&self, options: &JoinOptions) -> Option<anyhow::Result<Identity>> {
         let (identity, mut view) = {
             let state = self.state.lock().await;

@@ -24,8 +24,8 @@ use crate::daemon::disk;
 /// managers may have to elect a leader before they can issue it.
 const DEMOTION_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Time limit for the agent of a leaving manager to connect to another manager. Without this
-/// connection, the other managers learn that the node is gone only when its heartbeats stop.
+/// When a manager leaves the swarm, its agent has this long to connect to another manager. If the
+/// agent cannot connect, the other managers detect the departure only by missed heartbeats.
 const SESSION_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Polling interval while waiting for the manager to become a worker.

@@ -39,8 +39,8 @@ impl Membership {
         }
     }
 
-    /// Joins the managers as a new Raft member. Deletes the local manager's files before the join
-    /// and after a failure. Otherwise, leftover files could be mistaken for a completed join.
+    /// Joins the Raft group as a new member. Deletes the local manager's files first, and again if
+    /// the join fails. Otherwise, leftover files could make a failed join look complete.
     pub(super) async fn join_as_manager(
         &self,
         config: ManagerConfig,
@@ -86,9 +86,9 @@ impl Membership {
         Ok(if swarm.manager { address.to_string() } else { address.ip().to_string() })
     }
 
-    /// Returns the address at which the other nodes reach this manager: the advertised address, or
-    /// else the listen address. If the listen address is a wildcard, uses the local IP from which
-    /// this machine reaches the given manager.
+    /// Returns the address at which the other nodes reach this manager. Uses the advertised address
+    /// if one is set, and the listen address otherwise. A wildcard listen address is replaced by
+    /// the source IP of this machine's route to `manager`.
     pub(super) fn advertised_for(&self, addresses: &NodeAddresses, manager: &str) -> anyhow::Result<String> {
         if !addresses.advertise.is_empty() {
             let ip =
@@ -130,8 +130,8 @@ pub(super) fn node_identity(identity: &Identity) -> NodeIdentity {
 }
 
 /// Renews the manager's certificate if it is about to expire, and returns the current identity. The
-/// manager issues the certificate itself. Otherwise, after months of downtime, all managers would
-/// wait forever for a manager with a valid certificate.
+/// manager issues the certificate itself, because after months of downtime all other managers may
+/// have expired certificates too. They would then wait for each other forever.
 ///
 /// # Errors
 /// If the new certificate cannot be issued, stored or used.
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusal_to_leave_the_swarm_says_how_many_managers_would_remain() {
+    fn swarm_leave_error_shows_how_many_managers_would_remain() {
         let group = |count| {
             let member = |id| MemberView { id, is_voter: true, matched: 0, is_reachable: true, newest_level: None };
             Group { members: (1..=count).map(member).collect(), ..Group::default() }

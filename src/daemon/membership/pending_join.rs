@@ -8,8 +8,8 @@
 //!   file is in the run directory, which is in memory.
 //!
 //! If both files exist after a restart, the daemon can always finish the join. If the token file is
-//! lost, the daemon can finish only a join whose request has already reached a manager. In all
-//! other cases, the managers refuse the join, and the daemon removes its files.
+//! lost, the join can finish only if its request had already reached a manager. Otherwise, the
+//! managers refuse the join, and the daemon removes the remaining files.
 
 use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write};

@@ -1,6 +1,6 @@
-//! Recovery after a quorum loss. Either this manager forces a new cluster and becomes its only
-//! manager, or it rejoins after another manager has done so. In both cases, the agent and its
-//! containers keep running.
+//! Recovery after a quorum loss. One manager forces a new cluster and becomes its only manager. The
+//! other managers rejoin that cluster later. On all of these nodes, the agent and its containers
+//! keep running.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,9 +30,9 @@ const LEADER_LOSS_TIME: Duration = Duration::from_secs(5);
 /// lost.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Lower bounds for [`LEADER_LOSS_TIME`] and [`ELECTION_TIME_MAX`], as multiples of the election
-/// timeout. They matter only if that timeout is long. A leader can need two timeouts to notice that
-/// it has lost its followers.
+/// If the election timeout is long, [`LEADER_LOSS_TIME`] and [`ELECTION_TIME_MAX`] are raised to
+/// these multiples of it. The multiples are above two, because a leader can need two election
+/// timeouts to notice that it has lost its followers.
 const LEADER_LOSS_TIMEOUTS: u32 = 3;
 const ELECTION_TIMEOUTS_MAX: u32 = 6;
 
@@ -134,8 +134,8 @@ impl Membership {
         }
     }
 
-    /// Stops the agent and keeps trying to start the node in the background. The daemon does the
-    /// same if the node fails to start at daemon startup.
+    /// Stops the agent, and retries starting the node in the background. These are the same retries
+    /// as after a failure during daemon startup.
     async fn fail_and_retry(self: &Arc<Self>, state: &mut MembershipState, error: &anyhow::Error) {
         let failed = MembershipState::Failed(format!("failed to start in its swarm: {error:#}"));
         if let MembershipState::Active(active) = std::mem::replace(state, failed)
@@ -176,8 +176,8 @@ impl Membership {
     }
 
     /// Like [`check_quorum`], but for a manager that has archived its Raft state and has not
-    /// rejoined yet. This happens after another manager has forced a new cluster, or after this one
-    /// was removed.
+    /// rejoined yet. A manager archives its state when it is removed, or when another manager
+    /// forces a new cluster.
     ///
     /// # Errors
     /// If the node has no archived state.
@@ -346,8 +346,8 @@ impl Membership {
         };
         let advertise = match change.advertise.as_str() {
             "" if change.listen.is_empty() && swarm.manager => swarm.advertise.clone(),
-            // A manager that has archived its state is stored as a worker in `swarm.json`. So its
-            // stored address has no port.
+            // After a manager has archived its state, `swarm.json` describes it as a worker. A
+            // worker's stored address has no port.
             "" if change.listen.is_empty() => {
                 let manager = swarm.managers.first().cloned().unwrap_or_default();
                 self.advertised_for(
@@ -367,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_to_detect_a_lost_leader_grows_with_the_election_timeout() {
+    fn longer_election_timeout_delays_leader_loss_detection() {
         let waits = [0, 1, 4, 20].map(|seconds| time_to_detect_leader_loss(Duration::from_secs(seconds)).as_secs());
         assert_eq!(waits, [5, 5, 12, 60]);
     }

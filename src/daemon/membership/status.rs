@@ -90,8 +90,8 @@ impl Membership {
     }
 }
 
-/// Returns the addresses of all known managers. The agent on a manager node knows only the manager
-/// on the same machine. So a manager reads the addresses from the cluster state.
+/// Returns the addresses of all known managers. On a manager node, they come from the cluster
+/// state, because the agent there knows only the local manager.
 pub(super) fn manager_addresses(active: &Active) -> Vec<String> {
     let known = active.manager.as_ref().map(Manager::addresses).unwrap_or_default();
     if known.is_empty() { active.agent.view().borrow().managers.clone() } else { known }

@@ -43,7 +43,7 @@ pub(crate) async fn send_report(mut tunnel: UnixStream, mesh: Mesh) {
         let parts = vec![pb::NetworkPart { name, problem, ..pb::NetworkPart::default() }];
         pb::NetworkReport { is_complete: true, parts, ..pb::NetworkReport::default() }
     });
-    // Ignore errors: the write fails only if the tunnel is broken, which the manager reports.
+    // Ignore errors. The write fails only if the tunnel is broken, and the manager reports that.
     let _ = tunnel.write_all(&report.encode_to_vec()).await;
 }
 

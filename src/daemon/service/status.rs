@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_for_a_node_already_in_a_swarm_has_its_own_reason_code() {
+    fn joining_a_swarm_twice_gives_a_specific_reason_code() {
         let reason = |error: anyhow::Error| Reason::of(&membership_status(&error));
         assert_eq!(reason(AlreadyAMember.into()), Some(Reason::AlreadyAMember));
         assert_eq!(reason(anyhow::anyhow!("find the swarm again")), None);

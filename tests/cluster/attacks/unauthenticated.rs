@@ -34,8 +34,8 @@ pub(super) async fn silent_connections(target: Target) {
 
 /// Opens connections as fast as possible, completes the TLS handshake, and sends nothing more.
 pub(super) async fn silent_tls_connections(target: Target) {
-    // Because of its low file descriptor limit, each manager keeps only about 14 of these
-    // connections open.
+    // 150 connections are enough for full load. Each manager has a low file descriptor limit, and
+    // keeps only about 14 of these connections open.
     hold(target, 150, connect).await;
 }
 

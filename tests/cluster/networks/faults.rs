@@ -33,8 +33,8 @@ fn shell(machine: &Machine, script: &str) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// A worker is disconnected until its task is replaced, and other tasks take all free addresses.
-/// In other orchestrators, new tasks get the addresses of the tasks that still run on the worker.
+/// Disconnects a worker until its task is replaced, and uses up all free addresses with other
+/// tasks. In other orchestrators, new tasks then get addresses that are still in use on the worker.
 pub(super) fn disconnected_node_causes_no_duplicate_task_or_address(lab: &mut Lab) {
     let worker = &lab.swarm.machines[4];
     let old = lab.containers(4..5);
@@ -59,8 +59,8 @@ pub(super) fn disconnected_node_causes_no_duplicate_task_or_address(lab: &mut La
     lab.wait_until_current(ALL);
 }
 
-/// Another program deletes kernel network objects on two nodes: one with a `web` task and one
-/// without. In other orchestrators, such a node stays unreachable until its daemon restarts.
+/// Simulates another program that deletes kernel network objects on two nodes. Only one of them has
+/// a `web` task. In other orchestrators, such a node stays unreachable until its daemon restarts.
 pub(super) fn deleted_kernel_objects_are_restored(lab: &mut Lab) {
     let tasks = lab.wait_until_current(ALL);
     for damage in DAMAGES {
@@ -108,8 +108,8 @@ pub(super) fn records_forget_drained_killed_and_rebooted_tasks(lab: &mut Lab) {
     lab.wait_until_current(ALL);
 }
 
-/// The nodes are connected by a VPN with a small MTU. In other orchestrators, small requests work,
-/// and large transfers hang.
+/// Simulates a VPN with a small MTU between the nodes. In other orchestrators, small requests then
+/// work, but large transfers hang.
 pub(super) fn large_transfers_work_with_a_small_mtu(lab: &mut Lab) {
     for (mtu, plain, encrypted) in [(1420, ("a", 4), ("b", 5)), (1280, ("c", 6), ("d", 7))] {
         set_mtu(lab, mtu);

@@ -35,7 +35,8 @@ pub(super) const UDP_PORT: (u16, u16) = (8082, 82);
 const WEB: &str = "(until busybox netstat -tln | busybox grep -q ':80 '; do sleep 0.1; done; \
     exec nc -ll -p 81 -e sh -c 'while read line; do echo $SKEP_TASK; done') & exec /skep hello";
 
-/// Maximum number of connections to a virtual address before every task must have received one.
+/// Maximum number of connections that a check opens to a virtual address. Every task must receive
+/// at least one of them.
 const CONNECTIONS_MAX: usize = 100;
 
 /// A running container of a service.
@@ -151,7 +152,8 @@ impl Lab {
         })
     }
 
-    /// Checks both networks from each client, and the published port on each node with a client.
+    /// Checks that each client reaches `web` on both networks. Also checks the published port on
+    /// each node that runs a client.
     pub(super) fn check_traffic(&self, tasks: &LabTasks) -> Result<()> {
         let nodes = self.addresses(0..tasks.clients.len());
         for (client, next_node) in tasks.clients.iter().zip(nodes.iter().cycle().skip(1)) {

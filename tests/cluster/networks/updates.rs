@@ -20,7 +20,7 @@ const REQUEST_SECONDS: u64 = 4;
 /// Pause between two rounds of a client. It leaves processor time for the daemons.
 const LOAD_PAUSE: Duration = Duration::from_millis(20);
 
-/// A stopping `skep hello` closes a connection that has been idle for this time.
+/// Idle time after which `skep hello` closes a connection during its shutdown.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A request that stays open until the test finishes it.
@@ -143,15 +143,15 @@ fn send_load(targets: &[(Ipv4Addr, u16)], flows: &[UdpSocket], keep: &Receiver<(
     Ok(count)
 }
 
-/// Sends a request, reusing the keep-alive connection if there is one. Returns the connection and
-/// the request's start time, or `None` if the server closes the connection.
+/// Sends a request, and reuses the keep-alive connection if there is one. Returns the connection
+/// together with the request's start time. Returns `None` if the server closes the connection.
 fn request_again(target: (Ipv4Addr, u16), kept: Option<(TcpStream, Instant)>) -> Result<Option<(TcpStream, Instant)>> {
     let (begun, used) = (Instant::now(), kept.as_ref().map(|(_, used)| *used));
     let stream = kept.map_or_else(|| connect(target, SOON), |(stream, _)| Ok(stream))?;
     match request(&stream) {
         Ok(page) => Ok((!page.is_last).then_some((stream, begun))),
-        // A busy machine delayed the client past the idle timeout, so the server was allowed to
-        // close the connection.
+        // On a busy machine, the client can be delayed past the server's idle timeout. The server
+        // may then close the connection, so retry on a new one.
         Err(error) if error.kind() != ErrorKind::WouldBlock && used.is_some_and(|at| at.elapsed() > IDLE_TIME_MAX) => {
             request_again(target, None)
         }

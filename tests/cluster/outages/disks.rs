@@ -128,7 +128,7 @@ fn service_can_be_removed_after_it_has_filled_the_disk() {
 /// A program fills the disk and crashes. The space must become free without any command, and the
 /// log of the task must stay.
 #[test]
-fn disk_space_of_a_crashed_task_is_freed_when_the_disk_is_full() {
+fn node_with_a_full_disk_deletes_the_files_of_a_crashed_task() {
     if !can_run() {
         return;
     }
@@ -252,8 +252,9 @@ fn manager_with_a_stale_raft_log_catches_up() {
     fs::remove_dir_all(&state).unwrap();
     copy_directory(&copy, &state);
     swarm.machines[victim].start();
-    // The victim is the manager with the old log. It detects its lost entries only if it gets a
-    // heartbeat from the old leader first. If a new entry arrives first, it catches up silently.
+    // The victim is the manager with the old log. If its first message is a heartbeat from the old
+    // leader, it logs that it has lost entries. If its first message is a new entry, it catches up
+    // without logging the loss. Accept both cases.
     wait_for("the victim to detect the loss, or a new entry", SOON, || {
         let has_detected = swarm.machines[victim].log().contains("lost acknowledged log entries");
         (has_detected || swarm.machines[leader].applied_index() > index).then_some(())
@@ -262,8 +263,8 @@ fn manager_with_a_stale_raft_log_catches_up() {
     // Without the third manager, a write succeeds only if the victim has the whole log.
     swarm.machines[third].kill();
     swarm.change(leader, "last");
-    // Only the victim and the leader have this write. So after the leader dies, the victim must win
-    // the election and answer from its own state.
+    // Only the victim and the leader have the last write. So after the leader dies, the victim must
+    // win the election. It then answers from its own state.
     swarm.machines[leader].kill();
     swarm.machines[third].start();
     let names = swarm.machines[victim].column(&["service", "ls"], "{{.Name}}");

@@ -35,8 +35,8 @@ fn crash_loop_does_not_fill_the_disk() {
         seen.extend(tasks());
         (seen.len() >= 40).then_some(())
     });
-    // The manager keeps five old tasks, and removes the others. The removal may be late, but it
-    // must also work while the program keeps crashing.
+    // The manager keeps five old tasks and removes the rest. The cleanup may lag behind, but it
+    // must make progress while the program keeps crashing.
     wait_for("old tasks and containers to be removed", SOON, || {
         (tasks().len() <= 10 && kept_containers(&machine) <= 10).then_some(())
     });
@@ -97,8 +97,8 @@ struct Client {
 }
 
 impl Client {
-    /// Starts the client. The parameter `keeps` enables keep-alive. Without it, the client opens a
-    /// new connection for each request.
+    /// Starts the client. If `keeps` is true, the client uses keep-alive. Otherwise, it opens a new
+    /// connection for each request.
     fn new(network: &TestNetwork, url: &str, keeps: bool) -> Self {
         let asked = format!("{url}/?[1-1000000]");
         let close = ["-H", "Connection: close"];

@@ -56,7 +56,7 @@ fn leader_can_be_demoted_while_a_worker_is_being_promoted() {
         let workers: Vec<&str> =
             lines.iter().filter_map(|line| line.strip_suffix(" Ready")).filter(|name| !name.contains(' ')).collect();
         let (promoted, demoted) = (workers[0].to_owned(), swarm.machines[leader].hostname.clone());
-        // Use the other manager, because the old leader refuses commands after its demotion.
+        // Send the commands to a follower, because the leader refuses commands once it is demoted.
         let other = lines.iter().find_map(|line| line.strip_suffix(" Ready Reachable")).unwrap();
         let at = swarm.machines.iter().find(|machine| machine.hostname == other).unwrap();
         wait_for("this manager to answer", SOON, || (!statuses(at).is_empty()).then_some(()));

@@ -155,7 +155,7 @@ fn swarm_still_works_after_all_machines_get_new_addresses() {
     swarm.change(0, "after");
 }
 
-/// Also prints how long the recovery takes, but does not check this time.
+/// This test also prints the recovery time, but sets no limit for it.
 #[test]
 fn tasks_of_a_dead_node_are_replaced() {
     if !can_run() {

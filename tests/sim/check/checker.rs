@@ -35,7 +35,7 @@ pub(crate) struct InvariantChecker {
     pub(super) removed_tasks: BTreeSet<TaskId>,
     /// Tasks that are allowed to run at the same time as another task of their slot.
     pub(super) allowed_extras: BTreeSet<TaskId>,
-    /// When each node was last seen down, drained or removed.
+    /// Time at which each node was last seen down, drained or removed.
     pub(super) unavailable_at: BTreeMap<NodeId, Micros>,
     pub(super) start_first_at: BTreeMap<ServiceId, Micros>,
     /// The slots of each service that an update has stopped.

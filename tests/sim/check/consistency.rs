@@ -16,8 +16,8 @@ use super::super::time::Micros;
 use super::super::user::{MinVersions, WriteHistory};
 use super::{InvariantChecker, Verdict, violated};
 
-/// Maximum number of calls that are checked for one object. Further reads are ignored. So the check
-/// may miss an error, but it never reports a false error.
+/// Maximum number of calls that are checked for one object. Reads beyond this limit are ignored.
+/// Ignoring them can hide an error, but cannot cause a false alarm.
 const CALLS_MAX: usize = 64 * WORDS;
 
 /// Number of 64-bit words in a [`CallSet`].
@@ -138,8 +138,8 @@ fn is_linearizable(operations: &[Operation<'_>], first: Option<StoredSpec>) -> b
         if !seen.insert((applied, value)) {
             continue;
         }
-        // The search should try the call with the earliest answer first. The stack is LIFO, so push
-        // that call last, and unanswered calls first.
+        // Sort by answer time, with unanswered calls first and the earliest answer last. The stack
+        // is LIFO, so the search then explores the earliest answer first.
         let mut open = next_calls(operations, &applied);
         open.sort_by_key(|index| std::cmp::Reverse(operations[*index].ended));
         for index in open {
@@ -188,7 +188,8 @@ impl InvariantChecker {
     /// An acknowledged change must never be lost. Its object may be missing only if the user has
     /// requested the removal of the object.
     pub(crate) fn invariant_no_acknowledged_write_is_lost(&self, state: &State, history: &WriteHistory) -> Verdict {
-        // A manager that has not applied all entries cannot have the newer versions yet.
+        // Skip versions that are newer than this manager's last applied entry. The manager cannot
+        // have them yet.
         let min_versions =
             history.min_versions.iter().filter(|(_, version)| **version <= state.index()).map(|(id, v)| (*id, *v));
         let min_versions = min_versions.collect();
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_a_wrong_refusal_to_remove_a_node() {
+    fn checker_detects_a_wrongly_rejected_node_removal() {
         let refused = |started_at, ended| ApiCall {
             request: ApiRequest::RemoveNode(NODE),
             started_at,

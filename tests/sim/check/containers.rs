@@ -10,9 +10,9 @@ use super::super::executor::Phase;
 use super::super::time::{Micros, SECOND};
 use super::{InvariantChecker, Verdict, violated};
 
-/// Maximum delay until the agent has recorded a task start on disk. After a power cut within this
-/// time, the agent may start the task again. The value covers the agent's deliberate delay (see
-/// `write_schedule.rs`), slow or retried writes, and a frozen machine.
+/// Maximum delay until the agent has recorded a task start on disk. If the power fails during this
+/// delay, the agent may start the task again. The limit allows for three causes: the agent's
+/// deliberate delay (see `write_schedule.rs`), slow or retried writes, and a frozen machine.
 const WRITE_DELAY_MAX: Micros = 15 * SECOND;
 
 /// Where and when a task was started.
@@ -20,8 +20,8 @@ const WRITE_DELAY_MAX: Micros = 15 * SECOND;
 pub(crate) struct TaskStart {
     node: NodeId,
     at: Micros,
-    /// The machine lost power right after the start, so the agent may not have recorded the start
-    /// on its disk.
+    /// Whether the machine lost power right after the task started. If so, the agent may not have
+    /// recorded the start on disk.
     is_forgotten: bool,
 }
 
@@ -91,8 +91,8 @@ pub(crate) fn invariant_ended_task_does_not_run(agents: &[SimAgent], state: &Sta
     }
 }
 
-/// The managers must have stored all task states of a report that they have acknowledged. The agent
-/// never resends such a report, so the states would otherwise be lost.
+/// When the managers acknowledge a report, all its task states must already be stored. The agent
+/// never resends an acknowledged report, so any unstored state would be lost.
 pub(crate) fn invariant_acknowledged_reports_are_stored(
     node: NodeId,
     state: &State,

@@ -244,8 +244,9 @@ pub(super) fn has_room_on<'a>(
     nodes.any(|node| fits(state, (service, revision), node, |_| false))
 }
 
-/// Returns the candidate nodes for a pending task: the node that it is bound to, or else all nodes.
-/// A task with volumes counts as bound to their node, even if its spec allows a later move.
+/// Returns the nodes on which a pending task can be placed. If the task is bound to a node, only
+/// that node is returned. A task with volumes counts as bound to the node that holds them, even if
+/// its spec allows a later move.
 pub(super) fn possible_nodes<'a>(
     state: &'a State,
     service: &Service,
@@ -361,8 +362,8 @@ fn invariant_history_is_limited(state: &State) -> Verdict {
     let limit = state.cluster().map_or(5, |cluster| cluster.spec.task_history_limit);
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     for service in state.services() {
-        // For a job, the history limit applies to each run. The job also keeps the successful task
-        // of the run.
+        // For a job, the history limit applies to each run. In addition, each run keeps its
+        // successful task.
         let runs = service.job_status.as_ref().map(|status| status.runs.len());
         let limit = runs.map_or(limit, |runs| limit.saturating_add(2).saturating_mul(runs));
         for (slot, tasks) in state.slots(service.id) {

@@ -117,7 +117,8 @@ pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, sta
         let waits = task.status.state == TaskState::Pending && !has_room(state, service, task);
         let must_leave = task.node.and_then(|node| state.node(node)).is_some_and(|node| node.must_evict_tasks());
         let is_needed = status.run(task.job_iteration).is_some_and(JobRun::is_active);
-        // A task of a global job cannot move. If its node is down, it keeps its last known state.
+        // A task of a global job cannot move to another node. While its node is down, the task
+        // keeps its last known state.
         let is_down = task.node.and_then(|id| state.node(id)).is_some_and(|node| node.status.state == NodeState::Down);
         let waits_for_node = service.spec.mode.is_global() && is_down && task.holds_resources();
         if !is_needed || !(runs || waits || waits_for_node) || (must_leave && !service.spec.mode.is_global()) {
@@ -126,8 +127,8 @@ pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, sta
     }
     for run in status.runs.iter().filter(|run| run.is_active()) {
         let own = |slot| state.slot(service.id, slot).filter(|task| task.job_iteration == run.iteration);
-        // A slot with a failed task is not empty. If the task was not replaced, the slot has used
-        // up its attempts.
+        // A slot with a failed task does not count as empty. If that task has no replacement, the
+        // slot has no restart attempts left.
         let is_empty = |slot: &Slot| !own(*slot).any(|task| task.is_live() || task.status.state.has_ended_by_itself());
         let live = to_u32(live_tasks(state, service, run).count());
         let is_idle = match service.spec.mode {

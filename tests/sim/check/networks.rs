@@ -17,8 +17,8 @@ use super::super::agent::SimAgent;
 use super::super::executor::STEADY;
 use super::{Verdict, violated};
 
-/// All networks that have existed, and all services and nodes that were ever connected to them. The
-/// history is needed because an agent can get a message long after the state has changed.
+/// The history of all networks, with every service and node that was ever connected to them. The
+/// checks need this history, because an agent can get a message long after the state has changed.
 #[derive(Debug, Default)]
 pub(crate) struct NetworkChecker {
     networks: BTreeMap<ObjectId, NetworkContent>,
@@ -154,8 +154,8 @@ pub(super) fn invariant_address_belongs_to_one_living_task(state: &State) -> Ver
 }
 
 /// After convergence, each node on a network must resolve `tasks.NAME` to exactly the ready tasks.
-/// Other nodes must not know the name. The check skips services whose tasks keep exiting, and their
-/// nodes, because such services never converge.
+/// Nodes outside the network must not resolve the name. A service whose tasks keep exiting never
+/// converges, so the check skips such services and the nodes that run them.
 pub(super) fn invariant_names_answer_only_with_ready_tasks(agent: &SimAgent, state: &State) -> Verdict {
     let Some(daemon) = &agent.daemon else { return Ok(()) };
     for (network, service) in networks(state).flat_map(|(id, _)| state.services().map(move |service| (id, service))) {

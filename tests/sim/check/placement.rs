@@ -122,8 +122,9 @@ fn minimum(state: &State, service: ServiceId) -> usize {
     }
 }
 
-/// A task may be preempted only for a waiting task with a higher priority. A preemption must not
-/// stop a task of a global service, or take a service below its minimum of running tasks.
+/// A task may be preempted only to make room for a pending task with a higher priority. Tasks of a
+/// global service must never be preempted. A preemption must also leave each service with its
+/// minimum number of running tasks.
 fn invariant_preemption_stops_only_what_it_may(state: &State, victims: &[&Task]) -> Verdict {
     for victim in victims {
         let is_lower =

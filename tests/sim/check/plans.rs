@@ -86,8 +86,8 @@ impl<'a> PlannedStep<'a> {
         self.state.slot(self.service.id, slot).filter(|task| task.is_live() && task.status.state == TaskState::Running)
     }
 
-    /// Returns whether the new task restarts a program that has exited. Always false while an
-    /// update is paused, because the new task may then be a return to an earlier spec.
+    /// Returns whether the new task restarts a program that has exited. Returns false while an
+    /// update is paused, because the new task may then be restoring an earlier spec.
     fn is_restart(&self, old: &Task, new: &Task) -> bool {
         let has_exited = matches!(old.status.state, TaskState::Complete | TaskState::Failed);
         has_exited && old.spec_version == new.spec_version && self.stops(old) && !is_paused(self.service)
@@ -112,7 +112,7 @@ impl<'a> PlannedStep<'a> {
     }
 
     /// Returns whether a task has run for less than the given time. Returns false if the start time
-    /// is in the future. This happens if an earlier leader's clock was ahead.
+    /// is in the future, which happens if a previous leader's clock was fast.
     fn is_younger(&self, task: &Task, span: Duration) -> bool {
         task.status.running_since.is_some_and(|since| since <= self.now && self.now < since + span)
     }
@@ -154,8 +154,9 @@ impl<'a> PlannedStep<'a> {
         violated("restart_waits_for_its_backoff", format!("{new:?} follows {failures} failures at {:?}", self.now))
     }
 
-    /// An update must wait for the monitor time and the update delay before it moves on from a new
-    /// task. Otherwise a program that crashes after a second would replace all old tasks.
+    /// After a new task starts, the update must wait for the monitor time and the update delay
+    /// before it continues. Otherwise a program that crashes after a second would replace all old
+    /// tasks.
     fn invariant_update_waits_for_monitor_time_and_delay(&self, updated: &[Slot]) -> Verdict {
         let (service, config) = (self.service, self.service.rollout());
         let status = service.update_status.as_ref().filter(|it| it.replaces && it.state == UpdateState::Updating);
@@ -234,9 +235,9 @@ fn invariant_move_uses_no_restart_attempt(old: &Task, new: &Task) -> Verdict {
     violated("move_uses_no_restart_attempt", format!("{old:?} is replaced by {new:?}"))
 }
 
-/// The autoscaler may scale down only after this leader has seen the same replica count for the
-/// whole quiet period. Otherwise a short drop in load, or a leader change, would overload the
-/// service.
+/// The autoscaler may scale down only if the replica count has been unchanged for the whole quiet
+/// period, as seen by the current leader. Otherwise a short drop in load or a leader change could
+/// remove tasks that the service still needs.
 pub(crate) fn invariant_autoscaler_scales_down_only_after_the_quiet_period(
     service: &Service,
     replicas: u32,

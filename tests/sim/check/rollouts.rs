@@ -123,8 +123,8 @@ fn invariant_paused_update_replaces_no_task(
     if !is_paused || before.update_status != service.update_status {
         return Ok(());
     }
-    // Count only tasks that this log entry has written. A slot whose update began before the pause
-    // already has its new task.
+    // Count only tasks that this log entry has written. A slot may have an earlier new task,
+    // because its update began before the pause.
     let is_new =
         |task: &Task| task.is_live() && task.spec_version == service.spec_version && task.meta.version == state.index();
     let is_updated = |old: &&&Task| !is_current(state, service, old) && state.slot(service.id, old.slot).any(is_new);

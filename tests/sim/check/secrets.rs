@@ -19,8 +19,9 @@ pub(crate) fn invariant_files_reach_only_the_node_of_a_living_task(state: &State
     }
 }
 
-/// A task must get the pinned version of each file, or else the newest version. A task of a stack
-/// must get the secret from its own Compose file, also after a rollback.
+/// A task must get the pinned version of each secret or config, or the newest version if none is
+/// pinned. In a stack, a task must get the secret from the Compose file that defined the task, even
+/// after a rollback.
 pub(crate) fn invariant_task_gets_the_version_that_its_spec_names(
     state: &State,
     task: TaskId,

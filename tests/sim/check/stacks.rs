@@ -18,8 +18,8 @@ use super::{Verdict, violated};
 pub(super) struct StackChecker {
     /// The stack's object, and the number of its newest revision.
     revision: Option<(ObjectId, u64)>,
-    /// The version of the stack object, and the spec version of each service. The checker compares
-    /// the specs only after one of these versions has changed.
+    /// The last seen versions of the stack object and of each service spec. The checker compares
+    /// the specs only if one of these versions has changed.
     versions: (u64, Vec<(ServiceId, u64)>),
     is_removing: bool,
 }

@@ -8,9 +8,9 @@ use skep_proto::model::{DesiredState, NodeId, ServiceId, Task, TaskId, TaskState
 use super::super::time::{Micros, SECOND};
 use super::{InvariantChecker, Verdict, Violation, violated};
 
-/// Maximum time between creating a plan and committing it. For example, a plan adds a second task
-/// to a slot because a node is down, and the node returns before the commit. The checker accepts
-/// the second task for this long.
+/// Maximum time between creating a plan and committing it. The checker tolerates plans that are
+/// stale by up to this time. For example, a plan may add a second task to a slot because a node is
+/// down, although the node returns before the commit.
 const PLAN_AGE_MAX: Micros = 15 * SECOND;
 
 /// The last seen state of a task.
@@ -19,7 +19,8 @@ pub(crate) struct SeenTask {
     state: TaskState,
     desired: DesiredState,
     node: Option<NodeId>,
-    /// The current and the previous version of the task. 0 if there is none.
+    /// The current version of the task. `version_before` is the previous version. A missing version
+    /// is 0.
     version: u64,
     version_before: u64,
 }
@@ -48,8 +49,8 @@ pub(super) fn invariant_task_count_is_bounded(state: &State) -> Verdict {
 }
 
 impl InvariantChecker {
-    /// Checks all tasks of a service. Collects their nodes in the parameter `nodes`. Collects the
-    /// tasks that their nodes have just reported as ended in the parameter `ended`.
+    /// Checks all tasks of a service, and fills two output parameters. `nodes` receives the nodes
+    /// of the tasks. `ended` receives the tasks that were just reported as ended by their nodes.
     pub(super) fn check_service(
         &mut self,
         state: &State,
@@ -73,7 +74,7 @@ impl InvariantChecker {
                 self.record_run(state, task, seen.map(|seen| seen.state));
                 stopped.extend(seen.filter(|seen| seen.was_stopped(task)).map(|_| task));
             }
-            // Each run of a job has its own task in a slot.
+            // In a job, a slot can have one task for each run. So check each run separately.
             let mut tasks = tasks;
             tasks.sort_by_key(|task| task.job_iteration);
             for tasks in tasks.chunk_by(|a, b| a.job_iteration == b.job_iteration) {
@@ -132,9 +133,9 @@ impl InvariantChecker {
         Ok(ends && is_reported_by_node(task))
     }
 
-    /// Returns whether the task may overlap with another task of its slot. This is allowed with
-    /// `start-first`, during rebalancing, or if the other task's node is unavailable. If such a
-    /// task is replaced, its replacement may overlap too.
+    /// Returns whether the task may run at the same time as another task of its slot. This is
+    /// allowed with `start-first`, during rebalancing, or if the other task's node is unavailable.
+    /// A replacement task inherits this permission from the task that it replaces.
     fn may_be_extra(&self, state: &State, task: &Task) -> bool {
         let recent = |at: Option<&Micros>| at.is_some_and(|at| self.now - at <= PLAN_AGE_MAX);
         let starts_first = recent(self.start_first_at.get(&task.service));

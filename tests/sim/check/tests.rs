@@ -243,7 +243,7 @@ fn checker_detects_a_restart_without_a_delay() {
 }
 
 #[test]
-fn checker_detects_that_moving_a_task_was_counted_as_a_restart_attempt() {
+fn checker_detects_a_task_move_counted_as_a_restart() {
     let (cluster, old) = TestCluster::with_task(|_| {});
     let new = Task { restarts: vec![NOW], ..cluster.successor(&old) };
     assert_violates(cluster.check_plan(&[create(new)]), "move_uses_no_restart_attempt");
@@ -259,7 +259,7 @@ fn checker_detects_an_update_that_skips_the_monitoring_period() {
 }
 
 #[test]
-fn checker_detects_that_the_old_task_is_stopped_too_early_in_start_first_order() {
+fn checker_detects_a_violation_of_the_start_first_update_order() {
     let (mut cluster, old) = TestCluster::with_task(|spec| spec.update.start_first = true);
     cluster.force_update();
     let plan = [set_status(UpdateState::Updating), stop(&old), create(cluster.successor(&old))];
@@ -299,7 +299,7 @@ fn checker_detects_that_the_autoscaler_scales_down_too_early() {
 }
 
 #[test]
-fn checker_detects_a_task_reported_as_running_before_its_health_check() {
+fn checker_detects_a_task_that_skips_its_health_check() {
     let reported = [(TaskId::new(1), TaskState::Running)];
     let verdict = containers::invariant_task_runs_only_after_its_health_check(&BTreeMap::new(), &reported);
     assert_violates(verdict, "task_runs_only_after_its_health_check");
@@ -380,7 +380,7 @@ fn checker_detects_a_task_that_waits_too_long_for_its_volumes() {
 }
 
 #[test]
-fn checker_detects_secrets_sent_to_the_wrong_node_or_a_finished_task() {
+fn checker_detects_a_secret_sent_to_a_node_that_does_not_need_it() {
     let (mut cluster, task) = TestCluster::with_file(OnChange::Nothing);
     let check = |cluster: &TestCluster, node| {
         secrets::invariant_files_reach_only_the_node_of_a_living_task(&cluster.0, node, task.id)
@@ -403,7 +403,7 @@ fn checker_detects_a_wrong_secret_version() {
 }
 
 #[test]
-fn checker_detects_a_missing_rolling_update_after_a_secret_has_changed() {
+fn checker_detects_a_secret_change_without_a_rolling_update() {
     let (cluster, _) = TestCluster::with_file(OnChange::Roll);
     let object = cluster.0.object(cluster.file_kind(), FILE).unwrap();
     let verdict = secrets::invariant_new_version_rolls_the_services_that_ask_for_it(&cluster.0, object, &[]);

@@ -15,8 +15,8 @@ pub(super) struct StoppedSlots {
     /// The slots whose old task was stopped by the update, and whose new task has not run yet. Each
     /// value holds the node and the revision of the old task.
     down: BTreeMap<Slot, (NodeId, Arc<Revision>)>,
-    /// Other slots that started an up-to-date task while the slots in `down` were waiting. They may
-    /// have taken the resources that the waiting slots need.
+    /// Slots outside `down` that started an up-to-date task while `down` was not empty. Their tasks
+    /// may have taken resources that the slots in `down` need.
     gained: BTreeSet<Slot>,
 }
 
@@ -31,8 +31,8 @@ impl InvariantChecker {
         let (Some(slots), Some(service)) = (self.updates.get_mut(&task.service), state.service(task.service)) else {
             return;
         };
-        // A task with an older spec normally does not count for `gained`. It counts if its slot has
-        // moved to a node where the update stopped a task.
+        // Add a slot to `gained` if its task has the current spec. With an older spec, add the slot
+        // only if it has moved to a node on which the update stopped a task.
         let has_moved = state.slot(task.service, task.slot).all(|other| other.id == task.id || other.node != task.node);
         let took_over = has_moved && slots.down.values().any(|(node, _)| task.node == Some(*node));
         let is_gain = took_over || is_current(state, service, task);
@@ -40,8 +40,8 @@ impl InvariantChecker {
         if left.is_none() && !slots.down.is_empty() && is_gain {
             slots.gained.insert(task.slot);
         }
-        // If this slot now runs on the node of another stopped slot, the two slots have swapped
-        // nodes. So assign this slot's previous node to the other slot.
+        // If this slot now runs on the old node of another slot in `down`, treat this as a swap.
+        // Record this slot's old node for that other slot.
         if let Some(left) = left.filter(|(node, _)| task.node != Some(*node)) {
             let other = slots.down.values_mut().find(|(node, _)| task.node == Some(*node));
             other.into_iter().for_each(|other| *other = left.clone());
@@ -147,8 +147,8 @@ impl StoppedSlots {
         self.down.contains_key(&slot)
     }
 
-    /// Stops counting a slot as down if its new task is pending because another slot took the
-    /// resources. Each slot in the set `gained` accounts for one such slot.
+    /// Removes slots from `down` if their new task is pending because another slot took the
+    /// resources. Removes at most one slot for each entry in `gained`.
     fn settle(&mut self, state: &State, service: &Service) {
         if self.gained.is_empty() {
             return;

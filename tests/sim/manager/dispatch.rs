@@ -296,8 +296,8 @@ impl SimManager {
         if let Some(daemon) = &mut self.daemon {
             daemon.term = None;
             daemon.store.clear_leader_state();
-            // A loop may have stopped the leader's work although this manager is still the Raft
-            // leader. In that case, this check restarts the loops.
+            // A loop can end the leader's work even while this manager is still the Raft leader. So
+            // schedule a leadership check, which restarts the loops in that case.
             ctx.schedule_in(LEADERSHIP_CHECK_DELAY, SimEvent::LeadershipChanged(self.index, self.incarnation));
         }
     }
@@ -387,7 +387,7 @@ fn handle_message(
         match action {
             SessionAction::KeepStatuses(statuses) => store.update_statuses(statuses),
             SessionAction::KeepUsage(report) => store.record_usage(session.node, report),
-            SessionAction::ReportWaits => session.handle.pause_silence(),
+            SessionAction::ReportWaits => session.handle.pause_timeout(),
             SessionAction::PartRefused(_) | SessionAction::CredentialsChanged(_) => {}
             SessionAction::DescriptionChanged(description) => {
                 progress = SessionProgress::Event(SessionEvent::Described { node: session.node, description });

@@ -90,7 +90,8 @@ impl SimManager {
                 for (service, refusal) in loop_state.planner.handle_results(&proposal, outcomes, now) {
                     ctx.log(format_args!("orchestrator: plan of {service} refused: {refusal}"));
                 }
-                // Changes that arrive during these proposals are handled after the last proposal.
+                // Run the orchestrator again only after its last batch. It then handles all changes
+                // that arrived in the meantime.
                 let is_last = loop_state.batches.is_empty();
                 self.propose_next_batch(ctx);
                 if is_last {
@@ -160,7 +161,8 @@ impl SimManager {
             Err(ProposeError::NotLeader) => return self.end_term(ctx),
             Err(_) => loop_state.due = ctx.now + micros(scheduler::RETRY_AFTER),
         }
-        // The next pass checks whether there were changes meanwhile.
+        // Schedule another scheduler pass, which checks for changes that arrived during the
+        // proposal.
         term.schedule_soon(ctx, LeaderLoop::Scheduler);
     }
 

@@ -71,8 +71,8 @@ impl SimManager {
             return;
         }
         let Some(level) = next_level(&daemon.store.read(), &daemon.raft.group()) else {
-            // The real loop also wakes up after each membership change, so run the check at a
-            // random time.
+            // Schedule the next check after a random delay. This simulates the real loop, which
+            // also wakes up after each membership change.
             let at = ctx.now + ctx.rng.between(MS, CHECK_INTERVAL);
             return term.schedule(ctx, LeaderLoop::FeatureLevel, at);
         };
@@ -101,8 +101,8 @@ impl SimManager {
         }
     }
 
-    /// Records a manager that wants to join, so that the membership loop adds it to the group. The
-    /// leader has already reached the manager at its address.
+    /// Records a manager that wants to join, so that the membership loop adds it to the group. Call
+    /// this only after checking that the leader can reach the new manager.
     pub(crate) fn admit_manager(&mut self, ctx: &mut SimContext, node: NodeId, joining: usize) {
         let wall = self.wall(ctx);
         let Some(daemon) = &self.daemon else { return };

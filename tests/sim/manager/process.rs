@@ -28,11 +28,13 @@ pub(crate) struct SimManager {
     pub(crate) node: NodeId,
     /// The newest feature level that the installed version supports.
     pub(crate) version: FeatureLevel,
-    /// When this version was installed.
+    /// Time at which the current version was installed.
     pub(crate) installed_at: Micros,
-    /// The version is too old for the cluster, and the operator will upgrade it.
+    /// Whether the installed version is too old for the cluster. If so, the operator will upgrade
+    /// it.
     pub(crate) awaits_upgrade: bool,
-    /// The manager was removed from the group, or has lost its data. It never starts again.
+    /// Whether the manager was removed from the group or has lost its data. If so, it never starts
+    /// again.
     pub(crate) is_retired: bool,
     pub(crate) incarnation: u32,
     /// The running process. `None` while the manager is down.
@@ -153,9 +155,9 @@ impl SimManager {
         Some(daemon.raft.take_results())
     }
 
-    /// Queues an input for the Raft thread, and normally schedules a round with disk latency. Set
-    /// `without_write` if the input needs no disk write. The function then returns true if no round
-    /// is scheduled yet, and the caller must run one immediately.
+    /// Queues an input for the Raft thread. Normally, also schedules a Raft round after the disk
+    /// latency. If the input needs no disk write, set `without_write` to skip the scheduling.
+    /// Returns true if no round is scheduled; the caller must then run one immediately.
     pub(crate) fn send_to_raft(&mut self, ctx: &mut SimContext, input: RaftInput, without_write: bool) -> bool {
         let Some(daemon) = &mut self.daemon else { return false };
         daemon.raft.add_input(input);
@@ -331,9 +333,9 @@ impl SimManager {
 }
 
 impl ManagerDaemon {
-    /// Tells the Raft thread which feature level another manager (`sender`) supports, based on its
-    /// open streams. After a restart of that manager, a stale stream can still be open. The lower
-    /// of the two levels then applies, as in the real manager.
+    /// Tells the Raft thread which feature level the manager `sender` supports. The level comes
+    /// from the sender's open streams. If the sender has restarted, an old stream can still be open
+    /// beside the new one. The lower level is then used, as in the real manager.
     pub(crate) fn update_newest_level(&mut self, sender: usize) {
         let levels = self.streams.range((sender, 0)..=(sender, u32::MAX)).map(|(_, level)| *level);
         let newest = levels.min();

@@ -43,8 +43,8 @@ pub(super) struct SchedulerState {
     pub(super) scheduler: scheduler::Scheduler,
     pub(super) subscription: Subscription,
     pub(super) due: Micros,
-    /// `Some` while a proposal is in progress. Contains the maximum delay until the next scheduler
-    /// pass.
+    /// While a proposal is in progress, the maximum delay until the next scheduler pass. Otherwise
+    /// `None`.
     pub(super) proposed: Option<Micros>,
     /// The placements in the current proposal.
     pub(super) placements: Vec<TaskPlacement>,
@@ -85,7 +85,8 @@ pub(crate) struct Term {
     pub(super) scheduler: SchedulerState,
     pub(super) allocator: AllocatorState,
     pub(super) autoscaler: skep_manager::autoscaler::Autoscaler,
-    /// The replica count of each autoscaled service, and when this leader first saw that count.
+    /// The replica count of each autoscaled service, with the time at which this leader first saw
+    /// it.
     pub(super) replicas_seen: BTreeMap<ServiceId, (Mode, Micros)>,
     pub(super) stacks: StackLoopState,
     pub(super) dispatcher: DispatcherState,

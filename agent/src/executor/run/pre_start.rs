@@ -88,7 +88,7 @@ fn container(
     }
     // Drop the user's labels, so that a label-based proxy does not route requests to the step.
     spec.labels.retain(|key, _| key.starts_with("com.docker."));
-    // The step inherits these settings by sharing the network of the task's container.
+    // Clear the network settings: the step shares the network of the task's container.
     (spec.endpoints, spec.ports, spec.hosts) = Default::default();
     (spec.dns, spec.dns_search, spec.dns_options) = Default::default();
     // By sharing the IPC namespace, the step also gets the SELinux labels of the task's files.
@@ -200,8 +200,8 @@ impl RuntimeExecutor {
     }
 }
 
-/// Concatenates the logs of containers that run in sequence. First yields the existing lines of all
-/// logs. In follow mode, one [`LogItem::CaughtUp`] and the new lines come next.
+/// Concatenates the logs of containers that run in sequence. The stream starts with the existing
+/// lines of all logs. In follow mode, it then yields one [`LogItem::CaughtUp`], and then new lines.
 pub(super) fn joined_logs(logs: VecDeque<Receiver<LogItem>>) -> impl Stream<Item = LogItem> + Send {
     stream::unfold((logs, VecDeque::<Receiver<LogItem>>::new()), |(mut behind, mut followed)| async move {
         while let Some(mut log) = behind.pop_front() {
@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn task_id_is_parsed_from_the_id_of_a_pre_start_container() {
+    fn id_of_a_pre_start_container_contains_the_task_id() {
         let task = TaskId::new(7);
         let own = ContainerId::new(task.container_id()).unwrap();
         assert_eq!([step_id(task, 12), own].each_ref().map(task_of_step), [Some(task), None]);

@@ -49,8 +49,8 @@ pub(super) struct WantedTraffic {
     pub(super) view: NetworkView,
     pub(super) local: LocalTasks,
     journal: ViewJournal,
-    /// Whether the networks were ever received from the managers, even before a daemon restart.
-    /// Until then, the kernel configuration is left unchanged.
+    /// Whether this daemon or an earlier one has received the networks from the managers. While
+    /// this is `false`, the kernel configuration is left unchanged.
     is_known: bool,
     is_apply_scheduled: bool,
     is_retry_scheduled: bool,
@@ -172,7 +172,7 @@ impl NodeNetworks {
         match tokio::task::spawn_blocking(move || work(&shared)).await {
             Ok(result) => result,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // The daemon is shutting down, and will drop the caller's future too.
+            // The daemon is shutting down. Wait forever: the caller's future will be dropped.
             Err(_) => std::future::pending().await,
         }
     }

@@ -27,9 +27,9 @@ const LISTEN_TIME_MAX: Duration = Duration::from_secs(5);
 /// If no connection has arrived for this time, the agent assumes that all nodes have stopped
 /// sending connections to the task.
 const QUIET_TIME: Duration = Duration::from_millis(500);
-/// Maximum time to wait for new connections to stop arriving, as in Docker. A limit is needed
-/// because some connections never stop: health checks, and clients that connect directly to the
-/// task's address.
+/// Maximum time to wait until a task stops receiving new connections. The value is the same as in
+/// Docker. A limit is needed because health checks, and clients that use the task's address
+/// directly, keep opening connections.
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum interval for polling a task's sockets.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -69,8 +69,8 @@ impl NodeNetworks {
             Some("none") => spec.namespaces.network = NetworkMode::None,
             _ => {}
         }
-        // Managers below feature level 3 send no data path settings, so the node has no routing
-        // mesh. In that case, the task's own node publishes the ingress ports.
+        // Managers below feature level 3 send no data path settings, so there is no routing mesh.
+        // Without a mesh, this node publishes the task's ingress ports directly.
         let has_mesh = self.0.wanted.lock().view.data_path.is_some();
         let (ingress, own): (Vec<PortConfig>, _) =
             ports.iter().copied().partition(|port| has_mesh && port.mode == PublishMode::Ingress);
@@ -216,9 +216,8 @@ impl SharedNetworks {
         Ok(EndpointSpec { network: self.with_mtu(spec.network, is_encrypted), ..spec })
     }
 
-    /// Fails if another program uses the task's ingress port. It is not a conflict if a task from
-    /// an older Skep version holds the port, because the new task must be able to replace that
-    /// task.
+    /// Fails if another program uses the task's ingress port. Succeeds if the port is held by a
+    /// task from an older Skep version, because the new task must be able to replace the old one.
     fn check_port(&self, port: &PortConfig) -> Result<(), ConnectTaskError> {
         let Some(problem) = self.runtime.mesh().port_problem(runtime_protocol(port.protocol), port.published) else {
             return Ok(());

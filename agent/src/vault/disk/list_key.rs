@@ -14,8 +14,7 @@ use super::{Vault, VaultGuard, random};
 use crate::disk::{read_bounded, replace_and_wipe};
 use crate::vault::VaultError;
 
-/// Identifies the purpose of the data that the node key encrypts. Decryption must use the same
-/// string.
+/// Context string for encrypting the task list key. Decryption must use the same string.
 const PURPOSE: &str = "skep task list key";
 
 /// The encryption key for the task list. It is erased from memory on drop.
@@ -25,8 +24,8 @@ fn path(vault: &Vault) -> PathBuf {
     vault.data_dir().join("agent").join("key")
 }
 
-/// Returns the key, and creates it if there is none. A new key is stored encrypted if the argument
-/// `seals` is true and autolock is on. The agent's directory must exist.
+/// Returns the task list key, creating it if needed. A new key is stored encrypted if `seals` is
+/// `true` and autolock is on. The agent's directory must exist.
 ///
 /// # Errors
 /// If the file cannot be read or written, or if the key is encrypted and the vault is locked.
@@ -77,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encryption_key_of_the_task_list_is_kept_when_autolock_is_turned_on_or_off() {
+    fn toggling_autolock_keeps_the_encryption_key_of_the_task_list() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("agent")).unwrap();
         let vault = Vault::at(dir.path());

@@ -19,9 +19,9 @@ routes! {
     POST "/nodes/{}/update" => update,
 }
 
-/// Returns the value of a node's `TLSInfo`: the cluster's root certificate. During a rotation the
-/// value is null, because it is unknown which root the node uses. `docker swarm ca --rotate` waits
-/// until every node shows the cluster's root here.
+/// Returns the `TLSInfo` field for a node, which holds the cluster's root certificate. Returns null
+/// during a root rotation, because the node may use either the old or the new root. `docker swarm
+/// ca --rotate` waits until this field shows the new root for every node.
 fn trusted_root(call: &Call) -> Value {
     let cluster = call.api.config.node.swarm().cluster.filter(|cluster| cluster.rotation.is_none());
     cluster.map_or(Value::Null, |cluster| json!({"TrustRoot": cluster.root_certificate}))

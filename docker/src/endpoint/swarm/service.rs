@@ -109,8 +109,8 @@ async fn pin_image(call: &Call, spec: &mut pb::ServiceSpec) -> Vec<String> {
     pinned.warning.into_iter().collect()
 }
 
-/// Returns the digest in the image name, if that digest is really the id of a locally loaded image
-/// with the same name. No registry knows such a digest, so the nodes must not try to pull it.
+/// Returns `DIGEST` if `image` is `NAME@DIGEST` and `DIGEST` is the id of the locally loaded image
+/// `NAME`. No registry knows such a digest, so the nodes must not try to pull it.
 async fn loaded_id_in_name(call: &Call, image: &str) -> Option<String> {
     let name = ImageReference::parse(image).ok()?;
     let digest = name.digest()?;
@@ -137,8 +137,8 @@ fn registry_login(call: &Call) -> Option<pb::RegistryLogin> {
     })
 }
 
-/// Replaces the spec, or rolls back to the previous spec. Conflicts are detected by the spec
-/// version instead of the version of the whole service, so a status change does not cause one.
+/// Updates a service's spec, or rolls back to the previous spec. The conflict check uses the spec
+/// version, not the version of the whole service. So a concurrent status change is not a conflict.
 async fn update(mut call: Call) -> Answer {
     let body: ServiceBody = call.json().await?;
     let spec_version = requested_version(&call, "service")?;

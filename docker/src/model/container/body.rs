@@ -17,8 +17,8 @@ pub(crate) struct Empty {}
 /// A set of strings in Docker's JSON format, see [`Empty`].
 pub(crate) type TextSet = BTreeMap<String, Empty>;
 
-/// A request to create a container. `docker inspect` shows the same struct as `Config`, without the
-/// last two fields.
+/// A request to create a container. `docker inspect` also shows this struct, under the key
+/// `Config`, but omits `host_config` and `networking_config`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ContainerBody {

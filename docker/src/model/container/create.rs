@@ -144,7 +144,7 @@ fn program(body: &ContainerBody, image: &ImageConfig) -> Result<ContainerSpec, H
     let mut args = body.cmd.clone().unwrap_or_default();
     let entrypoint = match body.entrypoint.clone() {
         None => Vec::new(),
-        // An empty list removes the entrypoint of the image, but not its command.
+        // An empty entrypoint list clears the image's entrypoint, but keeps the image's command.
         Some(words) if words.is_empty() => {
             if args.is_empty() {
                 args.clone_from(&image.cmd);

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inspecting_a_container_shows_its_limits_and_devices_and_security_options() {
+    fn inspecting_a_container_shows_its_host_config() {
         let mut config = ContainerConfig::default();
         let spec = &mut config.spec;
         spec.hosts = vec!["10.0.0.1 db cache".into()];

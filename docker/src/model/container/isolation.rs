@@ -54,9 +54,9 @@ fn add_option(isolation: &mut Isolation, option: &str) -> Result<(), &'static st
     Ok(())
 }
 
-/// Returns whether the container can use the system paths that Docker normally hides or makes
-/// read-only. For `--security-opt systempaths=unconfined`, `docker run` sends empty lists in both
-/// `MaskedPaths` and `ReadonlyPaths`.
+/// Returns whether the request lifts Docker's restrictions on system paths, which are normally
+/// hidden or read-only. `docker run --security-opt systempaths=unconfined` requests this by sending
+/// empty lists in both `MaskedPaths` and `ReadonlyPaths`.
 fn shows_system_paths(host: &HostConfig) -> Result<bool, HttpError> {
     match (host.masked_paths.as_deref(), host.readonly_paths.as_deref()) {
         (None, None) => Ok(false),
@@ -100,9 +100,9 @@ fn namespaces(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Names
     Ok(Namespaces { network, pid, ipc, uts, cgroup })
 }
 
-/// Returns the network of a container. As in Docker, an unknown network is reported only when the
-/// container starts. Reporting it now would be misleading: clients interpret a 404 from the create
-/// request as a missing image.
+/// Returns a container's network mode. As in Docker, an unknown network is not an error until the
+/// container starts. A 404 at this point would mislead clients, which would take it to mean that
+/// the image is missing.
 fn network(body: &ContainerBody, shared: Option<ContainerId>) -> Result<NetworkMode, HttpError> {
     let host = &body.host_config;
     if let Some(id) = shared {

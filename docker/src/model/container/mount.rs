@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn source_of_a_mount_in_the_short_form_can_be_a_path_or_a_volume() {
+    fn short_mount_syntax_accepts_a_path_or_a_volume_name() {
         let text = r#"{"HostConfig":{"Binds":["/a:/b:ro,rshared","data:/d:nocopy","/anonymous"],"VolumeDriver":"local"},
             "Volumes":{"/b/":{},"/v":{}}}"#;
         let mounts = translate(text).unwrap();

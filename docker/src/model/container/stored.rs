@@ -64,7 +64,8 @@ impl StoredRequest {
         if body.hostname.is_empty() && config.spec.namespaces.uts == NamespaceMode::Own {
             body.hostname = default_hostname(&container.id).to_owned();
         }
-        // The engine has added the image's labels, ports and health check to its configuration.
+        // Copy the labels, ports and health check from the engine's configuration, because it
+        // already includes the values from the image.
         body.labels.clone_from(&config.spec.labels);
         body.exposed_ports = config.exposed_ports.iter().map(|port| (port.clone(), Empty {})).collect();
         body.healthcheck = config.health.as_ref().and_then(health_of);
@@ -128,8 +129,8 @@ impl StoredRequest {
     }
 }
 
-/// Adds the default values of the image, except its labels, ports and health check. The engine adds
-/// these three, see [`StoredRequest::of`].
+/// Fills in `body` with the image's defaults. Skips the labels, ports and health check, because the
+/// engine adds those itself (see [`StoredRequest::of`]).
 fn add_image(body: &mut ContainerBody, image: &ImageConfig) {
     if body.entrypoint.as_ref().is_none_or(Vec::is_empty) {
         if body.cmd.as_ref().is_none_or(Vec::is_empty) {
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_request_contains_the_defaults_from_docker_and_from_the_image() {
+    fn stored_create_request_includes_the_default_values() {
         let body: ContainerBody = parse_json(
             br#"{"Env":["A=b"],"Image":"busybox","HostConfig":{"NetworkMode":"default","Memory":8388608,"Binds":["v:/d"]}}"#,
         )
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn request_that_was_not_stored_is_rebuilt_from_the_container_config() {
+    fn missing_create_request_is_rebuilt_from_the_container_config() {
         let port = PublishedPort { published: 8080, target: 80, ..PublishedPort::default() };
         let spec = ContainerSpec { image: "web".to_owned(), ports: vec![port], ..ContainerSpec::default() };
         let restart = RestartPolicy::OnFailure { tries: 3 };

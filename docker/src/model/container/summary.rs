@@ -120,9 +120,9 @@ impl ContainerSummary {
         }
     }
 
-    /// Shows the image id instead of the image name if the name no longer refers to the container's
-    /// image. `id_of` looks up the current id for a name. A name with a digest always refers to the
-    /// same image.
+    /// Replaces the image name with the image id if the name no longer refers to the container's
+    /// image. `id_of` looks up the current id for a name. A name with a digest is always kept,
+    /// because it cannot refer to a different image.
     pub(crate) fn with_current_image(mut self, id_of: impl FnOnce(&str) -> Option<String>) -> Self {
         if !self.image.contains('@') && id_of(&self.image).as_ref() != Some(&self.image_id) {
             self.image.clone_from(&self.image_id);

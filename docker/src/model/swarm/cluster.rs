@@ -50,8 +50,8 @@ impl Swarm {
             .into_iter()
             .map(|manager| RemoteManager { node_id: manager.node_id, addr: manager.address })
             .collect();
-        // A manager sets `ControlAvailable` only once it can also set `Cluster`. The `docker`
-        // command crashes if the first field is true and the second is missing.
+        // Set `ControlAvailable` only if `Cluster` is known too. The `docker` command crashes if
+        // `ControlAvailable` is true and `Cluster` is missing.
         let cluster = status.cluster.filter(|_| status.is_manager).map(|cluster| cluster_info(&cluster));
         Self {
             node_id: status.node_id,

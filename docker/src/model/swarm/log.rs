@@ -18,15 +18,14 @@ const UNFINISHED_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct ServiceLogFormat {
     /// The options for the managers.
     pub(crate) options: pb::LogOptions,
-    /// Whether the two output streams are sent in frames. The output of a terminal has no frames.
+    /// Whether stdout and stderr are multiplexed in frames. Terminal output has no frames.
     pub(crate) has_frames: bool,
     /// Lines after this time, in Unix nanoseconds, are left out.
     pub(crate) until_ns: Option<u64>,
     has_timestamps: bool,
     has_details: bool,
     service_id: String,
-    /// Buffered lines whose last part has not arrived yet. The key is the task id and whether the
-    /// line is from stderr.
+    /// Buffered lines whose last part has not arrived yet, keyed by `(task id, is_stderr)`.
     unfinished: BTreeMap<(Vec<u8>, bool), Vec<u8>>,
 }
 
@@ -119,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_line_begins_with_a_timestamp_and_the_ids_of_its_node_and_service_and_task() {
+    fn log_line_can_include_a_timestamp_and_details() {
         let query = Query::parse("stderr=1&details=1&timestamps=1&until=2");
         let mut format = ServiceLogFormat::new(&query, "s".into(), None).unwrap();
         let line = |at| pb::LogLine { at, stderr: true, data: "hi".into(), ..Default::default() };

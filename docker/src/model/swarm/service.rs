@@ -9,9 +9,9 @@ use super::spec::{port_list, spec_or_null};
 
 /// Returns a service as `service inspect` shows it.
 ///
-/// The reported version is the spec version. The version of the whole object changes with every
-/// status write, so using it would cause update conflicts. Docker clients do not retry after a
-/// conflict.
+/// The result contains the spec version, not the version of the whole service. The service version
+/// changes with every status write, which would cause update conflicts. Docker clients do not retry
+/// after a conflict.
 pub fn service(service: &pb::Service) -> Value {
     let spec = spec_or_null(service.spec.as_ref());
     let address = |part: &pb::NetworkAddress| json!({"NetworkID": id_text(&part.network_id), "Addr": part.address});
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn version_of_the_spec_is_reported_as_the_version_of_the_service() {
+    fn service_json_uses_the_spec_version_as_its_version() {
         let shown = shown(Mode::Global(pb::Global {}));
         assert_eq!(shown["Version"]["Index"], 3);
         assert_eq!((&shown["CreatedAt"], &shown["Spec"]["Name"]), (&json!("2026-11-23T17:34:52.991Z"), &json!("s2")));

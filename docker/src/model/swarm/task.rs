@@ -104,8 +104,8 @@ pub struct DisplayedState {
     pub error: String,
 }
 
-/// Returns the state of a task for the output. If the managers have no contact with the node of a
-/// running task, the last reported state may be wrong. The output then shows the state `unknown`.
+/// Returns the task state to display. A running task is shown as `unknown` if the managers have
+/// lost contact with its node, because its last reported state may be stale.
 pub fn displayed_state(entry: &pb::TaskEntry) -> DisplayedState {
     let status = entry.task.clone().unwrap_or_default().status.unwrap_or_default();
     let may_run = i32::from(pb::TaskState::Assigned)..=i32::from(pb::TaskState::Running);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn task_states_that_only_skep_has_are_hidden_from_docker_clients() {
+    fn skep_specific_task_states_are_hidden_from_docker_clients() {
         let status = pb::TaskStatus { state: pb::TaskState::Running.into(), ..Default::default() };
         let inner = pb::Task { status: Some(status), ..Default::default() };
         let entry = pb::TaskEntry { task: Some(inner), node_down: true, node_name: "a".into(), ..Default::default() };

@@ -65,7 +65,7 @@ fn container_state_depends_on_why_the_program_exited() {
 }
 
 #[test]
-fn later_request_wins_if_both_a_stop_and_a_restart_are_requested() {
+fn latest_stop_or_restart_request_takes_effect() {
     use EndReason::{Kill, Restart, Stop};
     let table = [
         ([Stop, Restart], NextStep::StartByCall),

@@ -14,8 +14,8 @@ use super::containers::Containers;
 use super::engine::Engine;
 use crate::container::{ContainerError, ContainerState};
 
-/// The locations of a container's files. If the container is stopped, it cannot start until this
-/// value is dropped.
+/// The locations of a container's files. While this value exists, a stopped container cannot be
+/// started.
 #[derive(Debug)]
 pub struct FoundFiles {
     /// Host PID of the container's first process. `/proc/PID/root` shows the container's files with
@@ -74,7 +74,7 @@ impl Containers {
             current.record.is_transient && current.run.stage == RunStage::None
         };
         if needs_run {
-            // The runtime creates the files of a transient container together with its first run.
+            // A transient container has no files until the runtime creates it, so create it now.
             self.engine.prepare_run(&container).await?;
         }
         let (run, home, record) = {
@@ -131,7 +131,8 @@ impl Containers {
         if !is_transient || !has_ended || !home.join("upper").exists() {
             return Ok(false);
         }
-        // Delete `work` first. If `work` exists, the next start assumes that `upper` exists, too.
+        // Delete `work` first. Otherwise an interruption could leave `work` without `upper`, and
+        // the next start assumes that `upper` exists whenever `work` does.
         for part in ["work", "upper"] {
             self.engine.machine.discard(home.join(part)).await?;
         }

@@ -36,7 +36,7 @@ impl Engine {
         }
         self.index.lock().reserve_name(name, container.id.as_str())?;
         let renamed = self.replace_record(&container, Record { name: name.to_owned(), ..old.clone() }).await;
-        // If the new record could not be stored, the container keeps its old name.
+        // Release the name that is now unused: the old one on success, the new one on failure.
         let unused = if renamed.is_ok() { &old.name } else { name };
         self.index.lock().release_name(unused, container.id.as_str());
         renamed?;

@@ -15,9 +15,9 @@ use crate::network::{NetworkRequest, NetworksError};
 /// Allocates addresses on overlay networks for standalone containers.
 #[async_trait]
 pub trait ClusterNetworks: Debug + Send + Sync {
-    /// Reserves the addresses of a container on the requested network. Returns the network, the
-    /// addresses and the DNS names that the runtime should set. Returns `None` if the cluster has
-    /// no such network. A second call keeps the addresses, and replaces the DNS names.
+    /// Reserves addresses for a container on the requested network. Returns the endpoint (network,
+    /// addresses and DNS names) for the runtime, or `None` if the cluster has no such network. A
+    /// repeated call keeps the addresses but replaces the DNS names.
     ///
     /// # Errors
     /// A message that says why the container cannot use the network, and what the user can do.
@@ -67,7 +67,8 @@ impl Attachments {
         let cluster = self.cluster.lock().clone();
         let (Some(cluster), Some(network_id)) = (cluster, self.network_id(id, request)) else { return Ok(()) };
         let renamed = cluster.attach(id, name, request).await;
-        // If the container exited meanwhile, `attach` has reserved its addresses again. Free them.
+        // If the container exited during the call, `attach` has reserved its addresses a second
+        // time. Free them, so that they do not leak.
         if self.network_id(id, request).is_none() {
             cluster.detach(id, &network_id).await;
         }
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_name_of_a_container_is_sent_only_to_its_cluster_networks() {
+    async fn renaming_a_container_notifies_only_its_cluster_networks() {
         let (attachments, cluster) = (Attachments::default(), Arc::new(FakeCluster::default()));
         let shared: Arc<dyn ClusterNetworks> = Arc::<FakeCluster>::clone(&cluster);
         *attachments.cluster.lock() = Some(shared);

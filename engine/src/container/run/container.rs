@@ -142,8 +142,9 @@ impl CurrentState {
         StoredState { lifecycle: self.lifecycle.clone(), health: self.health.clone() }
     }
 
-    /// Returns a receiver that fires when the event `awaited` happens. The waiter list is bounded,
-    /// because each waiter needs an open connection and connections are limited.
+    /// Returns a receiver that is notified when the event `awaited` happens. The list of waiters
+    /// needs no limit of its own, because each waiter holds a connection and the number of
+    /// connections is limited.
     pub(super) fn wait_for(&mut self, awaited: Awaited) -> oneshot::Receiver<WaitedExit> {
         self.waiting.retain(|(_, client)| !client.is_closed());
         let (client, receiver) = oneshot::channel();
@@ -171,8 +172,8 @@ impl CurrentState {
         receiver
     }
 
-    /// Removes and returns the clients that wait for the next start. If the caller drops a returned
-    /// entry without answering, the client gets an error.
+    /// Takes the clients that are waiting for the next start. The caller should answer each of
+    /// them: a client whose entry is dropped gets an error.
     pub(super) fn take_clients(&mut self) -> Vec<WaitingClient> {
         std::mem::take(&mut self.attaching)
     }

@@ -79,8 +79,8 @@ impl RecordStore {
         Ok(store)
     }
 
-    /// Creates the directory for transient containers. A reboot removes this directory, so its
-    /// presence tells a later daemon that the machine has not rebooted.
+    /// Creates the directory for transient containers. The directory also serves as a marker: a
+    /// reboot removes it, so a daemon that finds it knows that the machine has not rebooted.
     pub(super) fn mark_opened(&self) -> Result<(), ContainerError> {
         make_private_dir(&self.run)
     }
@@ -166,10 +166,9 @@ impl RecordStore {
         let (dir, home) = (self.transient_dir(id), self.transient_home(id));
         fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;
         fs::rename(temporary_home, &home).map_err(file_error("move", temporary_home))?;
-        // Remove the marker that overlayfs leaves in its work directory for an unsynced layer. The
-        // kernel refuses to mount the layer again while the marker exists. Removing it is safe:
-        // unsynced data is lost only if the machine crashes, and a reboot removes this container
-        // anyway.
+        // Remove the overlayfs work directory. It contains a marker for an unsynced layer, and the
+        // kernel refuses to mount such a layer again. Removing the marker is safe: unsynced data is
+        // lost only if the machine crashes, and a reboot removes this container anyway.
         let work = home.join("work");
         match fs::remove_dir_all(&work) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", &work)(error)),
@@ -205,8 +204,8 @@ impl RecordStore {
     fn load_durable(&self, id: &str) -> Option<StoredContainer> {
         let dir = self.durable_home(id);
         if !dir.join(RECORD_FILE).exists() {
-            // The creation of this container was interrupted. If the directory contains other
-            // files, `remove_dir` fails and the files stay.
+            // There is no record, so the container's creation was interrupted. Remove the
+            // directory. `remove_dir` fails if it contains other files, so those are never deleted.
             let _ = fs::remove_file(dir.join(RECORD_FILE).with_extension("new"));
             if let Err(error) = fs::remove_dir(&dir) {
                 tracing::warn!(container.id = %id, %error, "a directory without the record of a container is ignored");

@@ -94,8 +94,8 @@ impl Engine {
         }
     }
 
-    /// Protects the image of a container from removal. Does nothing if [`Record::has_early_run`] is
-    /// true, because the runtime then protects the image.
+    /// Protects a container's image from removal. Does nothing for swarm tasks (see
+    /// [`Record::has_early_run`]), because the runtime already protects their images.
     pub(super) async fn keep_image(&self, record: &Record, is_running: bool) {
         if record.has_early_run() {
             return;

@@ -134,8 +134,7 @@ impl Containers {
         let image = self.make_image(&container, request).await;
         if pauses
             && let Err(error) = self.unpause(&container.id).await
-            // If the container has ended meanwhile, it is no longer paused, so no warning is
-            // needed.
+            // Warn only if the container is still paused. It may have exited in the meantime.
             && self.get(&container.id).is_ok_and(|container| container.state == ContainerState::Paused)
         {
             tracing::warn!(container.id = container.id, %error, "a container is still paused after its commit");
@@ -230,8 +229,8 @@ fn add_layer(files: &ContainerFiles, images: &ImageStore, new: NewLayer) -> Resu
         drop(reader);
         let written = writing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         match written {
-            // The image store failed before it had read the whole layer, so the writing thread
-            // failed, too. Return the error of the image store, because it is the cause.
+            // If the image store fails early, the writer thread fails too. Return the image store's
+            // error, because it is the root cause.
             Err(FilesError::Output { .. }) if image.is_err() => Ok(image?),
             written => written.map_err(ContainerError::from).and_then(|()| Ok(image?)),
         }

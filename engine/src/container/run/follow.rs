@@ -49,8 +49,8 @@ impl Engine {
         }
     }
 
-    /// Records the exit of a run, removes the run, and publishes the events in Docker's order. Then
-    /// informs the waiting clients.
+    /// Records that the container's program has exited, and removes this run from the runtime. Then
+    /// publishes the events in Docker's order, and notifies the waiting clients.
     async fn record_exit(&self, container: &Container, exit: &ContainerExit) -> NextStep {
         let (record, mut lifecycle) = {
             let current = container.current();

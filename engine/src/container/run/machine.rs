@@ -52,8 +52,8 @@ pub(super) trait Machine: Debug + Send + Sync {
     async fn processes(&self, id: &ContainerId) -> Result<Vec<ProcessInfo>, RuntimeError>;
 
     async fn image(&self, reference: &str) -> Result<Image, ImageError>;
-    /// Protects the image of a container from removal until [`Self::release_image`] is called. Must
-    /// be called again when the container starts or ends, because `is_running` then changes.
+    /// Protects a container's image from removal until [`Self::release_image`] is called. Call this
+    /// again whenever the container starts or exits, to update `is_running`.
     async fn keep_image(&self, container: &str, image: &str, is_running: bool) -> Result<(), ImageError>;
     fn release_image(&self, container: &str);
 

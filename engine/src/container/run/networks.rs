@@ -243,8 +243,8 @@ fn with_hostname(record: &Record, request: &NetworkRequest) -> NetworkRequest {
     request
 }
 
-/// Stores the new endpoints and ports of a running container. If the container has just ended, this
-/// is not an error: the next run reads its networks from the record.
+/// Stores the new endpoints and ports of a running container. Ignores the error if the container
+/// has just exited, because the next start reads the networks from the container's record.
 fn update_run(container: &Container, changed: Result<ContainerInfo, RuntimeError>) -> Result<(), ContainerError> {
     let info = match changed {
         Err(RuntimeError::WrongState { .. }) => return Ok(()),

@@ -52,8 +52,8 @@ impl Engine {
             self.remove_leftover(&id, volumes).await;
         }
         self.machine.unmount_unused_volumes().await;
-        // Stopped containers may be started only by the first daemon start after a reboot. This
-        // marker lets the daemon tell a later restart from that first start.
+        // Write a marker, so that the next daemon knows that it is not the first one since boot.
+        // Only the first daemon after a reboot may start stopped containers.
         self.records.mark_opened()?;
         for (container, next) in adopted.into_iter().flatten() {
             match next {
@@ -109,7 +109,7 @@ impl Engine {
         let second = self.records.transient_home(&record.id);
         match record.is_transient {
             true if second.exists() => second,
-            // `spec.home` is set only if the container has no stored record.
+            // Only an adopted container that had no stored record has `spec.home` set.
             true => record.config.spec.home.clone().unwrap_or_else(|| self.machine.temporary_home(id)),
             false => self.records.durable_home(&record.id),
         }
@@ -200,16 +200,16 @@ impl Engine {
     }
 }
 
-/// Returns whether a container was fully created. This matters for transient containers without
-/// `auto_remove`, which are created in the runtime right away. If the runtime does not have such a
-/// container (`has_run` is false), its creation was interrupted.
+/// Returns `false` if the container's creation was interrupted. This can be detected for transient
+/// containers without `auto_remove`, because they are created in the runtime right away. `has_run`
+/// says whether the runtime has the container.
 fn is_complete(record: &Record, has_run: bool) -> bool {
     has_run || !record.is_transient || record.config.auto_remove
 }
 
-/// Computes the lifecycle of a transient container from the runtime's information. If `auto_remove`
-/// is set, an exit is not recorded here. The daemon handles that exit later, and then removes the
-/// container.
+/// Computes a transient container's lifecycle from the runtime's information. If `auto_remove` is
+/// set and the program has exited, the result omits the exit. The daemon then handles the exit
+/// later, and removes the container.
 fn transient_lifecycle(run: Option<&ContainerInfo>, auto_remove: bool) -> Lifecycle {
     let mut lifecycle = Lifecycle::default();
     let Some(run) = run.filter(|run| run.status != ContainerStatus::Created) else { return lifecycle };

@@ -53,8 +53,8 @@ impl Engine {
         container: &Arc<Container>,
         by_user: bool,
     ) -> Result<(), ContainerError> {
-        // Store the new state before starting the program. If the daemon or the machine crashes
-        // now, the next daemon applies the restart policy.
+        // Store the state as "running" before starting the program. If the daemon or the machine
+        // crashes during the start, the next daemon then applies the restart policy.
         let (record, mut started) = {
             let current = container.current();
             (current.record.clone(), current.lifecycle.clone())
@@ -188,9 +188,9 @@ impl Engine {
         self.start_checks(container);
     }
 
-    /// Cleans up after a failed start: removes the container's run from the runtime. The run of a
-    /// transient container is kept, because it owns the container's files. Such a run stays until
-    /// the container is started again or removed.
+    /// Cleans up after a failed start by removing the container from the runtime. A transient
+    /// container stays in the runtime, because the runtime owns its files. It stays there until it
+    /// is started again or removed.
     async fn undo_start(&self, container: &Container) {
         let (record, was_prepared) = {
             let mut current = container.current();

@@ -25,8 +25,8 @@ impl Engine {
     ) -> Result<bool, ContainerError> {
         let found = self.end_run(&container, &request, EndReason::Stop).await?;
         if container.current().record.config.auto_remove {
-            // Another tokio task may hold this lock while removing the container. Wait for that
-            // removal, so that a new container can use the same name afterwards.
+            // With `auto_remove`, another tokio task may be removing the container and holding this
+            // lock. Wait for it, so that the name is free when `stop` returns.
             drop(container.change.lock().await);
         }
         Ok(found != RunAtStop::None)

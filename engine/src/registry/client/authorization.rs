@@ -21,8 +21,8 @@ use crate::registry::url::resolve;
 /// Maximum size of a token service response in bytes. Tokens have a few kilobytes.
 const TOKEN_REPLY_BYTES_MAX: usize = 256 << 10;
 
-/// How long the client caches a Basic authentication challenge and sends the password with each
-/// request. After this time, it sends the password only if the registry asks again.
+/// How long the client remembers that a registry uses Basic authentication. During this time, it
+/// sends the password with every request. Afterwards, it waits for the registry to ask again.
 const BASIC_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The token cache that all pulls share.

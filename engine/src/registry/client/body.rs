@@ -106,8 +106,8 @@ pub(super) struct FileProgress {
 }
 
 impl FileProgress {
-    /// Waits for the response. Returns `None` if the server neither reads more of the upload nor
-    /// responds before the timeout.
+    /// Waits for the response to an upload. Returns `None` on timeout. The timeout restarts
+    /// whenever the upload makes progress.
     pub(super) async fn wait<T>(mut self, answer: impl Future<Output = T>, read_timeout: Duration) -> Option<T> {
         tokio::pin!(answer);
         loop {
@@ -117,7 +117,7 @@ impl FileProgress {
                 tokio::select! {
                     biased;
                     answer = &mut answer => Some(answer),
-                    // This cannot fail, because the payload keeps a sender.
+                    // `changed` cannot fail, because the payload keeps the sender alive.
                     Ok(()) = self.sent.changed() => None,
                 }
             };

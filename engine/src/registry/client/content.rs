@@ -16,9 +16,8 @@ use crate::registry::retry::Backoff;
 /// Maximum size of a manifest or a configuration in bytes. Registries accept no larger manifests.
 const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 
-/// Minimum number of bytes that a connection must deliver to count as progress. Progress resets the
-/// count of failed attempts. Without this minimum, a server that sends one byte per connection
-/// would be retried forever.
+/// Minimum number of bytes that a download attempt must receive to reset the retry counter. Without
+/// this minimum, a server that sends one byte per connection would be retried forever.
 const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
 impl RegistrySession {
@@ -88,8 +87,8 @@ impl RegistrySession {
         while transfer.offset < size_bytes && !pieces.is_closed() {
             let before = transfer.offset;
             let Err(error) = self.continue_download(layer, &mut transfer).await else { continue };
-            // Retry if some bytes have already arrived, because the registry was reachable a moment
-            // ago.
+            // Treat "unreachable" as temporary if part of the layer has already arrived, because
+            // the registry was reachable a moment ago.
             let is_away = before > 0 && matches!(error, RegistryError::Unreachable { .. });
             if !error.is_temporary() && !is_away {
                 return Err(error);
@@ -117,8 +116,8 @@ impl RegistrySession {
         }
         let response = self.get(&format!("/v2/{}/blobs/{layer}", self.repository), &headers).await?;
         let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
-        // Number of bytes to skip. A server may ignore the range and send the layer from its
-        // beginning again.
+        // Number of bytes to skip because they were already received. A server may ignore the
+        // `Range` header and send the whole layer again.
         let mut repeated = transfer.offset;
         if response.status() == StatusCode::PARTIAL_CONTENT {
             let start = format!("bytes {}-", transfer.offset);

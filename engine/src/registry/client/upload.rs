@@ -18,8 +18,8 @@ use crate::registry::retry::Backoff;
 /// a file is sent again from its beginning.
 const SINGLE_REQUEST_BYTES_MAX: u64 = 1 << 20;
 
-/// Minimum number of bytes that an attempt must send to count as progress. Downloads have the same
-/// limit.
+/// Minimum number of bytes that an upload attempt must send to reset the retry counter. Downloads
+/// use the same value.
 const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
 const NO_URL: &str = "it names no valid URL for an upload";
@@ -148,14 +148,14 @@ impl RegistrySession {
                 furthest = offset;
                 backoff.reset();
             } else if matches!(error, RegistryError::Interrupted { .. }) {
-                // A proxy that refuses a large request can reset the connection before its 413
-                // response arrives. So try smaller parts.
+                // The cause may be a proxy that rejects large requests: it can reset the connection
+                // before its 413 response arrives. So retry with smaller parts.
                 part_bytes = self.http.part_bytes;
             }
             let Some(delay) = backoff.next(error.retry_after(), chance()) else { return Err(error) };
             tracing::debug!(blob = %source.digest, %error, offset, "an upload was interrupted; continuing");
             tokio::time::sleep(delay).await;
-            // The upload may have completed, with only the final response lost.
+            // The upload may have succeeded even though the final response was lost.
             if next.is_none() && self.has_blob(source.digest).await? {
                 return Ok(());
             }

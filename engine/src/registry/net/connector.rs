@@ -31,9 +31,9 @@ use super::certificates::TlsSettings;
 use crate::registry::settings::RegistrySettings;
 use crate::registry::url::{is_encrypted, port};
 
-/// Timeout for one DNS lookup. The C library would wait up to 10 seconds for each name server that
-/// does not answer. On a node without internet access, every task that needs a registry waits for
-/// this timeout, so it must be short.
+/// Timeout for one DNS lookup. Without it, the C library would wait up to 10 seconds for each
+/// unresponsive name server. The timeout must be short, because on a node without internet access
+/// it delays every task that needs a registry.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Total timeout for connecting to a server, even if several of its addresses are tried.
@@ -189,7 +189,8 @@ async fn lookup(url: &Uri) -> Result<Vec<SocketAddr>, RegistryConnectError> {
     Ok(found.map_err(|_| RegistryConnectError::LookupTime)?.map_err(RegistryConnectError::Lookup)?.collect())
 }
 
-/// Returns a connector that tries exactly these addresses, IPv4 and IPv6 in parallel.
+/// Returns a connector that uses only `addresses`, without another DNS lookup. It tries IPv4 and
+/// IPv6 in parallel.
 fn http_connector(
     addresses: Vec<SocketAddr>,
 ) -> HttpConnector<

@@ -10,8 +10,7 @@ use crate::registry::client::RegistrySession;
 use crate::registry::credentials::Credentials;
 use crate::registry::error::{RegistryError, SearchError};
 
-/// Placeholder for the operating system in an index entry that is a build attestation, not an
-/// image.
+/// The operating system name that marks an index entry as a build attestation rather than an image.
 const UNKNOWN: &str = "unknown";
 
 /// The manifest or index that an image name refers to in its registry.
@@ -73,7 +72,8 @@ impl Registries {
     ) -> Result<Vec<ImageReference>, RegistryError> {
         let registry = self.sessions(name, credentials).pop().expect("the registry itself comes last");
         let repository = name.repository();
-        // A malicious registry could send a tag that makes the name point to another repository.
+        // Skip invalid tags. A malicious registry could send a tag that makes the image name point
+        // to another repository.
         let with_tag =
             |tag: &String| ImageReference::parse(&format!("{repository}:{tag}")).ok().filter(|name| name.tag() == tag);
         Ok(registry.tags().await?.iter().filter_map(with_tag).collect())

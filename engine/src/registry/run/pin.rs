@@ -18,8 +18,8 @@ const RESOLVE_TIME_MAX: Duration = Duration::from_secs(20);
 /// The exact image to which an image name refers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PinnedImage {
-    /// `NAME@DIGEST` for an image from a registry, or the id of an image that exists only on this
-    /// machine. Empty if the content is unknown, or if the name already contains a digest.
+    /// The pinned reference: `NAME@DIGEST` for an image from a registry, or the image id for a
+    /// local-only image. Empty if the name could not be resolved or already contains a digest.
     pub content: String,
     /// A warning for the user if the registry was asked but gave no answer.
     pub warning: Option<String>,
@@ -32,9 +32,9 @@ impl Registries {
         Digest::parse(&self.pin(&name.familiar(), None, false).await.content).ok()
     }
 
-    /// Resolves an image name to the exact image that it refers to now. Normally asks the registry.
-    /// Uses the local image instead if that image did not come from a registry, if `ask_registry`
-    /// is false, or if the registry does not answer.
+    /// Resolves an image name to the exact image that it refers to now, normally by asking the
+    /// registry. The local image is used instead in three cases: it did not come from a registry,
+    /// `ask_registry` is `false`, or the registry request fails.
     pub async fn pin(&self, image: &str, credentials: Option<&Credentials>, ask_registry: bool) -> PinnedImage {
         let Some(name) = ImageReference::parse(image).ok().filter(|name| name.digest().is_none()) else {
             return PinnedImage::default();

@@ -29,8 +29,8 @@ pub struct PushedImage {
     pub digest: Digest,
     /// Size of the manifest in bytes.
     pub size_bytes: u64,
-    /// The digest of the index, if the image was pulled from a multi-platform index. The push
-    /// includes only one platform, because this machine does not have the other platforms.
+    /// The digest of the multi-platform index from which the image was pulled, if any. Only one
+    /// platform of that index is pushed, because this machine does not have the others.
     pub index: Option<Digest>,
 }
 
@@ -145,7 +145,8 @@ impl LayerPush<'_> {
         let _permit = self.registries.layers.acquire().await.expect("the semaphore is never closed");
         self.set_state(LayerState::Preparing);
         let layer = self.outgoing.layers()[self.index].clone();
-        // The token grants access only to the repositories in `sources`.
+        // Copy the layer only from a repository in `sources`, because the access token covers no
+        // others.
         let other = source(self.name, &layer).filter(|other| self.sources.contains(other));
         let outgoing = Arc::clone(self.outgoing);
         let packed = blocking(move || outgoing.pack(&layer)).await?;

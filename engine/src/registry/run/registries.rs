@@ -21,9 +21,9 @@ use crate::registry::error::RegistryError;
 use crate::registry::progress::PullProgress;
 use crate::registry::settings::{RegistrySettings, registry_endpoint};
 
-/// Maximum number of layers that are downloaded and unpacked in parallel, across all pulls.
-/// Parallelism helps because one layer uses only one CPU and rarely the full bandwidth. More than
-/// four layers would only compete for the disk.
+/// Maximum number of layers that are downloaded and unpacked in parallel, across all pulls. A
+/// single layer uses only one CPU, and rarely saturates the network. With more than four, the
+/// layers would only compete for the disk.
 const LAYERS_MAX: usize = 4;
 
 /// Pulls images from registries. All clones share the running pulls, the tokens and the limits.

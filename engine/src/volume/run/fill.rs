@@ -22,9 +22,10 @@ const INCOMPLETE: &str = ".skep-incomplete";
 const COMPLETE: &str = ".skep-complete";
 
 impl Volumes {
-    /// Fills an empty volume with the image's directory `path`, including its owner and mode.
-    /// `layers` are the image's layer directories, lowest first. Returns false without copying if
-    /// the volume contains files, the volume is read-only, or the image has no such directory.
+    /// Copies the image's directory `path` into an empty volume, with the directory's owner and
+    /// mode. `layers` are the image's layer directories, lowest first. Returns false without
+    /// copying if the volume contains files, the volume is read-only, or the image has no such
+    /// directory.
     ///
     /// # Errors
     /// If the volume does not exist, or if a file cannot be copied. The volume is then still empty.

@@ -301,7 +301,7 @@ fn bind_volume_can_be_filled_from_the_image() {
     let volumes = machine.open();
     let source = machine.dir.path().join("source");
     fs::create_dir(&source).unwrap();
-    // A container could create such a symbolic link in the volume.
+    // Simulate a container that plants a symbolic link in the volume.
     symlink("/", source.join(".skep-complete")).unwrap();
     let options = [("type", "none"), ("o", "bind"), ("device", source.to_str().unwrap())];
     volumes.create(with_options("bind", &options)).unwrap();

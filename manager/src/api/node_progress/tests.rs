@@ -11,8 +11,8 @@ fn reasons(progress: &pb::NodeProgress) -> Vec<(String, u32, &str)> {
     progress.moves.iter().map(|at| (at.service_name.clone(), at.slot, at.reason.as_str())).collect()
 }
 
-/// Returns a cluster with two nodes and a service. The service has one task, which runs on the
-/// first node. That node is being drained.
+/// Returns a cluster with two nodes. The first node runs a service's only task and is being
+/// drained.
 fn drained() -> (World, ServiceId, Vec<skep_proto::model::TaskId>) {
     let mut world = World::new(1);
     let service = world.create(replicated(1));
@@ -34,7 +34,7 @@ fn replace(world: &mut World, service: ServiceId, old: skep_proto::model::TaskId
 }
 
 #[test]
-fn progress_of_a_paused_node_is_reported_as_complete() {
+fn pausing_a_node_completes_immediately() {
     let mut world = World::new(2);
     let service = world.create(replicated(2));
     world.task(service, Slot::Replica(1));
@@ -111,7 +111,7 @@ fn drain_is_reported_as_complete_if_the_node_is_down() {
 }
 
 #[test]
-fn activation_of_a_node_is_complete_when_its_global_tasks_are_running() {
+fn node_activation_waits_until_global_tasks_are_running() {
     let mut world = World::new(1);
     let service = world.create(spec(Mode::Global));
     assert_eq!((progress_of(&world, 1).starting, progress_of(&world, 1).converged), (1, false));
@@ -125,7 +125,7 @@ fn activation_of_a_node_is_complete_when_its_global_tasks_are_running() {
 }
 
 #[test]
-fn activation_of_a_node_is_incomplete_while_a_global_task_is_stopping() {
+fn node_activation_waits_for_a_global_task_that_is_stopping() {
     let mut world = World::new(1);
     let service = world.create(spec(Mode::Global));
     let task = world.task(service, Slot::Node(node_id(1)));

@@ -22,8 +22,8 @@ use crate::sys;
 /// retried. After the last attempt, the call fails, and the client should read the object again.
 pub(super) const TRIES_MAX: u32 = 8;
 
-/// Maximum number of list entries to build each time the state is locked for reading. Building them
-/// takes a fraction of a millisecond.
+/// Maximum number of list entries that are built under one read lock on the state. Building this
+/// many takes less than a millisecond.
 pub(super) const PAGE_MAX: usize = 256;
 
 /// Selects the tasks whose logs a user wants to read. Also holds the options of the request.
@@ -83,8 +83,8 @@ impl ControlService {
         Self { store, logs, own, peers, backups: Arc::new(Semaphore::new(BACKUPS_MAX)) }
     }
 
-    /// Returns the request message if the caller may manage the cluster. At this point, the
-    /// `forward` module has already routed the call to the leader and ensured that its state is up
+    /// Returns the request message if the caller may manage the cluster. Before this runs, the
+    /// `forward` module has routed the call to the leader and ensured that the leader's state is up
     /// to date.
     fn authorize<T>(&self, request: Request<T>) -> Result<T, ApiError> {
         let caller = Caller::of(request.extensions());

@@ -17,8 +17,8 @@ use crate::api::{ApiError, lookup};
 use crate::store::{Change, ProposeError, Refusal, State, Store, Topics, Transaction};
 use crate::sys;
 
-/// Maximum number of objects to convert each time the state is locked for reading. The number is
-/// low because a config can be one megabyte in size.
+/// Maximum number of objects that are converted under one read lock on the state. The limit is low
+/// because a config can be as large as one megabyte.
 const PAGE_MAX: usize = 16;
 
 /// Maximum number of changes that are queued for a slow client. While the queue is full, further

@@ -19,13 +19,13 @@ use crate::balance::{self, Move};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
 use crate::sys;
 
-/// Number of services whose tasks are counted each time the state is locked for reading. The number
+/// Maximum number of services whose tasks are counted under one read lock on the state. The limit
 /// is low because one service can have 100,000 tasks.
 const SERVICES_PAGE_MAX: usize = 1;
 /// Maximum number of progress messages that are queued for a slow client. Progress is computed only
 /// when the queue is not full, so a slow client gets fewer messages instead of stale messages.
 pub(super) const PROGRESS_MAX: usize = 1;
-/// The pause after a progress report is this many times the CPU time that the report took. This
+/// Ratio between the pause after a progress report and the CPU time spent on that report. The pause
 /// limits the load from clients that watch very large services.
 const PAUSE_FACTOR: u32 = 10;
 

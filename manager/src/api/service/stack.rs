@@ -70,9 +70,9 @@ async fn propose_stack(
     }
 }
 
-/// Returns whether the store refused the plan because the plan is stale. A missing object also
-/// counts as stale: the leader may have deleted it after planning, to finish an earlier stack
-/// removal.
+/// Returns whether the store refused the plan because the plan is stale. This includes "missing
+/// object" errors: the cleanup of an earlier stack removal may have deleted the object after the
+/// plan was made.
 fn is_outdated(refusal: &Refusal) -> bool {
     matches!(
         refusal,

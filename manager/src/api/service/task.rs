@@ -79,9 +79,10 @@ fn has_labels(service: &Service, wanted: &[String]) -> bool {
     })
 }
 
-/// Returns a task's list entry. Hides ended tasks of removed services, because they can make
-/// `docker stack rm --detach=false` hang. That command polls the list and counts the responses that
-/// contain an ended task. It never finishes once this count exceeds the number of remaining tasks.
+/// Returns a task's list entry, or `None` for an ended task of a removed service. Listing such
+/// tasks can make `docker stack rm --detach=false` hang. That command polls the list and counts
+/// each response that contains an ended task. If its count ever exceeds the number of remaining
+/// tasks, it never finishes.
 fn listed_entry_with_spec(state: &State, leader_state: &LeaderState, id: TaskId) -> Option<pb::TaskEntry> {
     let task = state.task(id)?;
     let is_removed = state.service(task.service).is_none_or(|service| service.removing);

@@ -24,7 +24,8 @@ impl JobCount {
     pub fn of(state: &State, service: &Service) -> Option<Self> {
         let mut status = service.job_status.clone()?;
         let (mut running, mut desired) = (0, 0);
-        // Count again only for unfinished runs. The stored numbers of the other runs are final.
+        // Recount the tasks of unfinished runs only. For finished runs, the stored counts are
+        // final.
         for run in status.runs.iter_mut().filter(|run| matches!(run.state, RunState::Running | RunState::Replaced)) {
             let iteration = run.iteration;
             let has_succeeded =

@@ -242,7 +242,7 @@ fn pause_after_failure(world: &mut World, service: ServiceId, task: TaskId) {
 }
 
 #[test]
-fn progress_of_a_paused_update_shows_how_many_tasks_are_running_or_stopping() {
+fn paused_update_reports_its_running_and_stopping_tasks() {
     let mut world = World::new(1);
     let (service, tasks) = running(&mut world, 2);
     let paused = |world: &World| service_progress(&world.state, &LeaderState::default(), service).paused;

@@ -26,7 +26,7 @@ pub struct StackAdvance {
     pub cleanup: Vec<Change>,
     /// The changes that are proposed as one transaction after the cleanup.
     pub changes: Vec<Change>,
-    /// The failure that caused the rollback, if `changes` is a rollback.
+    /// If `changes` rolls the stack back, this is the failure that caused the rollback.
     pub failure: Option<String>,
 }
 
@@ -86,8 +86,9 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     }
     let is_waiting = !rollout.waiting.is_empty() || !rollout.deferred.is_empty();
     let has_converged = failed.is_none() && !is_waiting && watched.iter().all(|(_, progress)| progress.converged);
-    // A failed revision can still complete later, but only while the services have the specs of
-    // that revision. It stays failed if a later `service update` repaired the services.
+    // A failed revision can still be marked complete later, but only if the services still have its
+    // specs. If a `service update` changed the specs to repair the services, the revision stays
+    // failed.
     let has_own_specs = || {
         let live = StackDraft::new(state, name, seed).live_revision(now);
         stack.revisions.last().is_some_and(|newest| newest.snapshot == live.snapshot)
@@ -121,9 +122,9 @@ fn handle_failure(
     }
 }
 
-/// Returns whether the newest revision is the stack's first deploy and created all its services. A
-/// rollback must not remove services that existed before the deploy. They may be in use, even if
-/// their own deploy never completed.
+/// Returns whether the newest revision is the stack's first deploy and created all its services.
+/// This check keeps a rollback from removing services that existed before the deploy. Such services
+/// may be in use, even if their own deploy never completed.
 fn is_first_deploy(draft: &StackDraft<'_>, stack: &StackContent) -> bool {
     let [only] = &stack.revisions[..] else { return false };
     draft.live.values().all(|service| service.meta.created_at.0 >= only.created_at)

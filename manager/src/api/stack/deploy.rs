@@ -145,13 +145,13 @@ impl StackDraft<'_> {
     }
 }
 
-/// Copies some values from the current spec to the new spec. A Compose file does not contain these
-/// values, so each deploy would otherwise reset them.
+/// Copies the values that a Compose file cannot set, such as the force-update counter, from the
+/// current spec to the new spec. Otherwise each deploy would reset them.
 fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     spec.task.force_update = live.task.force_update;
     let (before, container) = (&live.task.container, &mut spec.task.container);
-    // Keep the running image if the names differ only by the default tag or the digest, which the
-    // `docker` command adds. Such a difference must not replace the tasks.
+    // The `docker` command adds the default tag and the digest to image names. If that is the only
+    // difference, keep the current image name, so that the tasks are not replaced.
     if is_same_image_name(&live.labels, &before.image, &container.image) {
         match before.image.split_once('@') {
             None => container.image.clone_from(&before.image),

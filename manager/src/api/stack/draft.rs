@@ -26,8 +26,7 @@ pub struct StackTransaction {
     pub plan: pb::StackPlan,
 }
 
-/// The position of a change in the transaction. Each stage frees or creates something that later
-/// stages need.
+/// Orders the changes in a transaction. Earlier stages free or create what later stages need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
     /// Networks whose subnets the user has chosen. These networks come first, so that the store
@@ -36,7 +35,7 @@ pub(super) enum Stage {
     Objects,
     Removals,
     Updates,
-    /// Updates that take a port from another service of the stack.
+    /// Service updates that publish a port that another service of the stack used before.
     PortMoves,
     Creations,
     Logins,
@@ -173,7 +172,8 @@ impl<'a> StackDraft<'a> {
         service
     }
 
-    /// Removes or keeps the existing services that are not part of the requested stack.
+    /// Handles the existing services that are missing from the requested stack. Removes them if
+    /// `removes` is set, and otherwise keeps them.
     pub(super) fn handle_other_services(&mut self, removes: bool) {
         for (key, service) in self.live.clone() {
             let name = service.spec.name.as_str();
@@ -204,7 +204,8 @@ impl<'a> StackDraft<'a> {
                     | Refusal::File(FileError::Missing { .. })
                     | Refusal::Network(NetworkRefusal::Missing(_))
             );
-            // Skip missing-object errors: the plan already reports their root cause.
+            // Skip a "missing object" error if the plan already has a problem, which is its root
+            // cause.
             let is_known = |problem: &pb::StackProblem| is_missing || (problem.subject == subject && !problem.missing);
             if !self.plan.problems.iter().any(is_known) {
                 self.refuse(subject, &refusal);
@@ -355,7 +356,7 @@ fn with_specs<'s>(revision: pb::StackRevision, specs: impl Iterator<Item = &'s S
     for spec in specs {
         objects.extend(super::objects::used_by(spec).map(|(_, id)| id.to_bytes()));
         let mut recorded = pb::ServiceSpec::from(spec);
-        // A replica count that the autoscaler has chosen must not count as a change of the stack.
+        // Record the minimum replica count, so that autoscaling does not count as a stack change.
         if let Some(autoscale) = &spec.autoscale {
             recorded.mode = Some(Mode::Replicated { replicas: autoscale.min_replicas }.into());
         }
@@ -365,7 +366,7 @@ fn with_specs<'s>(revision: pb::StackRevision, specs: impl Iterator<Item = &'s S
     pb::StackRevision { snapshot, objects: objects.into_iter().collect(), ..revision }
 }
 
-/// Returns the ports that the spec publishes and that other services currently use.
+/// Returns the ports that the spec wants to publish but that other services already use.
 fn port_owners<'s>(
     state: &'s State,
     spec: &'s ServiceSpec,

@@ -11,15 +11,14 @@ use super::draft::{StackDraft, Stage, belongs_to};
 use crate::api::{ApiError, network};
 use crate::store::Change;
 
-/// This label stores an object's name from the Compose file. When the content of a secret changes,
-/// the secret gets a new name in the cluster, but the label stays the same.
+/// Label that stores the name that an object has in the Compose file. When a secret's content
+/// changes, the secret gets a new name in the cluster, but this label stays the same.
 pub(super) const NAME_LABEL: &str = "skep.stack.name";
 
 /// The kinds of objects that a stack can have.
 pub(super) const KINDS: [ObjectKind; 3] = [ObjectKind::Network, ObjectKind::Secret, ObjectKind::Config];
 
-/// The objects of a stack. The key is the object's kind and its name in the request. The value is
-/// the object's id and its name in the cluster.
+/// Maps each stack object's kind and requested name to its id and its actual name in the cluster.
 pub(super) type ObjectNames = BTreeMap<(ObjectKind, String), (ObjectId, String)>;
 
 /// Returns the objects that a stored spec refers to.

@@ -17,8 +17,8 @@ use super::draft::{StackDraft, keep_scaled_replicas};
 use super::progress::is_satisfied;
 use crate::store::{Change, State};
 
-/// Label that makes a pre-start job run again when its service changes. The value is a hash of the
-/// service's task spec, so a new task spec also changes the job.
+/// Label on a pre-start job that holds a hash of its service's task spec. When that spec changes,
+/// the label changes too, which makes the job run again.
 const HASH_LABEL: &str = "skep.stack.pre-start-hash";
 
 impl StackDraft<'_> {

@@ -10,15 +10,15 @@ use super::draft::services_of;
 use crate::api::service_progress::service_progress;
 use crate::store::{LeaderState, State};
 
-/// The pause after a stack check is this many times as long as the check itself. This limits the
+/// Ratio between the pause after a stack check and the duration of that check. The pause limits the
 /// load during a very large deploy, because a check reads all tasks of the stack.
 const PAUSE_FACTOR: u32 = 10;
 
 /// Upper limit for the time that a check needs for one service or task.
 const ITEM_COST_MAX: Duration = Duration::from_micros(5);
 
-/// Returns how long to pause after a stack check. `cost` is the check's duration. On a busy
-/// machine, most of that can be time spent waiting for a CPU. So `cost` is capped according to the
+/// Returns how long to pause after a stack check that took the time `cost`. On a busy machine,
+/// `cost` can be mostly time spent waiting for a CPU, so it is capped. The cap grows with the
 /// number of tasks and services.
 #[must_use]
 pub fn pause_after_check(state: &State, cost: Duration) -> Duration {
@@ -79,8 +79,8 @@ pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) ->
     }
 }
 
-/// Returns a failure message if a task has failed after the update stopped monitoring it, and is
-/// not restarted. The service will then never converge, although its status shows no failure.
+/// Returns a failure message if a task failed after the update's monitoring period and will not be
+/// restarted. In that case the service never converges, although its status shows no failure.
 fn late_failure(progress: &pb::ServiceProgress) -> Option<String> {
     let error = progress.slots.iter().map(|slot| slot.error.as_str()).find(|error| !error.is_empty());
     let reason = || format!("a task has ended and is not restarted: {}", error.unwrap_or("no reason is known"));
@@ -105,10 +105,10 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
     is_met || (dependency.optional && failure(&progress, false).is_some())
 }
 
-/// Tells the user whether this deploy restarts a failed, paused update. Returns `None` if there is
-/// no such update, or if the deploy changes the task spec. Any change to the service restarts the
-/// update, even one that only undoes a `service scale`. This is needed because a deploy cannot
-/// succeed while the update is paused.
+/// Returns a notice for the user if the service has a failed, paused update. The notice says
+/// whether this deploy restarts the update. Returns `None` if the deploy changes the task spec.
+/// Because a deploy cannot succeed while the update is paused, any change to the service restarts
+/// it. This includes a change that only undoes a `service scale`.
 pub(super) fn pause_notice(live: &Service, spec: &ServiceSpec) -> Option<String> {
     let (name, update) = (&spec.name, live.update_status.as_ref()?);
     let has_failed = update.replaces && update.state == model::UpdateState::Paused && update.failure.is_some();

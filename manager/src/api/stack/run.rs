@@ -115,7 +115,7 @@ async fn propose(store: &Store, stack: (&str, u64), step: StackAdvance) -> Resul
             }
             Ok(())
         }
-        // The state has changed in the meantime. That change starts another round.
+        // The plan is stale. No retry is needed, because the state change triggers another round.
         (Err(ProposeError::Refused(Refusal::Stale { .. })), _) => Ok(()),
         (Err(error @ (ProposeError::Refused(_) | ProposeError::TooLarge { .. })), Some(failure)) => {
             let change = give_up(&store.read(), stack, &failure, &error.to_string());

@@ -322,7 +322,7 @@ fn new_service_gets_no_task_until_its_dependency_is_running() {
 }
 
 #[test]
-fn deploy_fails_if_a_dependency_fails_after_its_monitor_period() {
+fn late_failure_of_a_dependency_fails_the_deploy() {
     for (end, wanted) in [(TaskState::Failed, StackState::Failed), (TaskState::Complete, StackState::Completed)] {
         let mut world = world();
         let migration = edited(service("migration", "v1"), |spec| {
@@ -392,7 +392,7 @@ fn plan_warns_about_settings_that_have_no_effect() {
 }
 
 #[test]
-fn plan_says_whether_a_failed_update_will_restart() {
+fn plan_shows_whether_a_paused_update_will_be_retried() {
     let mut world = world();
     let deploy = |web| pb::DeployStackRequest { no_rollback: true, ..request(vec![web]) };
     world.deploy(&deploy(service("web", "v1")));
@@ -405,7 +405,7 @@ fn plan_says_whether_a_failed_update_will_restart() {
 }
 
 #[test]
-fn unchanged_secret_with_roll_on_change_causes_no_update_on_redeploy() {
+fn redeploying_an_unchanged_secret_causes_no_rolling_update() {
     let (mut world, mut request) = (world(), with_secret("one", "v1"));
     let web = request.spec.as_mut().unwrap().services[0].spec.as_mut().unwrap();
     web.task.as_mut().unwrap().container.as_mut().unwrap().secrets[0].roll = true;
@@ -447,7 +447,7 @@ fn rollback_of_the_first_deploy_keeps_existing_secrets() {
 }
 
 #[test]
-fn stack_is_not_rolled_back_if_rollback_is_disabled_or_every_deploy_failed() {
+fn automatic_rollback_must_be_enabled_and_needs_a_successful_deploy() {
     let mut world = world();
     let failing = request(vec![service("a", "v1"), service("b", "bad")]);
     world.deploy(&pb::DeployStackRequest { no_rollback: true, ..failing });

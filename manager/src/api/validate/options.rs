@@ -250,7 +250,7 @@ fn is_size(text: &str) -> bool {
     let text = text.trim().to_ascii_lowercase();
     let text = text.strip_suffix("ib").or_else(|| text.strip_suffix('b')).unwrap_or(&text);
     let number = text.strip_suffix(['k', 'm', 'g']).unwrap_or(text);
-    // Nodes parse at most three decimal places, and the size must be at least one byte.
+    // The smallest size is one byte, or 0.001 of a unit: nodes parse at most three decimal places.
     let smallest = if number == text { 1.0 } else { 0.001 };
     let number = number.trim();
     number.starts_with(|first: char| first.is_ascii_digit())
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_are_invalid_on_every_node_are_refused() {
+    fn invalid_container_options_are_refused() {
         let cases: [(Edit, &str); 18] = [
             (|spec| spec.sysctls = [("vm.max_map_count".into(), "1".into())].into(), "set it on the nodes"),
             (|spec| spec.ulimits = vec![Ulimit { name: "nofile".into(), soft: -1, hard: 5 }], "soft limit"),

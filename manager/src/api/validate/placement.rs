@@ -33,8 +33,8 @@ fn rules(part: &Placement) -> Result<(), Invalid> {
     part.spread.iter().try_for_each(|key| spread(key))
 }
 
-/// Checks that the combined constraints allow at least one node role and one of the service's
-/// platforms.
+/// Checks that the constraints, taken together, exclude neither all node roles nor all platforms of
+/// the service.
 fn can_match(part: &Placement) -> Result<(), Invalid> {
     let mut roles = vec![NodeRole::Worker, NodeRole::Manager];
     let mut platforms: Vec<_> = part.platforms.iter().collect();

@@ -41,7 +41,7 @@ mod tests {
     type Mistake = fn(&mut ServiceSpec, &mut Autoscale);
 
     #[test]
-    fn rollback_failure_action_cannot_be_rollback() {
+    fn failed_rollback_cannot_trigger_another_rollback() {
         let mut spec = replicated(1);
         spec.rollback.failure_action = FailureAction::Rollback;
         assert!(check(&spec).unwrap_err().to_string().contains("use pause or continue"));

@@ -88,7 +88,7 @@ fn port_can_be_published_on_one_ipv4_and_one_ipv6_address() {
 }
 
 #[test]
-fn host_port_is_refused_if_autoscaled_replicas_could_share_a_node() {
+fn autoscaled_replicas_cannot_share_a_host_port() {
     let check = |max_replicas: Option<u32>, per_node: u32| {
         with(|spec| {
             spec.mode = Mode::Replicated { replicas: 1 };
@@ -248,7 +248,7 @@ fn environment_that_is_too_large_after_expansion_is_refused() {
 }
 
 #[test]
-fn expanded_hostname_must_fit_the_length_limit_on_every_eligible_node() {
+fn hostname_template_is_checked_against_every_eligible_node() {
     let mut world = crate::fixture::World::new(2);
     let long = "n".repeat(60);
     world.edit_node(1, |node| node.description.hostname.clone_from(&long));

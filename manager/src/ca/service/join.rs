@@ -57,9 +57,9 @@ impl CaService {
 
     /// Returns a new node, and the changes that must be written together with it.
     ///
-    /// A request without a token never creates a node. It comes from a machine that lost its token
-    /// in a power failure. The machine only wants to know whether its interrupted join has created
-    /// a node.
+    /// A request without a token never creates a node. Such a request comes from a machine that
+    /// lost its token when a power failure interrupted its join. It only asks whether that join
+    /// created a node.
     async fn new_node(
         &self,
         cluster: &Cluster,
@@ -110,8 +110,8 @@ fn attempt_of(bytes: &[u8]) -> Result<Option<JoinAttempt>, CaError> {
     }
 }
 
-/// Returns the node that an earlier join request created, updated with the description and the key
-/// from the current request.
+/// Returns the node from an earlier join request, after updating its description and key from the
+/// current request.
 fn existing_node(
     cluster: &Cluster,
     request: &pb::JoinRequest,

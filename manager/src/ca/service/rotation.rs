@@ -61,8 +61,8 @@ impl CaService {
         self.rotation_progress()
     }
 
-    /// Returns the nodes that the new rotation will not wait for. These are the nodes that are down
-    /// and were already abandoned by an earlier rotation.
+    /// Returns the nodes that the new rotation will not wait for. A node is included if an earlier
+    /// rotation abandoned it and it is down now.
     fn nodes_to_abandon(&self, cluster: &Cluster) -> BTreeSet<NodeId> {
         let down: Vec<_> = {
             let state = self.store.read();
@@ -84,8 +84,8 @@ impl CaService {
         let states = stream::unfold((service, watch, WatchPhase::First), |(service, mut watch, phase)| async move {
             match phase {
                 WatchPhase::First => {}
-                // Use a timeout to poll the cluster state. Only that state shows when the rotation
-                // has ended, and not every state change triggers a notification here.
+                // Poll with a timeout. The end of the rotation shows only in the cluster state, and
+                // a state change does not always wake this watcher.
                 WatchPhase::Next => drop(tokio::time::timeout(REFRESH, watch.changed()).await),
                 WatchPhase::Over => return None,
             }

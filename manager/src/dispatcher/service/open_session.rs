@@ -117,8 +117,8 @@ impl OpenSession {
 
     pub(super) async fn run(mut self) -> SessionEnd {
         self.check_clock(self.clock_ms, 0, self.opened_at);
-        // Create this future once per session, not once per event. Each new future must register in
-        // a waiter list that all sessions share.
+        // Create this future once per session, not once per event. Creating it is costly, because
+        // it must register in a waiter list that all sessions share.
         let (handle, stop, dispatcher) =
             (Arc::clone(&self.handle), self.channels.stop.clone(), self.dispatcher.clone());
         let mut closed =
@@ -208,7 +208,7 @@ impl OpenSession {
             tracing::warn!(node.id = %self.node, wait_ms = millis(wait), "a node sends too much; the leader reads from it less often");
         }
         self.paused_until = Some(now + wait);
-        self.handle.pause_silence();
+        self.handle.pause_timeout();
     }
 
     async fn handle_message(&mut self, message: pb::AgentMessage) -> Result<(), SessionEnd> {
@@ -254,7 +254,7 @@ impl OpenSession {
         match action {
             SessionAction::KeepStatuses(statuses) => self.dispatcher.store.update_statuses(statuses),
             SessionAction::KeepUsage(report) => self.dispatcher.store.record_usage(self.node, report),
-            SessionAction::ReportWaits => self.handle.pause_silence(),
+            SessionAction::ReportWaits => self.handle.pause_timeout(),
             SessionAction::PartRefused(why) => {
                 tracing::warn!(node.id = %self.node, why, "part of a node's message was refused");
                 self.charge(REFUSAL_PRICE);
@@ -267,7 +267,8 @@ impl OpenSession {
                 let _ = self.channels.events.send(SessionEvent::Described { node: self.node, description }).await;
             }
             SessionAction::ConfirmLeadership(seq) => {
-                // If the channel is full, the agent asks again with its next heartbeat.
+                // If the channel is full, drop the request. The agent asks again with its next
+                // heartbeat.
                 let _ = self.channels.confirmations.try_send((Arc::clone(&self.handle), seq));
             }
             SessionAction::End(end) => return Err(end),

@@ -13,8 +13,8 @@ pub(super) fn clean_up(view: &PlannerView<'_>, status: &JobStatus, slots: &[Slot
         let goal = move |(index, task)| stop_task(task, desired_end(view, status, tasks, index)?);
         tasks.all.iter().copied().enumerate().filter_map(goal)
     });
-    // Take one more change than the plan has room for. The plan then notices that work is left, and
-    // another plan is scheduled.
+    // Take one change more than fits into the plan. The overflow tells the plan that work is left,
+    // so that it schedules another plan.
     let changes = changes.take(draft.changes_left() + 1).collect();
     draft.add_independent(changes, || "the job no longer needs some tasks".to_owned());
 }
@@ -36,9 +36,9 @@ fn desired_end(
     (has_lost_slot || is_surplus(view, task, &tasks.all[index + 1..])).then_some(DesiredState::Remove)
 }
 
-/// Returns whether an ended task exceeds the task history limit. The newest task and the successful
-/// task of each slot and job run are always kept, because they show whether the slot needs another
-/// task.
+/// Returns whether an ended task exceeds the task history limit. For each slot and job run, two
+/// tasks are always kept: the newest one and the successful one. They show whether the slot needs
+/// another task.
 fn is_surplus(view: &PlannerView<'_>, task: &Task, newer: &[&Task]) -> bool {
     if newer.is_empty() || !task.status.state.is_terminal() || task.status.state == TaskState::Complete {
         return false;

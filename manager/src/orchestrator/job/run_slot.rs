@@ -23,10 +23,9 @@ pub(super) struct RunSlot<'a> {
 pub(super) enum RunSlotState<'a> {
     /// The slot needs a task.
     Vacant,
-    /// The slot has a task that should be running. That task may already have ended without
-    /// success.
+    /// The slot has a task whose desired state is running. The task may already have failed.
     Active(&'a Task),
-    /// The slot needs another task after its last task has stopped.
+    /// The slot's last task is stopping. After that, the slot needs a new task.
     Stopping,
     /// A task has succeeded.
     Done,

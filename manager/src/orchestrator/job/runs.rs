@@ -27,9 +27,9 @@ const SMALL_RUN_MAX: u32 = 64;
 /// takes much less time.
 const MISSED_AFTER: Duration = Duration::from_secs(60);
 
-/// Largest expected clock skew between two leaders. If a new leader's clock is behind, the stored
-/// time of the next run seems too far in the future. Recomputing that time could repeat a run, so
-/// the leader does it only if the difference exceeds this limit.
+/// Largest expected clock skew between two leaders. The stored time of the next run is recomputed
+/// only if it is too far in the future by more than this limit. A smaller error may just mean that
+/// the new leader's clock is behind, and recomputing would then repeat a run.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 /// Plans a job.
@@ -44,8 +44,8 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
     let nothing = JobIndex::default();
     let skipped = skipped.unwrap_or(&nothing);
     history::clean_up(view, stored, &slots, draft);
-    // Start no new task until all leftover tasks of finished job runs were told to stop. A new task
-    // waits only for stopping tasks, so it would otherwise run alongside them.
+    // Create no new task until all leftover tasks of finished job runs were told to stop. Otherwise
+    // both would run at once, because a new task waits only for tasks that are stopping.
     let must_stop = |task: &&Task| task.is_live() && !stored.run(task.job_iteration).is_some_and(JobRun::is_active);
     if slots.iter().any(|tasks| tasks.all.iter().any(must_stop)) {
         return;
@@ -68,8 +68,8 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
 }
 
 /// Returns the slots that a plan must read, in order. During a large job run, skips the finished
-/// slots and also returns the [`JobIndex`] that describes them. No slot is skipped while a deleted
-/// run still has tasks, because the plan must delete those tasks.
+/// slots and also returns the [`JobIndex`] that describes them. Exception: if tasks of a deleted
+/// run remain, returns all slots, because the plan must delete those tasks.
 pub(in super::super) fn read_slots<'a>(
     view: &PlannerView<'a>,
     status: &JobStatus,
@@ -122,9 +122,9 @@ impl<'a> RunPlanner<'a> {
         Self { view, run, slots, skipped }
     }
 
-    /// Plans the next step of a job run. If the run's status changes, returns the updated run and
-    /// the changes that must be committed with it. Otherwise adds the next step of each slot to
-    /// `draft`, and returns `None`.
+    /// Plans the next step of a job run. If the run's status changes, returns the updated run,
+    /// together with other changes for the same transaction. Otherwise adds the next step of each
+    /// slot to `draft`, and returns `None`.
     fn plan(&self, draft: &mut PlanDraft) -> Option<(JobRun, Vec<Change>)> {
         if !self.run.is_active() {
             return self.reopened().map(|run| (run, Vec::new()));
@@ -247,8 +247,8 @@ impl<'a> RunPlanner<'a> {
         self.view.state.node(node).map_or(Eligibility::Ineligible, |node| eligibility(self.view, node))
     }
 
-    /// Returns whether the job run must wait for a task of this slot. The run waits if the node's
-    /// daemon is restarting, or if the task has started on a node that is now paused. The run does
+    /// Returns whether the job run must wait for a task of this slot. The run still waits if the
+    /// node's daemon is restarting, or if the node was paused after the task had started. It does
     /// not wait for a node that is down.
     fn is_open(&self, slot: &RunSlot<'_>) -> bool {
         match (slot.state, self.eligibility(slot.tasks.slot)) {
@@ -303,8 +303,8 @@ impl<'a> RunPlanner<'a> {
             }
             _ => usize::MAX,
         };
-        // Take one more change than the plan has room for. The plan then notices that work is left,
-        // and another plan is scheduled.
+        // Take one change more than fits into the plan. The overflow tells the plan that work is
+        // left, so that it schedules another plan.
         let count = free.min(draft.changes_left() + 1);
         let new = |vacant| slot::fill(self.view, vacant, Some(&read_slot(self.view, vacant)), draft);
         let changes = self.vacant().take(count).map(new).map(|change| in_run(change, self.run.iteration)).collect();
@@ -335,7 +335,7 @@ fn advance_schedule(view: &PlannerView<'_>, status: &mut JobStatus) {
     status.next_run_at = schedule.next_after(now);
 }
 
-/// Returns whether all scheduled starts from the time `due` until now were missed.
+/// Returns whether the job has missed every scheduled start between `due` and `now`.
 fn is_missed(schedule: &Schedule, due: Moment, now: Moment) -> bool {
     let earliest = now - MISSED_AFTER;
     due <= earliest && schedule.next_after(earliest).is_none_or(|latest| latest > now)

@@ -141,7 +141,7 @@ fn drain_respects_min_available_if_the_cluster_is_full() {
 }
 
 #[test]
-fn completed_replicas_are_ignored_when_min_available_is_a_percentage() {
+fn min_available_percentage_ignores_completed_replicas() {
     let mut spec = with_minimum(4, MinAvailable::Percent(50));
     spec.task.restart.condition = RestartCondition::None;
     let (mut world, service) = World::up(1, spec);

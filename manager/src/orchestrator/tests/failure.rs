@@ -101,7 +101,7 @@ fn failure_action_is_triggered_when_the_failure_ratio_is_exceeded() {
 }
 
 #[test]
-fn failure_of_an_update_is_cleared_when_the_replica_recovers() {
+fn update_clears_its_failure_when_the_replica_recovers() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Continue));
     world.update(service, image("bad"));
     world.run_for(service, 1, is_bad);

@@ -50,7 +50,7 @@ fn paused_node_does_not_get_a_new_global_task() {
 
 /// Swarm rule 34.
 #[test]
-fn node_that_comes_back_keeps_its_global_task() {
+fn node_keeps_its_global_task_after_an_outage() {
     let (mut world, service) = World::up(2, spec(Mode::Global));
     let before: Vec<_> = world.running(service).iter().map(|task| task.id).collect();
     world.set_node_state(1, NodeState::Down);

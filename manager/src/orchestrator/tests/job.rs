@@ -201,7 +201,7 @@ fn losing_a_node_is_not_a_job_failure() {
 }
 
 #[test]
-fn replacement_task_of_a_job_is_stopped_if_the_original_task_succeeds() {
+fn job_stops_the_replacement_if_the_original_task_succeeds() {
     let (mut world, service) = start(2, job(1, 1));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -213,7 +213,7 @@ fn replacement_task_of_a_job_is_stopped_if_the_original_task_succeeds() {
 }
 
 #[test]
-fn unneeded_replacement_task_is_counted_towards_the_concurrency_limit() {
+fn job_concurrency_limit_includes_unneeded_replacement_tasks() {
     let (mut world, service) = start(2, job(1, 2));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -266,7 +266,7 @@ fn global_job_runs_once_on_every_node() {
 }
 
 #[test]
-fn global_job_accepts_a_success_that_is_reported_after_a_node_outage() {
+fn global_job_accepts_a_late_success_from_a_recovered_node() {
     let (mut world, service) = start(2, spec(Mode::GlobalJob));
     let [first, second] = [1, 2].map(|node| world.state.tasks_on(node_id(node)).next().unwrap().id);
     world.set_node_state(2, NodeState::Down);

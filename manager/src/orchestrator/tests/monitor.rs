@@ -231,7 +231,7 @@ fn monitor_period_restarts_after_a_leader_change() {
 }
 
 #[test]
-fn update_does_not_fail_while_another_node_may_accept_the_rejected_task() {
+fn update_tolerates_a_rejected_task_until_all_nodes_reject_it() {
     let (mut world, service) = (World::new(2), None::<ServiceId>);
     let service = service.unwrap_or_else(|| world.create(watched(1, false)));
     let refuse = |world: &mut World, node: u32| {
@@ -357,10 +357,10 @@ fn one_on_each_of_four() -> (World, ServiceId) {
     (world, service)
 }
 
-/// Tests losing a node during an update. First adds replicas that fit on no node (`more` is their
-/// number), and starts an update. After `turns` rounds, calls the function `lose` for the node with
-/// the number `lost`. If the flag `again` is set, starts a second update. Returns how many tasks
-/// with the newest spec finally run on the other nodes.
+/// Simulates the loss of a node during an update. Adds `more` replicas that fit on no node, and
+/// starts an update. After `turns` rounds, calls `lose` to take away node number `lost`. If `again`
+/// is set, then starts a second update. Returns how many tasks with the newest spec finally run on
+/// the remaining nodes.
 fn lose_in_an_update(
     lose: fn(&mut World, u32),
     (lost, more, turns): (u32, u32, u32),
@@ -468,7 +468,7 @@ fn start_first_update_waits_for_a_slow_scheduler() {
 /// Swarm rule 24. Docker Swarm ignores the parallelism when it updates a global task on a returning
 /// node (weakness O19).
 #[test]
-fn node_that_comes_back_is_updated_despite_an_earlier_task_failure() {
+fn global_update_reaches_a_recovered_node_despite_a_task_failure() {
     let (mut world, service) = up_for_a_minute(3, ServiceSpec { mode: Mode::Global, ..watched(1, false) });
     world.set_node_state(3, NodeState::Down);
     let on = |world: &World, node| world.state.tasks_on(node_id(node)).last().unwrap().id;

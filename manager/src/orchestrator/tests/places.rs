@@ -56,7 +56,7 @@ fn update_with_exchanged_nodes() -> (World, ServiceId, NodeId) {
 }
 
 #[test]
-fn tasks_without_a_node_are_counted_towards_update_parallelism() {
+fn update_parallelism_includes_unassigned_tasks() {
     let (mut world, service, _) = update_with_exchanged_nodes();
     run_without_scheduler(&mut world, service);
     assert_eq!(serving(&world, service), 2);
@@ -84,7 +84,7 @@ fn update_waits_for_capacity_even_without_task_history() {
 }
 
 #[test]
-fn unstarted_task_on_a_lost_node_is_counted_towards_update_parallelism() {
+fn update_parallelism_includes_unstarted_tasks_on_lost_nodes() {
     let (mut world, service) =
         World::up(3, ServiceSpec { mode: Mode::Replicated { replicas: 2 }, ..one_on_each_node(1) });
     let free = (1..=3).find(|node| world.state.tasks_on(node_id(*node)).next().is_none()).unwrap();
@@ -107,7 +107,7 @@ fn slots_that_are_still_starting_count_towards_update_parallelism() {
     tasks[..2].iter().for_each(|task| world.report(*task, TaskState::Running));
     let nowhere = Constraint::new("node.hostname", true, "nowhere");
     world.update(service, |spec| spec.task.placement.constraints.push(nowhere));
-    // The other two tasks start before the plan is committed, so their slots keep the old spec.
+    // Start the other two tasks between planning and commit, so that their slots keep the old spec.
     let seed = world.seed();
     let outdated = plan(&world.state, service, (world.now, world.led_since), seed);
     tasks[2..].iter().for_each(|task| world.report(*task, TaskState::Running));
@@ -149,7 +149,7 @@ fn stale_plan_is_refused_after_parallelism_is_lowered() {
 }
 
 #[test]
-fn update_respects_parallelism_after_a_stale_plan_to_scale_down_is_refused() {
+fn stale_scale_down_plan_does_not_violate_update_parallelism() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -161,7 +161,7 @@ fn update_respects_parallelism_after_a_stale_plan_to_scale_down_is_refused() {
 }
 
 #[test]
-fn global_task_is_counted_towards_parallelism_while_its_node_is_disconnected() {
+fn update_parallelism_includes_global_tasks_on_disconnected_nodes() {
     let (mut world, service) = World::up(3, ServiceSpec { mode: Mode::Global, ..replicated(0) });
     world.update(service, |spec| spec.task.force_update += 1);
     world.plan_all(service);
@@ -193,7 +193,7 @@ fn update_respects_its_parallelism_despite_a_slow_leader_clock() {
 }
 
 #[test]
-fn update_respects_parallelism_after_an_unschedulable_task_times_out() {
+fn scheduling_timeout_does_not_violate_update_parallelism() {
     let mut world = World::new(3);
     let service = world.create(one_on_each_node(1));
     world.plan_all(service);

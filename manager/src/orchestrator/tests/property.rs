@@ -274,8 +274,8 @@ proptest! {
         world.update(service, |spec| {
             spec.task.restart.condition = RestartCondition::Any;
             spec.task.restart.max_attempts = None;
-            // A rollback may have lowered `force_update`, so incrementing it might repeat an
-            // earlier value.
+            // Use a value that has never occurred. An increment could repeat one, because a
+            // rollback may have lowered `force_update`.
             spec.task.force_update = u64::MAX;
         });
         recover(&mut world, service);

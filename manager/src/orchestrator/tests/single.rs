@@ -28,7 +28,7 @@ fn orphan_tasks_on(world: &mut World, node: u32) {
 }
 
 #[test]
-fn replacement_for_a_lost_single_writer_task_waits_until_that_task_has_stopped() {
+fn single_writer_service_never_replaces_a_task_that_may_still_run() {
     let (mut world, service) = World::up(2, single_writer(1));
     world.set_node_state(1, NodeState::Down);
     world.settle(service);
@@ -46,7 +46,7 @@ fn replacement_for_a_lost_single_writer_task_waits_until_that_task_has_stopped()
 }
 
 #[test]
-fn lost_single_writer_task_blocks_its_replacement_even_if_it_never_started() {
+fn single_writer_service_also_waits_for_a_lost_unstarted_task() {
     let mut world = World::new(2);
     let service = world.create(single_writer(1));
     world.plan_all(service);
@@ -75,7 +75,7 @@ fn single_writer_task_survives_a_short_outage_of_its_node() {
 }
 
 #[test]
-fn update_of_a_single_writer_service_completes_after_a_lost_node_comes_back() {
+fn single_writer_update_completes_after_a_node_outage() {
     let (mut world, service) = World::up(2, single_writer(1));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -95,7 +95,7 @@ fn update_of_a_single_writer_service_completes_after_a_lost_node_comes_back() {
 }
 
 #[test]
-fn outdated_replacement_task_is_deleted_when_the_lost_node_comes_back() {
+fn outdated_replacement_is_deleted_when_the_lost_node_recovers() {
     let (mut world, service) = World::up(2, single_writer(1));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);
@@ -110,7 +110,7 @@ fn outdated_replacement_task_is_deleted_when_the_lost_node_comes_back() {
 }
 
 #[test]
-fn single_writer_task_on_a_drained_node_stops_before_its_replacement_starts() {
+fn drain_stops_a_single_writer_task_before_starting_its_replacement() {
     let (mut world, service) = World::up(2, single_writer(1));
     world.set_availability(1, Availability::Drain);
     world.plan_all(service);
@@ -135,7 +135,7 @@ fn drain_respects_min_available_for_a_single_writer_service() {
 }
 
 #[test]
-fn single_writer_task_is_moved_if_its_node_no_longer_satisfies_the_constraints() {
+fn single_writer_task_moves_when_its_node_violates_a_constraint() {
     let mut spec = single_writer(1);
     let constraint = Constraint::new("node.labels.off", false, "yes");
     spec.task.placement.constraints = vec![constraint];
@@ -149,7 +149,7 @@ fn single_writer_task_is_moved_if_its_node_no_longer_satisfies_the_constraints()
 }
 
 #[test]
-fn single_writer_service_waits_for_its_lost_task_after_scaling_down_and_up() {
+fn scaling_does_not_bypass_the_wait_for_a_lost_single_writer_task() {
     let (mut world, service) = World::up(2, single_writer(1));
     world.set_node_state(1, NodeState::Down);
     for replicas in [0, 1] {

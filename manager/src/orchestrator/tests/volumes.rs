@@ -109,7 +109,7 @@ fn slot_is_not_bound_to_a_node_that_rejected_its_first_task() {
 }
 
 #[test]
-fn slot_stays_bound_to_its_node_if_an_already_replaced_task_is_rejected() {
+fn rejecting_an_old_task_does_not_unbind_the_slot_from_its_node() {
     let (mut world, service) = start(0, None);
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
     world.plan_all(service);
@@ -124,7 +124,7 @@ fn slot_stays_bound_to_its_node_if_an_already_replaced_task_is_rejected() {
 }
 
 #[test]
-fn slot_stays_with_its_volumes_if_the_node_recovers_during_a_move() {
+fn slot_move_is_cancelled_if_the_original_node_recovers() {
     for history in [1, 5] {
         cancel_move_and_restart(history);
     }

@@ -28,9 +28,9 @@ const PURPOSE: &str = "skep raft data key";
 /// Maximum number of bytes that are read from a key file. A file with one sealed key has 68 bytes.
 const FILE_LEN_MAX: u64 = 1024;
 
-/// Maximum number of keys in the file. Old keys are removed after the next snapshot, so they
-/// accumulate only while no snapshot can be written. At this limit, no new key is added, and the
-/// newest key stays in use.
+/// Maximum number of keys in the file. Old keys are removed after the next snapshot, so they pile
+/// up only if snapshots keep failing. At this limit, no new key is added, and the newest key stays
+/// in use.
 const KEYS_MAX: usize = 16;
 
 /// Content of the key file.

@@ -22,10 +22,10 @@ use super::{RaftDir, StartMode, read_member, snapshot, sync_dir, wal};
 use crate::feature::check_level;
 use crate::store::{State, Store, Transaction, codec};
 
-/// Gap between the last known log index and the first index of the new epoch. Agents compare
-/// indexes to find the newer version of an object, so an index must never be reused. But the lost
-/// managers may have used indexes above the last known one. The gap covers 1,000 changes per second
-/// for 50 days.
+/// Gap between the last known log index and the first index of the new epoch. The gap skips any
+/// indexes that the lost managers may have used. An index must never be reused, because agents
+/// compare indexes to find the newer version of an object. The gap is enough for 50 days at 1,000
+/// changes per second.
 const INDEX_GAP: u64 = 1 << 32;
 
 /// The state from which a new epoch starts.

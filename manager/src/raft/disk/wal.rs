@@ -19,7 +19,7 @@ use super::{RaftDir, list, random, sync_dir};
 /// thousands of records.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
-/// Number of zero bytes that are preallocated ahead of the records. A record then overwrites
+/// Number of zero bytes that are preallocated after the last record. A new record then overwrites
 /// allocated blocks, so its sync need not update the file size. This halves the number of written
 /// bytes. Each preallocation costs one extra millisecond, about once in a thousand records.
 const ZEROED_AHEAD_BYTES: u64 = 1 << 20;
@@ -173,9 +173,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Continues the log in a new file. The new header contains the ordinal (sequence number) of
-    /// the next record. Recovery stops reading the old file at that ordinal, so it ignores any data
-    /// from a failed write.
+    /// Continues the log in a new file. The new file's header stores the ordinal (sequence number)
+    /// of the next record. This tells recovery where the old file ends, so that it ignores any data
+    /// left by a failed write.
     pub(in super::super) fn start_new_file(&mut self, dir: &RaftDir) -> Result<(), RaftError> {
         let active = ActiveSegment::create(dir, self.active.sequence + 1, self.next_ordinal, &mut self.reserve)?;
         let before = std::mem::replace(&mut self.active, active);
@@ -275,8 +275,8 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Reads and checks all log files. Ignores an unfinished last file, because the next new file
-/// replaces it.
+/// Reads and checks all log files. Ignores the last file if its creation was interrupted, because a
+/// new file will replace it.
 fn read_segments(dir: &Path) -> Result<Vec<RecoveredSegment>, RaftError> {
     let sequences: Vec<u64> = list(dir)?.iter().filter_map(|name| segment::sequence_of(name)).collect();
     let mut files: Vec<RecoveredSegment> = Vec::new();

@@ -32,10 +32,9 @@ pub(in crate::raft) struct LogLoss {
 }
 
 impl LogLoss {
-    /// Checks whether a message shows that this member has lost entries, and returns the loss.
-    /// `last_index` is the end of this member's log. In a heartbeat, the leader never sends a
-    /// commit index beyond the entries that this member acknowledged. So a commit index above
-    /// `last_index` proves that entries were lost.
+    /// Returns the loss if the message shows that this member has lost entries. The commit index in
+    /// a heartbeat never exceeds what this member has acknowledged. So if it is above `last_index`,
+    /// the end of this member's log, acknowledged entries were lost.
     pub(super) fn detect(message: &Message, last_index: u64) -> Option<Self> {
         let has_lost = message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last_index;
         has_lost.then_some(Self { acknowledged: message.commit, last_index, term: message.term })
@@ -59,8 +58,8 @@ impl LogLoss {
         !matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
     }
 
-    /// Returns the response that asks the leader for the missing entries. The response is the same
-    /// rejection that any member sends when its log is too short.
+    /// Returns the response that asks the leader for the missing entries. This is Raft's normal
+    /// rejection for a log that is too short.
     pub(super) fn rejection(self, heartbeat: &Message, last_term: u64) -> Message {
         Message {
             msg_type: MessageType::MsgAppendResponse,

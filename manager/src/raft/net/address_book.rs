@@ -9,8 +9,8 @@ use skep_proto::model::FeatureLevel;
 
 use crate::store::State;
 
-/// A feature level that a member has reported on an open stream. When this value is dropped, the
-/// address book removes the level.
+/// A guard for the feature level that a member has reported on an open stream. Dropping the guard
+/// removes the level from the address book.
 #[derive(Debug)]
 pub(in crate::raft) struct ReportedLevel {
     addresses: AddressBook,
@@ -62,8 +62,8 @@ impl AddressBook {
         }
     }
 
-    /// Stores the newest feature level that a member has reported on a new stream. The level is
-    /// used until the returned value is dropped, at the end of the stream.
+    /// Stores the newest feature level that a member has reported on a new stream. Returns a guard:
+    /// drop it when the stream ends, to remove the level.
     pub(in crate::raft) fn add_stream(&self, id: u64, newest: FeatureLevel) -> ReportedLevel {
         let stream = StreamId::next();
         self.newest_levels.lock().entry(id).or_default().insert(stream, newest);
@@ -78,8 +78,8 @@ impl AddressBook {
         self.newest_levels.lock().get(&id)?.values().min().copied()
     }
 
-    /// Records that a member has an incompatible feature level. Returns `true` if the member was
-    /// not marked yet.
+    /// Records that a member has an incompatible feature level. Returns `true` if this was not
+    /// already recorded.
     pub(in crate::raft) fn mark_incompatible(&self, id: u64) -> bool {
         self.incompatible.lock().insert(id)
     }
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_with_several_streams_is_assumed_to_have_the_lowest_of_their_feature_levels() {
+    fn address_book_uses_the_lowest_feature_level_of_all_open_streams() {
         let addresses = AddressBook::default();
         assert_eq!(addresses.newest_level(7), None);
         let (old, new) = (addresses.add_stream(7, FeatureLevel(1)), addresses.add_stream(7, FeatureLevel(2)));

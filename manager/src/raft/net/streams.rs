@@ -221,8 +221,8 @@ impl PeerContext {
             Some(status) if is_trust_mismatch(status) => {
                 self.config.store.set_trust_mismatch(to, self.config.store.outdated_root(status));
             }
-            // The connection broke before the other member could check our certificate. So we
-            // learned nothing new, and keep any certificate error from an earlier attempt.
+            // The connection broke before the other member could check our certificate. Keep any
+            // earlier certificate error, because this attempt says nothing about it.
             Some(status) if status.source().is_some() => {}
             _ => self.config.store.set_trust_mismatch(to, None),
         }
@@ -262,8 +262,8 @@ async fn send_snapshot(context: Arc<PeerContext>, dir: Arc<RaftDir>, message: Me
         }
     }
     let arrived = arrived.is_ok();
-    // This command must not be lost. The state machine sends nothing to the member until the result
-    // is known.
+    // Wait for queue space, because this command must not be lost. The state machine sends nothing
+    // more to the member until it gets the result.
     drop(context.commands.send(RaftCommand::SnapshotSent { to, arrived }).await);
 }
 

@@ -70,8 +70,8 @@ pub(super) struct RaftDriver {
     pub(super) options: RaftOptions,
     pub(super) raft_id: u64,
     ticks: u32,
-    /// When to check again whether a full disk has free space. `None` while the log's reserve file
-    /// is unused. That file holds spare space for a full disk.
+    /// Time of the next attempt to recreate the reserve file, which holds spare space for a full
+    /// disk. `None` if the reserve has not been used.
     pub(super) retry_reserve_at: Option<Instant>,
     /// Set if the member has stopped permanently because this Skep version is too old for the
     /// cluster state.
@@ -184,10 +184,10 @@ impl RaftDriver {
         }
     }
 
-    /// Advances the member's clock. A slow round can make the member miss ticks. A leader catches
-    /// up on them, up to one heartbeat interval. Otherwise its heartbeats would be late and cause
-    /// an election. A follower skips the missed ticks to avoid a false election timeout: the
-    /// leader's heartbeats may already be in its queue.
+    /// Advances the member's clock. If a slow round made the member miss ticks, a leader makes up
+    /// for them (at most one heartbeat interval), because late heartbeats would cause an election.
+    /// A follower drops the missed ticks, because the leader's heartbeats may already be in its
+    /// queue and it must not time out by mistake.
     fn handle_timer(&mut self, passed: Duration) {
         let is_up = matches!(self.state, MemberState::Running(_));
         if is_up && self.retry_reserve_at.is_some_and(|at| at <= Instant::now()) {
@@ -299,9 +299,9 @@ impl RaftDriver {
         self.drive();
     }
 
-    /// Applies the Raft timing from the cluster's settings by restarting the member with the same
-    /// log. A member that has just joined needs this step, because it does not know the timing
-    /// before its first snapshot arrives.
+    /// Applies the cluster's heartbeat interval and election timeout, by restarting the member with
+    /// the same log. This is needed after a join, because a new member learns these settings only
+    /// from its first snapshot.
     pub(super) fn apply_cluster_options(&mut self) {
         let options = self.store.read().cluster().map(|cluster| RaftOptions::from(cluster.spec.raft));
         let Some(options) = options.filter(|options| *options != self.options) else { return };
@@ -340,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raft_thread_runs_at_most_five_ticks_after_a_delay() {
+    fn delayed_raft_thread_runs_at_most_five_missed_ticks() {
         let ms = Duration::from_millis;
         for (passed, ticks) in [(0, 1), (20, 1), (39, 1), (40, 2), (99, 4), (100, 5), (60_000, 5)] {
             assert_eq!(ticks_due(ms(passed), ms(100)), ticks, "{passed} ms");

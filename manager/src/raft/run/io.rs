@@ -20,7 +20,7 @@ pub(super) struct DriverIo {
     pub(super) dir: Arc<RaftDir>,
     pub(super) wal: wal::Wal,
     peers: Option<PeerStreams>,
-    /// A received snapshot. The member will handle the Raft message for this snapshot next.
+    /// A received snapshot, held here until the member handles the Raft message that announces it.
     received: Option<Box<ReceivedSnapshot>>,
     /// Index and size of a newly installed snapshot. The Raft thread takes this value after the
     /// round.

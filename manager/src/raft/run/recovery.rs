@@ -46,8 +46,8 @@ pub(super) fn recovered_log(
     Ok(log)
 }
 
-/// Number of entries at the start of the log in which [`cluster_options`] looks for the cluster
-/// settings. Until the first snapshot, the settings are always in these entries.
+/// Number of initial log entries that [`cluster_options`] searches for the cluster settings. If
+/// there is no snapshot yet, the settings are always among these entries.
 const BOOTSTRAP_ENTRIES_MAX: u64 = 16;
 
 /// Returns the Raft timing from the cluster's settings, if this member knows them.

@@ -48,8 +48,9 @@ impl StatusReporter {
         self.report_leadership(state);
     }
 
-    /// Publishes the group if it has changed. The members' log positions change all the time. So if
-    /// nothing else has changed, publishing waits for the next tick (`ticked` is true).
+    /// Publishes the group if it has changed. Leader and membership changes are published at once.
+    /// The members' log positions change all the time, so they are published only on a timer tick
+    /// (when `ticked` is true).
     pub(super) fn report_group(&self, state: &MemberState, ticked: bool) {
         let MemberState::Running(member) = state else { return };
         let mut now = member.group();

@@ -23,7 +23,8 @@ const BATCH_MAX: usize = 4096;
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Maximum number of bytes that one round accepts from other members. The last message may exceed
-/// this limit. Even with the largest possible entry, the round still fits into one log record.
+/// this limit, but even if it holds the largest possible entry, all data of the round fits into one
+/// log record.
 const STEP_BYTES: usize = 16 << 20;
 
 /// Error message for a proposal that is refused because the manager's disk is full.
@@ -129,9 +130,9 @@ impl RaftDriver {
     fn receive(&mut self, received: Box<ReceivedSnapshot>) {
         self.drive();
         if !Arc::ptr_eq(&received.keys, &self.io.dir.keys()) {
-            // Discard the file. The data key changed during the transfer, and the file uses the old
-            // key, which will soon be removed. The sender will send the snapshot again, because
-            // this member still needs one.
+            // Discard the file, because it is encrypted with a data key that was replaced during
+            // the transfer and will soon be removed. The sender will send the snapshot again,
+            // because this member still needs one.
             return snapshot::discard(&received.path);
         }
         let message = received.message.clone();

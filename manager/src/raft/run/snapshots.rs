@@ -108,9 +108,9 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Returns whether a snapshot is needed to replace files that still use an old data key.
-    /// Replacing them can take several snapshots, because an old log file may contain entries that
-    /// are newer than the last snapshot.
+    /// Returns whether a snapshot is needed so that files with an old data key can be deleted. More
+    /// than one snapshot may be needed, because such a log file can contain entries that the last
+    /// snapshot does not cover.
     fn needs_snapshot_for_new_key(&self, entries: u64, io: &DriverIo) -> bool {
         io.dir.keys().has_old_keys() && (!self.has_new_key || (entries > 0 && io.wal.has_old_key()))
     }
@@ -152,7 +152,8 @@ impl SnapshotWriter {
             MemberState::Running(member) => member.machine_mut().log_mut(),
             MemberState::ReadOnly { log, .. } => &mut **log,
         };
-        // While this snapshot was being written, the member may have received a newer snapshot.
+        // Skip the compaction if the member received a newer snapshot while this one was being
+        // written.
         if written.index < log.last_snapshot().index {
             return Ok(());
         }

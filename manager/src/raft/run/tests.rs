@@ -143,7 +143,7 @@ async fn entries_after_a_snapshot_survive_a_restart() {
     }
     store.propose(with_node(made + 1)).await.unwrap();
     let snapshot = raft.status().snapshot;
-    // On a slow disk, many entries may have been added while the snapshot was written.
+    // Allow for entries that were added while the snapshot was written (many, on a slow disk).
     let behind = store.read().index() - snapshot;
     assert!(raft.status().log_bytes < (behind + 1) * (9 << 20), "entries in the snapshot are not counted");
     raft.shutdown().await;
@@ -160,9 +160,9 @@ async fn entries_after_a_snapshot_survive_a_restart() {
     assert!(matches!(refused, Err(RaftError::Snapshot { .. })), "{refused:?}");
 }
 
-/// Flips a bit in the newest snapshot. Also checks that all snapshot files are complete, and that
-/// no index is below `oldest`. There can be several files, because a member that finishes a
-/// snapshot during shutdown does not delete the previous one.
+/// Flips a bit in the newest snapshot. First checks that every snapshot file is complete and has an
+/// index of at least `oldest`. There can be several files, because the previous snapshot is not
+/// deleted if a new one finishes during shutdown.
 fn flip_the_middle_of_the_newest_snapshot(dir: &Path, oldest: u64) {
     let files: Vec<_> = std::fs::read_dir(dir.join("snap")).unwrap().map(|file| file.unwrap().path()).collect();
     let index = |file: &Path| index_of(file.file_name()?.to_str()?);
@@ -368,7 +368,7 @@ async fn interrupted_key_change_is_finished_after_a_restart() {
     store.propose(with_node(1)).await.unwrap();
     raft.shutdown().await;
     let (path, node_key) = (temp.path().join("key"), NodeKey::new([7; 32]));
-    // Replace the key, but omit all later steps, as if the manager had crashed.
+    // Simulate a crash right after the key was replaced: skip all later steps.
     let dir = RaftDir::open(temp.path(), StartMode::Resume, Some(&node_key)).unwrap();
     assert!(dir.set_key_sealed(&node_key, true).unwrap());
     drop(dir);

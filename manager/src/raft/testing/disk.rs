@@ -28,8 +28,8 @@ pub enum TornWrite {
     All,
     /// Only some sectors of the record remain. Sector `n` remains if bit `n % 64` is set.
     Sectors(u64),
-    /// The whole record remains, but with one flipped bit. The position of this bit is the given
-    /// number modulo the number of bits in the record.
+    /// The whole record remains, but one bit is flipped. The value selects the bit, modulo the
+    /// record's length in bits.
     BitFlipped(u64),
 }
 
@@ -42,8 +42,8 @@ pub enum BitFlipOutcome {
     Undetected,
 }
 
-/// The last `TAIL` log records are encoded in the real file format, so that tests can corrupt their
-/// bytes. A simulated crash interrupts the write of the last record.
+/// Number of records at the end of the log that are encoded in the real file format, so that tests
+/// can corrupt their bytes. A simulated crash interrupts the write of the last record.
 const TAIL: usize = 3;
 
 /// Durable data of one member. It survives a crash of the member.

@@ -26,8 +26,8 @@ const HEARTBEAT_TICKS: usize = 5;
 /// Heartbeats per election timeout.
 const ELECTION_HEARTBEATS: usize = 10;
 
-/// A message between two members. If the message announces a snapshot, this value also contains the
-/// snapshot.
+/// A message between two members. If the message announces a snapshot, the packet also carries the
+/// snapshot's data.
 #[derive(Clone, Debug)]
 pub struct RaftPacket {
     /// Raft id of the sender.
@@ -61,8 +61,8 @@ impl RaftPacket {
         self.ballot().is_some_and(|(_, candidate)| candidate == self.to)
     }
 
-    /// Returns the term and the candidate of the sender's vote, or `None` if the message contains
-    /// no vote. A vote request counts as the sender's vote for itself.
+    /// Returns the sender's vote as (term, candidate), or `None` if the message contains no vote. A
+    /// vote request counts as a vote for the sender itself.
     #[must_use]
     pub fn ballot(&self) -> Option<(u64, u64)> {
         let message = Message::parse_from_bytes(&self.message).ok()?;

@@ -60,8 +60,8 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
     Some(match (service, method) {
         ("Ca", "GetRoot" | "Join" | "Withdraw") => Some(CallerKind::Anonymous),
         ("Ca", "Renew") | ("Dispatcher", "Session") | ("LogBroker", "Listen" | "Publish") => Some(CallerKind::Worker),
-        // A node makes these calls only about itself. The worker role is enough, so a manager that
-        // was just demoted can still ask about its membership.
+        // These calls concern only the calling node. They accept the worker role, so that a manager
+        // that was just demoted can still ask about its membership.
         ("Membership", "Leave" | "Probe" | "GetRaftMembership") => Some(CallerKind::Worker),
         ("TaskAccess", _) => Some(CallerKind::Worker),
         ("Tunnels", _) => Some(CallerKind::Manager),
@@ -156,7 +156,8 @@ async fn every_rpc_accepts_only_its_allowed_callers() {
                 {
                     !matches!(code, Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented)
                 }
-                // The stream tells the node that it was removed.
+                // A removed node may open a session, because the session tells it about the
+                // removal.
                 Some(_) if kind == CallerKind::Removed && path == SESSION => code == Code::Ok,
                 Some(_) if kind == CallerKind::Anonymous => code == Code::Unauthenticated,
                 Some(_) => code == Code::PermissionDenied,

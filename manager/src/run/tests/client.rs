@@ -56,8 +56,8 @@ pub(super) struct Agent {
 }
 
 impl World {
-    /// Creates a cluster with one manager. With a short heartbeat period, the manager notices
-    /// silent nodes soon.
+    /// Creates a cluster with one manager. Pass a short `heartbeat` interval if the test needs
+    /// silent nodes to be detected quickly.
     pub(super) async fn new(heartbeat: Duration) -> Self {
         let options = ClusterOptions {
             spec: ClusterSpec { heartbeat, ..ClusterSpec::default() },

@@ -48,7 +48,8 @@ impl TestHost {
 pub(super) fn free_address() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let next = || {
-        // Processes that run at the same time start at different ports.
+        // Derive the first port from the process id, so that concurrent test processes use
+        // different ports.
         let offset = (std::process::id() % 100 * 200 + NEXT.fetch_add(1, Ordering::Relaxed)) % 20_000;
         SocketAddr::from((Ipv4Addr::LOCALHOST, 10_000 + u16::try_from(offset).unwrap()))
     };

@@ -25,7 +25,7 @@ async fn new_worker_is_stored_with_its_certificate() {
 }
 
 #[tokio::test]
-async fn joining_with_a_manager_token_does_not_yet_add_a_raft_member() {
+async fn manager_token_alone_does_not_make_a_node_a_raft_member() {
     let world = World::new(LONG_HEARTBEAT).await;
     let member = world.join_with(world.manager_token()).await;
     let node = world.store.read().node(member.id).cloned().unwrap();
@@ -190,8 +190,8 @@ async fn repeated_join_request_gets_the_same_node_id() {
     let token = token_for_one(&world).await;
     let first = join_by(&world, &token, attempt(1)).await.unwrap();
     assert_eq!(first.id, JoinAttempt::new([1; 32]).node());
-    // A retry must work although the token is already used up. After a power failure, the machine
-    // no longer has the token, so it sends an empty one.
+    // A retry must succeed even though the token is used up. It must also succeed with an empty
+    // token, which a machine sends if it has lost the token in a power failure.
     let mut last = first;
     for token in [token.as_str(), ""] {
         let again = join_by(&world, token, attempt(1)).await.unwrap();
@@ -216,8 +216,8 @@ async fn concurrent_duplicate_join_requests_create_one_node() {
     let world = World::new(LONG_HEARTBEAT).await;
     let token = token_for_one(&world).await;
     let all = futures_util::future::join_all((0..8).map(|_| join_by(&world, &token, attempt(1)))).await;
-    // A request may be aborted because of a conflict with the other requests. But "token used up"
-    // is not an acceptable error.
+    // The concurrent requests may abort each other. Any other error, such as "token used up", is a
+    // bug.
     let refused: Vec<_> = all.into_iter().filter_map(Result::err).filter(|it| it.code() != Code::Aborted).collect();
     assert!(refused.is_empty(), "{refused:?}");
     assert_eq!(world.store.read().nodes().count(), 2);

@@ -86,7 +86,8 @@ async fn stalled_log_reader_does_not_block_agent_sessions() {
     let message = pb::PublishRequest { subscription: asked.id, lines, ..Default::default() };
     let (out, messages) = tokio::sync::mpsc::channel(1);
     let agent = async {
-        // On a busy machine, the loop may end before all buffers are full. The test still passes.
+        // Send until all buffers are full. On a busy machine the loop may time out earlier, but
+        // that does not make the test fail.
         while let Ok(Ok(())) = tokio::time::timeout(Duration::from_millis(500), out.send(message.clone())).await {}
         super::client::open_session(channel, &member).await
     };

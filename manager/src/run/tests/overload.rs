@@ -149,8 +149,8 @@ async fn handshakes_without_a_certificate_are_rate_limited() {
         let mut ca = pb::ca_client::CaClient::new(world.connect(None).await);
         ca.get_root(pb::GetRootRequest {}).await.unwrap();
     }
-    // Subtract two handshakes. The last handshake adds no delay, because its cost only delays later
-    // ones. The other one allows for the clock resolution.
+    // Expect a delay for all handshakes except two. One is the last handshake, whose cost would
+    // only delay later ones. The second is a margin for the clock resolution.
     let least = HANDSHAKE_PRICE * (COUNT - 2) - ALLOWANCE;
     assert!(begun.elapsed() >= least, "{:?}", begun.elapsed());
     world.open_session(&world.join().await).await;

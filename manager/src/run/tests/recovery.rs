@@ -1,5 +1,5 @@
-//! Tests of cluster recovery. One of three managers creates a new cluster from its own state, and
-//! the two other managers return. Other tests restore a backup.
+//! Tests of cluster recovery. In some tests, one of three managers creates a new cluster from its
+//! own state, and the other two then reconnect. Other tests restore a backup.
 
 use std::time::Duration;
 
@@ -142,8 +142,8 @@ async fn newer_epoch_is_ignored_until_confirmed_by_a_manager() {
     let new_address = free_address();
     (hosts[survivor].config.listen, hosts[survivor].config.advertise) = (new_address, new_address.to_string());
     Manager::force_new_cluster(&hosts[survivor].config).await.unwrap();
-    // The old leader must still be active. The new cluster has not started yet, so it cannot have
-    // contacted that leader. And the reported epoch has no signed proof.
+    // The old leader must still be active, because it has no signed proof of a later epoch. The
+    // claim above had no proof, and the new cluster has not started yet.
     assert_eq!(*store.watch_retired().borrow(), None);
     hosts[survivor].start().await;
     let epoch = hosts[survivor].manager().store().epoch().unwrap();

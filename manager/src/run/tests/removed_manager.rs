@@ -70,8 +70,8 @@ async fn claim_absurd_epoch(channel: &Channel, proof: &str) -> Vec<Code> {
 async fn removed_manager_cannot_stop_other_managers() {
     let mut hosts = three_hosts().await;
     let identity = removed_manager(&hosts).await;
-    // Try first without a signed proof of having the cluster state, and then with a proof that was
-    // stolen from another node.
+    // Attack twice: first without a signed proof, and then with a proof that was stolen from
+    // another node.
     let stolen = proof(hosts[0].manager().store(), Claim::Holder(hosts[0].config.identity.node));
     for proof in ["", &stolen] {
         for host in &hosts {
@@ -99,7 +99,7 @@ async fn removed_manager_cannot_stop_other_managers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn managers_ignore_a_newer_epoch_without_a_signature() {
+async fn managers_ignore_an_unsigned_claim_of_a_newer_epoch() {
     let hosts = three_hosts().await;
     let attacker = &hosts[(leader(&hosts).await + 1) % 3].config.identity;
     for host in &hosts {

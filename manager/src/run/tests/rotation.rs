@@ -146,7 +146,7 @@ async fn nodes_trust_the_new_root_ca_before_they_renew_their_certificates() {
 }
 
 #[tokio::test]
-async fn root_ca_rotation_waits_for_a_node_that_is_down_until_the_user_abandons_the_node() {
+async fn root_ca_rotation_waits_until_a_down_node_is_abandoned() {
     let world = World::new(LONG_HEARTBEAT).await;
     let absent = down_node(&world).await;
     let mut first_manager = TestAgent::new(&world, world.first_manager()).await;

@@ -77,8 +77,8 @@ async fn manager_can_join_a_cluster_with_a_very_large_state() {
     shut_down(vec![first, second]).await;
 }
 
-/// In some orchestrators, a busy leader sends its heartbeats too late. The other managers elect a
-/// new leader, which is soon just as busy.
+/// Guards against a bug of other orchestrators: a busy leader sends its heartbeats too late, so the
+/// managers elect a new leader, which is soon just as busy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn creating_a_thousand_tasks_does_not_cause_an_election() {
     let hosts = three_hosts().await;
@@ -94,8 +94,8 @@ async fn creating_a_thousand_tasks_does_not_cause_an_election() {
     shut_down(hosts).await;
 }
 
-/// In some orchestrators, all services are checked after every change. So a change is slow in a
-/// cluster with a few hundred services.
+/// Guards against a bug of other orchestrators: they check all services after every change, so
+/// changes are slow in a cluster with a few hundred services.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_service_starts_quickly_among_five_thousand_services() {
     let world = World::new(LONG_HEARTBEAT).await;
@@ -125,8 +125,8 @@ async fn new_service_starts_quickly_among_five_thousand_services() {
     world.server.close().await;
 }
 
-/// In some orchestrators, a new leader writes a log entry about each waiting task, and these
-/// entries overload the leader.
+/// Guards against a bug of other orchestrators: a new leader overloads itself by writing one log
+/// entry for each pending task.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_leader_writes_no_raft_entries_for_pending_tasks() {
     let mut host = new_cluster().await;
@@ -155,10 +155,10 @@ async fn new_leader_writes_no_raft_entries_for_pending_tasks() {
     shut_down(vec![host]).await;
 }
 
-/// In some orchestrators, the manager that starts first does not respond until the other managers
-/// are running.
+/// Guards against a bug of other orchestrators: the first manager to start does not respond until
+/// the other managers are running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restarted_manager_knows_the_raft_members_while_the_other_managers_are_down() {
+async fn restarted_manager_knows_the_raft_members_without_a_quorum() {
     let mut hosts = three_hosts().await;
     add_label(&hosts[leader(&hosts).await], "before").await.unwrap();
     for host in &mut hosts {

@@ -119,7 +119,7 @@ fn tasks_with_the_same_host_port_run_on_different_nodes() {
 
 /// Swarm rule 47.
 #[test]
-fn limit_on_replicas_per_node_includes_tasks_that_were_placed_earlier() {
+fn max_replicas_per_node_includes_existing_tasks() {
     let mut world = World::new(2);
     let mut spec = replicated(5);
     spec.task.placement.max_replicas_per_node = Some(2);

@@ -120,7 +120,7 @@ fn anti_affinity_applies_regardless_of_placement_order() {
 }
 
 #[test]
-fn task_with_an_affinity_is_placed_right_after_the_task_that_it_must_run_with() {
+fn task_is_scheduled_right_after_its_affinity_target() {
     let mut world = cluster(2);
     let db = world.add("db", 1, |_| {});
     let web = world.add("web", 1, |spec| {
@@ -222,7 +222,7 @@ fn scheduler_examines_a_limited_number_of_tasks_for_preemption() {
 }
 
 #[test]
-fn moving_a_task_is_postponed_if_the_scheduling_pass_has_reached_its_task_limit() {
+fn scheduler_postpones_a_move_after_reaching_its_task_limit() {
     let mut world = cluster(1);
     let count = u32::try_from(PLACED_MAX).unwrap();
     let service = world.add("web", count, |_| {});

@@ -80,7 +80,7 @@ fn spread_preference_distributes_tasks_evenly_over_label_values() {
 }
 
 #[test]
-fn tasks_on_paused_nodes_are_counted_when_spreading_over_zones() {
+fn spreading_over_zones_counts_tasks_on_paused_nodes() {
     let mut world = zones();
     let service = world.create(by_zone());
     world.add_tasks(service, 4);

@@ -28,8 +28,8 @@ const OLDER_BYTES_MAX: usize = 2 << 20;
 
 impl ApplyContext<'_> {
     /// Validates a new spec's container settings against the state, and resolves their references
-    /// to secrets and configs. Unchanged settings are not validated again, so they can never block
-    /// scaling the service.
+    /// to secrets and configs. Validation is skipped if the settings are unchanged, so that it
+    /// never prevents a user from scaling the service.
     pub(super) fn admit_container(&self, spec: &mut ServiceSpec, before: Option<&Service>) -> Result<(), Refusal> {
         if before.is_some_and(|before| before.spec.task == spec.task) {
             return Ok(());
@@ -107,9 +107,9 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns a task's container spec with the secret and config versions cleared. Specs are compared
-/// without these versions, so that a service that uses a forbidden option can still rotate its
-/// secrets.
+/// Returns a task's container spec with the secret and config versions cleared. The check for
+/// forbidden options ignores these versions, so that a service that already has such an option can
+/// still rotate its secrets.
 fn without_versions(task: &TaskSpec) -> ContainerSpec {
     let mut container = task.container.clone();
     container.files_mut().for_each(|(_, file)| file.version = None);

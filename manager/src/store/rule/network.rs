@@ -223,7 +223,7 @@ impl ApplyContext<'_> {
         Some(addresses.into())
     }
 
-    /// Stores the last assigned address in each subnet.
+    /// Records each address as the most recently allocated one in its subnet.
     pub(super) fn record_given(&mut self, addresses: &[NetworkAddress]) {
         for given in addresses {
             self.edit_object_quietly((ObjectKind::Network, given.network), |object| {

@@ -23,8 +23,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Stores the status of the latest task move in the service. `was` is the expected version of
-    /// the service. If `was` is 0, the version is neither checked nor changed.
+    /// Stores the status of the service's latest task move. `was` is the service version that the
+    /// caller expects. If `was` is 0, the version is not checked and stays unchanged.
     pub(in super::super) fn set_move_status(
         &mut self,
         id: ServiceId,
@@ -40,9 +40,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Stops a task to make room for a higher-priority task. If the task to stop has changed, the
-    /// preemption is skipped and the scheduler plans again. Returning an error instead would also
-    /// undo the placements in the same transaction.
+    /// Stops a task to make room for a higher-priority task. If the task has changed in the
+    /// meantime, does nothing, and the scheduler plans again. This is not an error, because an
+    /// error would undo the placements in the same transaction.
     pub(in super::super) fn preempt_task(&mut self, id: TaskId, was: u64) -> Result<(), Refusal> {
         self.effects.changed.scheduling = true;
         if let Ok(handle) = self.task(id, was) {

@@ -48,8 +48,8 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the initial update status of a new service, which is usually `None`. A service with
-    /// zero replicas has no task to monitor, so it starts as completed. This saves the orchestrator
-    /// a write. The shortcut does not apply to services that have ports or belong to a stack,
+    /// zero replicas has no task to monitor, so it starts as completed, which saves the
+    /// orchestrator a write. Services with ports and services in a stack never start as completed,
     /// because they may have to wait.
     fn first_update_status(&self, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let may_wait = !spec.ports.is_empty() || stack_of(&spec.labels).is_some();
@@ -108,12 +108,12 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the status for a new update that interrupts an unfinished one. The number of running
-    /// slots is carried over from the old status. Otherwise, in a quick series of updates, each
-    /// update could take down one more running task.
+    /// Returns the status for a new update that interrupts an unfinished one. The new update
+    /// inherits the old update's count of running slots. If it counted them again, each update in a
+    /// quick series could stop one more running task.
     ///
-    /// An update that a user has paused stays paused if the new spec changes neither the tasks nor
-    /// the ports.
+    /// If a user has paused the old update, the new one starts paused too, provided that the task
+    /// spec and the ports are unchanged.
     fn replaced_update(&self, service: &Service, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let before = service.update_status.as_ref().filter(|it| it.replaces && it.state != UpdateState::Completed)?;
         let begun = UpdateStatus::begun(true, before.running, self.at);
@@ -159,9 +159,9 @@ impl ApplyContext<'_> {
         status: Option<UpdateStatus>,
     ) -> Result<(), Refusal> {
         let before = self.service(id, was)?;
-        // At each update step, the orchestrator writes the unchanged status just to check the
-        // service version. Do not increase the version in this case, because users would get
-        // needless version conflicts.
+        // Do not increase the service version if the status is unchanged, because users would get
+        // needless version conflicts. The orchestrator writes the unchanged status at each update
+        // step, only to check the service version.
         if before.update_status == status && self.state.feature_level() >= crate::feature::WORKLOADS {
             return Ok(());
         }

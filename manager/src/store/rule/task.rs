@@ -54,8 +54,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records that the node of the task must be informed. Does nothing if the task is still
-    /// waiting for free resources on its node, because the node does not know the task yet.
+    /// Marks the task's node for notification. Does nothing if the task is still waiting for free
+    /// resources, because it has not been sent to the node yet.
     pub(super) fn notify_node(&mut self, handle: Handle) {
         let task = self.state.tasks.get(handle);
         let id = task.id;
@@ -127,9 +127,9 @@ fn may_assign(task: &Task, placed: &TaskPlacement) -> bool {
     task.meta.version == placed.if_version && waits(task) && task.node.is_none_or(|node| node == placed.node)
 }
 
-/// Returns whether a reported status may be stored. The state of a task never goes back. The same
-/// state is stored again if it has new details, such as another port, but a final state is stored
-/// only once.
+/// Returns whether a reported status may be stored. A task's state never moves backward. A report
+/// with the current state is stored only if it has new details, such as another port, and the task
+/// has not ended.
 fn may_report(task: &Task, reported: &ObservedStatus) -> bool {
     let (is, says) = (&task.status, &reported.status);
     let is_from_node = reported.node.is_none_or(|node| task.node == Some(node) && is.state >= TaskState::Assigned);
@@ -142,9 +142,9 @@ fn may_report(task: &Task, reported: &ObservedStatus) -> bool {
     is_from_node && is_new
 }
 
-/// Returns whether a status report may move a task from its current state (`is`) to the state
-/// `next`. Only the scheduler can move a task to ASSIGNED, because that needs a node. So for an
-/// unassigned task, a report can only set PENDING or a terminal state.
+/// Returns whether a status report may move a task from the state `is` to the state `next`. An
+/// unassigned task can only be reported as PENDING or as ended. Only the scheduler can make it
+/// ASSIGNED, because that requires choosing a node.
 fn is_allowed_change(is: TaskState, next: TaskState) -> bool {
     is >= TaskState::Assigned || next <= TaskState::Pending || next.is_terminal()
 }

@@ -73,9 +73,9 @@ impl Store {
         self.epoch().is_some_and(|ours| ours < theirs)
     }
 
-    /// Stores an epoch that was reported without a signed proof, and the managers that the sender
-    /// knows. Returns whether this epoch is later than ours. This manager keeps running until the
-    /// epoch is verified: see [`Store::watch_unproven_epoch`].
+    /// Stores an epoch that a node reported without a signed proof, together with the manager
+    /// addresses that the node knows. Returns whether the epoch is later than ours. This manager
+    /// keeps running until the epoch is verified: see [`Store::watch_unproven_epoch`].
     pub fn set_unproven_epoch(&self, theirs: ClusterEpoch, managers: Vec<String>) -> bool {
         let is_later = self.is_later(theirs);
         if is_later {
@@ -91,10 +91,10 @@ impl Store {
         self.inner.unproven_epoch.subscribe()
     }
 
-    /// Stops this manager permanently if the signed `proof` shows that the manager was removed from
-    /// the Raft group in the current epoch. `node` and `raft_id` identify this manager. Returns
-    /// whether the removal was accepted. A manager that is still joining needs no proof, because it
-    /// has no state to lose.
+    /// Stops this manager permanently if `proof` shows that it was removed from the Raft group in
+    /// the current epoch. Returns whether it was stopped. `node` and `raft_id` identify this
+    /// manager. No proof is required while the manager is still joining, because it has no state to
+    /// lose.
     pub fn accept_removal(&self, node: NodeId, raft_id: u64, proof: &str) -> bool {
         let was_removed = self
             .epoch()

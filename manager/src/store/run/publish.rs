@@ -135,8 +135,8 @@ impl<K: Copy + Ord + Debug + Send + Sync + 'static> WatchRegistry<K> {
 /// Notifies one watcher when its object changes. Several changes between two calls are reported as
 /// one.
 pub struct Watch {
-    /// `None` only while `drop` runs. The receiver must be dropped before the registry
-    /// checks whether an entry still has receivers.
+    /// The receiver of change notifications. It is an `Option` so that `drop` can release it first,
+    /// before the registry checks for remaining receivers.
     receiver: Option<watch::Receiver<RecentChanges>>,
     /// The total number of changes at the time of the last call to [`Watch::changed_tasks`].
     seen: Option<u64>,

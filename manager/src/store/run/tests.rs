@@ -97,7 +97,7 @@ fn committed_task_status_replaces_an_earlier_in_memory_status() {
 }
 
 #[test]
-fn service_watcher_is_notified_when_tasks_are_pending_for_a_new_reason() {
+fn service_watcher_is_notified_when_the_waiting_reason_changes() {
     let (store, _) = Store::new();
     let mut watch = store.watch_service(service_id(1));
     assert!(watch.changed().now_or_never().is_some(), "the first call returns immediately");

@@ -32,8 +32,9 @@ impl Store {
         }
         let past = self.read().cluster().map(|cluster| cluster.past_roots.clone()).unwrap_or_default();
         let is_old = untrusted_manager(error).is_some_and(|shown| {
-            // Validate the certificate against the last moment of its validity, not the current
-            // time. It may have expired, for example if the machine was restored from an old copy.
+            // Validate the certificate at the end of its validity period instead of now. The
+            // certificate may have expired, for example if the machine was restored from an old
+            // copy.
             let then = validity(&shown.certificate).map_or(0, |(_, until)| until);
             let then = Moment(u64::try_from(then).unwrap_or(0).saturating_mul(1_000));
             is_signed(MANAGER_OU, &shown.certificate, &past, then)
@@ -41,8 +42,8 @@ impl Store {
         Some(if is_old { OutdatedRoot::Theirs } else { OutdatedRoot::Ours })
     }
 
-    /// Stores which of two managers has an outdated root: this manager or the manager `raft_id`.
-    /// `None` means that no such problem is known.
+    /// Records whether this manager or its peer `raft_id` has an outdated root certificate. If
+    /// `why` is `None`, the record for that peer is cleared.
     pub fn set_trust_mismatch(&self, raft_id: u64, why: Option<OutdatedRoot>) {
         let mut trust_mismatch = self.inner.trust_mismatch.lock();
         match why {

@@ -90,7 +90,7 @@ fn store_knows_which_services_use_a_secret() {
 }
 
 #[test]
-fn updating_a_secret_applies_the_on_change_policy_of_each_service() {
+fn each_service_reacts_to_a_secret_update_as_configured() {
     let mut state = with_key();
     let named = || FileReference::named("key");
     let services = vec![

@@ -48,7 +48,7 @@ fn new_subnet_does_not_overlap_networks_or_node_addresses() {
 }
 
 #[test]
-fn allocated_subnet_does_not_overlap_the_subnets_for_local_bridges() {
+fn subnet_allocation_skips_the_local_bridge_subnets() {
     let mut world = World::with_networks(1);
     let mut cluster = Cluster::clone(world.state.cluster().unwrap());
     cluster.spec.overlay.pools[0] = "172.28.0.0/14".parse().ok();
@@ -103,7 +103,7 @@ fn port_cannot_be_published_without_an_ingress_network() {
 }
 
 #[test]
-fn number_of_nodes_is_limited_by_the_size_of_the_ingress_subnet() {
+fn ingress_subnet_size_limits_the_number_of_nodes() {
     let mut world = World::with_networks(5);
     world.apply(vec![world.ingress_removal(), create_ingress("10.11.0.0/29")]);
     let sixth = nodes(6).pop().unwrap();

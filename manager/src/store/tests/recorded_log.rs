@@ -59,7 +59,8 @@ fn replay(log: &[u8]) -> String {
     digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Returns a random change of a config or a secret. These objects exist since feature level 2.
+/// Returns a random change to a config or a secret. These objects were introduced in feature level
+/// 2.
 fn object_change(state: &State, draw: u64) -> Change {
     let (id, kind) = (ObjectId::new(u128::from(draw % 7)), ObjectKind::ALL[usize::from(draw.is_multiple_of(2))]);
     let if_version = state.object(kind, id).map_or(0, |object| object.meta.version);
@@ -70,7 +71,7 @@ fn object_change(state: &State, draw: u64) -> Change {
     }
 }
 
-/// Returns a random change of a kind that exists since feature level 3.
+/// Returns a random change of a kind that was introduced in feature level 3.
 fn workload_change(state: &State, draw: u64) -> Change {
     let (service, task) = (service_id(u128::from(draw % 3 + 1)), task_id(u128::from(draw % 11 + 1)));
     let (network, secret) = (ObjectId::new(u128::from(10 + draw % 2)), ObjectId::new(u128::from(draw % 7)));

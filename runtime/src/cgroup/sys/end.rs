@@ -1,5 +1,5 @@
-//! Kills the remaining processes of a container that shares a pid namespace. In a private pid
-//! namespace, the kernel does this when the init process exits.
+//! Kills the remaining processes of a container that shares a pid namespace. This is not needed for
+//! a private pid namespace, where the kernel kills all processes when the init process exits.
 
 use std::fs;
 use std::path::Path;
@@ -7,8 +7,8 @@ use std::thread;
 
 use super::{ControlGroup, REMOVE_PAUSE, REMOVE_TRIES, kill_all, members};
 
-/// Maximum number of groups that [`end_all`] visits. Processes in any further groups are killed
-/// only if the kernel supports `cgroup.kill`, which also applies to all subgroups.
+/// Maximum number of groups that [`end_all`] visits. Processes in groups beyond this limit survive,
+/// unless the kernel supports `cgroup.kill`, which covers all subgroups.
 const GROUPS_MAX: usize = 10_000;
 
 /// Kills all processes in the groups and their subgroups, and waits until they have ended. Gives up

@@ -33,9 +33,9 @@ pub fn mounted() -> Result<Vec<Hierarchy>, CgroupError> {
     Ok(find_hierarchies(&read("/proc/self/mountinfo")?, &read_controllers))
 }
 
-/// Mounts all cgroup hierarchies in a new mount namespace, if a needed one is not visible. Returns
-/// true if it created the namespace. The machine's mount table does not change. Filesystems that
-/// the machine mounts later also appear in the new namespace.
+/// If a needed cgroup hierarchy is not visible, creates a mount namespace and mounts all
+/// hierarchies in it. Returns whether the namespace was created. The machine's mount table does not
+/// change. Filesystems that the machine mounts later also appear in the new namespace.
 ///
 /// The process must have a single thread, because other threads would stay in the old namespace.
 ///

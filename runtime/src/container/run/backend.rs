@@ -107,8 +107,8 @@ pub(crate) async fn reconcile_network(runtime: Weak<Runtime>) {
     }
 }
 
-/// Repairs the node's network, and returns true if the repair failed. The argument `failing` is the
-/// result of the previous call, so that only changes are logged.
+/// Repairs the node's network, and returns true if the repair failed. `failing` says whether the
+/// previous repair failed. It prevents logging a persistent failure more than once.
 async fn reconcile_once(runtime: Arc<Runtime>, failing: bool) -> bool {
     match Runtime::blocking(move || endpoints::reconcile(&runtime)).await {
         Ok(()) => {

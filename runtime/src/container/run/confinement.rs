@@ -91,9 +91,9 @@ impl Runtime {
         })
     }
 
-    /// Sets the SELinux label of all image layers. New layers inherit the label of their directory.
-    /// Labeling only the mount is not enough: for memory-mapped files, the kernel checks the label
-    /// of the underlying file.
+    /// Sets the SELinux label of all image layers. Layers that are added later inherit it from
+    /// their directory. The files themselves need the label, because the kernel ignores the mount's
+    /// label for memory-mapped files.
     pub(super) fn label_images(&self) -> Result<(), RuntimeError> {
         let SelinuxSupport::Active(policy) = &self.security.selinux else { return Ok(()) };
         let dirs = [self.config.data_dir.join("images"), base_layer(&self.config.data_dir)];

@@ -74,9 +74,10 @@ impl ContainerBuilder<'_> {
         let record = self.record(spec, &image, &shim_config, connections)?;
         let (connection, shim_end) = ShimConnection::pair().map_err(|source| self.spawn_failed(source))?;
         let network = self.runtime.backend.network().filter(|_| !record.connections.endpoints.is_empty());
-        // Use a spare (pre-created) network namespace only if the pid namespace is private. The
-        // init process stays in the machine's network until it joins the spare one. Until then,
-        // processes that share its pid namespace could read the machine's `/proc/net` through it.
+        // Use a spare (pre-created) network namespace only if the pid namespace is private. With a
+        // spare, the init process starts in the machine's network and switches later. In between,
+        // processes in a shared pid namespace could read the machine's `/proc/net` through the init
+        // process.
         let network = network.filter(|_| record.spec.namespaces.pid == NamespaceMode::Own);
         let netns = network.and_then(Network::take_spare_namespace);
         let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, netns.as_ref());
@@ -213,9 +214,9 @@ impl ContainerBuilder<'_> {
         let OverlayDirs { upper, work, .. } = &shim_config.overlay;
         match home {
             None => fs::create_dir(data).map_err(file_error("create", data))?,
-            // If the directory `work` exists, an earlier container has used this writable layer.
-            // That container may have changed the mode of its root directory, so do not set the
-            // mode again.
+            // If the `work` directory exists, an earlier container has used this writable layer.
+            // Keep the permissions of the root directory, because that container may have changed
+            // them.
             Some(_) if work.exists() => return Ok(()),
             Some(home) => fs::create_dir_all(home).map_err(file_error("create", home))?,
         }
@@ -311,8 +312,8 @@ pub(crate) fn pid(number: u32) -> Option<Pid> {
     Pid::from_raw(i32::try_from(number).ok()?)
 }
 
-/// Opens a pidfd for a process. Returns `None` if the process has ended. The start time is checked
-/// after the pidfd was opened, so the pidfd never refers to a new process with the same id.
+/// Opens a pidfd for a process, or returns `None` if the process has ended. To guard against pid
+/// reuse, the process start time is checked after the pidfd is opened.
 pub(crate) fn open_pidfd(process: ProcessId) -> Option<OwnedFd> {
     let pidfd = pidfd_open(pid(process.pid)?, PidfdFlags::empty()).ok()?;
     is_alive(process).then_some(pidfd)

@@ -55,9 +55,9 @@ fn send_signal(container: &Container, number: i32) -> Result<(), RuntimeError> {
     }
 }
 
-/// Kills the container by sending SIGKILL to its init process through the shim. If the shim does
-/// not answer, kills the container's processes directly. In that case the shim is killed too,
-/// because the runtime treats a container as running until its shim exits.
+/// Kills the container by asking the shim to send SIGKILL to the init process. If the shim does not
+/// answer, kills the container's processes directly, and the shim too. The shim must exit, because
+/// the container counts as running until then.
 fn kill(container: &Container) {
     let Err(error) = signal(container, libc::SIGKILL) else { return };
     if let Some(init) = container.live_state.lock().init {
@@ -128,8 +128,8 @@ pub(crate) fn erase(
         cgroup::remove(groups).map_err(|source| RuntimeError::Cgroup { source }),
         runtime.backend.release(id),
         discard_data(runtime, &dirs.data),
-        // Remove the run directory last. While it exists, the next daemon knows that the cleanup is
-        // incomplete.
+        // Remove the run directory last. If the daemon crashes before that, the remaining directory
+        // tells the restarted daemon to finish the cleanup.
         remove_dir(&dirs.run),
     ];
     runtime.backend.unpin(id);
@@ -143,8 +143,8 @@ pub(crate) fn discard_data(runtime: &Runtime, data: &Path) -> Result<(), Runtime
     let name = runtime.discarded.fetch_add(1, Ordering::Relaxed).to_string();
     let trash = trash_dir(&runtime.config.data_dir);
     let to = trash.join(format!("{}-{name}", std::process::id()));
-    // Recreate the trash directory, because `purge` may have deleted it. Without it, the rename
-    // would fail with `NotFound`, which would look like a missing data directory.
+    // Recreate the trash directory, because `purge` may have deleted it. Otherwise the rename would
+    // fail with `NotFound`, and that error would be mistaken for a missing data directory.
     match fs::create_dir_all(&trash).and_then(|()| fs::rename(data, &to)) {
         Ok(()) => {
             runtime.remover.remove(vec![TempPath { path: to }]);

@@ -29,9 +29,9 @@ const FILE: &str = "endpoints";
 #[serde(default)]
 pub(crate) struct Connections {
     pub(crate) endpoints: Vec<Endpoint>,
-    /// Whether the container's `resolv.conf` lists only the daemon's name server. The flag is never
-    /// reset, because programs may read that file only once. It stays set even after the container
-    /// has left all networks with DNS names.
+    /// Whether the container's `resolv.conf` lists only the daemon's name server. The flag stays
+    /// set even after the container has left all networks with DNS names, because programs may have
+    /// cached the file.
     pub(crate) has_name_server: bool,
 }
 
@@ -244,8 +244,8 @@ impl EndpointChange<'_> {
     }
 }
 
-/// Adds the gateway network to `specs` if the container needs it. Both the new endpoints (`specs`)
-/// and the existing ones are taken into account.
+/// Adds the gateway network to the new endpoints (`specs`) if the container needs it. The decision
+/// considers both the new and the `existing` endpoints.
 fn with_gateway(
     network: &Network,
     existing: &[Endpoint],
@@ -294,8 +294,8 @@ pub(crate) fn attach(
     start_network_services(runtime, (id, spec), netns.as_fd(), connections)
 }
 
-/// Starts or updates the DNS listener in a container's network namespace, and the container's
-/// connection to the mesh (the network between machines).
+/// Starts or updates two services for a container: the DNS listener in its network namespace, and
+/// its connection to the mesh (the network between machines).
 fn start_network_services(
     runtime: &Runtime,
     (id, spec): (&ContainerId, &ContainerSpec),

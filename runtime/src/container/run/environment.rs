@@ -144,12 +144,12 @@ fn namespaces(runtime: &Runtime, spec: &ContainerSpec) -> Result<SharedNamespace
     })
 }
 
-/// Returns the namespace of the container `id`, so that a new container can share it. If that
-/// container uses the host namespace, returns [`SharedNamespace::Host`]. This ensures that the
-/// restrictions for host namespaces also apply to the new container.
+/// Returns the namespace of the container `id`, so that a new container can share it. If the
+/// container `id` uses the host namespace, returns [`SharedNamespace::Host`], so that the new
+/// container is subject to the restrictions for host namespaces.
 ///
-/// The network and IPC namespaces can be shared even before the other container is started, because
-/// they exist from its creation.
+/// The network and IPC namespaces exist as soon as a container is created, so they can be shared
+/// before that container is started.
 fn namespace_of(
     runtime: &Runtime,
     kind: &'static str,
@@ -196,8 +196,8 @@ fn machine_name() -> String {
     nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-/// Reads a regular file of another container. The kernel resolves the path within the root of that
-/// container, because the container could have replaced the file with a link.
+/// Reads a regular file of another container. The path is resolved within that container's root, so
+/// a malicious symbolic link cannot lead to a file of the host.
 fn read_in_container(process: ProcessId, path: &str) -> io::Result<String> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = openat(CWD, format!("/proc/{}/root", process.pid), flags, Mode::empty())?;

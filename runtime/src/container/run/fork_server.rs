@@ -27,8 +27,8 @@ pub fn raise_open_files() {
 #[derive(Debug)]
 pub(crate) struct ForkServer {
     command: Vec<OsString>,
-    /// The fork server's executable, opened through a read-only mount. `None` if the kernel does
-    /// not support such a mount. The fork server is executed through the path of this descriptor.
+    /// The fork server's executable, opened through a read-only mount. The fork server is started
+    /// from this descriptor. `None` if the kernel does not support such a mount.
     program_fd: Option<OwnedFd>,
     process: Mutex<Option<ForkServerProcess>>,
 }

@@ -35,9 +35,9 @@ pub(crate) fn make_directories(config: &RuntimeConfig) -> Result<(), RuntimeErro
     make_base_layer(&base).map_err(file_error("create", &base))
 }
 
-/// Asks the filesystem to spread the subdirectories over the disk. This keeps inode allocation fast
-/// after many containers were removed. When ext4 searches a disk region for a free inode, it must
-/// skip every inode that was freed there in the last minutes. Errors are ignored, because other
+/// Asks the filesystem to spread the subdirectories over the disk, which keeps inode allocation
+/// fast after many containers were removed. Otherwise, ext4 would search one disk region, and would
+/// have to skip every inode that was recently freed there. Errors are ignored, because other
 /// filesystems do not have this option.
 fn spread_directories(dir: &Path) {
     let Ok(dir) = File::open(dir) else { return };
@@ -46,9 +46,10 @@ fn spread_directories(dir: &Path) {
     }
 }
 
-/// Returns the path of the base layer, the lowest layer of every container. It contains the mount
-/// points that all containers need and most images lack. Creating them for each container would
-/// take ten times as long as the mounts themselves. Files in the image override this layer.
+/// Returns the path of the base layer, the lowest layer of every container. It provides the mount
+/// points that all containers need but most images lack. Creating these mount points for each
+/// container would take ten times as long as mounting on them. Files in the image override this
+/// layer.
 pub(crate) fn base_layer(data_dir: &Path) -> PathBuf {
     data_dir.join("base")
 }
@@ -183,8 +184,9 @@ fn dns_warning() -> Option<&'static str> {
     (!files::has_name_server([own, upstream], is_listening)).then_some(NO_NAME_SERVER)
 }
 
-/// Returns whether a program listens on the DNS port of a loopback address. This function does not
-/// need to wait: if the port is closed, the kernel rejects the datagram before `send` returns.
+/// Returns whether a program listens on the DNS port of a loopback address. It sends a test
+/// datagram, but need not wait for a reply: if the port is closed, the kernel rejects the datagram
+/// before `send` returns.
 fn is_listening(address: IpAddr) -> bool {
     let probe = || -> io::Result<Option<io::Error>> {
         let socket = UdpSocket::bind((address, 0))?;

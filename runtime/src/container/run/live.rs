@@ -102,9 +102,9 @@ impl Runtime {
     }
 }
 
-/// Reads the log files in `dir` and sends their lines to the returned receiver, oldest first. With
-/// `query.follow`, keeps sending new lines until the future `ended` completes, and then sends the
-/// remaining ones. Must be called on a tokio runtime.
+/// Reads the log files in `dir` and sends their lines to the returned receiver, oldest first. If
+/// `query.follow` is set, also sends all new lines that are written until the future `ended`
+/// completes. Must be called on a tokio runtime.
 pub fn read_logs(
     dir: PathBuf,
     query: LogQuery,

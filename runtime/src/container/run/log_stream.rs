@@ -30,9 +30,9 @@ pub(crate) fn logs(container: Arc<Container>, query: LogQuery) -> mpsc::Receiver
     read_logs(dir, query, async move { drop(end::wait_for_exit(&container).await) })
 }
 
-/// Starts a task that sends the log in `dir` to the returned receiver. With `query.follow`, the
-/// task runs until the future `ended` completes. Otherwise, it stops after the last existing line.
-/// Dropping the receiver also stops the task.
+/// Starts an async task that sends the log in `dir` to the returned receiver. If `query.follow` is
+/// set, the task runs until the future `ended` completes. Otherwise, it stops after the last
+/// existing line. Dropping the receiver also stops the task.
 pub(crate) fn read_logs(
     dir: PathBuf,
     query: LogQuery,
@@ -52,8 +52,8 @@ async fn read(
     let mut reader = Runtime::blocking(move || LogReader::open(&dir, query)).await;
     let (mut is_behind, mut has_ended) = (true, false);
     loop {
-        // Check whether the container has ended before reading. In the opposite order, the last
-        // read could miss the container's final lines.
+        // First check whether the container has ended, and then read. In the opposite order, lines
+        // written just before the exit could be missed.
         has_ended = has_ended || is_ready(ended.as_mut()).await;
         let last = has_ended || query.is_over(now_ms());
         let (back, lines) = Runtime::blocking(move || {

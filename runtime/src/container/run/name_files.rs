@@ -37,8 +37,9 @@ pub(super) fn edit(container: &Container, path: &str, change: impl FnOnce(String
     }
 }
 
-/// Opens a generated file. The container could have replaced it with a link or a device. So the
-/// kernel resolves the path within the container's root, and the file is checked before it is opened.
+/// Opens a generated file, such as `/etc/hosts`. The container could have replaced it with a link
+/// or a device. To be safe, the path is resolved within the container's root, and the file is
+/// checked before it is opened.
 fn open(container: &Container, path: &str) -> io::Result<File> {
     let init = container.live_state.lock().init.ok_or(io::ErrorKind::NotFound)?;
     let flags = OFlags::PATH | OFlags::CLOEXEC;

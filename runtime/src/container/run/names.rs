@@ -1,9 +1,9 @@
 //! Registers the names of containers with the DNS server, and starts a DNS listener in the network
 //! namespace of each container.
 //!
-//! A link (`--link`) is a name that only one container can resolve. The DNS server stores the
-//! records of a link in a private network, which only this container sees. The records are updated
-//! when the target of the link restarts with another address.
+//! A link (`--link`) is an alias that only the linking container can resolve. The DNS server stores
+//! the link's records in a private network that only this container sees. The records are updated
+//! when the target container restarts with another address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -66,8 +66,8 @@ impl ContainerDirs {
         self.home.as_ref().unwrap_or(&self.data)
     }
 
-    /// Returns the directory of the log files. The log files are next to the writable layer,
-    /// because a separate directory would need one more inode.
+    /// Returns the directory of the log files. They share the directory that holds the writable
+    /// layer, which saves one inode per container.
     pub(crate) fn logs(&self) -> PathBuf {
         self.files().to_owned()
     }
@@ -118,9 +118,9 @@ pub(crate) struct Container {
     pub(crate) shim: Option<OwnedFd>,
     pub(crate) exit: watch::Sender<Option<ContainerExit>>,
     pub(crate) watcher: Mutex<Option<JoinHandle<()>>>,
-    /// Serializes start, pause, resume and update. Of two concurrent starts, the second waits and
-    /// then fails early, because the container is already running. Without the lock, it would fail
-    /// later, and its cleanup would unpublish the running container's ports.
+    /// Lock that serializes start, pause, resume and update. If two starts race, the lock makes the
+    /// second one fail before it changes anything. Otherwise it would fail later, and its cleanup
+    /// would unpublish the running container's ports.
     pub(crate) starting: Mutex<()>,
     /// Lock that is held while the container is removed.
     pub(crate) removal: tokio::sync::Mutex<()>,
@@ -177,8 +177,8 @@ impl Container {
         if let Some(resources) = &live_state.resources {
             spec.resources.clone_from(resources);
         }
-        // A container can have published ports only if it has an address. The exception is a bare
-        // runtime (see `Runtime::open_bare`), whose containers have no addresses.
+        // Report published ports only if the container has an address. Containers of a test runtime
+        // (`Runtime::open_bare`) never have an address, so their ports are reported anyway.
         let address = live_state.connections.port_address();
         let is_bare = spec.namespaces.network == NetworkMode::Bridge && self.record.connections.endpoints.is_empty();
         let has_ports = address.is_some() || is_bare;

@@ -16,9 +16,8 @@ use crate::shim::protocol::{self, DATAGRAM_MAX, ShimReply, ShimRequest, file};
 /// operation from blocking its thread forever on an overloaded machine.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 
-/// Timeout for connecting to the shim, and for the reply to a SIGKILL request. This timeout expires
-/// only if the shim hangs. If the shim does not answer a SIGKILL request, the daemon itself kills
-/// the processes.
+/// A shorter timeout for connecting to the shim and for SIGKILL requests. It expires only if the
+/// shim hangs. If a SIGKILL request times out, the daemon kills the processes itself.
 const SHORT_ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// A socket connection to a shim. Each datagram is one message.

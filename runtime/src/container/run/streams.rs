@@ -73,7 +73,7 @@ pub(crate) fn attach(container: &Container, streams: StreamSelection) -> Result<
 }
 
 /// Reopens the write end of a pipe, so that each client can choose blocking or non-blocking mode.
-/// Without this, all clients would share one mode, because the shim gives them the same write end.
+/// The shim gives all clients the same open file, so without reopening they would share one mode.
 fn reopen(pipe: OwnedFd) -> OwnedFd {
     // Without `NONBLOCK`, opening the pipe would block if the program has closed the read end.
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -154,8 +154,8 @@ fn watch_exit(socket: OwnedFd) -> io::Result<watch::Receiver<Option<i32>>> {
     Ok(receiver)
 }
 
-/// Returns an error if the container has ended, or if its shim has a different protocol version.
-/// Such a shim could misunderstand the requests.
+/// Returns an error if the container has ended. Also returns an error if its shim uses a different
+/// protocol version, because the shim could then misunderstand requests.
 fn check(container: &Container, action: &'static str) -> Result<(), RuntimeError> {
     let id = || container.id.clone();
     if container.status() == ContainerStatus::Exited {

@@ -26,8 +26,8 @@ pub(crate) fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(registered?)
 }
 
-/// Converts the path `program` from another mount namespace to a path in the current one. Fails if
-/// the two paths refer to different files.
+/// Converts the path `program`, which comes from another mount namespace, to a path in the current
+/// namespace. Fails if the result refers to a different file.
 fn local_path(program: &Path) -> io::Result<PathBuf> {
     let path = program.canonicalize()?;
     let (here, there) = (path.metadata()?, program.metadata()?);

@@ -80,8 +80,8 @@ fn exit_of_killed_shim(container: &Container) -> ContainerExit {
     exit
 }
 
-/// Kills a process, unless it has already ended. The start time is checked after the pidfd was
-/// opened, so a new process with the same id is never killed.
+/// Kills a process, unless it has already ended. To guard against pid reuse, the process start time
+/// is checked after the pidfd is opened.
 pub(crate) fn kill_process(process: ProcessId) {
     let pidfd = pid(process.pid).and_then(|p| pidfd_open(p, PidfdFlags::empty()).ok());
     if let Some(pidfd) = pidfd

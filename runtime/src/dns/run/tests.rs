@@ -103,7 +103,7 @@ async fn flood_of_queries_from_one_container_does_not_block_other_containers() {
 }
 
 #[tokio::test]
-async fn stopped_daemon_makes_dns_queries_fail_fast_only_if_a_fallback_server_exists() {
+async fn dns_query_to_a_stopped_daemon_is_dropped_or_refused_as_configured() {
     for (has_names, expected) in [(true, None), (false, Some(io::ErrorKind::ConnectionRefused))] {
         let namespace = new_namespace();
         // Add the firewall rules without opening the sockets, to simulate a stopped daemon.
@@ -111,8 +111,8 @@ async fn stopped_daemon_makes_dns_queries_fail_fast_only_if_a_fallback_server_ex
         let client = in_namespace(namespace.as_fd(), || std::net::UdpSocket::bind("0.0.0.0:0")).unwrap();
         client.connect(SERVER).unwrap();
         client.send(&query("web", TYPE::A)).unwrap();
-        // Use a short timeout if the query is dropped, because the read then waits for the whole
-        // timeout.
+        // If the test expects no reply, use a short timeout, because the read will wait until it
+        // expires.
         client.set_read_timeout(Some(if has_names { Duration::from_millis(100) } else { BOUND })).unwrap();
         let error = client.recv(&mut [0; 512]).unwrap_err().kind();
         assert_eq!(Some(error).filter(|kind| *kind != io::ErrorKind::WouldBlock), expected);
@@ -135,8 +135,8 @@ async fn bad_upstream_server_does_not_affect_other_containers() {
     working.send_to(&second, second_sender).await.unwrap();
     assert_eq!(next_datagram(&other).await.0, second);
 
-    // A wrong answer must reach only the container that uses this upstream server. Response code 3
-    // (NXDOMAIN) means that the name does not exist.
+    // Send a wrong answer (response code 3, NXDOMAIN) from the bad upstream server. It must reach
+    // only the container that uses this server.
     (first[2], first[3]) = (first[2] | 0x80, 3);
     silent.send_to(&first, first_sender).await.unwrap();
     next_datagram(&waiting).await;

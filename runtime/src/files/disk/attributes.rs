@@ -41,8 +41,8 @@ impl FileHandle {
     }
 }
 
-/// Sets an extended attribute, or skips it if the filesystem does not support it. For file
-/// capabilities, missing support is an error, because the program would fail later without them.
+/// Sets an extended attribute, or skips it if the filesystem does not support it. File capabilities
+/// are never skipped: they cause an error instead, because a program would later fail without them.
 fn set_xattr(path: &str, name: &[u8], value: &[u8]) -> rustix::io::Result<()> {
     match rustix::fs::setxattr(path, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) if name != b"security.capability" => Ok(()),

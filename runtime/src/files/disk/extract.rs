@@ -109,7 +109,8 @@ impl Extractor<'_> {
     fn add(&mut self, mut member: TarMember, content: impl BufRead, budget: &mut Budget<'_>) -> Result<(), FilesError> {
         let path = member.path.clone();
         let Some((parents, name)) = path.parent_and_name() else {
-            // This member is the target directory itself, which keeps its attributes.
+            // This archive entry stands for the target directory itself. Leave the directory's
+            // attributes unchanged.
             return if member.kind == MemberKind::Directory {
                 Ok(())
             } else {
@@ -172,9 +173,9 @@ impl Extractor<'_> {
         finish_file(place, file_type, &attributes).map_err(failed)
     }
 
-    /// Removes whatever exists at the given location, to make room for a new entry. If both the old
-    /// and the new entry are directories, keeps the old one and returns true. The caller then
-    /// merges them.
+    /// Removes whatever exists at `place`, to make room for a new entry. Exception: if the old and
+    /// the new entry are both directories, keeps the old one and returns true, so that the caller
+    /// can merge their contents.
     fn make_room(&self, place: FileLocation<'_>, path: &MemberPath, is_dir: bool) -> Result<bool, FilesError> {
         let existing = match FileHandle::open(place.dir, place.name) {
             Err(Errno::NOENT) => return Ok(false),

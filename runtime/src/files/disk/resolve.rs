@@ -31,8 +31,8 @@ pub(crate) fn open_in(root: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> rusti
     attempts.into_iter().find(|opened| !matches!(opened, Err(Errno::AGAIN))).unwrap_or_else(attempt)
 }
 
-/// Finds the file at a path. If the last component is a link, the link is followed only if the path
-/// ends with a slash, as in a shell.
+/// Finds the file at a path. If the path names a symbolic link, returns the link itself. As in a
+/// shell, a trailing slash makes it follow the link.
 pub(crate) fn find(root: BorrowedFd<'_>, path: &str) -> Result<FileHandle, FilesError> {
     open(root, path, OFlags::NOFOLLOW)
 }

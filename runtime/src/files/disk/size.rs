@@ -55,7 +55,7 @@ pub fn size_bytes(dir: &Path) -> io::Result<u64> {
     Ok(u64::try_from(rounded).unwrap_or(u64::MAX))
 }
 
-/// Returns `None` instead of an error if the file has just been removed or replaced, or is on
+/// Converts an error to `None` if it means that the file was just removed or replaced, or is on
 /// another mount.
 fn existing<T>(result: rustix::io::Result<T>) -> rustix::io::Result<Option<T>> {
     match result {

@@ -9,9 +9,9 @@ use super::tar_writer::TarWriter;
 use super::walk::Walk;
 use crate::files::FilesError;
 
-/// Virtual filesystems of the kernel: proc, sysfs, cgroup, cgroup2, devpts, mqueue, debugfs,
-/// tracefs, securityfs, bpf, configfs, efivarfs, binfmt_misc, fusectl and nsfs. Some of their files
-/// block the reader or have no end. *Source:* statfs(2).
+/// Magic numbers of the kernel's virtual filesystems: proc, sysfs, cgroup, cgroup2, devpts, mqueue,
+/// debugfs, tracefs, securityfs, bpf, configfs, efivarfs, binfmt_misc, fusectl and nsfs. Reading
+/// some of their files blocks or never ends. *Source:* statfs(2).
 const KERNEL_FILESYSTEMS: [i64; 15] = [
     0x9fa0,
     0x6265_6572,

@@ -28,9 +28,9 @@ const CHANGES_BYTES_MAX: usize = 256 << 20;
 struct UpperFile {
     path: Vec<u8>,
     file: FileHandle,
-    /// How the file differs from the image, or `None` if it is unchanged. The writable layer can
-    /// contain unchanged files, because opening a file for writing or creating a hard link to it
-    /// already copies it there.
+    /// How the file differs from the image, or `None` if it is unchanged. Unchanged files can be in
+    /// the writable layer, because overlayfs copies a file there as soon as it is opened for
+    /// writing or hard-linked.
     change: Option<ChangeKind>,
     /// Whether this directory hides all files of the image in the same directory.
     is_opaque: bool,
@@ -42,8 +42,8 @@ struct UpperReader<'a> {
     /// The root filesystem of the image.
     image: BorrowedFd<'a>,
     mount_points: &'a MountPoints,
-    /// Directories that [`Self::next`] has not returned yet, because they are unchanged or exist
-    /// only to hold mount points. They are returned later if a file inside them is returned.
+    /// Directories that are held back, because they are unchanged or only contain mount points.
+    /// [`Self::next`] returns such a directory only together with a file inside it.
     waiting: Vec<(usize, UpperFile)>,
 }
 
@@ -52,9 +52,9 @@ impl<'a> UpperReader<'a> {
         Ok(Self { walk: Walk::new(upper)?, image, mount_points, waiting: Vec::new() })
     }
 
-    /// Returns the next file, preceded by any of its parent directories that were not returned yet.
-    /// Returns an empty list at the end of the layer. The filter `is_wanted` does not apply to
-    /// directories.
+    /// Returns the next file of the layer. Parent directories that were not returned yet come
+    /// before it in the list. The list is empty at the end of the layer. The filter `is_wanted`
+    /// does not apply to directories.
     fn next(&mut self, is_wanted: impl Fn(&UpperFile) -> bool) -> Result<Vec<UpperFile>, FilesError> {
         while let Some(file) = self.walk.next()? {
             let depth = self.walk.depth();
@@ -154,9 +154,9 @@ pub(crate) fn changes(
     }
 }
 
-/// Returns the image's files that the container has removed from an opaque directory. An opaque
-/// directory hides all of the image's content, so it has no deletion markers (whiteouts) for single
-/// files.
+/// Returns the image's files that the container has removed from an opaque directory. There are no
+/// whiteouts (deletion markers) for these files, because an opaque directory hides the image's
+/// whole directory.
 fn removed_entries(reader: &UpperReader<'_>, dir: &UpperFile) -> Result<Vec<PathChange>, FilesError> {
     let failed =
         |error: rustix::io::Errno| FilesError::File { action: "compare", path: shown(&dir.path), source: error.into() };

@@ -137,8 +137,8 @@ fn lock_home(home: &Path) -> Result<HomeLock, FilesError> {
 /// Creates the directories of the writable layer if the container was never started. Returns
 /// whether the layer is durable (its last mount was not an overlayfs `volatile` mount).
 fn prepare_home(upper: &Path, work: &Path) -> io::Result<bool> {
-    // Create the `work` directory last, as the runtime does. Its existence then proves that `upper`
-    // exists and has the right mode.
+    // Create the `work` directory last, as the runtime does. If `work` exists, `upper` is then
+    // guaranteed to exist and to have the right mode.
     if !work.exists() {
         fs::create_dir_all(upper)?;
         // This mode becomes the mode of the container's root directory, so it must not depend on
@@ -159,10 +159,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directory_lock_is_released_even_if_the_file_descriptor_was_duplicated() {
+    fn duplicated_file_descriptor_does_not_keep_the_directory_locked() {
         let home = tempfile::tempdir().unwrap();
         let lock = lock_home(home.path()).unwrap();
-        // Duplicate the descriptor, as a fork would.
+        // Simulate a fork: duplicate the descriptor.
         let _copy = lock.0.try_clone().unwrap();
         assert!(lock_home(home.path()).is_err());
         drop(lock);

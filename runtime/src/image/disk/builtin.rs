@@ -133,7 +133,7 @@ fn copy_executable(source: &mut File, to: &Path, mtime: u64) -> io::Result<u64> 
     Ok(bytes)
 }
 
-/// The bytes of the layer's tar archive before and after the executable's content.
+/// The bytes that surround the Skep executable in the layer's tar archive.
 struct ArchiveFrame {
     head: Vec<u8>,
     tail: Vec<u8>,

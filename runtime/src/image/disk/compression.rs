@@ -43,8 +43,8 @@ impl Compression {
 
     /// Detects the compression by its magic number (RFC 1952, RFC 8878, the xz file format, bzip2).
     /// A zstd stream may start with a skippable frame. The bzip2 magic number is only three
-    /// letters, so a plain tar archive could start with it by chance. Therefore bzip2 also needs
-    /// the magic number of its first block or end marker.
+    /// letters, so a plain tar archive could start with it by chance. So for bzip2, the next magic
+    /// number (of the first block or the end marker) is checked too.
     pub(crate) fn detect(start: &[u8]) -> Self {
         match start {
             [0x1f, 0x8b, ..] => Self::Gzip,

@@ -130,8 +130,8 @@ impl LayerWriter {
         self.write_member(member, content, budget).map_err(|error| self.image_error(&path, error))
     }
 
-    /// Hides a file in the lower layers. `hidden` is the name of that file, and `path` is the path
-    /// of the whiteout. Does nothing if this layer has its own file with that name.
+    /// Adds a whiteout (deletion marker) at `path`, which hides the file named `hidden` in the
+    /// lower layers. Does nothing if this layer has its own file with that name.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::add`].
@@ -284,8 +284,8 @@ impl LayerWriter {
         }
         self.directories.insert(path.clone(), attributes);
         if hides {
-            // This layer both deletes this name (with a whiteout) and creates a directory with it.
-            // So the new directory must be opaque, which hides the old content in the lower layers.
+            // An earlier whiteout in this layer has deleted the same path. Mark the new directory
+            // as opaque, so that the old content in the lower layers stays hidden.
             self.open_directory(path.as_bytes(), None)?;
             self.set_opaque()?;
         }

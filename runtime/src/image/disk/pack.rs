@@ -163,8 +163,8 @@ impl<W: Write> Packer<W> {
         self.append(&mut header, records, b"", content)
     }
 
-    /// Adds the marker for a removed file. Overlayfs uses a device as the marker, but archives use
-    /// an empty file whose name begins with `.wh.`.
+    /// Adds a whiteout, which marks a removed file. In overlayfs, a whiteout is a device. In an
+    /// archive, it is an empty file whose name begins with `.wh.`.
     fn add_whiteout(&mut self, name: &[u8]) -> Result<(), PackError> {
         self.path.truncate(self.path.len() - name.len());
         self.path.extend(b".wh.");

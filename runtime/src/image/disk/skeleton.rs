@@ -36,11 +36,12 @@ const RECORD_BYTES_MAX: usize = 64 << 10;
 /// The record types in a skeleton file. A record has four parts: the type, a number field, the data
 /// length, and the data.
 mod kind {
-    /// Raw archive bytes. The number field is their count.
+    /// A record that contains raw archive bytes. Its number field is the byte count.
     pub(super) const BYTES: u8 = 0;
-    /// The path of an unpacked file. The number field is the file size.
+    /// A record that contains the path of an unpacked file. Its number field is the file size.
     pub(super) const FILE: u8 = 1;
-    /// The old path of a replaced file. The number field is the file's new name.
+    /// A record that contains the old path of a replaced file. Its number field is the file's new
+    /// name.
     pub(super) const REPLACED: u8 = 2;
 }
 
@@ -54,7 +55,7 @@ pub(crate) struct SkeletonWriter {
 }
 
 impl SkeletonWriter {
-    /// Creates the directory for a new skeleton (see the module documentation).
+    /// Creates the directory for a new skeleton (the data for rebuilding a layer's tar archive).
     ///
     /// # Errors
     /// If a file operation fails.
@@ -164,8 +165,8 @@ pub(crate) struct RebuiltArchive {
     records: RecordReader,
     layer: PathBuf,
     skeleton: PathBuf,
-    /// The files that were replaced by later archive members. Maps the old path to pairs of
-    /// (position in the skeleton, new file name). The new file name is a number.
+    /// The files that were replaced by later archive members, keyed by their old path. Each pair
+    /// has the position of the replacement in the skeleton, and the file's new name (a number).
     replaced: BTreeMap<Vec<u8>, Vec<(u64, u64)>>,
     /// The unread part of the current file.
     file: Option<Take<File>>,

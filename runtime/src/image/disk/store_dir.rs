@@ -65,8 +65,8 @@ impl StoreDir {
         Ok(dir)
     }
 
-    /// Removes temporary files left by an earlier process, in the background. New temporary files
-    /// are not affected, because their names have higher numbers.
+    /// Starts a background removal of the temporary files that an earlier process has left. New
+    /// temporary files get higher numbers as names, so they are not affected.
     fn remove_old_temp_files(&self) -> Result<(), ImageError> {
         let path = self.root.join("tmp");
         let listed = fs::read_dir(&path).map_err(|error| ImageError::disk("list", &path, error))?;
@@ -194,7 +194,7 @@ impl StoreDir {
         Ok(())
     }
 
-    /// Moves a path to `tmp/`. The files are removed when the result is dropped.
+    /// Moves a path to `tmp/`. Dropping the returned value removes the files.
     fn move_to_temp(&self, path: &Path) -> Result<TempPath, ImageError> {
         let trash = self.temp_dir()?;
         let moved = fs::rename(path, trash.path.join("old"));
@@ -202,8 +202,8 @@ impl StoreDir {
         Ok(trash)
     }
 
-    /// Moves a layer and its skeleton (the stored tar headers) to `tmp/`. The files are removed
-    /// when the result is dropped.
+    /// Moves a layer and its skeleton (the stored tar headers) to `tmp/`. Dropping the returned
+    /// value removes the files.
     ///
     /// # Errors
     /// If a file operation fails.
@@ -282,7 +282,8 @@ impl StoreDir {
         drop(fs::rename(self.skeleton(layer), unpacked.skeleton_dir()));
     }
 
-    /// Moves a blob from its final path back to its download path, like [`Self::take_back_layer`].
+    /// Moves a blob back to its download path after a failed change, like
+    /// [`Self::take_back_layer`].
     pub(crate) fn take_back_blob(&self, blob: &Digest, downloaded: &Path) {
         drop(fs::rename(self.blob(blob), downloaded));
     }
@@ -310,7 +311,7 @@ impl StoreDir {
         fs::rename(prepared, self.index()).map_err(|error| ImageError::disk("write", &self.index(), error))
     }
 
-    /// Removes a prepared index that was not published.
+    /// Removes a new index file that has not replaced the current index.
     pub(crate) fn remove_prepared_index(&self, prepared: &Path) {
         if let Err(error) = fs::remove_file(prepared) {
             tracing::debug!(%error, "could not remove a prepared index; the next start tries again");

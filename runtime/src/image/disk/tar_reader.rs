@@ -1,8 +1,7 @@
 //! Reads the members of a tar stream in one pass, with limited memory.
 //!
-//! The `tar` crate also has a reader, but that reader keeps extended headers of any size in memory
-//! and does not check paths and links. So this module uses the header type of that crate, but not
-//! its reader.
+//! This module uses only the header type of the `tar` crate. The crate's reader is unsuitable: it
+//! keeps extended headers of any size in memory, and it checks neither paths nor links.
 
 use std::io::{self, BufRead, Read};
 

@@ -15,9 +15,8 @@ use crate::image::digest::Digest;
 use crate::image::error::ImageError;
 use crate::image::header::TarMember;
 
-/// Size of one read in bytes. Larger reads would not speed up unpacking, because hashing this many
-/// bytes (0.25 ms) already takes much longer than the system call. This size also fits into the
-/// processor cache.
+/// Size of one read in bytes. This size fits into the processor cache. Larger reads would not be
+/// faster, because hashing one buffer (0.25 ms) already takes much longer than the system call.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
 /// The result of unpacking a layer.
@@ -143,8 +142,8 @@ fn write_member(
     }
 }
 
-/// Writes an archive member that is not a whiteout. Records the file, and any files that it
-/// replaced, in the skeleton (the data for rebuilding the archive, see `skeleton.rs`).
+/// Writes an archive member that is not a whiteout. Also updates the data for rebuilding the
+/// archive (see `skeleton.rs`) with the new file and any files that it replaced.
 fn add_member(
     writer: &mut LayerWriter,
     member: TarMember,

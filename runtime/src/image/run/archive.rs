@@ -22,9 +22,9 @@ use crate::image::saved::SavedLayout;
 pub(super) type LayerArchive = CountingReader<Box<dyn Read>>;
 
 impl ImageStore {
-    /// Returns the uncompressed archive of a layer. The disk may be damaged, so the caller must
-    /// read the archive and then check the digest with [`check_archive`]. The caller needs a lease
-    /// on the layer, so that the layer is not removed in the meantime.
+    /// Returns a reader for a layer's uncompressed archive. After reading, the caller must verify
+    /// the digest with [`check_archive`], because the disk may be damaged. The caller must also
+    /// hold a lease, which protects the layer from removal.
     pub(super) fn layer_archive(&self, catalogue: &Catalogue, layer: &Digest) -> Result<LayerArchive, ImageError> {
         let dir = &self.inner.dir;
         let skeleton = dir.skeleton(layer);
@@ -75,8 +75,8 @@ impl ImageStore {
         self.lease(layer).ok_or_else(|| ImageError::NoLayer { layer: layer.to_string() })
     }
 
-    /// Returns the size of a layer's archive. Older versions of Skep did not store this size. If
-    /// the size is missing, the function reads the whole archive.
+    /// Returns the size of a layer's archive. Older Skep versions did not store this size, so for
+    /// their layers the whole archive is read to measure it.
     fn archive_bytes(&self, catalogue: &Catalogue, layer: &Digest) -> Result<u64, ImageError> {
         match catalogue.size(layer).tar_bytes {
             0 => check_archive(layer, self.layer_archive(catalogue, layer)?),

@@ -67,8 +67,8 @@ impl<'a> ArchiveContents<'a> {
         let raw = CountingReader::new(input, false);
         let compressed = (compression != Compression::None).then(|| raw.counter());
         let decoded = compression.decompress(BufReader::with_capacity(BUFFER_BYTES, raw));
-        // Limit the decompressed outer archive to the size limit for an unpacked image. This is
-        // large enough, because a layer in the archive is never larger than its unpacked form.
+        // Apply the size limit for unpacked images to the decompressed archive too. This limit is
+        // high enough, because a layer in the archive is never larger than its unpacked form.
         let bytes_max = budget.limits.image_bytes;
         let guard = LimitedReader { input: decoded, bytes_max, compressed, limits: budget.limits.clone(), count: 0 };
         let json_bytes_left = budget.limits.json_total_bytes;
@@ -172,7 +172,7 @@ impl<'a> ArchiveContents<'a> {
     }
 
     /// If the store already has the layer at `path`, takes a lease that protects it from removal.
-    /// The layer does not have to be read, because its file name is its digest.
+    /// The layer is recognised by its file name, which is its digest, so its content is not read.
     fn known_layer(&self, path: &MemberPath) -> Option<ContentLease> {
         let (_, name) = path.parent_and_name().filter(|_| is_blob(path))?;
         let layer = Digest::from_hex(std::str::from_utf8(name).ok()?).ok()?;

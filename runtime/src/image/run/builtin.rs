@@ -11,9 +11,9 @@ use crate::image::disk::builtin;
 use crate::image::error::ImageError;
 
 impl ImageStore {
-    /// If `text` refers to the image `skep/hello`, builds that image when it is missing or
-    /// outdated. It is outdated after a reboot or a change of the Skep executable. If a user has
-    /// given the name `skep/hello` to another image, that image keeps the name.
+    /// Builds the image `skep/hello` if it is missing or outdated. Does nothing if `text` refers to
+    /// any other image, even one that a user has named `skep/hello`. The image is outdated after a
+    /// reboot, or after the Skep executable has changed.
     pub(super) fn refresh_builtin(&self, text: &str) -> Result<(), ImageError> {
         if !refers_to_builtin(&self.catalogue(), text) {
             return Ok(());

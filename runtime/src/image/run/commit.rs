@@ -163,8 +163,7 @@ impl ImageStore {
         Ok(Committed { answer, layers: gone, freed_bytes })
     }
 
-    /// Returns the size in bytes of the layers and blobs that were removed between the two
-    /// catalogues.
+    /// Returns the size in bytes of the layers and blobs that are in `before` but not in `after`.
     pub(super) fn bytes_not_in(&self, before: &Catalogue, after: &Catalogue) -> u64 {
         let layers = before.layers_not_in(after).iter().map(|layer| before.size(layer).file_bytes).sum::<u64>();
         layers + before.blobs_not_in(after).iter().map(|blob| self.inner.dir.blob_bytes(blob)).sum::<u64>()
@@ -197,9 +196,9 @@ impl ImageStore {
         }
     }
 
-    /// Writes the new index, checks that the change removes no pinned (in use) image, and then
-    /// replaces the catalogue. The check comes after the write, because a container can pin an
-    /// image during the slow write.
+    /// Writes the new index and replaces the catalogue. Fails if the change would remove an image
+    /// that a container has pinned. The pins are checked after the slow write, because a container
+    /// can pin an image in the meantime.
     fn publish(&self, before: &Catalogue, after: Catalogue) -> Result<(), ImageError> {
         let prepared = self.inner.dir.prepare_index(&after.index())?;
         {

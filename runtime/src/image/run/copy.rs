@@ -62,8 +62,7 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Returns the parts of an image as they came from the registry, or `None` if the store lacks
-    /// one of these parts.
+    /// Returns the image's original parts from the registry, or `None` if any part is missing.
     fn offer(&self, digest: &Digest) -> Option<OfferedImage> {
         let (catalogue, dir) = (self.catalogue(), &self.inner.dir);
         let id = catalogue.resolve(&digest.to_string()).ok()?;
@@ -115,8 +114,8 @@ impl ImageStore {
     }
 }
 
-/// Verifies and returns the index (if any) and the manifest. The first of these documents must
-/// match `digest`, and the index must list the manifest.
+/// Verifies and returns the image's manifest and its optional index. If there is an index, it must
+/// match `digest` and list the manifest. Otherwise, the manifest must match `digest`.
 fn verified_documents(digest: &Digest, index: Vec<u8>, manifest: Vec<u8>) -> Result<Vec<Document>, ImageError> {
     let has_index = !index.is_empty();
     let (first, rest) = if has_index { (index, manifest) } else { (manifest, Vec::new()) };

@@ -74,7 +74,7 @@ impl ImageStore {
             return Err(error);
         }
         let (staged, _leases) = layer_set.into_layers(&mut contents);
-        // Remove unused layers before the sync, so that they are not written to the disk.
+        // Remove unused layers now, so that the following sync does not write them to the disk.
         drop(contents);
         self.inner.dir.sync_files()?;
         let named = names_by_id(&new_images);
@@ -185,8 +185,8 @@ struct PlatformSearch<'a, 'b> {
 type MatchingManifest = (Digest, OciManifest, Blob);
 
 impl PlatformSearch<'_, '_> {
-    /// Returns the images of an OCI layout. Entries with the same name are variants of one image
-    /// for different platforms. The first variant that matches the wanted platform is used.
+    /// Returns the images of an OCI layout. If several index entries have the same name, they are
+    /// builds of one image for different platforms. The first matching build is used.
     fn images(mut self, index: OciIndex) -> Result<ManifestEntries, ImageError> {
         let mut matching = BTreeMap::new();
         let mut others = BTreeMap::new();
@@ -342,8 +342,8 @@ impl LayerSet {
         Ok(())
     }
 
-    /// Moves the new layers out of `contents` and returns them. For layers that the store already
-    /// has, returns the leases that protect them from removal.
+    /// Returns the new layers, which are taken out of `contents`. Also returns a lease for each
+    /// layer that the store already has. The lease protects that layer from removal.
     fn into_layers(self, contents: &mut ArchiveContents<'_>) -> (Vec<StagedLayer>, Vec<ContentLease>) {
         let (mut staged, mut leases) = (Vec::new(), Vec::new());
         for path in self.paths.values() {

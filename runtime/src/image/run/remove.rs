@@ -74,9 +74,9 @@ impl ImageStore {
     /// layers, except layers that other images use. If `reference` is an id, removes the image with
     /// all its names.
     ///
-    /// `force` allows two more cases: removing by id an image that has several names, and removing
-    /// an image that stopped containers use. These containers can still be started afterwards. The
-    /// image of a running container is never removed.
+    /// With `force`, an image can be removed by id even if it has several names. An image that
+    /// stopped containers use can be removed too, and these containers can still be started
+    /// afterwards. The image of a running container is never removed.
     ///
     /// # Errors
     /// If the image does not exist or is still needed.
@@ -117,7 +117,7 @@ impl ImageStore {
     }
 
     /// Removes unused images until at least `wanted_bytes` are freed, or until no removable image
-    /// is left. Keeps images whose last use was less than `recent_use` ago.
+    /// is left. Keeps images that were used within the duration `recent_use`.
     pub(super) fn free_space(&self, wanted_bytes: u64, recent_use: Duration) -> Result<RemovedImages, ImageError> {
         let users = self.inner.state.lock().users();
         if self.garbage(&self.catalogue(), &users, recent_use).is_empty() {

@@ -19,12 +19,12 @@ use crate::image::disk::unpack::BUFFER_BYTES;
 use crate::image::error::ImageError;
 use crate::image::oci::{Document, OciManifest, new_manifest};
 
-/// The gzip header value for "unknown operating system". With this value, every machine creates an
-/// identical file. *Source:* RFC 1952.
+/// The gzip header value for "unknown operating system". It is used so that all machines create
+/// identical gzip files. *Source:* RFC 1952.
 const UNKNOWN_SYSTEM: u8 = 255;
 
-/// An image that is being sent to a registry. While this value exists, the content of the image is
-/// not removed.
+/// An image that is being sent to a registry. This value protects the image's content from removal
+/// until it is dropped.
 #[derive(Debug)]
 pub struct OutgoingImage {
     store: ImageStore,

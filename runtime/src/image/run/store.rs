@@ -108,8 +108,8 @@ impl ImageStore {
         image.inspect_err(|_| self.undo_pin(user, &id, fresh))
     }
 
-    /// Undoes a failed call of [`Self::pin`]. Removes the pin only if that call added it (`fresh`
-    /// is true), so an older pin is kept.
+    /// Undoes a failed call of [`Self::pin`]. `fresh` is true if that call added the pin. If
+    /// `fresh` is false, the pin already existed before, and is kept.
     fn undo_pin(&self, user: &str, id: &Digest, fresh: bool) {
         let mut state = self.inner.state.lock();
         if let Some(images) = state.pins.get_mut(user).filter(|_| fresh) {
@@ -166,8 +166,8 @@ impl ImageStore {
         self.import_with_comment(archive, reference, config, "")
     }
 
-    /// Like [`Self::import`], but writes `comment` into the history of the image. An empty comment
-    /// means Docker's default.
+    /// Like [`Self::import`], but writes `comment` into the image history. If `comment` is empty,
+    /// Docker's default comment is used.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::import`].
@@ -207,8 +207,8 @@ impl ImageStore {
     }
 }
 
-/// Protects a layer or blob from removal, even if no image uses it. After the lease is dropped,
-/// unused content is removed by the next change to the store or at the next start.
+/// Protects a layer or blob from removal, even if no image uses it. Once the lease is dropped, the
+/// next store change or daemon start removes the content if it is unused.
 #[derive(Debug)]
 pub(super) struct ContentLease {
     store: ImageStore,

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn previous_owner_of_a_key_cannot_remove_the_value_of_the_new_owner() {
+    fn removing_an_old_claim_keeps_the_newer_claim() {
         let mut claims = Claims::default();
         claims.set("old", [(1, 'a'), (2, 'b')].into());
         claims.set("new", [(1, 'c')].into());

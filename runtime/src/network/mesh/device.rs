@@ -70,7 +70,7 @@ pub(super) fn parse(body: &[u8]) -> Option<KernelDevice> {
 impl DeviceSpec {
     fn settings(&self) -> Attributes {
         let Transport { source, port, tunnel } = self.transport;
-        // Subtract 1, because newer kernels treat the upper limit as part of the range.
+        // Subtract 1, because newer kernels treat the end of the port range as inclusive.
         let range = [SOURCE_PORTS.start.to_be_bytes(), (SOURCE_PORTS.end - 1).to_be_bytes()].concat();
         Attributes::new()
             .u32(IFLA_VXLAN_ID, self.vni)
@@ -130,9 +130,9 @@ pub(super) fn place(index: u32, mtu: u32, bridge: u32) -> Message {
     Message::new(RTM_NEWLINK, 0, &link::header(index, false), &list)
 }
 
-/// Returns the request that turns off address learning on this bridge port. An address can move
-/// from a remote container to a local one. With learning, a delayed frame from the old container
-/// could then divert the new container's traffic.
+/// Returns the request that turns off address learning on this bridge port. Learning is unsafe when
+/// an address moves from a remote container to a local one. A delayed frame from the old container
+/// would make the bridge send the new container's traffic to the wrong port.
 pub(super) fn without_learning(index: u32) -> Message {
     let port = Attributes::new().u8(IFLA_BRPORT_LEARNING, 0);
     let info = Attributes::new().text(IFLA_INFO_SLAVE_KIND, "bridge").nest(IFLA_INFO_SLAVE_DATA, &port);

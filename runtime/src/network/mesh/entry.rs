@@ -34,8 +34,8 @@ pub(super) enum EntryKey {
     Neighbour(IpAddr),
 }
 
-/// The content of an entry. The variants correspond to the variants of [`EntryKey`], in the same
-/// order.
+/// The value of a forwarding or neighbour entry. Each variant belongs to the [`EntryKey`] variant
+/// at the same position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EntryValue {
     Peer(IpAddr),

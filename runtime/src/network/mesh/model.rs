@@ -20,9 +20,8 @@ pub const INGRESS_VNI: u32 = 4096;
 /// packets forged by an unprivileged user on a peer.
 pub(super) const SOURCE_PORTS: Range<u16> = 512..1024;
 
-/// The IP address and hardware address of the next hop for all reply packets to other peers. Both
-/// are placeholders. When a reply leaves the machine, an nftables rule replaces the hardware
-/// address with that of the real peer.
+/// Placeholder IP and hardware addresses, used as the next hop for all replies to other peers. When
+/// a reply leaves the machine, an nftables rule fills in the hardware address of the real peer.
 pub(super) const ANSWER_HOP: (Ipv4Addr, MacAddress) = (Ipv4Addr::new(247, 91, 0, 1), [2, 0x5b, 0, 1, 0, 1]);
 
 /// The packet mark and its mask for reply packets to other peers. The low 16 bits of the mark are
@@ -150,7 +149,8 @@ pub struct Balancer {
 /// A published port that accepts connections on every peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IngressPort {
-    /// The port accepts connections only on this address. `None` means all IPv4 and IPv6 addresses.
+    /// The only address on which the port accepts connections. If `None`, the port accepts them on
+    /// all IPv4 and IPv6 addresses.
     pub address: Option<IpAddr>,
     /// An additional IPv6 address for the port, used when `address` is an IPv4 address.
     pub ipv6_address: Option<Ipv6Addr>,
@@ -161,8 +161,8 @@ pub struct IngressPort {
     /// The IPv6 addresses of the local backends that listen on IPv6. If the list is empty, the
     /// daemon relays IPv6 clients to the IPv4 addresses in `backends`.
     pub ipv6_backends: Vec<SocketAddrV6>,
-    /// The other peers that have backends. Each pair is (peer number, number of backends). These
-    /// peers get connections only if this machine has no backend.
+    /// The other peers that have backends, as pairs of (peer number, backend count). Connections
+    /// are forwarded to these peers only if this machine has no backend.
     pub peers: Vec<(u16, u32)>,
 }
 
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gateway_address_is_skipped_when_ingress_addresses_are_allocated() {
+    fn ingress_address_allocation_skips_the_gateway() {
         let network = IngressNetwork {
             subnet: "10.11.0.0/29".parse().unwrap(),
             gateway: [10, 11, 0, 2].into(),

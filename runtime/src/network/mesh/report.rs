@@ -26,7 +26,7 @@ pub struct MeshPart {
     pub network_id: Option<String>,
     /// Number of objects that should be in the kernel: the part itself, and its entries or rules.
     pub wanted: usize,
-    /// Number of the wanted objects that were found in the kernel.
+    /// Number of `wanted` objects that actually exist in the kernel.
     pub found: usize,
     /// The reason why the part does not work.
     pub problem: Option<String>,
@@ -54,7 +54,7 @@ pub struct PeerPath {
     pub port: u16,
     /// Whether the packets used the encrypted tunnel.
     pub is_encrypted: bool,
-    /// Size in bytes of the largest packet that should pass.
+    /// Size in bytes of the largest packet that is expected to reach the peer.
     pub wanted_size: u32,
     /// Size in bytes of the largest test packet that got an answer, or 0 if there was no answer.
     pub passed_size: u32,

@@ -46,7 +46,8 @@ const ANSWER_TABLE: u32 = 0x5b5b;
 /// Priority of the first of our routing rules.
 const RULE_PRIORITY: u32 = 99;
 
-/// With these flags, a request fails with "file exists" if the object is already there.
+/// Request flags that create an object only if it is missing. If the object exists, the request
+/// fails with "file exists".
 const IF_MISSING: u16 = NLM_F_CREATE | NLM_F_EXCL;
 
 /// Returns the kernel's number for the family of an address.
@@ -72,8 +73,8 @@ pub(super) fn parse_address_with_prefix(body: &[u8]) -> Option<(u32, IpAddr, u8)
     Some((device, address, *body.get(1)?))
 }
 
-/// Returns the request that looks up the default route for the same IP version as the address
-/// `like`. The lookup uses a destination that is reserved for documentation (RFC 5737, RFC 3849).
+/// Returns the request that looks up the default route. The address `like` only selects the IP
+/// version. The lookup uses a destination that is reserved for documentation (RFC 5737, RFC 3849).
 pub(super) fn default_route(like: IpAddr) -> Message {
     let (target, bits) = match like {
         IpAddr::V4(_) => (IpAddr::from([192, 0, 2, 1]), 32),
@@ -153,8 +154,8 @@ pub(super) fn delete_rules(version: IpVersion, name: &str) -> Vec<Message> {
 }
 
 /// Returns the requests for the routing rules, each with a description.
-/// 1. Packets from the ingress device use the main table. Without this rule they would match rule
-///    2, because they carry a mark that lets them pass the reverse path filter.
+/// 1. Packets from the ingress device use the main table. These packets are marked in order to pass
+///    the reverse path filter, so without this rule they would match rule 2.
 /// 2. All other marked packets use [`ANSWER_TABLE`].
 /// 3. IPv6 packets from the ingress network to Skep's own addresses use the main table. The source
 ///    address check for container packets needs this route.

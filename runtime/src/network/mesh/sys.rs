@@ -14,7 +14,7 @@ struct InterfaceRequest {
     rest: [u8; 22],
 }
 
-/// With these flags, the device exchanges plain IP packets that have no additional header.
+/// Flags for a TUN device that exchanges plain IP packets, without an additional header.
 const IFF_TUN_AND_NO_PI: u16 = 0x1 | 0x1000;
 
 /// Opens the TUN device `name` in the thread's network namespace. Creates the device if it is

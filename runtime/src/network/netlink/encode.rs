@@ -85,7 +85,7 @@ impl Message {
         self
     }
 
-    /// Encodes the complete message. The socket adds `more_flags`, for example to request an
+    /// Encodes the complete message. `more_flags` are extra header flags, for example to request an
     /// acknowledgement.
     ///
     /// # Panics

@@ -53,15 +53,16 @@ const FIRST: i32 = -300;
 /// together are far below the limit of 64 KiB for an attribute.
 const ELEMENTS_MAX: usize = 1000;
 
-/// All Skep bridge ports have the same two highest bits in their interface group number. These
-/// constants are the mask and the value of those bits.
+/// The mask and the value that identify a Skep bridge port. They cover the two highest bits of the
+/// port's interface group number.
 const GROUP_MASK: u32 = 0xc000_0000;
 const GROUP_BITS: u32 = 0x4000_0000;
 
 const META_PROTOCOL: u32 = 1;
 const META_IIF: u32 = 4;
 const META_PKTTYPE: u32 = 19;
-/// Packet types: a frame for this machine, and a unicast frame for another interface.
+/// Packet types. The first is for frames addressed to this machine, and the second for unicast
+/// frames addressed to another interface.
 const FOR_MACHINE: [u8; 1] = [0];
 const FOR_OTHER: [u8; 1] = [3];
 /// Protocol numbers in a frame.
@@ -93,8 +94,8 @@ impl OwnSet {
         }
     }
 
-    /// Matches if the address at `offset` in the header `base` does not belong to the bridge port
-    /// that received the packet.
+    /// Matches if the packet contains an address that does not belong to the receiving bridge port.
+    /// The address is read at `offset` in the header `base`.
     fn lacks(self, program: Expressions, base: u32, offset: u32) -> Expressions {
         const NOT_IN_SET: u32 = 1;
         self.look_up(program, (base, offset), NOT_IN_SET)
@@ -165,7 +166,7 @@ pub(crate) struct PortRule {
     frame: ForbiddenFrame,
 }
 
-/// A kind of frame that a port must not send. A source address outside the subnet is allowed,
+/// A kind of frame that a port must not send. Source addresses outside the subnet are not checked,
 /// because a container may route packets from other networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ForbiddenFrame {

@@ -76,8 +76,8 @@ pub(crate) fn diff(base: &BTreeMap<String, Chain>, ports: &Ports, have: &Snapsho
     changes
 }
 
-/// Returns the changes for the table itself, its maps and its base chains. The maps come first,
-/// because rules refer to the maps.
+/// Returns the changes for the table, its maps and its base chains. Maps are changed before chains,
+/// because the rules in the chains refer to the maps.
 fn diff_base(base: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<TableChange> {
     let mut changes = Vec::new();
     if !have.has_maps() {
@@ -173,8 +173,8 @@ impl Snapshot {
     }
 }
 
-/// Returns the messages for one change. If the change creates a map, the argument `set` becomes the
-/// map's id, which the other messages refer to. Each change in a batch needs a different id.
+/// Returns the messages for one change. If the change creates a map, the map gets the id `set`. The
+/// caller must pass a different `set` for each change in a batch.
 pub(crate) fn encode(table: &str, change: &TableChange, set: u32) -> Vec<Message> {
     match change {
         TableChange::AddTable => vec![new_table(table)],
@@ -253,8 +253,8 @@ fn new_rule(table: &str, chain: &str, rule: &Rule, set: u32) -> Vec<Message> {
 }
 
 fn balance_map(table: &str, set: u32, backends: &[PortBackend]) -> Vec<Message> {
-    // Only the program `nft` uses this information, when it prints the map. The keys have the
-    // machine's byte order (1), and the data has network byte order (2).
+    // Describe the byte orders: 1 (host order) for the keys, and 2 (network order) for the data.
+    // Only the program `nft` uses this information, to print the map.
     let byte_orders = [[0, 4], [1, 0], [0, 0], [1, 4], [2, 0], [0, 0]].concat();
     let attributes = Attributes::new()
         .text(NFTA_SET_TABLE, table)
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_firewall_rule_is_changed_when_a_backend_is_added() {
+    fn adding_a_backend_changes_only_one_firewall_rule() {
         let mut ports = Ports::default();
         publish(&mut ports, 2, &[80, 81]);
         let mut have = Snapshot::default();

@@ -62,15 +62,15 @@ const STATE_KNOWN: u32 = 0x6;
 /// variant or field is renamed, all daemons replace their rules after the upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// Drops packets from containers to 127.0.0.0/8. Because `route_localnet` is enabled, such
-    /// packets could otherwise reach services that are meant only for programs on this machine.
+    /// Drops packets from containers to 127.0.0.0/8. Otherwise, the `route_localnet` setting would
+    /// let containers reach services that are meant only for programs on this machine.
     GuardLoopback { bridge: String },
-    /// Drops a container's packet if the route to its source address does not go through this
-    /// bridge. Such an address is spoofed: it belongs to this machine, the loopback interface or
-    /// another network.
+    /// Drops a container's packet if its source address is spoofed. Such an address is not routed
+    /// through this bridge: it belongs to this machine, the loopback interface or another network.
     GuardSource { bridge: String },
-    /// Accepts an IPv4 packet from a container address of this bridge, so that most packets skip
-    /// the route lookup in `GuardSource`. `address` is the machine's address on the bridge.
+    /// Accepts an IPv4 packet whose source is a container address on this bridge. This lets most
+    /// packets skip the route lookup in `GuardSource`. `address` is the machine's address on the
+    /// bridge.
     AcceptSubnet { bridge: String, address: IpNet },
     /// Skips destination NAT for packets that other machines send to 127.0.0.0/8. So other machines
     /// cannot reach ports that are published on 127.0.0.1, even if another program has enabled
@@ -84,15 +84,14 @@ pub(crate) enum Rule {
     Dispatch,
     /// Distributes new connections over the backends by round robin.
     Balance { key: PortKey, backends: Vec<PortBackend> },
-    /// Applies to packets that leave the container network. Replaces their source address with the
-    /// address of this machine.
+    /// Replaces the source address with this machine's address in packets that leave the container
+    /// network.
     MasqueradeOut { bridge: String, subnet: IpNet },
-    /// Applies to packets from one container to another through a published port. Replaces their
-    /// source address with the address of this machine, so that the replies return through the
-    /// machine.
+    /// Masquerades packets that go from one container to another through a published port. They get
+    /// this machine's address as their source, so that the replies return through the machine.
     MasqueradeBack { bridge: String, subnet: IpNet },
-    /// Applies to packets from 127.0.0.1 to a container. Replaces their source address with the
-    /// address of the bridge, because a container cannot reply to 127.0.0.1.
+    /// Replaces the source address 127.0.0.1 with the bridge's address in packets to a container,
+    /// because a container cannot reply to 127.0.0.1.
     MasqueradeLoopback { bridge: String },
     /// Accepts all packets from containers.
     AcceptFrom { bridge: String },
@@ -123,9 +122,9 @@ pub(crate) enum Rule {
     DropLeaving { bridge: String },
     /// Drops all packets from a bridge.
     DropFrom { bridge: String },
-    /// Excludes the packets on a bridge from connection tracking, and so from all address
-    /// translation. This is needed because an overlay network can use the same addresses as a
-    /// network of the machine.
+    /// Excludes the packets on a bridge from connection tracking, which also disables NAT for them.
+    /// This is needed because an overlay network can use the same addresses as a network of the
+    /// machine.
     AcceptUntracked { bridge: String },
     /// Drops forbidden frames from the ports of a bridge.
     Port(PortRule),
@@ -325,9 +324,9 @@ fn dispatch(map: PortMap) -> Expressions {
     key.then("lookup", &lookup)
 }
 
-/// Sends a connection to the next backend. Uses a counter (`numgen inc`) and not a hash of the
-/// client, so that connections of a single client are also distributed evenly. The hooks
-/// `prerouting` and `output` use the same chain and therefore the same counter.
+/// Sends a connection to the next backend. Uses a counter (`numgen inc`) instead of a client hash,
+/// so that even a single client's connections are spread evenly. The counter is shared by the
+/// `prerouting` and `output` hooks, because both use the same chain.
 fn balance(key: PortKey, backends: usize, (map, set): (&str, u32)) -> Expressions {
     let modulus = u32::try_from(backends).unwrap_or(u32::MAX);
     let number = Attributes::new().be32(1, REGISTER).be32(2, modulus).be32(3, 0).be32(4, 0);

@@ -46,8 +46,8 @@ const FILTER: i32 = 0;
 const SRCNAT: i32 = 100;
 
 /// Returns the chains that the table always has, even if no port is published. `foreign` describes
-/// the allowed traffic between interfaces that do not belong to Skep. `None` means that all this
-/// traffic is allowed, because the machine is a router.
+/// the allowed traffic between non-Skep interfaces. If it is `None`, the machine is a router, and
+/// all such traffic is allowed.
 pub(crate) fn base(bridges: &[Bridge], foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
     let mut chains = for_bridges(bridges, false, foreign);
     let arriving = vec![Rule::IgnoreLoopback, Rule::DispatchAddress, Rule::Dispatch];
@@ -58,8 +58,8 @@ pub(crate) fn base(bridges: &[Bridge], foreign: Option<&ForeignTraffic>) -> BTre
     chains
 }
 
-/// Returns the chains of the IPv6 table. The result is empty if the machine has no IPv6 address on
-/// any bridge. `foreign_bridges` is `None` if the machine is an IPv6 router.
+/// Returns the chains of the IPv6 table, or no chains if no bridge has an IPv6 address.
+/// `foreign_bridges` lists the non-Skep bridges. It is `None` if the machine is an IPv6 router.
 pub(crate) fn ipv6(bridges: &[Bridge], foreign_bridges: Option<&BTreeSet<String>>) -> BTreeMap<String, Chain> {
     if !bridges.iter().any(Bridge::routes_ipv6) {
         return BTreeMap::new();
@@ -68,10 +68,9 @@ pub(crate) fn ipv6(bridges: &[Bridge], foreign_bridges: Option<&BTreeSet<String>
     for_bridges(bridges, true, foreign.as_ref())
 }
 
-/// Returns the chains that separate and masquerade the networks, for one address family. Only the
-/// destination network can accept a forwarded packet. The packet first passes the `from-` chain of
-/// its source bridge, which can only drop it. Then the `to-` chain of the destination bridge
-/// accepts or drops it.
+/// Returns the chains that isolate and masquerade the networks, for one address family. A forwarded
+/// packet first passes the `from-` chain of its source bridge, which may drop it but never accepts
+/// it. Then the `to-` chain of the destination bridge accepts or drops it.
 fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
     let mut chains = BTreeMap::new();
     let (mut guard, mut input, mut masquerade) = (Vec::new(), Vec::new(), Vec::new());

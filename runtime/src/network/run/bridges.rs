@@ -40,7 +40,7 @@ pub(super) struct Bridges {
     found: BTreeMap<String, FoundBridge>,
     /// The errors of the bridges that could not be created or repaired, by bridge name.
     failures: BTreeMap<String, NetworkError>,
-    /// Desired bridge names that are already taken by non-Skep interfaces.
+    /// Names that Skep needs for its bridges, but that non-Skep interfaces already use.
     refused: BTreeSet<String>,
     /// Names of removed bridges that may still have rules in the machine's firewall.
     removed: Vec<String>,
@@ -123,7 +123,8 @@ impl Bridges {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Returns the desired bridge names that were taken by non-Skep interfaces at the last repair.
+    /// Returns the bridge names that Skep could not use at the last repair, because non-Skep
+    /// interfaces already had them.
     pub(super) fn refused(&self) -> BTreeSet<String> {
         self.refused.clone()
     }
@@ -133,9 +134,9 @@ impl Bridges {
         std::mem::take(&mut self.removed)
     }
 
-    /// Returns the indexes of changed interfaces that may be container veths. Returns `None` if
-    /// anything else may have changed. The caller must then do a full repair. The first call starts
-    /// to listen for changes.
+    /// Returns the indexes of changed interfaces, as long as only container veths can be affected.
+    /// Otherwise returns `None`, and the caller must do a full repair. The first call starts to
+    /// listen for changes.
     pub(super) fn take_changed_ports(&mut self) -> Result<Option<BTreeSet<u32>>, NetworkError> {
         if self.listener.is_none() {
             let groups = RTMGRP_LINK
@@ -293,10 +294,10 @@ impl Bridges {
         bridges.map(|link| link.name.clone()).collect()
     }
 
-    /// Returns the interfaces that forwarded packets before Skep changed the settings. Reads this
-    /// list from a bridge alias, or else from the current settings. In the second case, the result
-    /// is empty if forwarding is already on for new interfaces (the `default` entry), because the
-    /// original settings are then unknown.
+    /// Returns the interfaces that forwarded packets before Skep changed the settings. The list is
+    /// read from a bridge alias. Without such an alias, the current settings are used. If these
+    /// already enable forwarding for new interfaces (`default`), the original settings are unknown,
+    /// and the result is empty.
     fn find_forwarding_links(&self) -> BTreeSet<String> {
         let stored = self.others.iter().find_map(forwarding::from_alias);
         stored.unwrap_or_else(|| {

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use super::super::firewalld::{calls, zone_names};
 
-/// How long the caller waits for the first attempt to update the zone. Waiting lets the first
-/// container start with a working network. After this timeout, the attempt continues in the
-/// background. Retries always run in the background.
+/// Maximum time that the caller waits for the first zone update, so that the first container starts
+/// with a working network. After this timeout, the update continues in the background. Retries
+/// always run in the background.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Timeout for one `firewall-cmd` call. The process is then killed, so that a retry can start.

@@ -53,9 +53,9 @@ impl Links {
         result
     }
 
-    /// Returns whether an interface needs no repair. An interface that a container uses is intact
-    /// if it is a veth host end with the same settings as its bridge. An unused interface is intact
-    /// if it is a veth host end or was already deleted.
+    /// Returns whether an interface needs no repair. If a container uses the interface, it must be
+    /// a veth host end with the settings of its bridge. If it is unused, it may be any veth host
+    /// end, or already deleted.
     pub(super) fn is_intact(&mut self, index: u32, bridges: &Bridges) -> bool {
         let is_used = self.attached.values().any(|used| *used == index);
         match self.kernel.socket().and_then(|socket| socket.get(&link::get_index(index), link::parse)) {
@@ -68,9 +68,8 @@ impl Links {
         }
     }
 
-    /// Returns whether a veth host end has disappeared since the last call, although it was not
-    /// released with [`Self::release`]. This can happen because the kernel deletes a veth pair when
-    /// its container exits.
+    /// Returns whether a veth host end has disappeared since the last call, without a call of
+    /// [`Self::release`]. The kernel deletes a veth pair by itself when its container exits.
     pub(super) fn take_lost_port(&mut self) -> bool {
         std::mem::take(&mut self.has_lost_port)
     }
@@ -99,9 +98,9 @@ impl Links {
         self.attached.insert((id.clone(), bridge.to_owned()), index);
     }
 
-    /// Creates the macvlan or ipvlan interface of an endpoint in the container's namespace. Returns
-    /// the interface's temporary name. The final name is set later, because at creation it could
-    /// conflict with an interface name on the host.
+    /// Creates the macvlan or ipvlan interface of an endpoint in the container's namespace, and
+    /// returns its temporary name. The interface is renamed later, because creating it with its
+    /// final name could conflict with a host interface.
     pub(super) fn make_child(
         &mut self,
         id: &ContainerId,

@@ -36,8 +36,8 @@ impl NetworkConfig {
     }
 
     /// Returns the gateway network, which gives a default route and published ports to containers
-    /// on overlay networks. Its subnet directly precedes the default network's subnet, and has the
-    /// same size.
+    /// on overlay networks. Its subnet is directly below the default network's subnet in the
+    /// address space, and both have the same size.
     #[must_use]
     pub fn gateway_network(&self) -> NetworkSpec {
         let default = self.bridge_address;
@@ -113,7 +113,7 @@ impl Network {
     }
 
     /// Enables forwarding, and lets the packets of an interface pass the machine's firewall. The
-    /// interface must be in the interface group of Skep. The interface need not exist yet.
+    /// interface may be created later, but it must then be in Skep's interface group.
     ///
     /// # Errors
     /// If the kernel refuses a change.
@@ -267,9 +267,9 @@ impl Network {
         result
     }
 
-    /// Removes the endpoint of a container on one network, and moves the default routes to the other
-    /// endpoints. Does nothing if there is no such endpoint. The caller must move the published
-    /// ports first.
+    /// Disconnects a container from one network, and moves its default routes to its remaining
+    /// endpoints. Does nothing if the container is not on that network. The caller must first move
+    /// the published ports to another endpoint.
     ///
     /// # Errors
     /// If the kernel refuses a change.

@@ -25,7 +25,8 @@ impl Network {
         self.state.lock().take_damaged()
     }
 
-    /// Makes the next [`Self::take_damaged`] search again. Call this if a repair has failed.
+    /// Makes the next [`Self::take_damaged`] look for damaged containers again. Call this if a
+    /// repair has failed.
     pub(crate) fn keep_damaged(&self) {
         self.state.lock().keep_damaged();
     }
@@ -44,8 +45,8 @@ impl Network {
     }
 
     /// Sets the network's MTU on both ends of each veth pair. The host end is updated last, because
-    /// a reconcile checks only that end. So if this repair is interrupted, the next reconcile
-    /// detects it.
+    /// a reconcile checks only that end. If this repair is interrupted, the next reconcile still
+    /// sees a wrong MTU there.
     fn repair_mtus(&self, id: &ContainerId, netns: BorrowedFd<'_>) -> Result<(), NetworkError> {
         let endpoints = self.state.lock().endpoints.of(id).to_vec();
         for endpoint in &endpoints {

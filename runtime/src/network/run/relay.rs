@@ -57,8 +57,8 @@ const KEEPALIVE: Duration = Duration::from_secs(600);
 /// files.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
-/// Size of the buffer for each direction of a connection, and for a datagram. The kernel provides
-/// the memory only when data arrives.
+/// Size in bytes of a datagram buffer, and of each of the two buffers of a TCP connection. The
+/// kernel allocates the memory only when data arrives.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Maximum number of ready ports that one epoll call returns.
@@ -268,8 +268,8 @@ impl ServedPort {
         self.backends.get(self.next % self.backends.len().max(1)).copied()
     }
 
-    /// Returns whether a UDP client can stay with its current container. The container must still
-    /// be a backend of the port, and the async task that relays its replies must still be running.
+    /// Returns whether a UDP client can keep using its current container. This requires that the
+    /// container is still a backend of the port, and that the task relaying its replies still runs.
     fn is_current(&self, client: &UdpClient) -> bool {
         !client.answers.is_finished() && self.backends.contains(&client.backend)
     }
@@ -313,7 +313,7 @@ fn connect_client(
     Ok(UdpClient { backend, socket, answers: answers.abort_handle(), last_sent: Instant::now() })
 }
 
-/// Relays a container's replies to the UDP client. Returns if the container sends nothing for
+/// Relays a container's replies to the UDP client. Stops when the container has sent nothing for
 /// [`CLIENT_IDLE`].
 async fn relay_answers(table: Arc<PortTable>, number: u64, socket: Arc<UdpSocket>, path: DatagramPath) {
     let mut buffer = vec![0; BUFFER_BYTES];

@@ -171,8 +171,8 @@ fn has_number(reservations: &BTreeMap<PortKey, Reservation>, port: &PublishedPor
     reservations.range(first..).next().is_some_and(|(key, _)| (key.protocol, key.port) == (first.protocol, first.port))
 }
 
-/// Reserves a port. Missing IPv6 support is an error only if `is_explicit` is true, which means
-/// that the user has asked for this address.
+/// Reserves a port. `is_explicit` is true if the user has asked for this address. If it is false,
+/// missing IPv6 support is not an error.
 fn open(key: PortKey, is_explicit: bool) -> Result<Reservation, NetworkError> {
     let PortKey { protocol, port, address } = key;
     if protocol == Protocol::Sctp && address.is_ipv6() {

@@ -192,8 +192,8 @@ impl NetworkState {
         Ok(())
     }
 
-    /// Repairs the bridges and their ports. Always reads the default bridge's settings, because the
-    /// kernel sends no notification when some of them change.
+    /// Repairs the bridges and their ports. Reads the default bridge's settings on every call,
+    /// because some settings can change without a kernel notification.
     fn repair_links(&mut self) -> Result<(), NetworkError> {
         let ports = self.bridges.take_changed_ports()?;
         let is_intact = |port: &u32| self.links.is_intact(*port, &self.bridges);

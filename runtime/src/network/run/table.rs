@@ -110,9 +110,9 @@ impl Table {
         names.filter(|name| !self.refused.contains(*name)).cloned().collect()
     }
 
-    /// Repairs the tables. If no table has changed since the last call, this needs only one
-    /// request. `has_lost_port` means that the anti-spoofing table may contain a deleted port.
-    /// Returns whether the call has undone a change by another program.
+    /// Repairs the tables, and returns whether it has undone a change by another program. If no
+    /// table has changed since the last call, this needs only one request. Set `has_lost_port` if
+    /// the anti-spoofing table may still list a deleted bridge port.
     pub(super) fn repair(
         &mut self,
         ports: &Ports,
@@ -283,8 +283,8 @@ impl Table {
         Ok(())
     }
 
-    /// Sends a batch. The kernel's change counter increases by one for each batch. If the counter
-    /// has increased by more than that, another program has changed a table.
+    /// Sends a batch, and adds one to the expected value of the kernel's change counter. If the
+    /// real counter is higher, another program has changed a table.
     fn send(&mut self, messages: &[(usize, Message)]) -> Result<(), (usize, io::Error)> {
         if messages.is_empty() {
             return Ok(());

@@ -72,8 +72,8 @@ impl MountSources {
         Ok(())
     }
 
-    /// Attaches all mounts in the new root. If a mount covers a protected path, that path is
-    /// protected again.
+    /// Attaches all mounts in the new root. If a mount covers a masked or read-only system path,
+    /// the protection is applied again.
     ///
     /// # Errors
     /// If a target is protected or cannot be created, or if a system call fails.
@@ -175,8 +175,8 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
     opened
 }
 
-/// Attaches a detached mount (`tree`) in the new root. `at` is the target directory. The mount was
-/// opened before `pivot_root`.
+/// Attaches the mount `tree` at the directory `at` in the new root. `tree` is a detached mount that
+/// was opened before `pivot_root`.
 ///
 /// # Errors
 /// If a system call fails.

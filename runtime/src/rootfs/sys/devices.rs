@@ -9,8 +9,8 @@ use rustix::io::Errno;
 use super::paths;
 use crate::rootfs::DeviceNode;
 
-/// Creates a device node and its missing parent directories. Replaces a different device at this
-/// path, which an earlier container may have left in the writable layer. The umask must be 0.
+/// Creates a device node and its missing parent directories. If an earlier container has left a
+/// different device at this path in the writable layer, it is replaced. The umask must be 0.
 pub(super) fn make_node(node: &DeviceNode) -> io::Result<()> {
     let path = Path::new(&node.path);
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {

@@ -22,8 +22,8 @@ use crate::security::selinux;
 /// Mounts the layers on `overlay.target`. `label` is the SELinux label of all files. May change the
 /// working directory.
 pub(super) fn mount_overlay(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
-    // Check the version of the kernel instead of trying the new call, because older kernels would
-    // log an error each time.
+    // Check the kernel version to see whether `lowerdir+` is supported. Simply trying it would make
+    // older kernels log an error each time.
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     if supports_lowerdir_append(&release) { mount_layers(overlay, label) } else { mount_in_one_call(overlay, label) }
 }
@@ -32,9 +32,8 @@ pub(super) fn mount_overlay(overlay: &OverlayDirs, label: Option<&str>) -> io::R
 /// layer.
 const VOLATILE: &str = "volatile";
 
-/// Option for a writable layer that will be mounted again. If the container has just ended, the
-/// kernel may still be removing the old mount in the background. This option lets the new mount
-/// succeed during that time.
+/// Mount option for a writable layer that is reused. It lets the new mount succeed while the kernel
+/// is still removing the old mount of a container that has just ended.
 const DURABLE: (&str, &str) = ("index", "off");
 
 fn mount_layers(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
@@ -92,9 +91,9 @@ fn one_call_options(overlay: &OverlayDirs, layers: &[Vec<u8>], label: Option<&st
         .concat()
 }
 
-/// Creates a symlink to each layer, highest layer first, and changes into the directory of these
-/// links. The links have numbers as names, which keeps the mount options short. They are on a tmpfs
-/// that the new root is mounted over, so they disappear with the old root.
+/// Creates a symlink to each layer, highest layer first, and makes their directory the working
+/// directory. The links have numbers as names, which keeps the mount options short. They are on a
+/// tmpfs at the new root's mount point, so they disappear with the old root.
 fn link_layers(overlay: &OverlayDirs) -> io::Result<Vec<Vec<u8>>> {
     mount("tmpfs", &overlay.target, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, None)?;
     chdir(&overlay.target)?;

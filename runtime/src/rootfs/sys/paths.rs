@@ -46,8 +46,8 @@ pub(super) fn open_directory(path: &Path) -> io::Result<OwnedFd> {
     }
 }
 
-/// Creates a directory if it is missing, like [`open_directory`]. In the common case, this needs
-/// only one lookup: the parent exists, and its path contains no symlinks.
+/// Creates a directory if it is missing, like [`open_directory`]. This needs only one lookup if the
+/// parent exists and its path has no symlinks, which is the common case.
 ///
 /// # Errors
 /// Returns the errors of [`open_directory`].
@@ -95,8 +95,8 @@ fn path_error(error: Errno) -> io::Error {
     }
 }
 
-/// Opens a file in the root filesystem, and creates it if it is missing. If the path is a symlink
-/// that is dangling or points to another filesystem, replaces the symlink with a file.
+/// Opens a file in the root filesystem, and creates it if it is missing. A symlink at this path is
+/// replaced with a file if its target is missing or is on another filesystem.
 ///
 /// # Errors
 /// If a system call fails.
@@ -122,8 +122,8 @@ pub(super) fn open_file(path: &Path) -> io::Result<OwnedFd> {
 /// only a symbolic link loop reaches this limit.
 const STEPS_MAX: usize = 10_000;
 
-/// Opens a mount point. Creates missing parent directories, and creates a missing last component as
-/// a directory or an empty file. Returns the descriptor, and whether anything was created.
+/// Opens a mount point. If it is missing, creates it (as a directory or an empty file) together
+/// with its parent directories. Returns the descriptor, and whether anything was created.
 ///
 /// This function resolves symlinks itself, one component at a time, so that it can create a link's
 /// missing target. If the path is in a volume, another container can swap links concurrently. So

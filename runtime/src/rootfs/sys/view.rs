@@ -25,8 +25,8 @@ use crate::rootfs::OverlayDirs;
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
-/// A directory that exists on every machine and never contains image layers. So it is safe to cover
-/// it with a temporary filesystem in the new namespace.
+/// Mount point for a temporary filesystem in the new namespace. This directory is safe to cover,
+/// because it exists on every machine and never contains image layers.
 const SCRATCH: &str = "/sys";
 
 /// A mounted root filesystem that only this process can reach.

@@ -97,7 +97,7 @@ fn first_matching_seccomp_rule_wins() {
 }
 
 #[test]
-fn seccomp_conditions_on_the_same_argument_are_combined_with_or() {
+fn seccomp_conditions_on_the_same_argument_are_alternatives() {
     let program = compiled(
         r#"{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{"names": ["personality"], "action": "SCMP_ACT_ALLOW", "args": [
             {"index": 0, "value": 0, "op": "SCMP_CMP_EQ"}, {"index": 0, "value": 8, "op": "SCMP_CMP_EQ"}]}]}"#,
@@ -109,7 +109,7 @@ fn seccomp_conditions_on_the_same_argument_are_combined_with_or() {
 
 #[cfg(target_arch = "x86_64")]
 #[test]
-fn system_calls_of_32_bit_programs_work_only_if_the_seccomp_profile_enables_them() {
+fn seccomp_profile_must_explicitly_enable_32_bit_system_calls() {
     let rules = r#""syscalls": [{"names": ["read", "socketcall"], "action": "SCMP_ACT_ALLOW"}]"#;
     let with = |more: &str| compiled(&format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", {more} {rules}}}"#));
     let call = Call { architecture: compat::ARCHITECTURE, number: 102, arguments: [0; 6] };

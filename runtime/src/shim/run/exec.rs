@@ -76,21 +76,21 @@ pub(super) struct ExecChild {
 
 /// All exec programs of the container.
 pub(super) struct Execs {
-    /// When a program ends, its element becomes `None`, so that the other programs keep their
-    /// indexes.
+    /// The exec programs. When a program ends, its element becomes `None`, so that the other
+    /// programs keep their indexes.
     all: Vec<Option<ShimExec>>,
-    /// Becomes readable when a child process of the shim has ended. The shim must reap every ended
-    /// child, because zombie processes would prevent the container from ending.
+    /// A descriptor that becomes readable when a child process of the shim has ended. The shim must
+    /// reap every ended child, because zombie processes would prevent the container from ending.
     ended: SignalFd,
-    /// Process ids and exit codes of reaped processes whose exec program is not known yet.
+    /// Process ids and exit codes of reaped processes that are not matched to an exec program yet.
     unclaimed: Vec<(u32, i32)>,
     /// The limit on open files for exec programs. The shim itself has a higher limit.
     open_files: Rlimit,
     count_max: usize,
 }
 
-/// An event of an exec program. The first number is the index of the program. The second number, if
-/// present, selects the output stream.
+/// An event of an exec program. In each variant, the first number is the program's index. The
+/// second number, if present, is the index of the output stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ExecEvent {
     ChildEnded,
@@ -150,9 +150,8 @@ impl Execs {
         let (child, mut exec) = prepared.map_err(failed("create the streams of the program"))?;
         let mut cloned = sys::clone_process(cgroups.unified.as_ref().map(AsFd::as_fd));
         if cloned.as_ref().is_err_and(|e| e.raw_os_error() == Some(libc::EBUSY)) {
-            // Start the program in the init process's cgroup. The kernel refuses the container's
-            // own cgroup, because the container has created nested cgroups and enabled controllers
-            // for them.
+            // The container has created nested cgroups and enabled controllers for them, so its top
+            // cgroup accepts no processes. Start the program in the init process's cgroup instead.
             let group = cgroup::nested_group(&config.groups, init).map_err(failed("open the container's cgroup"))?;
             cloned = sys::clone_process(Some(group.as_fd()));
         }
@@ -301,9 +300,8 @@ impl ShimExec {
             received => received.unwrap_or_default(),
         };
         match InitReport::decode(&message[..length]) {
-            // After the message `Program`, all further messages come from a process that is visible
-            // in the container. The shim does not trust that process, and accepts only the message
-            // `Failed`.
+            // Accept this message only before `Program`. After that, the sender is a process that
+            // the container can see. The shim does not trust it, and accepts only `Failed`.
             Some(InitReport::Terminal) if self.program.is_none() => self.use_terminal(descriptors),
             Some(InitReport::Program(pid)) if self.program.is_none() => self.program = Some(pid),
             Some(InitReport::Failed(failure)) => self.failure = Some(failure),

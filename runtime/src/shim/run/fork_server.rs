@@ -76,9 +76,8 @@ pub(super) fn open() -> io::Result<OwnedFd> {
     Ok(requests)
 }
 
-/// Forks a shim for each request until the daemon disconnects. In each new shim, this function
-/// returns the request. In the fork server, the function returns `None` after the daemon has
-/// disconnected.
+/// Forks a shim for each request. Like `fork`, this function returns in several processes. Each new
+/// shim gets its request, and the fork server gets `None` after the daemon has disconnected.
 pub(super) fn serve(requests: OwnedFd) -> Option<(SpawnRequest, ShimDefaults)> {
     let defaults = ShimDefaults::new();
     loop {

@@ -59,8 +59,8 @@ pub(super) struct Init {
     /// Mounts that the user has requested. These mounts are opened before `pivot_root` and attached
     /// afterwards.
     pub(super) mounts: OpenedMounts,
-    /// Pidfd of the container's init process, if this process starts an exec program. Otherwise
-    /// `None`.
+    /// For an exec program, the pidfd of the container's init process. `None` in the init process
+    /// itself.
     pub(super) container: Option<OwnedFd>,
     /// The network namespace of the container, if the daemon has created it in advance.
     pub(super) network: Option<OwnedFd>,
@@ -151,8 +151,8 @@ impl Init {
         Ok(())
     }
 
-    /// Reports that a step has failed. If an exec program cannot enter its working directory, the
-    /// reported exit code is the same as in Docker.
+    /// Reports that a step has failed. If an exec program cannot enter its working directory,
+    /// reports exit code 126 or 127, as Docker does.
     fn report_stage(&self, stage: InitStage, error: &io::Error) -> ExitCode {
         let (text, code) = match stage {
             InitStage::EnterRoot if self.container.is_some() => ("enter the container", None),

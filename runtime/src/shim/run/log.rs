@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustix::event::PollFd;
 
 use crate::logs::disk::LogWriter;
-use crate::logs::net::LogReceiver;
+use crate::logs::net::LogForwarder;
 use crate::logs::{LineSplitter, LogConfig, Stream};
 
 /// The log of a container.
@@ -15,7 +15,7 @@ pub(super) struct ContainerLog {
     /// One splitter for each output stream.
     splitters: [LineSplitter; 2],
     files: Option<LogWriter>,
-    receiver: Option<Box<LogReceiver>>,
+    receiver: Option<Box<LogForwarder>>,
 }
 
 impl ContainerLog {
@@ -23,7 +23,7 @@ impl ContainerLog {
         Self {
             splitters: [Stream::Stdout, Stream::Stderr].map(LineSplitter::new),
             files: config.files.map(|limits| LogWriter::open(dir, limits)),
-            receiver: config.receiver.clone().map(|to| Box::new(LogReceiver::new(to, std::process::id()))),
+            receiver: config.receiver.clone().map(|to| Box::new(LogForwarder::new(to, std::process::id()))),
         }
     }
 

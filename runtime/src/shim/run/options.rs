@@ -30,10 +30,9 @@ const SHARED_MEMORY: &str = "/dev/shm";
 /// container, and in the v2 cgroup if the container has one. `has_network` is true if the
 /// container's network namespace already exists.
 ///
-/// Clears the dumpable flag if the container shares its pid namespace. Other containers can then
-/// see the init process while it still has all privileges. The init process inherits the cleared
-/// flag, which stops them from accessing its memory or descriptors. `execve` sets the flag again.
-/// *Source:* CVE-2016-9962.
+/// If the pid namespace is shared, other containers can see the init process while it still has all
+/// privileges. To protect its memory and descriptors, this function clears the dumpable flag, and
+/// the init process inherits this setting. `execve` sets the flag again. *Source:* CVE-2016-9962.
 pub(super) fn clone_init(
     options: &ShimOptions,
     has_network: bool,
@@ -128,8 +127,8 @@ fn open_shared_memory(process: ProcessId) -> io::Result<OwnedFd> {
 }
 
 /// Sets the resource limits and, if requested, the `no_new_privs` flag. With the `init` option,
-/// also clears the dumpable flag. This process then keeps running next to the program, and the
-/// program must not be able to read its memory.
+/// this process keeps running next to the program. In that case, also clears the dumpable flag, so
+/// that the program cannot read this process's memory.
 pub(super) fn set_limits(options: &ShimOptions) -> io::Result<()> {
     if options.has_init {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;

@@ -17,8 +17,9 @@ const CLIENTS_MAX: usize = 100;
 /// The assumed size of a pipe in bytes, if the kernel does not report the size. *Source:* pipe(7).
 const PIPE_BYTES: usize = 64 * 1024;
 
-/// After the program has ended, the shim enlarges a client's pipe to hold the remaining output.
-/// This is the maximum pipe size in bytes. A client that does not read loses any output beyond it.
+/// Maximum size of a client's pipe in bytes. After the program has ended, the shim enlarges the
+/// pipe to hold the remaining output. If the client does not read, output that does not fit is
+/// lost.
 const CLIENT_PIPE_MAX: usize = 16 << 20;
 
 /// Maximum number of reads from a terminal after the program has ended. The kernel stores at most
@@ -63,9 +64,9 @@ struct OutputClient {
 }
 
 impl ProgramOutput {
-    /// Creates a stream without clients. `source` is `None` if the stream has already ended.
-    /// `source` must be non-blocking: after the program exits, the shim reads until no output is
-    /// left, and the last read must not block.
+    /// Creates a stream without clients. `source` is `None` if the stream has already ended. The
+    /// descriptor must be non-blocking, because the shim reads until no output is left after the
+    /// program exits.
     pub(super) fn new(source: Option<OwnedFd>) -> Self {
         Self { source, clients: Vec::new(), pending: Vec::new() }
     }
@@ -84,7 +85,7 @@ impl ProgramOutput {
     }
 
     /// Returns the descriptors that the shim must poll. If `is_paused` is set, the program's output
-    /// is left out, so the program has to wait. Clients are always included, so that the shim
+    /// is not polled, which makes the program wait. Clients are always polled, so that the shim
     /// notices when they disconnect.
     pub(super) fn waiting_for(&self, is_paused: bool) -> impl Iterator<Item = (OutputEvent, PollFd<'_>)> {
         let source = self.source.iter().filter(move |_| self.pending.is_empty() && !is_paused);

@@ -83,7 +83,7 @@ enum EventSource {
     Init,
     Status,
     Output(usize, OutputEvent),
-    LogReceiver,
+    LogForwarder,
     Listener,
     Connection(usize),
     Exec(ExecEvent),
@@ -132,7 +132,7 @@ impl Shim {
                     EventSource::Status => self.read_status(),
                     EventSource::Output(index, OutputEvent::Source) => self.read_output(index),
                     EventSource::Output(index, OutputEvent::Clients) => self.outputs[index].serve_clients(),
-                    EventSource::LogReceiver => self.log.serve_receiver(),
+                    EventSource::LogForwarder => self.log.serve_receiver(),
                     EventSource::Listener => self.connections.accept(),
                     EventSource::Connection(index) => {
                         if let Some(child) = self.receive_request(index) {
@@ -170,7 +170,7 @@ impl Shim {
         loop {
             match poll(&mut polled, limit.as_ref()) {
                 Err(Errno::INTR) => {}
-                Ok(0) => return Ok(vec![EventSource::LogReceiver]),
+                Ok(0) => return Ok(vec![EventSource::LogForwarder]),
                 other => break other.map(drop)?,
             }
         }
@@ -179,8 +179,7 @@ impl Shim {
     }
 
     /// Returns all descriptors that the shim must poll. The status socket comes before the init
-    /// process's pidfd. So if the init process reports an error and exits, the shim handles the
-    /// error report first.
+    /// process's pidfd, so that the shim handles an error report before the exit of the process.
     fn sources(&self) -> Vec<(EventSource, PollFd<'_>)> {
         let mut all = Vec::with_capacity(8);
         all.extend(self.status.iter().map(|fd| (EventSource::Status, PollFd::new(fd, PollFlags::IN))));
@@ -189,7 +188,7 @@ impl Shim {
             let events = output.waiting_for(self.log.is_busy());
             all.extend(events.map(|(event, fd)| (EventSource::Output(index, event), fd)));
         }
-        all.extend(self.log.waiting_for().map(|fd| (EventSource::LogReceiver, fd)));
+        all.extend(self.log.waiting_for().map(|fd| (EventSource::LogForwarder, fd)));
         all.extend(
             self.watchdog
                 .iter()
@@ -200,8 +199,8 @@ impl Shim {
         all
     }
 
-    /// Reads a report of the init process. A successful `execve` closes the socket. So a closed
-    /// socket without a report means that the program has started.
+    /// Reads a report of the init process. If the socket closes without a report, the program has
+    /// started, because a successful `execve` closes the socket.
     fn read_status(&mut self) {
         let Some(socket) = &self.status else { return };
         let mut message = [0; DATAGRAM_MAX];

@@ -38,9 +38,9 @@ pub fn fork_program() -> io::Result<()> {
     }
 }
 
-/// Moves the calling process into its own process group. If there is a terminal, makes this group
-/// the terminal's foreground group. Otherwise, the program would get each terminal signal twice:
-/// once from the terminal, and once from the container's first process.
+/// Moves the calling process into its own process group, which becomes the foreground group of the
+/// terminal (if any). Without its own group, the program would get each terminal signal twice: from
+/// the terminal, and from the container's first process.
 fn enter_foreground() {
     let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
     // This call fails harmlessly if there is no terminal. SIGTTOU must be blocked here, or the

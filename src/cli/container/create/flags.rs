@@ -130,7 +130,7 @@ pub(in crate::cli::container) enum StreamName {
 }
 
 impl AttachFlags {
-    /// Returns whether the command attaches to this stream of the program.
+    /// Returns whether the flags attach the user's terminal to the given standard stream.
     pub(in crate::cli::container) fn has(&self, stream: StreamName) -> bool {
         if self.attach.is_empty() {
             stream != StreamName::Stdin || self.interactive

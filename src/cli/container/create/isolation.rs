@@ -121,7 +121,7 @@ fn disk_limits(flags: &DiskFlags) -> BTreeMap<&'static str, Vec<Value>> {
     fields
 }
 
-/// Returns `None` for an empty list. The API treats a missing list as the default.
+/// Wraps a list in `Some`, or returns `None` if it is empty. For `None`, the API uses its default.
 pub(super) fn some(list: Vec<String>) -> Option<Vec<String>> {
     Some(list).filter(|list| !list.is_empty())
 }

@@ -51,8 +51,8 @@ impl PublishedPorts {
         for (place, target) in targets.enumerate() {
             let host_port = match &published {
                 None => String::new(),
-                // One target port with a range of host ports: the daemon picks a free port from the
-                // range.
+                // The user gave one target port and a range of host ports. Send the whole range, so
+                // that the daemon can pick a free port from it.
                 Some(published) if is_one && published.start() != published.end() => {
                     format!("{}-{}", published.start(), published.end())
                 }
@@ -100,8 +100,8 @@ fn with_protocol(text: &str) -> Result<(&str, String), String> {
 /// Parses the text before the target port. Returns the host address and the published ports.
 fn split_address(text: &str) -> Result<(String, &str), String> {
     let Some((ip, published)) = text.rsplit_once(':') else {
-        // Without a colon here, the text is just the published port, as in `8080:80`. To give only
-        // an address, users must write two colons, as in `127.0.0.1::80`.
+        // If the text has no colon, it is the published port, such as `8080` in `8080:80`. An
+        // address without a published port needs two colons, as in `127.0.0.1::80`.
         return Ok((String::new(), text));
     };
     let ip = ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(ip);

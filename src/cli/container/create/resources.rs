@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_limit_is_accepted_only_if_the_restart_policy_is_on_failure() {
+    fn only_the_on_failure_restart_policy_accepts_a_retry_limit() {
         let read = |text| restart_policy(text).map(|policy| (policy.name, policy.maximum_retry_count)).ok();
         assert_eq!(read("always"), Some(("always".to_owned(), 0)));
         assert_eq!(read("on-failure:3"), Some(("on-failure".to_owned(), 3)));

@@ -66,7 +66,7 @@ pub(crate) enum WaitPhase {
     Working,
     /// An update is being rolled back. Contains the reason for the rollback, which can be empty.
     RollingBack(String),
-    /// All tasks are running. Contains how much longer the command monitors them.
+    /// All tasks are running, and the command is monitoring them. Contains the remaining time.
     Verifying(Duration),
     /// A task failed while the command was waiting, and its replacement is starting.
     TaskFailed,
@@ -181,8 +181,8 @@ fn bar(done: u64, total: u64) -> String {
     format!("[{}>{}]", "=".repeat(filled), " ".repeat(BAR_WIDTH - filled))
 }
 
-/// Returns whether `line` shows a task with a progress bar. A job's header also has a bar, but does
-/// not count.
+/// Returns whether `line` shows a task with a progress bar. Returns false for a job's header,
+/// although it also has a bar.
 pub(super) fn has_bar(line: &str) -> bool {
     let start = line.len().saturating_sub(BAR_WIDTH + 3);
     let bar = line.get(start..).and_then(|end| end.strip_prefix('[')).and_then(|end| end.strip_suffix(']'));

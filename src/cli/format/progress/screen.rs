@@ -88,8 +88,8 @@ fn up(lines: usize) -> String {
     if lines == 0 { String::new() } else { format!("\x1b[{lines}A") }
 }
 
-/// Fits the lines to the terminal width. The first occurrence of an error is wrapped and shown in
-/// full. Repeats of that error and lines with a progress bar are truncated.
+/// Fits the lines to the terminal width. An error message is wrapped and shown in full the first
+/// time, and truncated if it appears again. Lines with a progress bar are always truncated.
 fn fitted(lines: &[String], columns: usize) -> Vec<String> {
     let mut known = BTreeSet::new();
     let mut fitted = Vec::new();
@@ -127,8 +127,8 @@ fn wrapped(line: &str, columns: usize) -> Vec<String> {
     parts
 }
 
-/// Truncates a line to less than the terminal width, because even a line of exactly that width
-/// would wrap. Does not truncate if the width is unknown (0).
+/// Truncates a line so that it is shorter than the terminal width. A line that fills the whole
+/// width would wrap. Does not truncate if the width is unknown (0).
 ///
 /// Replaces control characters by spaces, because a control character in an error text could move
 /// the cursor.

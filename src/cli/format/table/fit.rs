@@ -70,8 +70,8 @@ fn take(columns: &mut Columns, step: NarrowingStep) {
     }
 }
 
-/// Shortens an id, but keeps the `*` that marks the local node. Does not shorten the header, which
-/// is the only cell with upper-case letters.
+/// Shortens the id in a cell, but keeps the `*` that marks the local node. A cell with upper-case
+/// letters is the column header, and stays unchanged.
 fn shortened(cell: &str, most: usize) -> String {
     let (id, mark) = cell.split_once(' ').unwrap_or((cell, ""));
     if id.chars().any(|letter| letter.is_ascii_uppercase()) {

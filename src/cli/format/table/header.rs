@@ -27,7 +27,8 @@ pub(super) fn field_header(field: &str, columns: &[Column]) -> String {
 
 struct HeaderBuilder<'a> {
     columns: &'a [Column],
-    /// For each enclosing `{{with}}` or `{{range}}` block, the column header to print for `{{.}}`.
+    /// Stack of column headers, one for each enclosing `{{with}}` or `{{range}}` block. The top
+    /// header is printed for `{{.}}`.
     dots: Vec<String>,
     out: String,
 }

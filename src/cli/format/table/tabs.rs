@@ -8,8 +8,8 @@ const PADDING: usize = 3;
 
 /// Aligns lines of cells. The last cell of a line is not padded and does not widen its column.
 ///
-/// If a line has no cell in a column, that column is split at this line. The parts above and below
-/// the line get separate widths.
+/// A line that has no cell in a column splits that column into two parts. The part above the line
+/// and the part below it can have different widths.
 pub(crate) fn align(lines: &[Vec<String>]) -> String {
     align_with(lines, MIN_WIDTH, PADDING)
 }

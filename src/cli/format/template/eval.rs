@@ -18,8 +18,8 @@ type SharedValue<'v> = Cow<'v, Value>;
 /// longer output is probably caused by accidentally nested loops, and the template fails.
 const MAX_OUTPUT: usize = 64 << 20;
 
-/// Maximum number of evaluation steps for one row. Each syntax tree node and each loop iteration is
-/// one step. This many steps take about a second. A template that needs more steps fails.
+/// Maximum number of evaluation steps for one row. A step is one syntax tree node or one loop
+/// iteration. A template that exceeds the limit fails, after about a second of work.
 const MAX_STEPS: usize = 5_000_000;
 
 /// How the evaluation continues after a node of the syntax tree.
@@ -273,8 +273,8 @@ impl<'v> Evaluator<'v> {
         }
     }
 
-    /// Returns the lookup map with this name, such as `Label` in `{{.Label "k"}}`. Only the row
-    /// itself has lookup maps, not its nested objects.
+    /// Returns the lookup map with this name, such as `Label` in `{{.Label "k"}}`. Lookup maps
+    /// exist only at the top level of a row, so nested objects have none.
     fn lookup(&self, value: &SharedValue<'v>, name: &str) -> Option<SharedValue<'v>> {
         if self.is_row(value) { self.row.lookups.get(name).map(Cow::Borrowed) } else { None }
     }

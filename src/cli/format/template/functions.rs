@@ -81,8 +81,8 @@ impl FunctionCall<'_, '_> {
         }
     }
 
-    /// Returns the string argument at `position`. The parameter `of` is the number of arguments
-    /// that the template function expects.
+    /// Returns the string argument at `position`. Fails if the number of arguments differs from the
+    /// expected count, which is given in `of`.
     fn text(&self, position: usize, of: usize) -> Result<&str, ValueProblem> {
         let wanted = ["0", "1", "2", "3"];
         match self.arguments.get(position) {
@@ -131,8 +131,8 @@ impl FunctionCall<'_, '_> {
     fn index(&self) -> CallResult {
         let (first, keys) = self.arguments.split_first().ok_or_else(|| self.count("at least 1"))?;
         let mut value: &Value = first;
-        // Like Go, return an empty string for an unknown key or a missing map. Docker's maps hold
-        // strings, and Go returns the zero value of that type.
+        // Return an empty string if the key or the map is missing. Go does the same: it returns the
+        // zero value of the element type, and Docker's maps hold strings.
         let absent = Value::String(String::new());
         for key in keys {
             value = match (value, &**key) {

@@ -30,8 +30,8 @@ pub(super) fn parse(lexemes: &[Lexeme], length: usize) -> ParseResult<Vec<Templa
     }
 }
 
-/// What ended a block: the end of the source, `{{end}}` or `{{else`. The `}}` after `{{else` has
-/// not been consumed yet, because the action can also be `{{else if ...}}`.
+/// The token that ended a block: the end of the source, `{{end}}` or `{{else`. After `{{else`, the
+/// caller must still read the rest of the action, which can be `}}` or `if ...}}`.
 enum Stop {
     Source,
     End,
@@ -195,8 +195,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Parses a pipeline up to `}}` or `)`. The parameter `most` limits the number of variables
-    /// before `:=` or `=`.
+    /// Parses a pipeline up to `}}` or `)`. The parameter `most` is the maximum number of variables
+    /// that the pipeline may declare or assign.
     fn pipeline(&mut self, most: usize) -> ParseResult<Pipeline> {
         let (variables, assigns) = self.declaration(most)?;
         let mut commands = vec![self.command()?];

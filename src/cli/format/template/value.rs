@@ -77,8 +77,8 @@ pub(super) fn kind(value: &Value) -> &'static str {
     }
 }
 
-/// Returns whether two values are equal. Null can be compared with every value. All other values
-/// can be compared only with values of the same kind.
+/// Returns whether two values are equal. Both values must be of the same kind, unless one of them
+/// is null.
 ///
 /// # Errors
 /// [`ValueProblem::Incomparable`] if the kinds differ.

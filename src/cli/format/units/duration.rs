@@ -7,8 +7,8 @@ use std::time::Duration;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
-/// Duration units and their lengths in nanoseconds: Go's units, plus days and weeks. `ms` must come
-/// before `m`, because the parser uses the first unit that is a prefix of the text.
+/// Duration units and their lengths in nanoseconds. These are Go's units, plus days and weeks. The
+/// parser takes the first unit that matches, so `ms` must be listed before `m`.
 const UNITS: [(&str, u64); 10] = [
     ("ns", 1),
     ("us", 1_000),

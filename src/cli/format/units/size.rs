@@ -26,7 +26,7 @@ fn sized(bytes: u64, base: f64, digits: usize, units: [&str; 7]) -> String {
     for unit in units {
         let shown = significant(amount, digits);
         text = format!("{shown}{unit}");
-        // Compare the rounded number, so that the result is never `1000kB` or `1024KiB`.
+        // Choose the unit after rounding, so that the result is never `1000kB` or `1024KiB`.
         if shown.parse::<f64>().is_ok_and(|shown| shown < base) {
             break;
         }

@@ -39,7 +39,7 @@ fn service_without_flags_has_the_default_settings() {
 }
 
 #[test]
-fn arguments_after_the_image_belong_to_the_command() {
+fn arguments_after_the_image_are_passed_to_the_container() {
     let spec = spec(&["--name", "web", "busybox", "sh", "-c", "x", "--name", "other", "-d"]).unwrap();
     assert_eq!(spec.name.as_str(), "web");
     assert_eq!(spec.task.container.image, "busybox");
@@ -198,7 +198,7 @@ fn options_that_would_have_no_effect_are_refused() {
 }
 
 #[test]
-fn update_accepts_an_option_that_has_no_effect_if_its_value_is_unchanged() {
+fn service_update_tolerates_an_existing_ineffective_option() {
     let before = spec(&["--restart-max-attempts", "3", "box"]).unwrap();
     let mut after = before.clone();
     after.task.restart.condition = RestartCondition::None;

@@ -42,7 +42,7 @@ pub(crate) struct JobFlags {
     missed_runs: Option<String>,
 }
 
-/// The value of `--backoff-limit`. `None`: no limit.
+/// The value of `--backoff-limit`. If `None`, there is no limit.
 #[derive(Clone, Copy, Debug)]
 struct BackoffLimit(Option<u32>);
 

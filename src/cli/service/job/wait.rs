@@ -29,8 +29,8 @@ pub(super) fn schedule(service: &pb::Service) -> Option<Schedule> {
     service.spec.as_ref()?.job.as_ref()?.schedule.clone()?.try_into().ok()
 }
 
-/// Waits until the run that was started by creating or updating a job has ended. A scheduled job
-/// does not start immediately, so the function only prints the time of its next run.
+/// After a job was created or updated, waits until the resulting run has ended. A scheduled job
+/// does not start immediately, so for such a job the function only prints the next run time.
 ///
 /// # Errors
 /// Same as [`wait_for_run`].
@@ -84,7 +84,7 @@ pub(super) async fn wait_for_run(
 struct RunWait<'a> {
     service: &'a pb::Service,
     iteration: u64,
-    /// `None` if the command shows no progress.
+    /// The progress display, or `None` if the command shows no progress.
     screen: Option<Screen>,
     last: pb::ServiceProgress,
 }
@@ -141,7 +141,8 @@ impl RunWait<'_> {
         let Some(screen) = &mut self.screen else { return Ok(()) };
         let phase = if run.state() == pb::RunState::Complete { WaitPhase::JobComplete } else { WaitPhase::Working };
         let mut snapshot = convergence::snapshot(&self.last, &ConvergenceTarget::new(self.service), phase);
-        // The daemon reports the slots of the newest run only.
+        // The daemon reports only the slots of the newest run. Hide them if this command waits for
+        // a different run.
         if self.last.job.as_ref().is_some_and(|job| job.iteration != run.iteration) {
             snapshot.slots.clear();
         }

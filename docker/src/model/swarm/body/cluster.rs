@@ -210,8 +210,8 @@ impl ClusterSpecBody {
         refuse_if(has_driver, "TaskDefaults.LogDriver", "each service has its own log driver")
     }
 
-    /// Returns the request for a new root certificate, if the client wants one. The client can ask
-    /// for it by changing the counter `ForceRotate`. `stored` is the old value of this counter.
+    /// Returns a root rotation request if the client asks for a new root certificate, for example
+    /// by changing the `ForceRotate` counter. `stored` is the counter's old value.
     pub(crate) fn into_rotation(self, stored: u64) -> Option<pb::RotateRootRequest> {
         let AuthorityBody { signing_ca_cert: certificate, signing_ca_key: key, force_rotate, .. } = self.ca_config;
         let is_wanted = ![0, stored].contains(&force_rotate) || !certificate.is_empty() || !key.is_empty();

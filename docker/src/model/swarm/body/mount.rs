@@ -92,8 +92,7 @@ impl ServiceMountBody {
     }
 }
 
-/// Replaces the stored options unless the new options are equivalent. Missing options mean the
-/// defaults.
+/// Replaces `stored` with `new` if they differ. `None` counts as equal to the default options.
 fn replace_options<T: Clone + Default + PartialEq>(stored: &mut Option<T>, new: T) {
     if stored.clone().unwrap_or_default() != new {
         *stored = unless_default(new);

@@ -274,8 +274,8 @@ impl ModeBody {
             (None, None, Some(counts), None) => {
                 let concurrent = counts.max_concurrent.unwrap_or(1);
                 let total_completions = counts.total_completions.unwrap_or(concurrent);
-                // Docker has no value for unlimited concurrency, so the client was shown the number
-                // of completions instead. If the client sends that number back, keep the
+                // Docker's API cannot express unlimited concurrency, so `inspect` reports the total
+                // number of completions instead. If the client sends that number back, keep the
                 // concurrency unlimited.
                 let is_unlimited = matches!(stored, Some(Mode::ReplicatedJob(job))
                     if job.max_concurrent == 0 && job.total_completions == concurrent);
@@ -307,10 +307,10 @@ fn apply_update(body: Option<UpdateBody>, stored: &mut Option<pb::UpdateConfig>)
 }
 
 impl PortBody {
-    /// Converts the port, and copies Skep-specific fields from the stored port with the same
-    /// target. For example, a port keeps its bind address when the client changes the published
-    /// port number. If a port has two bind addresses, it has two entries in `stored`. The matched
-    /// entry is then removed from `stored`, so that the next call matches the other one.
+    /// Converts the port. Skep-specific fields, such as the bind address, are copied from the
+    /// stored port with the same target, even if the published port has changed. A port with two
+    /// bind addresses has two entries in `stored`. In that case the used entry is removed, so that
+    /// the next call uses the second entry.
     fn apply(self, stored: &mut Vec<pb::PortConfig>) -> Result<pb::PortConfig, HttpError> {
         refuse_if(!self.name.is_empty(), "the name of a port", "Skep does not store it")?;
         let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];

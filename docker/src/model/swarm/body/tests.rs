@@ -125,7 +125,7 @@ fn delays_keep_nanosecond_precision() {
 }
 
 #[test]
-fn failure_action_of_a_rollback_is_changed_from_rollback_to_pause() {
+fn rollback_config_replaces_the_rollback_action_with_pause() {
     let config = json!({"FailureAction": "rollback"});
     let shown = shown(&created(&json!({"UpdateConfig": config, "RollbackConfig": config})));
     assert_eq!(shown["UpdateConfig"]["FailureAction"], "rollback");
@@ -180,7 +180,7 @@ fn update_from_a_docker_client_keeps_skep_specific_settings() {
 }
 
 #[test]
-fn shared_pid_namespace_is_kept_when_a_service_is_inspected_and_then_updated() {
+fn service_update_keeps_a_shared_pid_namespace() {
     let mut stored = spec_of_skep();
     container(&mut stored).privileges.as_mut().unwrap().pid_container = "db".into();
     let body = shown(&stored);
@@ -189,7 +189,7 @@ fn shared_pid_namespace_is_kept_when_a_service_is_inspected_and_then_updated() {
 }
 
 #[test]
-fn local_image_of_a_service_is_replaced_only_if_the_image_id_differs() {
+fn service_update_compares_local_images_by_id() {
     let [old, new] = ["1", "2"].map(|digit| format!("sha256:{}", digit.repeat(64)));
     let mut stored = spec_of_skep();
     container(&mut stored).image_digest.clone_from(&old);

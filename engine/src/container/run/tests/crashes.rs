@@ -114,8 +114,8 @@ async fn calls_until_crash(containers: &Containers, config: ContainerConfig) -> 
 }
 
 /// Repeats [`calls_until_crash`], and crashes the daemon one step later each time. After each
-/// crash, the next daemon must find either a working container or none. Removing the container must
-/// leave nothing behind.
+/// crash, the container must either work or not exist. If it exists, removing it must leave nothing
+/// behind.
 async fn crash_at_each_step(config: ContainerConfig, is_reboot: bool) {
     let auto_remove = config.auto_remove;
     for steps in 0.. {

@@ -106,7 +106,7 @@ async fn automatic_restart_publishes_no_restart_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pausing_or_unpausing_or_renaming_or_updating_a_container_publishes_one_event() {
+async fn each_change_to_a_running_container_publishes_one_event() {
     let (bed, containers, mut events) = begin("sleep").await;
     containers.pause("c1").await.unwrap();
     containers.unpause("c1").await.unwrap();
@@ -143,7 +143,7 @@ async fn container_failures_cause_the_same_events_as_in_docker() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn volume_is_reported_as_mounted_before_the_network_is_reported_as_connected() {
+async fn volume_mount_event_comes_before_the_network_connect_event() {
     let bed = TestBed::new(1);
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;

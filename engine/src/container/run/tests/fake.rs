@@ -81,14 +81,14 @@ impl World {
     pub(super) fn crash_daemon(&self) {
         let mut state = self.state.lock();
         (state.daemon, state.steps_left) = (state.daemon + 1, None);
-        // The real daemon has this list only in memory.
+        // The real daemon keeps its list of protected images only in memory, so a crash loses it.
         state.images.clear();
     }
 
     /// Ends all programs and the daemon.
     pub(super) fn lose_power(&self) {
         self.crash_daemon();
-        // The runtime removes these files when it starts again.
+        // Simulate the runtime's cleanup, which removes these files at its next start.
         let _ = std::fs::remove_dir_all(&self.homes);
         let mut state = self.state.lock();
         (state.runs, state.mounted) = Default::default();

@@ -224,7 +224,7 @@ async fn anonymous_volumes_are_removed_with_their_container() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn container_of_a_task_exists_in_the_runtime_before_it_is_started() {
+async fn task_container_is_created_in_the_runtime_before_it_starts() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     let id = "task-0123456789".to_owned();

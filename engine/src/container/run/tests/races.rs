@@ -45,7 +45,7 @@ async fn container_runs_after_two_simultaneous_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_the_engine_interrupts_a_slow_attempt_to_stop_a_container() {
+async fn engine_shutdown_interrupts_a_slow_container_stop() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     run(&containers, "c1", config("ignore")).await;

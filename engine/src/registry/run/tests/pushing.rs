@@ -82,7 +82,7 @@ async fn interrupted_upload_is_resumed() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 2_500_000));
-    // The fake registry uses the number of earlier requests as the upload id.
+    // The upload id is 2, because the fake registry uses the number of earlier requests as the id.
     registry.fail("/uploads/2", Fault::Break(1_200_000));
     let outgoing = node.registries.images.send(&ImageReference::parse(&name).unwrap()).unwrap();
     let size = outgoing.pack(&outgoing.layers()[0]).unwrap().size_bytes;
@@ -127,7 +127,7 @@ async fn bytes_that_are_sent_again_do_not_count_as_upload_progress() {
     let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 2_500_000));
-    // The registry reports 1,200,000 stored bytes, but then refuses the rest.
+    // Simulate a registry that reports 1,200,000 stored bytes, but then refuses the rest.
     for fault in [Fault::Break(1_200_000), Fault::IgnoreRange, Fault::Status(416, Vec::new())] {
         registry.fail("/uploads/2", fault);
     }

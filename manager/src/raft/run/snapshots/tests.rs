@@ -52,17 +52,17 @@ const OTHER: u64 = 99;
 /// An event that interrupts the writing of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SnapshotInterruption {
-    /// A file operation fails. This includes the deletion of old files.
+    /// Makes one file operation fail, which may also be the deletion of an old file.
     Fail,
-    /// The manager stops without handling the writer's result, and then restarts.
+    /// Stops the manager before it handles the writer's result, and then restarts it.
     Stop,
-    /// The process is killed, and starts again.
+    /// Simulates a crash: the process is killed and restarted.
     Crash,
-    /// The manager loses its leadership.
+    /// Simulates a loss of leadership.
     Depose,
-    /// A snapshot from another leader replaces the state.
+    /// Simulates a snapshot from another leader, which replaces the state.
     Install,
-    /// Autolock replaces the data key.
+    /// Turns on autolock, which replaces the data key.
     ChangeKey,
 }
 
@@ -256,7 +256,7 @@ impl SnapshotTrial {
         let is_failure = self.case.interruption == SnapshotInterruption::Fail;
         let reached = if is_failure { self.faults.calls.load(Ordering::SeqCst) } else { self.steps };
         let was_interrupted = reached >= self.case.at;
-        // A later snapshot must also work, and must delete the files that a failure has left.
+        // Check that a later snapshot succeeds, and deletes any files left by the failure.
         self.case.at = 0;
         self.faults.failing.lock().clear();
         self.write_snapshot(1).await;

@@ -245,9 +245,8 @@ async fn unfinished_requests_of_one_node_do_not_block_other_nodes() {
         let mut unfinished = Vec::new();
         for _ in 0..=WORKER_REQUESTS_MAX {
             let rest = futures_util::stream::pending::<Result<Frame<Bytes>, Status>>();
-            // Without `unconstrained`, Tokio's cooperative scheduling pauses this async task after
-            // about 100 polls. The test would then mistake a paused call for a call that waits for
-            // a semaphore permit.
+            // Without `unconstrained`, Tokio forces this async task to yield after about 100 polls.
+            // To the test, that would look as if the call were waiting for a semaphore permit.
             let mut call = tokio::task::unconstrained(start_call(77, Body::new(StreamBody::new(rest))));
             assert!(futures_util::poll!(&mut call).is_pending());
             unfinished.push(call);

@@ -77,7 +77,7 @@ impl Drop for OpenCall {
     }
 }
 
-/// A test service. The last part of a call's path determines the answer.
+/// A test service that chooses its response by the method name of the call.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EchoService(Arc<CallCounter>);
 
@@ -260,8 +260,8 @@ pub(super) fn call(method: &str, body: Body) -> Request<Body> {
     call_to("Control", method, body)
 }
 
-/// Returns a request that needs no authorization. Like the `GetWho` response, its response contains
-/// the caller's identity.
+/// Returns a request that needs no authorization. The test service answers it with the caller's
+/// identity, as it does for `GetWho`.
 pub(super) fn public_call() -> Request<Body> {
     call_to("Ca", "Join", Body::empty())
 }

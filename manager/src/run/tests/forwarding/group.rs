@@ -68,8 +68,8 @@ impl TestCluster {
         Self { store, root: first_manager.root.clone(), first_manager }
     }
 
-    /// Returns the identity of manager `number`. Adds that manager to the state, except for manager
-    /// 1, which created the cluster.
+    /// Returns the identity of manager `number`, and adds the manager to the state. Manager 1
+    /// created the cluster, so it is already in the state.
     pub(super) async fn identity(&self, number: u64) -> NodeIdentity {
         if number == 1 {
             return self.first_manager.clone();

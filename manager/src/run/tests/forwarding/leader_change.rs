@@ -46,7 +46,8 @@ async fn call_during_an_election_reaches_the_new_leader() {
 #[tokio::test]
 async fn call_waits_until_the_new_leader_is_ready() {
     let group = ForwardingGroup::new(2).await;
-    // The follower already knows the new leader, but this leader has not applied its first entry.
+    // Simulate a new leader that is not ready: the follower already knows it, but it has not
+    // applied its first log entry yet.
     group.manager(1).raft.set_leader(None);
     let waiting = start_call(&group, 2, "GetWho");
     settle().await;
@@ -183,7 +184,7 @@ async fn interrupted_read_is_retried_on_the_new_leader() {
 }
 
 #[tokio::test]
-async fn calls_to_an_unresponsive_leader_are_cancelled_when_a_new_leader_is_elected() {
+async fn leader_change_cancels_calls_to_the_unresponsive_old_leader() {
     let group = ForwardingGroup::new(3).await;
     let (change, read) = (start_call(&group, 2, "CreateHang"), start_call(&group, 2, "GetHang"));
     group.manager(1).counter.wait_for_open(2).await;

@@ -107,7 +107,7 @@ fn file_with_the_whiteout_prefix_is_refused() {
 }
 
 #[test]
-fn commit_refuses_files_that_overlayfs_marked_as_redirect_or_metacopy() {
+fn commit_refuses_overlayfs_redirect_and_metacopy_files() {
     needs_root!();
     for (file, attribute) in [("moved", "trusted.overlay.redirect"), ("moved/f", "trusted.overlay.metacopy")] {
         let container = Container::new();

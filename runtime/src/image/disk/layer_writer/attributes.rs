@@ -9,12 +9,11 @@ use super::WriteError;
 use crate::image::archive::ArchiveRefusal;
 use crate::image::header::MemberAttributes;
 
-/// Mode of implied directories. They appear in the path of an archive member, but are not members
-/// themselves. *Source:* Docker.
+/// Mode for parent directories that have no entry of their own in the archive. *Source:* Docker.
 const IMPLIED_DIRECTORY_MODE: u32 = 0o755;
 
-/// Returns the attributes of implied directories, which appear only in the paths of other archive
-/// members. Their owner is the user of this process, which is root for the daemon.
+/// Returns the attributes for parent directories that have no entry of their own in the archive.
+/// Their owner is the user of this process, which is root for the daemon.
 pub(super) fn default_attributes() -> MemberAttributes {
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     MemberAttributes { uid, gid, mode: IMPLIED_DIRECTORY_MODE, ..MemberAttributes::default() }
@@ -33,14 +32,14 @@ pub(super) fn set_attributes(fd: BorrowedFd<'_>, attributes: &MemberAttributes) 
     Ok(timestamps(attributes).map_or(Ok(()), |times| rustix::fs::futimens(fd, &times))?)
 }
 
-/// Sets an extended attribute. Like other tools, skips it if the filesystem does not support it.
-/// For file capabilities, missing support is an error, because the program would fail later without
-/// them.
+/// Sets an extended attribute. As in other tools, an attribute that the filesystem does not support
+/// is skipped. The exception is file capabilities: they cause an error, because the program would
+/// fail later without them.
 fn set_xattr(fd: BorrowedFd<'_>, name: &[u8], value: &[u8]) -> Result<(), WriteError> {
     match rustix::fs::fsetxattr(fd, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) if name != b"security.capability" => Ok(()),
-        // `NOSPC` usually means that the inode has no space left. On some filesystems, inodes are
-        // small.
+        // Here, `NOSPC` usually means that the attribute does not fit into the inode. Some
+        // filesystems have small inodes.
         Err(Errno::INVAL | Errno::RANGE | Errno::TOOBIG | Errno::NOSPC) => Err(ArchiveRefusal::BadXattr.into()),
         result => Ok(result?),
     }

@@ -113,8 +113,7 @@ impl LayerWriter {
         }
     }
 
-    /// Creates a directory that is not an archive member itself, but appears in the path of a
-    /// member.
+    /// Creates a parent directory that has no entry of its own in the archive.
     fn make_implied_directory(&mut self, names: &[&[u8]], budget: &mut Budget<'_>) -> Result<OwnedFd, WriteError> {
         let name = *names.last().expect("the list has at least one name");
         let path = MemberPath::from_components(names);

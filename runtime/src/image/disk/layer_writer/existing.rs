@@ -33,8 +33,8 @@ impl LayerWriter {
         Ok(found == FileKind::Whiteout)
     }
 
-    /// Moves a file that is being replaced out of the layer, if it is needed to rebuild the tar
-    /// archive later. Returns whether the file was moved.
+    /// Moves a file out of the layer before it is replaced, if the old file is needed to rebuild
+    /// the tar archive later. Returns whether the file was moved.
     fn keep_replaced(&mut self, path: &MemberPath, name: &[u8]) -> Result<bool, WriteError> {
         let Some(dir) = &self.replaced_dir else { return Ok(false) };
         let place = dir.join(self.next_replaced.to_string());

@@ -270,7 +270,7 @@ fn concurrent_imports_store_a_layer_only_once() {
     assert_eq!((names, fixture.count("layers"), fixture.count("tmp")), (8, 1, 0));
 }
 
-/// A reader that uses the store during an import.
+/// A reader that calls the image store on each read, to simulate concurrent use during an import.
 struct ReaderUsingStore<'a> {
     tar: &'a [u8],
     store: &'a ImageStore,

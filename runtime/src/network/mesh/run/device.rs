@@ -72,8 +72,8 @@ impl VxlanDevice {
         self.status.report(self.part(), network_id)
     }
 
-    /// Updates the device. Removes it if `spec` is `None`, or if `spec` is an error. An error means
-    /// that a required protection, such as the guard table, is missing. The device is unsafe then.
+    /// Updates the device, or removes it if `spec` is `None` or an error. An error means that the
+    /// device would be unsafe, because a required protection such as the guard table is missing.
     pub(super) fn update(
         &mut self,
         spec: Result<Option<DeviceSpec>, MeshError>,
@@ -146,8 +146,8 @@ impl VxlanDevice {
     }
 
     /// Creates or repairs the link. Returns its index, and a description of what was repaired. If
-    /// only the bridge has changed, the caller sets `may_differ` to false. This skips the check of
-    /// the IPv6 settings, which is slow on a machine with many containers.
+    /// `may_differ` is false, the IPv6 settings are not checked, which saves time on a machine with
+    /// many containers. The caller passes false if only the bridge has changed.
     fn install_link(
         &mut self,
         spec: &DeviceSpec,
@@ -168,8 +168,8 @@ impl VxlanDevice {
             socket.request(&device::place(link.index, mtu, bridge))?;
             damage = damage.or(Some("the device had another bridge or MTU"));
         }
-        // Enable IPv6, which some machines disable on all interfaces. Without it, the kernel
-        // rejects IPv6 neighbour entries. Ignore errors, because IPv4-only networks still work.
+        // Enable IPv6, because the kernel otherwise rejects IPv6 neighbour entries. Some machines
+        // disable it on all interfaces. Ignore errors, because IPv4-only networks still work.
         if may_differ || damage.is_some() {
             let _ = enable_ipv6(&self.name);
         }

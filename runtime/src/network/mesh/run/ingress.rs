@@ -38,7 +38,8 @@ pub(super) struct Ingress {
     /// Whether any port was ever published. The tables stay after the last port is removed, because
     /// open connections to that port still need the tables.
     pub(super) is_used: bool,
-    /// The ingress network that was used to compute the peers' device entries and table elements.
+    /// The ingress network from which the peer addresses in the device and the tables were
+    /// computed.
     addresses: IngressNetwork,
     main: (KernelTable, TableContent),
     /// The cached table layouts for IPv4 and IPv6, keyed by this machine's address and the MTU.
@@ -205,9 +206,9 @@ impl Ingress {
         udp
     }
 
-    /// Updates the nftables table for reply packets. `before` is the previous device index. A new
-    /// device needs a new table, because older kernels remove the table's chain with the old
-    /// device.
+    /// Updates the nftables table for reply packets. `before` is the previous index of the ingress
+    /// device. If the device was recreated, the table is replaced too, because older kernels delete
+    /// its chain together with the old device.
     fn update_answers(&mut self, before: Option<u32>, pass: &mut Pass<'_>) {
         let (table, content) = &mut self.answers;
         if before != self.device.index() {

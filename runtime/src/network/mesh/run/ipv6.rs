@@ -24,8 +24,9 @@ type IngressEntries = Claims<EntryKey, Remote>;
 pub(super) struct Ipv6Ingress {
     pub(super) table: (KernelTable, TableContent),
     pub(super) routes: IngressRoutes,
-    /// Whether the machine forwards IPv6 packets, or `None` before the first check. The value stays
-    /// true if the machine loses its addresses, because peers may still send connections.
+    /// Whether the machine forwards IPv6 packets, or `None` before the first check. Once true, it
+    /// stays true even if the machine loses its addresses, because peers may still send
+    /// connections.
     is_on: Option<bool>,
     /// Whether the ingress device carries IPv6.
     uses_device: bool,
@@ -58,8 +59,8 @@ impl Ipv6Ingress {
         (self.routes.is_installed() && self.peers.contains_key(&peer)).then(|| ingress_ipv6(peer))
     }
 
-    /// Enables IPv6 if the machine supports it. After a failed attempt, tries again only if
-    /// `is_suspect` is true, which means that the machine may have new addresses.
+    /// Enables IPv6 if the machine supports it. A failed attempt is retried only if `is_suspect` is
+    /// true. The caller sets this flag if the machine may have new addresses.
     pub(super) fn turn_on(&mut self, network: &Network, is_suspect: bool) {
         if self.is_on.is_none_or(|is_on| !is_on && is_suspect) {
             self.is_on = Some(network.use_ipv6());

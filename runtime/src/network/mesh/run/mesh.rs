@@ -78,8 +78,8 @@ impl Mesh {
         self.change().set_peer(number, peer);
     }
 
-    /// Stores the IPv6 addresses of a peer, which the peer got from [`Self::ipv6_addresses`]. The
-    /// kernel forwards IPv6 clients only to peers with at least one such address.
+    /// Stores the IPv6 addresses that a peer has reported (see [`Self::ipv6_addresses`]). The
+    /// kernel forwards IPv6 connections only to peers that have at least one address.
     pub fn set_peer_ipv6(&self, number: u16, addresses: Vec<Ipv6Addr>) {
         self.change().ingress.set_peer_ipv6(number, addresses);
     }
@@ -130,8 +130,8 @@ impl Mesh {
     }
 
     /// Applies the changes to the kernel, and starts the repair thread. Does nothing before
-    /// [`Self::set_complete`]. If a virtual address change affects many containers, they are
-    /// updated in the background shortly after this call.
+    /// [`Self::set_complete`]. If a virtual address change affects many containers, these
+    /// containers are updated in the background shortly after this call.
     ///
     /// # Errors
     /// Returns the first error. All other parts are still updated, and the failed parts are retried

@@ -21,9 +21,9 @@ use crate::container::ContainerId;
 use crate::network::link;
 use crate::network::net::Socket;
 
-/// Time budget per call for deleting stale flows. The next call handles the remaining containers.
-/// Each container takes a few milliseconds, because the kernel scans the connections of all
-/// namespaces.
+/// Maximum time that one call spends on deleting stale flows. The next call handles the remaining
+/// containers. Each container takes a few milliseconds, because the kernel scans the connections of
+/// all namespaces.
 const FLOWS_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Maximum number of containers whose virtual addresses are updated in one batch. Other containers
@@ -59,8 +59,7 @@ struct UnsentChanges {
     stale: BTreeSet<IpAddr>,
 }
 
-/// Describes how overlays reach the peers. There is one value for encrypted overlays and one for
-/// unencrypted overlays.
+/// Describes how overlays reach the peers. Encrypted and unencrypted overlays have separate routes.
 pub(super) struct PeerRoute<'a> {
     /// The transport to the peers. `Ok(None)` if there are no peers. The error describes the part
     /// that is missing.
@@ -75,9 +74,9 @@ pub(super) struct Overlays {
     clients: BTreeMap<ContainerId, OverlayMember>,
     /// The queue of containers with unsent changes.
     behind: VecDeque<ContainerId>,
-    /// Whether the unsent changes can wait for the next periodic check. Waiting saves a batch: a
-    /// new service usually has its first backend by then, so its virtual address and its backend
-    /// are sent together.
+    /// Whether the unsent changes can wait for the next periodic check. By then, a new service
+    /// usually has its first backend. Its virtual address and the backend are then sent in one
+    /// batch instead of two.
     can_wait: bool,
     /// The queue of containers whose stale flows must still be deleted.
     waiting: VecDeque<ContainerId>,
@@ -239,7 +238,7 @@ impl Overlays {
         self.can_wait = false;
     }
 
-    /// Updates the tables of the containers that have waited longest.
+    /// Applies the unsent changes to the containers that have waited longest.
     pub(super) fn catch_up(&mut self, pass: &mut Pass<'_>) {
         for _ in 0..MEMBERS_AT_ONCE {
             let Some(id) = self.behind.pop_front() else { return };
@@ -268,9 +267,8 @@ impl Overlays {
         client.table.update(Some(WantedTable { layout, contents: &contents, changes: &[&changes] }), pass);
     }
 
-    /// Returns two values for each changed overlay. The first value contains the changes to the
-    /// overlay's nftables table. The second value lists the virtual addresses that may have stale
-    /// UDP flows.
+    /// Returns the changes to each overlay's nftables table, together with the virtual addresses
+    /// that may have stale UDP flows. Unchanged overlays are left out.
     fn take_changes(&mut self) -> BTreeMap<String, (ContentChanges, Vec<IpAddr>)> {
         let mut changed = BTreeMap::new();
         for (id, OverlayState { balancers, content, .. }) in &mut self.by_id {

@@ -34,8 +34,8 @@ impl PartStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Depth {
     Nothing,
-    /// Devices, entries and routes. Tables are left out, because the kernel's change counter
-    /// reveals every table change.
+    /// Always compares devices, entries and routes. Tables need no such comparison, because the
+    /// kernel's change counter reveals every table change.
     Devices,
     Everything,
 }

@@ -29,8 +29,8 @@ enum HeldPort {
     #[default]
     No,
     /// A bound socket that reserves the port but accepts no connections. The socket is `None` if
-    /// the kernel does not support such sockets. No other program can use the port then, so no
-    /// reservation is needed.
+    /// the kernel does not support this socket type. That is harmless, because other programs
+    /// cannot use the port either.
     Closed {
         _socket: Option<OwnedFd>,
     },
@@ -44,9 +44,9 @@ struct PortState {
     addresses: [Option<IpAddr>; 2],
     ipv4: HeldPort,
     ipv6: HeldPort,
-    /// The relay for connections from other peers. It is used if the port is published on a single
-    /// IPv6 address. That address usually belongs to another peer, so this relay listens on this
-    /// machine's ingress address.
+    /// The relay for connections from other peers, used if the port is published on a single IPv6
+    /// address. This machine usually does not have that address, so the relay listens on the
+    /// machine's ingress address instead.
     for_peers: HeldPort,
     /// The rules for IPv4 and for IPv6.
     rules: [Option<PortRules>; 2],
@@ -148,7 +148,7 @@ impl IngressPorts {
         let has_ipv6 = id.0 != Protocol::Sctp && for_ipv6.is_none_or(|address| address.is_ipv6());
         let has_one_address = for_ipv6.is_some_and(|address| !address.is_unspecified());
         let inner = peers.own_ipv6.filter(|_| has_ipv6 && has_one_address && is_served);
-        // Release this socket first, because it would conflict with binding the port on all
+        // Release the `for_peers` socket first, because it would prevent binding the port on all
         // addresses.
         if inner.is_none() {
             state.for_peers = HeldPort::No;

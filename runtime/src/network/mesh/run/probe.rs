@@ -16,7 +16,7 @@ use super::super::PeerPath;
 /// Size in bytes of the smallest test packet.
 const SIZE_MIN: u32 = 64;
 
-/// Timeout for the answers to the smallest and the largest test packet. The timeout is long,
+/// Timeout for the first two test packets (the smallest and the largest). The timeout is long,
 /// because a missing answer is reported as a fault.
 const FIRST_WAIT: Duration = Duration::from_millis(1500);
 

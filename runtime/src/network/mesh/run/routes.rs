@@ -26,8 +26,8 @@ pub(super) struct IngressRoutes {
     version: IpVersion,
     /// The name of the device.
     name: String,
-    /// The index of the device for which the routes were set up. The index 0 means that the routes
-    /// were removed. `None` means that the state of the routes is unknown.
+    /// Index of the device that has the routes. It is 0 if the routes were removed, and `None` if
+    /// their state is unknown.
     routed: Option<u32>,
     status: PartStatus,
 }

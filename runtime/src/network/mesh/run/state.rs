@@ -25,8 +25,8 @@ use crate::network::Network;
 use crate::network::net::Socket;
 use crate::network::sys::Family;
 
-/// Placeholder for this machine until the caller sets the real values. While the placeholder is
-/// used, no peer can be reached.
+/// Placeholder settings for this machine, used until the caller sets the real values. No peer is
+/// reachable with these settings.
 const ALONE: LocalPeer = LocalPeer {
     number: 0,
     address: IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -34,7 +34,7 @@ const ALONE: LocalPeer = LocalPeer {
     ingress: IngressNetwork::RESERVED,
 };
 
-/// A failed part is tried again after this many periodic checks.
+/// Number of periodic checks after which a failed part is retried.
 const RETRY_CHECKS: u64 = 4;
 
 /// Number of periodic checks between two full comparisons of all devices with the kernel. Full
@@ -326,9 +326,9 @@ impl MeshState {
         MeshReport { is_complete: self.is_complete, parts: parts.collect(), repairs, paths: Vec::new() }
     }
 
-    /// Returns the paths to test, each with the destination address for the test packets. Without
-    /// ingress ports, only peers that share an overlay with this machine are tested, because other
-    /// peers might not answer. The list begins after this machine's peer number, so each machine
+    /// Returns the paths to test, each with the destination address for the test packets. If there
+    /// are no ingress ports, peers that share no overlay with this machine are skipped, because
+    /// they might not answer. The list begins after this machine's peer number, so each machine
     /// tests a different peer first.
     pub(super) fn paths(&self) -> Vec<(PeerPath, SocketAddr)> {
         let sharing = |is_encrypted: bool| -> BTreeSet<u16> {

@@ -170,7 +170,8 @@ impl Tunnel {
                 TunnelBackend::Kernel(generic, device)
             }
         };
-        // A device from an earlier process may still have the address for an old peer number.
+        // A device that was created before a daemon restart may still have an address that was
+        // derived from an old peer number.
         let addresses = socket.list(&routing::list_addresses(), routing::parse_address)?;
         let is_foreign = |(index, address): &(u32, _)| *index == link.index && *address != tunnel_address(spec.number);
         for (_, address) in addresses.into_iter().filter(is_foreign) {

@@ -26,9 +26,9 @@ use super::super::sys;
 /// Interval between checks of the protocol timers.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Initial retry delay for an unanswered handshake. The protocol specifies five seconds. We retry
-/// sooner, because our first handshake often arrives just before the peer knows our key, or while
-/// the peer replaces its tunnel.
+/// Initial retry delay for an unanswered handshake. It is shorter than the protocol's five seconds,
+/// because the first handshake often fails: the peer may not know our key yet, or may be replacing
+/// its tunnel.
 const HANDSHAKE_RETRY_MIN: Duration = Duration::from_millis(125);
 
 /// Maximum handshake retry delay. The delay doubles up to this value, so that a peer with high
@@ -92,8 +92,9 @@ impl HandshakeBackoff {
         true
     }
 
-    /// Returns whether the timer may retry the handshake. Once the backoff reaches its maximum,
-    /// only a new packet triggers a retry, so a dead peer is not contacted forever.
+    /// Returns whether the timer may retry the handshake. The timer stops retrying when the backoff
+    /// reaches its maximum, so that a dead peer is not contacted forever. After that, only a new
+    /// packet triggers a retry.
     fn is_early(&self) -> bool {
         self.0.is_some_and(|(_, delay)| delay < HANDSHAKE_RETRY_MAX)
     }
@@ -130,8 +131,8 @@ impl UserTunnel {
         table.sessions.remove(&number);
         let old = table.by_number.remove(&number).map(|old| old.endpoint.ip());
         if let Some(old) = old.filter(|old| table.by_address.get(old) == Some(&number)) {
-            // A machine that has rejoined the cluster has two peer numbers until the old number is
-            // removed.
+            // Two peer numbers can have the same address: a machine that has rejoined the cluster
+            // keeps its old number for a while.
             let other = table.by_number.iter().find(|(_, peer)| peer.endpoint.ip() == old).map(|(other, _)| *other);
             table.by_address.remove(&old);
             table.by_address.extend(other.map(|other| (old, other)));

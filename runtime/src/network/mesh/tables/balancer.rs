@@ -29,9 +29,9 @@ use super::content::{ContentChanges, TableContent};
 use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
 use super::rule::{PacketField, destination, rule};
 
-/// The table has one rule per backend count. Rules for counts up to this limit are kept even while
-/// unused, because a new service needs them one after another as its tasks start. A count gets such
-/// a rule only if it is 0 or 1, or if a higher count is in use.
+/// Highest backend count for which the table keeps an unused rule. The table has one rule per
+/// backend count, and a new service passes through the small counts as its tasks start. The rules
+/// for 0 and 1 are kept as soon as any count is in use. The others need a higher count in use.
 const KEPT_COUNT_MAX: u32 = 3;
 
 /// Returns the sets that a container's table needs. `contents` has one element for each overlay to
@@ -49,9 +49,9 @@ pub(crate) fn sets(contents: &[&TableContent]) -> BTreeSet<Set> {
 /// Returns the layout of a table that contains the given [`sets`].
 pub(crate) fn layout(sets: BTreeSet<Set>) -> TableLayout {
     let mut layout = TableLayout { sets, ..TableLayout::default() };
-    // This rule keeps connection tracking active, because the kernel turns tracking off if no rule
-    // uses it. Without this rule, open connections would lose their address translation when the
-    // last backend is removed.
+    // The kernel turns connection tracking off if no rule uses it, so this rule keeps it on.
+    // Otherwise, open connections would lose their address translation when the last backend is
+    // removed.
     let mut rules = vec![rule().translated().accept()];
     for set in layout.sets() {
         let Set::Virtual(version, count) = set else { continue };

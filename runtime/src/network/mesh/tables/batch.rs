@@ -24,8 +24,8 @@ const NFTA_SET_DESC_SIZE: u16 = 1;
 const NFTA_TABLE_FLAGS: u16 = 2;
 const NFTA_HOOK_DEV: u16 = 3;
 
-/// Table flags. "Owner": only the socket that created the table can change it. "Persist": when this
-/// socket is closed, the table stays, without an owner.
+/// The table flags `OWNER` and `PERSIST`. `OWNER` lets only the creating socket change the table.
+/// `PERSIST` keeps the table, without an owner, after that socket is closed.
 const OWNER_AND_PERSIST: u32 = 0x2 | 0x4;
 
 /// Maximum number of set elements in one request. Each element has less than 100 bytes, so a
@@ -79,8 +79,8 @@ impl TableId {
         batch
     }
 
-    /// Returns the requests that replace the layout `old` with `new` and apply `changes`. The order
-    /// of the requests ensures that nothing ever refers to a missing object.
+    /// Returns the requests that replace the layout `old` with `new` and apply `changes`. The
+    /// requests are ordered so that no reference ever points to a missing object.
     pub(crate) fn update(
         &self,
         old: &TableLayout,

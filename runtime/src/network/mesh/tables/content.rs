@@ -87,8 +87,9 @@ impl TableContent {
         (0..).map_while(|index| elements?.get(&indexed(prefix, index)).cloned()).collect()
     }
 
-    /// Replaces the list that [`Self::list`] returns, and returns its old length. Values keep their
-    /// index if possible, so that adding or removing one value changes at most two elements.
+    /// Replaces the list that is stored under `prefix` (see [`Self::list`]), and returns its old
+    /// length. Values keep their index if possible, so adding or removing one value changes at most
+    /// two elements.
     pub(super) fn put_list(&mut self, set: Set, prefix: &[u8], values: Vec<Bytes>) -> u32 {
         let old = self.list(set, prefix);
         let new = keep_places(&old, values);
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_value_from_a_list_changes_only_two_nftables_elements() {
+    fn removing_a_backend_changes_only_two_nftables_elements() {
         let mut content = TableContent::default();
         content.put_list(BACKENDS, b"web", values(0..200));
         content.take_changes();

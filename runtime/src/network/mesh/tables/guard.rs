@@ -25,7 +25,7 @@ use super::rule::{
 };
 use crate::network::bridge::GROUP;
 
-/// The 24 bits of the network identifier, and the reserved byte after them.
+/// The VXLAN header field with the network identifier (24 bits) and the reserved byte after it.
 const VNI: PacketField = PacketField::Header(2, 12, 4);
 
 const ICMPV6: u8 = 58;
@@ -40,8 +40,8 @@ pub(crate) fn layout(local: LocalPeer, is_own_address: bool, tunnel: &str) -> Ta
     let untracked = || vec![ours(Set::UnencryptedVnis).untracked(), ours(Set::EncryptedVnis).untracked()];
     let from_user = || rule().load(&[SOURCE_PORT]).compare(Compare::AtLeast, &SOURCE_PORTS.end.to_be_bytes()).discard();
 
-    // The rule `translated` uses connection tracking. As a side effect, the kernel reassembles
-    // fragments before they reach this table.
+    // The `translated` condition activates connection tracking. As a side effect, the kernel
+    // reassembles fragmented packets before they reach this table.
     let mut clear = vec![from_user(), rule().translated().discard()];
     if is_own_address {
         clear.push(rule().version(version).sent_to(Compare::Different, local.address).discard());

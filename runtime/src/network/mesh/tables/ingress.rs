@@ -40,13 +40,13 @@ const ECHO_REQUEST: u8 = 8;
 /// The conntrack state bits for "established" and "related".
 const KNOWN: u32 = 0x6;
 
-/// Maximum weight of a peer, that is, how often the peer appears in a port's target list. The
-/// weight is normally the peer's number of backends. If any peer exceeds this maximum, all weights
-/// are scaled down.
+/// Maximum weight of a peer. The weight is how often the peer appears in a port's target list, and
+/// normally equals its backend count. If any peer exceeds this maximum, all weights are scaled
+/// down.
 const SHARES_MAX: u32 = 8;
 
-/// The main table's rules that differ between IPv4 and IPv6. In each chain, they come before the
-/// common rules.
+/// The rules of the main table that are specific to one IP version. In each chain, they come before
+/// the rules that IPv4 and IPv6 share.
 struct VersionRules {
     zone: Vec<MeshRule>,
     arriving: Vec<MeshRule>,
@@ -78,8 +78,8 @@ fn ipv4_rules(device: &str) -> VersionRules {
 }
 
 fn ipv6_rules(device: &str, own: IpAddr) -> VersionRules {
-    // Leave clients with loopback or link-local addresses to the relay, because the kernel does not
-    // forward their packets.
+    // The kernel does not forward packets from loopback or link-local addresses, so let the relay
+    // serve these clients.
     let is_local = |field| [rule().equal(field, &Ipv6Addr::LOCALHOST.octets()), rule().link_local(field)];
     let sides = [source(IpVersion::V6), destination(IpVersion::V6)];
     let relayed: Vec<MeshRule> = sides.into_iter().flat_map(is_local).map(MeshRule::accept).collect();
@@ -127,8 +127,8 @@ pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
         to_peer().discard(),
         from_peer().discard(),
     ];
-    // Masquerade packets that are forwarded to the same peer that sent them. That peer could not
-    // answer a packet whose source is its own address.
+    // Masquerade a packet that is forwarded back to the peer that sent it. Otherwise, that peer
+    // would see its own address as the source, and could not answer.
     let returning = to_peer().load(&[source(version), destination(version)]).within(Set::Returning(version));
     masquerade.push(returning.masquerade());
     let sets = [Set::Zones, Set::Marks, Set::AnyAddress, Set::Served];
@@ -138,8 +138,8 @@ pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
         chains: [
             ("set_zone", MeshChain::hooked(PREROUTING, RAW, zone)),
             ("set_mark", MeshChain::hooked(PREROUTING, MANGLE, vec![mark(rule())])),
-            // Mark only the reply direction. ICMP errors for a backend belong to the original
-            // direction, and must stay on this machine.
+            // Mark only packets in the reply direction. ICMP errors that are addressed to a backend
+            // count as the original direction, and must stay on this machine.
             ("mark_own_answers", MeshChain::hooked(OUTPUT, REROUTE, vec![mark(rule().equal(DIRECTION, &[1]))])),
             ("prerouting", MeshChain::hooked(PREROUTING, DSTNAT, arriving)),
             ("output", MeshChain::hooked(OUTPUT, DSTNAT, leaving)),
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn load_balancer_has_a_limited_number_of_entries_for_each_peer() {
+    fn load_balancer_limits_the_entries_per_peer() {
         let port = IngressPort { peers: vec![(1, 800), (2, 200), (3, 1)], ..IngressPort::default() };
         assert_eq!(shares(&port), [1, 2, 3, 1, 2, 1, 1, 1, 1, 1, 1]);
     }

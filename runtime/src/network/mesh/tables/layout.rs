@@ -127,8 +127,8 @@ impl Set {
         }
     }
 
-    /// Returns two flags, for the keys and for the values: whether they are numbers in host byte
-    /// order. The program `nft` needs this to print them.
+    /// Returns whether the keys (first flag) and the values (second flag) are numbers in host byte
+    /// order. The program `nft` needs this information to print them.
     pub(super) const fn host_order(self) -> [bool; 2] {
         [matches!(self, Self::Marks | Self::Hardware), matches!(self, Self::Zones | Self::Marks)]
     }
@@ -170,7 +170,7 @@ pub(super) const FORWARD: u32 = 2;
 pub(super) const OUTPUT: u32 = 3;
 pub(super) const POSTROUTING: u32 = 4;
 
-/// Pairs of chain type and priority. Each constant is named after the priority name in `nft`.
+/// Combinations of a chain type and a priority. The constants use the priority names from `nft`.
 pub(super) const RAW: (&str, i32) = ("filter", -300);
 pub(super) const MANGLE: (&str, i32) = ("filter", -150);
 pub(super) const REROUTE: (&str, i32) = ("route", -150);

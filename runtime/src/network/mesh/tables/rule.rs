@@ -118,7 +118,7 @@ impl MeshRule {
     pub(super) fn load(mut self, fields: &[PacketField]) -> Self {
         let mut word = 0;
         for field in fields {
-            // The 16-byte registers are numbered from 1. Their 4-byte words are numbered from 8.
+            // The kernel numbers whole 16-byte registers from 1, and single 4-byte words from 8.
             self = self.load_into(if word % 4 == 0 { DATA + word / 4 } else { 8 + word }, *field);
             word += if let PacketField::Header(_, _, length) = field { length.div_ceil(4) } else { 1 };
         }

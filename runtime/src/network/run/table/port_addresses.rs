@@ -38,7 +38,7 @@ impl Table {
     }
 
     /// Adds a bridge port and its addresses to the anti-spoofing table. If the table is missing,
-    /// recreates it with the ports that the argument `all` provides.
+    /// recreates it. The callback `all` provides the addresses of all ports for that case.
     pub(in super::super) fn add_port_addresses(
         &mut self,
         port_addresses: &[PortAddress],

@@ -21,8 +21,8 @@ const CONNECTIONS_MAX: usize = 64;
 /// The connections between daemons and the shim.
 pub(super) struct ShimConnections {
     listener: OwnedFd,
-    /// The first element is the connection to the daemon that started this shim. When a connection
-    /// is closed, its element becomes `None`, so that the other connections keep their indexes.
+    /// The connections. The first one belongs to the daemon that started this shim. A closed
+    /// connection becomes `None`, so that the other connections keep their indexes.
     all: Vec<Option<ControlConnection>>,
 }
 
@@ -67,8 +67,8 @@ impl ShimConnections {
 }
 
 impl Shim {
-    /// Receives a request and handles it. An exec request creates a new process, in which this
-    /// function returns `Some`. In the shim, it always returns `None`.
+    /// Receives a request and handles it. An exec request forks the shim. This function then
+    /// returns `Some` in the child process. In the shim itself, it always returns `None`.
     pub(super) fn receive_request(&mut self, index: usize) -> Option<Box<ExecChild>> {
         let connection = self.connections.all[index].as_mut()?;
         let (length, descriptors) = match net::receive(&connection.socket, &mut self.buffer, RecvFlags::DONTWAIT) {

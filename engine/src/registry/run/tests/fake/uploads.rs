@@ -68,7 +68,8 @@ impl FakeRegistry {
         reply(202, &[(LOCATION.as_str(), location)], whole(Vec::new()))
     }
 
-    /// Stores the content of a request. A fault breaks the connection after some bytes.
+    /// Stores the request body. If `fault` is `Fault::Break(n)`, breaks the connection after `n`
+    /// bytes.
     async fn receive(&self, number: usize, request: Request<Incoming>, fault: Option<Fault>) -> io::Result<()> {
         assert!(request.headers().contains_key(CONTENT_LENGTH), "some registries need the length");
         let mut body = request.into_body();

@@ -138,7 +138,7 @@ fn images_for_other_platforms_are_reported_as_skipped() {
 }
 
 #[test]
-fn loading_a_root_filesystem_fails_and_suggests_the_import_command() {
+fn load_error_suggests_import_for_a_root_filesystem_archive() {
     let fixture = Fixture::new();
     let tar = Tar::new().directory("/", 0o755).link("bin/sh", "/bin/busybox").link("etc/mtab", "../../proc/mounts");
     let tar = tar.node("dev/sda", b'4', 8, 0).file("etc/motd", b"hi").link("etc/mtab", "../proc/mounts").finish();
@@ -338,7 +338,7 @@ fn damage_at_the_end_of_a_compressed_archive_is_detected() {
 }
 
 #[test]
-fn loading_an_archive_returns_only_the_image_names_from_that_archive() {
+fn image_load_reports_only_the_names_in_the_archive() {
     let fixture = Fixture::new();
     let a = layer("a");
     load(&fixture, &old_layout(json!(["old"]), &config(&[&a]), &[&a]).finish()).unwrap();

@@ -120,8 +120,8 @@ fn corrupt_layer_is_not_stored() {
     assert_eq!(["tmp", "blobs", "layers", "configs"].map(|folder| fixture.count(folder)), [0; 4]);
 }
 
-/// An attacker could push an image whose configuration lists a layer digest from another image.
-/// Without this check, the attacker's container could read that layer's files.
+/// An attacker could push an image whose configuration lists a layer digest from another image. If
+/// the store accepted it, the attacker's container could read that layer's files.
 #[test]
 fn forged_image_cannot_use_the_layers_of_another_image() {
     let fixture = Fixture::new();

@@ -95,7 +95,7 @@ fn stopped_container_can_still_use_a_forcibly_removed_image() {
     assert!(!web.layers[0].exists());
 }
 
-/// A container can be created while its image is being removed.
+/// Simulates a race: a container is created while its image is being removed.
 #[test]
 fn image_removal_fails_if_a_container_starts_to_use_the_image() {
     let fixture = Fixture::new();
