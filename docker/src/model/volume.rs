@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use skep_engine::volume::ANONYMOUS;
 
 use crate::request::{Filters, rfc3339_s};
-
-/// The label of anonymous volumes. They have a random name, because the user has not chosen one.
-const ANONYMOUS: &str = "com.docker.volume.anonymous";
 
 /// The filters of `GET /volumes`.
 pub(crate) const VOLUME_FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];

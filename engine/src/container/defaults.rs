@@ -9,9 +9,7 @@ use skep_runtime::security::CapabilitySet;
 use skep_runtime::{Protocol, PublishedPort, RuntimeError};
 
 use super::{ContainerConfig, ContainerError, RestartPolicy, health};
-
-/// The shell for command lines if the image does not set a shell.
-const SHELL: [&str; 2] = ["/bin/sh", "-c"];
+use crate::image::changes::SHELL;
 
 /// Adds the labels, the exposed ports and the health check of the image. Publishes all exposed
 /// ports if `publish_all` is set.

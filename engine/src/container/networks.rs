@@ -11,7 +11,7 @@ use super::record::Record;
 use crate::network::NetworkRequest;
 
 /// Length of a short id. *Source:* Docker.
-const SHORT_ID: usize = 12;
+pub(super) const SHORT_ID: usize = 12;
 
 impl ContainerConfig {
     /// Returns the networks of the container as users see them, including `host` and `none`. The

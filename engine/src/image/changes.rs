@@ -9,7 +9,7 @@ use skep_runtime::image::{ImageConfig, ImageHealthCheck};
 use super::words;
 
 /// Default shell for commands that are not written as a JSON list.
-const SHELL: [&str; 2] = ["/bin/sh", "-c"];
+pub(crate) const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 
 /// Minimum for the durations in a health check. The value 0 is also allowed.
 const HEALTH_TIME_MIN: Duration = Duration::from_millis(1);

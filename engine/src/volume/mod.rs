@@ -44,4 +44,5 @@ mod run;
 
 pub use error::VolumeError;
 pub use model::{NewVolume, Volume};
+pub use record::ANONYMOUS;
 pub use run::Volumes;

@@ -11,7 +11,7 @@ use super::{NewVolume, VolumeError};
 pub(super) const LOCAL: &str = "local";
 
 /// Label of volumes that were created without a name. *Source:* Docker.
-pub(super) const ANONYMOUS: &str = "com.docker.volume.anonymous";
+pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
 
 /// Format version of the stored records. The daemon does not use a volume whose record has a newer
 /// version.

@@ -12,15 +12,13 @@ use tokio::net::unix::pipe;
 
 use super::container::{Container, RunStage};
 use super::engine::{Engine, random_id};
+use super::execs::KILLED;
 use crate::container::health::{NO_EXIT_CODE, OUTPUT_BYTES_MAX};
 use crate::container::{ContainerState, HealthCheck, HealthResult};
 
 /// Maximum time to wait for more output after the end of a health check. The limit is needed
 /// because a background process of the check can keep the output open.
 const LAST_OUTPUT: Duration = Duration::from_millis(100);
-
-/// Exit code of a health check that was killed, or whose real exit code is unknown.
-const KILLED: i32 = 137;
 
 impl Engine {
     /// Starts a background task that runs the health check regularly, until the current run ends.

@@ -11,6 +11,7 @@ use super::container::Container;
 use super::disk::StoredState;
 use super::engine::{Engine, random, random_id};
 use super::machine::anonymous_labels;
+use crate::container::networks::SHORT_ID;
 use crate::container::record::{RECORD_VERSION, Record};
 use crate::container::{
     ContainerConfig, ContainerDetails, ContainerError, NewContainer, VolumeMount, defaults, mounts, name,
@@ -19,9 +20,6 @@ use crate::container::{
 /// Maximum number of attempts to generate an unused name. If all attempts fail, the container's id
 /// is used as its name.
 const NAMES_MAX: u32 = 10;
-
-/// Length of a short id. *Source:* Docker.
-const SHORT_ID: usize = 12;
 
 impl Engine {
     /// Creates a container. On error, leaves nothing behind.

@@ -17,7 +17,7 @@ use crate::container::execs::{ExecEntry, ExecStage};
 use crate::container::{ContainerError, ContainerState, ExecDetails};
 
 /// Exit code of an exec program that was killed, for example because the container ended.
-const KILLED: i32 = 137;
+pub(super) const KILLED: i32 = 137;
 
 /// Exit code of an exec program that could not be started, for example because its user is unknown.
 const NOT_STARTED: i32 = 126;

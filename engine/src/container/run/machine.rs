@@ -17,10 +17,7 @@ use skep_runtime::{ContainerExit, ContainerId, ContainerInfo, ContainerSpec, Res
 
 use crate::container::VolumeMount;
 use crate::network::NetworkHost;
-use crate::volume::{NewVolume, Volume, VolumeError, Volumes};
-
-/// Label of anonymous volumes. *Source:* Docker.
-const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
+use crate::volume::{ANONYMOUS, NewVolume, Volume, VolumeError, Volumes};
 
 /// The host operations that the engine needs to run containers. The methods from `list` to
 /// `processes` mirror the [`Runtime`] methods with the same names.
@@ -255,5 +252,5 @@ fn reserve(volumes: &Volumes, container: &str, mount: &VolumeMount) -> Result<Vo
 
 /// Returns the labels of a new anonymous volume.
 pub(super) fn anonymous_labels() -> BTreeMap<String, String> {
-    BTreeMap::from([(ANONYMOUS_LABEL.to_owned(), String::new())])
+    BTreeMap::from([(ANONYMOUS.to_owned(), String::new())])
 }

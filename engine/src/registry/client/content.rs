@@ -19,7 +19,7 @@ const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 /// Minimum number of bytes that a connection must deliver to count as progress. Progress resets the
 /// count of failed attempts. Without this minimum, a server that sends one byte per connection
 /// would be retried forever.
-const PROGRESS_BYTES_MIN: u64 = 1 << 20;
+pub(super) const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
 impl RegistrySession {
     /// Fetches a manifest or an index by tag or by digest. If `digest` is given, the function

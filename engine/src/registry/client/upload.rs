@@ -10,6 +10,7 @@ use skep_runtime::image::oci::Document;
 use tokio::sync::watch;
 
 use super::body::Payload;
+use super::content::PROGRESS_BYTES_MIN;
 use super::session::{RegistryAnswer, RegistryRequest, RegistrySession, chance, location};
 use crate::registry::error::RegistryError;
 use crate::registry::retry::Backoff;
@@ -17,10 +18,6 @@ use crate::registry::retry::Backoff;
 /// Maximum size in bytes of a file that is sent in a single request. If the connection breaks, such
 /// a file is sent again from its beginning.
 const SINGLE_REQUEST_BYTES_MAX: u64 = 1 << 20;
-
-/// Minimum number of bytes that an attempt must send to count as progress. Downloads have the same
-/// limit.
-const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
 const NO_URL: &str = "it names no valid URL for an upload";
 
