@@ -185,7 +185,7 @@ impl NetworkState {
 
     /// Adds the bridges, the tables and their repairs to a report.
     pub(super) fn add_to_report(&self, report: &mut MeshReport) {
-        if self.is_prepared && self.restored.is_empty() {
+        if self.table_problem.is_some() || (self.is_prepared && self.restored.is_empty()) {
             report.parts.extend(self.bridges.report().chain([self.table.report(self.table_problem.clone())]));
         }
         report.repairs.extend(self.repairs.iter().cloned());
@@ -236,8 +236,7 @@ impl NetworkState {
         }
         let has_lost_port = self.links.take_lost_port();
         let repaired = self.table.repair(&self.ports, has_lost_port, || port_addresses(&self.links, &self.endpoints));
-        self.table_problem =
-            repaired.as_ref().err().map(|error| format!("failed to {error}: see the log of the daemon"));
+        self.table_problem = repaired.as_ref().err().map(ToString::to_string);
         if repaired? {
             self.repairs.add(self.table.part_name(), "rules were missing or changed");
             self.delete_untranslated_connections();

@@ -51,6 +51,8 @@ pub(super) struct Table {
     /// Whether a batch was sent since the start of the last repair.
     has_sent: bool,
     legacy_checked: Option<Instant>,
+    /// The error of the last check of legacy iptables. Most repairs skip this check.
+    legacy_error: Option<String>,
     firewalld: Firewalld,
     /// Whether the last repair succeeded, and the desired state has not changed since then.
     is_repaired: bool,
@@ -141,6 +143,8 @@ impl Table {
     /// in the report include network rules, but not rules for published ports.
     pub(super) fn report(&self, problem: Option<String>) -> MeshPart {
         let wanted = self.base_chains.values().map(|chain| chain.rules.len()).sum();
+        let problem = problem.or_else(|| self.legacy_error.clone());
+        let problem = problem.map(|error| format!("failed to {error}: see the log of the daemon"));
         let found = if problem.is_none() { wanted } else { 0 };
         MeshPart { name: self.part_name(), network_id: None, wanted, found, problem }
     }
@@ -364,7 +368,10 @@ impl Table {
             return Ok(());
         }
         self.legacy_checked = Some(now);
-        self.interfaces().iter().try_for_each(|name| disk::repair_legacy(name).map_err(firewall_error(name)))
+        let result =
+            self.interfaces().iter().try_for_each(|name| disk::repair_legacy(name).map_err(firewall_error(name)));
+        self.legacy_error = result.as_ref().err().map(ToString::to_string);
+        result
     }
 
     fn list<T>(&mut self, message: &Message, parse: fn(&[u8]) -> Option<T>) -> Result<Vec<T>, NetworkError> {
@@ -400,5 +407,16 @@ mod tests {
         table.forget(vec!["eth0".to_owned(), "old".to_owned()]);
         assert_eq!(Vec::from_iter(table.interfaces()), ["lan"]);
         assert_eq!(Vec::from_iter(table.forgotten), ["old"]);
+    }
+
+    #[test]
+    fn report_shows_an_error_of_legacy_iptables_until_the_next_check() {
+        let (legacy_checked, legacy_error) = (Some(Instant::now()), Some("add a rule".to_owned()));
+        let mut table = Table { legacy_checked, legacy_error, ..Table::default() };
+        table.repair_legacy().unwrap();
+        assert_eq!(table.report(None).problem.unwrap(), "failed to add a rule: see the log of the daemon");
+        table.legacy_checked = None;
+        table.repair_legacy().unwrap();
+        assert_eq!(table.report(None).problem, None);
     }
 }
