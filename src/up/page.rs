@@ -9,10 +9,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::plan::{UpNode, UpPlan};
+use super::plan::UpNode;
 use super::run::{CHECK_INTERVAL, READY_TIME_MAX, SERVICE};
-use crate::cli::connect::Daemon;
-use crate::cli::list::collect;
 
 /// Number of replicas: enough to show load balancing.
 const REPLICAS: u32 = 3;
@@ -23,30 +21,12 @@ pub(super) const PORT_FIRST: u16 = 8080;
 /// Time limit for one request. A successful request takes a millisecond.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Returns the nodes on which a task of the service is running. The port is an ingress port, so the
-/// other nodes forward connections to these nodes.
-///
-/// # Errors
-/// If the manager does not answer.
-pub(super) async fn serving<'a>(plan: &'a UpPlan, manager: &Daemon) -> anyhow::Result<Vec<&'a UpNode>> {
-    let request = pb::ListTasksRequest { services: vec![SERVICE.to_owned()], ..Default::default() };
-    let tasks = collect(manager.control().list_tasks(request).await?.into_inner()).await?;
-    let runs = |entry: &pb::TaskEntry| {
-        let status = entry.task.as_ref().and_then(|task| task.status.as_ref());
-        status.is_some_and(|status| status.state() == pb::TaskState::Running)
-    };
-    let serves = |node: &&UpNode| {
-        plan.nodes.len() == 1 || tasks.iter().any(|entry: &pb::TaskEntry| runs(entry) && entry.node_name == node.name)
-    };
-    Ok(plan.nodes.iter().filter(serves).collect())
-}
-
 /// Requests the web page from each node, and retries until the node answers. This is faster than
 /// waiting for the monitor time of the service, and it also tests the published port.
 ///
 /// # Errors
 /// If a node has not answered in time. The error contains the reason of the last failure.
-pub(super) async fn wait_for_answers(nodes: &[&UpNode], service: &pb::Service) -> anyhow::Result<()> {
+pub(super) async fn wait_for_answers(nodes: &[UpNode], service: &pb::Service) -> anyhow::Result<()> {
     let deadline = Instant::now() + READY_TIME_MAX;
     for node in nodes {
         let at = format!("{}:{}", address(node), port(service));
@@ -84,7 +64,7 @@ pub(super) fn address(node: &UpNode) -> String {
 }
 
 /// Prints where the service answers, and what the user can try next.
-pub(super) fn print_addresses(nodes: &[&UpNode], service: &pb::Service, how: &str) {
+pub(super) fn print_addresses(nodes: &[UpNode], service: &pb::Service, how: &str) {
     let port = port(service);
     report(&format!("\nThe service {SERVICE} {how} at:"));
     for node in nodes {
@@ -92,7 +72,7 @@ pub(super) fn print_addresses(nodes: &[&UpNode], service: &pb::Service, how: &st
     }
     let skep = std::env::current_exe().map_or_else(|_| "skep".to_owned(), |path| path.display().to_string());
     report("\nTry next:");
-    report(&format!("  curl http://{}:{port}", nodes.first().map(|node| address(node)).unwrap_or_default()));
+    report(&format!("  curl http://{}:{port}", nodes.first().map(address).unwrap_or_default()));
     for words in ["service ls", "service ps hello", "service scale hello=5", "service logs hello", "node ls", "down"] {
         report(&format!("  {skep} {words}"));
     }

@@ -15,7 +15,7 @@ use skep_runtime::network::{Lease, Network, NetworkConfig};
 use tokio::time::{Instant, sleep};
 
 use super::existing::ExistingNode;
-use super::page::{PORT_FIRST, hello_spec, print_addresses, report, serving, wait_for_answers};
+use super::page::{PORT_FIRST, hello_spec, print_addresses, report, wait_for_answers};
 use super::plan::{self, BRIDGE, NodeNetwork, TABLE, UpNode, UpPlan};
 use super::{daemon, existing, namespace};
 use crate::cli::connect::Daemon;
@@ -134,14 +134,13 @@ pub(crate) async fn up(options: &UpOptions) -> anyhow::Result<Exit> {
     wait_for_nodes(&plan, &daemons[0]).await?;
     let service = deploy(&plan, &daemons[0]).await?;
     if options.detach {
-        print_addresses(&plan.nodes.iter().collect::<Vec<_>>(), &service, "will answer soon");
+        print_addresses(&plan.nodes, &service, "will answer soon");
         return Ok(Exit::Done);
     }
     let exit = wait::wait_until_running(&daemons[0], &service).await?;
     if exit == Exit::Done {
-        let serving = serving(&plan, &daemons[0]).await?;
-        wait_for_answers(&serving, &service).await?;
-        print_addresses(&serving, &service, "answers");
+        wait_for_answers(&plan.nodes, &service).await?;
+        print_addresses(&plan.nodes, &service, "answers");
     }
     Ok(exit)
 }
