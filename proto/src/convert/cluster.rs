@@ -229,4 +229,11 @@ mod tests {
         let error = raft_timing(1_000, 0).unwrap_err().to_string();
         assert_eq!(error, "use 1s as the election time of Raft: it must be between 5s and 1m");
     }
+
+    #[test]
+    fn data_path_port_leaves_room_for_the_port_of_encrypted_networks() {
+        let read = |data_path_port| overlay_settings(&pb::ClusterSpec { data_path_port, ..Default::default() });
+        assert_eq!(read(49_151).unwrap().data_path_port, 49_151);
+        assert!([49_152, 65_535, 65_536].into_iter().all(|port| read(port).is_err()));
+    }
 }
