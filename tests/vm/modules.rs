@@ -14,6 +14,8 @@ const WANTED: &[&str] = &[
     "br_netfilter",
     "veth",
     "vxlan",
+    "sch_ingress",
+    "cls_bpf",
     "dummy",
     "nf_tables",
     "nf_conntrack",

@@ -197,14 +197,17 @@ async fn search(_: Call) -> Answer {
 /// Asks the registry for the digest, the size and the platforms of an image.
 async fn describe_remote(call: Call) -> Answer {
     let name = parse_name(&call.name)?;
-    if let Some(descriptor) = loaded_descriptor(&call, &name).await {
+    let credentials = call.registry_credentials();
+    let image = call.api.config.images.registries().describe(&name, credentials.as_ref()).await;
+    if image.is_err()
+        && let Some(descriptor) = loaded_descriptor(&call, &name).await
+    {
         // Return an empty platform list. Otherwise the `docker` command would restrict the service
         // to the listed platforms, although a node with a different platform may have its own local
         // image with this name.
         return Ok(Reply::json(&Distribution { descriptor, platforms: Vec::new() }));
     }
-    let credentials = call.registry_credentials();
-    let image = call.api.config.images.registries().describe(&name, credentials.as_ref()).await?;
+    let image = image?;
     let platforms = image.platforms.into_iter().map(|platform| DistributionPlatform {
         architecture: platform.architecture,
         os: platform.os,

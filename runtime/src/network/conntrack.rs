@@ -9,6 +9,7 @@
 //! A connection is also stale if a container opened it while the NAT rules were missing. All its
 //! packets would keep the container's source address, and get no reply. This affects TCP, too.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -53,6 +54,9 @@ pub(crate) struct StaleConnections {
     /// Subnets whose NAT rules were just restored. A connection from such a subnet is stale if it
     /// has no NAT and got no reply. After it is deleted, its next packet starts a new connection.
     pub(crate) repaired_subnets: Vec<IpNet>,
+    /// Addresses of containers that use the fast path. A connection between two of them is stale if
+    /// it has no NAT.
+    pub(crate) containers: BTreeSet<IpAddr>,
 }
 
 impl StaleConnections {
@@ -61,6 +65,7 @@ impl StaleConnections {
     pub(crate) fn is_empty(&self) -> bool {
         let removed_backends = self.removed_backends.iter().map(|(key, _)| key);
         self.repaired_subnets.is_empty()
+            && self.containers.len() < 2
             && !removed_backends
                 .chain(&self.new_ports)
                 .any(|key| key.protocol == Protocol::Udp && key.address.is_ipv4())
@@ -107,7 +112,9 @@ pub(crate) fn delete_if_stale(body: &[u8], stale: &StaleConnections) -> Option<M
     let missed_rules = [TCP, UDP].contains(&call.protocol)
         && status.is_some_and(|status| status & ANSWERED_OR_TRANSLATED == 0)
         && stale.repaired_subnets.iter().any(|subnet| subnet.contains(&call.source.0));
-    let found = missed_rules || (call.protocol == UDP && stale.contains_connection(&call, &answer));
+    let is_direct = (answer.source, answer.destination) == (call.destination, call.source)
+        && [call.source.0, call.destination.0].iter().all(|address| stale.containers.contains(address));
+    let found = missed_rules || is_direct || (call.protocol == UDP && stale.contains_connection(&call, &answer));
     let kind = (NFNL_SUBSYS_CTNETLINK << 8) | IPCTNL_MSG_CT_DELETE;
     let family = if call.source.0.is_ipv4() { AF_INET } else { FAMILY_IPV6 };
     found.then(|| {

@@ -34,8 +34,11 @@ fn packets_between_containers_bypass_the_bridge() {
     }
     let network = network();
     let [a, b] = ["a", "b"].map(|name| Member::start(&network, name, &[on(&bridge(1))]));
-    assert!(takes_the_bridge(&a, (&b, "b")));
+    run("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
+    let is_tracked = || run("cat /proc/net/nf_conntrack").contains(&format!("dst={} ", b.address()));
+    assert!(takes_the_bridge(&a, (&b, "b")) && is_tracked());
     finish_setup(&network);
+    assert!(!is_tracked());
     assert!(!takes_the_bridge(&a, (&b, "b")));
 
     let new = Member::start(&network, "new", &[on(&bridge(1))]);

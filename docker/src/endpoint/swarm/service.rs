@@ -4,7 +4,6 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::container::generated_name;
 use skep_engine::registry::Credentials;
-use skep_image_reference::ImageReference;
 use skep_proto::pb;
 use tonic::{Code, Status};
 
@@ -91,14 +90,17 @@ fn container_of(spec: &mut pb::ServiceSpec) -> Option<&mut pb::ContainerSpec> {
     spec.task.as_mut()?.container.as_mut()
 }
 
+const LOADED_IMAGE_WARNING: &str = "the image was not found in a registry, so the image of this node is used; \
+    a node without this content uses its own image with the same name";
+
 /// Pins the image of the spec to a digest. Returns a warning if the digest cannot be found. Does
 /// not ask the registry for API version 1.30 or later, because such clients pin the image
 /// themselves.
 async fn pin_image(call: &Call, spec: &mut pb::ServiceSpec) -> Vec<String> {
     let Some(container) = container_of(spec) else { return Vec::new() };
-    if let Some(id) = loaded_id_in_name(call, &container.image).await {
-        container.image_digest = id;
-        return Vec::new();
+    if let Some(id) = call.api.config.images.registries().loaded_id_in_name(&container.image).await {
+        let is_new = std::mem::replace(&mut container.image_digest, id) != container.image_digest;
+        return Vec::from_iter(is_new.then(|| LOADED_IMAGE_WARNING.to_owned()));
     }
     if call.version >= ApiVersion(1, 30) {
         return Vec::new();
@@ -107,15 +109,6 @@ async fn pin_image(call: &Call, spec: &mut pb::ServiceSpec) -> Vec<String> {
     let pinned = call.api.config.images.registries().pin(&container.image, credentials.as_ref(), true).await;
     container.image_digest = pinned.content;
     pinned.warning.into_iter().collect()
-}
-
-/// Returns `DIGEST` if `image` is `NAME@DIGEST` and `DIGEST` is the id of the locally loaded image
-/// `NAME`. No registry knows such a digest, so the nodes must not try to pull it.
-async fn loaded_id_in_name(call: &Call, image: &str) -> Option<String> {
-    let name = ImageReference::parse(image).ok()?;
-    let digest = name.digest()?;
-    let id = call.api.config.images.registries().loaded_id(&name).await?.to_string();
-    (id == digest).then_some(id)
 }
 
 async fn has_service_named(daemon: &DaemonConnection, name: &str) -> bool {

@@ -19,7 +19,7 @@ const RESOLVE_TIME_MAX: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PinnedImage {
     /// The pinned reference: `NAME@DIGEST` for an image from a registry, or the image id for a
-    /// local-only image. Empty if the name could not be resolved or already contains a digest.
+    /// local-only image. Empty if the name could not be resolved or has a registry's digest.
     pub content: String,
     /// A warning for the user if the registry was asked but gave no answer.
     pub warning: Option<String>,
@@ -29,13 +29,29 @@ impl Registries {
     /// Returns the id of the local image with this name and tag. Returns `None` if the image was
     /// pulled from the registry that `name` refers to. A digest in `name` is ignored.
     pub async fn loaded_id(&self, name: &ImageReference) -> Option<Digest> {
-        Digest::parse(&self.pin(&name.familiar(), None, false).await.content).ok()
+        Digest::parse(&self.pin_tag(&name.familiar(), None, false).await.content).ok()
     }
 
     /// Resolves an image name to the exact image that it refers to now, normally by asking the
     /// registry. The local image is used instead in three cases: it did not come from a registry,
     /// `ask_registry` is `false`, or the registry request fails.
     pub async fn pin(&self, image: &str, credentials: Option<&Credentials>, ask_registry: bool) -> PinnedImage {
+        match self.loaded_id_in_name(image).await {
+            Some(content) => PinnedImage { content, warning: None },
+            None => self.pin_tag(image, credentials, ask_registry).await,
+        }
+    }
+
+    /// Returns the digest in an image name if it is the id of the image that was loaded on this
+    /// node under that name. No registry knows such a digest, so the nodes must not try to pull it.
+    pub async fn loaded_id_in_name(&self, image: &str) -> Option<String> {
+        let name = ImageReference::parse(image).ok()?;
+        let digest = name.digest()?;
+        let id = self.loaded_id(&name).await?.to_string();
+        (id == digest).then_some(id)
+    }
+
+    async fn pin_tag(&self, image: &str, credentials: Option<&Credentials>, ask_registry: bool) -> PinnedImage {
         let Some(name) = ImageReference::parse(image).ok().filter(|name| name.digest().is_none()) else {
             return PinnedImage::default();
         };

@@ -45,6 +45,7 @@ impl ApplyContext<'_> {
                 option.is_used_by(task)
                     && without_versions(task) == without_versions(&spec.task)
                     && network_container(&task.networks) == network_container(&spec.task.networks)
+                    && has_host_network(task) == has_host_network(&spec.task)
             };
             if !known().any(|task| is_same(task)) {
                 return Err(Refusal::Denied { name: spec.name.to_string(), option });
@@ -105,6 +106,10 @@ impl ApplyContext<'_> {
         self.write_object((kind, id), Some(after));
         Ok(())
     }
+}
+
+fn has_host_network(task: &TaskSpec) -> bool {
+    task.networks.iter().any(|attachment| attachment.network == "host")
 }
 
 /// Returns a task's container spec with the secret and config versions cleared. The check for

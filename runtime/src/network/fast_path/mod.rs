@@ -16,10 +16,9 @@
 //! - Both directions of a connection take the same path. Otherwise, the machine's connection
 //!   tracking would see only one direction, and a firewall could drop those packets as invalid.
 //!
-//! **New ports begin on the bridge,** and a later reconcile moves them to the fast path. The kernel
-//! waits for an RCU grace period (about 20 ms) if a filter is added to a queueing discipline that
-//! was just created. So one reconcile creates the queueing discipline, and the next one adds the
-//! filter. The start of a container never waits for these steps.
+//! **New ports begin on the bridge.** Each port gets its queueing discipline when it is created,
+//! and its filter in the second reconcile after that. The kernel would wait for an RCU grace period
+//! (about 20 ms) if the filter came immediately, and this would delay the start of the container.
 //!
 //! **Restart.** The filters keep working without the daemon. A new daemon removes them before it
 //! connects a new container, because their map does not contain that container. Then it adds its

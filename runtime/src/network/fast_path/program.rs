@@ -59,10 +59,27 @@ const CONTINUE: i32 = -1;
 /// bridge. [`finish`] replaces it.
 const TO_BRIDGE: i16 = i16::MAX;
 
+/// The way in which a packet reaches a local container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// The packet moves directly into the container's namespace.
+    Direct,
+    /// The packet goes through the container's veth pair.
+    ThroughPair,
+}
+
+impl Delivery {
+    /// Returns the fastest way that keeps the container's statistics correct. Before Linux 6.7, a
+    /// veth interface does not count the packets that it receives directly.
+    pub(crate) fn for_kernel(version: (u32, u32)) -> Self {
+        if version >= (6, 7) { Self::Direct } else { Self::ThroughPair }
+    }
+}
+
 /// Returns the filter for the port of a container. `map` is the descriptor of the map.
-pub(crate) fn for_container(map: i32) -> Vec<Instruction> {
+pub(crate) fn for_container(map: i32, delivery: Delivery) -> Vec<Instruction> {
     let is_multicast = [load(LOAD_8, FIRST, FRAME, DESTINATION_MAC), leave_if(IF_ANY_BIT_CONSTANT, FIRST, 1)];
-    let to_container = deliver();
+    let to_container = deliver(delivery);
     let skip = i16::try_from(to_container.len()).expect("the program is short");
     finish(&[
         &begin(),
@@ -82,8 +99,14 @@ pub(crate) fn for_container(map: i32) -> Vec<Instruction> {
 
 /// Returns the filter for an uplink. It does not check the source, because the sending machine has
 /// already checked it.
-pub(crate) fn for_uplink(map: i32) -> Vec<Instruction> {
-    finish(&[&begin(), &look_up(map, None), &take_interface(), &look_up(map, Some(DESTINATION_MAC)), &deliver()])
+pub(crate) fn for_uplink(map: i32, delivery: Delivery) -> Vec<Instruction> {
+    finish(&[
+        &begin(),
+        &look_up(map, None),
+        &take_interface(),
+        &look_up(map, Some(DESTINATION_MAC)),
+        &deliver(delivery),
+    ])
 }
 
 /// Checks that the frame contains an IPv4 header, and fills the registers [`CONTEXT`], [`FRAME`]
@@ -140,14 +163,15 @@ fn check_address(offset: i16) -> Vec<Instruction> {
 
 /// Sends the packet to the container in the result of a lookup. First resets the mark and the type
 /// of the packet, as a veth pair would.
-fn deliver() -> Vec<Instruction> {
+fn deliver(delivery: Delivery) -> Vec<Instruction> {
+    let helper = if delivery == Delivery::Direct { REDIRECT_PEER } else { REDIRECT };
     let reset = vec![
         Instruction::with_constant(COPY_CONSTANT, SECOND, 0),
         Instruction::with_registers(STORE, CONTEXT, SECOND).at(MARK),
         Instruction::with_registers(COPY, FIRST, CONTEXT),
         Instruction::with_constant(CALL, 0, CHANGE_PACKET_TYPE),
     ];
-    [take_interface(), check_address(DESTINATION_IP), reset, redirect(REDIRECT_PEER)].concat()
+    [take_interface(), check_address(DESTINATION_IP), reset, redirect(helper)].concat()
 }
 
 /// Sends the packet to [`INTERFACE`] with a helper function, and ends the program.

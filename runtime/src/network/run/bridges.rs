@@ -105,10 +105,11 @@ impl Bridges {
         self.found.get(name).copied()
     }
 
-    /// Returns the interfaces in `links` that are ports of these bridges.
+    /// Returns the interfaces in `links` that are ports of these bridges, or should be.
     pub(super) fn ports<'a>(&self, links: &'a [Link]) -> Vec<&'a Link> {
         let bridges: BTreeSet<u32> = self.found.values().map(|bridge| bridge.index).collect();
-        links.iter().filter(|link| bridges.contains(&link.master)).collect()
+        let is_own = |link: &Link| veth::owner(link).is_some_and(|(bridge, _)| self.found.contains_key(bridge));
+        links.iter().filter(|link| bridges.contains(&link.master) || is_own(link)).collect()
     }
 
     /// Returns the state of each wanted bridge after the last repair.

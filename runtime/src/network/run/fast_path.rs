@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-use super::super::fast_path::{FastPort, MapKey, MapValue, program, requests};
+use super::super::fast_path::program::{self, Delivery};
+use super::super::fast_path::{FastPort, MapKey, MapValue, requests};
 use super::super::link::Link;
 use super::super::netlink::Message;
 use super::super::veth;
 use super::machine_links::MachineLinks;
 use crate::bpf::sys::{Map, load};
+use crate::kernel;
 
 /// Maximum number of entries in the map. Each port needs two. If the map is full, the fast path is
 /// turned off.
@@ -25,13 +27,6 @@ const PROGRAM_TYPE: u32 = 3;
 /// Identifies a port by the index of its bridge and the hardware address of its container.
 type PortId = (u32, [u8; 6]);
 
-/// The next step for a port that does not use the fast path yet.
-#[derive(Clone, Copy, Debug)]
-enum SetupStep {
-    AddQdisc,
-    AddFilter,
-}
-
 /// The map and the programs in the kernel.
 #[derive(Debug)]
 struct Programs {
@@ -45,7 +40,10 @@ struct Programs {
 #[derive(Debug, Default)]
 pub(super) struct FastPath {
     ports: BTreeMap<PortId, FastPort>,
-    pending: BTreeMap<PortId, SetupStep>,
+    /// The ports that were added since the last reconcile.
+    new: BTreeSet<PortId>,
+    /// The ports that get their filter in the next reconcile.
+    due: BTreeSet<PortId>,
     /// `None` until the first port is ready for its filter.
     programs: Option<Programs>,
     kernel: MachineLinks,
@@ -58,6 +56,16 @@ pub(super) struct FastPath {
 }
 
 impl FastPath {
+    /// Adds the queueing discipline that will hold the filter of an interface. The interface must
+    /// be down, because it would otherwise lose packets for a moment.
+    pub(super) fn prepare(&mut self, index: u32) {
+        if !self.is_off
+            && let Err(error) = self.send(&requests::add_qdisc(index))
+        {
+            self.fail(&error);
+        }
+    }
+
     /// Adds a port. Call this before the container can send or receive packets.
     pub(super) fn add(&mut self, port: FastPort) {
         let id = (port.bridge, port.mac);
@@ -68,7 +76,7 @@ impl FastPath {
             self.remove(*old);
         }
         self.ports.insert(id, port);
-        self.pending.insert(id, SetupStep::AddQdisc);
+        self.new.insert(id);
         self.edit_map(|programs| programs.insert(port.receiver_entry(false)));
     }
 
@@ -78,7 +86,8 @@ impl FastPath {
         let id = (port.bridge, port.mac);
         if self.ports.get(&id) == Some(&port) {
             self.ports.remove(&id);
-            self.pending.remove(&id);
+            self.new.remove(&id);
+            self.due.remove(&id);
             let keys = [port.sender_entry().0, port.receiver_entry(false).0];
             self.edit_map(|programs| keys.iter().try_for_each(|key| programs.map.remove(key)));
         }
@@ -112,34 +121,30 @@ impl FastPath {
         wanted.into_values().for_each(|port| self.add(port));
     }
 
-    /// Takes the next step for each port that does not use the fast path yet.
-    pub(super) fn advance(&mut self) {
-        let due: Vec<_> = self.pending.iter().take(PORTS_AT_ONCE).map(|(id, step)| (*id, *step)).collect();
-        for (id, step) in due {
-            self.pending.remove(&id);
-            let Some(&port) = self.ports.get(&id) else { return };
-            let result = match step {
-                SetupStep::AddQdisc => self.add_qdisc(port),
-                SetupStep::AddFilter => self.add_filter(port),
-            };
-            // The interface disappears when its container exits.
-            if let Some(error) = result.err().filter(|error| error.raw_os_error() != Some(libc::ENODEV)) {
-                self.fail(&error);
+    /// Moves the ports that are due to the fast path. Returns the indexes of these ports.
+    pub(super) fn advance(&mut self) -> BTreeSet<u32> {
+        if self.programs.is_none() && !self.due.is_empty() {
+            match Programs::load(self.ports.values()) {
+                Ok(programs) => self.programs = Some(programs),
+                Err(error) => self.fail(&error),
             }
         }
-    }
-
-    fn add_qdisc(&mut self, port: FastPort) -> io::Result<()> {
-        match self.send(&requests::add_qdisc(port.index)) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => self.pending.insert((port.bridge, port.mac), SetupStep::AddFilter),
-        };
-        Ok(())
+        let mut moved = BTreeSet::new();
+        for _ in 0..PORTS_AT_ONCE {
+            let Some(&port) = self.due.pop_first().and_then(|id| self.ports.get(&id)) else { break };
+            match self.add_filter(port) {
+                Ok(()) => drop(moved.insert(port.index)),
+                // The container has exited, or its interface has no queueing discipline.
+                Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EINVAL)) => {}
+                Err(error) => self.fail(&error),
+            }
+        }
+        self.due.append(&mut self.new);
+        moved
     }
 
     fn add_filter(&mut self, port: FastPort) -> io::Result<()> {
-        let programs = self.programs.take().map_or_else(|| Programs::load(self.ports.values()), Ok)?;
-        let programs = self.programs.insert(programs);
+        let Some(programs) = &self.programs else { return Ok(()) };
         let program = if port.is_uplink() { &programs.for_uplink } else { &programs.for_container };
         self.kernel.socket()?.request(&requests::set_filter(port.index, program.as_raw_fd().cast_unsigned()))?;
         programs.insert(port.sender_entry())?;
@@ -150,7 +155,8 @@ impl FastPath {
     pub(super) fn turn_off(&mut self) {
         let ports = std::mem::take(&mut self.ports);
         self.delete_filters(ports.values().map(|port| port.index).collect());
-        (self.programs, self.pending, self.is_off) = (None, BTreeMap::new(), true);
+        (self.programs, self.new, self.due) = Default::default();
+        self.is_off = true;
     }
 
     fn fail(&mut self, error: &io::Error) {
@@ -178,8 +184,9 @@ impl Programs {
     /// Loads the programs. Their map sends the packets for all `ports` to the bridge.
     fn load<'a>(mut ports: impl Iterator<Item = &'a FastPort>) -> io::Result<Self> {
         let map = Map::new("skep_ports", ENTRIES_MAX)?;
-        let for_container = load(PROGRAM_TYPE, "skep_container", &program::for_container(map.descriptor()))?;
-        let for_uplink = load(PROGRAM_TYPE, "skep_uplink", &program::for_uplink(map.descriptor()))?;
+        let delivery = Delivery::for_kernel(kernel::version(&rustix::system::uname().release().to_string_lossy()));
+        let for_container = load(PROGRAM_TYPE, "skep_container", &program::for_container(map.descriptor(), delivery))?;
+        let for_uplink = load(PROGRAM_TYPE, "skep_uplink", &program::for_uplink(map.descriptor(), delivery))?;
         let programs = Self { map, for_container, for_uplink };
         ports.try_for_each(|port| programs.insert(port.receiver_entry(false)))?;
         Ok(programs)

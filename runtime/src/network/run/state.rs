@@ -179,7 +179,7 @@ impl NetworkState {
             return Ok(());
         }
         self.repair()?;
-        self.fast_path.advance();
+        self.advance_fast_path();
         self.bridges.take_failure(None)
     }
 
@@ -251,8 +251,7 @@ impl NetworkState {
     /// Deletes the connections that began while the NAT rules were missing.
     fn delete_untranslated_connections(&mut self) {
         let repaired_subnets = self.endpoints.bridges().iter().flat_map(Bridge::addresses).collect();
-        let stale =
-            StaleConnections { new_ports: self.ports.keys().collect(), repaired_subnets, removed_backends: Vec::new() };
+        let stale = StaleConnections { new_ports: self.ports.keys().collect(), repaired_subnets, ..Default::default() };
         if let Err(error) = self.table.delete_connections(&stale) {
             tracing::warn!(%error, "connections that began without NAT rules cannot be deleted");
         }
@@ -316,7 +315,7 @@ impl NetworkState {
         let removed_backends = backends.filter(|(key, backend)| !self.ports.has_backend(*key, *backend)).collect();
         let is_new = |key: &PortKey| is_udp(key) && self.ports.backend_count(*key) == 1;
         let new_ports = after.into_iter().flat_map(port_keys).filter(is_new).collect();
-        StaleConnections { removed_backends, new_ports, repaired_subnets: Vec::new() }
+        StaleConnections { removed_backends, new_ports, ..Default::default() }
     }
 }
 

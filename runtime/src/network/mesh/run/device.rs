@@ -13,6 +13,7 @@ use super::super::{MeshError, MeshPart};
 use super::notices::Notifications;
 use super::pass::{Depth, PartStatus, Pass};
 use crate::network::disk::enable_ipv6;
+use crate::network::fast_path::requests::add_qdisc;
 use crate::network::link::{self, Link};
 use crate::network::net::{Socket, is_missing};
 
@@ -203,6 +204,10 @@ fn create(spec: &DeviceSpec, socket: &mut Socket) -> io::Result<Link> {
     let link = socket.get(&link::get(&spec.name), link::parse)?.ok_or(io::ErrorKind::NotFound)?;
     // Ignore errors. On a kernel without IPv6, this request fails but is not needed.
     let _ = socket.request(&device::without_automatic_address(link.index));
+    if matches!(spec.role, DeviceRole::Port { .. }) {
+        // Ignore errors. Without this queueing discipline, the device has no fast path.
+        let _ = socket.request(&add_qdisc(link.index));
+    }
     Ok(link)
 }
 

@@ -5,6 +5,7 @@ use std::os::fd::BorrowedFd;
 use super::super::bridges::FoundBridge;
 use super::{NetworkState, port_addresses};
 use crate::container::ContainerId;
+use crate::network::conntrack::StaleConnections;
 use crate::network::fast_path::FastPort;
 use crate::network::nftables::anti_spoofing::PortAddress;
 use crate::network::{Endpoint, NetworkDriver, NetworkError};
@@ -36,6 +37,9 @@ impl NetworkState {
         let name = endpoint.network().bridge();
         let bridge = self.bridges.found(&name).map_or_else(|| self.find_again(&name), Ok)?;
         let port = self.links.make_pair(id, netns, endpoint, bridge.mtu)?;
+        if !endpoint.network().isolates_containers {
+            self.fast_path.prepare(port);
+        }
         let all = || port_addresses(&self.links, &self.endpoints);
         self.table.add_port_addresses(&PortAddress::of(port, endpoint), all)?;
         if self.links.connect(id, port, (&name, bridge)).is_ok() {
@@ -76,6 +80,23 @@ impl NetworkState {
 
     fn is_lost(&self, id: &ContainerId, endpoint: &Endpoint) -> bool {
         self.links.port(id, endpoint).is_none() && self.bridges.found(&endpoint.network().bridge()).is_some()
+    }
+
+    /// Moves new ports to the fast path. The machine's connection tracking no longer sees the
+    /// packets between these containers, so its entries for them are deleted. An outdated entry
+    /// would make the packets look invalid if they ever take the bridge again.
+    pub(super) fn advance_fast_path(&mut self) {
+        let moved = self.fast_path.advance();
+        if moved.is_empty() {
+            return;
+        }
+        let tracked = || self.endpoints.all().filter(|(_, it)| it.network().driver == NetworkDriver::Bridge);
+        if tracked().any(|(id, endpoint)| self.links.port(id, endpoint).is_some_and(|port| moved.contains(&port))) {
+            let containers = tracked().map(|(_, endpoint)| endpoint.ipv4.into()).collect();
+            if let Err(error) = self.table.delete_connections(&StaleConnections { containers, ..Default::default() }) {
+                tracing::warn!(%error, "connections between containers cannot be deleted");
+            }
+        }
     }
 
     /// Returns the bridge port of an endpoint, if the port exists and may use the fast path.
