@@ -1,8 +1,9 @@
 //! Tells the linker to group frequently used functions together in release builds.
 //!
-//! The kernel maps code in chunks of at least 64 KiB. If the frequently used functions were
-//! scattered, an idle daemon would map most of the binary. Each command and shim would also start
-//! with more page faults. `benches/link-order/run` generates the linker script.
+//! Grouping saves memory, because the kernel maps code in chunks of at least 64 KiB. If the
+//! frequently used functions were scattered, an idle daemon would map most of the binary. Each
+//! command and shim would also cause more page faults at startup. `benches/link-order/run`
+//! generates the linker script.
 
 use std::env;
 

@@ -1,12 +1,13 @@
 //! Chooses the allocator of the process.
 //!
-//! The daemon uses mimalloc. On a manager, one thread often frees memory that another thread has
-//! allocated. With the allocator of libc, these frees would take a fifth of the time of each write.
-//! Huge pages are off, because they would add megabytes even to the smallest process.
+//! The daemon uses mimalloc, because on a manager one thread often frees memory that another thread
+//! has allocated. The allocator of libc is slow at this: freeing would take a fifth of the time of
+//! each write. Huge pages are off, because they would add megabytes even to the smallest process.
 //!
-//! Shims and commands use the allocator of libc, which puts small objects of all sizes on the same
-//! memory page. mimalloc uses separate pages for each size, and each new page causes a page fault.
-//! With mimalloc, each container would need 80 KiB more memory and 40 more page faults.
+//! Shims and commands use the allocator of libc, because it needs less memory. It puts small
+//! objects of all sizes on the same memory page. mimalloc uses separate pages for each size, and
+//! each new page causes a page fault. With mimalloc, each container would need 80 KiB more memory
+//! and cause 40 more page faults.
 #![expect(unsafe_code, reason = "an allocator is unsafe, and it must be chosen before `main`")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -19,10 +20,10 @@ use mimalloc::MiMalloc;
 /// and never changes afterwards.
 static USES_LIBC: AtomicBool = AtomicBool::new(false);
 
-/// A startup hook that sets [`USES_LIBC`]. It must run before `main`, because the standard library
-/// already allocates memory then. The hook needs the program's arguments, and only glibc passes
-/// them to such hooks. If any argument is `daemon`, the process counts as a daemon. A wrong guess
-/// affects only the speed.
+/// A startup hook that chooses the allocator by setting [`USES_LIBC`]. It must run before `main`,
+/// because the standard library allocates memory before `main`. The hook exists only with glibc,
+/// because only glibc passes the program's arguments to startup hooks. If any argument is `daemon`,
+/// the hook assumes that the process is a daemon. A wrong guess affects only the speed.
 #[cfg(target_env = "gnu")]
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -40,8 +41,9 @@ static CHOOSE: unsafe extern "C" fn(std::ffi::c_int, *const *const std::ffi::c_c
 /// Every block of mimalloc has at least this alignment.
 const BLOCK_ALIGN_MIN: usize = align_of::<usize>();
 
-// Call `mi_malloc` directly. The `mimalloc` crate links it, but always calls the aligned variant,
-// which is slower and adds extra bytes to most blocks larger than a kilobyte.
+// Declare `mi_malloc` here, so that it can be called directly. The `mimalloc` crate always calls
+// the aligned variant of this function. That variant is slower, and adds extra bytes to most blocks
+// larger than a kilobyte.
 unsafe extern "C" {
     fn mi_malloc(size: usize) -> *mut c_void;
     fn mi_collect(force: bool);

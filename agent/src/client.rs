@@ -23,23 +23,24 @@ use tower::service_fn;
 
 use crate::identity::{Identity, IdentityError};
 
-/// Timeout for opening a TCP connection. An offline machine never answers. The timeout is short, so
-/// that the agent can try other managers before the leader marks this node as down.
+/// Timeout for opening a TCP connection. An offline manager never answers, so the agent waits for
+/// the whole timeout. The timeout is short, so that the agent can try other managers before the
+/// leader marks this node as down.
 const TCP_MAX: Duration = Duration::from_secs(1);
 
 /// Timeout for the TCP and TLS handshakes together. A manager on the same continent usually needs a
 /// tenth of this time, but is slower when thousands of agents connect at once.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 
-/// TCP timeout in milliseconds: the kernel closes the connection if sent data stays unacknowledged
-/// for this long. The agent sends heartbeats regularly, so this timeout always detects a lost
-/// connection. The timeout is short, because a node is marked as down if it does not connect to a
-/// new leader within three seconds.
+/// The kernel closes the connection if sent data stays unacknowledged for this many milliseconds.
+/// This TCP timeout needs outgoing data to detect a lost connection, and the agent's heartbeats
+/// provide that data. The timeout is short, because a new leader marks this node as down unless the
+/// node reconnects within three seconds.
 const SILENCE_MS_MAX: u32 = 2_000;
 
-/// Interval of HTTP/2 pings on an idle connection. The pings detect a hung connection before a
-/// session has begun. During a session, heartbeats detect a dead manager sooner. So the interval
-/// can be long, which keeps the cost low in a large swarm.
+/// Interval of HTTP/2 pings on an idle connection. The interval is long, to keep the load low in a
+/// large swarm. A long interval is enough, because pings are needed only before a session begins.
+/// During a session, heartbeats detect a hung connection sooner.
 const PING_AFTER: Duration = Duration::from_secs(30);
 
 /// Timeout for the response to a ping.
@@ -48,9 +49,9 @@ const PING_MAX: Duration = Duration::from_secs(30);
 /// HTTP/2 flow control window of one call: the maximum number of unread bytes from the manager.
 const CALL_WINDOW: u32 = 1 << 20;
 
-/// HTTP/2 flow control window of the whole connection, in bytes. The window is large enough for all
-/// tunnels of the node together. So session messages still arrive even if a container stops reading
-/// from its tunnel.
+/// HTTP/2 flow control window of the whole connection, in bytes. Tunnels share this window with the
+/// session, and unread tunnel data uses up the window. The window is larger than all tunnels can
+/// fill, so a container that stops reading cannot block session messages.
 const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 
 /// The reason why a connection to a manager failed.

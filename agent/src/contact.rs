@@ -3,9 +3,9 @@
 //! contact is recent. [`skep_proto::model::disconnect`] explains why such a task never runs at the
 //! same time as its replacement.
 //!
-//! All times are durations since boot. The boot clock keeps running while the machine is suspended,
-//! and cannot be set. A contact is a heartbeat that the leader has confirmed. The contact time is
-//! the time when the node sent the heartbeat, because the confirmation can arrive very late.
+//! A contact is a heartbeat that the leader has confirmed. The contact time is the time when the
+//! node sent the heartbeat, because the confirmation can arrive very late. All times are durations
+//! since boot, because the boot clock cannot be set and keeps running during a suspend.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -71,9 +71,9 @@ impl LeaderContact {
         self.last.is_some_and(|last| self.now < last + after)
     }
 
-    /// Returns whether a task may start. `after` is the task's disconnect timeout. Ignores any
-    /// leader contact from before this process started, because the managers may have made new
-    /// decisions since then.
+    /// Returns whether the last leader contact is recent enough to start a task. `after` is the
+    /// task's disconnect timeout. A contact from before the daemon restart does not count, because
+    /// the managers may have made new decisions since that contact.
     #[must_use]
     pub fn allows_start(&self, after: Duration) -> bool {
         self.is_from_this_process && self.allows_running(after)

@@ -32,9 +32,9 @@ const FILE_LEN_MAX: u64 = 256 << 20;
 /// before its program writes anything.
 const ROOM_MIN: u64 = 128 << 10;
 
-/// The disk counts as almost full below this many free bytes. The threshold is much higher than
-/// [`ROOM_MIN`], because a manager releases its reserved space when the disk fills up. The disk
-/// must still count as almost full after that release.
+/// The disk counts as almost full below this many free bytes. When the disk fills up, a manager on
+/// this node frees the disk space that it has reserved. The disk must still count as almost full
+/// afterwards, so this threshold is much higher than [`ROOM_MIN`].
 const AVAILABLE_MIN: u64 = 32 << 20;
 
 /// The directory with the agent's files.
@@ -82,8 +82,8 @@ impl Files {
         exchange(&path, &bytes).map_err(|source| AgentError::Write { path, source })
     }
 
-    /// Returns an error if the disk has too little space to start a new task. This separate check
-    /// is needed because the task list is preallocated, and can be written even on a full disk.
+    /// Returns an error if the disk has too little space to start a new task. Writing the task list
+    /// does not detect a full disk, because the list's file is preallocated.
     ///
     /// # Errors
     /// If the disk is full.
@@ -183,8 +183,8 @@ const ALLOCATED_MIN: u64 = 64 << 10;
 /// lot. The function keeps two preallocated files, and swaps their names at each write. So a file
 /// can be longer than its content.
 ///
-/// This lets the agent record the end of a task even on a full disk. That matters, because the
-/// task's disk space is freed only after its end is recorded.
+/// Because the files are preallocated, the agent can record the end of a task even on a full disk.
+/// The agent must record the end before the task's disk space can be freed.
 ///
 /// # Errors
 /// If a system call fails. The old content is then still there.
@@ -233,8 +233,9 @@ pub(crate) fn replace_and_wipe(path: &Path, bytes: &[u8], mode: u32) -> io::Resu
     before.map_or(Ok(()), |before| wipe(&before))
 }
 
-/// Returns how many disk blocks root can still use. `available` excludes the blocks that are
-/// reserved for root. On ext4, `free` includes up to 4,096 blocks that not even root can use.
+/// Returns how many disk blocks the root user can still use. `available` is too low, because it
+/// excludes the blocks that are reserved for root. `free` is too high on ext4, because it includes
+/// up to 4,096 blocks that even root cannot use.
 fn usable_blocks(free: u64, available: u64) -> u64 {
     available.max(free.saturating_sub(4_096))
 }

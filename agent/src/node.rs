@@ -30,8 +30,8 @@ use crate::task::TaskInput;
 use crate::worker::{TaskList, Worker, WorkerEffect};
 use crate::write_schedule::WriteSchedule;
 
-/// Minimum number of heartbeats within a task's disconnect timeout. Four heartbeats keep the task
-/// running even if two of them are lost, and the confirmation of a third is lost too.
+/// Minimum number of heartbeats within a task's disconnect timeout. The task needs only one
+/// confirmed heartbeat to keep running. So two heartbeats and one confirmation may get lost.
 const HEARTBEATS_MIN: u32 = 4;
 
 /// The state machine of one node.
@@ -149,9 +149,9 @@ impl NodeMachine {
         self.worker.restore_contact(LeaderContact::restored(last, uptime));
     }
 
-    /// Updates the time since the machine's boot. This time also advances while the machine sleeps.
-    /// Stops tasks that were disconnected for too long. The driver must call this function before
-    /// it passes any other input.
+    /// Updates the machine's uptime, and stops tasks whose disconnect timeout has expired. `uptime`
+    /// includes the time during which the machine was suspended. The driver must call this function
+    /// before it passes any other input.
     pub fn advance_uptime(&mut self, now: Moment, uptime: Duration) -> Vec<NodeEffect> {
         let effects = self.worker.advance_uptime(now, uptime);
         self.apply_worker_effects(now, effects)
@@ -338,9 +338,9 @@ impl NodeMachine {
         effects
     }
 
-    /// Converts worker effects into node effects. During shutdown, the agent begins no new steps,
-    /// but still writes the task list. As an exception, a node that is leaving the cluster
-    /// continues to remove its tasks.
+    /// Converts worker effects into node effects. While the daemon is stopping, the agent begins no
+    /// new steps, but still writes the task list. A node that is leaving the cluster does begin new
+    /// steps, because it must remove its tasks.
     fn apply_worker_effects(&mut self, now: Moment, effects: Vec<WorkerEffect>) -> Vec<NodeEffect> {
         let stopping = self.ending.is_some_and(|ending| !ending.leaving);
         let mut out = Vec::new();

@@ -10,8 +10,8 @@
 //! - After all managers have failed, a new round begins. The delay between rounds doubles each
 //!   time. The new round also tries the configured addresses, because they may still work when all
 //!   stored manager addresses are stale.
-//! - The delay stays short if a manager replied that there is no leader. That manager waited for an
-//!   election before it replied, so no further backoff is needed.
+//! - The delay between rounds stays short if a manager replied that there is no leader. A manager
+//!   waits for an election before it sends this reply, and that wait already acts as a backoff.
 
 mod message;
 
@@ -35,8 +35,8 @@ pub const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// it marks silent nodes as down. This delay is shorter, so all agents reconnect in time.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum time from the connection attempt to the welcome message. A manager that knows no leader
-/// waits three seconds for an election before it answers.
+/// Maximum time from the connection attempt to the welcome message. The timeout is long, because a
+/// manager that knows no leader waits three seconds for an election before it answers.
 pub const WELCOME_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Maximum number of consecutive redirects to a leader. Without this limit, two managers that
@@ -48,14 +48,15 @@ pub const REDIRECTS_MAX: u32 = 3;
 pub const MANAGERS_MAX: usize = 64;
 
 /// Minimum number of unanswered heartbeats before the manager is considered dead. One would be too
-/// few: an agent that resumes from suspend sends one late heartbeat, and that must not end the
-/// session.
+/// few: after this machine resumes from suspend, one heartbeat can look unanswered even though the
+/// manager is healthy.
 const UNANSWERED_MAX: u32 = 2;
 
 /// Minimum time without a message before a manager is considered dead, even with a short heartbeat
-/// interval. A shorter timeout would drop a manager that is just busy with thousands of new
-/// connections. A longer one would expire too late, because a new leader marks the node as down
-/// after three seconds. In a large swarm, both the agent and the leader wait longer.
+/// interval. With a shorter timeout, the agent would disconnect from a manager that is just busy
+/// with thousands of new connections. With a longer timeout, the agent would reconnect too late: a
+/// new leader marks the node as down after three seconds. In a large swarm, both the agent and the
+/// leader wait longer.
 const SILENCE_MIN: Duration = Duration::from_millis(2_900);
 
 /// Minimum heartbeat interval, even if a manager requests a shorter one.
@@ -214,9 +215,9 @@ impl ManagerSession {
         }
     }
 
-    /// Sends a heartbeat, or closes the connection if the manager does not answer. TCP does not
-    /// detect a manager that hangs, because the kernel of the manager's machine still acknowledges
-    /// the data.
+    /// Sends a heartbeat, or closes the connection if earlier heartbeats got no answer. The agent
+    /// cannot rely on TCP to detect a hung manager, because the kernel on the manager's machine
+    /// still acknowledges the data.
     fn send_heartbeat(&mut self, now: Moment, unanswered: u32, last_message: Moment) -> Vec<AgentSessionEffect> {
         if unanswered >= UNANSWERED_MAX && now.since(last_message) >= SILENCE_MIN {
             return self.lost(now);

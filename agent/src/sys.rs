@@ -102,9 +102,10 @@ pub trait Executor: Send + Sync + 'static {
     /// function when the disk is almost full. It can run concurrently with all other calls.
     async fn free_disk_space(&self) {}
 
-    /// Stores the time of the last leader contact, as a duration since boot. The container
-    /// watchdogs use this time to enforce each task's disconnect timeout, even if the daemon dies
-    /// or hangs. This call must not take longer than writing a small file.
+    /// Stores the time of the last contact with a leader, as a duration since boot. Each
+    /// container's watchdog reads this time, and stops the container when its disconnect timeout
+    /// expires. This works even if the daemon dies or hangs. This call must be as fast as writing a
+    /// small file.
     ///
     /// # Errors
     /// If the time cannot be stored. The watchdogs will then stop their containers.

@@ -1,17 +1,19 @@
 //! Manages all tasks of this node. The worker is a state machine without I/O. Its inputs are
 //! assignments from the managers and results from the executor. Its outputs are the next steps.
 //!
-//! - Assignments arrive first as a complete set in several messages, then as changes. The worker
-//!   handles the tasks of each message immediately. Tasks that are missing from the set are removed
-//!   only after the last message of the set.
-//! - A template is kept while a task uses it. A template is also kept until the end of the session
-//!   in which it was sent, because the manager sends each template only once in a session.
+//! - The managers first send the complete set of assignments, split into several messages. After
+//!   that they send only changes. The worker handles the tasks in each message immediately. When
+//!   the whole set has arrived, the worker removes the local tasks that are not in the set.
+//! - The worker keeps a task template while a task uses it. The worker also keeps an unused
+//!   template until the current session ends, because the manager sends each template only once per
+//!   session.
 //! - After a restart, the worker reads the tasks from disk and compares them with the existing
 //!   containers. The worker removes containers whose task is not on disk. If the managers assign
 //!   such a task again, the task waits until its old container is gone.
-//! - The worker never restarts a task. It works without managers, except for *fenced* tasks, which
-//!   have [`OnDisconnect::StopAfter`](skep_proto::model::OnDisconnect). A fenced task starts only
-//!   while the node has contact with a leader, and stops after a certain time without contact
+//! - The worker never restarts a task. Tasks keep running while the managers are unreachable. The
+//!   exception is a *fenced* task, which has the setting
+//!   [`OnDisconnect::StopAfter`](skep_proto::model::OnDisconnect). A fenced task starts only while
+//!   the node has contact with a leader, and stops after a certain time without contact
 //!   ([`LeaderContact`]).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,9 +59,9 @@ pub enum WorkerEffect {
     /// Write the task list. If the value is `true`, write as soon as possible, because a report is
     /// waiting for the write.
     Persist(bool),
-    /// Begin a new session, because a task refers to an unknown template. If this happens during a
-    /// full sync of the assignments, the worker refuses the task instead, because a new session
-    /// would send the same data again.
+    /// Begin a new session, because a task refers to an unknown template. The manager then sends
+    /// all assignments again (a full sync). If a template is missing during a full sync, the worker
+    /// refuses the task instead, because another full sync would contain the same data.
     Resync,
 }
 
@@ -128,8 +130,9 @@ impl Worker {
         effects
     }
 
-    /// Restores one task. If the task's template is missing on disk, the task cannot start again.
-    /// This happens only with a damaged list, and the managers will replace the task.
+    /// Restores one task after a daemon restart. If the task's template is missing on disk, the
+    /// worker refuses the task, and the managers will replace it. A template can be missing only if
+    /// the task list on disk is damaged.
     fn recover(&mut self, now: Moment, id: TaskId, found: Option<Recovered>) -> Vec<WorkerEffect> {
         let mut effects = Vec::new();
         if self.tasks.get(&id).is_some_and(|held| self.template(held).is_none()) {
@@ -223,9 +226,9 @@ impl Worker {
         ids.into_iter().flat_map(|id| self.step(now, id, TaskInput::Forget(true))).collect()
     }
 
-    /// Passes an input to a task. Ignores inputs for tasks that were already removed. Step results
-    /// for leftover containers are handled separately (see `unclaimed.rs`), so they never reach a
-    /// new task with the same id.
+    /// Passes an input to a task. Ignores inputs for tasks that were already removed. If the input
+    /// is the result of stopping or removing a leftover container, `unclaimed.rs` handles it
+    /// instead. So such a result never reaches a new task with the same id.
     pub fn step(&mut self, now: Moment, id: TaskId, input: TaskInput) -> Vec<WorkerEffect> {
         if let Some(effects) = self.unclaimed_step(id, &input) {
             return effects;

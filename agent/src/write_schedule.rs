@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use skep_proto::model::Moment;
 
-/// Maximum delay of a write that no report is waiting for. A daemon crash during this delay loses
-/// nothing, because the containers hold the same information. But after a power failure during this
-/// delay, a task that had just started may be started again.
+/// Maximum delay of a non-urgent write of the task list. A write is non-urgent if no status report
+/// waits for it. A daemon crash during this delay loses nothing, because the daemon can read the
+/// task states from the containers. But after a power failure during this delay, a task that had
+/// just started may be started again.
 pub const LAZY_DELAY: Duration = Duration::from_millis(500);
 
 /// Schedules and counts the writes of the task list. The writes are numbered from 1, and only one

@@ -4,10 +4,11 @@
 //! Usage: `cargo run --release --example agents -- [AGENTS] [TASKS_PER_AGENT] [IDLE_SECONDS]
 //! [CONNECTED]`. The defaults are 500, 100, 10, and 0.1% of all tasks.
 //!
-//! The cluster has 100 secrets and 100 overlay networks, and every service refers to a secret. Only
-//! `CONNECTED` tasks use overlay networks, in services of 100 replicas. Connecting all tasks would
-//! be too much for one machine, because each node on a network stores all endpoints of the network
-//! and all other nodes. The simulated agents never fetch the content of secrets.
+//! The cluster has 100 secrets and 100 overlay networks. Every service refers to a secret, but the
+//! simulated agents never fetch its content. `CONNECTED` is the number of tasks that use overlay
+//! networks. These tasks belong to services with 100 replicas each. One machine could not simulate
+//! networks for all tasks, because each node on a network stores all endpoints of that network and
+//! a list of all other nodes.
 //!
 //! The program runs as two processes, so that the memory and CPU time of the manager can be
 //! measured separately. The first process is the manager, and the second process contains all

@@ -32,12 +32,13 @@ const CONNECTED_REPLICAS: usize = 100;
 /// Number of secrets, and number of overlay networks.
 const OBJECTS: usize = 100;
 
-/// The measurement fails if no new node or task appears for this time. The time is long enough for
-/// a busy machine. It is also longer than the interval at which the manager checks all objects.
+/// Maximum time to wait for the next node or task to appear. After this time, the measurement
+/// fails. The timeout is long enough for a busy machine, and longer than the interval between the
+/// manager's periodic checks of all objects.
 const PROGRESS_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// The benchmark polls the number of nodes or tasks. After each poll, it sleeps for at least this
-/// multiple of the poll's duration. So polling uses at most 5% of the manager's time.
+/// After each poll of the node or task count, the benchmark sleeps for at least the poll's duration
+/// multiplied by this factor. So polling uses at most 5% of the manager's time.
 const PAUSE_FACTOR: u32 = 20;
 
 /// Resource usage of both processes at one time.

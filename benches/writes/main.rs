@@ -5,8 +5,8 @@
 //! the rate, and the median and 99th percentile of the latency in microseconds.
 //!
 //! Each client waits for the response before its next write. Each write creates a new object. In
-//! Skep it is a service, which is validated, named, indexed and watched. In etcd it is a key whose
-//! value has the same size as the service.
+//! Skep, the object is a service, which the manager validates, names, indexes and watches. In etcd,
+//! the object is a key whose value has the same size as that service.
 #![expect(clippy::print_stdout, reason = "a measuring tool: prints what it measured")]
 
 mod etcd;

@@ -1,8 +1,9 @@
 //! Maps engine errors and manager errors to HTTP statuses and messages.
 //!
-//! Docker's clients search the messages for certain words: `docker run` pulls an image after "No
-//! such image", and returns the exit code 127 after "executable file not found". So this file uses
-//! Docker's own message wherever there is one. All other errors have the engine's message.
+//! This file uses Docker's exact error message wherever one exists, because Docker's clients search
+//! the messages for certain words. For example, `docker run` pulls the image if it sees "No such
+//! image", and exits with code 127 if it sees "executable file not found". All other errors keep
+//! the engine's message.
 
 use std::error::Error;
 

@@ -1,9 +1,10 @@
 //! Decides which tasks must move to rebalance a replicated service. The API calls this module when
 //! a user requests a rebalance. The orchestrator calls it for services with automatic rebalancing.
 //!
-//! The nodes are grouped into a tree, as in the scheduler: one level for each spread preference,
-//! with the nodes as leaves. A task moves between two sibling branches if their task counts differ
-//! by at least two. Such a move never unbalances a higher level, so rebalancing always terminates.
+//! The nodes are grouped into a tree, as in the scheduler. The tree has one level for each spread
+//! preference, and the nodes are its leaves. A task moves between two sibling branches if their
+//! task counts differ by at least two. Such a move does not change the task counts at higher
+//! levels, so rebalancing always terminates.
 //!
 //! A move creates a new task on the target node, with the old task's id in its `replaces` field.
 //! The orchestrator stops the old task once the new task has run for the update's monitoring
@@ -186,8 +187,9 @@ fn room(state: &State, service: &Service, node: &Node, neighbors: &[ResolvedAffi
 /// A branch of the node tree, as a tuple: (task count, index of its first node, its nodes).
 type BalanceBranch<'s, 'a> = (u64, usize, &'s [Share<'a>]);
 
-/// Groups the nodes by their value for the spread preference at `level`. Each group is one branch
-/// of the tree. The argument `first` is the index of the first node.
+/// Groups the nodes into the branches of one tree level. Nodes are in the same branch if they have
+/// the same label value for the spread preference at `level`. `first` is the index of `shares[0]`
+/// in the list of all nodes.
 fn branches<'s, 'a>(
     shares: &'s [Share<'a>],
     mut first: usize,

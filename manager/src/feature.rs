@@ -1,12 +1,13 @@
 //! Feature levels let managers of two versions work together during an upgrade.
 //!
-//! Every manager applies the Raft log by itself. If an old manager did not know a change, or
-//! applied it differently, the managers' states would diverge. So the cluster object contains a
-//! feature level, and `apply` follows the rules of that level:
+//! Every manager applies the Raft log by itself. If a manager with an older version did not know a
+//! change, or applied it differently, the managers' states would diverge. To prevent this, the
+//! cluster object stores a feature level. On every manager, `apply` follows the rules of that
+//! level:
 //!
-//! - A new version of skep supports both the current level and the next one. While any manager runs
-//!   the old version, the level stays the same. The upgraded managers then write only log entries
-//!   that the old version understands, so an operator can still downgrade.
+//! - A new version of skep supports both the current level and the next one. The level stays the
+//!   same while any manager still runs the old version. During that time, the upgraded managers
+//!   write only log entries that the old version understands. So an operator can still downgrade.
 //! - Once every manager supports the next level, the leader raises the level with a log entry (see
 //!   [`crate::membership`]). All later entries may use the new features.
 //! - A manager refuses to start if its version does not support the cluster's level. A running

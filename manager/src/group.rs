@@ -26,8 +26,8 @@ pub struct Leadership {
 }
 
 /// The previous leader, and how long it had been silent when this manager was elected. The new
-/// leader subtracts this time from that node's grace period, and so marks it as down sooner than
-/// other silent nodes.
+/// leader subtracts this time from the grace period of the previous leader's node. So that node is
+/// marked as down sooner than other silent nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Predecessor {
     /// Raft id.
@@ -67,8 +67,8 @@ pub struct MemberView {
 /// if it sent a Raft message within the last election timeout. On the leader, the set contains all
 /// reachable members. On a follower, it may contain only the follower and the leader.
 ///
-/// An empty set means that reachability is not known yet. Without a leader, this manager learns
-/// which managers are reachable when it requests their votes.
+/// An empty set means that this manager does not know yet which managers it can reach. While there
+/// is no leader, this manager finds out by requesting votes from the other managers.
 pub type Reachability = watch::Receiver<BTreeSet<u64>>;
 
 /// A change to the membership of the Raft group. Each change is idempotent.

@@ -10,8 +10,8 @@
 //! capacity that other callers need. Second, a request above a limit changes nothing, and the error
 //! says which limit was exceeded.
 //!
-//! The store's `apply` function enforces [`ATTACHMENTS_MAX`], [`NETWORKS_MAX`] and
-//! [`OBJECTS_BYTES_MAX`]. So changing one of these limits needs a new feature level.
+//! Changing [`ATTACHMENTS_MAX`], [`NETWORKS_MAX`] or [`OBJECTS_BYTES_MAX`] needs a new feature
+//! level. The store's `apply` enforces these limits, and must act the same on all managers.
 //!
 //! This file does not define the valid ranges of single values, such as a signal number or an
 //! amount of memory. Those are defined beside their checks in `api::validate`.
@@ -20,8 +20,8 @@ use std::time::Duration;
 
 // Limits on connections to the managers' port.
 
-/// Maximum number of TLS handshakes in progress. At the limit, a new connection evicts the oldest
-/// handshake of the address that has the most. The limit is high because thousands of agents
+/// Maximum number of TLS handshakes in progress. At the limit, the address with the most handshakes
+/// loses its oldest one to a new connection. The limit is high because thousands of agents
 /// reconnect at once when a manager fails. Each handshake takes a millisecond, and needs
 /// [`HANDSHAKE_BYTES_MAX`] plus a few kilobytes of memory (at most 50 MB in total).
 pub const HANDSHAKES_MAX: usize = 2_048;
@@ -47,7 +47,7 @@ pub const HANDSHAKE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of connections without a certificate. Only a joining machine needs such a
 /// connection, for less than a second. At the limit, a new connection evicts the oldest connection
-/// of the address that has the most.
+/// of the address that has the most connections.
 pub const ANONYMOUS_CONNECTIONS_MAX: usize = 256;
 
 /// Idle timeout for a connection without a certificate. A joining machine sends its request
@@ -63,15 +63,15 @@ pub const ANONYMOUS_LIFE_MAX: Duration = Duration::from_secs(60);
 /// node that has the most connections.
 pub const NODE_CONNECTIONS_MAX: usize = 16_384;
 
-/// Maximum number of connections per node. A manager needs the most: one for Raft, eight for
-/// forwarded calls, two for its agent, and some short-lived ones. At the limit, a new connection
-/// evicts the oldest one. So dead connections cannot lock out a node that restarts after a power
-/// failure.
+/// Maximum number of connections per node. Managers need the most connections: one for Raft, eight
+/// for forwarded calls, two for the agent, and some short-lived ones. At the limit, a new
+/// connection evicts the node's oldest one. So after a power failure, a node's dead connections
+/// cannot prevent it from reconnecting.
 pub const CONNECTIONS_PER_NODE_MAX: usize = 32;
 
-/// Number of file descriptors that are reserved for other parts of the daemon: files, containers
-/// and the local socket. If the daemon has a low limit on file descriptors, fewer connections are
-/// accepted.
+/// Number of file descriptors that are reserved for the daemon's files, containers and local
+/// socket. At most half of all descriptors are reserved. Connections may use only the rest, so a
+/// daemon with a low descriptor limit accepts fewer connections.
 pub const FILES_RESERVED: usize = 1_024;
 
 // Limits on requests to the managers' port.
@@ -92,10 +92,9 @@ pub const FORWARD_CONNECTIONS_MAX: usize = 8;
 /// HTTP/2 flow control window of one call: how many unread bytes a node may send.
 pub const CALL_WINDOW: u32 = 1 << 20;
 
-/// HTTP/2 flow control window of a node's connection: how many unread bytes all its calls may have.
-/// Log and tunnel data stays unread while the receiving user is slow. The window is large enough
-/// for all 64 log readers and [`TUNNELS_MAX`] tunnels of a node. So slow users can never fill it
-/// and block the node's heartbeats.
+/// HTTP/2 flow control window of a node's connection: the limit on unread bytes over all its calls.
+/// A full window would block the node's heartbeats. Slow users leave log and tunnel data unread, so
+/// the window is large enough for all 64 log readers and [`TUNNELS_MAX`] tunnels of a node.
 pub const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 
 /// Maximum number of open connections between users and tasks. A command such as `exec` needs one
@@ -153,9 +152,9 @@ pub const JOIN_BYTES_MAX: usize = 32 << 10;
 pub const WORKER_REQUESTS_MAX: usize = 1_024;
 
 /// Maximum number of certificate or membership requests that are read from one node at the same
-/// time. Further requests must wait. An agent sends one at a time, but requests on its broken
-/// connections may still count. With this limit, an attacker must control at least 256 nodes to
-/// delay the other nodes.
+/// time. Further requests wait. An agent sends one request at a time, but unfinished requests on
+/// its broken connections may still count. An attacker needs at least 256 nodes to reach
+/// [`WORKER_REQUESTS_MAX`] and delay the other nodes.
 pub const WORKER_REQUESTS_PER_NODE_MAX: usize = 4;
 
 /// Timeout for receiving a complete certificate or membership request.
@@ -185,9 +184,9 @@ pub use skep_proto::model::text::{ENGINE_LABELS_BYTES_MAX, NAME_BYTES_MAX, REASO
 /// larger.
 pub const MANAGERS_NAMED_MAX: usize = 64;
 
-/// Maximum size in bytes of a log message from an agent. An agent sends up to 256 KiB of lines,
-/// plus one more line of up to 16 KiB. The lines must still fit into a 4 MiB message to the user
-/// after the manager has added names to each line.
+/// Maximum size in bytes of a log message from an agent. An agent sends at most 256 KiB of lines,
+/// plus one line of up to 16 KiB. The limit leaves room for the manager to add names to each line,
+/// because the resulting message to the user must fit into 4 MiB.
 pub const LOG_MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 // Limits on calls about tasks and networks.
@@ -204,8 +203,8 @@ pub const ATTACHMENT_NAMES_MAX: usize = 64;
 /// never longer, and a container id has 64 characters.
 pub const ATTACHMENT_TEXT_LEN_MAX: usize = 253;
 
-/// Maximum total size in bytes of the DNS names in one network attachment. A node object contains
-/// all of its attachments, and must fit into one API reply.
+/// Maximum total size in bytes of the DNS names in one network attachment. The limit exists because
+/// a node object contains all of the node's attachments and must fit into one API reply.
 pub const ATTACHMENT_NAMES_BYTES_MAX: usize = 1_024;
 
 /// Maximum time to wait for a node to accept a tunnel. This includes the time that the node needs
@@ -251,9 +250,9 @@ pub const RAFT_MESSAGE_BYTES_MAX: usize = 40 << 20;
 /// But after a leader change, the transfers from the old and the new leader can overlap.
 pub const RECEIVED_SNAPSHOTS_MAX: usize = 2;
 
-/// Maximum number of managers to contact when a node claims that the cluster was recovered and has
-/// a newer epoch. Together with a pause after each claim, this limits the work that false claims
-/// can cause.
+/// Maximum number of managers to contact to verify a node's claim that the cluster was recovered
+/// and has a newer epoch. This limit and a pause after each claim keep false claims from causing
+/// much work.
 pub const CLAIM_MANAGERS_MAX: usize = 16;
 
 // Rate limits on the work that one node can cause for the leader. Each message has a cost, measured
@@ -266,9 +265,9 @@ pub const CLAIM_MANAGERS_MAX: usize = 16;
 /// example ten changes for each of 1,000 tasks.
 pub const ALLOWANCE: Duration = Duration::from_secs(10);
 
-/// Rate limit cost of each message from an agent. It allows 2,000 messages a second. An agent
-/// normally sends one heartbeat a second, or up to 20 a second if it runs tasks that must stop when
-/// the node is disconnected.
+/// Rate limit cost of each message from an agent. This cost allows 2,000 messages a second, far
+/// more than an agent needs. An agent sends one heartbeat a second, or up to 20 a second if it runs
+/// tasks that must stop when the node is disconnected.
 pub const MESSAGE_PRICE: Duration = Duration::from_micros(500);
 
 /// Additional rate limit cost per KiB of a message. It allows 2 MiB a second.
@@ -278,22 +277,22 @@ pub const KIB_PRICE: Duration = Duration::from_micros(500);
 /// starts a few hundred containers a second, and reports each of them up to five times.
 pub const TASK_PRICE: Duration = Duration::from_micros(100);
 
-/// Additional cost of a `Hello` message, a changed description or changed credentials. These
-/// messages are expensive: the leader writes a Raft log entry or checks all tasks of the node. An
-/// agent sends its description once a minute, and whenever it has a problem.
+/// Additional rate limit cost of a `Hello` message, a changed node description or changed
+/// credentials. The cost is high because the leader must write a Raft log entry or check all tasks
+/// of the node. An agent sends its description only once a minute, and when it has a problem.
 pub const ENTRY_PRICE: Duration = Duration::from_millis(500);
 
 /// Additional rate limit cost of a message that the leader partly rejects, because each rejection
 /// writes a log line.
 pub const REFUSAL_PRICE: Duration = Duration::from_millis(100);
 
-/// Rate limit cost of attaching a container to a network, or of detaching it. This allows a burst
-/// of 500 calls, and then 50 a second. Each call writes a Raft log entry. These calls have their
-/// own leaky bucket, and are refused while it is above [`ALLOWANCE`].
+/// Rate limit cost of attaching a container to a network, or of detaching it. These calls are
+/// limited because each one writes a Raft log entry. They have their own leaky bucket, and are
+/// refused while the bucket is above [`ALLOWANCE`]. This allows a burst of 500, then 50 a second.
 pub const ATTACHMENT_PRICE: Duration = Duration::from_millis(20);
 
-/// Rate limit cost of a request to find or copy an image. Each copy writes a log message. These
-/// requests have a separate rate limit, which allows a burst of 100, and then 10 a second.
+/// Rate limit cost of a request to find or copy an image. A limit is needed because each copy is
+/// logged. These requests have their own limit: a burst of 100, and then 10 a second.
 pub const IMAGE_REQUEST_PRICE: Duration = Duration::from_millis(100);
 
 // Limits on the objects that users create. A list of objects is a stream with one message for each
@@ -310,9 +309,9 @@ pub const OBJECTS_BYTES_MAX: usize = 256 << 20;
 /// Maximum number of published ports of one service. Each port adds a firewall rule on every node.
 pub const SERVICE_PORTS_MAX: usize = 1_024;
 
-/// Maximum total size in bytes of all strings in a service spec. The spec is written in one Raft
-/// log entry, and sent once to every node that runs the service. A list of services contains both
-/// the current and the previous spec of each service.
+/// Maximum total size in bytes of all strings in a service spec. A spec must be small, because it
+/// is written in one Raft log entry and sent to every node that runs the service. Also, a service
+/// listing contains two specs per service: the current one and the previous one.
 pub const SERVICE_TEXT_BYTES_MAX: usize = 500 << 10;
 
 /// Maximum number of constraints and spread preferences of one service. The scheduler checks each
@@ -352,13 +351,13 @@ pub const DISKS_MAX: usize = 64;
 /// every node.
 pub const CONSTRAINT_VALUES_MAX: usize = 1_000;
 
-/// Maximum number of replicas in a service with per-replica volumes. The service object records the
-/// node of each such replica, and must fit into one message.
+/// Maximum number of replicas in a service with per-replica volumes. The limit exists because the
+/// service object records the node of each replica and must fit into one message.
 pub const VOLUME_SLOTS_MAX: u32 = 10_000;
 
-/// Maximum number of services in one stack deploy. The same limit applies separately to the total
-/// of its networks, secrets and configs. A larger stack is refused, because the state stays locked
-/// while a deploy is planned.
+/// Maximum number of services in one stack deploy. The stack's networks, secrets and configs
+/// together have a separate limit of the same size. A larger stack is refused, because planning its
+/// deploy would lock the cluster state for too long.
 pub const STACK_PARTS_MAX: usize = 1_024;
 
 /// Maximum size of a registry login in bytes. The tokens of some cloud registries have a few
@@ -381,9 +380,9 @@ pub const BACKUPS_MAX: usize = 2;
 /// Timeout for a backup. A manager can send a million tasks (110 to 200 MB) in a few seconds, and
 /// the timeout is long enough even for a client that reads only 1/3 MB per second.
 ///
-/// A running backup keeps a copy of each object that changes. In the worst case, these copies need
-/// as much memory as the state itself. So a client that has stopped reading must not keep a backup
-/// running forever.
+/// The timeout ends a backup whose client has stopped reading. Such a backup wastes memory, because
+/// it keeps a copy of each object that changes. In the worst case, these copies need as much memory
+/// as the state itself.
 pub const BACKUP_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Maximum number of nodes listed as pending in the progress output of a root rotation. Further

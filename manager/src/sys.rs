@@ -78,8 +78,8 @@ pub fn thread_time() -> Duration {
 }
 
 /// Measures the CPU time of consecutive steps. There must be no `await` between the steps. For a
-/// short step, the elapsed time is used instead, because calling [`thread_time`] would take as long
-/// as the step itself.
+/// short step, the timer uses the wall-clock duration as an estimate, because calling
+/// [`thread_time`] would take as long as the step itself.
 #[derive(Debug)]
 pub struct StepTimer {
     step_began: Instant,

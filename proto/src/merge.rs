@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Merges the items of several sources in chronological order.
 ///
-/// The merge holds an item back while any source could still deliver an older one. A source has
-/// *caught up* when it has delivered all its existing items. The merge does not wait for such a
-/// source, because all future items of this source will be newer.
+/// The merge delays an item as long as any source could still deliver an older item. The merge does
+/// not wait for a source that has *caught up*, which means that the source has delivered all its
+/// existing items. All future items of such a source will be newer than the buffered items.
 #[derive(Debug)]
 pub struct Merge<K, T> {
     sources: BTreeMap<K, Source<T>>,

@@ -6,10 +6,11 @@
 //! because a removed node keeps its certificate. So a message that announces a new epoch or a node
 //! removal needs an additional proof.
 //!
-//! A proof is a certificate signed by the cluster's root key, which only managers have. Its DNS
-//! name encodes the whole claim, for example the cluster and the removed node. So the proof cannot
-//! be replayed for another node. Nor can it be misused as a TLS certificate: it certifies the
-//! root's own public key, so using it would require the root's private key.
+//! A proof is a certificate signed by the cluster's root key, which only managers have. The
+//! certificate's DNS name encodes the whole claim, for example the cluster and the removed node. So
+//! the proof cannot be replayed for another node. The proof also cannot be misused as a TLS
+//! certificate. It contains the root's own public key, so a TLS handshake with the proof would
+//! require the root's private key.
 //!
 //! The receiver checks a proof against its currently trusted roots. During a root rotation, the
 //! proof's certificate chain is valid under both roots. After the rotation, all proofs and

@@ -136,9 +136,9 @@ pub fn nearest_valid_time(certificate: &CertificateDer<'_>, now: UnixTime) -> Un
     UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
-/// A TLS verifier that accepts only the managers of one cluster. If such a manager presents a
-/// certificate from an unknown root, the verifier returns an [`UntrustedManager`] error with that
-/// certificate.
+/// A TLS verifier that accepts only the managers of one cluster. A certificate may name a manager
+/// of this cluster but be signed by an unknown root. The verifier then returns an
+/// [`UntrustedManager`] error that contains the certificate.
 #[derive(Debug)]
 struct ManagerVerifier {
     inner: Arc<WebPkiServerVerifier>,

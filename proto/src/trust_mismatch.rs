@@ -1,10 +1,10 @@
 //! Detects a trust mismatch: a manager is reachable, but one side does not accept the other side's
 //! certificate.
 //!
-//! The certificates do not match if the cluster's root certificate was replaced while one of the
-//! machines was offline. Retries do not help: an operator must act. So callers must distinguish
-//! this case from a manager that is offline. Agents and managers connect in different ways, but
-//! both need this check.
+//! A mismatch occurs if the cluster's root certificate was replaced while one of the machines was
+//! offline. Callers must distinguish a mismatch from an unreachable manager, because retries do not
+//! fix a mismatch: an operator must act. Both agents and managers use this check, although they
+//! connect in different ways.
 
 use std::error::Error;
 use std::iter::successors;

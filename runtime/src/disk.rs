@@ -63,9 +63,9 @@ impl Drop for TempPath {
 }
 
 /// Removes files on a background thread, because removing a directory with 100,000 files can take
-/// minutes. The queue stays short: it holds one path per removed layer or container. After this
-/// value is dropped, the thread finishes the queued work and exits. If the process exits first, the
-/// caller must remove the leftover files at its next start.
+/// minutes. The queue stays short: it holds one path per removed layer or container. After the
+/// remover is dropped, the thread finishes the queued work and exits. If the process exits before
+/// the thread has finished, the caller must remove the leftover files at the next process start.
 #[derive(Debug)]
 pub struct BackgroundRemover {
     queue: Sender<Vec<TempPath>>,

@@ -3,8 +3,9 @@
 /// The oldest supported Linux version. This is the Debian 12 kernel, which the tests in `tests/vm`
 /// use.
 ///
-/// Linux 5.12 already has all needed system calls (the newest is `mount_setattr`). But Skep is not
-/// tested on such old kernels, and a missing feature could silently weaken the isolation.
+/// Skep might work on Linux 5.12, which has all needed system calls (the newest is
+/// `mount_setattr`). Kernels before 6.1 are still refused, because Skep is not tested on them. A
+/// missing kernel feature could silently weaken the container isolation.
 const OLDEST: (u32, u32) = (6, 1);
 
 /// The kernel is older than the oldest supported one.

@@ -1,9 +1,9 @@
 //! The `completion` command: prints a script for command completion in a shell.
 //!
-//! The bash script runs `skep` again to get the possible words at the cursor. So bash can also
-//! complete the names of services, nodes, images, containers, volumes, configs and secrets.
-//! [`cursor`] decides which words are possible. The scripts for zsh and fish complete only commands
-//! and flags.
+//! The bash script calls `skep` to get the completions for the word at the cursor. This lets bash
+//! complete not only commands and flags, but also the names of services, nodes, images, containers,
+//! volumes, configs and secrets. [`cursor`] decides which completions are possible. The scripts for
+//! zsh and fish complete only commands and flags.
 
 mod cursor;
 
@@ -99,8 +99,8 @@ pub(crate) async fn complete(flags: &CompleteFlags) -> anyhow::Result<Exit> {
     Ok(if completions.is_file { Exit::Failed } else { Exit::Done })
 }
 
-/// Rejoins the words that bash has split at `:` and `=`. Also returns the byte offset after the
-/// last such character in the last word. Bash replaces only the text from that offset on.
+/// Rejoins the words that bash has split at `:` and `=`. Also returns the byte offset in the last
+/// word at which a completion starts. Bash replaces only the text after the last `:` or `=`.
 fn joined(pieces: &[String]) -> (Vec<String>, usize) {
     let (mut words, mut goes_on, mut shown_from) = (Vec::<String>::new(), false, 0);
     for piece in pieces {

@@ -18,8 +18,8 @@ use super::docker::DockerClient;
 /// Default socket of the daemon.
 pub(crate) const HOST_DEFAULT: &str = "unix:///run/skep/skep.sock";
 
-/// Maximum number of attempts to apply a change. An attempt is retried if it conflicts with another
-/// user's change, which has succeeded first. After the last attempt, the user gets an error.
+/// Maximum number of attempts to apply a change. The client retries if another user has changed the
+/// same object at the same time. If the last attempt fails too, the command reports an error.
 pub(crate) const TRIES_MAX: u32 = 100;
 
 /// A connection to the daemon.

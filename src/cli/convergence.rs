@@ -72,8 +72,8 @@ pub(crate) fn phase(progress: &pb::ServiceProgress, target: &ConvergenceTarget) 
     }
 }
 
-/// Returns whether all old tasks have stopped and every replica slot has a task of the target
-/// version. These tasks must be running or completed; their running time does not matter.
+/// Returns whether all old tasks have stopped and every replica slot has a running or completed
+/// task of the target version. Does not check how long the new tasks have been running.
 pub(crate) fn all_run(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> bool {
     let served = progress.running + progress.done;
     progress.spec_version >= target.spec_version && served == progress.desired && progress.leftover == 0
@@ -158,7 +158,8 @@ pub(crate) fn snapshot(
 }
 
 /// Assigns each replica slot to a line of the progress display. Slot N normally gets line N. After
-/// a scale-down, there can be fewer than N lines. Slot N then gets any unused line.
+/// a scale-down, a slot number can be greater than the number of lines. Such a slot gets an unused
+/// line.
 fn slots_by_line(progress: &pb::ServiceProgress, shown: u32) -> BTreeMap<u32, &pb::SlotProgress> {
     let (own, beyond): (Vec<_>, Vec<_>) = progress.slots.iter().partition(|slot| slot.slot <= shown);
     let mut lines: BTreeMap<u32, &pb::SlotProgress> = own.into_iter().map(|slot| (slot.slot, slot)).collect();

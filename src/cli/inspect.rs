@@ -86,8 +86,8 @@ async fn find(daemon: &Daemon, name: &str, flags: &InspectArguments) -> anyhow::
 }
 
 /// Converts a lookup error to a [`Miss`] if the search can continue with the next kind of object.
-/// Returns any other error unchanged. For example, the search skips swarm objects if this machine
-/// is not a manager, is locked, or finds no leader.
+/// For example, the search continues if this machine cannot query swarm objects because it is not a
+/// manager, is locked, or finds no leader. Returns any other error unchanged.
 fn miss(error: anyhow::Error) -> Result<Miss, anyhow::Error> {
     let unavailable = [Code::FailedPrecondition, Code::Unavailable, Code::PermissionDenied, Code::Unimplemented];
     match (error.downcast_ref::<Status>().map(Status::code), status(&error)) {

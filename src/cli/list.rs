@@ -69,8 +69,8 @@ pub(crate) enum NullFields {
     /// Keeps null fields. This is used for objects from the daemon's Docker API, whose JSON is
     /// printed as it is.
     Keep,
-    /// Omits null fields, as Docker does. This is used for swarm objects. The client builds their
-    /// JSON with null for each empty field, so that templates can use every field.
+    /// Omits null fields, as Docker does. This is used for swarm objects. Their JSON contains null
+    /// fields only because the client adds them, so that templates can refer to empty fields.
     Drop,
 }
 
@@ -133,9 +133,9 @@ impl PrettyFlags {
         Ok(())
     }
 
-    /// Prints the objects that were found, then returns an error for each missing object. If
-    /// `--pretty` is set, the callback `page` formats each object. Otherwise, the callback `json`
-    /// does.
+    /// Prints the objects that were found, then returns an error for each missing object. Formats
+    /// each object with the callback `page` if `--pretty` is set, and with the callback `json`
+    /// otherwise.
     ///
     /// # Errors
     /// Same as [`InspectFlags::show`].

@@ -30,8 +30,9 @@ pub(crate) fn failed_task(name: &str, failure: &pb::SlotProgress) -> String {
 }
 
 /// If a task failed because it could not be scheduled, appends the scheduler's explanation to the
-/// task's error. `service ps` cannot show this explanation, because the managers delete the task.
-/// The parameter `reason` stores the latest explanation between calls.
+/// task's error. The user cannot find this explanation in `service ps`, because the managers delete
+/// the task. The explanation is available only while the task is pending, so the parameter `reason`
+/// stores it between calls.
 pub(crate) fn explain_missing_node(progress: &mut pb::ServiceProgress, reason: &mut Option<String>) {
     let is_pending = |slot: &&pb::SlotProgress| slot.state() == pb::TaskState::Pending && !slot.error.is_empty();
     let has_failed = progress.failure.is_some() || progress.rollback_cause.is_some();

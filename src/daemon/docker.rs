@@ -70,9 +70,9 @@ pub(crate) struct DockerServer {
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
 
-/// Creates the handler for tunnel connections to tasks. The handler uses the Docker API, but the
-/// agent needs the handler before that API is created. So the function also returns a channel on
-/// which the caller sends the API later. Until then, tunnel connections wait.
+/// Creates the handler for tunnel connections to tasks. Also returns a channel on which the caller
+/// must later send the Docker API to the handler. The API cannot be a parameter, because the agent
+/// needs the handler before the API exists. Tunnel connections wait until the API arrives.
 pub(super) fn guest_api(mesh: Mesh) -> (watch::Sender<Option<DockerApi>>, GuestApi) {
     let (sender, receiver) = watch::channel(None::<DockerApi>);
     let api = GuestApi(Arc::new(move |stream: UnixStream, offer: pb::TunnelOffer| {

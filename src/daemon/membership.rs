@@ -1,11 +1,11 @@
 //! The state of this machine in a swarm, and the operations that change it: init, join, leave,
 //! unlock and restore.
 //!
-//! A machine is part of a swarm if it has an identity under `certificates/` and the file
-//! `swarm.json`. Joining writes this file as its last step, and leaving removes it as its last
-//! step. If a crash interrupts a join, the daemon finishes the join at its next start
-//! ([`pending_join`]). After a crash in any other operation, the machine is either outside the
-//! swarm or can still run `swarm leave`. Operations run one at a time.
+//! A machine is part of a swarm if it has both the file `swarm.json` and an identity under
+//! `certificates/`. Joining writes `swarm.json` last, and leaving removes it last. If a crash
+//! interrupts a join, the daemon finishes the join at its next start ([`pending_join`]). After a
+//! crash in any other operation, either the machine is outside the swarm, or `swarm leave` still
+//! works. Operations run one at a time.
 
 mod agent_watch;
 mod autolock;

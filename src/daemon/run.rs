@@ -292,9 +292,9 @@ pub(crate) fn purge_node(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -
     })
 }
 
-/// Opens a unix socket that only root may use. Replaces any socket file that a crash has left
-/// behind. In the run directory, no other daemon can own that file, because this daemon has locked
-/// the directory.
+/// Opens a unix socket that only root may use. Replaces an old socket file, which a crash may have
+/// left behind. This is safe in the run directory: this daemon has locked the directory, so no
+/// other daemon can be using the file.
 pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
     if path.as_os_str().len() > SOCKET_PATH_MAX {
         bail!(
@@ -328,8 +328,8 @@ pub(super) async fn delay_after_error<T>(accepted: std::io::Result<T>) -> std::i
     accepted
 }
 
-/// Serves the local socket until the token `stop` is cancelled. Avoids tonic's server, because its
-/// router and middleware would take more time than the validation of a typical call.
+/// Serves the local socket until the token `stop` is cancelled. Does not use tonic's server,
+/// because its router and middleware are slow: they take longer than validating a typical call.
 async fn serve(socket: UnixListener, local: LocalService, gate: Gate, stop: CancellationToken) {
     let local = LocalServer::new(local).max_decoding_message_size(MESSAGE_LEN_MAX);
     while let Some(accepted) = stop.run_until_cancelled(socket.accept()).await {

@@ -1,9 +1,9 @@
 //! Publishes the changes of services, nodes, configs, secrets and networks as events, for
 //! `skep events` and `docker events`.
 //!
-//! Each manager detects changes by comparing its own copy of the state with what it saw before. So
-//! events continue during an election. The drawback is that several quick changes to one object can
-//! be merged into one event.
+//! Each manager detects changes by comparing its own copy of the state with what it saw before.
+//! This needs no leader, so events continue during an election. The drawback is that several quick
+//! changes to one object can be merged into one event.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -39,8 +39,9 @@ pub(crate) struct SwarmEvents {
 /// An object as this manager last saw it.
 #[derive(Debug)]
 enum SeenObject {
-    /// A service, shared with the cluster state through an `Arc`. This makes the check for changes
-    /// cheap: usually only tasks have changed, and the pointer is still the same.
+    /// A service. The `Arc` is shared with the cluster state, so a cheap pointer comparison can
+    /// show that the service is unchanged. This is the usual case, because most changes affect only
+    /// tasks.
     Service(Arc<Service>),
     /// Any other object. Only a summary is kept, because the object can contain secret keys.
     Other(Box<ObjectSummary>),

@@ -14,9 +14,9 @@ use tokio::runtime::{Builder, Runtime};
 /// threads would only need more memory, because no call needs a CPU for long.
 const THREADS: usize = 2;
 
-/// Idle time after which a blocking thread exits and releases its memory. The threads get work in
-/// round-robin order. So with a longer time, even a few periodic checks could keep many threads
-/// alive.
+/// Idle time after which a blocking thread exits and releases its memory. The time is short,
+/// because the threads get work in round-robin order. With a longer time, even a few periodic
+/// checks could give each thread new work before it exits.
 const UNUSED_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Interval at which the async worker threads return their free memory to the kernel.

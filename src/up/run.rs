@@ -353,9 +353,9 @@ async fn remove_node(node: &UpNode, existing: ExistingNode) -> anyhow::Result<()
     if let Ok(daemon) = Daemon::connect(&node.host()).await {
         let is_member = is_member(&daemon).await;
         let left = daemon.local().swarm_leave(pb::SwarmLeaveRequest { force: true }).await;
-        // A daemon that existed before `skep up` keeps running, so it is an error if it cannot
-        // leave the swarm. For any other daemon, ignore that error, because the code below stops
-        // the daemon and removes its files.
+        // Report a failure to leave the swarm only if the daemon existed before `skep up`, because
+        // such a daemon keeps running. For any other daemon the failure does not matter, because
+        // the code below stops the daemon and removes its files.
         if existing.daemon {
             return if is_member? { left.map(drop).map_err(Into::into) } else { Ok(()) };
         }

@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use super::assert_exit_code;
 use super::fake::{CommandResult, DaemonState, FakeDaemon};
 
-/// Runs a command with this standard input. The command uses a directory of the test for its
-/// credentials, and finds credential helpers in the same directory.
+/// Runs a command with `input` as its standard input. The command stores its credentials in a test
+/// directory, and looks for credential helpers in the same directory.
 fn run(fake: &FakeDaemon, line: &str, input: &str) -> CommandResult {
     let home = fake.path("docker");
     let mut command = fake.command(line);

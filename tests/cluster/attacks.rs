@@ -5,8 +5,8 @@
 //!
 //! During an attack, `service ls` may take twice its normal time. Two measures make this comparison
 //! reliable on a small, busy machine:
-//! - A real attacker has its own CPUs. So during the measurement, the attacker runs at idle
-//!   priority. Then only the load on the managers can slow down a command.
+//! - The attacker runs at idle priority during the measurement, because a real attacker would not
+//!   share CPUs with the managers. So only the load on the managers can slow down a command.
 //! - Each round measures the latency without and then with the attack. Other programs can disturb
 //!   one round, so the test fails only if no round passes in [`ROUNDS_TIME_MAX`].
 
@@ -31,8 +31,8 @@ use tokio_util::sync::CancellationToken;
 use crate::support::swarm::{Swarm, statuses};
 use crate::support::{Machine, SKEP, SOON, TestNetwork, can_run, wait_for, write_script};
 
-/// Duration of the first attack round, counted from the time the attack reaches full load. It is
-/// long enough for the managers to mark a node as down if the attack disconnects that node.
+/// Duration of the first attack round, measured from the moment the attack reaches full load. If
+/// the attack disconnects a node, the managers have enough time to mark the node as down.
 const ATTACK: Duration = Duration::from_secs(8);
 
 /// Time after which the test starts no more rounds.
@@ -128,8 +128,9 @@ impl AttackTest {
         attacked <= normal * 2
     }
 
-    /// Runs commands at least until this time, and checks that all nodes stay ready. Returns the
-    /// median time of `service ls`, and the highest memory use of each manager.
+    /// Runs `service ls` repeatedly, at least until the time `until`, and checks that all nodes
+    /// stay ready. Returns the median latency of the command, and the peak memory use of each
+    /// manager.
     fn measure(&self, until: Instant) -> (Duration, [u64; 3]) {
         let (mut times, mut peaks) = (Vec::new(), [0; 3]);
         while Instant::now() < until || times.len() < SAMPLES_MIN {

@@ -98,8 +98,8 @@ fn manager_renews_an_expired_certificate_after_unlocking() {
     wait_until_ready(&manager, 2);
     let issuer = with_own_root(&manager);
     let ((node, cluster), key) = (ids(&manager), clear_key(&manager));
-    // Kill the daemon after it has encrypted its TLS key, but before it has replaced this key. So
-    // the test still knows the key and can create an expired certificate for it.
+    // Kill the daemon after it has encrypted its TLS key, but before it has switched to a new TLS
+    // key. The test knows only the old key, and needs it to create an expired certificate.
     let obstacle = manager.data_dir().join("manager/key.tmp");
     let unlock_key = kill_during_autolock(&mut manager, &obstacle);
     let sealed = fs::read_to_string(key_pair_file(&manager)).unwrap();

@@ -11,8 +11,9 @@ fn machine(network: &TestNetwork) -> Machine {
     machine
 }
 
-/// Runs `stack deploy` or `stack plan` for an example. A second Compose file shortens the monitor
-/// time. This is safe, because the health checks of the examples detect failures anyway.
+/// Runs `stack deploy` or `stack plan` for an example stack. To speed up the test, a second Compose
+/// file shortens the time for which an update monitors each new task. Failures are still detected,
+/// because the examples have health checks.
 fn stack(machine: &Machine, (verb, example): (&str, &str), services: [&str; 2], variables: &str) -> CommandResult {
     let file = format!("{}/deploy/examples/{example}/compose.yaml", env!("CARGO_MANIFEST_DIR"));
     let env_file = machine.scratch("variables.env");

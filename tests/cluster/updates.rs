@@ -6,8 +6,9 @@ use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 /// A program that runs until it is stopped.
 const LOOP: &str = "trap exit TERM; while :; do sleep 0.2; done";
 
-/// A long monitor time, so that a failure counts even if the node reports it late. The test does
-/// not wait this long, because a command returns at the first failure.
+/// Makes an update monitor each new task for a long time. A task failure then fails the update even
+/// if the node reports the failure late. The test does not wait for an hour, because the command
+/// returns at the first failure.
 const LONG_MONITOR: &str = "--update-monitor=1h";
 
 /// Creates a swarm of one machine with the image `box`.

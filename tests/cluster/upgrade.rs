@@ -19,8 +19,9 @@ use crate::support::{Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
 /// The feature level of the old version.
 const OLD_LEVEL: u32 = NEWEST.0 - 1;
 
-/// Number of extra elections that are tolerated on a busy machine. It is lower than the number of
-/// restarts, so the test fails if every restart causes an extra election.
+/// Number of extra elections that the test tolerates, because a busy machine can cause some. The
+/// limit is lower than the number of manager restarts. So the test still fails if every restart
+/// causes an extra election.
 const EXTRA_ELECTIONS_MAX: u64 = 3;
 
 /// Pause between two writes. It leaves processor time for the daemons.

@@ -1,6 +1,6 @@
 //! Tests project rules that no lint can check: which files may do I/O, which crates may use each
-//! other, and which words are forbidden. Each rule has its reason in the code. CONTRIBUTING.md
-//! explains the rules.
+//! other, and which words are forbidden. The reason for each rule is written next to the rule.
+//! CONTRIBUTING.md explains the rules.
 #![expect(clippy::unwrap_used, reason = "a test that cannot read its own source tree has failed")]
 
 mod dependencies;
@@ -220,8 +220,9 @@ fn code_contains_no_todo_comments() {
     report(&problems);
 }
 
-/// The project has a numbered list of Docker Swarm's behavior (see CONTRIBUTING.md). Rules 1 to 57
-/// concern tasks, updates, restarts, nodes, scheduling and jobs.
+/// The "Swarm rules" are a numbered list that describes how Docker Swarm behaves (see
+/// CONTRIBUTING.md). This test checks rules 1 to 57, which concern tasks, updates, restarts, nodes,
+/// scheduling and jobs.
 #[test]
 fn every_swarm_rule_about_services_is_cited_by_a_test() {
     let mut cited = Vec::new();

@@ -130,8 +130,8 @@ impl Simulation {
     }
 
     /// Reads from every manager right after a change, to test that a former leader does not return
-    /// stale data. This could happen only for a short time, so random reads would almost never
-    /// detect it.
+    /// stale data. A stale read would be possible only for a short time. So reads at random times
+    /// would almost never detect this bug.
     fn read_from_all_managers(&mut self) {
         for manager in 0..self.managers.len() {
             let number = self.user.next_read(self.ctx.now);

@@ -24,9 +24,9 @@ pub(crate) fn make_job(rng: &mut SimRng, spec: &mut ServiceSpec) {
         spec.job.time_limit = rng.chance(400).then(|| Duration::from_secs(rng.between(2, 20)));
         return;
     }
-    // The policy `Replace` needs a long schedule period, because the cluster must stay converged
-    // for some time at the end of a simulation. The final checks run once a second. So each period
-    // has a fraction of a second, to keep job runs from always coinciding with these checks.
+    // The policy `Replace` gets a long schedule period, because the cluster must stay converged for
+    // some time at the end of a simulation. No period is a whole number of seconds, because the
+    // final checks run once a second. Otherwise every job run could coincide with a check.
     let (concurrency, cron) = match rng.below(3) {
         0 => (ConcurrencyPolicy::Replace, "@every 28700ms"),
         1 if !spec.task.is_single_writer() && spec.mode != Mode::GlobalJob => {

@@ -153,8 +153,8 @@ impl Simulation {
         }
     }
 
-    /// Checks whether a manager may have been removed from the Raft group. If so, this manager
-    /// sends a membership query to a random manager. The check repeats periodically.
+    /// Runs the periodic membership check of a manager. If the manager suspects that it was removed
+    /// from the Raft group, it sends a membership query to a random manager.
     pub(super) fn check_membership(&mut self, manager: usize, incarnation: u32) {
         let own = &self.managers[manager];
         if own.is_retired || own.incarnation != incarnation || own.daemon.is_none() {
@@ -188,8 +188,9 @@ impl Simulation {
         }
     }
 
-    /// Tells a manager whether it was removed from the group, according to the leader's state. A
-    /// removed manager ends, and its node switches to its current role.
+    /// Tells a manager whether it was removed from the group, according to the leader's state. If
+    /// the manager was removed, its process ends. The node then continues in the role that it has
+    /// now, either as a worker or as a new manager.
     pub(super) fn answer_membership_query(&mut self, leader: usize, manager: usize, incarnation: u32) {
         let Some(daemon) = &self.managers[leader].daemon else { return };
         let (node, own) = (self.managers[manager].node, &self.managers[manager]);

@@ -97,8 +97,8 @@ impl Simulation {
         }
     }
 
-    /// A leader's loop may write only in the term in which it made its plan. In a later term, the
-    /// plan is stale, because another leader may have changed the state.
+    /// A loop on the leader may write a plan only in the Raft term in which the plan was made. In a
+    /// later term, the plan is stale, because another leader may have changed the state.
     fn invariant_loops_write_only_in_their_own_term(
         &self,
         index: usize,
@@ -206,8 +206,8 @@ impl Simulation {
         }
     }
 
-    /// Transfers the leadership the given number of times, in quick succession. So a manager can
-    /// lose the leadership and get it back before its loops notice the loss.
+    /// Transfers the leadership the given number of times, in quick succession. This tests the case
+    /// where a manager loses the leadership and gets it back before its loops notice the loss.
     pub(super) fn transfer_leadership(&mut self, times: u32) {
         for index in (0..self.managers.len()).filter(|_| times > 0) {
             self.managers[index].send_to_raft(&mut self.ctx, RaftInput::Transfer, false);

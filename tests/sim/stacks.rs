@@ -21,8 +21,9 @@ use super::workload::add_health_check;
 /// Name of the only stack.
 pub(crate) const STACK: &str = "shop";
 
-/// An environment variable of every service in the stack. It has the same value as the secret in
-/// the same Compose file. So a check can tell whether a task got the right secret.
+/// An environment variable that lets the checker verify that a task got the right secret. Every
+/// service in the stack has this variable. Its value equals the value of the secret in the same
+/// Compose file.
 pub(crate) const KEY_VARIABLE: &str = "KEY=";
 
 const NETWORK: &str = "shop_net";

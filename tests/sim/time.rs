@@ -15,8 +15,8 @@ pub(crate) const MS: Micros = 1_000;
 /// One second.
 pub(crate) const SECOND: Micros = 1_000_000;
 
-/// Duration of a Raft tick, which is a fifth of the heartbeat interval. A tick is twice as long as
-/// on a real manager. This makes the simulation faster and hides no errors.
+/// Duration of a Raft tick. The heartbeat interval is five ticks. A simulated tick is twice as long
+/// as a real tick, so that the simulation runs faster. The longer tick does not hide any bugs.
 pub(crate) const TICK: Micros = 40 * MS;
 
 /// The Unix time at the start of the simulation, in milliseconds.

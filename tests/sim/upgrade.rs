@@ -66,9 +66,10 @@ impl Simulation {
         self.ctx.schedule_in(delay, SimEvent::StartManager(manager));
     }
 
-    /// Returns the version for a node that becomes a manager. A node that was a manager before
-    /// keeps its version. Any other node gets the version of a random manager, because the operator
-    /// upgrades the workers in any order.
+    /// Returns the software version for a node that becomes a manager. A node that was a manager
+    /// before keeps its version. Any other node may or may not be upgraded yet, because the
+    /// operator upgrades the workers in any order. So such a node gets the version of a random
+    /// manager.
     pub(super) fn version_of(&mut self, node: NodeId) -> FeatureLevel {
         if self.ctx.faults.is_off {
             return NEWEST;
@@ -138,8 +139,9 @@ impl Simulation {
         true
     }
 
-    /// Tells all other managers that the process of a manager has ended. Over a cut link, this
-    /// notification arrives late, perhaps after the manager has restarted and reconnected.
+    /// Tells all other managers that a manager process has ended. If the link to a receiver is cut,
+    /// the notification is delayed. It may then arrive after the ended manager has restarted and
+    /// reconnected.
     pub(super) fn end_streams_of(&mut self, manager: usize, incarnation: u32) {
         for other in (0..self.managers.len()).filter(|index| *index != manager) {
             if self.ctx.net.is_cut_between(manager, other, self.ctx.now) {

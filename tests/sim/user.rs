@@ -32,8 +32,9 @@ const MANAGERS_MAX: usize = 5;
 /// The minimum version of each object that later reads must return.
 pub(crate) type MinVersions = BTreeMap<StoredId, u64>;
 
-/// The user's knowledge of past writes. It holds the newest version of each object that was
-/// acknowledged or read. It also lists the objects that the user has asked to remove.
+/// Records what the user knows about past writes. For each object, holds the newest version that
+/// the user has seen in an acknowledgement or a read. Also lists the objects that the user has
+/// asked to remove.
 #[derive(Debug, Default)]
 pub(crate) struct WriteHistory {
     pub(crate) min_versions: MinVersions,

@@ -1,5 +1,6 @@
-//! Selects the features that a simulation run focuses on. A run is too short to cover all features,
-//! and most bugs appear only after several requests for the same feature.
+//! Selects the features that a simulation run focuses on. Each run uses only some features, because
+//! most bugs appear only after several requests for the same feature. A run is too short to send
+//! that many requests for every feature.
 
 use std::time::Duration;
 
@@ -68,8 +69,9 @@ pub(crate) fn add_health_check(rng: &mut SimRng, spec: &mut ServiceSpec) {
     }
 }
 
-/// Returns a request that creates a service, with a probability of 50%. The placement features need
-/// several services. Returns `None` once there are at least three.
+/// Creates additional services, because the placement features need several services. Returns a
+/// create request with a probability of 50%, and `None` otherwise. Always returns `None` if three
+/// or more services exist.
 fn random_placement_request(rng: &mut SimRng, state: &State, number: u64) -> Option<ApiRequest> {
     (requests::services(state).count() < 3 && rng.chance(500)).then(|| super::user::random_creation(rng, state, number))
 }
@@ -95,8 +97,9 @@ fn add_placement_rules(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) 
     }
 }
 
-/// Configures a service so that rebalancing is needed after a node failure. The service has one
-/// replica per node. When a failed node returns, it has no task while another node has two.
+/// Configures a service so that rebalancing is needed after a node failure. The service gets as
+/// many replicas as there are nodes. When a node fails, its task moves to another node. When the
+/// failed node returns, it has no task while the other node has two.
 fn add_rebalancing(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) {
     let replicas = u32::try_from(state.nodes().count()).unwrap_or(u32::MAX).min(8);
     spec.mode = Mode::Replicated { replicas };

@@ -106,9 +106,9 @@ pub(crate) fn wait_for_value<T: PartialEq<E> + Debug, E: Debug>(what: &str, expe
     });
 }
 
-/// Writes an executable script by running `sh`. If the test process opened the file itself, a child
-/// process of another test could inherit the file descriptor. The kernel would then refuse to
-/// execute the script.
+/// Writes an executable script through `sh`, so that the test process never opens the file.
+/// Otherwise a child process of another test could inherit the file descriptor. The kernel refuses
+/// to execute a file that is still open for writing.
 pub(crate) fn write_script(path: &Path, text: &str) {
     let status =
         Command::new("sh").args(["-c", r#"printf %s "$1" >"$0" && chmod 755 "$0""#]).arg(path).arg(text).status();

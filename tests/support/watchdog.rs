@@ -21,8 +21,8 @@ const SPIN: usize = 1_000;
 /// it takes much less than this limit.
 const CASE_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Runs a test on its own thread. The test sends the name of each case before it starts the case.
-/// So a failure message can contain the name of the failed case.
+/// Runs a test on its own thread, and fails if a test case hangs or panics. The test must send the
+/// name of each case before it starts the case. The failure message then names the failed case.
 pub(crate) fn watched(test: impl FnOnce(&Sender<String>) + Send + 'static) {
     let (cases, names) = channel();
     let thread = std::thread::spawn(move || test(&cases));

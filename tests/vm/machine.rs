@@ -17,7 +17,7 @@ use crate::modules;
 /// of the host.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
 
-/// Memory of the virtual machine in MiB. During the boot, the memory holds three copies of the
+/// Memory of the virtual machine in MiB. During the boot, the memory must hold three copies of the
 /// programs: in the archive, in the initramfs and in the final root filesystem.
 const MEMORY_MIB: &str = "1024";
 

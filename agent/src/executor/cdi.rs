@@ -65,8 +65,9 @@ pub fn read_devices(text: &str) -> Result<Vec<CdiDevice>, String> {
 }
 
 impl CdiDevice {
-    /// Adds the device to a container. Devices of one vendor share many settings, and each setting
-    /// is added only once. A mount from the user overrides a mount from the device.
+    /// Adds the device and its settings to a container. Skips settings that the container already
+    /// has, because devices of one vendor share many settings. If the user has a mount at the same
+    /// path as one of the device's mounts, the user's mount is kept.
     pub fn add_to(&self, spec: &mut ContainerSpec) {
         add_missing(&mut spec.env, &self.env, |a, b| a == b);
         add_missing(&mut spec.groups, &self.groups, |a, b| a == b);

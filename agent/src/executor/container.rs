@@ -127,8 +127,9 @@ fn limits(limits: Resources) -> skep_runtime::Resources {
 }
 
 /// Returns the configuration of the watchdog, which stops a task when its node is disconnected.
-/// Returns `None` if the task may keep running. The watchdog fires slightly after the agent's own
-/// deadline, so normally the agent stops the task first and can report the reason.
+/// Returns `None` if the task may keep running on a disconnected node. Normally the agent stops the
+/// task itself, so that it can report the reason. The watchdog is only a fallback, and fires
+/// slightly later.
 fn watchdog(spec: &TaskSpec) -> Option<Watchdog> {
     let after = spec.on_disconnect.stops_after()?;
     Some(Watchdog { after: after + WATCHDOG_DELAY, grace: spec.container.stop_grace })

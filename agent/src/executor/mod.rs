@@ -1,9 +1,9 @@
 //! Runs tasks as containers in this node's engine, where Docker clients can see them too.
 //!
 //! The executor is stateless. All state is in the files of the engine, the runtime and the tasks
-//! (`task_dir.rs`). A container's id is derived from its task id. So a restarted daemon finds each
-//! task's container without a lookup table, which could get lost. The agent ignores containers with
-//! other ids, because it did not create them.
+//! (`task_dir.rs`). A container's id is derived from its task id, so a restarted daemon needs no
+//! lookup table to find a task's container. The agent ignores a container whose id is not derived
+//! from a task id, because the agent did not create that container.
 //!
 //! - The executor expands the placeholders in the environment and the hostname. The managers cannot
 //!   do this, because only the node knows its own hostname.

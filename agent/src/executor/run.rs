@@ -231,8 +231,8 @@ impl Executor for RuntimeExecutor {
         Box::pin(self.fail(task, reason)).await
     }
 
-    /// Stops a task and returns its exit code, or `None` if the container was never started. An
-    /// unstarted container already has a process, which waits for the start. That process exits
+    /// Stops a task and returns its exit code, or `None` if the container was never started. Such a
+    /// container has an idle process that waits for the start command. The idle process exits only
     /// when the container is removed.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         self.stop_steps(task, grace).await?;
@@ -356,9 +356,9 @@ fn failed(action: &'static str, error: RuntimeError) -> ExecError {
     ExecError { action, kind: fault_kind(&error), source: Box::new(error) }
 }
 
-/// Classifies a runtime error. A failed fork is the only temporary fault, because the runtime
-/// already retries most other temporary errors. Other errors caused by the machine are node faults,
-/// so the task may succeed on another node.
+/// Classifies a runtime error as a task fault, a node fault or a temporary fault. Only a failed
+/// fork counts as temporary, because the runtime itself retries most other temporary errors. All
+/// other errors caused by the machine are node faults: the task may succeed on another node.
 fn fault_kind(error: &RuntimeError) -> FaultKind {
     match error {
         RuntimeError::NoCommand { .. }

@@ -154,8 +154,9 @@ impl Supervisor {
         add_options(config, order, &node).map_err(|error| fault(action, FaultKind::Task, error))
     }
 
-    /// Unmounts a task's secrets and configs from the host. Call this after trying to create the
-    /// container. Does nothing if the container was created and the task uses live file updates.
+    /// Unmounts a task's secrets and configs from the host. Call this after every attempt to create
+    /// the container, even a failed one. The files stay mounted if the container exists and the
+    /// task uses live file updates, because the executor must write the new versions.
     pub(super) fn created(&self, task: TaskId, has_container: bool) {
         if !has_container || !self.dir(task).notes().follows_files {
             self.dir(task).detach_files();

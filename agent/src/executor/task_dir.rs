@@ -2,10 +2,10 @@
 //! secrets, configs, hooks, image mounts or a failed health check. Like the container, the
 //! directory survives a restart of the daemon but not a reboot.
 //!
-//! Secrets and configs are stored in a separate tmpfs. The tmpfs is unmounted from the host as soon
-//! as the container has mounted the files. So the kernel frees the memory when the container ends,
-//! even if the daemon is dead. The tmpfs stays mounted only if the running task gets new versions
-//! of these files.
+//! Secrets and configs are stored in a separate tmpfs. The executor unmounts the tmpfs from the
+//! host as soon as the container has mounted the files. The container is then the only user of the
+//! tmpfs, so the kernel frees the memory when the container ends, even if the daemon is dead.
+//! Exception: if the task uses live file updates, the tmpfs stays mounted on the host.
 #![expect(clippy::disallowed_methods, reason = "driver: writes the files of a task and mounts their tmpfs")]
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -141,10 +141,10 @@ impl TaskDir {
 /// Replaces the content of a file in place. A rename would not work, because the container has
 /// bind-mounted this inode.
 ///
-/// Waits until no reader has the file open. New readers are blocked during the write, so each
-/// reader gets one complete version. Returns `false` if the file was written without this
-/// protection. That happens if the file stays open for `wait_max`, or if the kernel does not
-/// support leases.
+/// The function takes a file lease, so that no reader sees a half-written file. It waits until all
+/// readers have closed the file, and the lease blocks new readers during the write. If the file
+/// stays open for `wait_max`, or the kernel does not support leases, the function writes without a
+/// lease and returns `false`.
 pub(super) async fn overwrite(mut file: File, data: &[u8], wait_max: Duration) -> io::Result<bool> {
     let leasing = async {
         loop {

@@ -1,8 +1,8 @@
 //! Assigns units of generic resources, such as GPUs, to tasks.
 //!
-//! The scheduler only counts the units. The node chooses the units, because only the node knows
-//! which units are still used by containers. Each container has a label with its units, so a
-//! restarted daemon needs no other record.
+//! The scheduler only counts the units. The node chooses the specific units, because only the node
+//! knows which units its containers still use. Each container has a label that lists its units. A
+//! restarted daemon reads these labels to find out which units are in use.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -34,8 +34,8 @@ pub(super) async fn measure(runtime: &Arc<Runtime>, probe: &pb::UsageProbe) -> O
     let id = container_id(runtime, TaskId::from_bytes(&probe.task).ok()?);
     let pid = runtime.inspect(&id).ok()?.pid?;
     let namespace = File::open(format!("/proc/{pid}/ns/net"));
-    // This call also guards against PID reuse, because it fails if the task has ended. If it
-    // succeeds, `pid` still belonged to the task when the namespace was opened.
+    // This call also guards against PID reuse. The call succeeds only if the task is still running,
+    // which proves that the namespace opened above belongs to the task.
     let usage = runtime.usage(&id).await.ok()?;
     let counter = |name: &str| usage.memory_stats.iter().find(|(key, _)| key == name).map(|(_, bytes)| *bytes);
     let cached = counter("total_inactive_file").or(counter("inactive_file")).unwrap_or(0);
@@ -76,8 +76,8 @@ async fn fetch(namespace: File, port: u16, path: &str) -> io::Result<Vec<u8>> {
 }
 
 /// Parses the number in an HTTP response, and returns it multiplied by 1000. Error messages never
-/// quote the response, because that could leak another program's data: a task in the host network
-/// can specify any port on the node.
+/// quote the response, because it may contain another program's data. A task in the host network
+/// can specify any port on the node, including another program's port.
 fn read_number(answer: &[u8]) -> io::Result<u64> {
     let text = String::from_utf8_lossy(answer);
     let status = text.strip_prefix("HTTP/1.").and_then(|rest| rest.split_whitespace().nth(1)?.parse::<u16>().ok());

@@ -33,7 +33,8 @@ pub struct JoinOptions {
     /// Digest of the root certificate of the expected cluster.
     pub digest: RootDigest,
     /// The join token, or `None` if it was lost in a power failure. Without a token, the node
-    /// cannot start a new join. It can only fetch the result of its earlier request, by attempt id.
+    /// cannot start a new join. The node can still use the attempt id to fetch the result of a join
+    /// request that it has already sent.
     pub token: Option<JoinToken>,
     /// Description of the machine.
     pub description: NodeDescription,
@@ -86,8 +87,8 @@ pub async fn join(order: &JoinOptions) -> Result<IssuedIdentity, IdentityError> 
     loop {
         let error = match ask_to_join(order).await {
             Err(error) if error.is_outcome_unknown() => error,
-            // If the manager answered an earlier request, it may be restarting now, so retry. Keep
-            // the earlier error, because it is more helpful than a connection error.
+            // Retry only if the manager answered an earlier request, because then it may just be
+            // restarting. Keep the earlier error, which is more helpful than a connection error.
             Err(error) if !error.is_final() => asked.ok_or(error)?,
             joined => return joined,
         };
@@ -206,8 +207,8 @@ fn refused(address: &str, status: &Status) -> IdentityError {
     IdentityError::Refused { address: address.to_owned(), reason: status.message().to_owned() }
 }
 
-/// Converts the manager's rejection into an error. The manager's message explains the problem with
-/// the token. The message prefix is stripped, because the returned error would repeat it.
+/// Converts the manager's rejection into an error that includes the manager's explanation. Strips
+/// the prefix "failed to join: ", because the returned error has a similar prefix.
 fn not_admitted(address: &str, status: &Status) -> IdentityError {
     let said = status.message();
     let reason = said.strip_prefix("failed to join: ").unwrap_or(said).to_owned();

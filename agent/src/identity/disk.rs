@@ -23,9 +23,9 @@ const KEY_END: &str = "-----END PRIVATE KEY-----\n";
 /// The lines before and after an encrypted key.
 const SEALED: (&str, &str) = ("-----BEGIN SKEP SEALED KEY-----\n", "\n-----END SKEP SEALED KEY-----\n");
 
-/// Marks an encrypted key that was once stored without encryption. Unencrypted copies may exist, so
-/// the key must be replaced. The marker is a line in the key file, so the marker survives a restart
-/// of the daemon.
+/// Marks an encrypted key that was once stored without encryption. Such a key must be replaced,
+/// because unencrypted copies may still exist. The marker is a line in the key file, so that it
+/// survives a daemon restart.
 const EXPOSED: &str = "Lay-In-Clear: yes\n";
 
 /// Context string for encrypting the TLS key. Decryption must use the same string.

@@ -75,8 +75,8 @@ fn with_h2(mut config: ClientConfig) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-/// A verifier that accepts every server certificate. It still verifies the TLS handshake
-/// signatures, because the TLS library already provides that check.
+/// A verifier that accepts every server certificate. The handshake signatures are still verified,
+/// but only because the TLS library offers a ready-made function for that check.
 #[derive(Debug)]
 struct NoVerification {
     provider: Arc<CryptoProvider>,

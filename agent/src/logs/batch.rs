@@ -8,9 +8,8 @@ use crate::sys::{LogLine, LogOptions};
 /// Maximum number of lines in one message.
 pub const LINES_MAX: usize = 256;
 
-/// Maximum size of a message in bytes. The last line may make a message larger than this limit. The
-/// limit exists because managers copy each message that they forward, and large copies are
-/// expensive.
+/// Soft limit for the size of a message in bytes: the last line that is added may exceed it.
+/// Messages are kept small, because managers copy each message that they forward.
 pub const BYTES_MAX: usize = 256 << 10;
 
 /// The lines of the next message.

@@ -177,8 +177,8 @@ struct OutgoingLines<'a> {
 }
 
 impl OutgoingLines<'_> {
-    /// Adds the lines in `items`, which were read from `log`. If the batch contains no lines,
-    /// returns `log` so that the caller can read from it again immediately.
+    /// Adds the lines in `items`, which were read from `log`. If `items` contains no lines, returns
+    /// `log` so that the caller can read from it again immediately.
     async fn take(&mut self, mut log: TaskLog, items: Items) -> Result<Option<TaskLog>, Closed> {
         let task = log.task;
         let Some(items) = items else {

@@ -1,8 +1,8 @@
 //! Decides when a task has answered all its open requests and can be stopped.
 //!
-//! The agent does not wait for idle connections, because clients keep them open for minutes. Only
-//! the task's program can close such a connection without losing a request. The program does that
-//! when it gets the stop signal.
+//! The agent does not wait for idle connections to close, because clients keep them open for
+//! minutes. The agent does not close them either, because only the task's program can do that
+//! without losing a request. The program closes them when it gets the stop signal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,8 +13,9 @@ use super::sockets::TcpSocket;
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 
 /// Minimum time that a program gets to exit after its stop signal, even if draining has used up the
-/// grace period. It must be much shorter than the managers' safety margin, which is the extra time
-/// that they wait before they start a replacement task.
+/// grace period. So a task can outlive its grace period by this time. The managers wait for an
+/// extra safety margin before they start a replacement task, and this time must be much shorter
+/// than that margin.
 const EXIT_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// Returns how long a program may run between its stop signal and SIGKILL. `drained` is the part of
@@ -31,9 +32,9 @@ pub(super) struct OpenRequests {
     answered: BTreeMap<u64, u64>,
     /// For each connection, its sent byte count at the moment when the agent first saw it.
     first_sent: BTreeMap<u64, u64>,
-    /// For each connection, its sent byte count at the moment when [`request_followed_response`]
-    /// last returned `true`. The result is remembered because that check stops working after a TCP
-    /// keepalive probe.
+    /// Caches positive results of [`request_followed_response`], because that check stops working
+    /// after a TCP keepalive probe. Maps each connection to its sent byte count at the moment when
+    /// the check last returned `true`.
     followed: BTreeMap<u64, u64>,
 }
 
@@ -68,12 +69,13 @@ impl OpenRequests {
 }
 
 /// Returns whether a new request arrived after the last response, but in the same kernel clock
-/// tick. The send and receive timestamps are then equal. They are also equal if the task answered a
-/// request within one tick.
+/// tick. The send and receive timestamps are then equal. But equal timestamps can also mean the
+/// opposite order: a request arrived first, and the task answered it within the same tick.
 ///
-/// The time of the last TCP ACK tells the two cases apart. A busy client sends the ACK with its
-/// next request, or a few ticks later if it has no next request. Other clients always send the ACK
-/// immediately, so their ACK time reveals nothing. Their connections count as idle.
+/// The time of the last TCP ACK shows the order. A busy client acknowledges a response together
+/// with its next request, so an ACK in the same tick means that a new request has arrived. Without
+/// a next request, the ACK comes a few ticks later. Clients that are not busy always send the ACK
+/// immediately, so the order is unknown and their connections count as idle.
 fn request_followed_response(socket: &TcpSocket) -> bool {
     let acknowledgements = socket.packets_received.saturating_sub(socket.data_packets_received);
     let is_busy_client = acknowledgements < socket.data_packets_received / 2;

@@ -2,8 +2,8 @@
 //!
 //! The file contains a snapshot of the network view, followed by the pages (messages) of later
 //! updates. Each page has a length prefix. A new snapshot is written only when the appended pages
-//! have grown as large as the last snapshot. So the average cost of a change does not depend on the
-//! view's size.
+//! have grown as large as the last snapshot. So large snapshots are rare, and the average number of
+//! bytes written per change does not depend on the view's size.
 
 use prost::Message;
 use skep_proto::pb;

@@ -7,8 +7,8 @@
 //!   DNS names to the runtime's name server. A change of one service does not affect other
 //!   services.
 //! - **Invariants.** DNS names, virtual addresses and ingress ports lead only to ready tasks on
-//!   nodes that are not down. An update with several pages is applied atomically, so a new session
-//!   does not interrupt traffic.
+//!   nodes that are not down. An update with several pages (messages) is applied atomically. So
+//!   traffic is not interrupted while a new session resends the whole view.
 //! - **Local tasks.** The node itself decides which of its tasks get connections from ingress
 //!   ports. So a crashed task stops getting connections even while there is no leader.
 //! - **Draining.** When a task must stop, the managers tell the task's node. At the same time, they
@@ -18,9 +18,9 @@
 //! - **Crash and leader change.** The kernel keeps forwarding traffic without the daemon. The view
 //!   is stored in the run directory, so the next daemon can answer DNS queries before it finds a
 //!   leader.
-//! - **Why don't nodes acknowledge that they have stopped routing to a task?** Each task stop would
-//!   cost a message from every node, and one slow node would delay all updates. Instead, the task's
-//!   own sockets show whether any node still sends connections.
+//! - **Why don't nodes acknowledge that they have stopped routing to a task?** Every node would
+//!   have to send a message for each stopped task, and one slow node would delay all updates.
+//!   Instead, the task's node watches the task's sockets to see whether connections still arrive.
 //!
 //! Read next: [`view`], `routes.rs` (computes the routes from the view), [`run`] (the I/O).
 

@@ -72,8 +72,8 @@ impl GivenSettings {
         settings
     }
 
-    /// Returns the runtime setting that adds, retries or removes a network. Returns `None` if there
-    /// is nothing to do. An existing network never needs an update.
+    /// Returns the runtime setting that adds or removes a network, or retries a failed creation.
+    /// Returns `None` if there is nothing to do. An existing network never needs an update.
     fn network(&mut self, view: &NetworkView, id: ObjectId) -> Option<TrafficSetting> {
         let has_failed = self.failed.remove(&id);
         let Some((content, spec)) = view.content(id).zip(view.network_spec(id)) else {

@@ -8,8 +8,8 @@ use super::{NodeEffect, NodeMachine};
 
 impl NodeMachine {
     /// Handles a page of network changes. If the data path settings arrive in the middle of a
-    /// session, the node sends its description again. This is needed because managers below feature
-    /// level 3 may have dropped the node's key and address from the earlier description.
+    /// session, the managers have just reached feature level 3. The node then sends its description
+    /// again, because managers below that level may have dropped the node's key and address.
     pub(super) fn receive_networks(&self, page: pb::NetworkUpdate) -> Vec<NodeEffect> {
         let is_data_path = |change: &pb::NetworkChange| matches!(change.change, Some(Change::DataPath(_)));
         let is_late = !page.complete && page.changes.iter().any(is_data_path);

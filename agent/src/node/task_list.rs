@@ -16,9 +16,9 @@ impl NodeMachine {
     /// Starts a task now if it is in the task list on disk. Otherwise, the task starts after the
     /// next write.
     ///
-    /// This rule prevents a task from starting twice. Without the rule, the daemon could crash
-    /// after the start but before the write. The next daemon would remove the unknown container,
-    /// and the managers would assign the task again.
+    /// Waiting for the write prevents a task from starting twice. Suppose that the daemon crashed
+    /// after the start but before the write. The restarted daemon would remove the unknown
+    /// container. The managers would then assign the task again, and it would start a second time.
     pub(super) fn start(&mut self, task: TaskId) -> Option<NodeEffect> {
         let is_written = self.unwritten.get(&task).is_none_or(|write| *write <= self.writes.written());
         if is_written {

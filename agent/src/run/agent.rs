@@ -220,8 +220,9 @@ impl Agent {
         let _ = self.commands.send(AgentCommand::AddManager(manager)).await;
     }
 
-    /// Switches to a certificate that the manager on this machine has issued. This is used if no
-    /// other manager is reachable. The certificate is already on disk.
+    /// Switches to a certificate that the manager on this machine has issued. The local manager
+    /// renews an expiring certificate itself, because the other managers may be unreachable. The
+    /// certificate must already be on disk.
     pub async fn use_identity(&self, identity: Identity) {
         // Sending fails only if the agent has ended. The daemon detects that through the agent's
         // view.

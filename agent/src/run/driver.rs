@@ -27,13 +27,13 @@ use crate::node::{NodeEffect, NodeMachine};
 use crate::sys::{ExecError, Executor};
 use crate::task::TaskInput;
 
-/// Maximum number of queued messages that the agent processes before it checks for a manager
-/// timeout. This is enough, because even a busy agent has only a few queued messages.
+/// Maximum number of queued messages that the agent reads before it checks whether the manager has
+/// timed out. Even a busy agent has only a few queued messages, so it reads all of them.
 const CATCH_UP_MAX: usize = 64;
 
-/// Minimum interval between status reports while tasks are being prepared or started. Each report
-/// can cause a Raft log entry and network updates for all nodes. Once the last task has started,
-/// the report is sent immediately.
+/// Minimum interval between status reports while tasks are being prepared or started. Reports are
+/// throttled, because each one can cause a Raft log entry and network updates for all nodes. Once
+/// the last task has started, the report is sent immediately.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An event of the loop.

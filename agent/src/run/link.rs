@@ -32,9 +32,9 @@ use crate::logs;
 use crate::session::ManagerSession;
 use crate::sys::Executor;
 
-/// Maximum number of queued outgoing messages. Only a few reports can be unacknowledged at a time,
-/// so a full queue means that the connection hangs. Further heartbeats are then dropped, and the
-/// agent soon closes the connection.
+/// Maximum number of queued outgoing messages. The queue fills up only if the connection hangs,
+/// because the agent sends only a few reports before it waits for an acknowledgement. If the queue
+/// is full, the agent drops heartbeats and soon closes the connection.
 const OUTBOUND_MAX: usize = 32;
 
 /// Maximum number of tasks that are measured at the same time. The other tasks wait.
@@ -294,9 +294,9 @@ impl SessionLink {
 /// epoch, or that this node was removed. Each of these claims needs a proof: a signature made with
 /// the cluster's root key.
 ///
-/// A removed manager still has its certificate, but only current managers can create proofs.
-/// Without this check, a removed manager could make this node ignore all other managers or
-/// leave the cluster.
+/// The proof protects against a removed manager, which still has a valid certificate but cannot
+/// create proofs. With a false epoch, such a manager could make this node ignore all other
+/// managers. With a false removal message, it could make this node leave the cluster.
 pub(super) fn without_unproven_claims(
     message: FromManager,
     session: &ManagerSession,

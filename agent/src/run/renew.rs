@@ -15,17 +15,18 @@ use crate::identity::{Identity, IdentityError, client, disk, tls};
 use crate::vault::Vault;
 
 /// Delay after the first failed attempt to renew the certificate. The delay doubles after each
-/// further failure. There is enough time for several attempts, because at least a fifth of the
-/// certificate's lifetime remains.
+/// further failure. There is enough time for several attempts, because the renewal begins while at
+/// least a fifth of the certificate's lifetime remains.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 
-/// Maximum delay between two renewal attempts. A certificate is valid for at least one hour, so at
-/// least one more attempt happens before the certificate expires.
+/// Maximum delay between two renewal attempts. The renewal begins at least 12 minutes before the
+/// certificate expires (a fifth of the minimum lifetime of one hour). This delay is shorter, so
+/// there is time for at least one retry.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// Minimum and maximum retry delay for renewing a certificate that has already expired. The delays
-/// are short, because the node cannot open a session until the renewal succeeds. After a full
-/// cluster restart, the managers wait only a few seconds before they move this node's tasks.
+/// are short, because the node cannot open a session until the renewal succeeds. If the node has no
+/// session a few seconds after a full cluster restart, the managers move its tasks to other nodes.
 const EXPIRED_RETRY_MIN: Duration = Duration::from_millis(100);
 const EXPIRED_RETRY_MAX: Duration = Duration::from_secs(2);
 

@@ -17,8 +17,8 @@ use crate::order::{Exited, Fault, FaultKind, Started, TaskOrder};
 use crate::sys::{ExecError, Executor};
 use crate::task::TaskInput;
 
-/// Maximum number of containers that are created concurrently. Each creation spends half of its
-/// time waiting for the kernel, but eight of them still keep two cores busy. A higher limit would
+/// Maximum number of containers that are created concurrently. Eight concurrent creations keep two
+/// cores busy, although each creation waits for the kernel half of the time. A higher limit would
 /// only add contention on kernel locks.
 const PREPARES_MAX: usize = 8;
 
@@ -104,8 +104,8 @@ impl Steps {
         self.spawn(task, TaskInput::Removed, async move { executor.remove(task).await });
     }
 
-    /// Begins to wait for a task's program to exit. The future is added to a list instead of being
-    /// spawned as a tokio task, so that even a million running programs are cheap.
+    /// Begins to wait for a task's program to exit. The future is added to a list, because that is
+    /// cheaper than spawning a tokio task. So the agent can wait for even a million programs.
     pub(crate) fn wait(&mut self, task: TaskId) {
         let executor = Arc::clone(&self.executor);
         let wait = async move { (task, TaskInput::Exited(executor.wait(task).await)) };

@@ -159,9 +159,9 @@ impl TaskMachine {
         effects
     }
 
-    /// Reports a new state. A final state is written to disk before the report, because the task
-    /// must never run again. Other states can be written after the report, because a restarted
-    /// daemon can read them from the container.
+    /// Reports a new task state. A final state is written to disk before it is reported, because an
+    /// ended task must never run again, even after a crash. Other states can be reported first and
+    /// written later, because a restarted daemon can read them from the container.
     fn report_change(&self, effects: &mut Vec<TaskEffect>) {
         if self.state >= TaskState::Running {
             effects.push(TaskEffect::Persist(self.state.is_terminal()));

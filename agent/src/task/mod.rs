@@ -2,9 +2,9 @@
 //! executed steps and their results.
 //!
 //! The state machine handles one [`TaskInput`] at a time and returns [`TaskEffect`]s. After every
-//! input it chooses the next step again, from the state, the desired state and the step in
-//! progress. So a change during a step, a repeated assignment and a restart of the daemon need no
-//! special cases.
+//! input it chooses the next step again. The choice depends on the observed state, the desired
+//! state and the step in progress. So no special code is needed for a repeated assignment, a daemon
+//! restart, or a change that arrives during a step.
 //!
 //! - At most one step (prepare, start, stop, remove) is in progress. If a stop is requested during
 //!   a step, the task stops after this step has ended.

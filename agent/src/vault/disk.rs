@@ -125,8 +125,9 @@ impl Vault {
         self.inner.lock().applied
     }
 
-    /// Changes the unlock key to the key in `lock`. Does nothing if `lock` has no key, or is not
-    /// newer than the stored version. When this function returns, the change is on disk.
+    /// Changes the unlock key to the key in `lock`. Does nothing if `lock` has no key. Also does
+    /// nothing if `lock.version` is not higher than the stored version. When this function returns,
+    /// the change is on disk.
     ///
     /// # Errors
     /// If the file cannot be written or the vault is locked. After an error, nothing has changed.

@@ -55,9 +55,9 @@ impl Worker {
         if self.shortest_stop_after().is_some() { self.contact.next_heartbeat() } else { 0 }
     }
 
-    /// Handles the confirmation of a heartbeat. Returns the time of the last contact, or `None` if
-    /// the number of the heartbeat is unknown. The caller must store this time before it executes
-    /// the returned effects.
+    /// Handles the leader's confirmation of heartbeat number `seq`. Returns the time of the last
+    /// leader contact and the effects to execute, or `None` if `seq` is unknown. The caller must
+    /// store the time before it executes the effects.
     pub fn leader_confirmed(&mut self, now: Moment, seq: u64) -> Option<(Duration, Vec<WorkerEffect>)> {
         let contact = self.contact.confirmed(seq)?;
         let fenced: Vec<TaskId> = self.fenced.iter().copied().collect();
@@ -110,8 +110,8 @@ impl Worker {
         let held = self.tasks.get(&id);
         let template = held.and_then(|held| self.template(held));
         let grace = template.map_or(STOP_GRACE_DEFAULT, |template| template.spec.container.stop_grace);
-        // The grace period begins at the task's stop deadline, even if the agent notices the
-        // deadline late. So subtract the time that has passed since the deadline.
+        // Shorten the grace period if the agent notices the disconnect timeout late. The grace
+        // period begins when the timeout expires, so a part of it may have passed already.
         let after = template.and_then(|template| template.spec.on_disconnect.stops_after());
         let overdue =
             after.filter(|after| !self.contact.allows_running(*after)).map(|after| self.contact.overdue(after));

@@ -31,9 +31,9 @@ pub struct TaskList {
 }
 
 impl Worker {
-    /// Returns the task list to write to disk. While the node is leaving the cluster, the list
-    /// keeps the tasks that were already removed. Otherwise these tasks would start again after a
-    /// crash, because the managers still assign them.
+    /// Returns the task list to write to disk. While the node is leaving the cluster, the list also
+    /// contains the tasks that were already removed. The managers still assign these tasks. So
+    /// after a crash, the agent would treat an unlisted task as new and start it again.
     #[must_use]
     pub fn list(&self) -> TaskList {
         let mut templates = self.used_templates();

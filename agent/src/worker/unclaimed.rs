@@ -1,10 +1,10 @@
 //! Removes unclaimed containers. A container is unclaimed if the daemon finds it at startup, but
 //! its task is not in the task list.
 //!
-//! If the daemon crashes before it has written a new task to the task list, the managers assign
-//! this task again. The container from the first assignment may still exist, and has the same id as
-//! the new container. So the task waits until the old container is gone. Otherwise, a step for the
-//! old container could affect the new container.
+//! A new task must wait until an unclaimed container with the same id is gone. Otherwise, stopping
+//! or removing the old container could affect the task's new container. The ids can be equal if the
+//! daemon crashes after it has created a container, but before it has written the task to the task
+//! list. The managers then assign the same task again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,9 +41,9 @@ impl Worker {
         }
     }
 
-    /// Returns whether a step of a new task must wait until the unclaimed container is gone. Only
-    /// the prepare step and the remove step are checked, because a task without a container
-    /// requests no other steps.
+    /// Returns whether a step of a new task must wait until the unclaimed container with the same
+    /// id is gone. Only the prepare step and the remove step are checked. The new task has no
+    /// container yet, so it cannot request any other step.
     pub(super) fn waits_for_unclaimed(&mut self, id: TaskId, effect: TaskEffect) -> bool {
         let concerns = matches!(effect, TaskEffect::Prepare | TaskEffect::Remove);
         let unclaimed = self.unclaimed.get_mut(&id).filter(|_| concerns);

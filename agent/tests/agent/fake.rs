@@ -28,9 +28,9 @@ use tonic::{Request, Response, Status, Streaming};
 /// Maximum time that a test waits for an event.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Heartbeat interval in the tests. The fake manager answers heartbeats only while the test is
-/// reading the agent's messages. The interval is long, so that the agent does not close the session
-/// while the test waits for something else.
+/// Heartbeat interval in the tests. The interval is long, because the fake manager answers
+/// heartbeats only while the test is reading the agent's messages. With a short interval, the agent
+/// would get no answer in time while the test does something else, and would close the session.
 pub(crate) const HEARTBEAT_MS: u64 = 10_000;
 
 type Outbound = mpsc::Sender<Result<pb::ManagerMessage, Status>>;

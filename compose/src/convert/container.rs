@@ -95,8 +95,9 @@ fn environment(field: Field<'_>) -> Result<Vec<String>> {
     Ok(field.pairs()?.into_iter().map(|(name, value)| format!("{name}={value}")).collect())
 }
 
-/// Escapes `{{` unless the text is a valid swarm template. Such text is usually meant for the
-/// program's own template engine, and `docker compose` also passes it on unchanged.
+/// Escapes each `{{` in a text that is not a valid swarm template, so that the program receives the
+/// text unchanged, as with `docker compose`. Such braces are usually meant for the program's own
+/// template engine. A valid swarm template is not escaped.
 pub(super) fn escape_braces(text: &str) -> String {
     if pieces(text).is_ok() { text.to_owned() } else { text.replace("{{", "{{\"{{\"}}") }
 }

@@ -41,9 +41,9 @@ impl Converter<'_> {
         Ok(all)
     }
 
-    /// Sets the restart condition to `on-failure` for each service that is a dependency with the
-    /// condition `service_completed_successfully`. By default, such a service would restart forever
-    /// and never complete.
+    /// Sets the restart condition of a service to `on-failure` if another service waits for it to
+    /// complete (`service_completed_successfully`). With the default restart condition, the service
+    /// would restart forever and never complete.
     pub(super) fn end_awaited_services(
         &mut self,
         fields: &[Fields<'_>],

@@ -33,8 +33,9 @@ impl Converter<'_> {
         Ok(())
     }
 
-    /// Converts `rollback_config`. Users often copy it from `update_config`, so the failure action
-    /// `rollback` is accepted. As in Docker, it is treated as `pause`.
+    /// Converts `rollback_config`. The failure action `rollback` is treated as `pause`, as in
+    /// Docker. This action is not refused, because users often copy the whole section from
+    /// `update_config`.
     fn rollback(&mut self, field: Field<'_>) -> Result<pb::UpdateConfig> {
         let mut config = update(field)?;
         if config.failure_action() == pb::FailureAction::Rollback {

@@ -1,8 +1,9 @@
 //! Finds the line that makes a service invalid.
 //!
-//! Validation checks a whole service spec, and knows nothing about Compose keys. So this module
-//! removes one key at a time and converts the service again, until the error disappears. It then
-//! repeats the search among the children of that key.
+//! A validation error does not name a Compose key, because validation sees only the converted
+//! service spec. To find the invalid key, this module removes one key at a time, and converts and
+//! validates the service again. If the error disappears, the removed key is the cause. The module
+//! then repeats the search among the children of that key.
 
 use skep_proto::model::ServiceSpec;
 use skep_proto::pb;
@@ -26,8 +27,9 @@ const SERVICES_MAX: usize = 8;
 pub type ServiceCheck = fn(&ServiceSpec) -> Option<String>;
 
 impl Project {
-    /// Validates each service of `stack`, which must come from [`Project::stack`], and returns the
-    /// errors. Also updates `stack.places`, so that each invalid service points to its invalid key.
+    /// Validates each service of `stack`, and returns the errors. For each invalid service, also
+    /// stores the location of the invalid key in `stack.places`. `stack` must come from
+    /// [`Project::stack`].
     #[must_use]
     pub fn locate_problems(&self, machine: &dyn ProjectFiles, stack: &mut Stack, check: ServiceCheck) -> Vec<Remark> {
         let names = Converter::new(self, machine);

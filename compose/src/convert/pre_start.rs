@@ -1,9 +1,9 @@
 //! Converts `pre_start`: programs that must succeed before a service starts.
 //!
-//! A step with `per_replica: true` runs inside each task. Other steps must run once for the whole
-//! service. If the service has only one task, they run inside that task, where they can use the
-//! volumes on its node. Otherwise each of them becomes a job in the stack, and the service depends
-//! on that job.
+//! A step with `per_replica: true` runs inside each task. Any other step must run once for the
+//! whole service. If the service has only one task, such a step runs inside that task, so that it
+//! can use the volumes on the task's node. Otherwise the step becomes a separate job in the stack,
+//! and the service depends on that job.
 
 use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL, PRE_START_LABEL};
 use skep_proto::model::{ContainerSpec, PreStartStep, RestartPolicy, ServiceName, UpdateConfig};

@@ -32,9 +32,9 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// Copies the content of env files and label files into the services. A variable that has no
-    /// value inherits it from the project's variables. If the project does not define the variable
-    /// either, it is removed from the service.
+    /// Copies the content of env files and label files into the services. If a service lists a
+    /// variable without a value, the value is taken from the project's variables. If the project
+    /// has no value either, the variable is removed from the service.
     pub(super) fn read_service_files(&mut self, document: &mut YamlNode, variables: &Variables) -> Result<()> {
         if self.options.keeps_variables {
             return Ok(());

@@ -6,8 +6,9 @@ use crate::yaml::{MergeTag, Value, YamlNode};
 
 /// Merges `later` into `earlier`. `key` is the YAML key to which both values belong.
 ///
-/// The result keeps the YAML tags. So if a service uses both `extends` and `!reset`, the reset also
-/// applies to the earlier files. [`remove_resets`] removes the tagged values at the end.
+/// The result keeps the YAML tags, because it may be merged again. For example, a service with
+/// `!reset` is first merged with the service that it `extends`, and then with the earlier files.
+/// The reset must apply in both merges. [`remove_resets`] removes the tagged values at the end.
 pub(super) fn merge(earlier: &mut YamlNode, later: YamlNode, key: &str) {
     let is_replaced = later.tag != MergeTag::Merge || earlier.tag == MergeTag::Reset;
     if is_replaced || (key == "logging" && has_other_driver(earlier, &later)) {

@@ -226,8 +226,9 @@ async fn sample(containers: &Containers, id: &str) -> Result<StatsSample, Contai
     Ok(StatsSample { at_ns: now_ns(), usage, machine: Runtime::machine_cpu() })
 }
 
-/// Sends the resource usage once, or every second. Clients need two samples to compute the CPU
-/// usage. So the first response takes a second, unless the client asks for a single sample.
+/// Sends a container's resource usage once, or as a stream with one sample per second. A
+/// non-streaming response takes a second, because clients need two samples to compute the CPU
+/// usage. With `one-shot`, the response has a single sample and is sent immediately.
 async fn stats(call: Call) -> Answer {
     let containers = call.api.config.containers.clone();
     let container = containers.get(&call.name)?;

@@ -202,9 +202,9 @@ async fn describe_remote(call: Call) -> Answer {
     if image.is_err()
         && let Some(descriptor) = loaded_descriptor(&call, &name).await
     {
-        // Return an empty platform list. Otherwise the `docker` command would restrict the service
-        // to the listed platforms, although a node with a different platform may have its own local
-        // image with this name.
+        // Return an empty platform list, so that the service can run on any node. The `docker`
+        // command restricts a service to the listed platforms. But a node with a different platform
+        // may have its own local image with this name.
         return Ok(Reply::json(&Distribution { descriptor, platforms: Vec::new() }));
     }
     let image = image?;
@@ -223,10 +223,10 @@ async fn describe_remote(call: Call) -> Answer {
     }))
 }
 
-/// Returns a descriptor for a local image, that is, one that was loaded or created instead of
-/// pulled. The descriptor's digest is the image id (the digest of the image configuration). The
-/// `docker` command pins a service to this digest, so loading a new image under the same name
-/// causes a service update.
+/// Returns a descriptor for a local image (an image that was loaded or created, not pulled). The
+/// digest in the descriptor is the image id, which is the digest of the image configuration. The
+/// `docker` command pins a service to this digest. So if a user loads a new image under the same
+/// name and deploys again, the digest changes and the service is updated.
 ///
 /// Returns `None` for clients other than the `docker` command, because they may want to know
 /// whether the registry has the image.

@@ -38,8 +38,9 @@ pub(super) enum FoundNetwork {
 }
 
 impl FoundNetwork {
-    /// Finds a local network by name, id or id prefix. Returns "not found" if `text` is only a
-    /// short id prefix and is also the name of a swarm network, because the name takes precedence.
+    /// Finds a local network by name, id or id prefix. The name of a swarm network takes precedence
+    /// over a short id prefix of a local network. If `text` matches both, this function returns
+    /// "not found".
     pub(super) async fn find(call: &Call, text: &str) -> Result<Self, HttpError> {
         let found = Self::find_local(&call.api.config, text);
         let is_prefix = match &found {

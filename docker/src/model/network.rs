@@ -183,7 +183,8 @@ impl NetworkResource {
     }
 
     /// Returns whether the network matches the filters. `dangling` is the parsed `dangling` filter.
-    /// A network is dangling if it is unused and can be removed, so a predefined network never is.
+    /// A network is dangling if it is unused and can be removed. A predefined network cannot be
+    /// removed, so it is never dangling.
     pub(crate) fn is_wanted(&self, filters: &Filters, dangling: Option<bool>) -> bool {
         dangling.is_none_or(|wanted| wanted == self.is_dangling)
             && filters.allows("driver", self.driver)

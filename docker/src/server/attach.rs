@@ -60,8 +60,8 @@ pub(crate) enum AttachEnd {
 /// or disconnects. Then closes the connection.
 ///
 /// After the program has closed its output, the connection stays open until the future `ended`
-/// completes. This is needed because some clients ask for the exit code as soon as the connection
-/// closes.
+/// completes. Some clients ask for the exit code as soon as the connection closes, so the exit code
+/// must be known by then.
 ///
 /// # Errors
 /// If this process has no free file descriptor, or if an output of the program is not a pipe.

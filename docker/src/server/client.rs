@@ -100,9 +100,10 @@ impl ClientConnection {
     }
 }
 
-/// Returns a future that ends when the client has closed its socket completely. A half-close does
-/// not count, because the client still waits for the answer. Over TCP, a full close looks like a
-/// half-close until the next write or keepalive probe fails.
+/// Returns a future that completes when the client has closed its socket completely. The future
+/// ignores a half-close (the client has only stopped sending), because the client still waits for
+/// the response. Over TCP, the server can detect a full close only when the next write or keepalive
+/// probe fails.
 pub(super) fn hang_up(socket: BorrowedFd<'_>) -> impl Future<Output = ()> + Send + use<> {
     // Ignore errors: only TCP sockets support and need these options.
     let _ = rustix::net::sockopt::set_socket_keepalive(socket, true);

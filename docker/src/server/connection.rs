@@ -23,8 +23,9 @@ use super::restricted::RestrictedClient;
 /// closed after this time. Clients then reconnect automatically.
 const HEAD_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// Maximum time that a connection stays open after API shutdown begins. This timeout expires only
-/// if the client is not reading its response. The rest of the response is then dropped.
+/// Maximum time that a connection stays open after API shutdown begins. The limit is needed because
+/// a client may stop reading its response. After the timeout, the server drops the rest of the
+/// response.
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Serves requests until the client disconnects, the API closes, or a call hijacks the connection.

@@ -1,9 +1,8 @@
 //! Connections, calls and streams: the I/O of the API.
 //!
-//! **The life of a request.** `connection.rs` reads the request with hyper. `dispatch.rs` finds the
-//! handler in the table of `endpoint`, and runs it in its own tokio task. So a client that
-//! disconnects does not interrupt a change in progress. The handler gets a [`Call`] and returns a
-//! [`Reply`] or an error.
+//! **The life of a request.** `connection.rs` reads the request with hyper. `dispatch.rs` looks up
+//! the handler in the `endpoint` module. The handler gets a [`Call`] and returns a [`Reply`] or an
+//! error. Each handler runs in its own tokio task, so it continues even if the client disconnects.
 //!
 //! **Streams.** A tokio task produces the data of each stream. The task ends when the client
 //! disconnects or the API closes. There are two kinds of streams:
@@ -15,16 +14,17 @@
 //!   connection.
 //!
 //! **Hijacked connections.** The input and output of a container are sent directly on the
-//! connection, without HTTP. The handler returns [`Call::hijack`]. Then `connection.rs` takes the
-//! socket back from hyper, with the bytes that the client has already sent. hyper's own upgrades
-//! are not used, because they need a header that some clients omit.
+//! connection, without HTTP. To switch to this mode, the handler returns [`Call::hijack`]. Then
+//! `connection.rs` takes the socket back from hyper, together with any bytes that hyper has
+//! buffered. The server does not use hyper's upgrade support, because hyper requires a header that
+//! some clients omit.
 //!
 //! Output is sent only after the client has read the response head. Python's HTTP client would lose
 //! data that arrives together with the head.
 //!
-//! **Disconnected clients.** EOF from a client only means that it has nothing more to send; it may
-//! still be reading. So `connection.rs` and `attach.rs` ask the kernel whether the client has
-//! closed the socket.
+//! **Disconnected clients.** To detect a disconnect, `connection.rs` and `attach.rs` ask the kernel
+//! whether the client has closed the socket. Reading EOF is not enough, because a client that has
+//! finished sending may still be reading.
 //!
 //! **Shutdown.** [`DockerApi::close`] ends all streams and hijacked connections, and waits for the
 //! calls that are in progress.

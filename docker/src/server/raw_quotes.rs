@@ -1,9 +1,9 @@
 //! Accepts quotation marks in a URL, as in `curl -g '/tasks?filters={"service":["web"]}'`.
 //!
-//! Docker accepts such a URL, but hyper rejects it. So the quotes are percent-encoded before hyper
-//! reads them. Headers and bodies must stay unchanged, so this module tracks where each request
-//! line begins. Tracking stops at a chunked body or at a call that can hijack the connection. All
-//! later data passes through unchanged.
+//! Docker accepts such a URL, but hyper rejects it. So this module percent-encodes the quotes
+//! before hyper reads them. Only request lines may be changed, not headers or bodies, so the module
+//! tracks where each request begins. After a chunked body or a call that can hijack the connection,
+//! the module stops tracking and passes all further data through unchanged.
 
 use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;

@@ -15,9 +15,9 @@ use crate::error::HttpError;
 /// hyper stops reading while the queue is full.
 const CHUNKS_MAX: usize = 4;
 
-/// Maximum number of bytes to discard from an unread request body before closing the connection.
-/// The server must drain the body, because many clients send all of it before they read the
-/// response.
+/// Maximum number of bytes that the server reads and discards if a handler does not read the whole
+/// request body. After this limit, the server closes the connection. Discarding is needed because
+/// many clients send the whole body before they read the response.
 const IGNORED_BYTES_MAX: usize = 1 << 30;
 
 /// The body of a request. If this value is dropped early, the server reads and ignores the rest of

@@ -130,8 +130,8 @@ impl Call {
         Reply::stream(kind, StreamReceiver { first: None, rest })
     }
 
-    /// Like [`Self::stream`], but sends one JSON object per line, and answers only when the first
-    /// line is ready. An error after the first line becomes the last line.
+    /// Like [`Self::stream`], but sends one JSON object per line, and responds only when the first
+    /// line is ready. If `produce` fails after the first line, the error is sent as the last line.
     ///
     /// # Errors
     /// If `produce` fails before its first line.

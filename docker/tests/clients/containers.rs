@@ -188,9 +188,9 @@ fn container_errors_have_the_same_text_as_in_docker(env: &TestEnv) {
         let message = env.fail(args);
         assert!(message.contains(expected), "docker {args:?}: {message}");
     }
-    // These errors must not have status 404, or the client would pull the image instead of showing
-    // the message. Docker does return 404 here (a bug), so the remaining checks run only against
-    // Skep.
+    // The remaining checks run only against Skep, because Docker has a bug: it returns status 404
+    // for the errors below. After a 404, the client pulls the image instead of showing the error
+    // message.
     if !env.is_skep() {
         return;
     }

@@ -17,8 +17,8 @@ pub struct NewContainer {
     pub id: Option<String>,
     /// Configuration of the container.
     pub config: ContainerConfig,
-    /// Whether the container is transient: it runs only once, and a reboot removes it. The
-    /// containers of swarm tasks are transient. A reboot also removes containers with
+    /// Whether the container is transient, which means that it runs only once and a reboot removes
+    /// it. Swarm tasks set this flag. Even without this flag, a reboot removes a container that has
     /// `auto_remove`.
     pub is_transient: bool,
 }

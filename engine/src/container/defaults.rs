@@ -1,5 +1,5 @@
-//! Adds the default settings of an image to the configuration of a new container. The default
-//! settings of the program, such as its command, are added later by the runtime.
+//! Adds an image's defaults, such as labels and exposed ports, to the configuration of a new
+//! container. The runtime adds the defaults for the process, such as the command, later.
 
 use serde::Deserialize;
 use serde::de::value::{Error as ValueError, StrDeserializer};

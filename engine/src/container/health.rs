@@ -22,8 +22,8 @@ const START_INTERVAL: Duration = Duration::from_secs(5);
 const RETRIES: u32 = 3;
 
 impl HealthCheck {
-    /// Returns the program of the check with its arguments, or `None` if there is no check. `shell`
-    /// is the shell of the image with its arguments, for example `/bin/sh -c`.
+    /// Returns the command line of the health check, or `None` if there is no check. `shell` is the
+    /// image's shell command, for example `/bin/sh -c`.
     pub(super) fn command(&self, shell: &[String]) -> Option<Vec<String>> {
         match &self.test {
             HealthTest::Inherit | HealthTest::None => None,
@@ -69,9 +69,9 @@ impl HealthCheck {
 }
 
 impl HealthState {
-    /// Resets the status to `Starting` if no check has run since the container started at
-    /// `started_ns`. This is needed because the status is written to disk only when it changes, so
-    /// it may be left over from the container's previous run.
+    /// Discards a stale health status from the container's previous run. If no check has run since
+    /// `started_ns` (the container's start time), the status is reset to `Starting`. The stored
+    /// status can be stale because it is written to disk only when it changes.
     pub(super) fn forget_runs_before(&mut self, started_ns: u64) {
         if self.log.last().is_none_or(|result| result.start_ns < started_ns) {
             (self.status, self.failing_streak) = (HealthStatus::Starting, 0);

@@ -214,8 +214,9 @@ impl Lifecycle {
         now_ns: u64,
     ) -> NextStep {
         if matches!(self.state, ContainerState::Removing | ContainerState::Dead) {
-            // The previous daemon ended while it was removing the container. No client was told
-            // that the removal succeeded. So the container stays, and a user can remove it again.
+            // The previous daemon exited while it was removing the container. It is safe to keep
+            // the container, because no client was told that the removal succeeded. The user can
+            // retry the removal.
             (self.state, self.was_stopped) = (ContainerState::Exited, true);
         }
         match run.map(|run| (run.status, run.paused)) {

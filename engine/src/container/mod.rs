@@ -1,23 +1,25 @@
 //! Manages the user-visible containers of this machine.
 //!
-//! **A container is a record; a run is one execution of it.** The record holds the
-//! [`ContainerConfig`], the name and the last exit. The home directory holds the writable layer and
-//! the logs. Both exist until the container is removed. [`skep_runtime::Runtime`] executes the
-//! runs. A run has a shim, namespaces, cgroups and an exit code, and uses the id of the container.
-//! `start` after an exit makes a new run with the same home directory.
+//! **Containers and runs.** A container consists of a record and a home directory, which both exist
+//! until the container is removed. The record holds the [`ContainerConfig`], the name and the last
+//! exit. The home directory holds the writable layer and the logs. A *run* is one execution of the
+//! container by [`skep_runtime::Runtime`]. A run has a shim, namespaces, cgroups and an exit code,
+//! and uses the container's id. Starting an exited container creates a new run with the same home
+//! directory.
 //!
 //! **Durable containers** survive a reboot. Their records and home directories are in
 //! `DATA/engine/containers/ID`. Their runs are removed from the runtime as soon as the exit is
 //! recorded.
 //!
 //! **Transient containers** are the containers of swarm tasks, and containers with `auto_remove`.
-//! Their records are in `RUN/engine`, which is empty after a reboot. The runtime gives them a
-//! temporary home directory, so creating them does not wait for the disk.
+//! Their records are in `RUN/engine`, which is empty after a reboot. The runtime gives each one a
+//! temporary home directory, so the engine can create these containers without waiting for the
+//! disk.
 //!
-//! The runtime deletes the temporary home directory together with the run. To keep the files, a
-//! finished run stays in the runtime until the container is removed. If a user starts a transient
-//! container again, its files move to `DATA/engine/transient/ID`. For a swarm task, the run is
-//! created together with the container, so that the start is fast.
+//! A finished run of a transient container stays in the runtime until the container is removed,
+//! because removing the run would also delete the temporary home directory. If a user starts the
+//! container again, its files move to `DATA/engine/transient/ID`. For a swarm task, the engine
+//! creates the run together with the container, so that the later start is fast.
 //!
 //! **States** (`lifecycle.rs`): created → running ⇄ paused → exited → running …, and finally
 //! `Removing`. The state is `Restarting` while a restart policy waits before the next attempt.
@@ -43,9 +45,9 @@
 //! - Between two `start` events, there is exactly one `die` event.
 //! - A damaged record is skipped with a warning. The files of its container stay.
 //!
-//! **Difference from Docker.** A restart can fail, for example because a required container does
-//! not run yet. Skep counts this failure as an exit, so the restart policy tries again. Docker
-//! gives up, and the container stays down.
+//! **Difference from Docker.** An automatic restart can fail, for example because the container
+//! depends on another container that is not running yet. Skep treats the failure as an exit, so the
+//! restart policy tries again. Docker does not retry, so the container stays stopped.
 //!
 //! **Daemon crash**: containers continue to run. The next daemon reads the records, adopts the runs
 //! from the runtime, and handles exits that happened meanwhile. It also adopts runs that were

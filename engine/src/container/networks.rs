@@ -48,9 +48,9 @@ pub fn dns_names(name: &str, id: &str, config: &ContainerConfig, request: &Netwo
     std::iter::once(name.to_owned()).chain(aliases).chain([short_id]).chain(config.spec.hostname.clone()).collect()
 }
 
-/// Adds a link (`--link`) to the container `target`. The default network has no DNS, so the link is
-/// a line in `/etc/hosts`. The function also adds environment variables that describe the ports and
-/// the environment of `target`. *Source:* Docker.
+/// Adds a link (`--link`) from the container in `spec` to the container `target`. The link is a
+/// line in `/etc/hosts`, because the default network has no DNS. Also adds environment variables
+/// with the exposed ports and the environment of `target`. *Source:* Docker.
 pub(super) fn add_link(spec: &mut ContainerSpec, alias: &str, target: &Record, address: Ipv4Addr) {
     let hostname = target.config.spec.hostname.as_deref().unwrap_or_else(|| default_hostname(&target.id));
     spec.hosts.push(format!("{address} {alias} {hostname} {}", target.name));

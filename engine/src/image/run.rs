@@ -145,9 +145,9 @@ impl Images {
         Ok(removed)
     }
 
-    /// Removes images that no container uses, and returns them with the number of freed bytes.
-    /// Named images are kept unless `all` is set. An image is also kept if `keep` returns `true`
-    /// for it. See [`PruneFilter`](super::PruneFilter) for Docker's filters.
+    /// Removes unused images. Returns the removed images and the number of freed bytes. Named
+    /// images are removed only if `all` is set. The callback `keep` can protect an image by
+    /// returning `true`. See [`PruneFilter`](super::PruneFilter) for Docker's filters.
     ///
     /// # Errors
     /// If the disk fails.
@@ -204,8 +204,9 @@ impl Images {
         }
     }
 
-    /// Writes images as a tar archive, in the format of current versions of `docker save`: an OCI
-    /// layout with `manifest.json`. A name without a tag means all tags of its repository.
+    /// Writes images to a tar archive. The format is an OCI layout plus `manifest.json`, as in
+    /// current versions of `docker save`. An image name without a tag selects all tags of that
+    /// repository.
     ///
     /// # Errors
     /// If an image does not exist, or if the writer fails.

@@ -18,8 +18,9 @@
 //! removed while stopped containers refer to it. Unlike in Docker, these containers can start again
 //! once a network with the same name is created.
 //!
-//! **Crash.** The bridge is created before the record and removed after the record. The runtime
-//! removes bridges that have no record, so a crash between the two steps leaves nothing behind.
+//! **Crash.** The bridge is created before the record is written, and removed after the record is
+//! deleted. So a crash between the two steps leaves only a bridge without a record. The runtime
+//! cleans up such bridges.
 //!
 //! Read next: `model.rs`, then `plan.rs` for the rules, and `run.rs` for the calls.
 

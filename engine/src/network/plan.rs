@@ -12,8 +12,9 @@ use super::{LocalNetwork, NetworksError, NewNetwork, WantedSubnet};
 /// only stored.
 pub(super) const DOCKER_OPTIONS: &str = "com.docker.network.";
 
-/// The IPv4 pool. It leaves out Docker's default bridge (172.17.0.0/16), the addresses of overlay
-/// networks (10.0.0.0/8), and the first part of 192.168.0.0/16, which many routers use.
+/// The IPv4 ranges from which new networks get their subnets. The pool excludes Docker's default
+/// bridge (172.17.0.0/16) and the overlay networks (10.0.0.0/8). It also excludes the first part of
+/// 192.168.0.0/16, because many routers use those addresses.
 const POOL: [(Ipv4Addr, u8); 5] = [
     (Ipv4Addr::new(172, 18, 0, 0), 15),
     (Ipv4Addr::new(172, 20, 0, 0), 14),
@@ -22,8 +23,9 @@ const POOL: [(Ipv4Addr, u8); 5] = [
     (Ipv4Addr::new(192, 168, 128, 0), 17),
 ];
 
-/// Prefix length of the subnets from the pool. A bridge has at most 1,023 ports, so a larger subnet
-/// would waste addresses. Docker uses /16, so its pool holds only 31 networks.
+/// Prefix length of the subnets from the pool. A /22 subnet (1,024 addresses) is large enough,
+/// because a Linux bridge can connect at most 1,023 interfaces. Docker uses /16, so its pool holds
+/// only 31 networks.
 const POOL_PREFIX: u8 = 22;
 
 /// Maximum length of a name in bytes. DNS cannot carry longer names.
@@ -157,8 +159,9 @@ fn ipv4_pool() -> impl Iterator<Item = IpNet> {
     parts.flatten().map(IpNet::V4)
 }
 
-/// Returns the pool of IPv6 subnets for a network. All of them are in one unique local address
-/// (ULA) prefix. The prefix's 40 random bits come from the network id. *Source:* RFC 4193.
+/// Returns the IPv6 subnets that a network can choose from. They share one unique local address
+/// (ULA) prefix. Such a prefix needs 40 random bits, which this function takes from the network id.
+/// *Source:* RFC 4193.
 fn ipv6_pool(id: &str) -> impl Iterator<Item = IpNet> + use<> {
     let random = id.get(..10).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or_default();
     let prefix = Ipv6Net::new(Ipv6Addr::from_bits((0xfd << 120) | (random << 80)), 48);

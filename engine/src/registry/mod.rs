@@ -13,9 +13,9 @@
 //!   another host gets them only if the registry announced that service over TLS. Credentials are
 //!   not sent to another server after a redirect.
 //! - Connections are encrypted, and certificates are verified. The only exceptions are registries
-//!   that the operator lists, and names that resolve only to loopback addresses. The connector
-//!   resolves a name once, and connects to the addresses that it has checked. This prevents DNS
-//!   rebinding.
+//!   that the operator lists as insecure, and host names that resolve only to loopback addresses.
+//!   To prevent DNS rebinding, the connector resolves a host name only once. It then checks these
+//!   addresses and connects to the same addresses.
 //! - The image store verifies the digests of all content. So a registry can refuse to send an
 //!   image, but cannot replace the image with other content.
 //! - A registry cannot cause unlimited work: there are limits for documents, redirects, retries and
@@ -33,18 +33,19 @@
 //!
 //! **How a push works.** If the image was pulled before, the push sends the original manifest and
 //! the original compressed layers, so the digest stays the same. For other images, the image store
-//! compresses each layer once. The push uploads missing layers in parallel, then the configuration,
-//! and the manifest last. So the name never refers to an incomplete image.
+//! compresses each layer once. The push first uploads the missing layers in parallel, and then the
+//! configuration. The manifest is uploaded last, so that the image name in the registry never
+//! refers to an incomplete image.
 //!
-//! **Why not `oci-client`?** It would add 55 crates, while hyper and rustls are in the binary
-//! anyway. It leaves DNS lookups to `reqwest`, so Skep could not limit unencrypted connections to
-//! allowed addresses. It sends passwords to any token service. It does not retry requests or resume
-//! downloads. It would save little code, because pulls and pushes need only a few kinds of
-//! requests.
+//! **Why not `oci-client`?** That crate would add 55 dependencies, whereas Skep's own client uses
+//! hyper and rustls, which Skep needs anyway. `oci-client` lets `reqwest` resolve host names, so
+//! Skep could not check the address before it allows an unencrypted connection. The crate also
+//! sends passwords to any token service, and does not retry requests or resume downloads. Finally,
+//! it would save little code, because pulls and pushes need only a few kinds of requests.
 //!
-//! **Why not one HTTP/2 connection?** All downloads from one server would share the flow control of
-//! this connection. With HTTP/1.1, each layer has its own connection. So a layer that is unpacked
-//! slowly does not delay the other layers.
+//! **Why not one HTTP/2 connection?** All downloads from one server would share the connection's
+//! flow control. So a layer that is unpacked slowly could delay the other layers. With HTTP/1.1,
+//! each layer has its own connection.
 //!
 //! To learn more, read `run/pull.rs` and `run/push.rs` for the order of the steps,
 //! `client/session.rs` for requests, and `net/connector.rs` for connections.

@@ -9,8 +9,9 @@ const ATTEMPTS_MAX: u32 = 5;
 /// Delay before the second attempt. Each further delay is twice as long.
 const DELAY_MIN: Duration = Duration::from_millis(500);
 
-/// Longest `Retry-After` delay that the client is willing to wait. Docker Hub asks for hours when
-/// its rate limit is reached. Failing immediately is more useful than such a long wait.
+/// Longest `Retry-After` delay that the client accepts. If a registry asks for a longer delay, the
+/// request fails immediately. For example, Docker Hub asks clients to wait for hours when they
+/// reach its rate limit.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 /// Counts the attempts of one request.

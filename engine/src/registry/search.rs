@@ -21,9 +21,9 @@ const ATTESTATION: (&str, &str) = ("vnd.docker.reference.type", "attestation-man
 pub(super) enum SearchStep {
     /// Fetch this document, and pass it to [`ManifestSearch::read`].
     Fetch(Descriptor),
-    /// The last document was an image manifest. The value describes the image's configuration. If
-    /// that configuration is for another platform, the caller must continue with
-    /// [`ManifestSearch::reject`].
+    /// The search found an image manifest. The value is the descriptor of the image's
+    /// configuration. If that configuration turns out to be for the wrong platform, the caller must
+    /// call [`ManifestSearch::reject`] to continue the search.
     Found(Descriptor),
 }
 
@@ -186,8 +186,9 @@ mod tests {
             self.add(&json!({"schemaVersion": 2, "config": config, "layers": []}))
         }
 
-        /// Searches for a manifest. Returns the found manifest's test id, and the number of
-        /// documents read. The tests store this id in the manifest's configuration size field.
+        /// Searches for a manifest. Returns the manifest's id and the number of documents read. The
+        /// id is a number that the tests store in the manifest's `config.size` field, to tell
+        /// manifests apart.
         fn search(&self, first: &Digest, wanted: &str) -> Result<(u64, usize), SearchError> {
             let mut search = ManifestSearch::new(Platform::parse(wanted).unwrap());
             let mut step = search.read(&self.0[first])?;

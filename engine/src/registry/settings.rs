@@ -17,12 +17,13 @@ const DOCKER_HUB_SERVER: &str = "registry-1.docker.io";
 /// The folders of Docker and of Skep that contain root certificates for individual registries.
 const CERTIFICATE_DIRS: [&str; 2] = ["/etc/docker/certs.d", "/etc/skep/certs.d"];
 
-/// Maximum time to wait for the next data from a server. Registries answer in milliseconds, but a
-/// mirror may first have to fetch the image from another registry.
+/// Maximum time to wait for more data from a server. The timeout is long because a mirror may first
+/// have to fetch the image from another registry.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Size in bytes of one upload part. A file is split into parts if the registry refuses large
-/// requests. Proxies commonly allow requests of 100 MB or more.
+/// Size in bytes of one upload part. A file is uploaded in parts if the registry or its proxy
+/// refuses large requests. This size is well below the usual proxy limits, which are 100 MB or
+/// more.
 const PART_BYTES: u64 = 32 << 20;
 
 /// The settings of an operator for registries.
@@ -80,8 +81,9 @@ impl Default for RegistrySettings {
 }
 
 impl RegistrySettings {
-    /// Creates the settings. `mirrors` contains URLs; a mirror with `http://` may be unencrypted.
-    /// `insecure` lists the insecure registries as HOST, HOST:PORT or networks.
+    /// Creates the settings. `mirrors` lists the mirror URLs. A mirror whose URL starts with
+    /// `http://` is treated as insecure. `insecure` lists other insecure registries, each as HOST,
+    /// HOST:PORT or a CIDR range.
     ///
     /// # Errors
     /// If a mirror or an insecure registry is malformed.

@@ -40,9 +40,10 @@ pub(super) struct TokenRequest {
 /// Returns whether the token service at the URL `service` may receive a registry's credentials.
 /// `registry` is the URL of the registry that named this token service.
 ///
-/// If the registry uses TLS, the service must use TLS, too. If the registry is unencrypted, the
-/// service must be unencrypted and on the same host. The reason: without TLS, a network attacker
-/// could point the client to another token service and collect passwords (CVE-2026-33540).
+/// If the registry uses TLS, the token service must use TLS, too. If the registry is unencrypted,
+/// the token service must be unencrypted and on the same host. The host is restricted because an
+/// attacker can modify an unencrypted response. The attacker could then send the client to a
+/// malicious token service and steal the password (CVE-2026-33540).
 pub(super) fn may_get_credentials(registry: &Uri, service: &Uri) -> bool {
     let is_trusted = is_encrypted(registry) && is_encrypted(service);
     is_trusted || (same_host(registry, service) && is_encrypted(registry) == is_encrypted(service))

@@ -11,8 +11,8 @@
 //!
 //! **Invariants**
 //! - A volume cannot be removed while any container refers to it, even a stopped one.
-//! - A named volume is removed only if a user requests this. An anonymous volume can also be
-//!   removed together with its container, if the user asks for this.
+//! - A named volume is removed only when a user removes it explicitly. For an anonymous volume, the
+//!   user can also choose to remove it together with its container.
 //! - A removal never deletes the files of another mount, such as a file server or a second disk.
 //! - An acknowledged volume creation survives a power loss.
 //! - A new volume is filled with the files that the image has at the volume's mount point. The copy
@@ -28,9 +28,9 @@
 //! record. The next daemon removes this directory if it is empty, and otherwise keeps it and logs a
 //! warning. `run/fill.rs` explains what happens to an interrupted copy of an image's files.
 //!
-//! Mounts survive a crash, because containers may still use them. The next daemon calls
-//! [`Volumes::mount`] again for each running container. Then [`Volumes::unmount_unused`] removes
-//! the other mounts.
+//! Volume mounts stay in place after a daemon crash, because containers may still use them. The
+//! next daemon calls [`Volumes::mount`] again for each running container. Then
+//! [`Volumes::unmount_unused`] removes the mounts that no running container uses.
 //!
 //! Read next: `options.rs` for the options, and `run.rs` for the calls.
 

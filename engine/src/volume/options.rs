@@ -147,9 +147,9 @@ fn add_option(source: &mut VolumeSource, option: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Finds the server of a network filesystem. The server's name comes from an option such as
-/// `addr=HOST`, or else from the device, such as `HOST:/PATH`. Unlike mount(8), the engine uses no
-/// helper programs for this.
+/// Sets `source.server` for a network filesystem. The server name comes from an option such as
+/// `addr=HOST`, or else from the device, such as `HOST:/PATH`. mount(8) leaves this step to helper
+/// programs, but the engine does not use them.
 fn add_server(source: &mut VolumeSource) {
     let (names, option, host): (&[&str], _, _) = match source.filesystem.as_str() {
         "nfs" | "nfs4" => (&["addr="], "addr", nfs_host(&source.device)),

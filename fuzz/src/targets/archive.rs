@@ -1,5 +1,6 @@
 //! Unpacks a tar archive: as an image (`import`), as saved images (`load`), or into a container
-//! (`cp`). The first byte of the input selects the operation, and the form of the archive.
+//! (`cp`). The first input byte selects the operation. It also selects whether the remaining input
+//! is raw tar data or a text list of entries.
 //!
 //! The main property is that nothing outside the root changes. See `sandbox.rs` for the other
 //! properties.

@@ -1,9 +1,10 @@
-//! Parses an image's JSON documents in two ways: by loading an archive, and as in a registry pull.
-//! The input lines are: the configuration, the manifest, and the index or Docker's `manifest.json`.
+//! Parses an image's JSON documents with the code for loading an archive or for a registry pull.
+//! The input has three lines. Line 1 is the image configuration, line 2 is the manifest, and line 3
+//! is the index or Docker's `manifest.json`.
 //!
-//! A fuzzer cannot guess digests. So `$L`, `$C` and `$M` stand for the digests of the layer, the
-//! configuration and the manifest, and `#L`, `#C` and `#M` for their sizes. `sandbox.rs` has the
-//! properties.
+//! The input can contain placeholders, because a fuzzer cannot guess digests. `$L`, `$C` and `$M`
+//! stand for the digests of the layer, the configuration and the manifest. `#L`, `#C` and `#M`
+//! stand for their sizes. See `sandbox.rs` for the properties that are checked.
 
 use skep_image_reference::ImageReference;
 use skep_runtime::image::oci::{Document, Platform};

@@ -14,8 +14,9 @@ use crate::limits::{
 use crate::rate_limit::RateLimit;
 use crate::store::State;
 
-/// Maximum number of image sources that are chosen because they have run the image. The remaining
-/// sources are managers and other nodes, where an operator may have pulled the image.
+/// Maximum number of nodes that are listed as image sources because they have run the image. The
+/// rest of the list is filled with managers and other nodes, because an operator may have pulled
+/// the image there.
 const USERS_MAX: usize = 4;
 
 /// Returns whether a container spec refers to the image with this registry digest.

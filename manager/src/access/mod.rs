@@ -11,8 +11,9 @@
 //! - **Images.** If a node cannot reach a registry, it opens a tunnel to another node that may have
 //!   the image ([`images`]). Nodes cannot connect to each other directly, so the image also passes
 //!   through the leader.
-//! - **Invariants.** A node gets data only for a task that is assigned to it, should run, and has
-//!   not ended. Each tunnel is logged with its user. A slow tunnel delays no other stream.
+//! - **Invariants.** A node gets a task's data only if the task is assigned to that node, should
+//!   run, and has not ended. The manager logs each tunnel and the user who opened it. A slow tunnel
+//!   does not delay other streams.
 //! - **Crash and leader change.** This component has no files. Nodes ask the next leader again.
 //!   All tunnels break, and their users get an error.
 //! - **Why are secrets not sent with the assignments?** The agent would have to hold them in

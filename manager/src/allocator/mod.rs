@@ -6,8 +6,8 @@
 //! ports. So a task waits only for a node, never for a port.
 //!
 //! **Invariants.** Two services never have the same ingress port, unless one of them is being
-//! removed. The store refuses a second service with the same port, so concurrent proposals do no
-//! harm. A service keeps its port number after an update, unless the update requests another one.
+//! removed. Concurrent proposals are safe, because the store refuses to assign a port that is
+//! already taken. An update changes a service's port number only if it requests another number.
 //!
 //! **Crash and leader change.** The allocator has no stored data of its own. The state shows which
 //! ports are taken and which services need a port.

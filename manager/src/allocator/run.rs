@@ -42,8 +42,8 @@ async fn allocate(store: &Store) {
     }
 }
 
-/// Plans the changed services, or all services if no list of changes is given. Returns the time
-/// until the next full scan, or `None` to keep the current timer.
+/// Allocates ports for the services in `changed`, or for all services if `changed` is `None`.
+/// Returns the time until the next scan of all services, or `None` to keep the current timer.
 async fn run_pass(store: &Store, changed: Option<ChangedObjects>) -> Result<Option<Duration>, ProposeError> {
     let mut pass = AllocatorPass::new(&store.read(), changed);
     loop {

@@ -13,8 +13,8 @@ use crate::limits::LOGIN_BYTES_MAX;
 use crate::store::{Change, State};
 
 /// Returns the change that stores the registry login for the service's image. Returns `None` if the
-/// login is missing or empty. In the transaction, this change must come after the change of the
-/// spec.
+/// login is missing or empty. The caller must add the returned change to the transaction after the
+/// change that writes the service spec.
 ///
 /// # Errors
 /// If the registry credentials exceed the size limit.

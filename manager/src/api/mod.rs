@@ -5,9 +5,9 @@
 //! - **Input and output.** The API receives Control RPCs from the local socket or from another
 //!   manager. It proposes transactions and sends replies. It sends each list as a stream of small
 //!   messages, because gRPC limits the size of a message.
-//! - **Invariants.** If a spec passes [`validate`], each of its tasks either can run or shows a
-//!   helpful reason why it waits. An update must contain the object version that the user has read.
-//!   A client that watches an object can miss intermediate states, but always gets the newest one.
+//! - **Invariants.** If a spec passes [`validate`], each of its tasks can run, or tells the user
+//!   why it is waiting. An update must contain the object version that the user has read. A client
+//!   that watches an object can miss intermediate states, but always gets the newest state.
 //! - **Crash and leader change.** An unfinished call fails with `Unavailable`. The client must read
 //!   the object to find out whether the change was committed. The API does not retry the call,
 //!   because only the client knows whether a retry is safe.

@@ -69,9 +69,9 @@ impl<'a> NodeProgressBuilder<'a> {
         (next.is_live() && next.status.state < TaskState::Running).then_some(next)
     }
 
-    /// Reports a replacement task (`next`) whose old task has already left the drained node. If no
-    /// node can take the replacement, the drain still counts as complete, because waiting would not
-    /// help.
+    /// Adds the replacement task `next` to the report. The task that it replaces has already left
+    /// the drained node. If no node can run `next`, the drain still counts as complete, because
+    /// waiting would not help.
     fn add_moved(&mut self, next: &Task) {
         match self.waiting(next) {
             Some(reason) => {
@@ -103,9 +103,9 @@ impl<'a> NodeProgressBuilder<'a> {
             self.state.slot(task.service, task.slot).skip_while(|other| other.id != task.id).skip(1).collect();
         let next = newer.iter().rev().find(|next| next.is_live());
         let failed = newer.iter().rev().find(|ended| ended.status.state.is_failure());
-        // Mention the service's minimum of running tasks only if the replacement is stuck: it has
-        // no node, or an earlier replacement has failed. In all other cases, the old task stops as
-        // soon as its replacement runs.
+        // A service can require a minimum number of running tasks. Report this minimum as a reason
+        // only if the replacement is stuck: it has no node, or an earlier replacement has failed.
+        // Otherwise the old task stops as soon as its replacement runs.
         let is_held = failed.is_some() || next.is_none_or(|next| next.node.is_none());
         let minimum = if is_held { self.minimum_reason(task) } else { None };
         let failed = failed.map(|ended| format!("its replacement failed: {}", ended.status.error));
@@ -151,9 +151,9 @@ impl<'a> NodeProgressBuilder<'a> {
             let newest = self.state.slot(service.id, Slot::Node(self.node.id)).last();
             match newest {
                 Some(task) if task.status.state == TaskState::Running && task.desired.is_live() => {}
-                // Do not wait for this task: it has ended and will never be replaced. A replacement
-                // would already exist, because the orchestrator stops and replaces a task in one
-                // transaction.
+                // Do not wait for this task, because it has ended and will never be replaced. The
+                // orchestrator stops and replaces a task in one transaction. So if it wanted to
+                // replace this task, the replacement would already exist.
                 Some(task) if task.status.state.has_ended_by_itself() => {}
                 Some(task) if task.is_live() => {
                     let why = self.waiting(task);

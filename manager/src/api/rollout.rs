@@ -76,12 +76,12 @@ pub fn resume(service: &Service, now: Moment) -> Result<Change, RolloutError> {
     ))
 }
 
-/// Scales a service whose update was paused by a failure, without creating a new spec version.
-/// Returns `None` if the update is in another state, or if `spec` changes more than the replica
-/// count.
+/// Returns a change that scales the service without creating a new spec version. This applies only
+/// while the service's update is paused after a failure. Returns `None` in any other state, or if
+/// `spec` changes more than the replica count.
 ///
-/// A new spec version would restart the failed update. The update would then stop another running
-/// task, and the new slots would get the spec that failed.
+/// Scaling must not create a spec version here, because that would restart the failed update. The
+/// update would then stop another running task, and the new slots would get the spec that failed.
 #[must_use]
 pub fn scale_in_pause(state: &State, service: &Service, if_version: u64, spec: &ServiceSpec) -> Option<Change> {
     let Mode::Replicated { replicas } = spec.mode else { return None };
@@ -107,8 +107,9 @@ pub fn abort(state: &State, service: &Service, now: Moment) -> Result<Change, Ro
     rollback(service, service.last_good_version())
 }
 
-/// Returns the status of an unfinished update, that is, one with tasks left to replace or monitor.
-/// This includes an update that is so new that the orchestrator has not yet stored its status.
+/// Returns the status of the service's unfinished update. An update is unfinished while it has
+/// tasks left to replace or monitor. If the update has just started and the orchestrator has not
+/// stored a status yet, returns an initial status.
 fn unfinished(state: &State, service: &Service, now: Moment, verb: &'static str) -> Result<UpdateStatus, RolloutError> {
     let freshness = service.freshness();
     let node_of = |task: &Task| task.node.and_then(|node| state.node(node)).map(Arc::as_ref);

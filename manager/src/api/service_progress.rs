@@ -164,9 +164,9 @@ impl<'a> ServiceProgressBuilder<'a> {
         self.freshness.is_current(task, || node_of(self.state, task))
     }
 
-    /// Explains why a task is not running. Returns the task's own error or, if there is none, the
-    /// reason why it waits. Falls back to the error of the slot's previous task. This helps in a
-    /// crash loop, where the newest task is often just starting and has no error yet.
+    /// Explains why a task is not running. Returns the first of these that exists: the task's own
+    /// error, the reason why the task waits, or the error of the slot's previous task. The previous
+    /// task's error helps in a crash loop, where the newest task often has no error yet.
     fn error<'b>(&'b self, task: &'b Task, slot_tasks: &[&'b Task]) -> &'b str {
         let status = self.leader_state.status(task);
         if !status.error.is_empty() || status.state >= TaskState::Running {

@@ -6,8 +6,8 @@ use skep_proto::model::{DesiredState, Node, NodeId, NodeRole, NodeState, Task};
 use super::error::ApiError;
 use crate::store::State;
 
-/// Returns a message if a task is ready to start but must wait for an older task in its slot. This
-/// happens when the older task's node is down, because that task may still be running.
+/// Returns a message if a task is ready to start but must wait for an older task in its slot. The
+/// task waits if the older task's node is down, because the older task may still run there.
 #[must_use]
 pub fn wait_reason(state: &State, task: &Task) -> Option<String> {
     if task.desired != DesiredState::Ready {
@@ -31,9 +31,10 @@ pub fn count_single_writers(state: &State, node: NodeId) -> usize {
 /// Checks whether a node may be removed.
 ///
 /// Without `force`, the node must be down, and all its single-writer tasks must have stopped.
-/// Otherwise the node's containers could continue to run while their replacements start on other
-/// nodes. By passing `force`, the operator confirms that the machine is off. A connected node is
-/// clearly not off, so its removal is still refused if it has single-writer tasks.
+/// Otherwise the node's containers could keep running while their replacements start on other
+/// nodes. With `force`, the operator confirms that the machine is powered off. That cannot be true
+/// for a node that is still connected. So even `force` does not remove a connected node that has
+/// single-writer tasks.
 ///
 /// A manager can be removed only if it is down, and only with `force`. The caller must also check
 /// that the remaining managers keep a quorum.

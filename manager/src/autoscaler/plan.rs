@@ -16,8 +16,8 @@ pub const PERIOD: Duration = Duration::from_secs(3);
 /// round may only show a short spike, such as a program's startup.
 const ROUNDS_MIN: u32 = 2;
 
-/// Limit for one scale-up step: the step adds at most this many replicas, or doubles the count if
-/// that is more. This prevents one wrong measurement from filling the cluster.
+/// One scale-up step may add this many replicas or double the replica count, whichever is more. The
+/// limit prevents one wrong measurement from filling the cluster with tasks.
 const SCALE_UP_STEP: u32 = 4;
 
 /// The data that the autoscaler keeps between two rounds.

@@ -1,5 +1,6 @@
-//! Creates root certificates and node certificates. Callers pass in the current time. The only
-//! nondeterministic part is the signatures, and no code here depends on their exact bytes.
+//! Creates root certificates and node certificates. Callers pass in the current time, so the output
+//! is deterministic except for the signatures. No code here depends on the exact bytes of a
+//! signature.
 
 use std::time::Duration;
 

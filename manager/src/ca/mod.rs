@@ -8,17 +8,18 @@
 //!   token, or from a node that renews its certificate ([`service`]). The module writes one
 //!   transaction that creates or updates the node object, and then returns the certificate.
 //! - **Invariants.** The manager chooses the subject of a certificate and ignores the subject in
-//!   the request. The CN is the node's id, the OU is the role, and the O is the cluster. The role
-//!   comes from the token's secret or, for a renewal, from the state. A refused request changes
-//!   nothing. A join token is compared with all stored tokens, and each comparison takes constant
-//!   time.
+//!   the request. The common name (CN) is the node id, the organizational unit (OU) is the role,
+//!   and the organization (O) is the cluster. For a join, the token's secret determines the role.
+//!   For a renewal, the role comes from the cluster state. A refused request changes nothing. A
+//!   join token is compared with all stored tokens, and each comparison takes constant time.
 //! - **Crash and leader change.** The module keeps no data in memory. If a manager crashes during a
 //!   join, a node object without a machine may remain. This node has the state `Unknown` and can be
 //!   removed. A certificate is handed out only after the commit, so the cluster state contains
 //!   every issued certificate.
-//! - **Rejected alternative.** In other systems, a loop signs the certificates for new node
-//!   objects. The joining machine must then poll, and a join takes a second instead of one disk
-//!   write. Signing takes less than a millisecond, so here the RPC does it directly.
+//! - **Rejected alternative.** In other systems, a background loop signs the certificates for new
+//!   nodes, and the joining machine polls for the result. A join then takes about a second. Here
+//!   the RPC signs the certificate directly, which takes less than a millisecond. So a join takes
+//!   only as long as one disk write.
 //!
 //! Read next: [`certificate`] (the contents of certificates), [`token`] (who may join), [`service`]
 //! (the RPCs), [`rotation`] (how the root is replaced), [`root`] (which roots are accepted).

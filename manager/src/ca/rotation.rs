@@ -17,9 +17,9 @@ use skep_proto::model::{Cluster, Moment, NodeId, NodeState, PAST_ROOTS_MAX};
 
 use crate::store::{LeaderState, RotationProgress, State};
 
-/// Maximum number of nodes that renew their certificates at the same time. For each node, the
-/// leader must sign a certificate and write an entry to the Raft log. This takes a few
-/// milliseconds.
+/// Maximum number of nodes that renew their certificates at the same time. This limits the load on
+/// the leader. For each renewal, the leader needs a few milliseconds to sign a certificate and
+/// write a Raft log entry.
 pub const RENEWALS_MAX: usize = 30;
 
 /// Time after which an unfinished renewal no longer counts towards [`RENEWALS_MAX`]. This lets

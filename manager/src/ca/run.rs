@@ -98,10 +98,10 @@ impl InitialCluster {
     }
 }
 
-/// Renews this manager's own certificate locally if it expires soon. This is needed after the
-/// cluster was shut down for months: all manager certificates have expired, so no manager can ask
-/// another one for a renewal. Returns `None` if no renewal is needed, or if the cluster state does
-/// not list this manager.
+/// Signs a new certificate for this manager locally, if the current one has expired or expires
+/// soon. This is needed after the cluster was shut down for months. All manager certificates have
+/// then expired, so no manager can ask another manager for a renewal. Returns `None` if no renewal
+/// is needed, or if the cluster state does not list this manager.
 ///
 /// # Errors
 /// If the key or the root cannot be used.

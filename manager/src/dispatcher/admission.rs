@@ -15,8 +15,8 @@ pub enum StreamAdmission {
     Served(NodeId),
     /// This manager does not serve the node, but another manager may.
     Redirected,
-    /// The node was removed from the cluster, and the message tells it so. This manager must
-    /// confirm that it is still the leader before it sends the message.
+    /// The node was removed from the cluster. The second field is the message that informs the
+    /// node. Before sending the message, this manager must confirm that it is still the leader.
     Refused(NodeId, pb::EndSession),
 }
 

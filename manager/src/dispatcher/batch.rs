@@ -83,9 +83,10 @@ impl Batch {
         self.writes.is_empty()
     }
 
-    /// Returns the transactions to propose. All task statuses share one transaction, because the
-    /// store skips an outdated status without failing the transaction. Each node status gets its
-    /// own transaction, because a status for a removed node fails the whole transaction.
+    /// Returns the transactions to propose. All task statuses share one transaction. This is safe,
+    /// because the store skips an outdated task status and applies the others. Each node status
+    /// gets its own transaction, because the store refuses the whole transaction if the node was
+    /// removed.
     #[must_use]
     pub fn transactions(&self, at: Moment) -> Vec<Transaction> {
         let (mut all, mut nodes) = (Vec::new(), BTreeMap::new());
@@ -291,8 +292,9 @@ mod tests {
         assert_eq!(report_ids.iter().map(|report_id| report_id.seq).collect::<Vec<_>>(), [1, 2]);
     }
 
-    /// Proposes the batch until it is empty. A proposal may have at most `max` bytes. Returns the
-    /// committed reports, the nodes whose items were dropped, and the number of stored items.
+    /// Proposes the batch until it is empty. Proposals larger than `max` bytes are refused. Returns
+    /// three values: the sequence numbers of the committed reports, the nodes whose items were
+    /// dropped, and the number of stored items.
     fn carry(mut batch: Batch, max: usize) -> (Vec<u64>, Vec<Option<NodeId>>, usize) {
         let (mut committed, mut dropped, mut stored) = (Vec::new(), Vec::new(), 0);
         for _ in 0..1_000 {

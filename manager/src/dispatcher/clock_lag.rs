@@ -1,10 +1,10 @@
 //! Measures how far behind schedule the leader is when it checks for missed heartbeats.
 //!
-//! On a busy machine, a node's deadline can expire while its heartbeat waits unread in a socket.
-//! The leader must not mistake its own delay for a silent node. So the leader records the current
-//! time and then reads all waiting messages (see [`super::run`]). It measures each node's silence
-//! only up to the recorded time. This way, a message that arrived in time always counts, even if
-//! reading is slow.
+//! On a busy leader, a node's deadline can expire while its heartbeat waits unread in a socket. The
+//! leader must not mark the node as down because of this delay. So the leader first records the
+//! current time, and then reads all waiting messages (see [`super::run`]). It compares each node's
+//! deadline with the recorded time. This way, a heartbeat that arrived in time always counts, even
+//! if the leader reads it late.
 
 use std::time::Duration;
 

@@ -1,9 +1,10 @@
 //! Measures the difference between a node's clock and the leader's clock.
 //!
-//! Each heartbeat contains its send time and its expected network delay. A heartbeat can arrive
-//! later than expected, but never earlier. So the fastest of the last few heartbeats gives the most
-//! accurate result. A single late heartbeat would make the node's clock seem to be behind. So the
-//! leader needs at least two heartbeats before it reports that a clock is behind.
+//! Each heartbeat contains its send time and its expected network delay. The leader compares their
+//! sum with the arrival time. A heartbeat can arrive later than expected, but never earlier. A late
+//! heartbeat makes the node's clock seem to be behind. So the leader uses the fastest of the last
+//! few heartbeats. For the same reason, it needs at least two heartbeats before it reports that a
+//! clock is behind.
 
 use std::collections::VecDeque;
 

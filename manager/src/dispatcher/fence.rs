@@ -7,10 +7,11 @@
 //! the managers' part: it records how long each node was silent. If a node is down and was silent
 //! for a task's fence time, the module reports the task as stopped.
 //!
-//! The orchestrator waits for this report before it starts a replacement. The node can never
-//! restart the old task, because a restart requires a heartbeat that the leader has confirmed. The
-//! leader confirms heartbeats only after the node is marked ready again. In the Raft log, the
-//! report comes before that "ready" entry. So the node is told to remove the task before any
+//! The orchestrator waits for this report before it starts a replacement. If the node reconnects,
+//! it cannot restart the old task, because it is first told to remove that task. The order is
+//! guaranteed as follows. To restart a task, the node needs a heartbeat that the leader has
+//! confirmed. The leader confirms heartbeats only after the node is marked ready again. In the Raft
+//! log, the report comes before that "ready" entry. So the node learns of the removal before any
 //! heartbeat is confirmed.
 
 use std::collections::BTreeMap;
@@ -34,7 +35,8 @@ pub struct FenceTimers {
 
 impl FenceTimers {
     /// Starts the timers of a node that is down. `heard` is the time at which any leader last heard
-    /// from the node. It is safe to pass a later time, but never an earlier one.
+    /// from the node. If the exact time is unknown, pass a later time. With an earlier time, a task
+    /// could be reported as stopped while it still runs.
     pub fn start(&mut self, state: &State, node: NodeId, heard: Moment) {
         self.heard.insert(node, heard);
         let first = fenced_tasks(state, node).map(|(_, fence)| heard + fence).min();

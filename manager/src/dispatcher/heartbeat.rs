@@ -1,8 +1,8 @@
 //! Heartbeat periods, and the deadlines at which the leader checks whether a node is silent.
 //!
-//! One ordered set holds the deadlines of all nodes. A heartbeat does not change this set. When a
-//! deadline expires, the leader looks up the node's last heartbeat and moves the deadline. So a
-//! node's deadline changes once per grace period, not with each heartbeat.
+//! The deadlines of all nodes are in one ordered set. To keep heartbeats cheap, a heartbeat does
+//! not update this set. Instead, when a deadline expires, the leader computes a new deadline from
+//! the node's last heartbeat. So a node's deadline changes only once per grace period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,16 +26,18 @@ const HEARTBEATS_PER_SECOND_MAX: usize = 1_000;
 /// twenty times a second, even with thousands of nodes.
 const DEADLINE_STEP_MS: u64 = 50;
 /// Minimum time that agents get to find a new leader, even if the heartbeat period is very short.
-/// It covers the ping timeout, after which an agent notices the dead leader, plus one election.
+/// An agent needs one ping timeout to notice that the old leader is dead. This minimum is long
+/// enough for that timeout plus one election.
 const RETURN_TIME_MIN: Duration = Duration::from_millis(2_900);
 /// Time that a new leader needs for each reconnecting agent, to do the TLS handshake and send all
 /// assignments.
 const RETURN_COST: Duration = Duration::from_millis(2);
 
-/// Returns the heartbeat period for all nodes, without jitter. In a large cluster, this is the
-/// smallest multiple of the configured period (`wanted`) that keeps the heartbeat rate within the
-/// limit. Using multiples makes the period change rarely, which matters because each change must be
-/// sent to every node.
+/// Returns the heartbeat period for all nodes, without jitter. In a large cluster, the configured
+/// period (`wanted`) would exceed [`HEARTBEATS_PER_SECOND_MAX`]. The result is then the smallest
+/// multiple of `wanted` that stays within this limit. Rounding to a multiple keeps the period
+/// stable as nodes join and leave. This saves messages, because each new period must be sent to
+/// every node.
 #[must_use]
 pub fn scaled_period(wanted: Duration, nodes: usize) -> Duration {
     let least = nodes.saturating_mul(1_000) / HEARTBEATS_PER_SECOND_MAX;
@@ -97,8 +99,9 @@ impl HeartbeatSettings {
 }
 
 /// Returns how long the nodes have to connect to a new leader: the grace period, plus the time that
-/// the leader needs to accept all agents. Docker allows twice the grace period. In a small cluster,
-/// that would needlessly delay replacing the tasks that ran on the old leader's node.
+/// the leader needs to accept all agents. Docker waits twice the grace period instead. A small
+/// cluster does not need such a long wait, and the wait would delay the replacement of the old
+/// leader's tasks.
 #[must_use]
 pub fn return_grace(period: Duration, nodes: usize) -> Duration {
     grace(period).max(RETURN_TIME_MIN) + RETURN_COST.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX))
@@ -139,10 +142,11 @@ impl Deadlines {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// Returns the nodes that were silent for the whole grace period, and stops watching them. Any
-    /// other expired deadline is moved forward. Returns no nodes if the leader itself was delayed
-    /// for too long. The callback `heard` returns the time of a node's last message, or `None` if
-    /// the node has no session.
+    /// Returns the nodes that were silent for the whole grace period, and stops watching them. If a
+    /// node's deadline has expired but the node sent a message in time, the node gets a new
+    /// deadline. If the leader itself was delayed for too long, returns no nodes and renews all
+    /// expired deadlines. The callback `heard` returns the time of a node's last message, or `None`
+    /// if the node has no session.
     pub fn expire(&mut self, lag: ClockLag, grace: Duration, heard: impl Fn(NodeId) -> Option<Moment>) -> Vec<NodeId> {
         let now = lag.as_of;
         let mut silent = Vec::new();

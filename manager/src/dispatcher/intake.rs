@@ -2,9 +2,9 @@
 //! the Raft log.
 //!
 //! An error message or hostname that is too long is shortened in the middle. Other strings, such as
-//! a container id, would be useless if shortened. So the item that contains such a string is
-//! refused, and the rest of the message is accepted. A long string never ends a session, because
-//! the agent would reconnect and send the same string.
+//! a container id, would be useless if shortened. If such a string is too long, the dispatcher
+//! refuses the item that contains it, and accepts the rest of the message. The dispatcher does not
+//! end the session, because the agent would reconnect and send the same string again.
 
 use std::fmt;
 

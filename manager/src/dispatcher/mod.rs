@@ -2,10 +2,10 @@
 //!
 //! - **Owns** the sessions of the nodes. The dispatcher decides which nodes are alive, and writes
 //!   the agents' reports into the Raft log.
-//! - **Input and output.** The dispatcher reads one stream for each node ([`service`]) and the
-//!   changes of the store. It sends changed assignments to the agents, and proposes reports and
-//!   node statuses. A proposal contains everything that arrived while the previous proposal was
-//!   being committed ([`batch`]).
+//! - **Input and output.** The dispatcher reads one stream from each node ([`service`]), and
+//!   watches the store for changes. It sends changed assignments to the agents. It writes task
+//!   reports and node statuses to the Raft log in batches ([`batch`]). Each batch contains
+//!   everything that arrived while the previous batch was being committed.
 //! - **Sessions.** A node has at most one session. If it opens a new session, the old one ends. A
 //!   session first sends the complete set of assignments, and later only differences
 //!   ([`assignments`]).
@@ -19,10 +19,11 @@
 //!   do not have their own timers ([`heartbeat`]). In a large cluster, the heartbeat period is
 //!   longer.
 //! - **Busy machines.** If the leader gets too little CPU time, heartbeats wait unread in its
-//!   sockets. So the leader reads all waiting messages before it decides that a node is silent. If
-//!   this check is late by more than a second, the leader marks no node as down ([`clock_lag`]). An
-//!   agent reconnects only after several unanswered heartbeats. Otherwise one busy second would
-//!   make all agents of a large cluster reconnect at once.
+//!   sockets, and healthy nodes look silent. So the leader reads all waiting messages before it
+//!   checks for silent nodes. If this check is late by more than a second, the leader marks no node
+//!   as down ([`clock_lag`]). Agents also tolerate a busy leader: they reconnect only after several
+//!   unanswered heartbeats. Otherwise all agents of a large cluster would reconnect at once
+//!   whenever the leader is busy for a second.
 //! - **Slow agents.** A session computes new differences only after it has sent the previous ones.
 //!   So a slow agent gets fewer and larger messages, and no queue grows. If the Raft log is slow,
 //!   sessions stop reading from their nodes (backpressure). These nodes do not count as silent
@@ -37,15 +38,16 @@
 //!   time as its replacement.
 //! - **Followers** serve no agent. They redirect agents to the leader ([`admission`]). While there
 //!   is no leader, they keep an agent's stream open for a few seconds and wait for the election.
-//! - **Crash and leader change.** The dispatcher stores nothing of its own. Agents find the new
-//!   leader, describe themselves and report every task again. The new leader keeps the stored node
-//!   states, so that they do not flap. All agents connect to the new leader at once. So the leader
-//!   waits long enough for thousands of TLS handshakes before it marks a node as down.
-//! - **Why there is no message for each change:** only the current state matters. When a session
-//!   wakes up, it compares its node's tasks with the assignments that it has already sent. So
-//!   startup, normal operation and recovery use the same code. To save time, the session compares
-//!   only the tasks that have changed ([`crate::store::ChangedTasks`]). If it has missed too many
-//!   changes, it compares all tasks.
+//! - **Crash and leader change.** The dispatcher has no persistent state of its own. Agents find
+//!   the new leader, send their node descriptions and report every task again. Until then, the new
+//!   leader keeps the stored node states, so that nodes do not switch to "down" and back. All
+//!   agents connect at once, which can mean thousands of TLS handshakes. The leader allows time for
+//!   these handshakes before it marks a node as down.
+//! - **Why a session does not send one message per change:** an agent needs only the current state.
+//!   When a session wakes up, it compares its node's tasks with the assignments that it has already
+//!   sent. So startup, normal operation and recovery use the same code. To save time, the session
+//!   compares only the tasks that have changed ([`crate::store::ChangedTasks`]). If the session has
+//!   missed too many changes, it compares all tasks.
 //!
 //! Read next: [`session`] (the state machine of one session), [`session_queue`] (the order of its
 //! messages), [`node_monitor`] (which nodes are alive), [`run`] (the leader's loops).

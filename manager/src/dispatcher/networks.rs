@@ -1,9 +1,9 @@
 //! Sends the network configuration to the nodes. Each node gets the part that it needs to forward
 //! traffic.
 //!
-//! A node gets only the overlay networks on which it has a live task or an attached container. If
-//! the node has such a network, or if any service has an ingress port, the node also gets the list
-//! of other nodes and the ingress ports.
+//! A node gets the configuration of an overlay network only if the node has a live task or an
+//! attached container on that network. The node also gets the list of other nodes and the ingress
+//! ports in two cases: the node uses an overlay network, or any service has an ingress port.
 //!
 //! The store's change journals record which keys have changed, but not their values. The session
 //! looks up the current values and sends them.
@@ -36,9 +36,10 @@ pub struct SentNetworks {
 }
 
 impl SentNetworks {
-    /// Adds the node's network changes to the assignment messages (`pages`), and records them as
-    /// sent. Network changes come first, because the agent needs a task's networks to prepare the
-    /// task. They have no message type of their own, because older agents ignore unknown fields but
+    /// Adds the node's network changes to the assignment messages (`pages`), and records the
+    /// changes as sent. Network changes come before task changes, because the agent needs a task's
+    /// networks to prepare the task. Network changes are a field of the assignment message, not a
+    /// separate message type. The reason is compatibility: older agents ignore unknown fields, but
     /// not unknown message types.
     pub fn add_to(&mut self, mut pages: Vec<pb::Assignments>, node: NodeId, state: &State) -> Vec<pb::Assignments> {
         let mut updates = self.update(node, state);

@@ -18,9 +18,9 @@ use super::settings::{SessionSettings, read_settings};
 use crate::group::Predecessor;
 use crate::store::{ChangedObjects, State};
 
-/// Minimum delay between an agent's `Goodbye` message and marking its node as down, which replaces
-/// its tasks. The delay is long enough for an agent to restart during an upgrade. If the normal
-/// grace period is longer, it is used instead.
+/// After an agent's `Goodbye` message, the leader waits at least this long before it marks the node
+/// as down. So an agent can restart during an upgrade without having its tasks replaced. If the
+/// normal grace period is longer, the leader waits for the grace period instead.
 const GOODBYE_GRACE_MIN: Duration = Duration::from_secs(3);
 
 /// Status message of a node whose agent has stopped.
@@ -277,9 +277,9 @@ impl NodeMonitor {
     }
 }
 
-/// Returns the write that marks a node as ready and stores its description. The write is skipped
-/// (`None`) if `is_latest` is set and nothing would change. Set `is_latest` only if all earlier
-/// writes for this node are known to be committed.
+/// Returns the write that marks a node as ready and stores its description. Returns `None` if the
+/// stored node (`known`) already has these values and `is_latest` is true. `is_latest` means that
+/// `known` is up to date: all earlier writes for this node are committed.
 fn ready_write(
     known: Option<&Arc<Node>>,
     is_latest: bool,

@@ -120,8 +120,9 @@ pub struct Registry(Arc<Mutex<Sessions>>);
 #[derive(Debug, Default)]
 struct Sessions {
     open: BTreeMap<NodeId, Arc<SessionHandle>>,
-    /// Rate limiters of disconnected nodes, kept so that reconnecting does not reset the limit. An
-    /// entry can be removed once its debt is zero (see [`RateLimiter`]).
+    /// Rate limiters of disconnected nodes. They are kept so that a node cannot reset its limit by
+    /// reconnecting. An entry can be removed once its debt (the accumulated cost of the node's
+    /// messages, see [`RateLimiter`]) has dropped to zero.
     debts: BTreeMap<NodeId, RateLimiter>,
 }
 

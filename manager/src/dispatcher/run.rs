@@ -25,8 +25,9 @@ const WRITES_MAX: usize = 1_024;
 /// Maximum number of events that wait for the node monitor. Above the limit, sessions wait for the
 /// monitor. The monitor never waits for sessions, so there is no deadlock.
 const EVENTS_MAX: usize = 1_024;
-/// Maximum number of heartbeats that wait for the leader to confirm that it is still the leader. If
-/// the queue is full, a heartbeat is not confirmed, and its agent asks again with the next one.
+/// Maximum number of heartbeats that wait for confirmation. They wait while this manager checks
+/// that it is still the leader. If the queue is full, a new heartbeat is not confirmed, and the
+/// agent asks for confirmation again in its next heartbeat.
 const CONFIRMATIONS_MAX: usize = 4_096;
 /// Delay before a failed proposal is retried. It gives the Raft log time to recover, and this
 /// manager time to learn of a new leader.
@@ -120,9 +121,9 @@ impl Dispatcher {
     }
 }
 
-/// Moves waiting writes into the batch until the batch is full. The other writes stay in the
-/// channel. A write that was taken from the channel must not be lost, because no session would send
-/// it again.
+/// Moves waiting writes from the channel into the batch until the batch is full. A write is taken
+/// from the channel only if the batch has room for it. Otherwise the write would be lost, because
+/// sessions do not resend writes.
 fn fill(batch: &mut Batch, waiting: &mut mpsc::Receiver<PendingWrite>) {
     while !batch.is_full() {
         let Ok(write) = waiting.try_recv() else { return };
@@ -133,9 +134,10 @@ fn fill(batch: &mut Batch, waiting: &mut mpsc::Receiver<PendingWrite>) {
 /// The kinds of state changes that wake the monitor loop.
 pub const TOPICS: Topics = Topics { nodes: true, cluster: true, ..Topics::NONE };
 
-/// Waits until the sessions have read all messages that are in the sockets now. A message passes
-/// from its socket to the async task of the connection, and from there to the async task of the
-/// session. At each yield, Tokio runs all ready async tasks and then polls the sockets.
+/// Yields to Tokio several times, so that the sessions can read all messages that are in the
+/// sockets now. One yield is not enough, because a message moves in steps: from the socket to the
+/// connection's async task, and then to the session's async task. At each yield, Tokio runs all
+/// ready async tasks and then polls the sockets.
 async fn read_waiting_messages() {
     for _ in 0..READ_ROUNDS {
         tokio::task::yield_now().await;
@@ -179,8 +181,9 @@ impl MonitorLoop {
         }
     }
 
-    /// Reads all waiting messages, and then marks silent nodes as down. Between these steps,
-    /// handles the queued session events, because a session may have ended during the reading.
+    /// Reads all waiting messages, handles the queued session events, and then marks silent nodes
+    /// as down. The events must be handled before the last step, because a session may have ended
+    /// while the messages were being read.
     async fn check_silence(
         &mut self,
         due: Moment,

@@ -37,9 +37,9 @@ use open_session::OpenSession;
 /// Maximum number of messages in the send queue of one connection. Further messages wait in the
 /// session. The session computes no new messages until all waiting messages are sent.
 const OUT_MAX: usize = 4;
-/// Maximum time that an agent's stream is kept open while there is no leader. This stops agents
-/// from reconnecting repeatedly during an election. It is longer than an election, and shorter than
-/// the agent's timeout for the `Welcome` message.
+/// While there is no leader, a manager keeps an agent's stream open for at most this long. Waiting
+/// stops agents from reconnecting repeatedly during an election. This time is longer than an
+/// election, and shorter than the agent's timeout for the `Welcome` message.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The sending side of a stream to an agent.
@@ -94,9 +94,10 @@ impl Dispatcher {
     /// Confirms that this manager is still the leader, and then decides whether to serve the
     /// stream.
     ///
-    /// A quorum must confirm the leadership, because a former leader has a stale state. It could
-    /// restart a task that has ended, or wrongly tell a new node that it was removed. Concurrent
-    /// streams share one confirmation.
+    /// A quorum must confirm the leadership, because this manager may have been replaced without
+    /// knowing it. With its stale state, this manager could restart a task that has ended, or
+    /// wrongly tell a new node that the node was removed. Concurrent streams share one
+    /// confirmation.
     async fn admit_as_leader(&self, caller: Caller) -> Result<StreamAdmission, DispatchError> {
         match self.store.barrier().await {
             Ok(()) => self.admit(caller, true),
@@ -266,9 +267,9 @@ fn close(out: &Outgoing, end_session: pb::EndSession) -> SessionEnd {
     SessionEnd::Closed(end_session)
 }
 
-/// If the message tells a node that it was removed, adds a proof signed with the root key. Without
-/// this proof, a removed manager could forge the message, because it still has its certificate. So
-/// agents require the proof.
+/// If the message tells a node that it was removed, adds a proof signed with the root key. Agents
+/// require this proof because a manager certificate is not enough: a removed manager still has its
+/// certificate, and could use it to forge the message.
 fn with_removal_proof(store: &Store, node: NodeId, end_session: pb::EndSession) -> pb::EndSession {
     let proof = if end_session.removed { proof(store, Claim::Removed(node)) } else { String::new() };
     pb::EndSession { proof, ..end_session }

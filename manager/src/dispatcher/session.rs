@@ -243,10 +243,10 @@ impl NodeSession {
     /// memory.
     ///
     /// Skips unknown tasks and already stored states, because an agent reports every task again in
-    /// each new session. An invalid item is refused, but the rest of the report is accepted. The
-    /// session stays open for two reasons: the agent would only resend the item, and even a correct
-    /// agent can send one. For example, after a restore from a backup, its task may belong to
-    /// another node.
+    /// each new session. An invalid item is refused, but the rest of the report is accepted. An
+    /// invalid item does not end the session, because the agent would reconnect and resend the
+    /// item. Also, even a correct agent can send an invalid item. For example, after a restore from
+    /// a backup, the reported task may belong to another node.
     fn sort_report(&mut self, reports: Vec<pb::TaskReport>, state: &State) -> SortedReport {
         let mut sorted = SortedReport::default();
         for report in reports {

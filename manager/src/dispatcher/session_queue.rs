@@ -161,9 +161,9 @@ impl SessionQueue {
         self.outgoing.extend(self.machine.confirm_leadership(seq, state));
     }
 
-    /// Acknowledges a heartbeat, unless another message is already queued. Any message tells the
-    /// agent that this manager is alive. Skipping the acknowledgement keeps the queue short if the
-    /// agent reads slowly.
+    /// Acknowledges a heartbeat, unless another message is already queued. In that case no
+    /// acknowledgement is needed, because any message tells the agent that this manager is alive.
+    /// So acknowledgements do not pile up in the queue if the agent reads slowly.
     pub fn acknowledge_heartbeat(&mut self) {
         if self.is_idle() {
             self.outgoing.push_back(say(ToAgent::HeartbeatAck(pb::HeartbeatAck {})));

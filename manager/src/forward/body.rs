@@ -70,7 +70,8 @@ impl ReplayBody {
     }
 
     /// Returns the whole body, so that this manager can serve the call itself. After this, the call
-    /// cannot be forwarded. If no forwarding was attempted, returns the original body unwrapped.
+    /// cannot be forwarded. If this manager never tried to forward the call, returns the original
+    /// body without the buffering wrapper.
     #[must_use]
     pub fn into_body(self) -> Option<Body> {
         let shared = match Arc::try_unwrap(self.0) {

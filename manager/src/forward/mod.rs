@@ -9,30 +9,32 @@
 //!   returns the leader's response. Headers, body and trailers are streamed in both directions. If
 //!   the caller disconnects, the call to the leader ends too.
 //! - **The caller's identity** is sent to the leader in a header ([`headers`]). Each manager
-//!   removes this header from the calls that it receives. The value is trusted only if the sender
-//!   is a manager of this cluster, according to both its certificate and the cluster state. The
-//!   call then has the rights of the original caller.
+//!   removes this header from the calls that it receives. The header is trusted only if both the
+//!   sender's certificate and the cluster state show that the sender is a manager of this cluster.
+//!   The call then has the rights of the original caller.
 //! - **Forwarded once.** A forwarded call is never forwarded again. If a follower gets a forwarded
 //!   call, it declines the call with a response header. The manager that forwarded the call then
 //!   waits for the next leader.
 //! - **Executed at most once.** A call is retried only if it was certainly not executed: it was not
-//!   sent, or the called manager declined it. A read-only call ([`policy`]) may be retried until
-//!   its response has started. If the response to any other call is lost, the error says that the
-//!   change may or may not have been made. Only the caller knows whether a retry is safe.
+//!   sent, or the called manager declined it. Read-only calls ([`policy`]) are an exception, and
+//!   may be retried until the response has started. If the response to any other call is lost, the
+//!   caller gets an error, because only the caller knows whether a retry is safe. The error says
+//!   that the change may or may not have been made.
 //! - **No stale reads.** Before this manager answers a user's call, it confirms that it is still
 //!   the leader ([`crate::store::Store::barrier`]). So the response reflects every change that any
-//!   manager has acknowledged. Also, a caller that was just demoted to worker no longer has a
-//!   manager's rights. If this manager is no longer the leader, it forwards the call without
-//!   executing it.
-//! - **No leader.** A call waits as long as an election takes. Then the call fails, and the error
-//!   says which managers are missing and what to do. A newly elected leader counts as leader only
-//!   after it has applied its first log entry.
-//! - **Leader change.** When this manager loses leadership, its open response streams end with an
-//!   error. The data for these streams (log lines, and the reasons why tasks wait) now goes to the
-//!   next leader.
-//! - **Why do clients not find the leader themselves?** They use the socket of one machine and have
-//!   no certificate. **Why does each service not forward its own calls?** Fifty RPCs would need the
-//!   same code, and it could be forgotten in a new RPC.
+//!   manager has acknowledged. The permission check is also up to date: a caller that was just
+//!   demoted to worker cannot use a manager's rights. If this manager is no longer the leader, it
+//!   forwards the call without executing it.
+//! - **No leader.** A call waits long enough for an election to finish. If there is still no
+//!   leader, the call fails, and the error says which managers are missing and what to do. A newly
+//!   elected leader counts as leader only after it has applied its first log entry.
+//! - **Leader change.** When this manager loses leadership, it ends its open response streams with
+//!   an error, because it gets no more data for them. The data (log lines, and the reasons why
+//!   tasks wait) now goes to the next leader.
+//! - **Why do clients not find the leader themselves?** A client uses the socket of one machine,
+//!   and has no certificate to connect to other managers. **Why does each service not forward its
+//!   own calls?** Fifty RPCs would need the same forwarding code, and the author of a new RPC could
+//!   forget to add it.
 //!
 //! Files: [`policy`] (which calls are forwarded), [`headers`] (the headers between managers),
 //! [`quorum`] (the error text when there is no leader), [`body`] (requests that can be resent, and

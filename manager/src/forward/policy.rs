@@ -7,9 +7,9 @@ use skep_proto::pb::{authority_server, ca_server, control_server, membership_ser
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::store::State;
 
-/// Calls that any manager answers itself, although the rest of their gRPC service needs the leader.
-/// Any manager can give the root certificate to a joining node, and a probe must check the manager
-/// that receives it.
+/// Calls that any manager answers itself, although the other calls of the same gRPC service go to
+/// the leader. `GetRoot` needs no leader, because every manager has the root certificate. `Probe`
+/// must not be forwarded, because its purpose is to check the manager that receives it.
 const ANSWERED_BY_ALL: [(&str, &str); 2] =
     [(ca_server::SERVICE_NAME, "GetRoot"), (membership_server::SERVICE_NAME, "Probe")];
 
@@ -62,8 +62,9 @@ pub fn is_read_only(path: &str) -> bool {
 }
 
 /// Returns whether a manager may answer the call from its own, possibly stale state while there is
-/// no leader. This is true only for reading the unlock key: users need that key to restore the
-/// quorum when managers are locked. The caller can detect a stale key by its id.
+/// no leader. Only the call that reads the unlock key is allowed. If locked managers cause a loss
+/// of quorum, users need this key to unlock them. The caller can detect a stale key by the key's
+/// id.
 #[must_use]
 pub fn allows_stale_read(path: &str) -> bool {
     parts(path) == (control_server::SERVICE_NAME, "GetUnlockKey")

@@ -7,8 +7,9 @@
 //!   loops during that time.
 //! - **Invariants.** A loop runs only while this manager is the leader. All loops of one term end
 //!   before the loops of the next term start. Each proposal contains its term and is refused in any
-//!   other term. A loop also ends by itself if it is the first to notice a loss of leadership. This
-//!   module then stops all other loops, and restarts them if this manager is still the leader.
+//!   other term. A loop may notice a loss of leadership before this module does, and then ends by
+//!   itself. Whenever one loop ends, this module stops all other loops. If this manager is still
+//!   the leader, the module restarts all loops.
 //! - **Leader change.** Every loop starts from the stored state, so the old leader passes nothing
 //!   on to the new one. The old leader deletes the data that existed only in its memory. The agents
 //!   report this data again to the new leader.

@@ -76,8 +76,9 @@ async fn run_term(
     }
     token.cancel();
     for _ in 0..END_WAITS {
-        // Use several short timeouts instead of one long timeout. If the whole machine freezes for
-        // a while, only one timeout expires, and the loops still have time to end.
+        // Use several short timeouts instead of one long timeout. A freeze of the whole machine
+        // could use up a long timeout before the loops get a chance to end. With short timeouts, a
+        // freeze uses up only one of them.
         if timeout(END_WAIT, join_all(&mut loops)).await.is_ok() {
             return;
         }

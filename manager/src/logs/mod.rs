@@ -14,8 +14,9 @@
 //!   reader slows down only the agents from which it reads. If a node is down or does not answer,
 //!   the reader gets a warning and the lines of the other nodes.
 //! - **Reconnects.** If a node's stream breaks, a reader with `follow` continues as soon as the
-//!   node answers again. No line is lost or repeated: for each task, the broker remembers the
-//!   timestamp of the last line, and how many lines had this timestamp.
+//!   node answers again. No line is lost or repeated, because the broker remembers its position in
+//!   each task's log. The position is the timestamp of the last line, and the number of received
+//!   lines with this timestamp.
 //! - **Order.** Agents send their lines sorted by timestamp. The reader gets the lines of all nodes
 //!   merged in the same order. A reader with `follow` gets all existing lines first, then a marker,
 //!   and then new lines. The reader's stream ends when the services are removed. A silent node

@@ -36,9 +36,9 @@ struct ReadPosition {
     at: u64,
     /// Number of received lines whose timestamp equals `at`.
     lines: usize,
-    /// Number of duplicate lines that must still be skipped when a task's log is read again after a
-    /// failure. These are the lines with the timestamp [`ReadPosition::at`] that the reader already
-    /// has. `None` if the log is not being read again.
+    /// Number of duplicate lines that must still be skipped. After a failure, the task's log is
+    /// read again from the timestamp [`ReadPosition::at`]. So the node resends lines with this
+    /// timestamp that the reader already has. `None` if the log is not being read again.
     skip: Option<usize>,
 }
 

@@ -270,8 +270,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Sends the lines that are ready. A line is ready once no node can send an older line. Also
-    /// sends the "caught up" marker, once, when all lines that existed at the start have been sent.
+    /// Sends each buffered line for which no node can still send an older line. After all lines
+    /// that existed at the start are sent, also sends a single "caught up" marker.
     async fn send_ready_lines(&mut self) -> Result<(), ReaderGone> {
         // Wait for nodes that are not connected yet, because they may have older lines.
         if !self.is_live && !self.absent.is_empty() {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use skep_proto::model::{ClusterEpoch, Moment};
 
 /// Initial retry delay for a former manager that did not answer. The delay doubles after each call,
-/// up to one minute. The backoff keeps the cost low if the machine is gone for good. The cap
-/// ensures that a machine that returns, even years later, learns of the new epoch within a minute.
+/// so that a machine that is gone for good causes few calls. The delay is capped at one minute, so
+/// that a returning machine learns of the new epoch within a minute, even years later.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 

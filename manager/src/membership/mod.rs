@@ -23,8 +23,8 @@
 //!   If a join request was committed but never answered, the new node never connects. That node is
 //!   removed after an hour ([`unconnected`]).
 //! - **Why does the RPC not change the group itself?** The manager that serves the RPC can fail
-//!   before the change is complete. A loop must then complete the change anyway, so the loop makes
-//!   all changes.
+//!   before the change is complete. So a background loop is needed anyway, to complete interrupted
+//!   changes. It is simpler to let this loop make all changes.
 //! - **Cluster epochs.** A cluster starts a new epoch when it is recovered with one manager or from
 //!   a backup ([`recovery`]). The first change in the new Raft log makes one manager the only
 //!   voter. The others become former managers. When a former manager learns of the new epoch from
@@ -32,10 +32,10 @@
 //!   managers still have a quorum, because the operator's latest decision wins. A former manager
 //!   might never contact a node that knows the new epoch. So the leader also calls the stored
 //!   address of each former manager until that manager has joined ([`former_managers`]).
-//! - **Removed while disconnected.** Raft does not tell a disconnected manager that it was removed
-//!   from the group, even if its node later becomes a manager again. So a manager without a leader
-//!   asks other managers whether it is still a member. If its Raft id was removed, the manager
-//!   archives its log and joins again.
+//! - **Removed while disconnected.** A manager can be removed from the Raft group while it is
+//!   disconnected. Raft never tells this manager about the removal, even if the node is promoted
+//!   again later. So a manager without a leader asks other managers whether it is still a member.
+//!   If its Raft id was removed, the manager archives its log and joins again.
 //! - **Feature level.** The leader raises the feature level once every manager supports the next
 //!   one ([`feature_level`]).
 //!

@@ -33,8 +33,8 @@ pub fn restore_backup(state: &State, newcomer: &Node, status: &ManagerStatus, no
 fn new_epoch(state: &State, own: Node, now: Moment) -> Option<Transaction> {
     let cluster = state.cluster()?;
     let epoch = cluster.epoch.next(now);
-    // Raise the version of the autolock settings, so that former managers adopt the recovered
-    // cluster's unlock key, even if they have rotated their own key in the meantime.
+    // Raise the version of the autolock settings, so that former managers adopt the unlock key of
+    // the recovered cluster. They must adopt this key even if they have rotated their own key.
     let lock = cluster.lock.in_epoch(epoch);
     let others = || state.managers().filter(|other| other.id != own.id);
     let former_managers = former_addresses(others().filter_map(|other| other.manager.as_ref()), cluster, &own);

@@ -87,9 +87,9 @@ impl MembershipService {
         Ok(pb::RaftJoinReply { members: managers(&self.store.read()), address })
     }
 
-    /// Checks that the new manager answers at its address. This must happen before the manager
-    /// joins the Raft group. If the check fails, the new manager cancels the join (`Ca.Withdraw`),
-    /// or tries again after a crash.
+    /// Checks that the new manager answers at its address. This check must pass before the manager
+    /// joins the Raft group. If the check fails, the new manager cancels the join (`Ca.Withdraw`).
+    /// If the new manager crashes before it can cancel, it retries the join after its restart.
     async fn check_address(&self, node: NodeId, raft_id: u64, address: &str) -> Result<(), MembershipError> {
         let unreachable = |source| MembershipError::Unreachable { address: address.to_owned(), source };
         let channel = self.dialer.dial(address).await.map_err(unreachable)?;
@@ -113,8 +113,9 @@ impl MembershipService {
             can_go?;
         }
         self.write(|state| Ok(demotion_change(state, node))).await?;
-        // Even with `force`, report an error if the remaining managers have no quorum. Waiting
-        // could take forever, because the membership loop needs that quorum to remove the voter.
+        // Even with `force`, return an error if the remaining managers have no quorum. The
+        // membership loop cannot remove the voter without a quorum, so the wait below might never
+        // end.
         can_go?;
         self.wait_until(|group, state| {
             let stays = state.node(node).is_some_and(|node| node.manager.is_some());
@@ -214,8 +215,9 @@ impl Membership for MembershipService {
         Ok(Response::new(pb::RaftMembershipReply { proof: proof(&self.store, claim), ..reply }))
     }
 
-    /// Returns this manager's identity and epoch. Before this manager has joined, it has no node
-    /// list, so it answers any caller whose certificate is signed by the cluster's root.
+    /// Returns this manager's identity and epoch. A manager that has not joined yet has no node
+    /// list against which to check the caller. Such a manager answers any caller whose certificate
+    /// is signed by the cluster's root CA.
     async fn probe(&self, request: Request<pb::RaftProbeRequest>) -> Result<Response<pb::RaftProbeReply>, Status> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();

@@ -8,15 +8,15 @@ use skep_proto::model::{Moment, NodeId};
 
 use crate::store::{Change, State};
 
-/// Timeout for a new node's first connection. Each new leader restarts this timer. The timeout is
-/// much longer than the ten seconds that `skep swarm join` waits, so that a machine that was shut
-/// down during the join can finish it after a reboot. A node that connects too late is told that it
+/// Timeout for a new node's first connection. Each new leader restarts this timer. `skep swarm
+/// join` waits only ten seconds, but a machine may be shut down during the join. The long timeout
+/// lets that machine finish the join after a reboot. A node that connects too late is told that it
 /// was removed.
 const FIRST_CONNECTION_TIME_MAX: Duration = Duration::from_secs(3600);
 
-/// For each node that has never connected, the time when this leader first saw the node. The
-/// timeout runs from this time, not from the join, because the cluster may have had no leader for
-/// hours.
+/// Maps each node that has never connected to the time when this leader first saw the node. The
+/// connection timeout starts at that time. It does not start at the join, because the cluster may
+/// have had no leader for hours, and a node cannot connect without a leader.
 #[derive(Debug, Default)]
 pub struct UnconnectedNodes(BTreeMap<NodeId, Moment>);
 

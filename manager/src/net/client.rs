@@ -25,7 +25,8 @@ use crate::caller::{CertifiedNode, MANAGER_OU};
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// TCP user timeout in milliseconds: the kernel closes a connection if sent data stays
-/// unacknowledged for this long. Heartbeats ensure that there is always data to acknowledge.
+/// unacknowledged for this long. The timeout also works on an otherwise idle connection, because
+/// heartbeats are sent all the time.
 const SILENCE_MS_MAX: u32 = 3_000;
 
 /// A ping is sent after this time without traffic. The ping detects a manager process that hangs

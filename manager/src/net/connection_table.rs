@@ -1,9 +1,9 @@
 //! Chooses which connection to evict when a new one arrives and the limit is reached.
 //!
-//! Connections are counted for each owner. The owner is the node in the client's certificate, or
-//! the client's address if there is no certificate. The owner with the most connections loses its
-//! oldest connection. So an attacker with many connections only evicts its own connections. After a
-//! power failure, the new connections of a node replace its dead connections. Nodes that share an
+//! Each connection has an owner: the node named in the client's certificate, or the client's
+//! address if there is no certificate. The owner with the most connections loses its oldest
+//! connection. So an attacker with many connections only evicts its own connections. Likewise, a
+//! node that reconnects after a power failure evicts its own dead connections. Nodes that share an
 //! address behind NAT lose no connection until the total limit is reached.
 
 use std::collections::{BTreeMap, BTreeSet};

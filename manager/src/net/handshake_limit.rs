@@ -1,8 +1,9 @@
 //! Rate-limits TLS handshakes from an address that makes many connections without a certificate.
 //!
 //! A handshake is the most expensive work that a client without a certificate can cause. The
-//! manager cannot reject such a handshake in advance, because the certificate arrives only at its
-//! end. So it counts these handshakes afterwards, and delays later ones from the same address.
+//! manager cannot reject such a client in advance, because clients send their certificate only at
+//! the end of the handshake. So the manager counts the handshakes that ended without a certificate,
+//! and delays later handshakes from the same address.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -39,9 +40,10 @@ impl HandshakeLimit {
         self.addresses.lock().charge(address, self.clock.now(), HANDSHAKE_PRICE, HANDSHAKE_DELAY_MAX);
     }
 
-    /// Resets an address's rate limit after a node has connected from it with a certificate. Every
-    /// machine connects this way right after it joins. So thousands of machines behind one NAT
-    /// address can join without a delay.
+    /// Resets an address's rate limit after a node has connected from that address with a
+    /// certificate. A joining machine first connects without a certificate, and then with its new
+    /// certificate. So each join resets the limit, and thousands of machines behind one NAT address
+    /// can join without a delay.
     pub fn clear(&self, address: IpAddr) {
         self.addresses.lock().clear(&address);
     }

@@ -1,7 +1,8 @@
 //! Limits how much a client may send before the TLS handshake is complete.
 //!
-//! For each connection, the TLS library keeps up to 64 KB of an unfinished handshake message in
-//! memory. A normal handshake needs much less, so a lower limit saves memory during an attack.
+//! For each connection, the TLS library buffers up to 64 KB of an unfinished handshake message. A
+//! normal handshake needs much less. So this module sets a lower limit, which saves memory during
+//! an attack.
 
 use std::io;
 use std::pin::Pin;

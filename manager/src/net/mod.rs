@@ -7,8 +7,9 @@
 //! - **Invariants.** Every connection uses TLS 1.2 or newer. A client without a certificate is
 //!   accepted, because a new machine has no certificate yet when it joins. A client whose
 //!   certificate was signed by another root is rejected. A client with an expired certificate is
-//!   accepted as [`crate::caller::Caller::Expired`]. So a cluster that was shut down for months
-//!   recovers without help. The TLS configuration can change while connections are open.
+//!   accepted as [`crate::caller::Caller::Expired`], so that it can renew the certificate. This
+//!   lets a cluster recover by itself after it was shut down for months. The TLS configuration can
+//!   change while connections are open.
 //! - **Too many connections.** A new connection is always accepted. At the limit, the client with
 //!   the most connections loses its oldest connection. There are separate limits for handshakes,
 //!   for connections without a certificate, and for connections of nodes. So clients without a

@@ -8,9 +8,9 @@
 //! - Another slot, which was not running before, has taken the capacity of this slot's last task.
 //!   So the service has as many running tasks as before.
 //!
-//! These cases are narrow on purpose. If the new spec itself fits on no node, its slots must not
-//! count as displaced. Otherwise the update would stop more running tasks than its parallelism
-//! allows.
+//! These cases are narrow on purpose. A slot must not count as displaced if the new spec itself
+//! fits on no node. The update would then skip one slot after another, and stop more running tasks
+//! than its parallelism allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +19,8 @@ use skep_proto::model::{DesiredState, Moment, NodeId, Slot, Task, TaskState, Upd
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{monitor, room};
 
-/// Returns the displaced slots: those that lack capacity for a reason other than the update. The
-/// candidates are the slots in `unplaced`, whose newest task fits on no node.
+/// Returns the displaced slots among `unplaced`. Each slot in `unplaced` has a newest task that
+/// fits on no node. Such a slot is displaced if the update did not cause this lack of capacity.
 pub(super) fn among(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>]) -> BTreeSet<Slot> {
     if unplaced.is_empty() {
         return BTreeSet::new();
@@ -41,9 +41,10 @@ fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arriva
     (lost_its_node(view, last) && is_lost()) || arrivals.has_taken_room_of(view, last)
 }
 
-/// Returns whether this stopped task must stay in the history until the update is complete. This is
-/// the case if the task is the only record that the update moved its slot to another node. Without
-/// that record, the slot would look like a new slot that took another slot's capacity.
+/// Returns whether this stopped task must stay in the history until the update is complete. The
+/// task must stay if it is the only record that the update moved the slot to another node. Without
+/// that record, the moved slot would look like a new slot, and the slot whose capacity it took
+/// would wrongly count as displaced.
 pub(super) fn needs(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     let status = view.service.update_status.as_ref();
     let is_open = status.is_some_and(|status| status.replaces && status.state != UpdateState::Completed);
@@ -91,9 +92,10 @@ impl<'a> Arrivals<'a> {
         arrivals
     }
 
-    /// Returns whether a slot that was not running before has taken the capacity that the ended
-    /// task `last` freed. The check follows chains of moves: if the update moved another slot into
-    /// that capacity, it continues with the capacity that this slot freed on its old node.
+    /// Returns whether the capacity that the ended task `last` freed was taken by a slot that was
+    /// not running before. The update may instead have moved a running slot into that capacity.
+    /// Such a move frees capacity on the moved slot's old node, so the check is repeated for that
+    /// node.
     ///
     /// Uses both timestamps and versions to order the events. Timestamps alone are unreliable,
     /// because they come from different leaders' clocks. Versions alone are unreliable, because

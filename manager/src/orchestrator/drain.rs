@@ -8,10 +8,10 @@
 //! - an earlier replacement has failed;
 //! - the service has single-writer tasks, so two tasks must never run at the same time in a slot.
 //!
-//! **The minimum.** An old task may stop before its replacement runs, but only if the service keeps
-//! its minimum number of running tasks. Each plan counts the running tasks again, and subtracts the
-//! tasks that the plan stops. If a replacement fails and the minimum keeps the old task running,
-//! another replacement is created after the restart delay.
+//! **Minimum running tasks.** An old task may stop before its replacement runs, but only if the
+//! service keeps its minimum number of running tasks. To check this, each plan counts the running
+//! tasks and subtracts the tasks that the plan stops. If a replacement fails and the old task may
+//! not stop, another replacement is created after the restart delay.
 
 use std::time::Duration;
 
@@ -23,8 +23,9 @@ use super::{restart, room};
 use crate::store::Change;
 
 /// How long a replacement may wait for a node. After this time, the orchestrator checks whether the
-/// replacement fits on any node, and if not, the old task may stop first. The scheduler assigns
-/// thousands of tasks a second, so only an election or a slow commit delays a task this long.
+/// replacement fits on any node. If it fits nowhere, the old task may stop first. Two seconds are
+/// enough, because the scheduler assigns thousands of tasks a second. Only an election or a slow
+/// commit delays the scheduler this long.
 pub const PLACEMENT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Minimum delay before a failed replacement is retried, even if the restart delay is shorter.
@@ -45,8 +46,8 @@ pub(super) fn allowed_stops<'a>(view: &PlannerView<'_>, slots: impl Iterator<Ite
     available.saturating_sub(usize::try_from(demand.of(replicas.saturating_sub(finished))).unwrap_or(usize::MAX))
 }
 
-/// Returns whether the slot's last task has ended and will not be restarted. Such slots are not
-/// counted when a percentage is converted into the minimum number of running tasks.
+/// Returns whether the slot's last task has ended and will not be restarted. If the minimum number
+/// of running tasks is given as a percentage of the replicas, such slots do not count as replicas.
 fn is_finished(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> bool {
     tasks.head().is_none() && tasks.newest().is_some_and(|last| restart::is_finished(view, last))
 }

@@ -15,9 +15,10 @@
 //!   own settings. It can pause, but it is never rolled back.
 //! - *Continue*: the update continues, however many tasks fail.
 //!
-//! The decision is stored in its own transaction, before any task is changed because of the
-//! failure. So every later leader knows the decision. If an update replaces no task, as when a new
-//! service starts, only the first failure is recorded.
+//! The decision to pause or roll back is stored in its own transaction, before any task is changed
+//! because of the failure. So every later leader knows the decision. The failure action does not
+//! apply to an update that replaces no task, such as the start of a new service. Such an update
+//! only records its first failure.
 //!
 //! [`SlotFailures`]: skep_proto::model::SlotFailures
 

@@ -73,8 +73,9 @@ fn reconcile_slot<'a>(
     if eligibility == Eligibility::Eligible || node.is_some_and(|node| keeps_its_place(view, node, tasks)) {
         rollout.add(view, tasks, phase);
     } else if node.is_some_and(|node| is_awaited(view, node)) && is_starting(tasks) {
-        // Count this slot towards the update parallelism, even though the spec has changed again.
-        // Its task is still starting, and an earlier update may have stopped its old task.
+        // The node is disconnected, and the slot's task is outdated but still starting. An earlier
+        // update may have stopped the slot's previous task. So the slot must still count towards
+        // the update parallelism.
         rollout.add_changing(view, tasks);
     }
     phase

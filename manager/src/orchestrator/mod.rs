@@ -16,13 +16,13 @@
 //!   rules of jobs.
 //!
 //! **Invariants.**
-//! - A slot has at most one task with the desired state RUNNING. It can have two during an update
-//!   with `start-first`, during a move, or when a node is down or drained: see [`slot`].
+//! - A slot normally has at most one task with the desired state RUNNING. It can have two during an
+//!   update with `start-first`, during a move, or when a node is down or drained: see [`slot`].
 //! - A drain never reduces the number of running tasks below the service's minimum: see [`drain`].
 //! - A task with the desired state READY starts when its restart delay is over and the old tasks of
-//!   its slot have stopped. It waits for an old task at most for the stop grace period plus a
-//!   margin. It does not wait for tasks on nodes that are down. Services with single-writer tasks
-//!   have stricter rules: see [`slot`].
+//!   its slot have stopped. The wait for an old task is limited to the stop grace period plus a
+//!   margin. Old tasks on nodes that are down do not delay the start. Services with single-writer
+//!   tasks have stricter rules: see [`slot`].
 //! - One transaction stops an ended task and creates its successor. So a slot always has a task,
 //!   unless the restart policy allows no more tasks in it.
 //! - A service gets no new tasks while it is being removed, or while its ports are not allocated.

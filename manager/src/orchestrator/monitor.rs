@@ -1,9 +1,9 @@
 //! Decides whether the tasks of the newest spec keep running.
 //!
-//! **Monitor time.** The monitor time of a task starts when a manager records that the task is
-//! running. The user sets the length of this time in the service spec. A new leader restarts the
-//! monitor time of all tasks, because a task may have ended while there was no leader. In the code,
-//! this time is also called the *trial*.
+//! **Monitor time.** The monitor time is the period in which a new task is watched for failures. It
+//! starts when a manager records that the task is running, and its length is set in the service
+//! spec. A new leader restarts the monitor time of all tasks, because a task may have ended while
+//! there was no leader. In the code, this time is also called the *trial*.
 //!
 //! **Failure.** A task of the newest spec fails if it ends within its monitor time. It also fails
 //! if it ends later with an error and is not restarted. There are three exceptions. A task does not

@@ -13,9 +13,10 @@ use crate::store::{Change, State, Transaction};
 /// readers wait for a few milliseconds at most.
 pub const PROPOSED_MAX: usize = 4_096;
 
-/// Maximum number of changes in one plan. The next plan contains the remaining changes. The limit
-/// covers several proposals, because each plan must read the whole service. For a service with a
-/// million tasks, that read takes longer than creating a few thousand tasks.
+/// Maximum number of changes in one plan. The next plan contains the remaining changes. One plan
+/// can fill several proposals, because many small plans would be slow: each plan must read the
+/// whole service. For a service with a million tasks, that read takes longer than creating a few
+/// thousand tasks.
 pub const CHANGES_MAX: usize = 8 * PROPOSED_MAX;
 
 /// Maximum number of explanations in one plan. They are only logged, and nobody would read a longer

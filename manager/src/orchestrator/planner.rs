@@ -11,9 +11,9 @@ use super::reaper::plan_nodes;
 use super::work_queue::WorkQueue;
 use crate::store::{Change, ChangedObjects, FULL_DISK_RETRY, Refusal, State, Transaction, TransactionResult};
 
-/// Delay before a retry after a refused plan or a failed proposal. A plan is refused if the state
-/// has changed, and that change usually wakes the loop earlier. The delay only prevents a busy loop
-/// if there is a bug.
+/// Delay before a retry after a refused plan or a failed proposal. The retry usually comes sooner:
+/// a plan is refused because the state has changed, and that state change wakes the loop. The delay
+/// only prevents a busy loop if there is a bug.
 pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// The state of the orchestrator's loop. If this state is lost, all services are planned again.

@@ -48,9 +48,9 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
     draft.add_atomic(gone, || format!("{:?} has old tasks to delete", tasks.slot));
 }
 
-/// Returns whether this task is the only record of which node holds the slot's volumes. This
-/// happens after a cancelled move, because the node recorded in the service object is then wrong
-/// until the slot's next task is assigned.
+/// Returns whether this task is the only record of which node holds the slot's volumes. Normally
+/// the service object records that node. But after a cancelled move, the service object names the
+/// wrong node until the slot's next task is assigned.
 fn records_volume_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     task.desired != DesiredState::Remove
         && task.status.running_since.is_some()
@@ -70,7 +70,8 @@ fn delete(task: &Task) -> Change {
 
 /// Returns how many of the oldest ended tasks must be deleted, so that the slot stays within the
 /// history limit. Live tasks count towards the limit. If the restart policy forbids a restart, the
-/// slot's last task is always kept. Otherwise the slot would look empty and get a new task.
+/// slot's last task is always kept. Without that task, the slot would look empty and get a new
+/// task.
 fn surplus(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, history: usize) -> usize {
     let spec = view.state.cluster().map_or_else(ClusterSpec::default, |cluster| cluster.spec);
     let Ok(limit) = usize::try_from(spec.task_history_limit) else { return 0 };

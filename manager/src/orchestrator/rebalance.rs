@@ -20,8 +20,8 @@ use crate::store::Change;
 const START_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Starts the next moves if the service has automatic rebalancing and no other change is pending.
-/// To avoid unstable nodes, a node gets tasks only after it has been ready for one rebalancing
-/// interval.
+/// Tasks move only to nodes that have been ready for a full rebalancing interval, because other
+/// nodes may be unstable.
 pub(super) fn begin_when_due(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     let (state, service) = (view.state, view.service);
     let Some(every) = service.spec.task.placement.rebalance_every else { return };
@@ -47,8 +47,9 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
     let Some(new) = tasks.head().filter(|head| head.is_move) else { return false };
     let serves = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let old = tasks.wanted().filter(serves).find(|task| Some(task.id) == new.replaces);
-    // Once the old task is gone, a new task that has a node follows the usual slot rules. A new
-    // task without a node is deleted instead, because it may run only on the move's target node.
+    // If the old task is gone and the new task has a node, the usual slot rules apply. If the new
+    // task has no node yet, the move is cancelled below and the new task is deleted. That task may
+    // run only on the move's target node, so it could wait forever.
     if old.is_none() && new.status.state != TaskState::Pending {
         return false;
     }

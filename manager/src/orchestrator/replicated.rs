@@ -67,9 +67,9 @@ fn reconcile_if_needed(phase: SlotPhase, tasks: &SlotTasks<'_>, view: &PlannerVi
 
 /// Marks tasks as REJECTED if their node's labels have changed and now violate the placement
 /// constraints. These tasks are then replaced like other ended tasks, and users see the reason.
-/// There are two exceptions. First, single-writer tasks are moved as in a drain, because a rejected
-/// task counts as ended although it may still run. Second, if the user has changed the constraints,
-/// the rolling update replaces the tasks.
+/// Single-writer tasks are not rejected, but moved as in a drain. A rejected task counts as ended
+/// while it may still run, so the slot could have two writers. Tasks are also not rejected if the
+/// user has changed the constraints, because the rolling update then replaces them.
 fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     if !view.is_constrained {
         return false;
@@ -96,8 +96,8 @@ fn verdict(view: &PlannerView<'_>, task: &Task) -> ObservedStatus {
 }
 
 /// Removes the slots that the service no longer needs, and returns their indexes. These are the
-/// surplus slots after a scale-down, and slots with only old tasks that will get no new task.
-/// Otherwise those old tasks would stay as long as the service exists.
+/// surplus slots after a scale-down, and the vacant slots that will get no new task. A vacant slot
+/// must be removed, or its old tasks would stay as long as the service exists.
 fn shrink(
     view: &PlannerView<'_>,
     slots: &[SlotTasks<'_>],
@@ -123,8 +123,9 @@ fn shrink(
     ended
 }
 
-/// Returns the vacant slots (slots with no task that should run) that will stay vacant. The service
-/// needs `missing` new tasks, and these go into the lowest free slot numbers.
+/// Returns the vacant slots that will get no new task. A slot is vacant if it has no task that
+/// should run. `missing` is the number of new tasks that the service needs. These tasks fill the
+/// lowest free slot numbers, so the higher slots stay vacant.
 fn surplus_free_slots(slots: &[SlotTasks<'_>], phases: &[SlotPhase], missing: usize) -> Vec<usize> {
     let (mut free, mut last, mut surplus_free_slots) = (0, 0, Vec::new());
     for (index, tasks) in slots.iter().enumerate() {

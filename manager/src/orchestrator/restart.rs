@@ -28,8 +28,9 @@ pub(super) enum RestartDecision {
 /// Decides whether a task that has ended gets a successor.
 ///
 /// A task that had to leave its node always gets a successor. This does not count as a restart,
-/// because the program did not fail, and the successor normally skips the restart delay. But if the
-/// managers rejected the task, the delay applies, to give the old container time to stop.
+/// because the program did not fail. The successor normally skips the restart delay. It waits for
+/// the delay only if the managers rejected the old task, because the old container then needs time
+/// to stop.
 pub(super) fn decide(view: &PlannerView<'_>, task: &Task) -> RestartDecision {
     let policy = &view.next_revision(task).task.restart;
     let mut restarts = counted_restarts(view, policy, task);
@@ -141,9 +142,10 @@ fn counted_restarts(view: &PlannerView<'_>, policy: &RestartPolicy, task: &Task)
     task.restarts.iter().copied().filter(|&at| at >= since).collect()
 }
 
-/// Adds a restart to the list. `at` is the successor's start time. Using the failure time would be
-/// wrong, because a long restart delay could push it out of the restart window. The list keeps at
-/// most `max_attempts` entries, and is empty if restarts are not limited.
+/// Adds a restart to the list. `at` is the successor's start time, not the failure time. After a
+/// long restart delay, the failure time could already be outside the restart window, and the
+/// restart would not count. The list keeps at most `max_attempts` entries, and is empty if restarts
+/// are not limited.
 fn record_restart(policy: &RestartPolicy, restarts: &mut Vec<Moment>, at: Moment) {
     let Some(max) = policy.max_attempts else {
         restarts.clear();

@@ -31,10 +31,10 @@ use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{drain, monitor, room};
 use crate::store::Change;
 
-/// Extra time to wait for an old task after its stop grace period. Then the successor starts, even
-/// if the node has not reported that the old task stopped. The margin allows for a lost heartbeat,
-/// a slow process exit, and sending and committing the report. If the old task is still alive then,
-/// the slot has two running tasks, which is better than none.
+/// Extra time to wait for an old task after its stop grace period. The margin allows for a lost
+/// heartbeat, a slow process exit, and the time to send and commit the node's status report. After
+/// the margin, the successor starts even without that report. The slot may then have two running
+/// tasks, which is better than none.
 pub const STOP_MARGIN: Duration = Duration::from_secs(10);
 
 /// A time so far in the future that it is never reached.
@@ -163,8 +163,8 @@ fn replace_when_due(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, 
 }
 
 /// Marks an ended task as stopped and creates its successor. Both happen in one transaction, so
-/// exactly one of the two tasks should run at any time. If the ended task gets no successor, also
-/// stops any tasks on lost nodes that it was meant to replace.
+/// exactly one of the two tasks is meant to run at any time. If the ended task gets no successor,
+/// this function also stops the slot's older tasks on lost nodes.
 fn replace_ended(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) {
     let mut changes: Vec<Change> = stop_task(head, DesiredState::Shutdown).into_iter().collect();
     if view.is_paused() && monitor::has_failed(view, head) && roll_back(view, tasks, head, draft) {
@@ -213,10 +213,11 @@ fn roll_back(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: 
     true
 }
 
-/// Stops the slot's older tasks that are no longer needed. These are: tasks that have ended; tasks
-/// with a newer task running on a suitable node; and tasks on a lost or drained node that are not
-/// running. A running task on a drained node is stopped once any task runs on a suitable node, or
-/// once the newest task (`head`) runs on a drained node.
+/// Stops the slot's older tasks that are no longer needed. An older task is stopped if it has
+/// ended, or if a newer task runs on a suitable node. On a lost or drained node, a task is also
+/// stopped if it is not running. A running task on a drained node is stopped once another task can
+/// take over. This is either any task that runs on a suitable node, or the newest task (`head`) if
+/// it runs on a drained node.
 fn stop_superseded(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let last = tasks.wanted().rfind(runs).map(|task| task.id);
@@ -276,10 +277,10 @@ fn replace_lost(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draf
     });
 }
 
-/// Resolves a deadlock between two single-writer tasks of a slot. It occurs if the old task's node
-/// was lost and came back, and the spec changed in the meantime. The replacement is then waiting
-/// (READY) for the old task, which is outdated but keeps running. To resolve this, stops the old
-/// task, or deletes the replacement if that is outdated too.
+/// Resolves a deadlock between two single-writer tasks of a slot, by stopping the old task. If the
+/// replacement is outdated too, deletes the replacement instead. The deadlock occurs if the spec
+/// changes while the old task's node is lost, and the node then comes back. The outdated task keeps
+/// running, and the replacement (READY) would wait for it forever.
 fn unblock(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let is_old =
         |task: &&Task| task.id != head.id && view.is_outdated(task) && view.node_fit(task) == NodeFit::Suitable;

@@ -8,13 +8,13 @@
 //! for the monitor time ([`monitor`]) and the update delay is over. The update status stores how
 //! many slots were running when the update started. If fewer are running now, each missing slot
 //! also takes a place. So if the new tasks do not run, the update stops at most `parallelism` old
-//! tasks. There is one exception. A slot may have lost its task to a move or a node failure instead
-//! of the update. If the new task of such a slot fits on no node, the slot releases its place, and
-//! the update continues without that slot.
+//! tasks. The exception is a slot whose task was stopped by a move or a node failure, not by the
+//! update. If the new task of such a slot fits on no node, the slot releases its place, and the
+//! update continues without that slot.
 //!
-//! **Slots without a running task** get the new spec immediately. This stops no running task, and
-//! shows early whether the new spec works. Each of these slots counts towards the parallelism while
-//! its new task starts.
+//! **Slots without a running task** get the new spec immediately. Updating such a slot stops no
+//! running task, and shows early whether the new spec works. Each of these slots counts towards the
+//! parallelism while its new task starts.
 //!
 //! **Failed slots** do not count towards the parallelism if the update continues despite failures
 //! ([`failure`]). The update then completes with a failure in its status. This failure is cleared
@@ -61,9 +61,9 @@ pub(super) struct Rollout<'a> {
     monitor_ends_at: Option<Moment>,
     /// Number of slots whose newest task does not run yet.
     open: usize,
-    /// Number of slots that have failed in this update and have not recovered yet (their newest
-    /// task has not run for the monitor time). They count as running, so that they do not block the
-    /// update.
+    /// Number of slots that have failed in this update and have not recovered yet. A slot recovers
+    /// when its newest task has run for the monitor time. Failed slots count as running, so that
+    /// they do not block the update.
     failed: usize,
     /// The failed slots whose new task was not scheduled before its deadline.
     overdue: Vec<&'a SlotTasks<'a>>,
@@ -163,8 +163,9 @@ impl<'a> Rollout<'a> {
     /// Checks the slots whose new task has no node yet. If that task fits on a node, its slot
     /// counts as starting.
     fn check_unplaced(&mut self, view: &PlannerView<'_>) {
-        // Overdue slots normally count as running. Exclude the displaced ones, which lack capacity
-        // even without the update. Otherwise the update would exceed its parallelism by one task.
+        // A slot that missed its start deadline normally counts as running. A displaced slot must
+        // not, because it is already left out of the expected number of running slots. If it
+        // counted as running, the update would stop one task more than its parallelism allows.
         self.displaced = displaced::among(view, &self.overdue).len();
         self.running -= self.displaced;
         let waits = |tasks: &SlotTasks<'_>| tasks.head().is_some_and(|head| room::will_get_node(view, tasks, head));
@@ -204,9 +205,10 @@ impl<'a> Rollout<'a> {
             }
             return;
         }
-        // A new service's first rollout replaces no tasks, so a failure does not pause it. But it
-        // may have to replace one later, if a lost node returns with an outdated task. After a
-        // failure, delay that until all new tasks have run for the monitor time.
+        // If a task of a new service has failed, replace no task until all new tasks have run for
+        // the monitor time. This needs its own check, because a failure does not pause a service's
+        // first rollout. That rollout normally replaces no tasks, but a lost node can return with
+        // an outdated task.
         let has_failed = status.is_some_and(|status| {
             status.state == UpdateState::Updating && !status.replaces && status.failure.is_some()
         });
@@ -246,19 +248,21 @@ impl<'a> Rollout<'a> {
         places.saturating_sub(self.taken_places + missing.max(self.starting + self.idle.len()))
     }
 
-    /// Returns how many slots are expected to run, which is the baseline for the parallelism limit.
-    /// This is the count stored in the update status, or the number of slots with a running or
-    /// assigned task if that is larger. Slots for which the cluster lacks capacity are excluded.
+    /// Returns how many slots are expected to run. If fewer slots run, the difference counts
+    /// towards the update's parallelism. The result is the larger of two numbers: the count stored
+    /// in the update status, and the number of slots with a running or assigned task. Slots for
+    /// which the cluster lacks capacity are excluded.
     fn expected(&self, view: &PlannerView<'_>) -> usize {
         let ran = under_way(view).map_or(0, |status| usize::try_from(status.running).unwrap_or(usize::MAX));
         ran.max(self.running + self.placed).min(self.slots - self.displaced)
     }
 
     /// Returns the change that records the update's start and the expected number of running slots
-    /// ([`Self::expected`]), or `None` if both are up to date. The number must grow when more slots
-    /// run. Otherwise, an update that began while the service was down could later stop all tasks
-    /// at once. The number must shrink when slots lose their node, because these slots may take the
-    /// capacity that the update frees.
+    /// ([`Self::expected`]), or `None` if both are up to date. The stored number must grow when
+    /// more slots run. Otherwise, an update that began while the service was down would expect no
+    /// running slots, and could later stop all tasks at once. The number must shrink when slots
+    /// lose their node. These slots may take the capacity that the update frees, and the update
+    /// would then wait for a number that the service cannot reach.
     fn begin(&self, view: &PlannerView<'_>) -> Option<Change> {
         let running = u32::try_from(self.expected(view)).unwrap_or(u32::MAX);
         match under_way(view) {

@@ -91,9 +91,9 @@ impl<'a> PlannerView<'a> {
 
     /// Returns the deadline by which a pending task must find a node, or `None` if it has passed.
     ///
-    /// If the task's creation time is far in the future (set by a leader with a fast clock), the
-    /// deadline is measured from this leader's election. Otherwise the old task could block the
-    /// slot for hours.
+    /// The deadline is normally measured from the task's creation time. A leader with a fast clock
+    /// may have set that time far in the future. The deadline is then measured from this leader's
+    /// election, so that the slot does not wait for hours.
     pub(super) fn placement_due(&self, task: &Task) -> Option<Moment> {
         let due = task.meta.created_at + PLACEMENT_TIME_MAX;
         let is_far = due > self.now + 2 * PLACEMENT_TIME_MAX;

@@ -11,10 +11,10 @@ use crate::store::{ChangedObjects, State};
 /// takes milliseconds. It is a safety net in case a bug loses a change notification.
 pub const FULL_SCAN_EVERY: Duration = Duration::from_secs(30);
 
-/// Ratio between a service's cooldown and its planning time. After a plan without changes, the
-/// service is not planned again until the cooldown ends. So a service with a million tasks cannot
-/// keep the loop busy or constantly block readers of the state. With a thousand tasks, the cooldown
-/// is only a few milliseconds.
+/// After a plan without changes, a service is not planned again for its planning time multiplied by
+/// this factor. This pause is the *cooldown*. It prevents a service with a million tasks from
+/// keeping the loop busy or constantly blocking readers of the state. With a thousand tasks, the
+/// cooldown is only a few milliseconds.
 pub const COOLDOWN_FACTOR: u32 = 8;
 
 /// Maximum cooldown of a service, even if there are many large services. When a task ends, the
@@ -111,9 +111,10 @@ impl WorkQueue {
         self.nodes_at = Some(self.nodes_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Starts a service's cooldown (a pause before its next plan) if planning took long. Cooldowns
-    /// run one after another across all services. So a hundred large services that change at the
-    /// same time cause no more load than one large service.
+    /// Starts a service's cooldown (a pause before its next plan) if planning took long. The
+    /// cooldowns of all services are queued: each one is added to the end of the previous one. So a
+    /// hundred large services that change at the same time cause no more load than one large
+    /// service.
     pub(super) fn start_cooldown(&mut self, service: ServiceId, took: Duration, now: Moment) {
         if took >= COOLDOWN_FROM {
             self.cooldowns_end = self.cooldowns_end.max(now) + took * COOLDOWN_FACTOR;

@@ -10,8 +10,9 @@ use raft::{Error, StorageError};
 
 use super::record::LogRecord;
 
-/// Maximum total size in bytes of the entries that stay in memory although the last snapshot covers
-/// them. Members that need older entries receive the snapshot.
+/// Maximum total size in bytes of the old entries that stay in memory after a snapshot. A member
+/// that is slightly behind can catch up from these entries. A member that needs even older entries
+/// receives the snapshot.
 const TRAILING_BYTES_MAX: u64 = 8 << 20;
 
 /// The part of the Raft log that is kept in memory. All these entries are also on disk.
@@ -97,9 +98,9 @@ impl Log {
         entries.into_iter().all(|entry| self.push(entry))
     }
 
-    /// Appends one entry. Ignores entries that the base snapshot already covers. Also ignores
-    /// entries with a lower term than that snapshot. These are stale: they were written before a
-    /// snapshot from another member replaced the log.
+    /// Appends one entry. Ignores the entry if the snapshot at the start of this log already
+    /// contains it. Also ignores the entry if its term is lower than the snapshot's term. Such an
+    /// entry is stale: it was written before a snapshot from another member replaced the log.
     fn push(&mut self, entry: Entry) -> bool {
         if entry.index <= self.base.0 || entry.term < self.base.1 {
             return true;
@@ -231,8 +232,8 @@ impl Storage for Log {
 }
 
 /// The log of a new cluster starts after this index. The entry at this index is missing on purpose,
-/// which forces every new member to receive a snapshot first. Only a snapshot can tell it that the
-/// cluster's first manager is a member, because no log entry adds that manager.
+/// so that every new member must first receive a snapshot. A new member needs the snapshot to learn
+/// that the cluster's first manager is a member, because no log entry adds that manager.
 const FIRST_INDEX: u64 = 1;
 
 /// Returns the snapshot metadata with which the log of a new cluster starts. The cluster's first

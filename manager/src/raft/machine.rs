@@ -39,9 +39,9 @@ pub(super) struct RaftMachine {
     ticks: u64,
     /// For each other member, the tick at which its last message arrived.
     last_heard: BTreeMap<u64, u64>,
-    /// Value of the raft crate's election timer after the previous input. Used to detect a timer
-    /// reset, at which the crate picks a random timeout. This module then replaces that timeout
-    /// with a deterministic one from the seed.
+    /// Value of the raft crate's election timer after the previous input. If the timer is now
+    /// lower, the crate has reset it and has picked a new random timeout. This module then replaces
+    /// the random timeout with one that is derived from the seed.
     last_elapsed: usize,
     /// Acknowledged entries that this member's disk has lost. This field stays set until the leader
     /// has sent these entries again.
@@ -147,9 +147,9 @@ impl RaftMachine {
         self.refresh_election_timeout();
     }
 
-    /// Handles a broken connection to a member. If the connection to the leader broke, this member
-    /// skips the rest of the election timeout, and may vote for another candidate. This is safe: if
-    /// the leader is still alive, the other members refuse to vote for a new leader.
+    /// Handles a broken connection to a member. If that member is the leader, this member stops
+    /// waiting for the election timeout, so it can vote for a new leader at once. This is safe even
+    /// if the leader is still alive, because the other members then refuse to vote.
     pub(super) fn peer_disconnected(&mut self, id: u64) {
         self.last_heard.remove(&id);
         let raft = &mut self.raw.raft;
@@ -303,8 +303,8 @@ impl RaftMachine {
         let messages = self.filter_allowed(messages);
         let install = Some(ready.snapshot().get_metadata().clone()).filter(|metadata| metadata.index != 0);
         let hard_state = ready.hs().cloned().unwrap_or_else(|| self.raw.store().hard_state().clone());
-        // If only the commit index has changed, no sync is needed. The next record includes the new
-        // index. After a crash, the next leader determines the commit index again.
+        // No sync is needed if only the commit index has changed. The new commit index is saved
+        // with the next record. If a crash loses it, the next leader determines it again.
         let record = ready.must_sync().then_some(LogRecord { hard_state, entries });
         let confirmed = ready.take_read_states().into_iter();
         let reads = confirmed.filter_map(|read| Some((read_number(&read.request_ctx)?, read.index))).collect();

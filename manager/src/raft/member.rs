@@ -137,8 +137,9 @@ impl LocalMember {
         })
     }
 
-    /// Returns an error if the cluster's feature level is too low for a change in this proposal. A
-    /// manager with an older version would not know the change, and would stop.
+    /// Returns an error if a change in this proposal needs a higher feature level than the cluster
+    /// has. The cluster may still have managers with an older Skep version, which would stop when
+    /// they see the unknown change.
     fn refusal_by_level(&self, proposal: &Proposal) -> Option<Refusal> {
         let changes = proposal.transactions.iter().flat_map(|transaction| &transaction.changes);
         let level = self.store.read().feature_level();
@@ -146,8 +147,8 @@ impl LocalMember {
     }
 
     /// Registers a read. If `awaits_writes` is set, the read waits until this member's last
-    /// proposed entry is applied. Entries from earlier leaders need no wait, because this leader
-    /// has already applied them.
+    /// proposed entry is applied. The read need not wait for entries from earlier leaders, because
+    /// this leader has already applied those entries.
     fn read(&mut self, Proposal { awaits_writes, reply, .. }: Proposal) {
         if awaits_writes {
             self.append_batch();
@@ -207,9 +208,9 @@ impl LocalMember {
         Ok(())
     }
 
-    /// Starts an election if this member is the only member of its group. Such a member gets no
-    /// ticks, so its election timer never expires. Call this method after applying entries, because
-    /// an entry may have removed all other members.
+    /// Starts an election if this member is the only member of its group. A single member gets no
+    /// ticks, so it would never start an election by itself. Call this method after applying
+    /// entries, because an entry may have removed all other members.
     fn campaign_if_alone(&mut self) -> bool {
         self.machine.is_alone() && !self.machine.leads() && self.machine.campaign().is_ok()
     }
@@ -260,10 +261,10 @@ impl LocalMember {
         Ok(())
     }
 
-    /// Applies an entry that contains transactions. An entry that cannot be decoded is skipped, on
-    /// every manager. An entry with a change from a newer Skep version is not applied, and causes
-    /// an error. If this member proposed the entry, `kept` holds the original messages, so that the
-    /// entry need not be decoded.
+    /// Applies an entry that contains transactions. If the entry cannot be decoded, every manager
+    /// skips it. If the entry contains a change from a newer Skep version, returns an error and
+    /// applies nothing. If this member proposed the entry, `kept` holds the original transactions,
+    /// so the entry need not be decoded.
     fn apply_data(
         &mut self,
         entry: &Entry,

@@ -15,8 +15,9 @@
 //! members that it is still the leader. Then it applies all writes that were acknowledged before
 //! the read, and answers the read.
 //!
-//! A proposal can contain the term in which it was computed. In any other term, the leader refuses
-//! the proposal. So a former leader's background loops cannot change the state.
+//! A proposal can name the Raft term in which it was computed. The leader refuses the proposal if
+//! the current term is different. This prevents a former leader's background loops from changing
+//! the state.
 //!
 //! [`Raft::leadership`] reports the current leader. It reports this member as the leader only after
 //! the member has applied all entries of earlier terms.
@@ -36,13 +37,13 @@
 //!   the manager drops it when it starts.
 //! - If a damaged record is followed by a valid record or by another file, the damaged record was
 //!   acknowledged. The manager then refuses to start and does not change the files.
-//! - No two records are encrypted with the same key and nonce, because the log continues in a new
-//!   file after each restart or failed write (`seal.rs`). The header of a new file contains the
-//!   ordinal (sequence number) of its first record. Records in older files with this or a later
-//!   ordinal are ignored.
-//! - If a data key was stored unencrypted, it is replaced by a new key when autolock is enabled
-//!   (`disk/key.rs`). The log then continues in a new file. The old key is kept until a snapshot
-//!   has replaced the last file that needs the old key.
+//! - No two records are encrypted with the same key and nonce. Each log file has its own key, and
+//!   the log continues in a new file after each restart or failed write (`seal.rs`). The header of
+//!   a new file contains the ordinal (sequence number) of its first record. If an older file has
+//!   records with the same or a higher ordinal, those records are ignored.
+//! - Enabling autolock replaces a data key that was stored unencrypted (`disk/key.rs`). The log
+//!   then continues in a new file, with the new key. The old key is kept until a snapshot has
+//!   replaced all files that were encrypted with the old key.
 //! - A log file is deleted only if a durable snapshot contains all its entries, and a newer file
 //!   contains this member's Raft term and vote.
 //!
@@ -82,10 +83,10 @@
 //! from the old group are ignored. The indexes and terms of the new group are higher than all
 //! earlier ones.
 //!
-//! The state of the new group contains a later epoch. When a manager of the old group connects to
-//! the new group, that manager learns of this epoch, and its Raft member stops permanently
-//! (`retire` in `run/driver.rs`). The same happens to a manager that was removed while it was
-//! offline.
+//! The new group has a higher epoch number than the old group. A manager of the old group learns of
+//! the higher epoch when it connects to the new group. That manager then stops its Raft member
+//! permanently (`retire` in `run/driver.rs`). A manager that was removed while it was offline stops
+//! in the same way.
 //!
 //! # Alternatives that were rejected
 //! - *An embedded database* writes 2 to 50 times as many bytes as a log file, and Raft only needs

@@ -14,8 +14,9 @@ use tokio::sync::oneshot;
 
 use crate::store::{Proposal, ProposeError, Refusal, TransactionResult, codec};
 
-/// Size in bytes at which an entry is full. The last accepted proposal can make the entry larger.
-/// An entry of this size fits into one message to a follower, and contains a few thousand changes.
+/// Size in bytes at which an entry accepts no more proposals. The last accepted proposal may push
+/// the entry over this limit. An entry of this size fits into one message to a follower, and
+/// contains a few thousand changes.
 const ENTRY_BYTES: usize = 256 << 10;
 
 /// The next log entry. Proposals can still be added to it.
@@ -178,8 +179,9 @@ impl PendingReads {
         Some(self.rounds)
     }
 
-    /// Handles the leadership confirmation for a round of reads, which also confirms all earlier
-    /// rounds. These reads can be answered once the log entry at `index` is applied.
+    /// Records that the other members have confirmed this member's leadership for `round`. This
+    /// confirms the reads of that round and of all earlier rounds. These reads can be answered once
+    /// the log entry at `index` is applied.
     pub(super) fn confirm(&mut self, round: u64, index: u64) {
         let later = self.unconfirmed.split_off(&(round + 1));
         let rounds = std::mem::replace(&mut self.unconfirmed, later);

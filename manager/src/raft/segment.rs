@@ -76,8 +76,9 @@ pub(super) struct SegmentDamage {
 /// Finds the valid records of a file. `limit` is the number (ordinal) of the next file's first
 /// record, or `None` for the last file.
 ///
-/// Every file except the last one must contain all its records. In the last file, the log ends at
-/// the first invalid data. But if a valid record follows the invalid data, the file is damaged.
+/// In the last file, invalid data marks the end of the log. But if a valid record follows the
+/// invalid data, the file is damaged. Any earlier file is damaged if one of its records is missing
+/// or invalid.
 pub(super) fn scan(bytes: &[u8], header: &SegmentHeader, limit: Option<u64>) -> Result<Scan, SegmentDamage> {
     let mut scan = Scan { records: Vec::new(), end: HEADER_LEN };
     let mut ordinal = header.first;
@@ -91,9 +92,9 @@ pub(super) fn scan(bytes: &[u8], header: &SegmentHeader, limit: Option<u64>) -> 
     if is_complete { Ok(scan) } else { Err(SegmentDamage { offset: scan.end }) }
 }
 
-/// Returns whether a log file has only zeros after its header. The caller uses this to detect a
-/// last file whose creation a crash interrupted: with an invalid header and no records, it can be
-/// ignored.
+/// Returns whether a log file has only zeros after its header. A crash during the creation of the
+/// last log file can leave that file with an invalid header. The caller ignores such a file if the
+/// rest of the file is all zeros.
 pub(super) fn is_unused(bytes: &[u8]) -> bool {
     bytes.get(HEADER_LEN..).is_none_or(|rest| rest.iter().all(|&byte| byte == 0))
 }

@@ -22,9 +22,9 @@ const MAGIC: &[u8; 8] = b"skepsnp1";
 /// still much smaller than the state.
 const INTERVALS_MAX: u64 = 10;
 
-/// Log size in bytes that triggers a snapshot. If the last snapshot is larger, its size is used
-/// instead. The limit exists because the log is kept in memory, and a starting manager reads the
-/// whole log.
+/// Log size in bytes that triggers a snapshot. The log size must be limited, because the log is
+/// kept in memory, and a starting manager reads the whole log. If the last snapshot is larger than
+/// this value, the log may grow to the size of that snapshot.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
 /// A snapshot is due when there are more than this many log files. The manager creates a new file
@@ -62,9 +62,9 @@ pub(super) struct LogSinceSnapshot {
 }
 
 impl LogSinceSnapshot {
-    /// Returns whether a new snapshot is due. A small state gets a snapshot every `interval`
-    /// entries. A large state gets one less often, so that snapshots write at most a few times as
-    /// many bytes as the log does.
+    /// Returns whether a new snapshot is due. If the state is small, a snapshot is due every
+    /// `interval` entries. If the state is large, snapshots are less frequent. This limits the
+    /// bytes written for snapshots to a few times the bytes written for the log.
     pub(super) fn is_due(&self, interval: u64) -> bool {
         let is_log_larger = self.bytes >= self.snapshot_bytes;
         self.entries > 0

@@ -1,12 +1,12 @@
 //! The timing of a member: heartbeats, election timeouts, and the leadership transfer when the
 //! leader's disk is slow.
 //!
-//! An election fails if the other voters have heard from the leader recently, or if two candidates
-//! split the votes. Each failure costs another election timeout. So each voter has a different
-//! timeout: a little more than the election timeout, plus an offset. The voter with the lowest id
-//! has the smallest offset. The first candidate usually wins before the next voter times out. Two
-//! voters can still get the same offset if their member lists differ, so a small random jitter is
-//! added too.
+//! Each voter has a different election timeout, so that the first election usually succeeds. An
+//! election fails if the other voters have heard from the leader recently, or if two candidates
+//! split the votes. After a failed election, the group must wait for another timeout. So a voter
+//! waits a little longer than the base timeout, plus its own offset. The voter with the lowest id
+//! has the smallest offset, and usually wins before the next voter times out. Two voters can still
+//! get the same offset if their member lists differ, so a small random jitter is added too.
 //!
 //! A slow disk delays all changes and also the leader's heartbeats. So a leader with a slow disk
 //! transfers leadership to another member.
@@ -15,9 +15,10 @@ use std::time::Duration;
 
 use raft::Config;
 
-/// The base election timeout is divided by this number to get the gap between the voters' timeouts.
-/// For a base timeout of one second, the gap is 80 ms, which is enough for a typical disk to store
-/// a vote. The last of seven voters then starts its election after 1.5 seconds.
+/// The election timeouts of two consecutive voters differ by the base timeout divided by this
+/// number. For a base timeout of one second, the difference is 80 ms. That is enough time for a
+/// typical disk to store a vote. In a group of seven voters, the longest timeout is then 1.5
+/// seconds.
 const VOTER_OFFSETS: usize = 12;
 
 /// Returns the configuration for the `raft` crate. `heartbeat_tick` is the heartbeat interval in

@@ -11,9 +11,10 @@ use crate::group::{Group, Leadership};
 
 /// Publishes the leader and the reachable members until Raft stops.
 ///
-/// When a follower loses its leader, it does not know which members are reachable until they answer
-/// its vote requests. So it reports no reachable members until `election_time` has passed. A leader
-/// that steps down need not wait, because it has contacted all members recently.
+/// After a follower loses its leader, the follower reports no reachable members until
+/// `election_time` has passed. It needs this time to find out which members answer its vote
+/// requests. A leader that steps down reports the reachable members at once, because it has
+/// contacted all members recently.
 pub(super) async fn watch_leader(
     (mut leadership, mut group): (watch::Receiver<Leadership>, watch::Receiver<Group>),
     leader_sender: watch::Sender<Option<u64>>,

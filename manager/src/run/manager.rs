@@ -97,9 +97,9 @@ impl Manager {
     /// true, there is no state, and [`Manager::join`] can make this machine a manager again.
     pub async fn open(config: ManagerConfig) -> Result<Self, ManagerError> {
         let mut manager = Self::start(StartMode::Resume, &config, RaftOptions::default()).await?;
-        // If this is the only manager, wait until it has elected itself. Until then it has no
-        // state, so calls to it would fail. With several managers, each call waits for a leader by
-        // itself.
+        // If this is the only manager, wait until it has elected itself. Before the election, it
+        // has no state, so calls to it would fail. With several managers, there is no need to wait
+        // here, because each call waits for a leader.
         if manager.is_alone() {
             drop(manager.wait_to_lead().await);
         }

@@ -107,8 +107,9 @@ impl Manager {
     pub async fn leave(&self, force: bool) -> Result<(), ManagerError> {
         let client = self.client();
         match client.request(&MembershipRequest::Leave(pb::RaftLeaveRequest { force })).await {
-            // Treat this error as success, because it means that the node is no longer a manager.
-            // It happens if this manager was the leader and the next leader handled the request.
+            // Treat `PermissionDenied` as success, because it means that this node is no longer a
+            // manager. The error occurs if this manager was the leader, and its successor handled
+            // the request.
             Err(ManagerError::Membership(status)) if status.code() == Code::PermissionDenied => Ok(()),
             left => left.map(drop),
         }
@@ -237,9 +238,9 @@ impl ManagerClient {
         }
     }
 
-    /// Probes each known address to find out which manager is there now. This is necessary if all
-    /// managers have new addresses, because the addresses in the cluster state are then stale. Each
-    /// probe also carries this manager's own address.
+    /// Probes each known address to find out which manager now listens there. If all managers have
+    /// changed their addresses, the addresses in the cluster state are stale, and the managers need
+    /// these probes to find each other. Each probe also tells the receiver this manager's address.
     async fn probe_addresses(&self) {
         for address in self.addresses() {
             match tokio::time::timeout(PROBE_TIME_MAX, self.probe(&address)).await {
@@ -255,8 +256,8 @@ impl ManagerClient {
     }
 
     /// Asks all other managers concurrently, and returns whether any of them has a newer root
-    /// certificate. A request is retried if its connection breaks before a certificate error can
-    /// arrive.
+    /// certificate. A newer root shows up as a certificate error. A broken connection can hide that
+    /// error, so the request is retried if the connection breaks.
     pub(super) async fn has_trust_mismatch(&self) -> bool {
         let addresses = self.other_addresses();
         let results =

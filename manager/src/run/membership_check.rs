@@ -1,7 +1,7 @@
 //! Detects whether this manager was removed from the Raft group. Raft does not notify a removed
-//! member: the others simply stop sending messages to it. So a manager asks the other managers
-//! about its membership whenever it has no leader or is not a voter. Its node may even have
-//! rejoined the group under a new Raft id in the meantime.
+//! member: the others simply stop sending messages to it. So whenever a manager has no leader or is
+//! not a voter, it asks the other managers whether it is still a member. The question names the
+//! Raft id, because the same node may have rejoined the group under a new Raft id in the meantime.
 
 use std::time::Duration;
 
@@ -151,9 +151,10 @@ impl ManagerClient {
     }
 }
 
-/// Returns whether this member would notice being removed from the Raft group. A voter with a
-/// leader would notice, because it would lose the leader. A learner would not notice, because it
-/// never starts an election and so never forgets its last leader.
+/// Returns whether this member would notice its own removal from the Raft group. A voter that has a
+/// leader would notice, because the heartbeats stop and the voter then forgets the leader. A
+/// learner would not notice: a member forgets its leader when it starts an election, and a learner
+/// never starts one.
 fn notices_removal(group: &Group, own: u64) -> bool {
     group.leadership.leader.is_some() && group.member(own).is_some_and(|member| member.is_voter)
 }

@@ -5,10 +5,10 @@
 //!   components directly.
 //! - **Input and output.** The component gets the state directory, the listen address and the
 //!   identity of the node. It returns a [`Manager`], which the daemon keeps and closes.
-//! - **Order.** Raft starts first, because the gRPC services need a state. The port is opened next,
-//!   so that a port conflict is found before the cluster is created. The first transaction of a new
-//!   cluster comes last. The shutdown uses the reverse order. So the last proposals of services and
-//!   loops still reach the Raft log.
+//! - **Order.** Raft starts first, because the gRPC services need the cluster state. The port is
+//!   opened next, so that a port conflict is found before the cluster is created. The first
+//!   transaction of a new cluster comes last. Shutdown uses the reverse order: Raft stops last, so
+//!   that it can still store the final proposals of the gRPC services and the leader's loops.
 //! - **Crash.** After a crash, the Raft log contains either the whole new cluster or nothing. If
 //!   the creation of the cluster was interrupted, the next attempt removes the incomplete files.
 //!

@@ -49,9 +49,9 @@ pub struct RestoreConfig {
 }
 
 impl Manager {
-    /// Restores a cluster from a backup. This machine becomes the only manager, and must not be a
-    /// node of the cluster yet. Also returns the new identity of the node. The caller must save
-    /// this identity. After an error, the caller must remove the state directory before the next
+    /// Restores a cluster from a backup, with this machine as the only manager. The machine must
+    /// not be a node of the cluster yet. Returns the manager and the node's new identity, which the
+    /// caller must save. After an error, the caller must remove the state directory before the next
     /// attempt.
     ///
     /// # Errors

@@ -1,7 +1,8 @@
 //! Routes each call to a gRPC service. The call's path begins with the name of that service.
 //!
-//! A general-purpose HTTP router would cost more time per call than the service itself. It is not
-//! needed, because all paths have the same form and there are only a few services.
+//! This module does not use a general-purpose HTTP router, because such a router would take longer
+//! per call than the service itself. Simple routing is enough, because all paths have the same form
+//! and there are only a few services.
 
 use std::convert::Infallible;
 use std::pin::Pin;

@@ -1,5 +1,6 @@
-//! Limits a scheduling pass to the number of free addresses in the overlay networks. The addresses
-//! are assigned later, when the store applies the placements.
+//! Ensures that a scheduling pass places only as many tasks as the overlay networks have free
+//! addresses. The scheduler only counts the addresses. The store assigns them later, when it
+//! applies the placements.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

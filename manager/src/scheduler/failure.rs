@@ -18,9 +18,9 @@ const HALF_LIFE: Duration = Duration::from_secs(60);
 /// Weight of a new failure. The weight decreases to zero within four minutes.
 const WEIGHT: u32 = 8;
 
-/// Adds a penalty for each node on which an earlier task of the same slot has failed. Called for
-/// replacement tasks. The earlier tasks are in the replicated state, so every leader computes the
-/// same penalties.
+/// Adds a penalty for each node on which an earlier task of the same slot has failed. The scheduler
+/// calls this function when it places a replacement task. The penalties survive a leader change,
+/// because the earlier tasks are in the replicated state.
 pub(super) fn add_penalties(
     state: &State,
     task: &Task,

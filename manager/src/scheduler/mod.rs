@@ -15,9 +15,9 @@
 //! [`explain`] says why the task waits.
 //!
 //! **Invariants.**
-//! - No resource is reserved twice. A pass records the resources that it uses. `apply` refuses a
-//!   placement if the node no longer accepts tasks or the task has changed. Only this loop assigns
-//!   nodes, and it proposes one pass at a time.
+//! - No resource is reserved twice. Only the scheduler loop assigns nodes, and it proposes one pass
+//!   at a time. Each pass tracks the resources that it has already used. `apply` refuses a
+//!   placement if the node no longer accepts tasks or the task has changed.
 //! - Every task that stays without a node has an explanation.
 //! - The same state, time and seed give the same plan.
 //!
@@ -25,9 +25,10 @@
 //! committed, a new leader plans them again. The new leader also creates new explanations, and
 //! finds earlier failures in the old tasks of each slot.
 //!
-//! **Why prefer the node with the fewest tasks over the node with the most free memory and CPU?** A
-//! node failure then affects as few tasks of a service as possible. Reservations only break ties
-//! between nodes that run the same number of the service's tasks.
+//! **Why prefer the node with the fewest tasks over the node with the most free memory and CPU?**
+//! If a service's tasks are spread evenly, a node failure affects as few of them as possible. The
+//! scheduler compares reserved memory and CPU only between nodes that run the same number of the
+//! service's tasks.
 //!
 //! **Why not delay a pass to collect more tasks?** Batching happens anyway: new tasks arrive while
 //! the last proposal is being committed, and the next pass places them together.

@@ -1,8 +1,8 @@
 //! The nodes during one scheduling pass, with their free resources.
 //!
-//! Each pass rebuilds the set from the state. This takes about one microsecond per six nodes, which
-//! is much less than a commit takes. So the scheduler needs no cache between two passes, and
-//! nothing can become stale.
+//! The scheduler does not cache the node set, so the set cannot become stale. Each pass rebuilds
+//! the set from the state. Rebuilding takes about one microsecond per six nodes, which is much
+//! faster than a Raft commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 

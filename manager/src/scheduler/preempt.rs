@@ -24,8 +24,9 @@ use crate::store::{Change, State};
 /// pass, which continues the work.
 const VICTIMS_MAX: usize = 1_024;
 
-/// Maximum number of tasks to examine when searching for tasks to preempt, per task group. The
-/// search begins at a random node, so later passes examine other nodes.
+/// Maximum number of tasks to examine when the scheduler searches for tasks to preempt. The limit
+/// applies to each group of waiting tasks. The search begins at a random node, so later passes
+/// examine other nodes.
 pub(super) const SEARCHED_TASKS_MAX: u32 = 20_000;
 
 /// Maximum total number of tasks that the scheduler reads for one group. It is higher than
@@ -110,8 +111,9 @@ impl<'a> Preemption<'a> {
     }
 
     /// Returns the tasks to preempt on a node so that the waiting task fits, or `None` if
-    /// preemption cannot free enough resources there. After `limit` tasks have been read for this
-    /// group, no more tasks are chosen for preemption.
+    /// preemption cannot free enough resources there. `limit` is the maximum number of tasks to
+    /// read for the current group. Once the limit is reached, this function chooses no more tasks
+    /// to preempt.
     fn victims_on(
         &mut self,
         nodes: &NodeSet<'_>,
@@ -138,8 +140,9 @@ impl<'a> Preemption<'a> {
         if !may_read {
             return None;
         }
-        // Cap the amount that one node adds. Otherwise, ranking one very large node could use up
-        // `READ_TASKS_MAX`, and leave no budget for choosing the tasks to preempt.
+        // Count at most `SEARCHED_TASKS_MAX` reads for one node. Otherwise, ranking one very large
+        // node could use up `READ_TASKS_MAX`, and leave no budget for choosing the tasks to
+        // preempt.
         self.read += candidate.active.min(SEARCHED_TASKS_MAX);
         let tasks = state.tasks_on(candidate.node.id).filter(|task| task.holds_resources());
         let mut others: Vec<&Task> = tasks.filter(|task| self.may_stop(task, need)).collect();
@@ -193,8 +196,9 @@ impl<'a> Preemption<'a> {
         usize::try_from(*spare).ok()
     }
 
-    /// Stops the preempted tasks (`victims`), and reserves resources for one waiting task. The
-    /// reservation first uses the resources that stopping tasks will release.
+    /// Marks the `victims` to be stopped, and reserves resources for one waiting task. The waiting
+    /// task first gets the resources that stopping tasks will release. The rest comes from the
+    /// node's free resources.
     fn reserve(&mut self, nodes: &mut NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, victims: &[&Task]) {
         let released = self.released.entry(index).or_default();
         for task in victims {

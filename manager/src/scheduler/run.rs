@@ -16,9 +16,9 @@ use crate::sys::{SteadyClock, StepTimer, seed};
 /// The kinds of changes that wake the loop.
 pub const TOPICS: Topics = Topics { scheduling: true, nodes: true, ..Topics::NONE };
 
-/// If a pass places no task, the loop pauses for this many times the duration of the pass.
-/// Otherwise, a cluster with many unschedulable tasks would run another long pass after every
-/// change.
+/// After a pass that places no task, the loop pauses for the duration of the pass multiplied by
+/// this factor. Without the pause, a cluster with many unschedulable tasks would run another long
+/// pass after every change.
 const PAUSE_FACTOR: u32 = 4;
 
 /// The loop does not pause after a pass that is shorter than this.

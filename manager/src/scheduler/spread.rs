@@ -11,9 +11,10 @@
 //! Between equal nodes, the choice is random. The strategy `binpack` skips rule 3 and reverses
 //! rules 4 and 5.
 //!
-//! The user's spread preferences take precedence over these rules. They divide the nodes into a
-//! tree by label value. At each level of the tree, the next task goes to the branch with the fewest
-//! tasks of the service. Each choice takes logarithmic time in the number of nodes.
+//! The user's spread preferences take precedence over the rules above. Each preference names a
+//! label and groups the nodes by that label's value. Several preferences form a tree. At each level
+//! of the tree, the next task goes to the branch with the fewest tasks of the service. Each choice
+//! takes logarithmic time in the number of nodes.
 
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
@@ -33,9 +34,9 @@ struct RankedNode {
     fill: Fill,
     tie: u32,
     node: u32,
-    /// Number of tasks that still fit on the node, or 0 if not computed yet. It is computed only
-    /// when the node is first chosen. Most nodes are never chosen, so their constraints need not be
-    /// checked.
+    /// Number of tasks that still fit on the node, or 0 if not computed yet. The number is computed
+    /// lazily, when the node is first chosen. This saves the constraint checks for most nodes,
+    /// because most nodes are never chosen.
     room: u32,
 }
 
@@ -50,8 +51,9 @@ impl Fill {
     fn of(nodes: &NodeSet<'_>, need: &TaskRequirements<'_>, index: usize, more: u32) -> Self {
         let (node, is_binpack) = (nodes.get(index), need.placement.strategy == Strategy::Binpack);
         let count = |tasks: u32| u64::from(tasks + more).min((1 << 24) - 1);
-        // If the task reserves no CPU or memory, do not rank nodes by their reserved share. Such a
-        // task does not change the share, so the same node would be chosen every time.
+        // If the task reserves no CPU or memory, do not rank nodes by how much CPU or memory is
+        // reserved on them. Placing such a task does not change the reserved share, so the same
+        // node would be chosen every time.
         let share = if is_binpack || need.nano_cpus > 0 || need.memory_bytes > 0 {
             let has = &node.node.description.resources;
             let left = |free: u64, each: u64| free.saturating_sub(each.saturating_mul(u64::from(more) + 1));

@@ -1,10 +1,10 @@
 //! Applies one log entry to the state. Each transaction is applied completely or not at all.
 //!
 //! Each change first checks its conditions and then writes, so a refused change has written
-//! nothing. If a change is refused, the earlier changes in its transaction are undone, using copies
-//! of the old objects. The last change of a transaction needs no copies, because it is never
-//! undone. Nearly all transactions have only one change, so a batch of 100,000 placements copies
-//! nothing.
+//! nothing. If a change is refused, the store undoes the earlier changes of the same transaction.
+//! For this purpose, each change saves copies of the old objects. The last change of a transaction
+//! saves no copies, because it is never undone. Nearly all transactions have only one change and so
+//! copy nothing, even if that change is a batch of 100,000 placements.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,9 +48,9 @@ pub(super) struct ApplyContext<'a> {
     /// Whether the transaction has freed resources on a node. If so, and if any task is still
     /// waiting for a node, the scheduler must run again.
     pub(super) freed: bool,
-    /// The services that this stack deployment will update later in the transaction. Their ports
-    /// are treated as free. This is safe: if such a service still wants a port that another service
-    /// has taken, its own update is refused.
+    /// The services that this stack deployment will update later in the transaction. Other services
+    /// may take the ports of these services. This cannot cause a port conflict: if the later update
+    /// still uses a port that was taken, that update is refused.
     pub(super) updated_later: BTreeSet<ServiceId>,
     /// The service that was most recently marked as changed. It is cached because a batch often has
     /// many consecutive tasks of one service, and marking the service once is enough.

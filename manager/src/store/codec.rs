@@ -1,9 +1,10 @@
 //! Encodes and decodes the transactions in the Raft log.
 //!
 //! Encoding has two steps: convert a transaction to a protobuf message, then serialize the message.
-//! The first step can alter a value. To get the same state as the followers, the leader therefore
-//! applies the result of converting the message back. The second step is lossless, so the leader
-//! caches the messages instead of parsing the bytes.
+//! The conversion can alter a value, and the followers see only the altered value. To get the same
+//! state as the followers, the leader does not apply its original transaction. It converts the
+//! message back and applies the result. Serialization is lossless, so the leader can use its cached
+//! messages and does not need to parse the bytes.
 //!
 //! An unknown kind of change means that a newer Skep version wrote the entry. A manager that
 //! skipped the change would diverge from the other managers. So the manager stops before it applies
@@ -26,9 +27,9 @@ pub fn encode(transactions: &[Transaction]) -> Vec<u8> {
     bytes
 }
 
-/// Encodes transactions and appends them to the bytes of an encoded entry. The result can be
-/// decoded as one entry with all transactions in order. Returns the encoded messages, for
-/// [`read_messages`].
+/// Encodes transactions and appends them to `bytes`, which may already contain an encoded log
+/// entry. The result is a single entry with the old transactions followed by the new ones. Returns
+/// the new transactions as protobuf messages, which can be passed to [`read_messages`].
 pub fn append_encoded(bytes: &mut Vec<u8>, transactions: &[Transaction]) -> Vec<pb::Transaction> {
     let entry = pb::Entry { transactions: transactions.iter().map(Into::into).collect() };
     bytes.reserve(entry.encoded_len());

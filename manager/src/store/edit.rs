@@ -249,8 +249,8 @@ fn job_slot(task: &Task) -> Option<(ServiceId, Slot)> {
     (task.job_iteration != 0).then_some((task.service, task.slot))
 }
 
-/// Returns whether an existing revision has different resources or ports in the new service object.
-/// This happens only when the allocator chooses the revision's ports.
+/// Returns whether a revision's resources or ports differ between `before` and `after`. An existing
+/// revision changes in only one case: when the allocator chooses its ports.
 fn changes_usage(before: &Service, after: &Service) -> bool {
     let differs = |(version, old): (&u64, &Arc<skep_proto::model::Revision>)| {
         after.revisions.get(version).is_some_and(|new| !Arc::ptr_eq(old, new) && old != new)

@@ -92,8 +92,9 @@ impl ResolvedFiles {
         self.files.iter().map(|(reference, _)| reference)
     }
 
-    /// Returns the secrets and configs that are needed to create the file at `position`. A template
-    /// needs all of them, because it can include every other file of the container.
+    /// Returns the secrets and configs that are needed to create the file at `position`. If the
+    /// file is a template, returns all secrets and configs of the container, because a template can
+    /// include any of them.
     #[must_use]
     pub fn sources(&self, position: usize) -> Vec<ObjectId> {
         match self.files.get(position) {
@@ -153,8 +154,8 @@ pub(super) fn referenced_files(service: &Service) -> impl Iterator<Item = Object
 }
 
 impl State {
-    /// Fills in the object id of each secret and config reference in a spec, as `apply` does. If a
-    /// reference has `OnChange::Roll` and no version, it is set to the newest version.
+    /// Fills in the object id of each secret and config reference in a spec, as `apply` does. A
+    /// reference that has `OnChange::Roll` and no version also gets the object's newest version.
     ///
     /// # Errors
     /// If an object or a version does not exist, or if a template cannot be expanded.

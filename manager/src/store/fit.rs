@@ -77,8 +77,9 @@ impl State {
         neighbors.iter().all(|neighbor| neighbor.is_soft || self.satisfies(node, neighbor))
     }
 
-    /// Returns how many more tasks of the `wanted` revision fit into a node's generic resources. If
-    /// `held` is set, the resources of one task of that revision are counted as free.
+    /// Returns how many more tasks of the `wanted` revision fit into a node's generic resources,
+    /// such as GPUs. If `held` is set, the resources of one task of the `held` revision count as
+    /// free.
     #[must_use]
     pub fn room_for_units(&self, node: &Node, wanted: &Revision, held: Option<&Revision>) -> u64 {
         let rooms = wanted.task.generic_reservations.iter().map(|need| {
@@ -115,8 +116,8 @@ impl State {
     }
 
     /// Returns the node on which the slot's previous task used its volumes. This is usually the
-    /// recorded volume node. It differs if the slot began to move to another node, and the move was
-    /// cancelled because the old node became available again.
+    /// node that the service records for the slot's volumes. The two nodes differ after a cancelled
+    /// move: the slot began to move to another node, but then the old node became available again.
     fn previous_volume_node(&self, service: &Service, task: &Task) -> Option<NodeId> {
         let Slot::Replica(number) = task.slot else { return None };
         service.placement_status.volume_nodes.get(&number)?;

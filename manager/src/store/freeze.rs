@@ -2,8 +2,9 @@
 //! change. This does not copy the whole state.
 //!
 //! Nodes and services are reference-counted, so it is cheap to keep their old versions. The tasks
-//! are in one table, and the snapshot reads this table in sections. Before a task changes, its old
-//! record is preserved. So each task that changes during the snapshot is copied once.
+//! are in one table, and the snapshot reads this table in sections. Tasks use copy-on-write: when a
+//! task first changes during the snapshot, the store saves a copy of the old record for the
+//! snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

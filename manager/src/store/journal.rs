@@ -27,9 +27,9 @@ impl<K: Copy + Ord> Journal<K> {
         Self { entries: VecDeque::new(), complete_after: position }
     }
 
-    /// Adds a change, and drops the oldest changes if the journal is too long. The length is
-    /// limited by `keys`, the total number of keys, because sending all keys is cheaper than
-    /// replaying a longer journal.
+    /// Adds a change, and drops the oldest changes if the journal is too long. `keys` is the total
+    /// number of keys that exist. The journal does not need more entries than that, because sending
+    /// all keys is cheaper than replaying a longer journal.
     pub(super) fn add(&mut self, position: u64, key: K, keys: usize) {
         self.entries.push_back((position, key));
         while self.entries.len() > JOURNAL_MIN.max(keys) {

@@ -1,8 +1,8 @@
 //! Detects changes with fields that an older manager does not know.
 //!
-//! An older manager skips unknown fields, so its state would diverge from the newer managers. These
-//! functions form an allowlist of the fields that existed before the feature level
-//! [`feature::WORKLOADS`]. So any other field automatically needs that level.
+//! An older manager skips unknown fields, so its state would diverge from the state of newer
+//! managers. The functions in this file list the fields that existed before the feature level
+//! [`feature::WORKLOADS`]. A change that sets any unlisted field needs that level.
 
 use skep_proto::model::{FeatureLevel, ObjectKind};
 use skep_proto::pb;

@@ -20,9 +20,9 @@
 //! - `apply` is deterministic: all managers get the same state from the same Raft log. A
 //!   transaction contains the time and all ids, so `apply` needs no clock and no random numbers.
 //!   When `apply` chooses subnets, addresses and node numbers, it uses only the state.
-//! - A transaction is applied completely or changes nothing. Each change contains the object
-//!   version that it expects. So a transaction cannot change one object twice: the first change
-//!   gives the object a new version, which the second change cannot know.
+//! - A transaction is applied completely or changes nothing. A transaction cannot change one object
+//!   twice, because each change must contain the object's current version. The first change gives
+//!   the object a new version, which is not yet known when the transaction is built.
 //! - A task's observed and desired states only move forward. The service and the revision of a task
 //!   exist as long as the task exists. A removed service is deleted together with its last task.
 //! - Rebuilding an index from all objects always gives the same index. Tests check this with random
@@ -41,10 +41,10 @@
 //!
 //! # Rejected alternatives
 //! - *A copy-on-write snapshot for every plan*: copying a million tasks for each plan is too slow,
-//!   and a persistent tree makes every lookup slower. Instead, readers hold a read guard for a
-//!   short time, and never across an await. A version check detects objects that change between the
-//!   plan and `apply`. Only snapshots and backups need an unchanged state for seconds; `freeze.rs`
-//!   preserves the old records for them.
+//!   and a persistent (immutable) tree makes every lookup slower. Instead, readers hold a read lock
+//!   for a short time, and never across an `await`. If an object changes after a plan was made, the
+//!   version check in `apply` detects this. Only snapshots and backups need a view that stays
+//!   unchanged for seconds. `freeze.rs` provides that view.
 //! - *Events that say what happened*: if an event were lost, the loop would never react to it.
 //!   [`ChangedObjects`] only says which objects to read.
 //! - *A lock that is held during a proposal*: a slow disk would then block all readers.

@@ -31,9 +31,9 @@ pub(super) fn fixed_host_ports(service: &Service) -> Vec<(Protocol, u16)> {
     host_ports(&service.spec.ports).collect()
 }
 
-/// Returns the ports of a new spec with their published numbers filled in. An ingress port without
-/// a number keeps the one that it had in `before`. If an ingress port still lacks a number, returns
-/// an empty list, so that the allocator chooses one.
+/// Returns the ports of a new spec with their published numbers filled in. If the spec gives no
+/// number for an ingress port, the port keeps its number from `before`. Returns an empty list if
+/// any ingress port still has no number. The allocator then chooses the missing numbers.
 pub(super) fn resolve_ports(wanted: &[PortConfig], before: &[PortConfig]) -> Vec<PortConfig> {
     let named = |port: &PortConfig| wanted.iter().any(|w| (w.protocol, w.published) == (port.protocol, port.published));
     let mut left: Vec<PortConfig> = before.iter().filter(|port| !named(port)).copied().collect();

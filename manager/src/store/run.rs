@@ -129,9 +129,9 @@ impl Store {
         (Self { inner: Arc::new(inner), term: None }, receiver)
     }
 
-    /// Returns a handle whose proposals are valid only in the given Raft term. The leader's loops
-    /// use it, so that a loop left over from an earlier term cannot change anything, even if this
-    /// manager is elected again.
+    /// Returns a store handle whose proposals are valid only in the given Raft term. The leader's
+    /// loops use such a handle. A loop that is left over from an earlier term therefore cannot
+    /// change anything, even if this manager is elected again.
     #[must_use]
     pub fn in_term(&self, term: u64) -> Self {
         Self { inner: Arc::clone(&self.inner), term: Some(term) }

@@ -16,9 +16,9 @@ use super::network_index::NetworkIndex;
 use super::object_table::ObjectTable;
 use super::task_table::{Handle, TaskTable};
 
-/// Maps lower-case service names to ids. A hash map is safe here, because no code depends on its
-/// iteration order. A tree would be slower: if 100,000 names share a prefix, it compares dozens of
-/// characters at each step.
+/// Maps lower-case service names to ids. A hash map does not break determinism here, because no
+/// code depends on its iteration order. A `BTreeMap` would be slower: if 100,000 names share a
+/// prefix, each comparison during a lookup reads dozens of characters.
 #[expect(clippy::disallowed_types, reason = "no code iterates over it")]
 pub(super) type Names = std::collections::HashMap<String, ServiceId>;
 
@@ -109,8 +109,8 @@ impl State {
     }
 
     /// Returns whether the task's node was removed or accepts no tasks. The task must belong to
-    /// this state. This is much faster than looking up the node, because most clusters have few
-    /// such nodes.
+    /// this state. This function searches only the set of unavailable nodes. That set is usually
+    /// small, so the search is much faster than looking up the node.
     #[must_use]
     pub fn is_on_unavailable_node(&self, task: &Task) -> bool {
         task.node.is_some_and(|node| self.unavailable.contains(&node))

@@ -2,10 +2,10 @@
 //! a lookup is a single array access.
 //!
 //! Tasks take most of a manager's memory, because there can be a million of them. Each task is
-//! stored once, as a record in a vector. An ordered map leads from a task id to the record, and
-//! every other index contains a [`Handle`] of the record. The records of one slot form a linked
-//! list, the oldest first. A slot has only a few tasks, so a separate vector for each slot would
-//! need more memory than its contents.
+//! stored once, as a record in a vector. An ordered map finds the record for a task id, and every
+//! other index contains a [`Handle`] of the record. The records of one slot form a linked list,
+//! oldest first. A vector for each slot would waste memory: a slot has only a few tasks, so the
+//! vector's overhead would be larger than its contents.
 
 use std::collections::BTreeMap;
 

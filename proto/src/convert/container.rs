@@ -109,9 +109,9 @@ impl From<&ContainerSpec> for pb::ContainerSpec {
     }
 }
 
-/// Returns the message, or `None` if none of its fields is set. Checking the encoded length is much
-/// faster than comparing with the default message, because some processors need hundreds of cycles
-/// to compare two empty strings.
+/// Returns the message, or `None` if none of its fields is set. This function checks the encoded
+/// length, because comparing with the default message is much slower. That comparison includes
+/// empty strings, and some processors need hundreds of cycles to compare two of them.
 pub(super) fn unless_default<T: Message>(part: T) -> Option<T> {
     (part.encoded_len() > 0).then_some(part)
 }

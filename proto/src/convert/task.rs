@@ -68,9 +68,9 @@ impl TryFrom<pb::TaskStatus> for TaskStatus {
 
 impl From<&TaskStatus> for pb::TaskStatus {
     fn from(status: &TaskStatus) -> Self {
-        // Do not copy empty strings, which are the common case. On CPUs with AVX-512, copying an
-        // empty string is slower than copying a short one, because an empty string points to
-        // unmapped memory.
+        // Skip the copy for empty strings, which are common here and slow to copy. An empty string
+        // points to unmapped memory. On CPUs with AVX-512, copying from such an address is slower
+        // than copying a short string, even though no bytes are copied.
         let copy = |text: &str| if text.is_empty() { String::new() } else { text.to_owned() };
         Self {
             state: pb::TaskState::from(status.state).into(),

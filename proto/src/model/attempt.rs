@@ -1,10 +1,10 @@
 //! A machine's attempt to join a cluster. The attempt is identified by a secret that only this
 //! machine knows.
 //!
-//! The id of the new node is a digest of the secret. If the machine loses the connection before the
-//! answer arrives, the machine repeats the request with the same secret and gets the same node id.
-//! No other machine can join with this id, because the id does not reveal the secret. After the
-//! node has connected, the secret is no longer needed.
+//! The secret makes it safe to retry a join request. The id of the new node is a digest of the
+//! secret. If the answer is lost, the machine repeats the request with the same secret and gets the
+//! same node id. No other machine can join with this id, because the id does not reveal the secret.
+//! After the node has connected, the secret is no longer needed.
 
 use std::fmt;
 

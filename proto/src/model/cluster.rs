@@ -15,8 +15,8 @@ use super::subnet::OverlaySettings;
 /// managers that missed a root rotation. A manager with an even older root is not recognized.
 pub const PAST_ROOTS_MAX: usize = 8;
 
-/// A new certificate becomes valid this long before its creation, so that a machine with a slow
-/// clock accepts it. The expiry time is still counted from the creation time.
+/// The validity period of a new certificate starts this far in the past, so that a machine with a
+/// slow clock accepts the certificate. The expiry time is still counted from the creation time.
 pub const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// The cluster object. The managers' state contains exactly one.
@@ -36,8 +36,8 @@ pub struct Cluster {
     pub worker_token: String,
     /// Join token for managers.
     pub manager_token: String,
-    /// The limits of join tokens (expiry, use count and revocation), oldest first. `worker_token`
-    /// and `manager_token` are unlimited unless they have an entry here.
+    /// The limits of join tokens (expiry, use count and revocation), oldest first. If
+    /// `worker_token` or `manager_token` has no entry here, that token has no limits.
     pub grants: Vec<Grant>,
     /// The root certificate rotation that is in progress, if any.
     pub rotation: Option<Box<Rotation>>,
@@ -160,12 +160,13 @@ pub struct ClusterSpec {
 /// Decides when a manager writes a snapshot, and how much of the older log it keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotSettings {
-    /// Number of log entries between two snapshots. While the log is smaller than the last
-    /// snapshot, the manager postpones the next snapshot, up to ten times this number.
+    /// Number of log entries between two snapshots. If the new entries take fewer bytes than the
+    /// last snapshot, the manager postpones the next snapshot. It waits for at most `10 * interval`
+    /// entries.
     pub interval: u64,
-    /// Maximum number of log entries that stay in memory although the last snapshot covers them. A
-    /// manager that is slightly behind can catch up from these entries, which is cheaper than
-    /// receiving a snapshot.
+    /// Maximum number of old log entries that stay in memory after they were included in a
+    /// snapshot. A manager that is slightly behind can catch up from these entries, which is
+    /// cheaper than receiving a snapshot.
     pub kept_entries: u64,
 }
 

@@ -97,8 +97,8 @@ impl Constraint {
     }
 
     /// Returns whether this constraint contradicts `other`, so that no node can satisfy both.
-    /// Always false for addresses and architectures, because different strings can match the same
-    /// node.
+    /// Always returns `false` for constraints on the IP address or the architecture, because two
+    /// different values of these attributes can match the same node.
     #[must_use]
     pub fn excludes(&self, other: &Self) -> bool {
         if !self.equal || self.key != other.key || matches!(attribute(&self.key), Some(Attribute::Ip | Attribute::Arch))

@@ -143,9 +143,9 @@ impl Default for ContainerSpec {
 }
 
 impl ContainerSpec {
-    /// Returns the image name that a node uses if the pinned image is not available. If the image
-    /// came from `docker load`, the `docker` command has appended the image id to the name, and
-    /// this function strips that id.
+    /// Returns the image name that a node uses if the pinned image is not available. For an image
+    /// from `docker load`, the `docker` command stores the name as `NAME@IMAGE_ID`. In that case,
+    /// this function returns only `NAME`.
     #[must_use]
     pub fn fallback_image(&self) -> &str {
         match self.image.split_once('@') {

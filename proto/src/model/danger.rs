@@ -73,8 +73,9 @@ impl DangerousOption {
     }
 }
 
-/// Returns whether a mount gives access to files of the node. The volume driver `local` can mount
-/// any path or disk. So with this driver, only network and memory filesystems count as harmless.
+/// Returns whether a mount gives access to the node's files. A volume with driver options can give
+/// such access, because the `local` driver can mount any path or disk. Such a volume counts as
+/// harmless only if it is a network filesystem or a tmpfs.
 fn reaches_the_node(mount: &Mount) -> bool {
     match &mount.kind {
         MountKind::Bind(_) => true,

@@ -17,34 +17,36 @@
 //! The node remembers when it *sent* the last acknowledged heartbeat. Let `a` be this time, and `h`
 //! the time when the leader received the heartbeat. Then `a <= h`.
 //!
-//! *The node.* Let `T` be the time in [`OnDisconnect::StopAfter`]. The node starts the task only
-//! before `a + T`. At `a + T`, the node asks the task to stop. At the end of the stop grace period,
-//! the node kills the task. If the daemon is dead or hangs, the task's shim does the same, with a
-//! delay of [`WATCHDOG_DELAY`].
+//! *The node.* Let `T` be the timeout in [`OnDisconnect::StopAfter`]. The node may start the task
+//! only before `a + T`. At `a + T`, the node asks the task to stop. At the end of the stop grace
+//! period, the node kills the task. If the daemon is dead or hangs, the task's shim stops and kills
+//! the task instead, with an extra delay of [`WATCHDOG_DELAY`].
 //!
 //! The daemon and the shim read `CLOCK_BOOTTIME`, which also advances while the machine sleeps. The
-//! node stores `a` in a file, so that it survives a restart of the daemon. After a reboot, the file
-//! is not needed, because no container runs. Let `S = T + WATCHDOG_DELAY + grace + KILL_TIME`. By
-//! the node's clock, the program has ended at `a + S` at the latest.
+//! node stores `a` in a file, so that the value survives a daemon restart. After a reboot, the file
+//! is not needed, because no container runs. Let `S` be the maximum time that the node needs to end
+//! the task: `S = T + WATCHDOG_DELAY + grace + KILL_TIME`. So by the node's clock, the task has
+//! ended at `a + S` at the latest.
 //!
-//! *The managers.* Let `W = S * 41/40` ([`OnDisconnect::fence`]). The managers start the
-//! replacement no earlier than `h + W`, by the leader's monotonic clock. Assume that the node's
-//! clock is at most 1% too slow and the leader's clock at most 1% too fast
-//! ([`CLOCK_ERROR_PERCENT_MAX`]). Then `S` takes at most `S / 0.99` in real time, and `W` takes at
-//! least `W / 1.01`. So `W` is longer, because `1.025 / 1.01 > 1 / 0.99`. The assumption is safe: a
-//! quartz clock errs by about 0.01%, and the kernel adjusts it by at most 0.05%.
+//! *The managers.* The managers wait slightly longer than `S`, because clocks drift. Their wait is
+//! `W = S * 41/40` ([`OnDisconnect::fence`]). They start the replacement no earlier than `h + W`,
+//! by the leader's monotonic clock. Assume that the node's clock is at most 1% too slow and the
+//! leader's clock at most 1% too fast ([`CLOCK_ERROR_PERCENT_MAX`]). In real time, `S` then takes
+//! at most `S / 0.99`, and `W` takes at least `W / 1.01`. So `W` is still longer than `S`, because
+//! `1.025 / 1.01 > 1 / 0.99`. The 1% assumption is safe: a quartz clock drifts by about 0.01%, and
+//! the kernel adjusts the clock rate by at most 0.05%.
 //!
-//! *A new leader.* Let `e` be the time when the term of a new leader begins. The new leader
-//! measures the wait `W` from the time `e`. A majority of the managers confirmed the old leader
-//! after the time `a`. At least one of these managers voted for the new leader later, so `a < e`.
-//! The Raft log of the new leader contains all decisions of earlier leaders. The new leader applies
-//! these decisions before it acknowledges a heartbeat.
+//! *A new leader.* A new leader does not know `h`, so it measures the wait `W` from the start of
+//! its term. Let `e` be this time. The wait is long enough, because `a < e`: a majority of the
+//! managers confirmed the old leader after the time `a`, and at least one of them voted for the new
+//! leader later. The Raft log of the new leader contains all decisions of earlier leaders. The new
+//! leader applies these decisions before it acknowledges a heartbeat.
 //!
-//! *Decisions during the disconnection.* Suppose that the managers declare a task stopped. First
-//! they write this decision to the Raft log. Then the node becomes ready again, and gets the
-//! command to remove the task. Only then does the leader acknowledge the node's heartbeats. The
-//! node cannot start a task without such an acknowledgement. So the task cannot start after the
-//! decision.
+//! *Decisions during the disconnection.* After the managers have declared a task stopped, the node
+//! cannot start that task again. The reason is the order of events. First, the managers write their
+//! decision to the Raft log. Later, the node becomes ready again and gets the command to remove the
+//! task. The leader acknowledges the node's heartbeats only after it has sent this command. Without
+//! an acknowledged heartbeat, the node cannot start a task.
 //!
 //! # Limits of timers
 //! The guarantee has two limits. A process that hangs in the kernel ends only when the kernel call
@@ -69,12 +71,12 @@ pub const STOP_AFTER_MAX: Duration = Duration::from_secs(24 * 3600);
 /// reason.
 pub const WATCHDOG_DELAY: Duration = Duration::from_secs(1);
 
-/// Maximum time from the kill signal until the task has ended. It includes late timers, a busy
-/// machine, and the time in which the kernel ends the processes.
+/// Maximum time from the kill signal until the task has ended. The value leaves room for timers
+/// that fire late, for a busy machine, and for the time that the kernel needs to end the processes.
 pub const KILL_TIME: Duration = Duration::from_secs(5);
 
-/// The largest clock drift, in percent, that the wait for a disconnected node allows for. If a
-/// clock drifts more, two tasks of one slot could run at the same time.
+/// Maximum clock drift, in percent, that [`OnDisconnect::fence`] tolerates. If a clock drifts more,
+/// a task on a disconnected node and its replacement could run at the same time.
 pub const CLOCK_ERROR_PERCENT_MAX: u32 = 1;
 
 /// What happens to a task when its node loses contact with the managers.

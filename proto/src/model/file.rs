@@ -37,8 +37,9 @@ pub enum OnChange {
     Nothing,
     /// Updates the files in the running tasks, and then sends the named signal to each task.
     Signal(String),
-    /// A rolling update replaces the tasks. The managers set [`FileReference::version`] in the spec
-    /// to the newest version, so a rollback also restores the earlier content.
+    /// A rolling update replaces the tasks. To start the update, the managers set
+    /// [`FileReference::version`] in the spec to the newest version. Because the version is part of
+    /// the spec, a rollback also restores the earlier file content.
     Roll,
 }
 

@@ -5,8 +5,9 @@ use super::moment::Moment;
 use super::node::NodeRole;
 use std::time::Duration;
 
-/// Maximum number of stored [`Grant`]s (join token limits). At the limit, the grants of invalid
-/// tokens are deleted, because they are kept only for better error messages.
+/// Maximum number of stored [`Grant`]s (join token limits). When this number is reached, the grants
+/// of tokens that are no longer valid are deleted. Such grants are only needed to tell the user why
+/// a token was rejected.
 pub const GRANTS_MAX: usize = 64;
 
 /// The limits of one join token (expiry time and number of uses), and whether the token was

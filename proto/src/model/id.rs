@@ -161,8 +161,9 @@ typed_id!(
 );
 
 impl TaskId {
-    /// Returns the id of the task's container. The two ids must differ as text: otherwise `docker
-    /// inspect TASK_ID` would find the container instead of the task.
+    /// Returns the id of the task's container: the task id in hexadecimal. The container id must be
+    /// a different string than the task id. Otherwise, `docker inspect TASK_ID` would find the
+    /// container instead of the task.
     #[must_use]
     pub fn container_id(self) -> String {
         format!("{:032x}", self.bits())

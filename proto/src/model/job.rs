@@ -205,8 +205,9 @@ impl JobStatus {
         }
     }
 
-    /// Starts a run with this spec and spec version. The caller must first check
-    /// [`JobStatus::obstacle`]. A run that is caused by a spec change needs no such check.
+    /// Starts a run with this spec and spec version. The caller must first check with
+    /// [`JobStatus::obstacle`] that a new run may start. The check is not needed after a spec
+    /// change, because the new run then replaces all active runs.
     pub fn begin_run(&mut self, (spec, spec_version): (&ServiceSpec, u64), cause: RunCause, now: Moment) {
         let iteration = self.runs.last().map_or(0, |run| run.iteration) + 1;
         if cause == RunCause::Change || spec.job.concurrency == ConcurrencyPolicy::Replace {

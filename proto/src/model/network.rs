@@ -305,8 +305,8 @@ pub struct AttachedContainer {
 }
 
 impl AttachedContainer {
-    /// Returns a key that identifies this standalone container wherever a task id is expected. The
-    /// key is a hash, so a malicious node cannot make it collide with a real task id.
+    /// Returns a key for this standalone container, which can be used in place of a task id. The
+    /// key is a hash, so a malicious node cannot choose a key that equals the id of a real task.
     #[must_use]
     pub fn key(&self, node: NodeId) -> u128 {
         let digest = Sha256::new().chain_update(node.to_bytes()).chain_update(&self.id).finalize();

@@ -33,8 +33,9 @@ pub struct Node {
     pub manager: Option<ManagerStatus>,
     /// The most recently issued certificate, in PEM format.
     pub certificate: String,
-    /// Fingerprint of the key with which the node authenticated its last certificate request. If
-    /// the new certificate never arrived, the node is still using this key.
+    /// Fingerprint of the key that the node used to authenticate its last certificate request. The
+    /// managers remember this key because the node keeps using it if the new certificate never
+    /// arrives.
     pub proven_key: Option<KeyFingerprint>,
 }
 

@@ -39,8 +39,9 @@ pub struct Placement {
     /// Priority of the tasks. If a task fits on no node, it can preempt tasks with a lower
     /// priority.
     pub priority: u32,
-    /// How long a slot waits if the node with its volumes is unavailable. After this timeout, the
-    /// task starts on another node, with empty volumes. If `None`, the slot waits forever.
+    /// How long a slot waits for an unavailable node that holds the slot's volumes. After this
+    /// timeout, the task starts on another node, with empty volumes. If `None`, the slot waits
+    /// forever.
     pub volume_move_after: Option<Duration>,
     /// Minimum time between two automatic rebalancing moves. If `None`, tasks are not moved
     /// automatically.

@@ -179,10 +179,10 @@ impl Service {
         record.map(|record| &record.spec).or(previous)
     }
 
-    /// Returns the spec version to restore if an update fails. The base is the last completed
-    /// update. A newer version is preferred if it has the same task spec and ports and has not
-    /// failed. That way, a rollback keeps a recent change of the replica count. If no update has
-    /// ever completed, returns the previous version.
+    /// Returns the spec version to restore if an update fails. This is normally the version of the
+    /// last completed update. But a newer version is used if it has the same task spec and ports,
+    /// and has not failed. That way, a rollback does not undo a recent change of the replica count.
+    /// If no update has ever completed, returns the previous version.
     #[must_use]
     pub fn last_good_version(&self) -> Option<u64> {
         let newest_first = || self.history.past.iter().rev();

@@ -1,8 +1,8 @@
 //! Schedules of jobs: cron expressions and time zones.
 //!
-//! A spec contains not only the name of a time zone, but also the zone's rule for UTC offsets. So
-//! all managers compute the same times, and they need no time zone database. The client looks up
-//! the rule ([`crate::sys::time_zone`]).
+//! A spec contains both the name of a time zone and the zone's rule for UTC offsets. The client
+//! looks up this rule when it builds the spec ([`crate::sys::time_zone`]). So all managers compute
+//! the same times, and they need no time zone database.
 //!
 //! *Source*: crontab(5) of Vixie cron for the expressions, POSIX.1-2024 section 8.3 for the rules.
 
@@ -105,9 +105,10 @@ impl Schedule {
     /// Returns the first scheduled time after `after`, or `None` if that time is beyond the
     /// supported range of dates.
     ///
-    /// Daylight saving time can skip or repeat an hour. If a run falls in a skipped hour, it is
-    /// delayed by the length of the gap. If it falls in a repeated hour, it starts only at the
-    /// first occurrence. A job that runs every hour starts at both occurrences.
+    /// Daylight saving time can skip or repeat an hour. A run in a skipped hour is delayed by the
+    /// length of the skipped time. A run in a repeated hour starts only once, the first time that
+    /// the clock shows its start time. The exception is a job that runs every hour: it starts both
+    /// times.
     #[must_use]
     pub fn next_after(&self, after: Moment) -> Option<Moment> {
         match self.cron.times {

@@ -35,8 +35,9 @@ pub fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
 /// tag and a digest. `labels` are the labels of the existing service.
 #[must_use]
 pub fn is_same_image_name(labels: &BTreeMap<String, String>, stored: &str, written: &str) -> bool {
-    // Ignore the stored digest only if the Compose file has the same image name as in the last
-    // deploy. Otherwise, the digest may come from an earlier version of the file.
+    // The digest in `stored` was resolved for the image name of the last deploy. So strip the
+    // digest only if the Compose file still has that name. If the name has changed, the digest may
+    // come from an earlier version of the file.
     let was_written = labels.get(IMAGE_LABEL).is_some_and(|label| label == written);
     let name = stored.split_once('@').filter(|_| was_written).map_or(stored, |(name, _)| name);
     stored == written || name == written || name.strip_suffix(":latest") == Some(written)
@@ -68,9 +69,9 @@ impl StackContent {
         self.revisions.last().map(pb::StackRevision::state)
     }
 
-    /// Returns the newest revision if it was rolled back, which leaves the stack without services.
-    /// This can only be the stack's first deploy, because rolling back a later deploy adds a new
-    /// revision.
+    /// Returns the newest revision if its state is "rolled back". This happens only if the stack's
+    /// first deploy was rolled back, so the stack has no services. Rolling back a later deploy adds
+    /// a new revision, which then becomes the newest one.
     #[must_use]
     pub fn undone_deploy(&self) -> Option<&pb::StackRevision> {
         self.revisions.last().filter(|newest| newest.state() == pb::StackState::RolledBack)

@@ -51,8 +51,9 @@ impl Subnet {
         size - reserved.len() as u128
     }
 
-    /// Returns how many addresses can still be allocated. `taken` lists the addresses in use. Those
-    /// outside the allocation range, which users can assign manually, are ignored.
+    /// Returns how many addresses can still be allocated. `taken` lists the addresses in use. Users
+    /// can manually assign addresses outside the allocation range. Such addresses do not reduce the
+    /// result.
     #[must_use]
     pub fn free(&self, taken: &BTreeSet<IpAddr>) -> u128 {
         let (first, size) = self.span();

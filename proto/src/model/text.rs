@@ -6,9 +6,9 @@
 
 use std::borrow::Cow;
 
-/// Maximum length in bytes of an explanation, such as the error of a task or the problem of a node.
-/// The longest runtime errors contain two or three paths. With this limit, a report with 1,000
-/// failed tasks still fits into one gRPC message of 4 MiB.
+/// Maximum length in bytes of an error text, such as a task's error or a node's problem. The limit
+/// is large enough for the longest runtime errors, which contain two or three paths. It is also
+/// small enough that a report with 1,000 failed tasks fits into one gRPC message of 4 MiB.
 pub const REASON_BYTES_MAX: usize = 2 * 1024;
 
 /// Maximum length of a name in bytes: hostname, address, container id or version. A DNS name has up

@@ -149,9 +149,10 @@ async fn sequence(runtime: &Arc<Runtime>, count: usize, rest: Duration) {
     }
 }
 
-/// Compares Skep, crun and runc by running containers with each of them. Their order changes in
-/// each round, because it affects the caches. The output includes the 10th percentile, which best
-/// estimates the time on an idle machine even if this machine is busy.
+/// Compares Skep, crun and runc by running containers with each of them. The order of the runtimes
+/// changes in each round, because the order affects the caches. The output includes the 10th
+/// percentile. On a busy machine, this percentile is the best estimate of the time that an idle
+/// machine would need.
 async fn versus(runtime: &Arc<Runtime>, root: &Path, count: usize, rest: Duration) {
     let (meter, parent) = (CpuMeter::new(&name()), name());
     let others = ["crun", "runc"].map(|name| OciRuntime::new(name, root, &root.join("layer"), &parent));

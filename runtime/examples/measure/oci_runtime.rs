@@ -1,10 +1,10 @@
 //! Runs containers with another OCI runtime, so that its times can be compared with ours.
 //!
 //! The OCI bundle of the other runtime has the same settings as our containers: namespaces, mounts,
-//! devices, files, masked and read-only paths, capabilities and cgroup parent. Its seccomp filter
-//! allows the same system calls as ours, except for the newest ones, and does not check arguments.
-//! Two more differences favor the other runtime. Its root filesystem is a plain directory instead
-//! of an overlay, and no process supervises the container or stores its output.
+//! devices, files, masked and read-only paths, capabilities and cgroup parent. The differences
+//! favor the other runtime. Its seccomp filter has the same list of system calls as ours, but omits
+//! the newest calls and does not check arguments. Its root filesystem is a plain directory instead
+//! of an overlay. No process supervises its containers or stores their output.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -1,6 +1,6 @@
-//! The instructions and system calls of eBPF. The device rules of cgroup v2 and the fast path of
-//! networks are eBPF programs. These programs are so short that they are written as instructions,
-//! and the build needs no compiler for eBPF.
+//! eBPF instructions and system calls. Skep uses eBPF programs for the device rules of cgroup v2
+//! and for the network fast path. These programs are short, so they are written directly as eBPF
+//! instructions. As a result, the build needs no eBPF compiler.
 
 pub mod instruction;
 pub(crate) mod sys;

@@ -1,10 +1,10 @@
 //! Computes the device rules of containers that can use more than the standard devices.
 //!
 //! On cgroup v1, a group can never allow more devices than its parent, and the usual parent group
-//! allows only the standard devices. So a container that needs more devices gets a second,
-//! unrestricted parent group, but only in the `devices` hierarchy. That parent is named like the
-//! usual parent, plus the suffix `.devices`. Container ids contain no dot, so the name cannot
-//! collide with a container's group.
+//! allows only the standard devices. So a container that needs more devices is placed under a
+//! different parent group, which allows all devices. This applies only to the `devices` hierarchy.
+//! The name of this parent is the name of the usual parent plus `.devices`. Container ids contain
+//! no dot, so the name cannot collide with a container's group.
 
 use std::path::PathBuf;
 
@@ -73,8 +73,8 @@ pub fn all_rules(more: &[DeviceRule]) -> Vec<DeviceRule> {
     rules
 }
 
-/// Changes the path of a container's v1 `devices` group, so that its parent is the group that
-/// allows all devices. Does nothing if the machine uses cgroup v2 for device rules.
+/// Places a container's v1 `devices` group under the parent group that allows all devices. Only the
+/// path in `groups` changes. Does nothing if the machine uses cgroup v2 for device rules.
 pub fn use_own_rules(groups: &mut [ControlGroup]) {
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
         if let Some((parent, id)) = group.dir.parent().zip(group.dir.file_name()) {
@@ -83,8 +83,9 @@ pub fn use_own_rules(groups: &mut [ControlGroup]) {
     }
 }
 
-/// Adds the device rules to the settings of the v1 `devices` group. Errors for the standard rules
-/// are ignored, because the kernel may refuse these rules if the daemon runs in a container.
+/// Adds the device rules to the settings of the v1 `devices` group. The rules for the standard
+/// devices are marked as optional, so a failure to write them is ignored. The reason is that the
+/// kernel may refuse these rules if the daemon itself runs in a container.
 pub fn add_settings(groups: &mut [ControlGroup], access: &DeviceAccess) {
     let DeviceAccess::Rules(rules) = access else { return };
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
@@ -95,9 +96,9 @@ pub fn add_settings(groups: &mut [ControlGroup], access: &DeviceAccess) {
     }
 }
 
-/// Returns the v1 parent group that allows all devices, which is used for containers with extra
-/// devices. Also returns the index of its hierarchy in `parents`. Returns `None` if the machine
-/// uses cgroup v2 for device rules.
+/// Returns the v1 parent group for containers with extra devices, and the index of its hierarchy in
+/// `parents`. This group allows all devices. Returns `None` if the machine uses cgroup v2 for
+/// device rules.
 #[must_use]
 pub fn own_rules_parent(parents: &[ControlGroup]) -> Option<(usize, ControlGroup)> {
     let (position, parent) = parents.iter().enumerate().find(|(_, group)| has_rule_file(group))?;

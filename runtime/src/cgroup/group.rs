@@ -117,8 +117,8 @@ pub fn device_control(groups: &[ControlGroup]) -> Option<DeviceControl<'_>> {
 #[must_use]
 pub fn nested_dir(group: &ControlGroup, memberships: &str) -> Option<PathBuf> {
     let path = Path::new(memberships.lines().find_map(|line| line.strip_prefix("0::/"))?);
-    // `path` is relative to the mount point of the hierarchy. The mount point is one of the
-    // ancestors of the container's group directory, so check each ancestor.
+    // `path` is relative to the hierarchy's mount point, which is not known here. The mount point
+    // must be an ancestor of `group.dir`, so try each ancestor.
     let mounts = group.dir.ancestors().skip(1);
     let below = mounts.filter_map(|mount| path.strip_prefix(group.dir.strip_prefix(mount).ok()?).ok()).last()?;
     Some(group.dir.join(below))

@@ -19,8 +19,8 @@ pub struct Hierarchy {
     /// Cgroup version of the hierarchy.
     pub version: Version,
     /// Names of the controllers, for example `memory`. For a v1 hierarchy without controllers, the
-    /// list holds the hierarchy's name, for example `name=systemd`. For v2, the list is empty if v1
-    /// has all controllers.
+    /// list holds the hierarchy's name, for example `name=systemd`. For the v2 hierarchy, the list
+    /// is empty if all controllers are attached to v1 hierarchies.
     pub controllers: Vec<String>,
     /// Mount point of the hierarchy.
     pub mount: PathBuf,

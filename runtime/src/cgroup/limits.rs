@@ -141,8 +141,8 @@ fn cpu_weight(shares: u64) -> u64 {
     (10_f64.powf(exponent) - 1e-6).ceil() as u64
 }
 
-/// Returns the cpuset settings (CPUs and memory nodes). To remove the limit on cgroup v1, the
-/// parent's value is written. On v2, an empty line is written.
+/// Returns the cpuset settings (CPUs and memory nodes). On cgroup v1, "no limit" is written as the
+/// parent group's value. On v2, "no limit" is written as an empty line.
 fn cpuset(version: Version, resources: &Resources, read: ReadFile<'_>) -> [LimitSetting; 2] {
     [("cpuset.cpus", &resources.cpuset_cpus), ("cpuset.mems", &resources.cpuset_mems)].map(|(file, list)| {
         let unlimited = match version {

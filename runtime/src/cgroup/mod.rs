@@ -1,15 +1,15 @@
 //! Creates the control groups of each container, which enforce its limits.
 //!
 //! **Groups.** Each container has one group in every hierarchy of this machine: `MOUNT/PARENT/ID`.
-//! The runtime creates the common parent group with the first container, and recreates it if it was
-//! deleted. [`remove_parent`] removes it. This component computes the list of [`ControlGroup`]
-//! values from the kernel's mount table and [`crate::Resources`]. The shim creates these groups
-//! before it clones the init process.
+//! This module computes a container's groups ([`ControlGroup`]) from the kernel's mount table and
+//! [`crate::Resources`]. The shim creates the groups before it clones the init process. All
+//! containers share the group `PARENT`. The runtime creates this parent group for the first
+//! container, and recreates it if it was deleted. [`remove_parent`] removes the parent group.
 //!
-//! **Limits** are checked first ([`check`]) and then converted to settings ([`limits`]). It is an
-//! error if the controller for a limit is missing. Some limits, such as swappiness, exist only on
-//! some kernels or in one cgroup version. Where such a limit does not exist, it is ignored, as in
-//! Docker, and [`unsupported_limits`] reports it.
+//! **Limits** are checked first ([`check`]) and then converted to settings ([`limits`]). A limit
+//! causes an error if its whole controller is missing. But some limits, such as swappiness, exist
+//! only on some kernels or in one cgroup version. If the machine lacks such a limit, the runtime
+//! ignores the limit, as Docker does. [`unsupported_limits`] lists the ignored limits.
 //!
 //! **Each controller has its own cgroup version.** Some machines use both versions: most
 //! controllers are in v1 hierarchies, and the v2 hierarchy has few controllers or none. So
@@ -24,18 +24,19 @@
 //! in the kernel, and cgroups(7).
 //!
 //! **Common settings are written once.** On v1, a container's group inherits the device rules and
-//! the cpuset of the parent group. This saves about twenty writes for each container. On v2, there
-//! is no file for device rules. Instead, the kernel runs an eBPF program ([`program`]). The runtime
-//! loads it once ([`DeviceProgram`]) and attaches it to the group of each container before the shim
-//! starts. The runtime does not attach the program to the parent group, because this would also
-//! restrict processes that belong to no container. Containers with other device rules are described
-//! in [`device_access`].
+//! the cpuset of the parent group. This saves about twenty writes for each container. On v2, an
+//! eBPF program ([`program`]) enforces the device rules, because v2 has no file for them. The
+//! runtime loads the program once ([`DeviceProgram`]) and attaches it to the group of each
+//! container before the shim starts. The program is not attached to the parent group, because it
+//! would then also restrict processes outside containers. See [`device_access`] for containers that
+//! need more than the standard devices.
 //!
-//! **Processes in a parent group are moved.** A v2 group (except the root) must contain no
-//! processes when it enables controllers for its children. But the parent group does contain
-//! processes if the daemon runs in a container, or if the group belongs to the daemon's service
-//! unit. The runtime moves these processes to a separate child group, and moves them back when it
-//! removes the parent group. The runtime never kills processes outside containers.
+//! **The runtime moves processes out of the parent group.** A v2 group (except the root) can enable
+//! controllers for its children only if the group itself contains no processes. But the parent
+//! group does contain processes if the daemon runs in a container, or if the group belongs to the
+//! daemon's service unit. So the runtime moves these processes to a separate child group. When the
+//! runtime removes the parent group, it moves the processes back. The runtime never kills processes
+//! outside containers.
 //!
 //! **No containers without device rules.** Sometimes no hierarchy is mounted for the daemon, for
 //! example if it was started with `ip netns exec`. The daemon then mounts the hierarchies in its

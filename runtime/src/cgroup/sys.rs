@@ -102,9 +102,9 @@ fn ensure(group: &ControlGroup, mount: &Path) -> Result<(), CgroupError> {
     if group.version == Version::V2 {
         return enable_controllers(&group.dir, &group.settings);
     }
-    // Write the device rules only if they are missing, because the kernel refuses deny rules once a
-    // group has children. An existing group may still lack its rules, if an earlier daemon was
-    // killed right after creating it.
+    // Skip the device rules if the group already has them, because the kernel refuses deny rules
+    // once a group has children. Read the rule list to find out. The existence of the group is no
+    // proof, because an earlier daemon may have been killed before it wrote the rules.
     if group.has("devices") {
         let path = group.dir.join(devices::LIST_FILE);
         let list = fs::read_to_string(&path).map_err(|source| CgroupError::Open { path, source })?;
@@ -128,9 +128,10 @@ const MOVES_MAX: u32 = 100;
 /// no processes, unless it is the root. But the group does contain processes if the daemon runs in
 /// a container, or if the group belongs to the daemon's service unit.
 ///
-/// So this function first moves these processes to [`HOST_GROUP`]. Otherwise the kernel would
-/// accept some controllers and turn the group into a threaded group, which no process can leave.
-/// *Source:* cgroups(7), the "no internal processes" rule and thread mode.
+/// So this function first moves these processes to [`HOST_GROUP`]. If the processes stayed, the
+/// kernel would enable only some controllers and would switch the group to thread mode. No process
+/// could then leave the group. *Source:* cgroups(7), the "no internal processes" rule and thread
+/// mode.
 fn enable_controllers(group: &Path, settings: &[Setting]) -> Result<(), CgroupError> {
     // Every group except the root has this file.
     let is_root = !group.join("cgroup.type").exists();
@@ -156,8 +157,9 @@ fn move_members(from: &Path, to: &Path) {
 }
 
 /// Undoes [`enable_controllers`]: disables the controllers that no other group uses, and moves the
-/// processes from [`HOST_GROUP`] back to `group`. Returns whether [`HOST_GROUP`] existed. If it
-/// did, `group` belongs to another program, and the caller must not remove it.
+/// processes from [`HOST_GROUP`] back to `group`. Returns `true` if [`HOST_GROUP`] existed. This
+/// means that `group` had processes before the runtime used it. So `group` belongs to another
+/// program, and the caller must not remove it.
 fn disable_controllers(group: &Path, settings: &[Setting]) -> bool {
     let host_group = group.join(HOST_GROUP);
     if !host_group.exists() {

@@ -50,9 +50,9 @@ fn add_old(usage: &mut ResourceUsage, group: &ControlGroup, read: ReadFile<'_>) 
     }
 }
 
-/// Name prefixes of the cgroup v1 files with block I/O statistics. The runtime uses the first
-/// prefix whose files contain data. Each I/O scheduler has its own files. The `blkio.throttle`
-/// files are updated only if a disk has a limit.
+/// Name prefixes of the cgroup v1 files with block I/O statistics. There are several prefixes,
+/// because each I/O scheduler has its own files, and the `blkio.throttle` files are updated only if
+/// a disk has a limit. The runtime uses the first prefix whose files contain data.
 const BLOCK_POLICIES: [&str; 3] = ["blkio.bfq", "blkio", "blkio.throttle"];
 
 fn add_blocks(usage: &mut ResourceUsage, policy: &str, read: ReadFile<'_>) {

@@ -39,8 +39,9 @@ pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
 }
 
 /// Returns the text of `/etc/resolv.conf` for a container that uses the daemon's name server.
-/// `machine` is the content of the host's `resolv.conf`. The option `ndots:0` makes programs look
-/// up a short name unchanged before they append the search domains. *Source:* Docker.
+/// `machine` is the content of the host's `resolv.conf`. By default, the result contains the option
+/// `ndots:0`. With this option, programs first look up a short name as it is, and only then try the
+/// search domains. *Source:* Docker.
 #[must_use]
 pub fn resolv_conf_with_names(spec: &ContainerSpec, machine: &str) -> String {
     let spec = ContainerSpec {

@@ -19,8 +19,8 @@ pub struct StreamSelection {
 }
 
 /// The caller's descriptors for the standard streams of a program. Normally they are blocking
-/// pipes. If the program runs in a terminal, `stdin` is the terminal instead, which is non-blocking
-/// for all clients.
+/// pipes. If the program runs in a terminal, `stdin` is a descriptor of that terminal instead of a
+/// pipe. The terminal is in non-blocking mode for all clients.
 ///
 /// If the caller reads the output too slowly, the program waits, as with a pipe in a shell. If the
 /// caller drops an output stream, the program continues to run.

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use super::ContainerId;
 
-/// A container option is invalid or not supported on this machine. The error text completes the
-/// phrase "failed to …". The runtime has made no changes when it returns this error.
+/// A container option is invalid or not supported on this machine. Each error text is written to
+/// follow the words "failed to". The runtime has made no changes when it returns this error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OptionError {

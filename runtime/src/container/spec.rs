@@ -43,8 +43,8 @@ pub struct RuntimeConfig {
 }
 
 /// Returns the default hostname of a container: the first 12 characters of its id, as in Docker. If
-/// they are all digits, resolvers would parse the name as an IP address. In that case, the name is
-/// extended up to the first letter in the id.
+/// these characters are all digits, the name is extended to include the first letter in the id. The
+/// reason is that resolvers parse a name of only digits as an IP address.
 #[must_use]
 pub fn default_hostname(id: &str) -> &str {
     const USUAL_LENGTH: usize = 12;
@@ -308,9 +308,9 @@ pub struct PublishedPort {
     /// is false for service tasks, which share their ports.
     #[serde(default)]
     pub is_exclusive: bool,
-    /// The end of the port range `published..=last_choice`. On each container start, the runtime
-    /// chooses the first free port in this range. If `last_choice` is not greater than `published`,
-    /// there is no range.
+    /// The last port of the range `published..=last_choice`. On each container start, the runtime
+    /// chooses the first free port in this range. The range is used only if `last_choice` is
+    /// greater than `published`.
     #[serde(default)]
     pub last_choice: u16,
 }

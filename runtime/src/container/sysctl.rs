@@ -37,9 +37,9 @@ pub fn parameters(
     wanted.iter().map(parameter).collect()
 }
 
-/// Converts a sysctl name to a path by swapping dots and slashes. For this reason, the interface
-/// `eth0.5` is written as `eth0/5` in a name. If the first separator in the name is a slash, the
-/// name is already a path. *Source:* sysctl(8).
+/// Converts a sysctl name to a path: dots become slashes, and slashes become dots. So a sysctl name
+/// must write the interface `eth0.5` as `eth0/5`. If the first separator in the name is a slash,
+/// the name is already a path and stays unchanged. *Source:* sysctl(8).
 fn path(name: &str) -> Option<String> {
     let exchanged = |c| match c {
         '.' => '/',

@@ -6,9 +6,9 @@
 //! later.
 //!
 //! A removal never enters another mount and never removes a mount point. Otherwise it could delete
-//! files on a disk or file server that is mounted inside the tree. The kernel alone does not
-//! prevent this: it protects mount points in the caller's mount namespace, but not in a container's
-//! namespace.
+//! files on a disk or file server that is mounted inside the tree. This module must check for
+//! mounts itself, because the kernel only protects mount points in the caller's mount namespace,
+//! and not those in a container's namespace.
 
 use std::ffi::CStr;
 use std::io;

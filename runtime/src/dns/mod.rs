@@ -5,9 +5,9 @@
 //! query sees the change.
 //!
 //! **Input and output.** [`NameServer::serve`] opens a UDP and a TCP socket inside the network
-//! namespace of a container. So the socket identifies the container, and a packet cannot pretend to
-//! come from another container. `answer.rs` answers queries for names on the networks of this
-//! container. All other queries go unchanged to the upstream servers (`run/upstream.rs`).
+//! namespace of each container. So the receiving socket shows which container sent a query, and a
+//! container cannot pretend to be another one. `answer.rs` answers queries for names on the
+//! sender's networks. All other queries go unchanged to the upstream servers (`run/upstream.rs`).
 //!
 //! **Invariants**
 //! - A container can resolve the names of its own networks, but not the names of other networks.
@@ -15,17 +15,17 @@
 //!   requested type.
 //! - Each container has its own limits for connections and forwarded queries. So a slow or dead
 //!   upstream server does not delay queries for known names, or queries from other containers.
-//! - A total limit applies to the forwarded queries of all containers. Each container also has a
-//!   small reserve of its own, so it can still forward queries when other containers have used up
-//!   the total.
-//! - A container can use port 53 itself. The server's sockets use another port, and two firewall
-//!   rules in the namespace redirect the queries to that port (`network/port_alias.rs`).
+//! - All containers share one more limit for forwarded queries. Each container also has a small
+//!   reserve, so it can still forward queries when other containers have used up the shared limit.
+//! - A program in a container can listen on port 53, because the server's sockets use another port.
+//!   Two firewall rules in the container's namespace redirect queries for this server to that other
+//!   port (`network/port_alias.rs`).
 //!
-//! **Crash and restart.** The sockets close when the daemon exits. What happens to queries then
-//! depends on the container. If it is on a network with DNS names, UDP queries are dropped
-//! silently, so the client times out and retries. Otherwise, the client gets an error and
-//! immediately asks the next server in its `resolv.conf`. After the restart, the daemon reopens the
-//! sockets and the records are registered again.
+//! **Crash and restart.** The sockets close when the daemon exits. While the daemon is down, UDP
+//! queries from a container on a network with DNS names are dropped silently, so the client times
+//! out and retries. In all other containers, the client gets an error and immediately asks the next
+//! server in its `resolv.conf`. After the restart, the daemon reopens the sockets and the records
+//! are registered again.
 //!
 //! **Why not `/etc/hosts`?** Each name change would require a file write in every container on the
 //! network, and many programs read this file only once.

@@ -159,9 +159,9 @@ impl DnsListener {
 
 impl Resolver {
     fn resolve(&self, query: &[u8], transport: QueryTransport) -> Resolution {
-        // The query counter is hashed to get the rotation of the addresses. With a plain counter, a
-        // client that sends a fixed number of queries per lookup could always get the same address
-        // first.
+        // Hash the query counter to choose how far the addresses are rotated. A plain counter would
+        // not work: for example, with two addresses and two queries per lookup, every lookup would
+        // return the same address first.
         static QUERIES: AtomicUsize = AtomicUsize::new(0);
         let rotation = QUERIES.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9) >> 13;
         resolve(query, transport, &self.records.read(), &self.view.read().networks, rotation)
@@ -179,8 +179,9 @@ impl Resolver {
 }
 
 /// Opens the DNS sockets in the thread's network namespace. `has_names` says whether the container
-/// is on a network with DNS names. Such a container has no fallback name server. So while the
-/// daemon restarts, its queries are dropped instead of refused, which makes clients retry.
+/// is on a network with DNS names. If so, queries are dropped instead of refused while the daemon
+/// restarts, so that clients retry. Clients must retry because such a container has no fallback
+/// name server.
 fn open_sockets(has_names: bool) -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
     let address = SocketAddr::from((DNS_ADDRESS, SOCKET_PORT));
     let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);

@@ -16,8 +16,9 @@ pub struct ContainerFiles {
     pub home: PathBuf,
     /// Volumes and other mounts. A mount comes before the mounts that are nested in it.
     pub mounts: Vec<Mount>,
-    /// The container's working directory, or `None` once the container has been started. The first
-    /// start creates this directory. As in Docker, users can copy files into it even earlier.
+    /// The container's working directory, or `None` once the container has been started. The
+    /// directory may not exist before the first start. This field lets users copy files into it
+    /// anyway, as in Docker.
     pub workdir: Option<String>,
     /// Whether the root filesystem is read-only.
     pub is_read_only: bool,

@@ -183,8 +183,8 @@ impl ContainerFiles {
     }
 }
 
-/// Returns whether `layer` hides the base layer's file at `path`. This happens if `layer` contains
-/// `path`, or if it has a link or a file in place of a parent directory of `path`.
+/// Returns whether `layer` hides the base layer's file at `path`. The file is hidden if `layer`
+/// contains `path`. It is also hidden if a parent of `path` is a link or a file in `layer`.
 fn has(layer: BorrowedFd<'_>, path: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let found = openat2(layer, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH);

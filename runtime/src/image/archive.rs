@@ -101,12 +101,12 @@ pub(crate) struct ArchiveLimits {
 impl ArchiveLimits {
     /// The default limits.
     ///
-    /// The byte and member limits fit the largest public images (for machine learning), which have
-    /// layers of 5 to 15 GB and about 300,000 files. Harmless data can have a high compression
-    /// ratio: 20 for text, and 1,000 for empty disk images. So the ratio is checked only above 1
-    /// GiB, which every node can store. JSON documents usually have a few KiB, and registries
-    /// accept at most 4 MiB. Docker's builder accepts at most 127 layers, and overlayfs accepts
-    /// 500.
+    /// The byte and member limits are high enough for the largest public images (for machine
+    /// learning). These images have layers of 5 to 15 GB and about 300,000 files. The compression
+    /// ratio is checked only above 1 GiB of unpacked data, because harmless data can have a high
+    /// ratio: 20 for text, and 1,000 for empty disk images. Every node can store 1 GiB. The JSON
+    /// limit is the 4 MiB that registries accept; most documents have a few KiB. The limit of 127
+    /// layers comes from Docker's builder; overlayfs accepts 500.
     pub(crate) const DEFAULT: Self = Self {
         layer_bytes: 20 << 30,
         image_bytes: 40 << 30,
@@ -214,14 +214,14 @@ impl<'a> Budget<'a> {
 const PATH_BYTES_MAX: usize = 4096;
 /// Maximum length of a file name in bytes. *Source:* `NAME_MAX` of the common filesystems.
 const NAME_BYTES_MAX: usize = 255;
-/// Maximum number of directories in a path. Real images have up to about 30. The limit exists
-/// because unpacking keeps one descriptor open per directory in the path, and a process can usually
-/// open only 1,024.
+/// Maximum number of directories in a path. The limit exists because unpacking keeps one file
+/// descriptor open for each of these directories, and a process can usually have only 1,024 open
+/// descriptors. Paths in real images have up to about 30 directories.
 pub(crate) const DEPTH_MAX: usize = 128;
 
-/// A relative path without `..`, so it cannot lead outside its base directory. The root is the
-/// empty path. An archive can have a million paths, so each is stored as one byte string, which
-/// needs less memory than a list of names.
+/// A relative path without `..`, so it cannot lead outside its base directory. The empty path means
+/// the base directory itself. The path is stored as one byte string instead of a list of names.
+/// This saves memory, because an archive can have a million paths.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct MemberPath {
     joined: Vec<u8>,
@@ -270,8 +270,9 @@ impl MemberPath {
         Some(slash.map_or((&b""[..], &self.joined[..]), |at| (&self.joined[..at], &self.joined[at + 1..])))
     }
 
-    /// Returns the key range that covers all paths below this path. For `a`, the range is `a/` to
-    /// `a0`, because `0` follows `/` in ASCII. Must not be called on the root path.
+    /// Returns the range of sorted paths that contains all paths below this path. For the path `a`,
+    /// the range is from `a/` to `a0`, because `0` is the character after `/` in ASCII. Must not be
+    /// called on the root path.
     pub(crate) fn descendants(&self) -> Range<Self> {
         let end = |byte| Self { joined: [&self.joined[..], &[byte]].concat() };
         end(b'/')..end(b'/' + 1)
@@ -315,8 +316,8 @@ pub(crate) enum NameKind<'a> {
     Ignored,
 }
 
-/// Returns the meaning of a file name in a layer. Names with the prefix `.wh.` have a special
-/// meaning. For a whiteout, this function also checks the name of the hidden file.
+/// Classifies a file name in a layer. Names with the prefix `.wh.` have a special meaning. For a
+/// whiteout (deletion marker), this function also validates the name of the file that it hides.
 pub(crate) fn name_kind(name: &[u8]) -> Result<NameKind<'_>, ArchiveRefusal> {
     match name.strip_prefix(b".wh.") {
         None => Ok(NameKind::Plain),

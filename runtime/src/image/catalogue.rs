@@ -220,8 +220,8 @@ impl Catalogue {
         }
     }
 
-    /// Removes unused layers and blobs, except those listed in `kept`. A compressed layer is kept
-    /// while its unpacked layer exists, because it may be the only copy of the original archive.
+    /// Removes unused layers and blobs, except those in `kept`. A compressed layer stays while its
+    /// unpacked layer exists, because the original archive may have no other copy.
     pub(crate) fn remove_unused_content(&mut self, kept: &BTreeMap<Digest, usize>) {
         let entries = || self.images.values().chain(self.removed.values());
         let used = used_layers(entries().map(|entry| &*entry.oci_config));

@@ -212,8 +212,8 @@ fn hint(image: &str, id: &str, is_running: bool) -> &'static str {
 /// Maximum number of characters from an archive that are shown in an error message.
 const SHOWN_CHARS: usize = 200;
 
-/// Makes text from an archive or a registry safe for an error message. Shortens the text and
-/// replaces control characters, which could affect the terminal.
+/// Sanitizes untrusted text from an archive or a registry, so that it can be shown in an error
+/// message. Shortens the text and replaces control characters, which could affect the terminal.
 #[must_use]
 pub fn printable(words: &[u8]) -> String {
     let text = String::from_utf8_lossy(words);
@@ -240,8 +240,8 @@ impl ImageError {
         }
     }
 
-    /// Creates the error for an archive that could not be read. If `source` contains an
-    /// [`ArchiveRefusal`], for example for an exceeded limit, the new error contains this refusal.
+    /// Converts an I/O error from reading an archive to an [`ImageError`]. If `source` wraps an
+    /// [`ArchiveRefusal`], such as an exceeded limit, the result reports that refusal.
     pub(crate) fn input(source: io::Error) -> Self {
         if let Some(refusal) = source.get_ref().and_then(|inner| inner.downcast_ref::<ArchiveRefusal>()) {
             return Self::Archive { refusal: refusal.clone() };

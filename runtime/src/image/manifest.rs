@@ -71,8 +71,8 @@ pub(crate) fn is_blob(path: &MemberPath) -> bool {
 
 impl Descriptor {
     /// Reads the image name from the descriptor's annotations, and returns it in short form. A
-    /// single word such as `web` is treated as a name and not as a tag, because most tools mean a
-    /// name.
+    /// single word such as `web` could be either an image name or a tag. It is treated as an image
+    /// name, because that is how most tools use the annotation.
     ///
     /// # Errors
     /// If the name is invalid.

@@ -26,16 +26,17 @@
 //! - A refused archive does not change the store.
 //!
 //! A crash cannot damage the store. The store writes new content to a temporary directory, syncs
-//! it, and moves it to its final path. Then it replaces the index with one rename. The next start
-//! removes all content that is not in the index. Which containers use an image is recorded only in
-//! memory. So after a restart, the caller must register its containers again ([`ImageStore::pin`],
-//! [`ImageStore::keep_for_container`]) before it removes any image.
+//! it, and moves it to its final path. Then the store replaces the index with one rename. At the
+//! next start, the store removes all content that is not in the index. The store does not save
+//! which containers use an image. So after a restart, the caller must register its containers again
+//! ([`ImageStore::pin`], [`ImageStore::keep_for_container`]) before it removes any image.
 //!
 //! Archives are untrusted. `archive.rs` has the rules and limits for archives, and
-//! `disk/layer_writer.rs` cannot write outside its directory. The manifest is usually at the end of
-//! an archive, so the store unpacks the layers first. Waiting for the manifest would mean writing
-//! the layers to disk twice. After reading the manifest, the store removes the layers that no image
-//! uses. If a layer has a wrong digest, the store refuses the whole archive.
+//! `disk/layer_writer.rs` cannot write outside its directory. The store unpacks each layer as it
+//! arrives, although the manifest usually comes only at the end of the archive. To wait for the
+//! manifest, the store would have to write each layer twice: first packed, then unpacked. After
+//! reading the manifest, the store removes the layers that no image uses. If a layer has a wrong
+//! digest, the store refuses the whole archive.
 //!
 //! Why are layers stored as directories, and not as tar files or disk images? With directories, a
 //! container starts with one mount, and containers share the page cache.

@@ -233,9 +233,9 @@ impl Platform {
         Ok(Self { os, architecture, variant })
     }
 
-    /// Returns how well the image platform `offered` matches this platform. Lower is better, and 0
-    /// is best. Returns `None` if the image cannot run here. An image for an older version of this
-    /// architecture is accepted.
+    /// Returns how well an image's platform (`offered`) matches this platform. Lower is better, and
+    /// 0 is best. Returns `None` if the image cannot run on this platform. An image for an older
+    /// variant of the same architecture can run, for example `arm/v6` on `arm/v7`.
     ///
     /// *Source*: the OCI image specification, "Platform Variants".
     #[must_use]

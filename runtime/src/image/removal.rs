@@ -96,8 +96,9 @@ impl Catalogue {
         }
     }
 
-    /// Returns the images to prune: all images if `all` is set, otherwise only untagged images. An
-    /// untagged parent image is skipped, because it is removed together with its last child.
+    /// Returns the images to prune: all images if `all` is set, otherwise only untagged images. The
+    /// result never includes an untagged image that has child images. Such a parent image is
+    /// removed automatically with its last child.
     pub(crate) fn prunable(&self, all: bool) -> Vec<Digest> {
         let is_prunable = |id: &&Digest| (all && !self.names_of(id).is_empty()) || self.is_dangling(id);
         self.images.keys().filter(is_prunable).cloned().collect()

@@ -1,8 +1,8 @@
 //! Defines the format of log files: records, file names and sizes.
 //!
-//! A record has these fields, in little endian: length of the line (4 bytes), time in Unix
-//! nanoseconds (8), flags (1), the line, and the length again (4). The first versions of Skep
-//! stored the time in milliseconds. A flag in each record shows the unit of the time. Log files are
+//! A record has these little-endian fields: line length (4 bytes), Unix time (8 bytes), flags (1
+//! byte), the line, and the line length again (4 bytes). The time is in nanoseconds, but the first
+//! versions of Skep wrote milliseconds. So a flag in each record shows the time unit. Log files are
 //! numbered, and the oldest files are removed.
 
 use serde::{Deserialize, Serialize};

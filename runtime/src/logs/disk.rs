@@ -20,9 +20,9 @@ pub struct LogWriter {
 }
 
 impl LogWriter {
-    /// Opens the log in `dir`, which must exist. Writing normally continues in the newest file. If
-    /// that file ends with an incomplete record, for example after a power failure, the writer
-    /// starts a new file. The reason is that readers cannot read past an incomplete record.
+    /// Opens the log in `dir`, which must exist. The writer normally appends to the newest file.
+    /// But after a power failure, for example, that file can end with an incomplete record. The
+    /// writer then starts a new file, because readers cannot read past an incomplete record.
     #[must_use]
     pub fn open(dir: &Path, limits: FileLimits) -> Self {
         let number = file_numbers(dir).last().copied().unwrap_or(1);
@@ -184,9 +184,9 @@ fn log_end(dir: &Path, numbers: &[u64]) -> (u64, u64) {
 /// long line count as one line.
 fn tail_start(dir: &Path, numbers: &[u64], query: &LogQuery, newest: (u64, u64)) -> Option<(u64, u64)> {
     let (mut start, mut missing) = (None, query.tail?);
-    // For stdout and for stderr: whether the loop has already seen a record of that stream. If so,
-    // a partial record is an earlier piece of a line that was already counted, because the loop
-    // reads backwards.
+    // Whether the loop has already seen a record of stdout (index 0) or stderr (index 1). The loop
+    // reads backwards, so it sees the last piece of a long line first and counts the line there.
+    // The partial records that it sees next belong to the same line and do not count.
     let mut is_continued = [false; 2];
     for number in numbers.iter().rev() {
         let mut bytes = fs::read(dir.join(codec::file_name(*number))).unwrap_or_default();

@@ -1,8 +1,8 @@
 //! Writes and reads the logs of containers.
 //!
-//! **Log files.** The shim of a container reads the output of the container from two pipes and
-//! writes it to log files. So no line is lost while the daemon is not running. Any number of
-//! readers can read the files at the same time, and each reader gets [`LogLine`] values.
+//! **Log files.** A container's shim reads the container's output from two pipes and writes it to
+//! log files. The daemon is not involved, so no line is lost while the daemon is down. Any number
+//! of readers can read the files at the same time, and each reader gets [`LogLine`] values.
 //!
 //! **Records.** A log file is a sequence of records ([`codec`]). The length of a record is both at
 //! its start and at its end, so that a reader can find the last lines without reading the whole

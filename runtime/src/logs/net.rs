@@ -32,8 +32,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 
 /// Sends log lines to a receiver (syslog or the journal) without blocking. If the receiver is busy,
-/// the lines are queued. To keep the queue small, the caller must wait until it is empty before
-/// calling [`Self::push`] again.
+/// the lines are queued. The caller must wait until the queue is empty before it calls
+/// [`Self::push`] again. This keeps the queue small.
 #[derive(Debug)]
 pub struct LogForwarder {
     config: ReceiverConfig,

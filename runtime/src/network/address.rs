@@ -16,8 +16,8 @@ pub struct Lease {
     pub gateway: Ipv4Addr,
 }
 
-/// Manages the addresses of a subnet. A released address is reused as late as possible, because
-/// other machines may still send packets for the container that had the address.
+/// Allocates the addresses of a subnet. A released address is reused as late as possible, because
+/// other machines may still send packets that are meant for the address's previous container.
 #[derive(Debug)]
 pub(crate) struct AddressPool {
     subnet: Subnet,

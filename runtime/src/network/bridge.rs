@@ -40,8 +40,9 @@ pub(crate) const IPV6_MARK: &str = "; IPv6 forwarding was off";
 pub(crate) struct Bridge {
     /// Name of the bridge, at most 15 bytes.
     pub(crate) name: String,
-    /// The subnets, IPv4 first. Each value also contains the bridge's own address, which containers
-    /// use as their gateway. An overlay network's bridge has no address of its own.
+    /// The subnets, IPv4 first. Each value is the bridge's own address with the subnet's prefix
+    /// length, such as `172.18.0.1/16`. Containers use this address as their gateway. For an
+    /// overlay network, only the subnet matters, because the bridge has no address.
     pub(crate) subnets: Vec<IpNet>,
     /// Whether the bridge belongs to an overlay. The machine then has no address on the bridge, and
     /// does not take part in the overlay's traffic.
@@ -95,8 +96,8 @@ impl Bridge {
     }
 
     /// Returns the MTU of the bridge and its veth pairs. `outside` is the MTU of the machine's
-    /// default route. `current` is an updated MTU for an overlay network. If set, it overrides the
-    /// network's original MTU.
+    /// default route. `current` is the new MTU of an overlay network whose MTU was updated.
+    /// `current` takes precedence over the network's original MTU.
     pub(crate) fn mtu(&self, outside: u32, current: Option<u32>) -> u32 {
         let default = if self.is_overlay { outside.saturating_sub(VXLAN_BYTES) } else { outside };
         let mtu = current.or(self.chosen_mtu).unwrap_or(default);
@@ -149,10 +150,10 @@ pub(crate) fn next_change(
     mtu: u32,
 ) -> Option<BridgeChange> {
     let Some(have) = have else {
-        // By default, a bridge uses the smallest MTU of its ports (1500 without ports). An overlay
-        // needs a fixed MTU, because its VXLAN device copies the value. The MTU becomes fixed only
-        // when it is changed explicitly. So create an overlay's bridge with a wrong MTU, which a
-        // later step corrects.
+        // Create an overlay's bridge with a wrong MTU on purpose. A later step corrects the MTU,
+        // and this explicit change makes the kernel keep the value fixed. Otherwise, the bridge
+        // would use the smallest MTU of its ports (1500 without ports). An overlay needs a fixed
+        // MTU, because its VXLAN device copies the bridge's MTU.
         let first_mtu = mtu.saturating_add(want.is_overlay.into());
         return Some(BridgeChange { action: "create", message: create(want, first_mtu) });
     };
@@ -175,9 +176,10 @@ pub(crate) fn next_change(
     (!have.up).then(|| BridgeChange { action: "switch on", message: link::set_link_up(have.index) })
 }
 
-/// Returns the request that creates the bridge with a fixed MAC address. By default, a bridge uses
-/// the lowest MAC address of its ports, which can change when a container starts or stops. The
-/// other containers would then have stale ARP entries for their gateway until the entries expire.
+/// Returns the request that creates the bridge with a fixed MAC address. Without a fixed address, a
+/// bridge uses the lowest MAC address of its ports. The bridge's MAC address could then change when
+/// a container starts or stops. The other containers would keep the old address of their gateway
+/// until their ARP entries expire.
 fn create(want: &Bridge, mtu: u32) -> Message {
     let info = Attributes::new().text(IFLA_INFO_KIND, "bridge");
     let attributes = Attributes::new()
@@ -250,9 +252,10 @@ pub(crate) fn list_routes() -> Message {
     Message::new(RTM_GETROUTE, 0, &[0; 12], &Attributes::new())
 }
 
-/// Parses the body of a route message, and returns its destination. The destination can be one of
-/// the machine's own addresses, because each has a local route. Ignores prefixes shorter than 8
-/// bits, because VPN programs use them in place of a default route.
+/// Parses the body of a route message, and returns the route's destination. The result can also be
+/// one of the machine's own addresses, because the kernel has a local route for each of them.
+/// Returns `None` for a prefix shorter than 8 bits, because VPN programs use such routes in place
+/// of a default route.
 pub(crate) fn parse_destination(body: &[u8]) -> Option<IpNet> {
     let (head, list) = body.split_at_checked(12)?;
     let net = IpNet::new(from_octets(attribute(list, RTA_DST)?)?, head[1]).ok()?;
@@ -273,9 +276,9 @@ pub(crate) fn from_octets(bytes: &[u8]) -> Option<IpAddr> {
     ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// Creates a request that looks up the route to the Internet. It asks about a single address, to
-/// avoid reading the whole routing table. The address is reserved for documentation (RFC 5737), so
-/// no machine has a special route for it.
+/// Creates a request that looks up the route to the Internet. The request asks for the route to one
+/// address, to avoid reading the whole routing table. This address is reserved for documentation
+/// (RFC 5737). No machine has a special route for it, so the kernel answers with the default route.
 pub(crate) fn default_route() -> Message {
     let attributes = Attributes::new().bytes(RTA_DST, &[192, 0, 2, 1]);
     Message::new(RTM_GETROUTE, 0, &[AF_INET, 32, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], &attributes)

@@ -1,8 +1,8 @@
 //! Finds out from kernel notifications which interfaces have changed.
 //!
-//! Only the interfaces that the notifications mention are read. Each new container causes
-//! notifications, and listing all interfaces would take 50 ms on a machine with a thousand
-//! containers.
+//! The daemon reads only the interfaces that are named in the notifications. Listing all interfaces
+//! each time would be too slow: every new container causes notifications, and one listing takes 50
+//! ms on a machine with a thousand containers.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,11 @@
 //! Deletes stale connections from the kernel's connection tracking.
 //!
-//! NAT rules apply only to the first packet of a connection. If a UDP client keeps its source port,
-//! the kernel treats all its packets as one connection. Such a client would still reach a container
-//! that no longer publishes the port. And if it started before the port was published, it would
-//! never reach a container. So these UDP connections are deleted. TCP connections are kept, because
-//! they end by themselves.
+//! Skep deletes the UDP connections of a port when the port is published or unpublished. The reason
+//! is that NAT rules apply only to the first packet of a connection. If a UDP client keeps its
+//! source port, the kernel treats all its packets as one connection. Such a client would still
+//! reach a container that no longer publishes the port. A client that started sending before the
+//! port was published would never reach the container. TCP connections are kept, because they end
+//! by themselves.
 //!
 //! A connection is also stale if a container opened it while the NAT rules were missing. All its
 //! packets would keep the container's source address, and get no reply. This affects TCP, too.
@@ -52,7 +53,8 @@ pub(crate) struct StaleConnections {
     /// are not forwarded to a container.
     pub(crate) new_ports: Vec<PortKey>,
     /// Subnets whose NAT rules were just restored. A connection from such a subnet is stale if it
-    /// has no NAT and got no reply. After it is deleted, its next packet starts a new connection.
+    /// has no NAT and got no reply. Once the stale connection is deleted, the next packet starts a
+    /// new connection, which uses the restored rules.
     pub(crate) repaired_subnets: Vec<IpNet>,
     /// Addresses of containers that use the fast path. A connection between two of them is stale if
     /// it has no NAT.

@@ -23,9 +23,10 @@ fn setting_path(family: &str, interface: &str, name: &str) -> PathBuf {
     Path::new("/proc/sys/net").join(family).join("conf").join(interface).join(name)
 }
 
-/// Sysctl settings for a container's new network namespace. They are written before interfaces are
-/// added, so that the interfaces inherit them. Changing each interface later would take a global
-/// kernel lock. IPv4 redirects must be disabled for both `default` and `all`.
+/// Sysctl settings for a container's new network namespace. The settings are written before any
+/// interface is added, so that the interfaces inherit them. This avoids changing each interface
+/// later, which would take a global kernel lock. To disable IPv4 redirects, both `default` and
+/// `all` must be set.
 const NAMESPACE_SETTINGS: [(&str, &str, &str, &str); 3] = [
     ("ipv6", "default", "disable_ipv6", "1"),
     ("ipv4", "default", "accept_redirects", "0"),
@@ -61,15 +62,17 @@ pub(super) fn configure_bridge(bridge: &Bridge) -> Result<(), NetworkError> {
     }
 }
 
-/// A bridge's open sysctl files, each paired with the first byte of its last known value. They are
-/// used to detect changes. The files stay open because opening one takes a millisecond with a
-/// thousand containers: the kernel searches the entries of every network namespace.
+/// Detects changes to a bridge's sysctl settings. Holds each setting's open file, together with the
+/// first byte of its last known value. The files stay open, because opening one is slow: the kernel
+/// searches the entries of every network namespace. With a thousand containers, this search takes a
+/// millisecond.
 #[derive(Debug, Default)]
 pub(super) struct WatchedSettings(Vec<(Option<u8>, File)>);
 
 impl WatchedSettings {
-    /// Records the current settings of a bridge, and then writes the correct values. In the
-    /// opposite order, a concurrent change by another program could be recorded as correct.
+    /// Records the current settings of a bridge, and then writes the correct values. The order
+    /// matters. If the values were written first, another program could change one before it is
+    /// recorded, and that change would never be detected.
     pub(super) fn apply(bridge: &Bridge) -> Result<Self, NetworkError> {
         let common = INTERFACE_SETTINGS.iter().map(|(family, name, _)| (*family, *name));
         let names = common.chain([("ipv6", "disable_ipv6"), ("ipv4", "route_localnet")]);
@@ -104,9 +107,10 @@ pub(super) fn is_forwarding_ipv6() -> bool {
     fs::read(setting_path("ipv6", "all", "forwarding")).is_ok_and(|value| value.trim_ascii() == b"1")
 }
 
-/// Enables IPv6 forwarding for the whole machine. First changes `accept_ra` from 1 to 2 on each
-/// interface. Otherwise, the machine would ignore router advertisements and lose its default route.
-/// A repeated call applies this change to new interfaces.
+/// Enables IPv6 forwarding for the whole machine. With forwarding on, an interface whose
+/// `accept_ra` is 1 ignores router advertisements, so the machine would lose its default route. To
+/// prevent this, the function first changes `accept_ra` from 1 to 2 on each interface. Call the
+/// function again to make the same change on new interfaces.
 pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str>) -> Result<(), NetworkError> {
     for path in interfaces.map(|interface| setting_path("ipv6", interface, "accept_ra")) {
         if fs::read(&path).is_ok_and(|value| value.trim_ascii() == b"1") {
@@ -196,8 +200,8 @@ fn used_legacy_programs() -> impl Iterator<Item = &'static str> {
     })
 }
 
-/// Runs a legacy iptables command and returns whether it succeeded. A command that is not installed
-/// counts as a success, because the rules cannot be changed without it.
+/// Runs a legacy iptables command and returns whether it succeeded. Also returns true if the
+/// command is not installed, because Skep then has no way to change the legacy rules.
 fn run_legacy(program: &str, arguments: &[String]) -> io::Result<bool> {
     let status =
         Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();

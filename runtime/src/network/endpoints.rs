@@ -95,9 +95,9 @@ impl EndpointTable {
         self.containers.iter().flat_map(|(id, endpoints)| endpoints.iter().map(move |endpoint| (id, endpoint)))
     }
 
-    /// Adds an endpoint to a container, and chooses its addresses and interface name. `later` lists
-    /// the endpoints that will be added next, so that their requested interface names stay free.
-    /// After an error, nothing is leased.
+    /// Adds an endpoint to a container, and chooses the endpoint's addresses and interface name.
+    /// `later` lists the endpoints that will be added next. This call avoids the interface names
+    /// that those endpoints request. If the call fails, no address stays leased.
     pub(crate) fn lease(
         &mut self,
         id: &ContainerId,

@@ -1,11 +1,11 @@
 //! Adds rules to the machine's own firewall, so that the firewall accepts the traffic of the
 //! bridge.
 //!
-//! A packet is lost if any nftables table drops it, even if another table accepts it. Some
-//! programs, for example Docker, set the FORWARD chain of iptables to drop packets by default. So
-//! our rules must be in this chain. Each of our rules has a comment that identifies it. If another
-//! program flushes the chain, Skep adds the rules again. Skep removes the rules together with the
-//! bridge.
+//! Skep's accept rules must be in the FORWARD chain of iptables, because some programs, such as
+//! Docker, make this chain drop packets by default. A rule in Skep's own table would not help: a
+//! packet is lost if any nftables table drops it, even if another table accepts it. Each of Skep's
+//! rules has a comment that identifies it. If another program flushes the chain, Skep adds the
+//! rules again. Skep removes the rules together with the bridge.
 
 use super::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE};
 use super::netlink::{Attributes, Message};

@@ -1,12 +1,14 @@
 //! Decides which interfaces must be added to a firewalld zone.
 //!
-//! firewalld rejects forwarded packets in its own nftables table, even between two containers on
-//! one bridge. Since version 2.2, other programs cannot change this table. So Skep asks firewalld
-//! to put the interfaces into the zone `trusted`. Skep's own tables still separate the networks.
+//! Skep asks firewalld to put Skep's interfaces into the zone `trusted`. Otherwise, firewalld
+//! rejects forwarded packets, even between two containers on one bridge. Skep cannot add its own
+//! rules to firewalld's nftables table, because firewalld 2.2 and later locks this table against
+//! other programs. Skep's own tables still isolate the networks from each other.
 //!
-//! Skep checks the result in the kernel, because running `firewall-cmd` takes about a second. Two
-//! wildcard names cover almost all interfaces, so a new network needs no `firewall-cmd` call. Skep
-//! does not move an interface that the administrator has put into another zone.
+//! Running `firewall-cmd` takes about a second, so Skep avoids it. To check which interfaces are in
+//! a zone, Skep reads firewalld's rules from the kernel. Skep also adds two wildcard names that
+//! match almost all of its interfaces, so a new network needs no `firewall-cmd` call. Skep does not
+//! move an interface that the administrator has put into another zone.
 
 use std::collections::BTreeSet;
 
@@ -51,8 +53,9 @@ fn field<'a>(expression: &'a [u8], name: &str, kind: u16) -> Option<&'a [u8]> {
     attribute(attribute(expression, NFTA_EXPR_DATA)?, kind)
 }
 
-/// Returns the names and wildcards to add to the firewalld zone for these interfaces. The names of
-/// the mesh devices start with the main bridge's name, so one wildcard covers them all.
+/// Returns the interface names and wildcards that must be added to the firewalld zone for
+/// `interfaces`. One wildcard matches the main bridge and all mesh devices, because the mesh device
+/// names start with the main bridge's name.
 pub(crate) fn zone_names(main_bridge: &str, interfaces: &BTreeSet<String>) -> BTreeSet<String> {
     if interfaces.is_empty() {
         return BTreeSet::new();

@@ -1,18 +1,17 @@
 //! Remembers the original forwarding settings of the machine's interfaces.
 //!
-//! Containers need forwarding on every interface, because answers to containers can arrive at any
+//! Containers need forwarding on every interface, because replies to containers can arrive at any
 //! interface. But a machine that did not forward packets before must not become a router for other
-//! machines. So the global setting `ip_forward` stays off. Instead, Skep enables forwarding for
-//! each interface. Skep's nftables table then drops packets between interfaces that do not belong
-//! to Skep. Frames between two ports of another bridge are not dropped, because the machine does
-//! not route such frames.
+//! machines. So Skep leaves the global setting `ip_forward` off, and enables forwarding for each
+//! interface separately. Skep's nftables table then drops packets between non-Skep interfaces.
+//! Frames within a non-Skep bridge are not dropped, because the machine does not route such frames.
 //!
 //! If `ip_forward` is already on, the operator or another program uses this machine as a router. In
 //! this case, Skep drops no packets between other interfaces.
 //!
-//! The bridge's alias (a free text field) lists the interfaces that already had forwarding enabled.
-//! A restarted daemon, or the command that removes the network, uses this list to restore the old
-//! settings. The kernel removes the alias together with the bridge.
+//! Skep records which interfaces already had forwarding enabled. The list is stored in the alias (a
+//! free text field) of the default network's bridge, so it disappears with that bridge. A restarted
+//! daemon, or the command that removes the network, uses this list to restore the old settings.
 
 use std::collections::BTreeSet;
 

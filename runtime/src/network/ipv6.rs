@@ -1,7 +1,8 @@
 //! Computes the IPv6 addresses of the built-in networks and of the ingress network.
 //!
-//! These are unique local addresses (RFC 4193) that embed the interface's IPv4 address. So they
-//! need no configuration, and each address always maps to the same hardware address.
+//! These are unique local addresses (RFC 4193). Each one is derived from the interface's IPv4
+//! address. So the addresses need no configuration, and each address always maps to the same
+//! hardware address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -33,17 +33,18 @@
 //!   possible.
 //! - Two networks reach each other only through published ports. The machine forwards nothing to or
 //!   from an internal network, and exchanges no packets at all with an overlay network.
-//! - A port is changed with one atomic batch. So a packet goes either to the port's old backends
-//!   (containers) or to its new ones. The batch size does not depend on the number of other ports.
-//!   But the kernel checks all jumps in the table for each batch, which takes about 0.6 us per
-//!   published port.
+//! - One atomic batch applies all changes to a published port. So a packet goes either to the
+//!   port's old backends (containers) or to its new ones. The batch size does not depend on the
+//!   number of other ports. But each batch takes about 0.6 us longer for every published port,
+//!   because the kernel checks all jumps in the table.
 //! - New connections are distributed over the backends by round robin, and never go to an
 //!   unpublished container. Existing TCP connections continue until the container ends. UDP has no
 //!   explicit close, so this component deletes UDP connections when their port is unpublished.
 //! - After a failed call, the published ports are as before: the kernel rejects a batch as a whole,
 //!   and the state in memory is restored.
-//! - Packets from outside reach a container only through a published port, or as replies. A
-//!   container cannot reach 127.0.0.1 of the machine, although `route_localnet` would allow it.
+//! - Packets from outside reach a container only through a published port, or as replies. A rule
+//!   blocks packets from containers to the machine's 127.0.0.1, which the `route_localnet` setting
+//!   would otherwise allow.
 //! - A container can send packets and frames only with its own addresses. The machine accepts no
 //!   routes, redirects or IPv6 addresses from a container.
 //! - The machine forwards packets between non-Skep interfaces only if it did so before Skep
@@ -56,15 +57,16 @@
 //! the tables. Otherwise, the ports of containers that were not restored yet would be removed. The
 //! new daemon recognises bridges and interface pairs by their alias text, and rules by their comments.
 //!
-//! **Periodic checks are fast.** A socket receives link and address changes, and the kernel counts
-//! table changes. While nothing changes, a reconcile needs only four short system calls and reads a
-//! few settings. When containers change, it reads only their interfaces.
+//! **Periodic checks are fast.** The kernel reports link and address changes on a socket, and
+//! counts table changes. So if nothing has changed, a reconcile only makes four short system calls
+//! and reads a few settings. If containers have changed, a reconcile reads only the interfaces of
+//! these containers.
 //!
-//! **Published ports are reserved** by a socket that is bound but does not listen. Users of Docker
-//! expect this: a server that is started later on the same port gets "address already in use".
-//! Without this socket, the server would start but never receive a connection. A port that another
-//! process already uses cannot be published. While the daemon does not run, the ports are not
-//! reserved, but the rules still work.
+//! **Published ports are reserved** by a socket that is bound but does not listen. So a server that
+//! is started later on the same port gets "address already in use", as Docker users expect. Without
+//! this socket, the server would start but never receive a connection. A port that another process
+//! already uses cannot be published. While the daemon is stopped, the ports are not reserved, but
+//! the rules still work.
 //!
 //! **Addresses.** A port answers on all addresses of the machine, or only on one. Two containers
 //! can have the same port number on different addresses. Most containers have no IPv6 address, and
@@ -75,11 +77,12 @@
 //! until the daemon stops. Only endpoints that request an IPv6 address get one. So IPv6 does not
 //! slow down the start of other containers, and a machine without IPv6 never forwards IPv6 packets.
 //!
-//! **Firewalls that drop by default.** With `bridge-nf-call-iptables`, even frames between two
-//! ports of the bridge pass the machine's FORWARD chain. If this chain drops packets, no other
-//! table can accept these packets. So two rules are added to this chain (see `firewall`). No other
-//! chain is changed. If firewalld runs, the bridges are added to one of its zones (see `firewalld`).
-//! An administrator who drops packets in another table must allow the bridge there.
+//! **Firewalls that drop by default.** The machine's FORWARD chain can drop container traffic. With
+//! `bridge-nf-call-iptables`, even frames between two ports of one bridge pass through this chain.
+//! Skep's own table cannot override a drop in another table. So Skep adds two accept rules per
+//! bridge to the FORWARD chain (see `firewall`), and changes no other chain of the firewall. If
+//! firewalld runs, Skep adds the bridges to a firewalld zone (see `firewalld`). An administrator
+//! who drops packets in another table must allow the bridges there.
 //!
 //! **Why not a proxy process for each port?** Such a process needs memory, copies all data, and
 //! hides the client's address. In Skep, only the relay for IPv6 connections has these drawbacks.

@@ -132,9 +132,9 @@ pub(crate) fn switch_on_loopback() -> io::Result<()> {
     Socket::open(Family::Route)?.request(&link::set_link_up(veth::LOOPBACK))
 }
 
-/// Redirects the port `alias` to `port` on a loopback address, in this thread's network namespace.
-/// Does nothing if the alias already exists. If `is_silent` is set, UDP clients get no "connection
-/// refused" error when nothing listens on the port.
+/// Redirects packets for port `alias` to `port`. Both ports are on the loopback address `address`,
+/// in this thread's network namespace. Does nothing if the alias already exists. If `is_silent` is
+/// set, UDP clients get no "connection refused" error when nothing listens on the port.
 pub(crate) fn add_port_alias(address: std::net::Ipv4Addr, alias: u16, port: u16, is_silent: bool) -> io::Result<()> {
     let messages: Vec<_> =
         super::port_alias::messages(address, alias, port, is_silent).into_iter().enumerate().collect();

@@ -1,9 +1,9 @@
 //! Computes an nftables table that makes a port on a loopback address reachable under a second port
 //! number.
 //!
-//! The name server of a container uses this table, because a real socket on 127.0.0.11:53 would
-//! prevent the container from listening on 0.0.0.0:53. The rules change the port in each packet, so
-//! the container's namespace needs no connection tracking:
+//! A container's name server listens on another port, and this table redirects port 53 to it. A
+//! real socket on 127.0.0.11:53 would prevent the container from listening on 0.0.0.0:53. The rules
+//! change the port in each packet, so the container's namespace needs no connection tracking:
 //! ```text
 //! table ip skep-alias {
 //!   chain output { hook output: ip saddr 127.0.0.11 icmp type 3 @th,240,16 61053 @th,240,16 set 53
@@ -13,7 +13,7 @@
 //! }
 //! ```
 //! The checksums of TCP and UDP stay unchanged, because the loopback interface never checks them.
-//! The first rule is optional.
+//! The first rule is left out if UDP clients must not get "connection refused" errors.
 
 use std::net::Ipv4Addr;
 
@@ -85,9 +85,9 @@ fn change_port(
 }
 
 /// Returns the rule that changes the port from `old` back to `new` in ICMP "destination
-/// unreachable" messages. Such a message contains the refused packet with its rewritten port.
-/// Without this rule, the kernel would not find the client's socket, and the client would get no
-/// error.
+/// unreachable" messages. Such a message quotes the refused packet, whose port was already
+/// rewritten. The kernel uses the quoted port to find the client's socket. So without this rule,
+/// the client would not get its "connection refused" error.
 fn report_refusals(address: Ipv4Addr, (old, new): (u16, u16)) -> Message {
     let (icmp, unreachable, internet_checksum, checksum_offset) = (1, 3, 1, 2);
     let list = require(Attributes::new(), SOURCE.0, 4, &address.octets());

@@ -40,8 +40,9 @@ pub struct NetworkSpec {
     pub ipv6: Option<Subnet>,
     /// Whether the network is internal: its containers cannot reach other networks.
     pub is_internal: bool,
-    /// The MTU in bytes. If `None`, the MTU of the machine's default route is used. An overlay
-    /// network subtracts the VXLAN headers from it, until the mesh computes the final MTU.
+    /// The MTU in bytes. If `None`, the MTU of the machine's default route is used, minus the size
+    /// of the VXLAN headers for an overlay network. The mesh later computes the final MTU of an
+    /// overlay network, which overrides this value.
     pub mtu: Option<u32>,
     /// Whether containers reach each other only through published ports.
     pub isolates_containers: bool,

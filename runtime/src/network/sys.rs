@@ -26,12 +26,14 @@ use crate::container::Protocol;
 /// reconcile tries again.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum size of a netlink batch in bytes. 5,000 ports with 10 backends each need a quarter of
-/// this size. The kernel refuses a batch above the limit with the error "message too long".
+/// Maximum size of a netlink batch in bytes. The kernel refuses a larger batch with the error
+/// "message too long". For comparison, a batch for 5,000 ports with 10 backends each needs a
+/// quarter of this size.
 const SEND_BUFFER: usize = 16 << 20;
 
-/// Receive buffer size for notifications in bytes, enough for about a hundred new containers. After
-/// an overflow, the reader must compare the whole state with the kernel.
+/// Size of the receive buffer for kernel notifications, in bytes. The buffer holds the
+/// notifications for about 100 new containers. If it overflows, notifications are lost, and the
+/// reader must read the whole state from the kernel again.
 const NOTIFICATION_BUFFER: usize = 4 << 20;
 
 /// Listen backlog of the relay's IPv6 ports. The kernel caps it at `net.core.somaxconn`.
@@ -149,7 +151,8 @@ pub(super) fn receive(fd: &OwnedFd, buffer: &mut [u8], wait: bool) -> io::Result
 }
 
 /// Binds a socket to a port, so that no other program can use the port. Port 0 means any free port.
-/// Only IPv6 TCP sockets also start to listen, because the relay accepts their connections.
+/// An IPv6 TCP socket also listens, because the relay accepts connections on it. IPv4 sockets never
+/// listen.
 pub(super) fn reserve(protocol: Protocol, address: SocketAddr) -> io::Result<OwnedFd> {
     let (kind, number) = match protocol {
         Protocol::Tcp => (SocketType::STREAM, None),

@@ -27,8 +27,9 @@ pub(crate) const LOOPBACK: u32 = 1;
 /// "File exists".
 pub(crate) const NAME_ATTEMPTS: u8 = 8;
 
-/// The interface group for interfaces that will be removed: "sk" in ASCII. Removing a whole group
-/// takes 15 ms in total. Removing the interfaces one by one would take 15 ms for each interface.
+/// The group number for interfaces that will be removed (the value is "sk" in ASCII). Interfaces
+/// are removed as a group because this is faster: the kernel needs 15 ms for a whole group, and
+/// also 15 ms for a single interface.
 pub(crate) const REMOVAL_GROUP: u32 = 0x736b;
 
 /// Returns a name for the host end: `sk` followed by a hash of the container id, the network and
@@ -116,9 +117,10 @@ pub(crate) fn delete(name: &str) -> Message {
 }
 
 /// Returns the request that connects a veth host end to the bridge, brings it up, and sets its
-/// alias and `group`. The request also disables automatic IPv6 addresses. Otherwise, the host end
-/// would send router solicitations and multicast listener reports to all containers. If the
-/// interface has no IPv6, the kernel refuses this setting, so `has_ipv6` must be false.
+/// alias and `group`. If `has_ipv6` is true, the request also disables automatic IPv6 addresses.
+/// With such an address, the host end would send router solicitations and multicast listener
+/// reports to all containers. Pass `false` if the interface has no IPv6 support, because the kernel
+/// would refuse the setting.
 pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str, has_ipv6: bool) -> Message {
     let quiet = Attributes::new().u8(IFLA_INET6_ADDR_GEN_MODE, IN6_ADDR_GEN_MODE_NONE);
     let families = Attributes::new().nest(AF_INET6, &quiet);

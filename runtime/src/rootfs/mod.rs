@@ -1,15 +1,16 @@
 //! Sets up the root filesystem of a container.
 //!
-//! **Steps.** The container's init process combines the layers of the image with a writable layer,
-//! and makes the result its root with `pivot_root`. Then it runs the [`RootStep`]s that
-//! [`mounts::root_steps`] returns, for example to mount `/proc` and three generated files. The code
-//! for both parts is in [`sys`]. All mounts are in the container's mount namespace, and the kernel
-//! removes them with the container's last process. So nothing on the machine has to be cleaned up.
+//! **Steps.** The container's init process combines the image layers with a writable layer, and
+//! makes the result its root with `pivot_root`. Then it runs the [`RootStep`]s from
+//! [`mounts::root_steps`]. For example, these steps mount `/proc` and generated files such as
+//! `/etc/hosts`. [`sys`] makes the system calls for all of this. The machine needs no cleanup,
+//! because all mounts are in the container's mount namespace. The kernel removes them when the
+//! container's last process exits.
 //!
-//! **Images are untrusted.** `/etc` or `/proc` of an image can be a symbolic link to any path.
-//! Therefore each [`RootStep`] runs after `pivot_root`, when every path is inside the container.
-//! The generated files are opened before `pivot_root`, and mounted through their descriptors
-//! afterwards.
+//! **Images are untrusted.** In an image, `/etc` or `/proc` can be a symlink to any path. Each
+//! [`RootStep`] therefore runs after `pivot_root`, when a symlink can no longer lead out of the
+//! container. The generated files are opened before `pivot_root`, and mounted through their
+//! descriptors afterwards.
 //!
 //! **Mounts that users request** are described by [`crate::container::Mount`]. [`targets`] checks
 //! and sorts these mounts. The sources are on the machine, so they are opened before `pivot_root`.

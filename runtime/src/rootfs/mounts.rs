@@ -209,9 +209,9 @@ const PARAMETERS: [(&str, &str); 2] =
     [("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"), ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")];
 
 /// Kernel parameter that enables IP forwarding in the container. VPN servers require this setting,
-/// but cannot change it from inside the container. The runtime writes it only for containers with
-/// `NET_ADMIN`, because each write waits for a global kernel lock. *Source:* Docker, whose
-/// containers inherit the setting from the host.
+/// but cannot change it from inside the container. Writing the parameter is slow, because it needs
+/// a global kernel lock. So the runtime writes it only for containers with `NET_ADMIN`. *Source:*
+/// Docker, whose containers inherit the setting from the host.
 const FORWARDING: (&str, &str) = ("/proc/sys/net/ipv4/ip_forward", "1");
 
 /// Paths that are made read-only. *Source:* Docker's `ReadonlyPaths`.

@@ -122,9 +122,9 @@ pub fn make_root_readonly() -> io::Result<()> {
     Ok(mount_remount("/", MountFlags::BIND | MountFlags::RDONLY, "")?)
 }
 
-/// Mounts a filesystem on a directory. The mount point must not be a symlink, because later steps
-/// would not protect the link's target. For example, if `/proc` were a link to `/`, the container
-/// could change the machine's kernel parameters.
+/// Mounts a filesystem on a directory. Refuses a mount point that is a symlink. The filesystem
+/// would be mounted at the link's target, where later steps would not protect it. For example, if
+/// `/proc` were a link to `/`, the container could change the machine's kernel parameters.
 fn mount_filesystem(kind: &str, at: &str, options: &str, restrict: MountRestrictions) -> io::Result<()> {
     match fs::symlink_metadata(at) {
         Ok(found) if !found.is_dir() => {
@@ -186,9 +186,9 @@ fn make_readonly(at: &str) -> io::Result<()> {
     }
 }
 
-/// Hides a path. `null` is the path of a null device. Files and directories need different kinds of
-/// mounts, so the file type is checked first. Simply trying both kinds would be slow, because the
-/// kernel waits for all CPUs after a failed mount.
+/// Hides a path. Mounts an empty tmpfs over a directory, and the null device at the path `null`
+/// over a file. Checks the file type first instead of trying both mounts, because a failed mount is
+/// slow: the kernel then waits for all CPUs.
 fn mask(at: &str, null: &str) -> io::Result<()> {
     match fs::symlink_metadata(at) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -214,8 +214,9 @@ pub fn enter_workdir(path: &str, may_create: bool) -> io::Result<()> {
 }
 
 /// Creates a volume's directory if the image lacks it. If the root filesystem is read-only, also
-/// makes the directory a separate, writable mount. This step is skipped for directories on other
-/// filesystems. For example, mounting `/proc` a second time would undo its protection.
+/// bind-mounts the directory onto itself, so that the directory stays writable. A directory outside
+/// the root filesystem gets no bind mount. For example, a second mount of `/proc` would undo the
+/// protection of `/proc`.
 ///
 /// # Errors
 /// If a system call fails, for example because the path is a file.
@@ -249,9 +250,9 @@ pub fn read_text(path: &str, bound: u64) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Opens a regular file in the image. Refuses files on other filesystems. Otherwise, a symlink
-/// could make this privileged process read a file such as the kernel log. Never blocks, even if the
-/// path is a pipe.
+/// Opens a regular file in the image. Refuses files outside the root filesystem, because a symlink
+/// in the image could make this privileged process read, for example, the kernel log. Never blocks,
+/// even if the path is a pipe.
 fn open_regular_file(path: &str) -> Option<fs::File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let resolve = ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;

@@ -114,8 +114,9 @@ pub fn refusal(target: &str, real: &str, is_proc: bool) -> Option<String> {
     })
 }
 
-/// Returns the steps that protect the sensitive paths at or below the resolved mount target `real`.
-/// These steps must run again after a user's mount is attached there.
+/// Returns the steps that protect the sensitive paths at or below `real`, the resolved target of a
+/// user's mount. The user's mount hides the earlier protection, so the caller must run these steps
+/// again after attaching the mount.
 #[must_use]
 pub fn protection_steps(real: &str) -> Vec<super::RootStep> {
     mounts::protection().into_iter().filter(|(at, _)| Path::new(at).starts_with(real)).map(|(_, step)| step).collect()

@@ -3,10 +3,11 @@
 /// The profile for containers that do not specify a profile.
 pub const DEFAULT_PROFILE: &str = "skep-default";
 
-/// The default profile for containers with the `init` option. Their init process is unconfined,
-/// because AppArmor applies profiles only at `execve`, which that process never calls. So this
-/// profile allows signals to unconfined processes. This is safe, because such a container has its
-/// own pid namespace.
+/// The default profile for containers with the `init` option. This profile also allows signals to
+/// unconfined processes, so that the program can signal its init process. The init process is
+/// unconfined because it never calls `execve`, and AppArmor applies a profile only at `execve`. The
+/// extra rule is safe, because the container has its own pid namespace and cannot see the machine's
+/// processes.
 pub const INIT_PROFILE: &str = "skep-default-init";
 
 /// Returns the default profiles in the language of `apparmor_parser`. *Source:* apparmor.d(5).

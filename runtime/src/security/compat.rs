@@ -79,9 +79,10 @@ pub fn call_numbers() -> BTreeMap<&'static str, u32> {
 /// Returns the actions for the calls of 32-bit programs, in ascending order of the call numbers.
 /// Also returns the highest call number that this list contains.
 ///
-/// The filter forbids creating sockets with `socketcall`. This call passes the address family
-/// through a pointer, which the filter cannot follow, so dangerous families could not be blocked.
-/// Since Linux 4.3, programs can use `socket` instead. *Source:* CVE-2026-31431.
+/// The filter forbids creating sockets with `socketcall`, because the filter could not block
+/// dangerous address families in this call. The call passes the family through a pointer, and a
+/// filter cannot follow pointers. Since Linux 4.3, programs can use `socket` instead. *Source:*
+/// CVE-2026-31431.
 #[must_use]
 pub fn actions_by_number(rules: &[(SystemCall, FilterAction)]) -> (Vec<(u32, FilterAction)>, u32) {
     let own = ALLOWED.split_whitespace().map(|name| (name, FilterAction::Allow));

@@ -178,9 +178,9 @@ fn descriptor_path(file: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
-/// Sets an extended attribute on the directory tree `top`. Does nothing if the top directory
-/// already has the value. That directory is changed last, so after an interruption the next call
-/// starts again.
+/// Sets an extended attribute on the directory `top` and everything below it. Does nothing if `top`
+/// already has the value. This shortcut is safe because `top` is changed last: after an interrupted
+/// call, `top` still has the old value.
 fn set_on_tree(top: &OwnedFd, attribute: (&str, &str)) -> Result<(), Errno> {
     let mut value = [0; 1024];
     let length = getxattr(descriptor_path(top), attribute.0, &mut value[..]).unwrap_or(0);
@@ -191,9 +191,9 @@ fn set_on_tree(top: &OwnedFd, attribute: (&str, &str)) -> Result<(), Errno> {
     set_below(top, attribute, 0)
 }
 
-/// Sets the attribute recursively. Another container can change the tree at the same time. So each
-/// file is opened once, without following links or entering other mounts, and is then accessed
-/// through its descriptor.
+/// Sets the attribute recursively. Opens each file once and then uses only its descriptor, because
+/// another container can change the tree at the same time. Never follows symlinks and never enters
+/// other mounts.
 fn set_below(file: &OwnedFd, attribute: (&str, &str), depth: usize) -> Result<(), Errno> {
     if depth < DEPTH_MAX && FileType::from_raw_mode(fstat(file)?.st_mode) == FileType::Directory {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;

@@ -6,9 +6,10 @@
 //! finds the user of the program. [`limits`] has the limits for each process. In the container's
 //! init process, [`sys`] passes the results to the kernel.
 //!
-//! **Custom filters.** [`profile`] compiles a profile in Docker's JSON format to a filter of the
-//! same kind. Such a profile may forbid system calls that the init process needs for its setup. So
-//! the init process loads this filter last, and keeps `CAP_SYS_ADMIN` until then.
+//! **Custom filters.** [`profile`] compiles a profile in Docker's JSON format to a seccomp filter.
+//! The init process loads a custom filter last, because the profile may forbid system calls that
+//! the setup needs. Loading a filter requires `CAP_SYS_ADMIN`, so the init process keeps this
+//! capability until then.
 //!
 //! **Order.** The init process limits the bounding set, loads the filter, changes the user, and
 //! then limits the capability sets. Loading a filter needs `CAP_SYS_ADMIN`, so the filter must be

@@ -258,9 +258,9 @@ fn result_code(action: &str, value: Option<u16>) -> Result<u32, InvalidProfile> 
     })
 }
 
-/// Returns the alternative condition lists of a rule. Normally there is one list, and all its
-/// conditions must match (AND). If two conditions test the same argument, each condition gets its
-/// own list, so one match is enough (OR), as in Docker.
+/// Converts a rule's argument conditions to lists. The rule matches if all conditions in at least
+/// one list match. Normally, all conditions go into one list (AND). If two conditions test the same
+/// argument, every condition gets its own list (OR), as in Docker.
 fn conditions(arguments: &[ProfileArgument]) -> Result<Vec<Vec<ArgumentCondition>>, InvalidProfile> {
     let conditions: Vec<ArgumentCondition> = arguments.iter().map(condition).collect::<Result<_, _>>()?;
     let is_repeated = |c: &ArgumentCondition| conditions.iter().filter(|other| other.index == c.index).count() > 1;

@@ -96,8 +96,9 @@ pub fn filter(capabilities: CapabilitySet) -> Vec<FilterInstruction> {
 /// Returns a shorter, equivalent program by merging duplicate return instructions. The kernel
 /// compiles the filter at each container start, and a shorter filter compiles faster.
 fn share_returns(program: &[FilterInstruction]) -> Vec<FilterInstruction> {
-    // `reach[i]` is the highest position to which instruction `i` can be moved. The limit exists
-    // because other instructions jump or fall through to `i`, and their range is limited.
+    // `reach[i]` is the highest position to which instruction `i` can be moved. Every instruction
+    // that leads to `i` must still reach it. A conditional jump can skip at most 255 instructions,
+    // and an instruction that falls through can skip none.
     let mut reach = vec![usize::MAX; program.len()];
     for (at, i) in program.iter().enumerate() {
         let (skips, skip_max) = match i.code {

@@ -15,8 +15,9 @@ pub const DISABLE: &str = "disable";
 const CATEGORIES: u16 = 1024;
 
 /// Number of MCS categories per container. The categories are derived from the container id, so
-/// they need no allocator and survive restarts. The usual number is two, but then 1,000 containers
-/// would probably have a collision. With four, the probability is 0.001 %.
+/// they need no allocator and survive restarts. However, two containers can get the same categories
+/// by chance. With the usual two categories, this is likely among 1,000 containers. With four, the
+/// probability is 0.001 %.
 const CATEGORIES_PER_CONTAINER: usize = 4;
 
 /// The level without categories. All containers can use files with this level.

@@ -1,7 +1,8 @@
 //! Lists the system calls that a container may use. The list comes from Docker's default profile.
 //!
-//! All other calls fail with `EPERM`. Calls that are newer than this list fail with `ENOSYS`, so
-//! that programs fall back to older calls. io_uring is not allowed, as in Docker since version 25.
+//! A call that is not in the list fails with `EPERM`. If the call is newer than the list, it fails
+//! with `ENOSYS` instead, so that programs fall back to older calls. io_uring is not allowed, as in
+//! Docker since version 25.
 
 use libc::c_long;
 

@@ -7,8 +7,9 @@ pub struct UserIds {
     pub uid: u32,
     /// Group id.
     pub gid: u32,
-    /// Supplementary groups. The main group is listed here too, so that a program cannot drop it
-    /// and then open files that deny access to that group. *Source:* CVE-2022-36109.
+    /// Supplementary groups, including the main group. Otherwise, a program could leave its main
+    /// group by changing its group id. It could then open files that deny access to that group.
+    /// *Source:* CVE-2022-36109.
     pub groups: Vec<u32>,
     /// Home directory, for the variable `HOME`.
     pub home: String,
@@ -59,9 +60,10 @@ struct GroupLine<'a> {
 /// Finds the ids for `wanted`, which has the form `user[:group]` with names or numbers. An empty
 /// user name means root.
 ///
-/// A number is always treated as an id, even if the files do not list it. If `/etc/passwd` has no
-/// line for the user, the group is 0 and the home directory is `/`. If `wanted` contains a group,
-/// the user's supplementary groups are ignored. *Source:* Docker's `--user`.
+/// A number is always treated as an id, even if `/etc/passwd` or `/etc/group` does not list it. If
+/// `/etc/passwd` has no line for the user, the group is 0 and the home directory is `/`. If
+/// `wanted` contains a group, the user's supplementary groups are ignored. *Source:* Docker's
+/// `--user`.
 ///
 /// # Errors
 /// If the files do not contain the name, or if an id is too large.

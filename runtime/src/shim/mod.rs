@@ -2,11 +2,11 @@
 //! to run when the daemon ends.
 //!
 //! **Processes.** The shim clones the container's init process, writes the container's output to
-//! log files, waits until the container ends, and stores the exit code. Shims are forked on request
-//! by the fork server, a single-threaded process of our own binary (`skep shim`) without an async
-//! runtime. The daemon does not fork the shims itself, because it has many threads and a large
-//! address space. It also does not execute the binary again for each shim. That would double the
-//! time to create a container, and the shims would share less memory.
+//! log files, waits until the container ends, and stores the exit code. The fork server forks each
+//! shim at the daemon's request. The fork server is a single-threaded process of our own binary
+//! (`skep shim`) without an async runtime. The daemon does not fork the shims itself, because the
+//! daemon has many threads and a large address space. Executing the binary again for each shim
+//! would double the time to create a container, and the shims would share less memory.
 //!
 //! **Configuration.** The daemon sends the [`protocol::ShimConfig`] as the first message on the
 //! connection. The shim then creates the cgroups, and waits for [`protocol::DIRECTORIES_READY`].
@@ -24,13 +24,13 @@
 //! shim process is `skep:shim`, and its working directory is the run directory of the container.
 //!
 //! **Start.** [`stages`] lists the steps of the init process, in order and with reasons. The init
-//! process stops before it executes the program and waits for the start request. After this
-//! request, only `execve` is left, so that the start is fast.
+//! process runs these steps in advance, and then waits for the start request. So the start is fast:
+//! after the request, the init process only has to call `execve`.
 //!
-//! **Streams.** The shim reads the output of the program, writes the output to the container log,
-//! and copies the output to each attached client. A client gives the shim the write end of a pipe.
-//! The program waits for slow clients, as in Docker. A client writes the standard input directly to
-//! the pipe or the terminal of the program.
+//! **Streams.** The shim reads the program's output, writes it to the container log, and copies it
+//! to each attached client. To receive the output, a client gives the shim the write end of a pipe.
+//! If a client reads slowly, the program blocks, as in Docker. Standard input does not pass through
+//! the shim: a client writes directly to the program's pipe or terminal.
 //!
 //! **Exec programs** (`docker exec`) need two processes. The first process is the helper. The
 //! helper is not in the container's pid namespace, so the container cannot see it. The helper runs
@@ -55,9 +55,9 @@
 //!   daemon also kills the init process, because a program that has changed its user no longer gets
 //!   the parent death signal.
 //!
-//! **Why is the daemon not the parent of the containers?** All containers would end with the
-//! daemon. **Why not one shim for many containers?** If this shim failed, all its containers would
-//! end.
+//! **Why is the daemon not the parent of the containers?** All containers would stop when the
+//! daemon exits. **Why not one shim for many containers?** A crash of that shim would stop all its
+//! containers.
 //!
 //! **Options.** [`options`] defines rarely used options. The steps for an option run only if the
 //! container uses the option, so other containers start faster.

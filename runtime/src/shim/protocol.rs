@@ -210,9 +210,9 @@ pub enum ShimReply {
     Ended(i32),
 }
 
-/// A message from a new process of the container to the shim. Each message is one datagram. There
-/// is no message for a successful start. Instead, `execve` closes the connection, and no failure is
-/// reported before that.
+/// A message from a new process of the container to the shim. Each message is one datagram. A
+/// successful start has no message. The shim assumes success if the connection closes without a
+/// `Failed` message, because `execve` closes the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InitReport {
     /// The process waits for the start request, which is the datagram [`START`].

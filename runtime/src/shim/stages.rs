@@ -1,6 +1,6 @@
-//! Lists the steps that the container's init process runs before it executes the program. An exec
-//! program is an additional program that a user starts with `docker exec`. The process of an exec
-//! program runs some of these steps, too.
+//! Lists the steps that a container's init process runs before it executes the container's program.
+//! Some of these steps also run for an *exec program*, which is an additional program that a user
+//! starts with `docker exec`.
 
 /// One step of the init process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,9 +16,9 @@ pub enum InitStage {
     /// Sets the parent death signal: the kernel then kills this process when the shim ends. This
     /// comes before all slow steps, so that the process never continues without its shim.
     SetDeathSignal,
-    /// Chooses the AppArmor profile or the SELinux label that `execve` applies. This comes before
-    /// `pivot_root`, because a container could replace the files of its own `/proc`. *Source:*
-    /// CVE-2019-16884.
+    /// Chooses the AppArmor profile or the SELinux label that `execve` applies. This step writes to
+    /// a file in `/proc`. It comes before `pivot_root`, because a malicious container could replace
+    /// that file in the container's own `/proc`. *Source:* CVE-2019-16884.
     ChooseProfile,
     /// Joins the namespaces of other containers. This step needs the machine's `/proc`, so it comes
     /// before `pivot_root`.
@@ -39,12 +39,12 @@ pub enum InitStage {
     /// because the files are in the new root. It comes before `ChangeUser`, because the files may
     /// be readable only by root.
     FindUser,
-    /// Sets the standard streams. Makes the user the owner of the pipes, so that the program can
-    /// open `/dev/stdout`. Also opens the terminal or `/dev/null` of the container, so this step
-    /// must come after the devices are created.
+    /// Sets up the standard streams. Makes the program's user the owner of the pipes, so that the
+    /// program can open `/dev/stdout`. This step comes after the devices are created, because it
+    /// opens the container's terminal or `/dev/null`.
     PrepareStreams,
-    /// Attaches the user's mounts. A mount can replace the container's files and devices with files
-    /// that another container controls. So all steps that use these files come earlier.
+    /// Attaches the user's mounts. This step comes after all steps that use the container's files
+    /// and devices, because a mount could replace them with files that another container controls.
     AttachMounts,
     /// Creates the image's volumes.
     CreateVolumes,
@@ -186,8 +186,8 @@ pub fn candidates(program: &str, path: &str) -> Vec<String> {
 }
 
 /// Returns the error text for a failed `execve`, and the exit code that a shell would return.
-/// `found` is true if the program file exists. In that case, the error "not found" means that the
-/// program's interpreter or loader is missing.
+/// `found` is true if the program file exists. If the file exists but `errno` says "not found", the
+/// missing file is the program's interpreter or loader.
 #[must_use]
 pub fn exec_failure(program: &str, errno: i32, found: bool) -> (String, i32) {
     let missing = matches!(errno, libc::ENOENT | libc::ENOTDIR);

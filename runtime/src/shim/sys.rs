@@ -23,8 +23,8 @@ pub enum Cloned {
     Parent(u32, OwnedFd),
 }
 
-/// Clones the calling process. The child starts in new namespaces, and in the v2 cgroup `group` if
-/// this is given. `namespaces` contains the flags of clone(2).
+/// Clones the calling process. The child starts in new namespaces, which `namespaces` selects with
+/// clone(2) flags. If `group` is set, the child starts in that v2 cgroup.
 ///
 /// # Errors
 /// If a system call fails.
@@ -85,9 +85,9 @@ fn clone(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
     }
 }
 
-/// Reaps one ended child process, and returns its id and its exit code. If a signal ended the
-/// child, the code is 128 plus the signal number. Returns `None` if no child has ended. The process
-/// with the id `kept` is never reaped. If it is the ended child, the result is `None` too.
+/// Reaps one child process that has exited, and returns its pid and exit code. If a signal killed
+/// the child, the code is 128 plus the signal number. Returns `None` if no child has exited. If the
+/// exited child has the pid `kept`, returns `None` and does not reap the child.
 ///
 /// This function uses libc, because the safe wrappers cannot return the id of a child that was
 /// killed by a real-time signal.
@@ -168,9 +168,9 @@ pub fn reset_signals() {
     unsafe { libc::sigprocmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut()) };
 }
 
-/// Sets the disposition of a signal. libc reserves two signals and refuses to change them, so the
-/// raw system call is used. These two signals might be ignored in the daemon, and a container must
-/// not inherit that setting.
+/// Sets how a signal is handled. Uses the raw system call, because libc reserves two signals and
+/// refuses to change them. These two signals must be reset too: the daemon might ignore them, and a
+/// container must not inherit that setting.
 fn set_disposition(number: i32, disposition: libc::sighandler_t) {
     // The kernel's `sigaction`: handler, flags, restorer and mask. Only the handler is set.
     let action: [libc::sighandler_t; 4] = [disposition, 0, 0, 0];
@@ -188,8 +188,8 @@ pub fn close_on_exec() {
 }
 
 /// Closes all descriptors except the standard streams and `kept`. The caller must not own any other
-/// `File` or `OwnedFd`. Its descriptor number could be reused, and dropping it would then close an
-/// unrelated file.
+/// `File` or `OwnedFd`, because such an object would close its descriptor again when it is dropped.
+/// By then, the descriptor number could belong to an unrelated file.
 pub fn close_all_except(kept: &OwnedFd) {
     let kept = kept.as_fd().as_raw_fd().cast_unsigned();
     for (first, last) in [(3, kept.saturating_sub(1)), (kept + 1, libc::c_uint::MAX)] {

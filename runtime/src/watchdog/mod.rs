@@ -11,11 +11,12 @@
 //!
 //! **In the shim.** The shim sets one timer and reads the file only when the timer expires. If the
 //! shim cannot read the file, it stops the container. After the shim has sent the stop signal, a
-//! later refresh does not cancel the stop. If the shim notices the timeout late, it shortens the
-//! grace period.
+//! later refresh does not cancel the stop. If the shim sends the stop signal late, it shortens the
+//! grace period, so that the container is still killed on time.
 //!
-//! **Why a file and not a message to each shim?** One write refreshes all watchdogs, a shim that
-//! hangs does not delay the daemon, and the next daemon can read the time of the last refresh.
+//! **Why a file and not a message to each shim?** With a file, one write refreshes all watchdogs. A
+//! shim that hangs cannot delay the daemon. After a restart, the daemon can read the time of the
+//! last refresh.
 //!
 //! To learn more, read `policy.rs` first, then `runtime/src/shim/run/watchdog.rs`, which runs the
 //! timer.

@@ -102,7 +102,7 @@ fn container_with_a_suspended_shim_can_be_removed() {
 }
 
 /// Simulates a daemon that is killed just after it has started a shim, before the shim's state file
-/// exists. Another program with the same process name takes the place of the shim.
+/// exists. The test uses `sleep` as a fake shim, and gives it the process name of a real shim.
 fn restarted_daemon_kills_a_shim_without_a_state_file() {
     with_env(async |env| {
         drop(env.open().await);

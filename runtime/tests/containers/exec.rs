@@ -150,8 +150,8 @@ fn exec_has_the_restrictions_of_the_container() {
     });
 }
 
-/// With `SYS_PTRACE`, a program in the container can control every visible process. So the test
-/// checks the privileges of all visible processes while exec programs start.
+/// Checks the privileges of every process that the container can see while exec programs start. A
+/// container with `SYS_PTRACE` can take control of any such process.
 fn exec_exposes_no_privileged_process_to_the_container() {
     with_env(async |env| {
         let runtime = env.open().await;

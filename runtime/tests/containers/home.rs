@@ -25,8 +25,8 @@ fn new_container_reuses_the_files_in_its_home_directory() {
             "echo first >> /file; busybox chmod 700 /; busybox rm /etc/noexec; busybox mv /tmp /moved; sync; echo one";
         let (exit, _) = run(&runtime, "a", with(script)).await;
         assert_eq!(exit.code, 0);
-        // The `incompat` directory must not exist. Only a volatile overlay creates it, and it would
-        // prevent the kernel from mounting the overlay again after a crash.
+        // The overlay must not be mounted with `volatile`. That option creates the `incompat`
+        // directory, which prevents the kernel from mounting the overlay again after a crash.
         assert!(!home.join("work/work/incompat").exists() && home.join("work/work").exists());
         runtime.remove(&id("a")).await.unwrap();
         assert!(home.join("upper/file").exists());

@@ -54,8 +54,8 @@ fn cpu_limit_is_written_to_the_cgroup() {
     });
 }
 
-/// Returns the content of a cgroup file of container `a`. `files` contains the file names for
-/// cgroup v1 and v2. Returns `None` if this machine has neither file.
+/// Reads a cgroup file of the container named "a". `files` contains the file's name in cgroup v1
+/// and its name in cgroup v2. Returns `None` if this machine has neither file.
 fn setting(env: &TestEnv, files: [&str; 2]) -> Option<String> {
     let trees = cgroup::mounted().unwrap();
     let texts = trees.iter().filter_map(|tree| {

@@ -139,8 +139,9 @@ fn containers_can_share_a_pid_namespace() {
     });
 }
 
-/// In this test, the second container is created but not started. Its init process therefore still
-/// holds descriptors from the runtime. *Source:* CVE-2016-9962.
+/// The second container is created but not started, so its init process still holds descriptors
+/// from the runtime. The first container must not be able to access these descriptors. *Source:*
+/// CVE-2016-9962.
 fn shared_pid_namespace_does_not_expose_runtime_descriptors() {
     with_env(async |env| {
         let runtime = env.open().await;

@@ -103,8 +103,8 @@ fn only_a_running_container_can_be_paused() {
     });
 }
 
-/// Every v2 cgroup can suspend its processes, without an extra controller. So this test also works
-/// on machines where the runtime uses cgroup v1 to suspend containers.
+/// This test also works on machines where the runtime suspends containers with cgroup v1, because a
+/// v2 cgroup needs no controller to suspend its processes.
 fn cgroup_v2_can_suspend_its_processes() {
     let trees = cgroup::mounted().unwrap();
     let Some(tree) = trees.iter().find(|tree| tree.version == Version::V2) else {

@@ -168,8 +168,9 @@ fn protection_of_system_paths_can_be_switched_off() {
     });
 }
 
-/// Returns the limit that a container actually gets if the default limit is `default`. The result
-/// can be lower, because without `CAP_SYS_RESOURCE` the runtime cannot exceed its own hard limit.
+/// Returns the resource limit that a container actually gets. This is normally `default`. The limit
+/// can be lower if the runtime lacks `CAP_SYS_RESOURCE`, because the runtime then cannot exceed its
+/// own hard limit.
 fn highest(resource: Resource, default: u64) -> String {
     let (soft, hard) = getrlimit(resource).unwrap();
     let limit = if setrlimit(resource, soft, default.max(hard)).is_ok() { default } else { hard };

@@ -24,9 +24,9 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 static COUNTER: AtomicU32 = AtomicU32::new(0);
 
-/// Returns `count`, or a tenth of `count` if `SKEP_TEST_EMULATED` is set. The tests in the virtual
-/// machine set this variable. They need fewer repetitions, because they only check that each
-/// operation works with cgroup v2.
+/// Returns the number of repetitions for a test: `count`, or a tenth of `count` if
+/// `SKEP_TEST_EMULATED` is set. This variable is set in the virtual machine. Fewer repetitions are
+/// enough there, because the only goal is to check that each operation works with cgroup v2.
 pub(crate) fn scaled(count: usize) -> usize {
     if std::env::var_os("SKEP_TEST_EMULATED").is_some() { count / 10 } else { count }
 }

@@ -70,8 +70,8 @@ fn usage_of_a_container_is_measured() {
     });
 }
 
-/// Returns a very high limit for the disk that contains `dir`. Returns `None` if `dir` is not
-/// directly on a disk, because the kernel refuses limits for partitions.
+/// Returns a very high write rate limit for the disk that contains `dir`. Returns `None` if `dir`
+/// is on a partition or not on a block device, because the kernel can limit only whole disks.
 fn disk_limit(dir: &Path) -> Option<BlockLimit> {
     let number = dir.metadata().unwrap().dev();
     let about = format!("/sys/dev/block/{}:{}", major(number), minor(number));

@@ -164,8 +164,9 @@ impl Machine {
         self.wait_until_idle();
     }
 
-    /// Retries until the kernel has the desired state. An attempt can fail if another test has just
-    /// forked, because the child keeps this process's old sockets open until it calls `exec`.
+    /// Applies the mesh's desired state to the kernel, and retries until this succeeds. An attempt
+    /// can fail if another test has just forked, because the child process keeps the old sockets of
+    /// this test open until it calls `exec`.
     pub(crate) fn wait_until_idle(&self) {
         self.namespace.inside(|| {
             wait_for("the desired state", || self.mesh.apply().inspect_err(|error| println!("{error:?}")).is_ok())

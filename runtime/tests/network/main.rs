@@ -206,7 +206,8 @@ fn damaged_network_configuration_is_repaired() {
         run(damage);
         network.reconcile().unwrap();
         // Retry, because the first new connections may fail. When a bridge loses its address, the
-        // kernel asynchronously deletes all connections that are masqueraded with that address.
+        // kernel deletes all connections that use this address for NAT. The deletion is
+        // asynchronous, so it can also affect new connections.
         wait_for(damage, || count_answers(LOCALHOST, 8080, 10) == [5, 5]);
         assert_eq!(run("cat /proc/sys/net/ipv4/conf/sktest0/forwarding"), "1\n");
     }

@@ -1,5 +1,5 @@
-//! Simulates machines with network namespaces. Each test runs in a new namespace, which is the test
-//! machine. Containers and neighbour machines have other namespaces.
+//! Simulates machines with network namespaces. Each test runs in a new namespace, called the *test
+//! machine*. Each container and each neighbour machine gets its own namespace.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -39,9 +39,9 @@ pub(crate) fn enter_test_machine() -> bool {
     enter_namespace()
 }
 
-/// Does the same as [`enter_test_machine`], but no other test runs at the same time. Use this if a
-/// port must be free immediately after its socket is closed. Otherwise, another test could fork a
-/// process that keeps the socket open for a moment.
+/// Like [`enter_test_machine`], but also prevents other tests from running at the same time. Use
+/// this if a port must be free immediately after its socket is closed. A concurrent test could fork
+/// a process that inherits the socket and keeps the port in use for a moment.
 pub(crate) fn enter_test_machine_alone() -> bool {
     GUARD.set(None);
     GUARD.set(Some(Box::new(TESTS.write().unwrap_or_else(PoisonError::into_inner))));
@@ -127,8 +127,8 @@ impl Netns {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
-    /// Creates the neighbour machine 192.168.77.2. The neighbour is connected to this machine,
-    /// which has the address 192.168.77.1 and is the gateway of the neighbour.
+    /// Creates a neighbour machine with the address 192.168.77.2, and connects it to the test
+    /// machine. The test machine has the address 192.168.77.1 and is the neighbour's gateway.
     pub(crate) fn outside() -> Self {
         Self::neighbour(77)
     }

@@ -1,12 +1,11 @@
 //! The format of a backup file: a header, then encrypted frames.
 //!
-//! The header contains the format version, the key derivation parameters and a key check value. The
-//! check value distinguishes a wrong key from a corrupt file.
+//! The header contains the format version, the key derivation parameters and a key check value.
+//! With the check value, the reader can tell whether the key is wrong or the file is corrupt.
 //!
-//! Each frame is encrypted with AES-256-GCM, and each file has its own key. The nonce is the frame
-//! number. The encryption of each frame also authenticates the file header. A flag marks the last
-//! frame. Together, these measures let the reader detect every changed, missing, repeated or
-//! reordered frame.
+//! The reader can detect every changed, missing, repeated or reordered frame. Each frame is
+//! encrypted with AES-256-GCM, and each file has its own key. The nonce is the frame number. The
+//! authentication tag of each frame also protects the file header. A flag marks the last frame.
 
 use std::io::{ErrorKind, Read, Write};
 

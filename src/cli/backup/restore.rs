@@ -77,8 +77,8 @@ pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result
     Ok(Exit::Done)
 }
 
-/// Reads the whole backup file and sends its parts to the daemon. If the daemon stops receiving,
-/// this function still returns `Ok`. The daemon's response then contains the error.
+/// Reads the whole backup file and sends its parts to the daemon. Returns `Ok` even if the daemon
+/// stops receiving, because the caller gets that error from the daemon's response.
 fn send(
     mut reader: FrameReader<BufReader<File>>,
     out: &mpsc::Sender<pb::SwarmRestoreRequest>,

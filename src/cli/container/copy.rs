@@ -250,7 +250,8 @@ async fn copy_in(
     let (body, sent) = archive_body(move |writer| pack(writer, &source, &name, follows));
     match client.call(request(&dir).body("application/x-tar", body)).await {
         // An error without an HTTP status means that the request was interrupted. The usual cause
-        // is an unreadable local file, so report any error from packing the archive first.
+        // is that a local file could not be read into the archive. So if packing the archive has
+        // failed, report that error instead.
         Err(error) if status(&error).is_none() => sent.finish().await.and(Err(error)),
         Err(error) => Err(error),
         Ok(()) => sent.finish().await,

@@ -128,9 +128,9 @@ pub(super) async fn run(client: &DockerClient, flags: &ExecFlags) -> anyhow::Res
     }
 }
 
-/// Returns the program's exit code. Call this after the daemon has closed the connection. If
-/// `has_terminal` is set, a program that is still running is not an error, because the user may
-/// have detached.
+/// Returns the program's exit code. Call this after the daemon has closed the connection. Fails if
+/// the program is still running and has no terminal. With a terminal, this is not an error, because
+/// the user may have detached from the program.
 async fn exit_code(client: &DockerClient, id: &str, has_terminal: bool) -> anyhow::Result<Exit> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]

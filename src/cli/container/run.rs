@@ -112,8 +112,8 @@ struct TerminalSession<'a> {
 }
 
 impl<'a> TerminalSession<'a> {
-    /// Returns the settings for an existing container. Standard output and standard error are
-    /// always connected. Standard input is connected only if the user asks for it and the container
+    /// Creates a session for an existing container. Standard output and standard error are always
+    /// connected. Standard input is connected only if the user asks for it and the container
     /// accepts input.
     ///
     /// # Errors

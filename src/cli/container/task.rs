@@ -9,8 +9,8 @@ use crate::cli::docker::error::status;
 use crate::cli::docker::tunnel::TaskTunnel;
 use crate::cli::docker::{ApiRequest, DockerClient};
 
-/// Returns a tunnel to the task's node if the user named a task instead of a local container. In
-/// that case, also replaces the task name in `action` with the id of the task's container.
+/// Returns a tunnel to a task's node if the container argument in `action` is the name of a task.
+/// In that case, also replaces the argument with the id of the task's container.
 ///
 /// # Errors
 /// If the service exists but has no such task, or if the managers do not answer.
@@ -44,8 +44,8 @@ pub(super) async fn redirect(
         argument.replace_range(..length, &id);
         return Ok(None);
     }
-    // Members of the group `docker` cannot open the main socket, so this connection can fail. In
-    // that case, treat the argument as the name of a local container.
+    // This connection can fail, because membership in the `docker` group gives no access to the
+    // daemon's main socket. In that case, treat the argument as the name of a local container.
     let Ok(daemon) = Daemon::connect(&client.main_socket().display().to_string()).await else { return Ok(None) };
     let Some(tunnel) = TaskTunnel::find(daemon.tunnels(), name, purpose).await? else { return Ok(None) };
     argument.replace_range(..length, &tunnel.container());

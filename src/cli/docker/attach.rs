@@ -119,9 +119,8 @@ async fn follow_size(client: &DockerClient, settings: &AttachSettings) -> Infall
     }
 }
 
-/// The most recent keys that the user has pressed. The daemon closes the connection when it reads
-/// the detach keys. The client checks for these keys too, to distinguish a detach from a program
-/// exit.
+/// The most recent keys that the user has pressed. The client uses them to find out why the daemon
+/// closed the connection: either the user pressed the detach keys, or the program exited.
 #[derive(Debug)]
 struct LastKeys {
     detach: Vec<u8>,

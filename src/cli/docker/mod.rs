@@ -7,11 +7,12 @@
 //! the terminal with a program in a container, with the help of [`terminal`] and [`signals`].
 //!
 //! *Invariants*: Each call has its own connection, because some calls upgrade the connection to a
-//! raw stream. When a command ends, it restores the settings of the terminal. Only SIGKILL prevents
-//! this.
+//! raw stream. A command always restores the terminal settings when it ends, unless it is killed
+//! with SIGKILL.
 //!
-//! *Why not the types of the crate `skep_docker`?* They contain all fields that any client can send
-//! or read. A command needs only a few fields. So each command has its own small types.
+//! *Why not reuse the API types of the `skep_docker` crate?* Those types contain every field that
+//! any client can send or read, but a command needs only a few fields. So each command defines its
+//! own small types.
 //!
 //! *Where to read next*: [`client`], then [`container`](super::container).
 

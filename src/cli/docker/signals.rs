@@ -44,8 +44,8 @@ impl Signals {
         select_all(waits).await.0
     }
 
-    /// Forwards all signals to `container`. If `container` is `None`, the first signal terminates
-    /// the client. Returns only when the client must exit, with the error to report.
+    /// Forwards all signals to `container`. Returns only when a signal must terminate the client.
+    /// The result is the error to exit with. If `container` is `None`, returns on the first signal.
     pub(super) async fn forward(&mut self, client: &DockerClient, container: Option<&str>) -> anyhow::Error {
         let mut interrupts = 0;
         loop {

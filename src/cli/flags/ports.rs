@@ -8,8 +8,8 @@ use skep_proto::model::{PortConfig, Protocol, PublishMode};
 use crate::cli::error::usage;
 
 /// Parses `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]` or
-/// `published=8080,target=80,protocol=tcp,mode=ingress,address=10.0.0.1,scope=cluster`. Both ports
-/// can be ranges of the same length.
+/// `published=8080,target=80,protocol=tcp,mode=ingress,address=10.0.0.1,scope=cluster`. The
+/// published port and the target port can also be port ranges of equal length.
 ///
 /// # Errors
 /// If the text is not in one of these forms.
@@ -53,9 +53,9 @@ impl PortRemoval {
         })
     }
 
-    /// Returns the error message for a value that matches no published port. A common mistake is to
-    /// give the published port instead of the target port. The message then suggests the right
-    /// value.
+    /// Returns the error message for a `--publish-rm` value that matches no published port. If the
+    /// user gave the published port instead of the target port, which is a common mistake, the
+    /// message suggests the correct value.
     pub(crate) fn not_found_message(&self, there: &[PortConfig]) -> String {
         let meant = there
             .iter()

@@ -9,12 +9,13 @@
 //! [`FormatError`](error::FormatError). They never read the clock, the terminal or the cluster.
 //!
 //! *Invariants*: No input causes a panic. The same values always give the same text. Each row
-//! contains every field that a template can use, and an empty field is `null`. So a missing field
-//! is a mistake in the template, and the error can list the existing fields.
+//! contains every field that a template can use; an empty field is `null`. So if a template uses a
+//! field that is not in the row, the template is wrong. The error message can then list the valid
+//! fields.
 //!
-//! *Why write our own template engine?* Scripts written for Docker use Go's `text/template`. No
-//! crate prints values like Go. Users need only a small part of the language, so the engine is
-//! small.
+//! *Why write our own template engine?* Scripts written for Docker use Go's `text/template`, and no
+//! existing crate prints values in the same way as Go. Our engine is small, because users need only
+//! a small part of the template language.
 //!
 //! *Where to read next*: [`table`] (`ls` and `ps`), [`template`] (the template language),
 //! [`inspect`], [`progress`] (commands that wait), [`words`] (names of states), [`units`],

@@ -75,8 +75,8 @@ pub(super) async fn send(
     }
 }
 
-/// An error from reading the archive. The struct also holds the sender of the upload channel. If
-/// the channel closed, the daemon would treat the partial archive as complete.
+/// An error from reading the archive. The struct holds the sender to keep the upload channel open.
+/// If the channel were closed, the daemon would treat the partial archive as complete.
 struct ReadFailure {
     error: io::Error,
     _sender: Sender<pb::ImageUpload>,

@@ -94,15 +94,16 @@ async fn change_and_wait(
 
 /// Changes the desired role. Returns the node's id and its previous desired role.
 ///
-/// The reply is lost if the leader steps down or stops during the change, for example because it
-/// demotes itself. So each retry fetches the node again to see whether the change was applied.
+/// Each retry fetches the node again, because the previous attempt may have succeeded without a
+/// reply. A reply is lost if the leader steps down or stops during the change, for example when the
+/// leader demotes itself.
 async fn change(daemon: &Daemon, word: &str, role: pb::NodeRole) -> anyhow::Result<(String, pb::NodeRole)> {
     let (mut tries, mut lost, mut before, mut asked) = (1, 0, None, None);
     loop {
         let node = match (get(daemon, word).await, asked.take()) {
             (Ok(entry), _) => entry.node.unwrap_or_default(),
-            // The previous attempt demoted the connected daemon, but the reply was lost. The daemon
-            // now refuses the retry because it is a worker. So the demotion has succeeded.
+            // Treat this error as a success. The previous attempt demoted the connected daemon, but
+            // the reply was lost. The daemon is now a worker, so it refuses the retry.
             (Err(error), Some(asked)) if role == pb::NodeRole::Worker && is_not_a_manager_error(&error) => {
                 return Ok(asked);
             }
@@ -173,8 +174,8 @@ fn is_not_a_manager_error(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Status>().is_some_and(is_not_a_manager)
 }
 
-/// Returns whether the request failed because the daemon is not a manager. The error can also come
-/// from the leader, if a demoted daemon still acts as a manager and forwards the request.
+/// Returns whether the request failed because the daemon is not a manager. A demoted daemon that
+/// still acts as a manager forwards the request, and the leader then returns this error.
 fn is_not_a_manager(status: &Status) -> bool {
     Reason::of(status) == Some(Reason::NotAManager)
 }

@@ -86,8 +86,9 @@ pub(super) async fn read_content(kind: ObjectKind, file: Option<PathBuf>) -> any
     reading.await.with_context(context)?.with_context(context)
 }
 
-/// Reads at most one byte more than the managers' size limit, as a protection against endless
-/// input. The extra byte lets the managers detect that the content is too large.
+/// Reads the content of a config or secret. Stops one byte after the managers' size limit, because
+/// the input could be endless. The extra byte lets the managers detect that the content is too
+/// large.
 fn read(kind: ObjectKind, from: impl Read) -> io::Result<Vec<u8>> {
     let max = match kind {
         ObjectKind::Config | ObjectKind::Network | ObjectKind::Stack => CONFIG_BYTES_MAX,

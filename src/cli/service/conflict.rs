@@ -40,9 +40,9 @@ pub(super) fn conflicting_field(before: &ServiceSpec, mine: &ServiceSpec, theirs
     all.into_iter().find(is_contested).map(|path| path.rsplit('/').next().unwrap_or_default().to_owned())
 }
 
-/// Returns the first field that this command changed (from `before` to `mine`) and a later update
-/// overwrote. Ignores the `ForceUpdate` counter: if a later `--force` overwrites the counter, the
-/// tasks are replaced anyway.
+/// Returns the first field whose new value was overwritten by a later update. Checks only the
+/// fields that this command changed (from `before` to `mine`). Ignores the `ForceUpdate` counter,
+/// because a later `--force` that overwrites the counter also replaces the tasks.
 pub(crate) fn overwritten_field(before: &ServiceSpec, mine: &ServiceSpec, current: &ServiceSpec) -> Option<String> {
     let current = fields(current);
     let is_lost =

@@ -86,11 +86,11 @@ impl ListEdits {
         Ok(missing)
     }
 
-    /// Removes and adds published ports. A new port replaces an old port that has the same
-    /// published number and protocol. If their bind addresses differ, the function fails instead,
-    /// because the user probably wants both ports. As an exception, ports that differ only in the
-    /// IP version are both kept. A new port without a published number replaces only an identical
-    /// port.
+    /// Removes and adds published ports. A new port replaces an old port with the same published
+    /// number and protocol. If the two ports have different bind addresses, the function fails,
+    /// because the user probably wants both ports. However, it keeps both ports if one binds to
+    /// IPv4, the other binds to IPv6, and all other fields are equal. A new port without a
+    /// published number replaces only an identical port.
     fn edit_ports(&self, current: &mut Vec<PortConfig>) -> anyhow::Result<()> {
         let gone = read(&self.publish_rm, PortRemoval::read)?;
         current.retain(|port| !gone.iter().any(|gone| gone.covers(port)));

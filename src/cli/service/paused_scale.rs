@@ -1,8 +1,9 @@
 //! Implements the wait in `service scale` and `service update --replicas` for a service whose
 //! update is paused.
 //!
-//! Such a service cannot converge, because its old tasks keep running. So the command waits only
-//! until the requested number of tasks has run for the monitor time. Both old and new tasks count.
+//! A service with a paused update cannot converge, because its old tasks keep running. So the
+//! command waits only until the requested number of tasks is running, and stays running for the
+//! monitor time. Both old and new tasks count.
 
 use anyhow::bail;
 use skep_proto::pb;

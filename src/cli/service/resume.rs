@@ -30,9 +30,10 @@ struct Position {
 #[derive(Debug)]
 pub(super) struct PrintedLines {
     options: pb::LogOptions,
-    /// Start time of the command, in Unix milliseconds. After an interruption, the log is requested
-    /// without `--tail`, so old lines can arrive that `--tail` would hide. If no line of a task has
-    /// been printed yet, its lines from before the start time are dropped.
+    /// Start time of the command, in Unix milliseconds. It is used to drop old lines that `--tail`
+    /// should hide. Such lines can arrive after an interruption, because the new request does not
+    /// use `--tail`. A line is dropped if it is older than the start time and no line of its task
+    /// has been printed yet.
     started_at: u64,
     newest: u64,
     positions: BTreeMap<SourceKey, Position>,

@@ -43,8 +43,8 @@ pub(crate) struct ServiceSettings {
     /// or 50% (default: 0)
     #[arg(long, value_name = "NUMBER|PERCENT%", value_parser = parse_min_available)]
     min_available: Option<MinAvailable>,
-    /// Whether a task keeps running or stops after a timeout when its node loses contact with the
-    /// managers; stopping prevents an overlap with its replacement (default: keep)
+    /// What a task does when its node loses contact with the managers: keep running, or stop after
+    /// a timeout so that it does not run at the same time as its replacement (default: keep)
     #[arg(long, value_name = "keep|stop-after=DURATION", value_parser = parse_on_disconnect)]
     on_disconnect: Option<OnDisconnect>,
 }

@@ -155,9 +155,9 @@ impl ServiceUpdateFlags {
     /// sets replicas or service labels. Such a command can succeed while an update is paused.
     fn needs_no_new_tasks(&self, before: &ServiceSpec, after: &ServiceSpec) -> bool {
         let has_same_tasks = |a: &ServiceSpec, b: &ServiceSpec| a.task == b.task && a.ports == b.ports;
-        // A flag such as `--image` asks for new tasks even if its value is already in the spec.
-        // Comparing `before` and `after` would miss such a flag. To detect it, also apply the flags
-        // to an empty spec.
+        // Also apply the flags to an empty spec, to detect every flag that asks for new tasks.
+        // Comparing `before` and `after` is not enough: a flag such as `--image` asks for new tasks
+        // even if the spec already has the same value.
         let empty = ServiceSpec { task: TaskSpec::default().into(), ports: Vec::new(), ..before.clone() };
         let mut edited = empty.clone();
         (self.settings.has_replicas() || before != after)

@@ -21,8 +21,8 @@ use crate::daemon::disk::{self, SwarmFile};
 const MANAGER_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Interval at which a manager checks whether its certificate must be renewed. A certificate is
-/// renewed in the last tenth of its lifetime, which is at least six minutes. So one check per
-/// minute is enough.
+/// renewed in the last tenth of its lifetime. This renewal window is at least six minutes long, so
+/// one check per minute is enough.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Membership {
@@ -144,8 +144,9 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns the manager settings for this node, and the latest known cluster epoch. The node may
-    /// join only managers of that epoch. Fails if no such manager has been found yet.
+    /// Returns the settings that this node needs to become a manager, and the latest known cluster
+    /// epoch. The node may join only managers that are in this epoch. Fails if the node has not
+    /// found such a manager yet.
     async fn manager_settings(
         &self,
         swarm: SwarmFile,

@@ -1,10 +1,10 @@
 //! Autolock: keeps the keys of a manager encrypted, so that the manager needs the unlock key after
 //! a restart.
 //!
-//! The keys are the node's TLS key, the key of the Raft log, and the key of the agent's task list.
-//! The vault (`skep_agent::vault`) contains the key that encrypts them. Whenever the cluster object
-//! changes, a manager reconciles its key files with the autolock setting. So startup, leader
-//! changes and long downtimes need no special handling.
+//! Autolock protects the node's TLS key, the key of the Raft log, and the key of the agent's task
+//! list. The vault (`skep_agent::vault`) contains the key that encrypts these three keys. Whenever
+//! the cluster object changes, a manager encrypts or decrypts its key files to match the current
+//! autolock setting. So startup, leader changes and long downtimes need no special handling.
 //!
 //! A locked node runs neither the manager nor the agent, because it cannot authenticate without its
 //! TLS key. The containers continue to run. Their shims write the logs and the exit codes to files.
@@ -188,8 +188,9 @@ impl Membership {
         CHECK_INTERVAL
     }
 
-    /// Encrypts or decrypts the keys if necessary. The vault is changed before the keys are
-    /// encrypted, but after they are decrypted. The vault's documentation explains this order.
+    /// Encrypts or decrypts the key files if necessary. The vault must contain the node key as long
+    /// as any file is encrypted with that key. So the function stores the node key before it
+    /// encrypts the files, and deletes the node key only after it has decrypted them.
     async fn change_keys(&self, lock: &Autolock, manager: Option<&Manager>) -> anyhow::Result<()> {
         let key_change = key_change(lock, self.vault.version());
         if key_change == KeyChange::Seal {

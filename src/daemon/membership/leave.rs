@@ -24,8 +24,9 @@ use crate::daemon::disk;
 /// managers may have to elect a leader before they can issue it.
 const DEMOTION_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// When a manager leaves the swarm, its agent has this long to connect to another manager. If the
-/// agent cannot connect, the other managers detect the departure only by missed heartbeats.
+/// Time limit for the agent of a leaving manager to connect to another manager and report that the
+/// node is leaving. Without this report, the other managers notice only through missed heartbeats
+/// that the node is gone.
 const SESSION_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Polling interval while waiting for the manager to become a worker.

@@ -39,8 +39,8 @@ impl Membership {
         }
     }
 
-    /// Joins the Raft group as a new member. Deletes the local manager's files first, and again if
-    /// the join fails. Otherwise, leftover files could make a failed join look complete.
+    /// Joins the Raft group as a new member. Deletes the local manager's files before the join, and
+    /// again after a failed join, because leftover files could make a failed join look complete.
     pub(super) async fn join_as_manager(
         &self,
         config: ManagerConfig,
@@ -130,8 +130,9 @@ pub(super) fn node_identity(identity: &Identity) -> NodeIdentity {
 }
 
 /// Renews the manager's certificate if it is about to expire, and returns the current identity. The
-/// manager issues the certificate itself, because after months of downtime all other managers may
-/// have expired certificates too. They would then wait for each other forever.
+/// manager issues the certificate itself instead of asking another manager. After months of
+/// downtime, the certificates of all managers may have expired, so each manager would wait forever
+/// for the others.
 ///
 /// # Errors
 /// If the new certificate cannot be issued, stored or used.

@@ -8,8 +8,9 @@
 //!   file is in the run directory, which is in memory.
 //!
 //! If both files exist after a restart, the daemon can always finish the join. If the token file is
-//! lost, the join can finish only if its request had already reached a manager. Otherwise, the
-//! managers refuse the join, and the daemon removes the remaining files.
+//! lost, the daemon can finish the join only if a manager received the join request before the
+//! restart. If no manager did, the managers refuse the join, and the daemon removes the remaining
+//! files.
 
 use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write};

@@ -30,9 +30,9 @@ const LEADER_LOSS_TIME: Duration = Duration::from_secs(5);
 /// lost.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// If the election timeout is long, [`LEADER_LOSS_TIME`] and [`ELECTION_TIME_MAX`] are raised to
-/// these multiples of it. The multiples are above two, because a leader can need two election
-/// timeouts to notice that it has lost its followers.
+/// Lower bounds for [`LEADER_LOSS_TIME`] and [`ELECTION_TIME_MAX`], measured in election timeouts.
+/// They matter only if the election timeout is long. Both are greater than two, because a leader
+/// can need two election timeouts to notice that it has lost its followers.
 const LEADER_LOSS_TIMEOUTS: u32 = 3;
 const ELECTION_TIMEOUTS_MAX: u32 = 6;
 
@@ -83,8 +83,9 @@ impl Membership {
         if let Some(manager) = &active.manager
             && manager.has_trust_mismatch().await
         {
-            // This manager trusts an outdated root certificate, but the swarm itself still works.
-            // Forcing a new cluster would create a second, conflicting copy of the swarm.
+            // Refuse, because the swarm still works. The only problem is that this manager trusts
+            // an outdated root certificate. Forcing a new cluster would create a second,
+            // conflicting copy of the swarm.
             bail!("force a new cluster: {LEFT_BEHIND}");
         }
         active.autolock_task = None;
@@ -260,9 +261,9 @@ impl Membership {
         active.swarm.managers = merge_managers(&managers, &active.swarm);
     }
 
-    /// Returns why this manager is no longer a Raft member, or `None` if it is still a member. Also
-    /// passes the agent's epoch to the store, because the agent can learn of a newer epoch before
-    /// the manager does.
+    /// Returns why this manager is no longer a Raft member, or `None` if it is still a member.
+    /// First tells the store which cluster epoch the agent has seen, because the agent can learn
+    /// about a newer epoch before the manager does.
     pub(super) async fn retired_reason(&self) -> Option<RetiredReason> {
         let state = self.state.lock().await;
         let MembershipState::Active(active) = &*state else { return None };

@@ -12,8 +12,9 @@ use tonic::{Code, Status};
 
 use crate::daemon::membership::AlreadyAMember;
 
-/// Maximum length of an error message in characters. The gRPC transport accepts at most 16 KiB, but
-/// an error can quote long text from an archive or an image.
+/// Maximum length of an error message in characters. Longer messages are truncated, because the
+/// gRPC transport accepts at most 16 KiB. A message can be that long if it quotes text from an
+/// archive or an image.
 const MESSAGE_LEN_MAX: usize = 1_000;
 
 /// Returns a status with this code and the whole chain of causes.

@@ -20,8 +20,9 @@ use crate::support::{Machine, SKEP};
 /// Number of tasks that fill a /24 subnet. The service's virtual address takes one more address.
 const FULL: usize = 252;
 
-/// A job's task must be able to resolve its own DNS names right after its start. In other
-/// orchestrators, these records do not exist yet. A failed lookup makes `service create` fail.
+/// A job's task must be able to resolve its own DNS names as soon as it starts. In other
+/// orchestrators, the DNS records do not exist yet at that time. The test needs no assertion,
+/// because `service create` fails if a lookup fails.
 pub(super) fn new_task_resolves_its_own_names_immediately(lab: &mut Lab) {
     let script = "busybox nslookup -type=a own. && busybox nslookup -type=a web. && hostname -i";
     lab.create("--name own --mode replicated-job --replicas 3 --backoff-limit 0 --network plain", script);

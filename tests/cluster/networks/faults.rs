@@ -59,8 +59,9 @@ pub(super) fn disconnected_node_causes_no_duplicate_task_or_address(lab: &mut La
     lab.wait_until_current(ALL);
 }
 
-/// Simulates another program that deletes kernel network objects on two nodes. Only one of them has
-/// a `web` task. In other orchestrators, such a node stays unreachable until its daemon restarts.
+/// Simulates another program that deletes kernel network objects on two nodes: one with a `web`
+/// task and one without. In other orchestrators, a damaged node stays unreachable until its daemon
+/// restarts.
 pub(super) fn deleted_kernel_objects_are_restored(lab: &mut Lab) {
     let tasks = lab.wait_until_current(ALL);
     for damage in DAMAGES {

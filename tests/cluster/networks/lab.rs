@@ -29,9 +29,9 @@ pub(super) const HTTP_PORT: (u16, u16) = (8080, 80);
 pub(super) const SLOW_PORT: (u16, u16) = (8081, 81);
 pub(super) const UDP_PORT: (u16, u16) = (8082, 82);
 
-/// The script of the service `web`. It opens [`SLOW_PORT`] last, because the task counts as ready
-/// once any port is open. The server on that port has no graceful shutdown, so only connection
-/// draining protects its requests.
+/// The script of the service `web`. The task counts as ready once any port is open, so the script
+/// opens [`SLOW_PORT`] only after the HTTP port. The server on the slow port has no graceful
+/// shutdown. So its requests survive a task stop only if connection draining works.
 const WEB: &str = "(until busybox netstat -tln | busybox grep -q ':80 '; do sleep 0.1; done; \
     exec nc -ll -p 81 -e sh -c 'while read line; do echo $SKEP_TASK; done') & exec /skep hello";
 
@@ -81,7 +81,8 @@ pub(super) struct Lab {
 
 impl Lab {
     /// Creates the swarm. No other test runs at the same time, because the scenarios use all CPUs
-    /// and are sensitive to delays: a stopping task waits only two seconds for the other nodes.
+    /// and are sensitive to delays. For example, a stopping task waits only two seconds for the
+    /// other nodes to stop sending connections to it.
     pub(super) fn new() -> Self {
         let old = std::env::var_os("SKEP_TEST_OLD_BINARY").map_or_else(|| PathBuf::from(SKEP), PathBuf::from);
         let lab = Self { swarm: Swarm::on(TestNetwork::alone(), 3, 2, |machine| machine.binary.clone_from(&old)) };

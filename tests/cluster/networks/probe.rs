@@ -19,8 +19,8 @@ use crate::support::{SOON, repeat_until};
 const ATTEMPT_TIME_MAX: Duration = Duration::from_millis(300);
 
 /// Timeout for a connection that must succeed. It is long enough for TCP to resend a lost SYN
-/// twice. The test does not retry with a new connection, because that could reach another task and
-/// hide a stale route to a dead task.
+/// twice. The test does not retry with a new connection. A new connection could reach another task,
+/// and the test would then miss a stale route to a dead task.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// Repeats a check until it succeeds. A failure message shows the last error.

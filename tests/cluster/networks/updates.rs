@@ -13,8 +13,8 @@ use super::probe::{connect, eventually, request, resolve};
 use crate::support::swarm::voters;
 use crate::support::{SKEP, SOON};
 
-/// Default time for which the long requests stay open after their task begins to stop. Without an
-/// open request, the task would end after about two seconds.
+/// Default number of seconds that a long request stays open after its task begins to stop. The
+/// value must be above two, because a task without open requests ends after about two seconds.
 const REQUEST_SECONDS: u64 = 4;
 
 /// Pause between two rounds of a client. It leaves processor time for the daemons.

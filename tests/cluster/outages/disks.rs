@@ -252,9 +252,9 @@ fn manager_with_a_stale_raft_log_catches_up() {
     fs::remove_dir_all(&state).unwrap();
     copy_directory(&copy, &state);
     swarm.machines[victim].start();
-    // The victim is the manager with the old log. If its first message is a heartbeat from the old
-    // leader, it logs that it has lost entries. If its first message is a new entry, it catches up
-    // without logging the loss. Accept both cases.
+    // The victim is the manager with the old log. It can recover in two ways, and the test accepts
+    // both. If it first receives a heartbeat from the old leader, it logs that it has lost entries.
+    // If it first receives a new entry, it catches up without logging the loss.
     wait_for("the victim to detect the loss, or a new entry", SOON, || {
         let has_detected = swarm.machines[victim].log().contains("lost acknowledged log entries");
         (has_detected || swarm.machines[leader].applied_index() > index).then_some(())

@@ -14,8 +14,8 @@ fn kept_containers(machine: &Machine) -> usize {
     fs::read_dir(machine.data_dir().join("containers")).map(|dir| dir.flatten().count()).unwrap_or_default()
 }
 
-/// A program crashes right after each start, for days. In other orchestrators, each crash leaves an
-/// old task and a container behind, until the disk is full.
+/// Simulates a program that keeps crashing right after it starts. In other orchestrators, each
+/// crash leaves an old task and a container behind. After some days, the disk is full.
 #[test]
 fn crash_loop_does_not_fill_the_disk() {
     if !can_run() {

@@ -76,9 +76,9 @@ fn leader_can_be_demoted_while_a_worker_is_being_promoted() {
     }
 }
 
-/// Two of five managers leave by force, including the leader. Then a third manager dies. In other
-/// orchestrators, the managers that left still count for the quorum, so the remaining two have no
-/// majority.
+/// Two of five managers, including the leader, run `swarm leave --force`. Then a third manager
+/// dies. The remaining two managers must still have a quorum. In other orchestrators they lose the
+/// quorum, because the managers that left still count as voters.
 #[test]
 fn quorum_excludes_managers_that_have_left() {
     if !can_run() {

@@ -138,8 +138,8 @@ fn is_linearizable(operations: &[Operation<'_>], first: Option<StoredSpec>) -> b
         if !seen.insert((applied, value)) {
             continue;
         }
-        // Sort by answer time, with unanswered calls first and the earliest answer last. The stack
-        // is LIFO, so the search then explores the earliest answer first.
+        // Try the call with the earliest answer first, and unanswered calls last. The calls are
+        // sorted in reverse order, because the stack is LIFO.
         let mut open = next_calls(operations, &applied);
         open.sort_by_key(|index| std::cmp::Reverse(operations[*index].ended));
         for index in open {

@@ -33,8 +33,9 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Records a power cut. The agent may forget the tasks that it has just started, and start them
-    /// again. A task counts as starting until it has passed its first health check.
+    /// Records a power cut. After a power cut, the agent may forget recently started tasks and
+    /// start them again. A start is recent until [`WRITE_DELAY_MAX`] after the task has passed its
+    /// first health check.
     pub(crate) fn record_power_cut(&mut self, agent: &SimAgent) {
         for (task, start) in self.starts.iter_mut().filter(|(_, start)| start.node == agent.node) {
             let healthy_at = agent.executor.healthy.get(task);
@@ -76,8 +77,8 @@ pub(crate) fn invariant_single_writer_never_runs_twice(agents: &[SimAgent], task
     Ok(())
 }
 
-/// A task that its node has reported as ended must not be running. The managers start a replacement
-/// after this report, so the slot would have two running tasks.
+/// After a node has reported that a task has ended, the task must not be running. Otherwise the
+/// slot would have two running tasks, because the report makes the managers start a replacement.
 pub(crate) fn invariant_ended_task_does_not_run(agents: &[SimAgent], state: &State, task: TaskId) -> Verdict {
     let node = state.task(task).and_then(|task| task.node);
     let agent = agents.iter().find(|agent| Some(agent.node) == node);

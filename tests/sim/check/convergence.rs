@@ -244,9 +244,9 @@ pub(super) fn has_room_on<'a>(
     nodes.any(|node| fits(state, (service, revision), node, |_| false))
 }
 
-/// Returns the nodes on which a pending task can be placed. If the task is bound to a node, only
-/// that node is returned. A task with volumes counts as bound to the node that holds them, even if
-/// its spec allows a later move.
+/// Returns the candidate nodes for a pending task. If the task is bound to a node, returns only
+/// that node. A task with volumes is treated as bound to the node that holds the volumes, even if
+/// the spec allows the task to move later.
 pub(super) fn possible_nodes<'a>(
     state: &'a State,
     service: &Service,

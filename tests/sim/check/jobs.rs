@@ -108,8 +108,9 @@ fn invariant_scheduled_time_starts_one_run(before: &JobStatus, after: &JobStatus
     Ok(())
 }
 
-/// After the faults have ended, each active job run must have as many tasks as its limits allow, or
-/// the job would hang. An inactive run must have no live tasks, because they would not be counted.
+/// After the faults have ended, each active job run must have as many tasks as its limits allow.
+/// Otherwise the job would hang. An inactive run must have no live tasks, because the run would not
+/// count their results.
 pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, status: &JobStatus) -> Verdict {
     let fail = |why: String| violated("jobs_make_progress", format!("{}: {why}; {status:?}", service.id));
     for task in state.tasks_of(service.id).filter(|task| task.desired.is_live()) {

@@ -39,8 +39,9 @@ impl NetworkChecker {
         }
     }
 
-    /// The kernel distinguishes networks only by VXLAN id and subnet, so both must be unique. An id
-    /// must never be reused, because a disconnected node can still have the removed network.
+    /// Each network must have a unique VXLAN id and subnet, because the kernel has no other way to
+    /// distinguish networks. The id of a removed network must never be reused, because that network
+    /// can still exist on a disconnected node.
     pub(super) fn invariant_networks_share_no_identifier_or_subnet(&mut self, state: &State) -> Verdict {
         self.networks.extend(networks(state).map(|(id, network)| (id, network.clone())));
         for (id, network) in networks(state) {
@@ -91,8 +92,9 @@ impl NetworkChecker {
     }
 }
 
-/// After convergence, a node must know exactly the networks of its tasks, and must have forgotten
-/// all ended tasks. Otherwise, a new task that reuses an address would get the old task's packets.
+/// After convergence, a node must know the networks that its tasks use, and no other networks. The
+/// node must also have forgotten the addresses of all ended tasks. Otherwise, a new task that
+/// reuses an address would get the old task's packets.
 pub(super) fn invariant_node_keeps_only_its_own_networks(agent: &SimAgent, state: &State) -> Verdict {
     const NAME: &str = "node_keeps_only_its_own_networks";
     let Some(daemon) = &agent.daemon else { return Ok(()) };

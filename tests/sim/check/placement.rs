@@ -1,7 +1,7 @@
 //! Checks where tasks are placed: placement rules, priorities, and the volumes of slots.
 //!
-//! Labels and other tasks can change between a plan and its commit. So most invariants compare a
-//! plan of the scheduler with the state from which the plan was made.
+//! Most of these invariants check a scheduler plan against the state at planning time. They cannot
+//! use the state at commit time, because labels and other tasks can change in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,8 +49,9 @@ pub(super) fn services_on(state: &State, node: NodeId) -> Vec<ServiceId> {
     state.tasks_on(node).filter(|task| task.holds_resources() && task.is_live()).map(|task| task.service).collect()
 }
 
-/// Returns whether a task may share a node with tasks of the given services. Checks the replica
-/// limit per node, and the anti-affinities in both directions.
+/// Returns whether a task may share a node with tasks of the services in `others`. Checks the
+/// replica limit per node. Also checks the anti-affinity rules, both of the task's own service and
+/// of the other services.
 pub(super) fn accepts_neighbors(
     state: &State,
     (service, revision): (&Service, &Revision),
@@ -93,8 +94,9 @@ fn data_node(state: &State, task: &Task) -> Option<NodeId> {
     slot().any(|other| other.node == Some(node) && other.status.running_since.is_some()).then_some(node)
 }
 
-/// A task that moves to another node starts with empty volumes. This is allowed only if the node
-/// with the data is unavailable, and the task has waited as long as its spec requires.
+/// A task may move away from the node with its volumes only if that node is unavailable. The task
+/// must also have waited for `volume_move_after`. Moves are restricted because the task starts with
+/// empty volumes on the new node.
 fn invariant_task_leaves_its_volumes_only_if_allowed(
     state: &State,
     task: &Task,

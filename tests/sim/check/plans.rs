@@ -1,8 +1,9 @@
 //! Checks the plans of the orchestrator and of the autoscaler.
 //!
 //! These invariants concern timing and ordering, so they check each plan against the state and the
-//! clock at planning time. The committed state is not enough for this. It does not show the
-//! leader's clock, or which reports arrived after the planning.
+//! clock at planning time. They cannot use the committed state, because that state does not include
+//! the leader's clock. The committed state also does not show which reports arrived after the plan
+//! was made.
 
 use std::time::Duration;
 
@@ -155,8 +156,8 @@ impl<'a> PlannedStep<'a> {
     }
 
     /// After a new task starts, the update must wait for the monitor time and the update delay
-    /// before it continues. Otherwise a program that crashes after a second would replace all old
-    /// tasks.
+    /// before it continues. Otherwise, if the new program crashes after a second, the update could
+    /// replace all old tasks before it notices the crash.
     fn invariant_update_waits_for_monitor_time_and_delay(&self, updated: &[Slot]) -> Verdict {
         let (service, config) = (self.service, self.service.rollout());
         let status = service.update_status.as_ref().filter(|it| it.replaces && it.state == UpdateState::Updating);
@@ -191,7 +192,8 @@ impl<'a> PlannedStep<'a> {
     }
 
     /// An update may be marked completed only after every task has run with the new spec for the
-    /// monitor time. Commands rely on this when they exit with code 0.
+    /// monitor time. CLI commands rely on this rule, because they report a completed update as a
+    /// success (exit code 0).
     fn invariant_update_completes_only_when_its_tasks_are_proven(&self) -> Verdict {
         let slots = self.state.slots(self.service.id).filter(|(slot, _)| matches!(slot, Slot::Replica(_)));
         let mut heads = slots.filter_map(|(_, tasks)| tasks.into_iter().rfind(|task| task.desired.is_live()));

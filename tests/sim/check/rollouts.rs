@@ -111,8 +111,8 @@ fn invariant_autoscaler_changes_only_the_replicas_within_their_bounds(before: &S
     violated("autoscaler_changes_only_the_replicas_within_their_bounds", format!("{old:?} became {new:?}"))
 }
 
-/// Once an update is stored as paused, it must not start to replace another task. This holds even
-/// if the orchestrator planned the replacement before the pause.
+/// Once the paused state of an update is stored, the update must not start to replace any more
+/// tasks. This rule holds even if the orchestrator planned a replacement before the pause.
 fn invariant_paused_update_replaces_no_task(
     state: &State,
     before: &Service,

@@ -10,8 +10,8 @@ use super::super::secrets::content;
 use super::super::stacks::KEY_VARIABLE;
 use super::{Verdict, violated};
 
-/// A node may receive secrets and configs only for its own live tasks, because it can read
-/// everything that it receives. A task is live if it should run and has not ended.
+/// A node may receive only the secrets and configs of its own live tasks. Otherwise the node could
+/// read secrets that it does not need. A task is live if it should run and has not ended.
 pub(crate) fn invariant_files_reach_only_the_node_of_a_living_task(state: &State, node: NodeId, id: TaskId) -> Verdict {
     match state.task(id) {
         Some(task) if task.node == Some(node) && task.holds_resources() && task.is_live() => Ok(()),
@@ -63,8 +63,9 @@ pub(super) fn invariant_following_task_gets_the_newest_version(agent: &SimAgent,
     Ok(())
 }
 
-/// A new secret or config version must update exactly the services with `OnChange::Roll`, in the
-/// same transaction. With two transactions, a leader change could lose the update.
+/// A new version of a secret or config must update all services that use it with `OnChange::Roll`,
+/// and no other services. One transaction must contain both the new version and the service
+/// updates. With two transactions, a leader change between them could lose the service updates.
 pub(crate) fn invariant_new_version_rolls_the_services_that_ask_for_it(
     state: &State,
     object: &Object,

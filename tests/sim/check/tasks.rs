@@ -8,9 +8,9 @@ use skep_proto::model::{DesiredState, NodeId, ServiceId, Task, TaskId, TaskState
 use super::super::time::{Micros, SECOND};
 use super::{InvariantChecker, Verdict, Violation, violated};
 
-/// Maximum time between creating a plan and committing it. The checker tolerates plans that are
-/// stale by up to this time. For example, a plan may add a second task to a slot because a node is
-/// down, although the node returns before the commit.
+/// Maximum time between creating a plan and committing it. The checker accepts a plan that was
+/// correct at most this long ago. For example, a plan adds a second task to a slot because a node
+/// is down. The checker accepts this plan even if the node returns before the commit.
 const PLAN_AGE_MAX: Micros = 15 * SECOND;
 
 /// The last seen state of a task.

@@ -31,8 +31,9 @@ impl InvariantChecker {
         let (Some(slots), Some(service)) = (self.updates.get_mut(&task.service), state.service(task.service)) else {
             return;
         };
-        // Add a slot to `gained` if its task has the current spec. With an older spec, add the slot
-        // only if it has moved to a node on which the update stopped a task.
+        // Decide whether this slot may have taken resources from the slots in `down`. This is
+        // assumed if the task has the current spec. It is also assumed if a task with an older spec
+        // has moved to a node on which the update stopped a task.
         let has_moved = state.slot(task.service, task.slot).all(|other| other.id == task.id || other.node != task.node);
         let took_over = has_moved && slots.down.values().any(|(node, _)| task.node == Some(*node));
         let is_gain = took_over || is_current(state, service, task);
@@ -59,9 +60,9 @@ impl InvariantChecker {
     /// new task can crash after its monitor time. A slot does not count in these cases:
     /// - A new task has failed, and the user has asked the update to go on.
     /// - The old task had to leave its node anyway.
-    /// - The new task fits on no node, because another slot has taken the resources. That slot had
-    ///   no running task before, so the number of running tasks has not dropped. The update must go
-    ///   on, because the resources may never become free.
+    /// - The new task fits on no node, because a second slot has taken the resources. The second
+    ///   slot had no running task before, so the total number of running tasks has not dropped. The
+    ///   update must continue, because the resources may never become free.
     pub(super) fn invariant_update_respects_its_parallelism(
         &mut self,
         state: &State,
@@ -104,8 +105,9 @@ impl InvariantChecker {
     /// Returns the parallelism of the update that has stopped these tasks. One Raft entry can both
     /// stop tasks and store a new spec. In that case, the parallelism of the previous spec applies.
     ///
-    /// With `start-first`, the update creates the new task first and stops the old task later. So the
-    /// update of this slot may have begun under an earlier spec with a higher parallelism.
+    /// With `start-first`, the update creates the new task first and stops the old task later. The
+    /// spec can change between these two steps. So the function returns the highest parallelism of
+    /// all specs under which the replacement may have begun.
     fn parallelism(&self, state: &State, service: &Service, stopped: &[&&Task]) -> u32 {
         let began_before = |old: &Task| {
             let new = state.slot(service.id, old.slot).filter(|new| new.desired.is_live()).last();

@@ -1,5 +1,5 @@
-//! The loop of the autoscaler. The measurements do not pass through the simulated sessions: the
-//! simulator answers each request directly, and loses some of the answers.
+//! The loop of the autoscaler. The simulator answers each request for task usage directly, without
+//! going through the simulated agent sessions. It drops some answers to simulate message loss.
 
 use skep_manager::autoscaler::{Autoscaler, PERIOD, ScalePlan};
 use skep_manager::store::{Change, Transaction};

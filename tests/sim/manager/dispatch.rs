@@ -296,7 +296,7 @@ impl SimManager {
         if let Some(daemon) = &mut self.daemon {
             daemon.term = None;
             daemon.store.clear_leader_state();
-            // A loop can end the leader's work even while this manager is still the Raft leader. So
+            // The leader's loops can stop even while this manager is still the Raft leader. So
             // schedule a leadership check, which restarts the loops in that case.
             ctx.schedule_in(LEADERSHIP_CHECK_DELAY, SimEvent::LeadershipChanged(self.index, self.incarnation));
         }

@@ -155,9 +155,9 @@ impl SimManager {
         Some(daemon.raft.take_results())
     }
 
-    /// Queues an input for the Raft thread. Normally, also schedules a Raft round after the disk
-    /// latency. If the input needs no disk write, set `without_write` to skip the scheduling.
-    /// Returns true if no round is scheduled; the caller must then run one immediately.
+    /// Queues an input for the Raft thread, and schedules a Raft round after the disk latency. If
+    /// the input needs no disk write, set `without_write`, and the function schedules no new round.
+    /// Returns true if no round is pending. In that case, the caller must run a round immediately.
     pub(crate) fn send_to_raft(&mut self, ctx: &mut SimContext, input: RaftInput, without_write: bool) -> bool {
         let Some(daemon) = &mut self.daemon else { return false };
         daemon.raft.add_input(input);
@@ -333,9 +333,9 @@ impl SimManager {
 }
 
 impl ManagerDaemon {
-    /// Tells the Raft thread which feature level the manager `sender` supports. The level comes
-    /// from the sender's open streams. If the sender has restarted, an old stream can still be open
-    /// beside the new one. The lower level is then used, as in the real manager.
+    /// Tells the Raft thread which feature level the manager `sender` supports. Each open stream
+    /// from the sender carries a level. After the sender has restarted, its old and its new stream
+    /// can both be open. The function then uses the lower of the two levels, like the real manager.
     pub(crate) fn update_newest_level(&mut self, sender: usize) {
         let levels = self.streams.range((sender, 0)..=(sender, u32::MAX)).map(|(_, level)| *level);
         let newest = levels.min();

@@ -23,7 +23,8 @@ pub(crate) struct TermId {
     pub(crate) manager: usize,
     pub(crate) term: u64,
     /// Number of times that this manager has started its loops. The loops can restart within one
-    /// term, and new loops must not get the results of older proposals.
+    /// term. This counter keeps the restarted loops from receiving the results of proposals that
+    /// were made before the restart.
     pub(crate) start_count: u64,
 }
 

@@ -11,9 +11,8 @@ use crate::order::FaultKind;
 use crate::sys::ExecError;
 
 impl RuntimeExecutor {
-    /// Makes sure that this node has the image of `container`. If the image is already present, the
-    /// registry is not contacted. If the pull fails, an older local image with the same name is
-    /// used.
+    /// Makes sure that this node has the image of `container`. Pulls the image only if it is
+    /// missing. If the pull fails, falls back to an older local image with the same name.
     pub(super) async fn fetch_one_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), ExecError> {
         let images = self.runtime.images();
         let has_name = images.contains(container.fallback_image());
@@ -35,9 +34,8 @@ impl RuntimeExecutor {
         }
     }
 
-    /// Pulls an image. If the registry is unavailable, copies the image from another node. The copy
-    /// is possible only if the image name contains a digest, because data from other nodes must be
-    /// verified.
+    /// Pulls an image. If the registry is unavailable, copies the image from another node. Copying
+    /// requires a digest in the image name, because the digest is used to verify the copied data.
     async fn pull_or_copy(&self, task: TaskId, name: ImageReference) -> Result<(), MissingImage> {
         let Err(source) = self.pull(task, name.clone()).await else { return Ok(()) };
         if !source.is_unavailable() || name.digest().is_none() {

@@ -20,8 +20,9 @@ struct UnusableContainer {
 }
 
 impl RuntimeExecutor {
-    /// Sets the namespaces that the task shares with other containers. An error counts as a node
-    /// fault, not a task fault, because the required container may be running on another node.
+    /// Sets the namespaces that the task shares with other containers. If such a container cannot
+    /// be used, the error is a node fault. The reason is that the container may be running on
+    /// another node, where the task could succeed.
     pub(super) fn share_namespaces(&self, task: &TaskSpec, namespaces: &mut Namespaces) -> Result<(), ExecError> {
         share(task, namespaces, |name| self.containers.get(name).ok()).map_err(|error| ExecError {
             action: "create the container",

@@ -1,9 +1,10 @@
 //! Runs the pre-start steps of a task.
 //!
 //! Each step runs in its own container, which shares the network and mounts of the task's
-//! container. All step containers are created when the task is prepared, because the secrets are
-//! mounted only at that time. The container states are the only record of progress. So a restarted
-//! daemon continues with the right step, and never runs a step twice.
+//! container. The executor creates all step containers while it prepares the task, because the
+//! secrets are mounted on the host only at that time. The executor reads the task's progress from
+//! the states of these containers. So a restarted daemon continues with the right step, and never
+//! runs a step twice.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -157,9 +158,10 @@ impl RuntimeExecutor {
         }
     }
 
-    /// Stops the running pre-start step. Does nothing if the task's program has already started.
-    /// Removes the containers that will never start, because they hold the task's secrets and
-    /// addresses. Containers that have run are kept for their logs.
+    /// Stops the running pre-start step, and removes the task's unstarted containers. These
+    /// containers will never start, but they still hold the task's secrets and addresses.
+    /// Containers that have run are kept for their logs. Does nothing if the task's program has
+    /// already started.
     pub(super) async fn stop_steps(&self, task: TaskId, grace: Duration) -> Result<(), ExecError> {
         let main = container_id(&self.runtime, task);
         if self.runtime.inspect(&main).is_ok_and(|info| info.started_ms.is_some() || step_count(&info) == 0) {

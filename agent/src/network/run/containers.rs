@@ -1,8 +1,8 @@
 //! Connects the standalone containers of users to attachable overlay networks.
 //!
-//! The managers store which containers of each node are attached to overlay networks. This node
-//! regularly releases the attachments that its containers no longer use. So a daemon crash does not
-//! leak addresses.
+//! The managers store which containers of each node are attached to overlay networks. Each
+//! attachment holds an IP address. A daemon crash can leave unused attachments behind, so this node
+//! regularly releases the attachments that its containers no longer use.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

@@ -1,9 +1,9 @@
 //! Finds the ports on which a task listens over IPv6.
 //!
-//! The kernel can forward an IPv6 connection only to a program that listens on IPv6. Many programs
-//! listen only on 0.0.0.0. So by default the daemon proxies IPv6 connections to the task over IPv4,
-//! until the agent finds an IPv6 socket in the task. The agent must poll for such sockets, because
-//! the kernel does not report new ones.
+//! By default, the daemon proxies IPv6 connections to a task over IPv4, because many programs
+//! listen only on 0.0.0.0. If the agent finds that the task listens on IPv6, the kernel forwards
+//! these connections directly instead. The agent must poll the task's sockets, because the kernel
+//! does not report new sockets.
 #![expect(clippy::disallowed_methods, reason = "driver: each loop ends when its task gets no more connections")]
 
 use std::collections::BTreeSet;

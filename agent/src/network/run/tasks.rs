@@ -18,8 +18,9 @@ use crate::network::drain::{OpenRequests, rest_of_grace};
 use crate::network::routes::LocalTask;
 use crate::order::TaskOrder;
 
-/// The container label that contains a task's ingress ports, such as `8080:80/tcp,53:53/udp`. With
-/// this label, an old task keeps its target ports during an update, even if the daemon restarts.
+/// The container label that contains a task's ingress ports, such as `8080:80/tcp,53:53/udp`. A
+/// service update can change the target ports, but old tasks still listen on the old ports. The
+/// label preserves the old ports across a daemon restart.
 const PORTS_LABEL: &str = "skep.ingress-ports";
 /// Maximum time to wait until a new task listens on a published port. After this time, the task is
 /// considered to be running anyway. A program that needs longer should have a health check.
@@ -27,9 +28,9 @@ const LISTEN_TIME_MAX: Duration = Duration::from_secs(5);
 /// If no connection has arrived for this time, the agent assumes that all nodes have stopped
 /// sending connections to the task.
 const QUIET_TIME: Duration = Duration::from_millis(500);
-/// Maximum time to wait until a task stops receiving new connections. The value is the same as in
-/// Docker. A limit is needed because health checks, and clients that use the task's address
-/// directly, keep opening connections.
+/// Maximum time to wait until a task stops receiving new connections. Without a limit, the wait
+/// might never end: health checks keep opening connections, and so do clients that use the task's
+/// address directly. Docker uses the same value.
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum interval for polling a task's sockets.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -216,8 +217,8 @@ impl SharedNetworks {
         Ok(EndpointSpec { network: self.with_mtu(spec.network, is_encrypted), ..spec })
     }
 
-    /// Fails if another program uses the task's ingress port. Succeeds if the port is held by a
-    /// task from an older Skep version, because the new task must be able to replace the old one.
+    /// Fails if another program uses the task's ingress port. Exception: a task from an older Skep
+    /// version may hold the port, because otherwise the new task could never replace that old task.
     fn check_port(&self, port: &PortConfig) -> Result<(), ConnectTaskError> {
         let Some(problem) = self.runtime.mesh().port_problem(runtime_protocol(port.protocol), port.published) else {
             return Ok(());

@@ -52,8 +52,8 @@ impl TaskMachine {
     }
 
     /// Handles a missing container. If the task was not started yet, the container is created
-    /// again. Otherwise the task ends as SHUTDOWN rather than FAILED, so that its replacement does
-    /// not count as a restart.
+    /// again. If the task was already started, it ends in the state SHUTDOWN. The state is not
+    /// FAILED, because the managers would then count the replacement task as a restart.
     fn lost(&mut self, now: Moment) {
         if (TaskState::Starting..=TaskState::Running).contains(&self.state) {
             let reason = "the container is gone: the machine was restarted, or the container was removed";

@@ -61,7 +61,7 @@ async fn init(mut call: Call) -> Answer {
 }
 
 /// Joins a swarm. Tries the managers in the order given in the request. A node that is already in
-/// this swarm may join again, which gives the node a new manager address.
+/// this swarm may join again, in order to learn a new manager address.
 async fn join(mut call: Call) -> Answer {
     let requests = call.json::<JoinBody>().await?.into_requests()?;
     let daemon = DaemonConnection::open(&call).await?;

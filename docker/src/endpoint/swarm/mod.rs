@@ -1,8 +1,8 @@
 //! API endpoints for the swarm.
 //!
-//! Each function translates a request into gRPC calls on the daemon's own socket. The `skep`
-//! command makes the same calls. So the managers' rules are not duplicated here, and a follower
-//! forwards the calls to the leader as usual.
+//! Each function translates a request into gRPC calls on the daemon's own socket, just like the
+//! `skep` command. So this module does not need to duplicate the managers' rules. If this node is a
+//! follower, the daemon forwards the calls to the leader as usual.
 //!
 //! **Invariant**: each HTTP call has its own connection to the socket. On a shared connection, a
 //! few clients that stop reading their logs would fill the flow control window and block all other

@@ -19,9 +19,9 @@ routes! {
     POST "/nodes/{}/update" => update,
 }
 
-/// Returns the `TLSInfo` field for a node, which holds the cluster's root certificate. Returns null
-/// during a root rotation, because the node may use either the old or the new root. `docker swarm
-/// ca --rotate` waits until this field shows the new root for every node.
+/// Returns a node's `TLSInfo` field, which holds the cluster's root certificate. Returns null
+/// during a root rotation, because the node may use either the old or the new root. The null value
+/// makes `docker swarm ca --rotate` wait: that command ends when every node shows the new root.
 fn trusted_root(call: &Call) -> Value {
     let cluster = call.api.config.node.swarm().cluster.filter(|cluster| cluster.rotation.is_none());
     cluster.map_or(Value::Null, |cluster| json!({"TrustRoot": cluster.root_certificate}))

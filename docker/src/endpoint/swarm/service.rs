@@ -93,9 +93,9 @@ fn container_of(spec: &mut pb::ServiceSpec) -> Option<&mut pb::ContainerSpec> {
 const LOADED_IMAGE_WARNING: &str = "the image was not found in a registry, so the image of this node is used; \
     a node without this content uses its own image with the same name";
 
-/// Pins the image of the spec to a digest. Returns a warning if the digest cannot be found. Does
-/// not ask the registry for API version 1.30 or later, because such clients pin the image
-/// themselves.
+/// Pins the spec's image to a digest. Returns a warning if the digest cannot be found. If the
+/// client uses API version 1.30 or later, this function does not ask the registry, because such a
+/// client pins the image itself.
 async fn pin_image(call: &Call, spec: &mut pb::ServiceSpec) -> Vec<String> {
     let Some(container) = container_of(spec) else { return Vec::new() };
     if let Some(id) = call.api.config.images.registries().loaded_id_in_name(&container.image).await {

@@ -13,9 +13,9 @@ use crate::error::HttpError;
 pub(crate) const PRIVATE_NETWORK: &str =
     "container cannot be connected to multiple networks with one of the networks in private (none) mode";
 
-/// Returns the networks of a new container, or `None` if the field `NetworkMode` is enough to
-/// describe them. The network in `NetworkMode` comes first. The request must contain network names,
-/// not ids.
+/// Returns the list of networks for a new container. The network named in the `NetworkMode` field
+/// comes first. Returns `None` if no list is needed, because `NetworkMode` alone describes the
+/// networks. `body` must refer to networks by name, not by id.
 pub(super) fn network_requests(body: &ContainerBody) -> Result<Option<Vec<NetworkRequest>>, HttpError> {
     let (host, endpoints) = (&body.host_config, &body.networking_config.endpoints_config);
     let is_default = |name: &str| matches!(name, "" | "default");

@@ -100,9 +100,9 @@ fn namespaces(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Names
     Ok(Namespaces { network, pid, ipc, uts, cgroup })
 }
 
-/// Returns a container's network mode. As in Docker, an unknown network is not an error until the
-/// container starts. A 404 at this point would mislead clients, which would take it to mean that
-/// the image is missing.
+/// Returns a container's network mode. As in Docker, an unknown network causes an error only when
+/// the container starts. The create request must not fail with HTTP 404, because clients would then
+/// assume that the image is missing.
 fn network(body: &ContainerBody, shared: Option<ContainerId>) -> Result<NetworkMode, HttpError> {
     let host = &body.host_config;
     if let Some(id) = shared {

@@ -1,9 +1,9 @@
 //! The JSON of the swarm's objects, with Docker's names and structure. The Docker API and
 //! `skep … inspect` both use it. These files do no I/O.
 //!
-//! **Input and output**: the functions get messages of the managers, and return JSON. Durations are
-//! in nanoseconds, times are in RFC 3339, and ids are text. `body` translates the requests of
-//! Docker's clients in the other direction.
+//! **Input and output**: the functions convert the managers' gRPC messages to JSON. Durations are
+//! in nanoseconds, times are in RFC 3339, and ids are text. The `body` module does the reverse: it
+//! converts the JSON requests of Docker clients to gRPC messages.
 //!
 //! **Invariants**
 //! - An object always has all its fields, so that templates can use them. An empty field is `null`.

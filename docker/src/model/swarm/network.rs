@@ -54,8 +54,9 @@ pub(super) fn subnet(part: &pb::Subnet) -> Value {
 }
 
 /// Returns the JSON of a built-in network (`host`, `bridge` or `none`) as if it were a swarm
-/// network. Returns `None` for any other name. The name also serves as the id, because the `docker`
-/// command writes the id into the service spec, so it must be valid on every node.
+/// network. Returns `None` for any other name. The JSON uses the name as the network id, because
+/// the name is valid on every node. This matters because the `docker` command writes the id into
+/// the service spec.
 pub(crate) fn built_in(name: &str) -> Option<Value> {
     let (_, driver) = [("host", "host"), ("bridge", "bridge"), ("none", "null")].into_iter().find(|it| it.0 == name)?;
     let mut shown = overlay(&pb::Object::default());

@@ -9,9 +9,10 @@ use super::spec::{port_list, spec_or_null};
 
 /// Returns a service as `service inspect` shows it.
 ///
-/// The result contains the spec version, not the version of the whole service. The service version
-/// changes with every status write, which would cause update conflicts. Docker clients do not retry
-/// after a conflict.
+/// The `Version` field contains the spec version, not the version of the whole service. Clients
+/// send this field back with an update. The version of the whole service changes with every status
+/// write, so updates would fail with version conflicts. Docker clients do not retry after a
+/// conflict.
 pub fn service(service: &pb::Service) -> Value {
     let spec = spec_or_null(service.spec.as_ref());
     let address = |part: &pb::NetworkAddress| json!({"NetworkID": id_text(&part.network_id), "Addr": part.address});

@@ -33,8 +33,9 @@ pub fn task(entry: &pb::TaskEntry) -> Value {
 }
 
 /// Returns a task for Docker clients. The result differs from [`task`] in four ways:
-/// - A task on a lost node keeps its last reported state, because some clients reject a task list
-///   that contains the state `unknown`. Only the task's error message says that the node is lost.
+/// - A task on a lost node shows its last reported state instead of `unknown`, because some clients
+///   reject a task list that contains `unknown`. The task's error message still says that the node
+///   is lost.
 /// - Job slots are numbered from 0, and job tasks have the desired state `complete`.
 /// - Each network includes its name and settings.
 /// - An ended task has no addresses, so that monitoring tools do not try to connect to it.

@@ -131,8 +131,8 @@ impl Containers {
         if !is_transient || !has_ended || !home.join("upper").exists() {
             return Ok(false);
         }
-        // Delete `work` first. Otherwise an interruption could leave `work` without `upper`, and
-        // the next start assumes that `upper` exists whenever `work` does.
+        // Delete `work` before `upper`, so that a crash between the two steps cannot leave only
+        // `work`. If `work` exists, the next container start assumes that `upper` exists too.
         for part in ["work", "upper"] {
             self.engine.machine.discard(home.join(part)).await?;
         }

@@ -146,9 +146,9 @@ pub(super) fn valid_name(text: &str) -> Result<&str, ContainerError> {
     })
 }
 
-/// Returns the requested id, or generates a random one. The first 12 characters of a random id
-/// always include a letter. They become the default hostname, and some programs would mistake an
-/// all-digit hostname for an IP address. *Source:* Docker.
+/// Returns the requested id, or generates a random one. The first 12 characters of the id become
+/// the default hostname, and some programs mistake an all-digit hostname for an IP address. So a
+/// random id always has a letter among its first 12 characters. *Source:* Docker.
 fn container_id(wanted: Option<&str>) -> Result<ContainerId, ContainerError> {
     let has_letter = |id: &String| id[..SHORT_ID].bytes().any(|byte| !byte.is_ascii_digit());
     let id = match wanted {

@@ -79,8 +79,8 @@ impl RecordStore {
         Ok(store)
     }
 
-    /// Creates the directory for transient containers. The directory also serves as a marker: a
-    /// reboot removes it, so a daemon that finds it knows that the machine has not rebooted.
+    /// Creates the directory for the records of transient containers. A reboot removes this
+    /// directory. So if the next daemon finds the directory, the machine has not rebooted.
     pub(super) fn mark_opened(&self) -> Result<(), ContainerError> {
         make_private_dir(&self.run)
     }
@@ -100,8 +100,9 @@ impl RecordStore {
         self.transient_dir(id).join("files")
     }
 
-    /// Creates the home directory of a new durable container. Fails if the directory exists,
-    /// because it may contain the files of a container whose record is damaged.
+    /// Creates the home directory of a new durable container. Fails if the directory already
+    /// exists. An existing directory must not be reused, because it may belong to another container
+    /// whose record is damaged.
     pub(super) fn create_home(&self, id: &str) -> Result<PathBuf, ContainerError> {
         let dir = self.durable_home(id);
         fs::create_dir(&dir).map_err(file_error("create", &dir))?;
@@ -166,9 +167,10 @@ impl RecordStore {
         let (dir, home) = (self.transient_dir(id), self.transient_home(id));
         fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;
         fs::rename(temporary_home, &home).map_err(file_error("move", temporary_home))?;
-        // Remove the overlayfs work directory. It contains a marker for an unsynced layer, and the
-        // kernel refuses to mount such a layer again. Removing the marker is safe: unsynced data is
-        // lost only if the machine crashes, and a reboot removes this container anyway.
+        // Remove the overlayfs work directory, so that the layer can be mounted again. The
+        // directory contains a marker that says that the layer was not synced to disk, and the
+        // kernel refuses to mount a layer with this marker. Removing the marker is safe: unsynced
+        // data is lost only if the machine crashes, and a reboot removes this container anyway.
         let work = home.join("work");
         match fs::remove_dir_all(&work) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", &work)(error)),
@@ -204,8 +206,9 @@ impl RecordStore {
     fn load_durable(&self, id: &str) -> Option<StoredContainer> {
         let dir = self.durable_home(id);
         if !dir.join(RECORD_FILE).exists() {
-            // There is no record, so the container's creation was interrupted. Remove the
-            // directory. `remove_dir` fails if it contains other files, so those are never deleted.
+            // The record is missing, so the container's creation was interrupted. Remove the
+            // leftover directory. This cannot delete container data, because `remove_dir` fails if
+            // the directory is not empty.
             let _ = fs::remove_file(dir.join(RECORD_FILE).with_extension("new"));
             if let Err(error) = fs::remove_dir(&dir) {
                 tracing::warn!(container.id = %id, %error, "a directory without the record of a container is ignored");

@@ -218,8 +218,8 @@ fn container_files(found: &FoundFiles, base: std::path::PathBuf) -> ContainerFil
     }
 }
 
-/// Creates an image whose top layer is the writable layer of a container. A second thread reads the
-/// files of the container, while this thread stores the layer.
+/// Creates an image from a container. The container's writable layer becomes the image's top layer.
+/// A second thread reads the container's files, while the calling thread stores the layer.
 fn add_layer(files: &ContainerFiles, images: &ImageStore, new: NewLayer) -> Result<Image, ContainerError> {
     let (mut reader, writer) = io::pipe().map_err(|source| FilesError::Output { source })?;
     thread::scope(|scope| {

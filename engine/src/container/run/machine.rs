@@ -1,5 +1,5 @@
-//! Connects the containers to the runtime, the images and the volumes. Tests replace the real
-//! machine with a fake one, which has scripted programs and failures.
+//! The interface through which the engine uses the runtime, the image store and the volumes. Tests
+//! use a fake implementation, which simulates programs and failures.
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock")]
 
 use std::collections::BTreeMap;

@@ -243,8 +243,9 @@ fn with_hostname(record: &Record, request: &NetworkRequest) -> NetworkRequest {
     request
 }
 
-/// Stores the new endpoints and ports of a running container. Ignores the error if the container
-/// has just exited, because the next start reads the networks from the container's record.
+/// Stores a running container's new endpoints and ports after a network change. If the change
+/// failed because the container has just exited, returns `Ok`. The change still takes effect at the
+/// next start, which reads the networks from the container's record.
 fn update_run(container: &Container, changed: Result<ContainerInfo, RuntimeError>) -> Result<(), ContainerError> {
     let info = match changed {
         Err(RuntimeError::WrongState { .. }) => return Ok(()),

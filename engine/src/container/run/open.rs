@@ -52,8 +52,9 @@ impl Engine {
             self.remove_leftover(&id, volumes).await;
         }
         self.machine.unmount_unused_volumes().await;
-        // Write a marker, so that the next daemon knows that it is not the first one since boot.
-        // Only the first daemon after a reboot may start stopped containers.
+        // Write a marker that tells later daemons that a daemon has already run since boot. They
+        // need to know this, because only the first daemon after a reboot may start stopped
+        // containers.
         self.records.mark_opened()?;
         for (container, next) in adopted.into_iter().flatten() {
             match next {
@@ -200,16 +201,17 @@ impl Engine {
     }
 }
 
-/// Returns `false` if the container's creation was interrupted. This can be detected for transient
-/// containers without `auto_remove`, because they are created in the runtime right away. `has_run`
-/// says whether the runtime has the container.
+/// Returns `false` if the container's creation was interrupted. `has_run` says whether the
+/// container exists in the runtime. Only swarm tasks (transient, without `auto_remove`) are
+/// checked. Their creation includes creating the run, so a missing run means that the creation did
+/// not finish.
 fn is_complete(record: &Record, has_run: bool) -> bool {
     has_run || !record.is_transient || record.config.auto_remove
 }
 
-/// Computes a transient container's lifecycle from the runtime's information. If `auto_remove` is
-/// set and the program has exited, the result omits the exit. The daemon then handles the exit
-/// later, and removes the container.
+/// Computes a transient container's lifecycle from the runtime's information. An exited container
+/// with `auto_remove` is reported as still running. As a result, the daemon later handles the exit
+/// in the normal way, which removes the container.
 fn transient_lifecycle(run: Option<&ContainerInfo>, auto_remove: bool) -> Lifecycle {
     let mut lifecycle = Lifecycle::default();
     let Some(run) = run.filter(|run| run.status != ContainerStatus::Created) else { return lifecycle };

@@ -46,15 +46,16 @@ impl Engine {
         Err(error)
     }
 
-    /// Starts the next run of a container. After an error, the program does not run, and the caller
-    /// must record the error. The caller must hold the lock [`Container::change`].
+    /// Starts the next run of a container. If this function fails, the program is not running, and
+    /// the caller must record the error. The caller must hold the lock [`Container::change`].
     pub(super) async fn start_run(
         self: &Arc<Self>,
         container: &Arc<Container>,
         by_user: bool,
     ) -> Result<(), ContainerError> {
-        // Store the state as "running" before starting the program. If the daemon or the machine
-        // crashes during the start, the next daemon then applies the restart policy.
+        // Store the state "running" before the program starts, in case the daemon or the machine
+        // crashes during the start. The next daemon then sees that the container should be running,
+        // and applies the restart policy.
         let (record, mut started) = {
             let current = container.current();
             (current.record.clone(), current.lifecycle.clone())
@@ -188,9 +189,9 @@ impl Engine {
         self.start_checks(container);
     }
 
-    /// Cleans up after a failed start by removing the container from the runtime. A transient
-    /// container stays in the runtime, because the runtime owns its files. It stays there until it
-    /// is started again or removed.
+    /// Cleans up after a failed start. A durable container is removed from the runtime. A transient
+    /// container stays in the runtime until the user starts it again or removes it, because the
+    /// runtime would also delete the container's files.
     async fn undo_start(&self, container: &Container) {
         let (record, was_prepared) = {
             let mut current = container.current();

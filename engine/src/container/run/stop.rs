@@ -25,8 +25,9 @@ impl Engine {
     ) -> Result<bool, ContainerError> {
         let found = self.end_run(&container, &request, EndReason::Stop).await?;
         if container.current().record.config.auto_remove {
-            // With `auto_remove`, another tokio task may be removing the container and holding this
-            // lock. Wait for it, so that the name is free when `stop` returns.
+            // With `auto_remove`, another tokio task may be removing the container while it holds
+            // this lock. Wait for the lock, so that the container name can be reused as soon as
+            // `stop` returns.
             drop(container.change.lock().await);
         }
         Ok(found != RunAtStop::None)
@@ -136,8 +137,9 @@ impl Engine {
         self.publish(&record, "kill", &[("signal", libc::SIGKILL.to_string())]);
         let is_paused = container.current().lifecycle.state == ContainerState::Paused;
         if is_paused {
-            // Send SIGKILL, then unpause the container, because a frozen process cannot exit.
-            // Ignore a signal error, because the program may have exited before the pause.
+            // A frozen process cannot exit, so unpause the container after sending SIGKILL. Sending
+            // the signal can fail if the program exited just before the container was paused. That
+            // error is harmless.
             let _ = self.machine.signal(&container.id, libc::SIGKILL).await;
             self.continue_for_signal(container).await;
         }

@@ -21,8 +21,9 @@ use crate::registry::url::resolve;
 /// Maximum size of a token service response in bytes. Tokens have a few kilobytes.
 const TOKEN_REPLY_BYTES_MAX: usize = 256 << 10;
 
-/// How long the client remembers that a registry uses Basic authentication. During this time, it
-/// sends the password with every request. Afterwards, it waits for the registry to ask again.
+/// How long the client remembers that a registry uses Basic authentication. During this time, the
+/// client sends the password with every request. Afterwards, the client sends the password only
+/// when the registry asks for it again.
 const BASIC_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The token cache that all pulls share.

@@ -18,9 +18,9 @@ use tokio::time::timeout;
 /// Number of bytes that are read from a file at once.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// The response timeout is multiplied by this factor once a file is completely uploaded. The
-/// registry needs the extra time to verify the digest, and perhaps to copy the file to other
-/// storage.
+/// After a file is completely uploaded, the client waits for the response this many times longer
+/// than usual. The registry needs the extra time to verify the digest, and perhaps to copy the file
+/// to other storage.
 const SLOW_ANSWER: u32 = 10;
 
 pub(super) type RegistryBody = UnsyncBoxBody<Bytes, io::Error>;

@@ -16,9 +16,8 @@ use crate::registry::retry::Backoff;
 /// Maximum size of a manifest or a configuration in bytes. Registries accept no larger manifests.
 const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 
-/// Minimum number of bytes that a connection must deliver to count as progress. Progress resets the
-/// count of failed attempts. Without this minimum, a server that sends one byte per connection
-/// would be retried forever.
+/// The retry counter is reset if a download attempt receives at least this many bytes. Without this
+/// minimum, the client would retry forever if a server sent one byte per connection.
 pub(super) const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
 impl RegistrySession {
@@ -156,9 +155,9 @@ struct Transfer<'a, F> {
 }
 
 impl<F: Fn(u64)> Transfer<'_, F> {
-    /// Sends a chunk to the receiver, which unpacks the layer. Waits if the disk is slower than the
-    /// network. Returns false if the receiver is gone. The receiver is responsible for rejecting an
-    /// oversized layer.
+    /// Sends a chunk to the thread that unpacks the layer. Waits while the channel is full. Returns
+    /// false if the channel is closed. This function does not check the layer size, because the
+    /// receiving thread rejects oversized layers.
     async fn accept(&mut self, piece: Bytes) -> bool {
         self.offset += piece.len() as u64;
         (self.arrived)(self.offset.min(self.size_bytes));

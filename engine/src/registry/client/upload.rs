@@ -250,9 +250,9 @@ fn part_of(bytes: &Bytes, start: u64, end: u64) -> Bytes {
     bytes.slice(at(start)..at(end))
 }
 
-/// Reads the header `Range`, and returns how many bytes the registry has stored. For example,
-/// `0-99` means 100 bytes. Returns `None` for `0-0`, which can mean one byte or no bytes. The
-/// upload must then begin again.
+/// Returns how many bytes the registry has stored, according to the `Range` header. For example,
+/// `0-99` means 100 bytes. Returns `None` for `0-0`, because this value can mean either one byte or
+/// no bytes. After `None`, the caller must restart the upload.
 fn stored_end(headers: &HeaderMap) -> Option<u64> {
     let (_, last) = headers.get(RANGE)?.to_str().ok()?.trim_start_matches("bytes=").split_once('-')?;
     last.parse::<u64>().ok().filter(|last| *last > 0)?.checked_add(1)

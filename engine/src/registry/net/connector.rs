@@ -31,9 +31,9 @@ use super::certificates::TlsSettings;
 use crate::registry::settings::RegistrySettings;
 use crate::registry::url::{is_encrypted, port};
 
-/// Timeout for one DNS lookup. Without it, the C library would wait up to 10 seconds for each
-/// unresponsive name server. The timeout must be short, because on a node without internet access
-/// it delays every task that needs a registry.
+/// Timeout for one DNS lookup. By default, the C library waits up to 10 seconds for each
+/// unresponsive name server. The timeout must be short, because on a node without internet access,
+/// every task that needs a registry waits for this timeout.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Total timeout for connecting to a server, even if several of its addresses are tried.

@@ -3,9 +3,9 @@
 /// Limits the name lookup of this process to `/etc/hosts` and DNS. Call this function once, before
 /// the process starts other threads.
 ///
-/// Otherwise, the C library loads a module for each service in `/etc/nsswitch.conf`, such as
-/// `libnss_resolve.so` or `libnss_myhostname.so`. In a static binary, a module that was built for
-/// another version of the C library crashes the process.
+/// The limit prevents a crash. By default, the C library loads a module, such as
+/// `libnss_resolve.so` or `libnss_myhostname.so`, for each service in `/etc/nsswitch.conf`. A
+/// static binary crashes if it loads a module that was built for another version of the C library.
 #[cfg_attr(
     all(target_env = "gnu", target_feature = "crt-static"),
     expect(unsafe_code, reason = "the function of the C library has no safe wrapper")

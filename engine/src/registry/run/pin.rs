@@ -19,7 +19,8 @@ const RESOLVE_TIME_MAX: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PinnedImage {
     /// The pinned reference: `NAME@DIGEST` for an image from a registry, or the image id for a
-    /// local-only image. Empty if the name could not be resolved or has a registry's digest.
+    /// local-only image. Empty if the name could not be resolved, or if the name already contains a
+    /// registry digest and so needs no pinning.
     pub content: String,
     /// A warning for the user if the registry was asked but gave no answer.
     pub warning: Option<String>,
@@ -32,9 +33,9 @@ impl Registries {
         Digest::parse(&self.pin_tag(&name.familiar(), None, false).await.content).ok()
     }
 
-    /// Resolves an image name to the exact image that it refers to now, normally by asking the
-    /// registry. The local image is used instead in three cases: it did not come from a registry,
-    /// `ask_registry` is `false`, or the registry request fails.
+    /// Resolves an image name to an exact image, normally by asking the registry. Uses the local
+    /// image instead if `ask_registry` is `false`, if the registry request fails, or if the local
+    /// image was not pulled from that registry.
     pub async fn pin(&self, image: &str, credentials: Option<&Credentials>, ask_registry: bool) -> PinnedImage {
         match self.loaded_id_in_name(image).await {
             Some(content) => PinnedImage { content, warning: None },
@@ -42,8 +43,9 @@ impl Registries {
         }
     }
 
-    /// Returns the digest in an image name if it is the id of the image that was loaded on this
-    /// node under that name. No registry knows such a digest, so the nodes must not try to pull it.
+    /// Checks whether the digest in `image` (`NAME@DIGEST`) is really the id of an image that was
+    /// loaded on this node as `NAME`. If so, returns that id. Nodes must not try to pull such an
+    /// image, because no registry knows the digest.
     pub async fn loaded_id_in_name(&self, image: &str) -> Option<String> {
         let name = ImageReference::parse(image).ok()?;
         let digest = name.digest()?;

@@ -17,9 +17,9 @@ use crate::registry::error::RegistryError;
 use crate::registry::progress::{LayerProgress, LayerState, PullProgress};
 use crate::registry::settings::registry_endpoint;
 
-/// Maximum number of source repositories from which a push asks the registry to copy layers. The
-/// access token needs one scope for each repository, and some token services limit the number of
-/// scopes.
+/// A push can ask the registry to copy layers from other repositories. This is the maximum number
+/// of such repositories. The limit is needed because the access token needs one scope for each
+/// repository, and some token services limit the number of scopes.
 const SOURCES_MAX: usize = 4;
 
 /// A pushed image.

@@ -65,9 +65,10 @@ impl Volumes {
         Ok(true)
     }
 
-    /// Returns the staging directory for the copy. It must be on the filesystem of the volume, so
-    /// that the files can be moved with a rename. If the volume is a plain directory, containers
-    /// cannot see the staging directory.
+    /// Returns the staging directory, which holds the copied files until the copy is complete. It
+    /// must be on the volume's filesystem, so that a rename can move the files into the volume. If
+    /// the volume is a plain directory, the staging directory is outside the volume's data, so
+    /// containers cannot see it.
     fn staging(&self, name: &str, data: &Path) -> Result<PathBuf, VolumeError> {
         Ok(if self.existing(name)?.is_plain() { self.inner.dir.volume(name) } else { data.to_owned() })
     }

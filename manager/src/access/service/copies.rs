@@ -36,9 +36,10 @@ impl AccessService {
         Ok(pb::ImageSources { sources: found.into_iter().map(source).collect() })
     }
 
-    /// Opens a tunnel through which the calling node receives an image. The caller's first message
-    /// names the source node. This manager checks the image digest and sends it to the source
-    /// itself. So the caller cannot use the tunnel to request a different image.
+    /// Opens a tunnel through which the calling node receives an image from a source node. The
+    /// caller's first message names the source node and the image digest. The caller cannot request
+    /// any other image through the tunnel, because this manager checks the digest and then passes
+    /// it to the source node.
     pub(super) async fn open_copy(
         &self,
         node: NodeId,

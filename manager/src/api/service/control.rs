@@ -18,8 +18,9 @@ use crate::limits::BACKUPS_MAX;
 use crate::store::{Change, LeaderState, ProposeError, Refusal, State, Store, Transaction};
 use crate::sys;
 
-/// Maximum number of attempts to write a change. Only version conflicts with another client are
-/// retried. After the last attempt, the call fails, and the client should read the object again.
+/// Maximum number of attempts to write a change. A write is retried only after a version conflict
+/// with another client. If the last attempt fails, the call fails, and the client should read the
+/// object again.
 pub(super) const TRIES_MAX: u32 = 8;
 
 /// Maximum number of list entries that are built under one read lock on the state. Building this

@@ -1,6 +1,6 @@
 //! The RPCs of the Control service. Each RPC checks its caller and its arguments, proposes at most
-//! one transaction, and answers from the state. The files in the parent folder contain the
-//! decisions and do no I/O.
+//! one transaction, and builds its reply from the cluster state. The decision logic is in the
+//! parent folder and does no I/O.
 //!
 //! [`control`] has the service and the list of its RPCs. Each RPC calls a plain function in the
 //! file for its kind of object.

@@ -25,8 +25,8 @@ const SERVICES_PAGE_MAX: usize = 1;
 /// Maximum number of progress messages that are queued for a slow client. Progress is computed only
 /// when the queue is not full, so a slow client gets fewer messages instead of stale messages.
 pub(super) const PROGRESS_MAX: usize = 1;
-/// Ratio between the pause after a progress report and the CPU time spent on that report. The pause
-/// limits the load from clients that watch very large services.
+/// After a progress report, the manager pauses for the report's CPU time multiplied by this
+/// factor. The pause limits the load from clients that watch very large services.
 const PAUSE_FACTOR: u32 = 10;
 
 pub(super) async fn create(
@@ -278,8 +278,8 @@ async fn send_progress(
     }
 }
 
-/// Pauses after a progress report. The pause grows with `cost`, the computation time of the report.
-/// There is no pause if `cost` is less than a millisecond.
+/// Pauses after a progress report. `cost` is the CPU time spent on computing the report. The pause
+/// is `cost` multiplied by [`PAUSE_FACTOR`], or zero if `cost` is less than a millisecond.
 pub(super) async fn pause_after(cost: Duration) {
     if cost >= Duration::from_millis(1) {
         tokio::time::sleep(cost * PAUSE_FACTOR).await;

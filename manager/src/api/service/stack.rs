@@ -19,8 +19,9 @@ use crate::sys;
 /// fails.
 const TRIES_MAX: u32 = 16;
 
-/// Maximum interval between progress reports. A report includes the reasons why tasks wait. These
-/// reasons are not in the replicated state and trigger no notification, so they must be polled.
+/// Maximum interval between progress reports. The manager must poll at this interval, because a
+/// report includes the reasons why tasks wait. These reasons are not in the replicated state, so a
+/// changed reason triggers no notification.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) fn plan(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
@@ -70,9 +71,9 @@ async fn propose_stack(
     }
 }
 
-/// Returns whether the store refused the plan because the plan is stale. This includes "missing
-/// object" errors: the cleanup of an earlier stack removal may have deleted the object after the
-/// plan was made.
+/// Returns whether the store refused the plan because the plan is stale. A "missing object" error
+/// also counts as stale. If the stack was removed earlier, the cleanup may have deleted the object
+/// after the plan was made.
 fn is_outdated(refusal: &Refusal) -> bool {
     matches!(
         refusal,

@@ -79,10 +79,11 @@ fn has_labels(service: &Service, wanted: &[String]) -> bool {
     })
 }
 
-/// Returns a task's list entry, or `None` for an ended task of a removed service. Listing such
-/// tasks can make `docker stack rm --detach=false` hang. That command polls the list and counts
-/// each response that contains an ended task. If its count ever exceeds the number of remaining
-/// tasks, it never finishes.
+/// Returns a task's list entry, or `None` if the task has ended and its service is removed. Such
+/// tasks are hidden because they can make `docker stack rm --detach=false` hang. That command polls
+/// the task list, and increments a counter for each response that contains an ended task. It exits
+/// when the counter equals the number of listed tasks. So it never exits once the counter exceeds
+/// that number.
 fn listed_entry_with_spec(state: &State, leader_state: &LeaderState, id: TaskId) -> Option<pb::TaskEntry> {
     let task = state.task(id)?;
     let is_removed = state.service(task.service).is_none_or(|service| service.removing);

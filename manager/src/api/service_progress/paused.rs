@@ -6,8 +6,8 @@ use skep_proto::pb;
 
 use super::{ServiceProgressBuilder, has_contact, is_on_lost_node, to_u32};
 
-/// Number of rejected tasks after which a slot counts as failed. Earlier rejections are tolerated,
-/// because another node may still accept the slot's task.
+/// A slot counts as failed when nodes have rejected this many of its tasks. Fewer rejections are
+/// tolerated, because another node may still accept the slot's task.
 const REJECTIONS_MAX: usize = 3;
 
 /// Returns the progress, or `None` if the service is not replicated or its update is not paused.
@@ -44,9 +44,9 @@ fn final_task<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
     last.filter(|_| tasks.iter().all(|task| !task.desired.is_live()))
 }
 
-/// Returns the slot's failed task, if any. A task counts as failed if it ended after the service
-/// was last changed, or if it will not be restarted. The first condition excludes the original
-/// failure that paused the update.
+/// Returns the slot's failed task, if any. A task counts as failed if it will not be restarted, or
+/// if it ended after the last change to the service. Older failures of restarted tasks are ignored,
+/// so that the failure that paused the update is not reported again.
 fn failed_task<'a>(service: &Service, tasks: &[&'a Task]) -> Option<&'a Task> {
     let cause = service.update_status.as_ref().and_then(|status| status.failure.as_ref()).map(|failure| failure.task);
     let is_recent = |task: &&Task| {

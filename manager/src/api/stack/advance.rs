@@ -86,9 +86,9 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     }
     let is_waiting = !rollout.waiting.is_empty() || !rollout.deferred.is_empty();
     let has_converged = failed.is_none() && !is_waiting && watched.iter().all(|(_, progress)| progress.converged);
-    // A failed revision can still be marked complete later, but only if the services still have its
-    // specs. If a `service update` changed the specs to repair the services, the revision stays
-    // failed.
+    // A failed revision is marked complete if its services converge later. This applies only while
+    // the services still use the specs from that revision. If a user repaired the services with
+    // `service update`, the specs differ, so the revision stays failed.
     let has_own_specs = || {
         let live = StackDraft::new(state, name, seed).live_revision(now);
         stack.revisions.last().is_some_and(|newest| newest.snapshot == live.snapshot)
@@ -122,9 +122,9 @@ fn handle_failure(
     }
 }
 
-/// Returns whether the newest revision is the stack's first deploy and created all its services.
-/// This check keeps a rollback from removing services that existed before the deploy. Such services
-/// may be in use, even if their own deploy never completed.
+/// Returns whether the newest revision is the stack's first deploy and created all the stack's
+/// services. Only then may a rollback remove all services. A service that existed before the deploy
+/// may be in use, even if the deploy that created it never completed.
 fn is_first_deploy(draft: &StackDraft<'_>, stack: &StackContent) -> bool {
     let [only] = &stack.revisions[..] else { return false };
     draft.live.values().all(|service| service.meta.created_at.0 >= only.created_at)

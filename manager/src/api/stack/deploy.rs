@@ -57,7 +57,7 @@ pub fn deploy(
 }
 
 /// Validates a service spec without the cluster state, and returns the first problem that a deploy
-/// would report. The text is meant to be shown after "failed to".
+/// would report. The returned text continues a sentence that starts with "failed to".
 #[must_use]
 pub fn service_problem(spec: &ServiceSpec) -> Option<String> {
     let mut spec = spec.clone();
@@ -150,8 +150,8 @@ impl StackDraft<'_> {
 fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     spec.task.force_update = live.task.force_update;
     let (before, container) = (&live.task.container, &mut spec.task.container);
-    // The `docker` command adds the default tag and the digest to image names. If that is the only
-    // difference, keep the current image name, so that the tasks are not replaced.
+    // Keep the current image name if the new name differs only by the default tag or the digest.
+    // The `docker` command adds these to image names. A changed name would replace the tasks.
     if is_same_image_name(&live.labels, &before.image, &container.image) {
         match before.image.split_once('@') {
             None => container.image.clone_from(&before.image),

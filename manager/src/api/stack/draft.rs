@@ -213,8 +213,9 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Reports the ports that are already in use. The store also checks the ports, but it reports
-    /// only the first problem of a service, such as a missing secret.
+    /// Reports the ports that are already in use. The store's own port check is not enough, because
+    /// the store reports only a service's first problem. So a missing secret would hide a port
+    /// conflict.
     fn check_ports(&mut self) {
         let (mut refusals, mut published) = (Vec::<(String, Refusal)>::new(), BTreeMap::new());
         for (id, spec) in self.wanted.values() {
@@ -302,8 +303,9 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Captures the current service specs as a revision, so that a rollback can restore changes
-    /// made outside a deploy. Returns `None` if the history needs no such revision.
+    /// Returns a revision with the current service specs. It records changes that were made outside
+    /// a deploy, so that a rollback can return to them. Returns `None` if the history does not need
+    /// this revision, for example because the specs are unchanged.
     pub(super) fn found(&self, now: Moment) -> Option<pb::StackRevision> {
         let newest = self.history().and_then(|stack| stack.revisions.last());
         let found = self.live_revision(now);

@@ -1,23 +1,25 @@
 //! Stacks: services, networks, secrets and configs that are changed together.
 //!
 //! - **Owns** one object for each stack, with the stack's history and the state of its newest
-//!   deploy. Docker's stack label alone decides which services belong to a stack. So stacks from
-//!   `docker stack deploy` work too, although they have no stack object.
-//! - **Input and output.** [`deploy`] compares the requested stack with the state, and [`rollback`]
-//!   does the same for an earlier revision. Both return one transaction and its description. `stack
-//!   plan` shows this description, so the plan and the deploy cannot differ. The description also
-//!   lists the changes that the store refused in a dry run.
-//! - **Invariants.** A deploy changes everything or nothing. An unchanged stack causes no write.
-//!   A deploy never changes the content of a secret or config. New content gets a new object, and
-//!   the old one stays while the history refers to it. The history contains no data of secrets.
+//!   deploy. A service belongs to a stack if it has Docker's stack label. The stack object is not
+//!   needed for this. So stacks from `docker stack deploy`, which have no stack object, work too.
+//! - **Input and output.** [`deploy`] compares the requested stack with the cluster state.
+//!   [`rollback`] compares an earlier revision with the cluster state. Both return one transaction
+//!   and its description. `stack plan` shows this description, so the plan always matches the
+//!   deploy. The description also lists the changes that the store refused in a dry run.
+//! - **Invariants.** A deploy changes everything or nothing. Deploying an unchanged stack writes
+//!   nothing. A deploy never changes the content of a secret or config, but creates a new object
+//!   for the new content. The old object stays while the stack's history refers to it. The history
+//!   never contains the content of a secret.
 //! - **Dependencies.** A deploy creates all services at once, to reserve their names and ports. A
 //!   new service gets no tasks while the stack object lists it as waiting for a dependency. An
 //!   existing service waits only for its pre-start jobs, and keeps its old spec until they succeed.
-//! - **Crash and leader change.** The loop in [`run`] finishes each deploy from the stored state.
-//!   It releases the waiting services, records the result, and starts a rollback if needed. So a
-//!   deploy continues without its client.
-//! - **Why is this part of the API?** The loop plans a rollback with the same code as a user's
-//!   request. It also evaluates services with the same progress reports that users see.
+//! - **Crash and leader change.** A deploy continues without its client, because the loop in
+//!   [`run`] needs only the stored state to finish it. The loop lets waiting services start,
+//!   records the result, and starts a rollback if needed.
+//! - **Why is this part of the API?** The stack loop shares code with the API. An automatic
+//!   rollback uses the same code as a rollback that a user requests. The loop also checks services
+//!   with the same progress reports that users see.
 //!
 //! [`draft`] collects the changes, [`objects`] matches networks, secrets and configs, [`progress`]
 //! finds failed and waiting services, [`pre_start`] orders the pre-start jobs, and [`advance`]

@@ -10,16 +10,16 @@ use super::draft::services_of;
 use crate::api::service_progress::service_progress;
 use crate::store::{LeaderState, State};
 
-/// Ratio between the pause after a stack check and the duration of that check. The pause limits the
-/// load during a very large deploy, because a check reads all tasks of the stack.
+/// After a stack check, the manager pauses for the check's duration multiplied by this factor. The
+/// pause limits the load during a very large deploy, where each check reads many tasks.
 const PAUSE_FACTOR: u32 = 10;
 
 /// Upper limit for the time that a check needs for one service or task.
 const ITEM_COST_MAX: Duration = Duration::from_micros(5);
 
-/// Returns how long to pause after a stack check that took the time `cost`. On a busy machine,
-/// `cost` can be mostly time spent waiting for a CPU, so it is capped. The cap grows with the
-/// number of tasks and services.
+/// Returns how long to pause after a stack check. `cost` is the duration of that check. This
+/// duration is capped, because on a busy machine the check may have mostly waited for a CPU. The
+/// cap grows with the number of tasks and services.
 #[must_use]
 pub fn pause_after_check(state: &State, cost: Duration) -> Duration {
     let items = u32::try_from(state.task_count() + state.service_count()).unwrap_or(u32::MAX);
@@ -105,10 +105,10 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
     is_met || (dependency.optional && failure(&progress, false).is_some())
 }
 
-/// Returns a notice for the user if the service has a failed, paused update. The notice says
-/// whether this deploy restarts the update. Returns `None` if the deploy changes the task spec.
-/// Because a deploy cannot succeed while the update is paused, any change to the service restarts
-/// it. This includes a change that only undoes a `service scale`.
+/// Returns a notice for the user if the service's update has failed and is paused. The notice says
+/// whether this deploy restarts the update. Any change to the service restarts the update, even a
+/// change that only undoes a `service scale`. The reason is that a deploy cannot succeed while the
+/// update is paused. Returns `None` if the deploy changes the task spec.
 pub(super) fn pause_notice(live: &Service, spec: &ServiceSpec) -> Option<String> {
     let (name, update) = (&spec.name, live.update_status.as_ref()?);
     let has_failed = update.replaces && update.state == model::UpdateState::Paused && update.failure.is_some();

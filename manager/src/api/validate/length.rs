@@ -20,8 +20,9 @@ const NAME_MAX: usize = 255;
 /// Length of an id in characters.
 const ID_LEN: usize = 25;
 
-/// Checks the lengths of all strings in a service spec. The node hostname placeholder is treated as
-/// empty, because its value differs between nodes. [`hostnames`] checks that case for each node.
+/// Checks the lengths of all strings in a service spec. The placeholder for the node's hostname
+/// counts as empty here, because its value differs between nodes. [`hostnames`] checks the
+/// container hostname again with the real node hostnames.
 pub(super) fn lengths(spec: &ServiceSpec) -> Result<(), Invalid> {
     let container = &spec.task.container;
     let mut words = container.command.iter().chain(&container.args);

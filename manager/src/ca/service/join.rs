@@ -57,9 +57,9 @@ impl CaService {
 
     /// Returns a new node, and the changes that must be written together with it.
     ///
-    /// A request without a token never creates a node. Such a request comes from a machine that
-    /// lost its token when a power failure interrupted its join. It only asks whether that join
-    /// created a node.
+    /// A request without a token never creates a node. It only asks whether an earlier join created
+    /// one. A machine sends such a request after a power failure interrupted its join, because the
+    /// machine no longer has the token.
     async fn new_node(
         &self,
         cluster: &Cluster,

@@ -9,9 +9,9 @@
 //! - A slot that has succeeded in a run gets no further task in this run. The successful task is
 //!   the only record of the success. So this task is kept as long as the run is stored, regardless
 //!   of the task history limit.
-//! - In each run, at most `max_concurrent` slots have a task that should be running. A plan never
-//!   creates a task on the assumption that another transaction stops one, because the store may
-//!   refuse that other transaction.
+//! - In each run, at most `max_concurrent` slots have a task that should be running. When a plan
+//!   creates a task, it does not rely on another transaction to stop a task first. The store may
+//!   refuse that other transaction, and the run would then exceed the limit.
 //! - Each failure is counted once: one transaction both increments the run's failure counter and
 //!   marks the failed task as stopped. A task that had to leave its node does not count as failed.
 //! - Each scheduled time starts at most one run, because a single change both adds the run and

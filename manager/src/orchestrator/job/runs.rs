@@ -27,9 +27,10 @@ const SMALL_RUN_MAX: u32 = 64;
 /// takes much less time.
 const MISSED_AFTER: Duration = Duration::from_secs(60);
 
-/// Largest expected clock skew between two leaders. The stored time of the next run is recomputed
-/// only if it is too far in the future by more than this limit. A smaller error may just mean that
-/// the new leader's clock is behind, and recomputing would then repeat a run.
+/// Largest expected clock skew between two leaders. The stored time of the next run can be later
+/// than the schedule says. That time is recomputed only if the difference exceeds this limit. A
+/// smaller difference may just mean that the new leader's clock is behind. Recomputing the time
+/// would then start the previous run again.
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(3600);
 
 /// Plans a job.
@@ -44,8 +45,9 @@ pub(in super::super) fn plan(view: &PlannerView<'_>, stored: &JobStatus, draft: 
     let nothing = JobIndex::default();
     let skipped = skipped.unwrap_or(&nothing);
     history::clean_up(view, stored, &slots, draft);
-    // Create no new task until all leftover tasks of finished job runs were told to stop. Otherwise
-    // both would run at once, because a new task waits only for tasks that are stopping.
+    // Create no new task until all leftover tasks of finished job runs were told to stop. A new
+    // task waits only for tasks that are already stopping, so it would otherwise run at the same
+    // time as a leftover task.
     let must_stop = |task: &&Task| task.is_live() && !stored.run(task.job_iteration).is_some_and(JobRun::is_active);
     if slots.iter().any(|tasks| tasks.all.iter().any(must_stop)) {
         return;

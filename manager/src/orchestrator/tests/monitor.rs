@@ -357,10 +357,10 @@ fn one_on_each_of_four() -> (World, ServiceId) {
     (world, service)
 }
 
-/// Simulates the loss of a node during an update. Adds `more` replicas that fit on no node, and
-/// starts an update. After `turns` rounds, calls `lose` to take away node number `lost`. If `again`
-/// is set, then starts a second update. Returns how many tasks with the newest spec finally run on
-/// the remaining nodes.
+/// Simulates the loss of a node during an update. Scales the service up by `more` replicas, which
+/// fit on no node, and starts an update. After `turns` rounds, calls `lose` on the node with the
+/// number `lost`. If `again` is set, starts a second update after the loss. Returns how many tasks
+/// with the newest spec run on the remaining nodes at the end.
 fn lose_in_an_update(
     lose: fn(&mut World, u32),
     (lost, more, turns): (u32, u32, u32),

@@ -22,10 +22,10 @@ use super::{RaftDir, StartMode, read_member, snapshot, sync_dir, wal};
 use crate::feature::check_level;
 use crate::store::{State, Store, Transaction, codec};
 
-/// Gap between the last known log index and the first index of the new epoch. The gap skips any
-/// indexes that the lost managers may have used. An index must never be reused, because agents
-/// compare indexes to find the newer version of an object. The gap is enough for 50 days at 1,000
-/// changes per second.
+/// Gap between the last known log index and the first index of the new epoch. An index must never
+/// be reused, because agents compare indexes to find the newer version of an object. The lost
+/// managers may have used indexes that this manager never saw, so the new epoch skips this many
+/// indexes. The gap is enough for 50 days at 1,000 changes per second.
 const INDEX_GAP: u64 = 1 << 32;
 
 /// The state from which a new epoch starts.
@@ -38,9 +38,9 @@ pub struct RecoveredState {
 }
 
 impl RecoveredState {
-    /// Reads the whole state of a member: the snapshot and all later entries. Even entries that are
-    /// not known to be committed are included, because the lost managers may have acknowledged
-    /// them. Does not change the state on disk.
+    /// Reads the whole state of a member: the snapshot and all later log entries. This includes
+    /// entries that are not marked as committed, because the lost managers may have committed them
+    /// and reported success to a client. Does not change the state on disk.
     ///
     /// # Errors
     /// If the directory is in use, empty or damaged, or if it was written by a newer version of

@@ -1,10 +1,10 @@
 //! Reserves disk blocks, so that the Raft log can still grow when the disk is full.
 //!
-//! Even the removal of a service adds an entry to the log. Without a reserve, a manager with a full
-//! disk could not accept the removals that would release disk space. The reserve is a file of zeros
+//! Removing a service releases disk space, but the removal must first be written to the log. So a
+//! manager with a full disk needs reserved space to accept removals. The reserve is a file of zeros
 //! beside the log files. When there is no space for a new log file, the reserve file is renamed and
 //! becomes the new log file. While the reserve exists, the log accepts every change. After the
-//! reserve was used, the log accepts only changes that release disk space.
+//! reserve has been used, the log accepts only changes that release disk space.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the log's files")]
 
 use std::fs::{self, File, OpenOptions};

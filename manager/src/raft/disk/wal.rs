@@ -19,9 +19,10 @@ use super::{RaftDir, list, random, sync_dir};
 /// thousands of records.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
-/// Number of zero bytes that are preallocated after the last record. A new record then overwrites
-/// allocated blocks, so its sync need not update the file size. This halves the number of written
-/// bytes. Each preallocation costs one extra millisecond, about once in a thousand records.
+/// Number of zero bytes that are preallocated after the last record. A new record overwrites these
+/// zeros, so the file size stays the same. A sync then need not write the file size, which halves
+/// the number of bytes written to disk. A preallocation takes one millisecond, and happens about
+/// once per thousand records.
 const ZEROED_AHEAD_BYTES: u64 = 1 << 20;
 
 /// Maximum size in bytes of a record buffer that is kept for the next record. Larger records are
@@ -174,8 +175,8 @@ impl Wal {
     }
 
     /// Continues the log in a new file. The new file's header stores the ordinal (sequence number)
-    /// of the next record. This tells recovery where the old file ends, so that it ignores any data
-    /// left by a failed write.
+    /// of the next record. During recovery, this ordinal shows where the old file's valid records
+    /// end. So any data that a failed write left in the old file is ignored.
     pub(in super::super) fn start_new_file(&mut self, dir: &RaftDir) -> Result<(), RaftError> {
         let active = ActiveSegment::create(dir, self.active.sequence + 1, self.next_ordinal, &mut self.reserve)?;
         let before = std::mem::replace(&mut self.active, active);
@@ -204,11 +205,11 @@ impl Wal {
         self.closed.len() + 1
     }
 
-    /// Deletes the oldest log files if a durable snapshot contains all their entries. Before this
-    /// call, the caller must append a record that is newer than the snapshot. Otherwise the deleted
-    /// files could hold the only copy of this member's Raft term and vote. The oldest file is
-    /// deleted first, so a crash leaves no gap in the log. After an error, the next call continues
-    /// with the same file.
+    /// Deletes the oldest log files if a durable snapshot contains all their entries. The caller
+    /// must first append a record that is newer than the snapshot. That record repeats this
+    /// member's Raft term and vote, which might otherwise exist only in the deleted files. The
+    /// oldest file is deleted first, so a crash leaves no gap in the log. If a deletion fails, the
+    /// next call retries it.
     pub(in super::super) fn compact(&mut self, dir: &RaftDir, snapshot_index: u64) -> Result<(), RaftError> {
         let covered = self.closed.iter().take_while(|file| file.last_index <= snapshot_index).count();
         for _ in 0..covered {

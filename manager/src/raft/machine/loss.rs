@@ -7,13 +7,13 @@
 //! - It starts no election.
 //! - It votes only for candidates that have the lost entries.
 //!
-//! So a majority that includes this member cannot elect a leader that lacks the acknowledged
-//! entries. The leader accepts that the member has fewer entries than before, and sends the missing
-//! entries.
+//! These rules ensure that this member never helps to elect a leader that lacks the lost entries.
+//! The current leader accepts that the member's log has become shorter, and sends the lost entries
+//! again.
 //!
-//! A member learns of the loss only from a leader that still has the lost entries. Until then, the
-//! member votes as usual. With three managers, one such loss does harm only if the other two
-//! managers fail at the same time.
+//! The rules apply only after the member has learned of the loss, from a leader that still has the
+//! lost entries. Until then, the member votes as usual. With three managers, a loss on one disk is
+//! harmful only if the other two managers fail at the same time.
 
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
@@ -32,9 +32,10 @@ pub(in crate::raft) struct LogLoss {
 }
 
 impl LogLoss {
-    /// Returns the loss if the message shows that this member has lost entries. The commit index in
-    /// a heartbeat never exceeds what this member has acknowledged. So if it is above `last_index`,
-    /// the end of this member's log, acknowledged entries were lost.
+    /// Returns the lost entries if the message is a heartbeat that reveals a loss. The leader never
+    /// sends a commit index that is higher than the last index that this member acknowledged. So if
+    /// the commit index is beyond the end of this member's log (`last_index`), the member has lost
+    /// acknowledged entries.
     pub(super) fn detect(message: &Message, last_index: u64) -> Option<Self> {
         let has_lost = message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > last_index;
         has_lost.then_some(Self { acknowledged: message.commit, last_index, term: message.term })

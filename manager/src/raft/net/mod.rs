@@ -17,9 +17,9 @@
 //!   opened a stream to this manager.
 //! - **Feature levels:** each stream and each snapshot starts with the sender's feature levels.
 //!   Incompatible levels are refused before any message is handled ([`crate::feature`]).
-//! - **Broken streams:** when a member's process exits, its connections close immediately. This
-//!   detects the failure much faster than a heartbeat timeout. So this module reports each broken
-//!   stream to the state machine at once.
+//! - **Broken streams:** this module reports each broken stream to the state machine at once. When
+//!   a member's process exits, its connections close immediately. So a broken stream reveals the
+//!   failure much sooner than a heartbeat timeout does.
 //! - **Crash:** streams end and messages are lost, which Raft tolerates.
 //!
 //! Read [`address_book`] for addresses, [`streams`] for outgoing messages and snapshots,

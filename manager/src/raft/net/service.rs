@@ -261,9 +261,10 @@ fn admit(caller: Caller, cluster: ClusterId, state: &State) -> Result<NodeId, Ca
 }
 
 /// Returns whether a node must be treated as removed. A node that is missing from the state was
-/// either removed or has just joined. It is accepted only if it has proved that it holds the
-/// cluster state, and this member knows no leader. If there is a leader, refusing a new node does
-/// no harm: this member soon learns of the join, and the node retries.
+/// either removed or has just joined. Such a node counts as removed, with one exception: this
+/// member knows no leader, and the node has proved that it holds the cluster state. With a leader,
+/// the exception is not needed. This member soon learns of the join from the leader, and the new
+/// node's next attempt succeeds.
 fn is_removed((node, is_holder): (NodeId, bool), leader: Option<u64>, state: &State) -> bool {
     let is_led = || leader.is_some_and(|leader| state.manager(leader).is_some());
     state.cluster().is_some() && state.node(node).is_none() && (!is_holder || is_led())

@@ -25,8 +25,9 @@ use crate::raft::disk::{RaftDir, snapshot};
 use crate::raft::run::RaftCommand;
 use crate::store::Store;
 
-/// Maximum number of messages in the queue of one stream. Further messages are dropped. The raft
-/// crate never sends this many messages without getting an answer.
+/// Maximum number of messages in the queue of one stream. Further messages are dropped. The limit
+/// is high enough, because the raft crate waits for an answer before it has sent this many
+/// messages.
 const QUEUE_MAX: usize = 1024;
 
 /// Maximum number of messages in a batch. A batch is also limited by its size in bytes.
@@ -221,8 +222,8 @@ impl PeerContext {
             Some(status) if is_trust_mismatch(status) => {
                 self.config.store.set_trust_mismatch(to, self.config.store.outdated_root(status));
             }
-            // The connection broke before the other member could check our certificate. Keep any
-            // earlier certificate error, because this attempt says nothing about it.
+            // The connection broke before the other member could check our certificate. So we do
+            // not know whether an earlier certificate error still applies. Keep that error.
             Some(status) if status.source().is_some() => {}
             _ => self.config.store.set_trust_mismatch(to, None),
         }

@@ -184,10 +184,10 @@ impl RaftDriver {
         }
     }
 
-    /// Advances the member's clock. If a slow round made the member miss ticks, a leader makes up
-    /// for them (at most one heartbeat interval), because late heartbeats would cause an election.
-    /// A follower drops the missed ticks, because the leader's heartbeats may already be in its
-    /// queue and it must not time out by mistake.
+    /// Advances the member's clock. The member can miss ticks while the Raft thread is busy. A
+    /// leader catches up on the missed ticks (at most one heartbeat interval), because late
+    /// heartbeats would cause an election. A follower skips the missed ticks. Otherwise the
+    /// follower could time out while the leader's heartbeats are still waiting in its queue.
     fn handle_timer(&mut self, passed: Duration) {
         let is_up = matches!(self.state, MemberState::Running(_));
         if is_up && self.retry_reserve_at.is_some_and(|at| at <= Instant::now()) {

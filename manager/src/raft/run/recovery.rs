@@ -1,5 +1,6 @@
-//! Builds the state machine when the manager starts. The Raft log and the Raft timing come from the
-//! recovered files. This module also connects the log output of the raft crate to `tracing`.
+//! Builds the state machine when the manager starts. The Raft log, the heartbeat interval and the
+//! election timeout are read from the files on disk. This module also forwards the raft crate's log
+//! messages to `tracing`.
 
 use raft::eraftpb::SnapshotMetadata;
 use raft::storage::{GetEntriesContext, Storage};

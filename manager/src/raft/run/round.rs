@@ -22,9 +22,9 @@ use crate::store::{Proposal, ProposeError};
 const BATCH_MAX: usize = 4096;
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Maximum number of bytes that one round accepts from other members. The last message may exceed
-/// this limit, but even if it holds the largest possible entry, all data of the round fits into one
-/// log record.
+/// Maximum number of bytes that one round accepts from other members. All data of a round must fit
+/// into one log record. The last accepted message may push the round over this limit, so the limit
+/// leaves room in the record for the largest possible entry.
 const STEP_BYTES: usize = 16 << 20;
 
 /// Error message for a proposal that is refused because the manager's disk is full.
@@ -125,8 +125,9 @@ impl RaftDriver {
         bytes
     }
 
-    /// Handles a snapshot from another member. Each snapshot is processed in a separate round, so
-    /// that its file cannot be matched with the wrong snapshot message.
+    /// Handles a snapshot from another member. A snapshot arrives as a file and a Raft message.
+    /// Each snapshot gets its own round, so that a file is never paired with the message of another
+    /// snapshot.
     fn receive(&mut self, received: Box<ReceivedSnapshot>) {
         self.drive();
         if !Arc::ptr_eq(&received.keys, &self.io.dir.keys()) {

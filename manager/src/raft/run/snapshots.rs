@@ -108,9 +108,9 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Returns whether a snapshot is needed so that files with an old data key can be deleted. More
-    /// than one snapshot may be needed, because such a log file can contain entries that the last
-    /// snapshot does not cover.
+    /// Returns whether a snapshot is needed to replace files that are encrypted with an old data
+    /// key. One snapshot is not always enough. A log file with the old key can contain entries that
+    /// are newer than the snapshot, and only a later snapshot allows that file to be deleted.
     fn needs_snapshot_for_new_key(&self, entries: u64, io: &DriverIo) -> bool {
         io.dir.keys().has_old_keys() && (!self.has_new_key || (entries > 0 && io.wal.has_old_key()))
     }

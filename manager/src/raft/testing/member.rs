@@ -318,8 +318,8 @@ impl MemoryMember {
         self.member.machine_mut().take_loss().is_some()
     }
 
-    /// Returns the term in which this member is the leader, or `None` if it is not the leader. The
-    /// state of a new leader may still lack some earlier entries.
+    /// Returns the term in which this member is the leader, or `None` if it is not the leader. A
+    /// newly elected leader may not have applied all earlier entries yet.
     #[must_use]
     pub fn elected_term(&self) -> Option<u64> {
         let machine = self.member.machine();

@@ -149,8 +149,9 @@ async fn handshakes_without_a_certificate_are_rate_limited() {
         let mut ca = pb::ca_client::CaClient::new(world.connect(None).await);
         ca.get_root(pb::GetRootRequest {}).await.unwrap();
     }
-    // Expect a delay for all handshakes except two. One is the last handshake, whose cost would
-    // only delay later ones. The second is a margin for the clock resolution.
+    // Each handshake adds `HANDSHAKE_PRICE` to the total delay. Do not count the last handshake,
+    // because its price only delays later handshakes. Subtract one more handshake as a margin for
+    // the clock resolution.
     let least = HANDSHAKE_PRICE * (COUNT - 2) - ALLOWANCE;
     assert!(begun.elapsed() >= least, "{:?}", begun.elapsed());
     world.open_session(&world.join().await).await;

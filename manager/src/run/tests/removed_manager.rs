@@ -82,8 +82,9 @@ async fn removed_manager_cannot_stop_other_managers() {
     assert!(hosts.iter().all(is_active));
     let leading = leader(&hosts).await;
     add_label(&hosts[leading], "still").await.unwrap();
-    // A manager without a leader accepts messages from an unknown node, which could be the new
-    // leader. But that node must prove that it has the cluster state, and a removed node cannot.
+    // Attack a manager that has no leader. Such a manager accepts messages from an unknown node,
+    // because that node could be the new leader. But the node must prove that it has the cluster
+    // state, and a removed node cannot prove this.
     for other in [(leading + 1) % 3, (leading + 2) % 3] {
         hosts[other].stop().await;
     }

@@ -145,8 +145,9 @@ fn task_is_placed_only_on_a_supported_platform() {
     assert!(reason.contains("(unsupported platform on 2 nodes): n1 is linux/x86_64; n2 is linux/aarch64"), "{reason}");
 }
 
-/// Swarm rules 45 and 46. Docker Swarm accepts a node if just one of the requested volumes fits
-/// (weakness S7), and has no flags for devices or GPUs (weakness S10).
+/// Swarm rules 45 and 46. This test also relates to two weaknesses of Docker Swarm. Swarm accepts a
+/// node even if only one of the requested volumes fits (weakness S7). Swarm also has no flags for
+/// devices or GPUs (weakness S10).
 #[test]
 fn generic_resources_stay_reserved_until_the_task_ends() {
     let mut world = cluster(2);

@@ -27,9 +27,9 @@ const UNUSED_VERSIONS_MAX: usize = 4;
 const OLDER_BYTES_MAX: usize = 2 << 20;
 
 impl ApplyContext<'_> {
-    /// Validates a new spec's container settings against the state, and resolves their references
-    /// to secrets and configs. Validation is skipped if the settings are unchanged, so that it
-    /// never prevents a user from scaling the service.
+    /// Validates a new spec's container settings against the state, and resolves the references to
+    /// secrets and configs. Unchanged settings are not validated again, so a user can scale a
+    /// service even if its settings would no longer be accepted.
     pub(super) fn admit_container(&self, spec: &mut ServiceSpec, before: Option<&Service>) -> Result<(), Refusal> {
         if before.is_some_and(|before| before.spec.task == spec.task) {
             return Ok(());
@@ -112,9 +112,9 @@ fn has_host_network(task: &TaskSpec) -> bool {
     task.networks.iter().any(|attachment| attachment.network == "host")
 }
 
-/// Returns a task's container spec with the secret and config versions cleared. The check for
-/// forbidden options ignores these versions, so that a service that already has such an option can
-/// still rotate its secrets.
+/// Returns a task's container spec with the secret and config versions cleared. A service may keep
+/// a forbidden option only while its container spec is unchanged. That comparison ignores the
+/// versions, so that the service can still rotate its secrets.
 fn without_versions(task: &TaskSpec) -> ContainerSpec {
     let mut container = task.container.clone();
     container.files_mut().for_each(|(_, file)| file.version = None);

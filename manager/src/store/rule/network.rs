@@ -142,9 +142,9 @@ impl ApplyContext<'_> {
         subnets.chain(nodes.flatten().map(|address| (address.into(), None))).collect()
     }
 
-    /// Returns an unused VXLAN network identifier. The search starts at the current Raft index, to
-    /// avoid reusing the identifier of a recently removed network. That network's last tasks may
-    /// still be stopping.
+    /// Returns an unused VXLAN network identifier. The identifier of a recently removed network
+    /// should not be reused, because that network's last tasks may still be stopping. So the search
+    /// starts at a number derived from the Raft index, which keeps growing.
     fn free_vni(&self) -> u32 {
         let used: BTreeSet<u32> = self.state.all_networks().map(|(_, network)| network.vni).collect();
         let first = INGRESS_VNI + 1;
@@ -184,8 +184,8 @@ impl ApplyContext<'_> {
     }
 
     /// Checks that the networks of a service exist, and gives the service its virtual addresses.
-    /// The service keeps the addresses that it already has. This must be the last check before the
-    /// service is written.
+    /// The service keeps the addresses that it already has. Call this function after all other
+    /// checks, just before the service is written.
     pub(super) fn connect_service(&mut self, service: &mut Service) -> Result<(), Refusal> {
         let mut networks: Vec<ObjectId> = overlays(&service.spec.task.networks).collect();
         if let Some(missing) = networks.iter().find(|id| self.state.network(**id).is_none()) {

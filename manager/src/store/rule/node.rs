@@ -87,9 +87,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns whether any other node has the manager role in its spec. This prevents two
-    /// concurrent demotions from removing the last two managers. The API does a similar check on
-    /// the Raft group, but the group is updated later than the specs.
+    /// Returns whether any other node has the manager role in its spec. This check prevents two
+    /// concurrent demotions from removing the last two managers. The API's similar check is not
+    /// enough: it reads the Raft group's members, which are updated later than the specs.
     fn has_other_manager(&self, id: NodeId) -> bool {
         self.state.nodes().any(|node| node.id != id && node.spec.role == NodeRole::Manager)
     }

@@ -24,7 +24,7 @@ impl ApplyContext<'_> {
     }
 
     /// Stores the status of the service's latest task move. `was` is the service version that the
-    /// caller expects. If `was` is 0, the version is not checked and stays unchanged.
+    /// caller expects. If `was` is 0, the service version is neither checked nor increased.
     pub(in super::super) fn set_move_status(
         &mut self,
         id: ServiceId,
@@ -40,9 +40,9 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Stops a task to make room for a higher-priority task. If the task has changed in the
-    /// meantime, does nothing, and the scheduler plans again. This is not an error, because an
-    /// error would undo the placements in the same transaction.
+    /// Stops a task to make room for a higher-priority task. Does nothing if the task's version is
+    /// no longer `was`, and the scheduler then plans again. A version mismatch is not an error
+    /// here, because an error would also undo the placements in the same transaction.
     pub(in super::super) fn preempt_task(&mut self, id: TaskId, was: u64) -> Result<(), Refusal> {
         self.effects.changed.scheduling = true;
         if let Ok(handle) = self.task(id, was) {

@@ -121,9 +121,10 @@ fn restored_spec(service: &Service, version: u64) -> Option<ServiceSpec> {
     Some(spec)
 }
 
-/// Returns the index of the history entry to evict. The first choice is the oldest spec that was
-/// replaced only to change the replica count. The second choice is the oldest spec. The last
-/// successfully deployed spec is evicted last, because a failed update rolls back to it.
+/// Returns the index of the history entry to evict. The first choice is the oldest spec that
+/// differs from the next spec only in the replica count. The second choice is the oldest spec. The
+/// most recent spec that was deployed successfully is kept as long as possible, because a failed
+/// update rolls back to it.
 fn least_useful(past: &[Arc<SpecRecord>]) -> usize {
     let good = past.iter().rposition(|record| record.outcome == SpecOutcome::Completed);
     let was_scaled = |place: &usize| {

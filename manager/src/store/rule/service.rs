@@ -47,10 +47,10 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the initial update status of a new service, which is usually `None`. A service with
-    /// zero replicas has no task to monitor, so it starts as completed, which saves the
-    /// orchestrator a write. Services with ports and services in a stack never start as completed,
-    /// because they may have to wait.
+    /// Returns the initial update status of a new service, which is usually `None`. For a service
+    /// with zero replicas, the status is `Completed`, because there is no task to monitor. The
+    /// orchestrator then does not need to write that status later. This shortcut does not apply to
+    /// services with ports or in a stack, because they may have to wait.
     fn first_update_status(&self, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let may_wait = !spec.ports.is_empty() || stack_of(&spec.labels).is_some();
         let is_complete = spec.mode == Mode::Replicated { replicas: 0 } && !may_wait;
@@ -108,9 +108,10 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the status for a new update that interrupts an unfinished one. The new update
-    /// inherits the old update's count of running slots. If it counted them again, each update in a
-    /// quick series could stop one more running task.
+    /// Returns the status for a new update that interrupts an unfinished one. The status records
+    /// how many slots were running when the update began, and the new update inherits this number.
+    /// A new count would miss the task that the old update has just stopped. Each update in a quick
+    /// series could then stop one more running task.
     ///
     /// If a user has paused the old update, the new one starts paused too, provided that the task
     /// spec and the ports are unchanged.
@@ -160,8 +161,8 @@ impl ApplyContext<'_> {
     ) -> Result<(), Refusal> {
         let before = self.service(id, was)?;
         // Do not increase the service version if the status is unchanged, because users would get
-        // needless version conflicts. The orchestrator writes the unchanged status at each update
-        // step, only to check the service version.
+        // needless version conflicts. This case is common: at each update step, the orchestrator
+        // writes the status even if it is unchanged, because the write checks the service version.
         if before.update_status == status && self.state.feature_level() >= crate::feature::WORKLOADS {
             return Ok(());
         }

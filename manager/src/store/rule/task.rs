@@ -78,9 +78,9 @@ impl ApplyContext<'_> {
             let accepts_tasks = self.state.nodes.get(&item.node).is_some_and(|entry| entry.accepts_tasks);
             let task = self.state.tasks.get(handle);
             if !accepts_tasks || !may_assign(task, item) {
-                // The task or node changed after the scheduler made its plan. That change did not
-                // wake the scheduler, because the task was already waiting. So wake the scheduler
-                // now.
+                // Wake the scheduler, so that it plans this task again. The task or node changed
+                // after the scheduler made its plan. That change did not wake the scheduler,
+                // because the task was already waiting.
                 self.effects.changed.scheduling |= waits(task);
                 continue;
             }

@@ -1,10 +1,11 @@
 //! Records that the cluster has a later epoch, and whether this manager has retired (stopped acting
 //! as a manager).
 //!
-//! A manager retires if there is a later epoch. A mere claim from another node is not enough,
-//! because a removed manager still has its certificate and could send any epoch number. So a claim
-//! needs a proof that is signed with the cluster's root key ([`skep_proto::proof`]). A node without
-//! a proof can instead name managers to ask for one ([`Store::set_unproven_epoch`]).
+//! A manager retires if there is a later epoch. A node that reports a later epoch needs a proof
+//! that is signed with the cluster's root key ([`skep_proto::proof`]). The proof is necessary
+//! because a removed manager still has its certificate and could send any epoch number. A node
+//! without a proof can send manager addresses instead. This manager then asks those managers for
+//! the proof ([`Store::set_unproven_epoch`]).
 
 use skep_proto::model::{ClusterEpoch, NodeId};
 use skep_proto::proof::{epoch_name, holder_name, proves, removed_manager_name};

@@ -1,8 +1,8 @@
 //! Wakes subscribers and watchers.
 //!
-//! A subscriber is a loop that wants all changes of certain topics. These changes are merged until
-//! the subscriber reads them. A watcher wants the changes of one object. Watchers are indexed by
-//! object id, so the cost of a change does not depend on how many other objects are watched.
+//! A subscriber is a loop that receives all changes of certain topics. The changes are merged until
+//! the subscriber reads them. A watcher receives the changes of one object. Watchers are indexed by
+//! object id, so notifying one object's watchers stays fast even if many other objects are watched.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

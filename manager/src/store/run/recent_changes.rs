@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 
 use skep_proto::model::TaskId;
 
-/// Maximum number of remembered changes for each object. This many changes take about two
-/// kilobytes. One plan changes only a few tasks of a node, so the limit is high enough. A watcher
-/// that has missed more changes checks all tasks.
+/// Maximum number of remembered changes for each object (about two kilobytes). A watcher that falls
+/// further behind must check all tasks of the object. The limit is high enough, because one plan
+/// changes only a few tasks of a node.
 const RECENT_MAX: usize = 128;
 
 /// The tasks that a watcher must check because they may have changed. The watcher reads the tasks

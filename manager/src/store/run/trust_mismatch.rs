@@ -32,9 +32,9 @@ impl Store {
         }
         let past = self.read().cluster().map(|cluster| cluster.past_roots.clone()).unwrap_or_default();
         let is_old = untrusted_manager(error).is_some_and(|shown| {
-            // Validate the certificate at the end of its validity period instead of now. The
-            // certificate may have expired, for example if the machine was restored from an old
-            // copy.
+            // Validate the certificate as if the current time were the end of its validity period.
+            // The certificate may already have expired, for example if the machine was restored
+            // from an old copy. Only the signer matters here.
             let then = validity(&shown.certificate).map_or(0, |(_, until)| until);
             let then = Moment(u64::try_from(then).unwrap_or(0).saturating_mul(1_000));
             is_signed(MANAGER_OU, &shown.certificate, &past, then)

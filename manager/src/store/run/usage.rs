@@ -10,8 +10,8 @@ use super::super::usage::UsageAnswers;
 use super::Store;
 
 impl Store {
-    /// Begins a round of measurements, and wakes the sessions of the nodes that must measure tasks.
-    /// `loads` contains the results of the previous round, as text for users.
+    /// Begins a round of resource usage measurements, and wakes the session of each node in
+    /// `requests`. `loads` contains each service's load from the previous round, as text for users.
     pub fn request_usage(&self, requests: BTreeMap<NodeId, pb::UsageRequest>, loads: BTreeMap<ServiceId, String>) {
         let nodes = requests.keys().copied().collect();
         self.inner.leader_state.write().usage.begin(requests, loads);

@@ -1,5 +1,6 @@
-//! Kills the remaining processes of a container that shares a pid namespace. This is not needed for
-//! a private pid namespace, where the kernel kills all processes when the init process exits.
+//! Kills the remaining processes of a container that has no pid namespace of its own. Other
+//! containers do not need this, because the kernel kills all processes in a pid namespace when the
+//! namespace's init process exits.
 
 use std::fs;
 use std::path::Path;
@@ -7,8 +8,9 @@ use std::thread;
 
 use super::{ControlGroup, REMOVE_PAUSE, REMOVE_TRIES, kill_all, members};
 
-/// Maximum number of groups that [`end_all`] visits. Processes in groups beyond this limit survive,
-/// unless the kernel supports `cgroup.kill`, which covers all subgroups.
+/// Maximum number of groups that [`end_all`] visits. If there are more groups, the processes in the
+/// remaining groups survive. The limit does not matter on kernels with `cgroup.kill`, because that
+/// file kills the processes in all subgroups.
 const GROUPS_MAX: usize = 10_000;
 
 /// Kills all processes in the groups and their subgroups, and waits until they have ended. Gives up

@@ -161,9 +161,10 @@ fn remove_leftovers(runtime: &Arc<Runtime>, name: &str) {
 /// time, the daemon removes these files at its next start.
 const KILLED_SHIM_SECONDS: i64 = 5;
 
-/// Kills a shim that has not stored its process id yet, and returns whether there was one. The shim
-/// is found by its working directory `dir`. It must be killed because it could recreate the removed
-/// cgroups. No new shim can start in `dir`, because the directory was already removed.
+/// Kills a shim that has not stored its process id yet, because that shim could recreate the
+/// removed cgroups. Returns whether such a shim was found. The function searches for a shim whose
+/// working directory is `dir`. No new shim can start in `dir`, because the directory was already
+/// removed.
 fn kill_unregistered_shim(dir: &fs::File) -> bool {
     let Ok(dir_metadata) = dir.metadata() else { return false };
     let works_there = |pid: &str| {
@@ -184,9 +185,9 @@ fn kill_unregistered_shim(dir: &fs::File) -> bool {
 }
 
 /// Returns whether the cgroups called `name` belong to another daemon's container. This happens if
-/// two daemons use the same cgroup parent by mistake. The owner is identified by the shim's working
-/// directory, which is inside the owner's run directory. Returns false if the container has no
-/// shim.
+/// two daemons use the same cgroup parent by mistake. The function checks the working directory of
+/// the container's shim, because a shim works inside the run directory of its daemon. Returns false
+/// if the container has no shim.
 pub(crate) fn belongs_to_other_daemon(runtime: &Runtime, name: &str) -> bool {
     let groups = devices::possible_groups(runtime, name);
     let own_run_dir = ContainerDirs::new(&runtime.config, name).run;

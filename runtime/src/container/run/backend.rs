@@ -13,8 +13,8 @@ use crate::image::{Image, ImageStore};
 use crate::network::mesh::Mesh;
 use crate::network::{Network, NetworkConfig};
 
-/// Provides images and network to containers. Normally this is the image store and the real
-/// network. Tests and measurements use a single image and no network.
+/// Provides images and networking to containers. Normally, the backend consists of the image store
+/// and the real network. In tests and measurements, it has a single image and no network.
 #[derive(Debug)]
 pub(crate) enum Backend {
     Full { images: ImageStore, network: Arc<Network>, mesh: Mesh },
@@ -89,9 +89,9 @@ impl Backend {
     }
 }
 
-/// Interval between checks of the node's network. A check that finds no problem takes about 30 µs.
-/// A repair must finish within a second, because TCP retransmits a lost SYN packet after one
-/// second.
+/// Interval between checks of the node's network. The interval is short, so that the network is
+/// repaired before TCP retransmits a lost SYN packet (after one second). Frequent checks are cheap:
+/// a check that finds no problem takes about 30 µs.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Periodically checks and repairs the node's network until the runtime is dropped. For example,
@@ -108,7 +108,7 @@ pub(crate) async fn reconcile_network(runtime: Weak<Runtime>) {
 }
 
 /// Repairs the node's network, and returns true if the repair failed. `failing` says whether the
-/// previous repair failed. It prevents logging a persistent failure more than once.
+/// previous repair failed. If so, a new failure is not logged again.
 async fn reconcile_once(runtime: Arc<Runtime>, failing: bool) -> bool {
     match Runtime::blocking(move || endpoints::reconcile(&runtime)).await {
         Ok(()) => {

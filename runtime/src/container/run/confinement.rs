@@ -64,8 +64,8 @@ impl Runtime {
     }
 
     /// Returns the SELinux labels of a new container. As in Docker, a container that joins the pid
-    /// or IPC namespace of another container gets the same labels. SELinux options in the spec
-    /// override this.
+    /// or IPC namespace of another container gets that container's labels, unless the spec has its
+    /// own SELinux options.
     fn choose_labels(&self, id: &ContainerId, spec: &ContainerSpec) -> Result<Option<SelinuxLabels>, OptionError> {
         let refuse = |option: &String, reason| Err(OptionError::Selinux { option: option.clone(), reason });
         if let Some(option) = spec.selinux.iter().find(|option| !selinux::is_option(option)) {
@@ -91,9 +91,9 @@ impl Runtime {
         })
     }
 
-    /// Sets the SELinux label of all image layers. Layers that are added later inherit it from
-    /// their directory. The files themselves need the label, because the kernel ignores the mount's
-    /// label for memory-mapped files.
+    /// Sets the SELinux label on the files of all image layers. A label on the mount is not enough,
+    /// because the kernel ignores that label for memory-mapped files. Layers that are added later
+    /// inherit the label from their directory.
     pub(super) fn label_images(&self) -> Result<(), RuntimeError> {
         let SelinuxSupport::Active(policy) = &self.security.selinux else { return Ok(()) };
         let dirs = [self.config.data_dir.join("images"), base_layer(&self.config.data_dir)];

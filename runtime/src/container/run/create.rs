@@ -74,10 +74,10 @@ impl ContainerBuilder<'_> {
         let record = self.record(spec, &image, &shim_config, connections)?;
         let (connection, shim_end) = ShimConnection::pair().map_err(|source| self.spawn_failed(source))?;
         let network = self.runtime.backend.network().filter(|_| !record.connections.endpoints.is_empty());
-        // Use a spare (pre-created) network namespace only if the pid namespace is private. With a
-        // spare, the init process starts in the machine's network and switches later. In between,
-        // processes in a shared pid namespace could read the machine's `/proc/net` through the init
-        // process.
+        // Use a spare (pre-created) network namespace only if the pid namespace is private. The
+        // init process starts in the machine's network namespace and enters the spare namespace
+        // later. Until then, other processes in a shared pid namespace could read the machine's
+        // `/proc/net` through the init process.
         let network = network.filter(|_| record.spec.namespaces.pid == NamespaceMode::Own);
         let netns = network.and_then(Network::take_spare_namespace);
         let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, netns.as_ref());
@@ -86,9 +86,9 @@ impl ContainerBuilder<'_> {
         match self.make_container((&connection, netns), &shim_config, &record, &device_access) {
             Ok((live_state, pidfd)) => Ok(self.container(record, live_state, connection, pidfd)),
             Err(e) => {
-                // Kill the init process first, because the shim does not exit while that process
-                // exists. The shim must exit before the caller cleans up. Otherwise the shim could
-                // create new files or cgroups.
+                // Wait for the shim to exit, so that it cannot create files or cgroups after the
+                // caller has cleaned up. Kill the init process first, because the shim does not
+                // exit while the init process exists.
                 if let Ok(state) = read_state(&self.dirs.run) {
                     watch::kill_process(state.init);
                 }

@@ -30,8 +30,8 @@ const FILE: &str = "endpoints";
 pub(crate) struct Connections {
     pub(crate) endpoints: Vec<Endpoint>,
     /// Whether the container's `resolv.conf` lists only the daemon's name server. The flag stays
-    /// set even after the container has left all networks with DNS names, because programs may have
-    /// cached the file.
+    /// set even after the container has left all networks with DNS names. Its programs may have
+    /// cached `resolv.conf`, so they may still query the daemon's name server.
     pub(crate) has_name_server: bool,
 }
 

@@ -101,9 +101,9 @@ impl Environment {
     }
 }
 
-/// Validates [`ContainerSpec::home`], the caller's directory for the writable layer. It must be an
-/// absolute path outside the runtime's own directories, because the runtime deletes unknown files
-/// there.
+/// Validates [`ContainerSpec::home`], the caller's directory for the writable layer. The path must
+/// be absolute. It must also be outside the runtime's own directories, because the runtime deletes
+/// unknown files in those directories.
 fn check_home(runtime: &Runtime, spec: &ContainerSpec) -> Result<(), OptionError> {
     let Some(path) = &spec.home else { return Ok(()) };
     let own = [&runtime.config.run_dir, &runtime.config.data_dir].map(|root| containers_dir(root));
@@ -144,9 +144,9 @@ fn namespaces(runtime: &Runtime, spec: &ContainerSpec) -> Result<SharedNamespace
     })
 }
 
-/// Returns the namespace of the container `id`, so that a new container can share it. If the
-/// container `id` uses the host namespace, returns [`SharedNamespace::Host`], so that the new
-/// container is subject to the restrictions for host namespaces.
+/// Returns the namespace of the container `id`, so that a new container can share it. Returns
+/// [`SharedNamespace::Host`] if that namespace is the host's namespace. This ensures that the
+/// restrictions for host namespaces also apply to the new container.
 ///
 /// The network and IPC namespaces exist as soon as a container is created, so they can be shared
 /// before that container is started.

@@ -35,10 +35,10 @@ pub(crate) fn make_directories(config: &RuntimeConfig) -> Result<(), RuntimeErro
     make_base_layer(&base).map_err(file_error("create", &base))
 }
 
-/// Asks the filesystem to spread the subdirectories over the disk, which keeps inode allocation
-/// fast after many containers were removed. Otherwise, ext4 would search one disk region, and would
-/// have to skip every inode that was recently freed there. Errors are ignored, because other
-/// filesystems do not have this option.
+/// Asks the filesystem to spread the subdirectories of `dir` over the disk, to keep inode
+/// allocation fast. By default, ext4 searches one disk region for a free inode, and skips all
+/// recently freed inodes. This search is slow after many containers were removed. Errors are
+/// ignored, because other filesystems do not have this option.
 fn spread_directories(dir: &Path) {
     let Ok(dir) = File::open(dir) else { return };
     if let Ok(flags) = ioctl_getflags(&dir) {
@@ -46,10 +46,10 @@ fn spread_directories(dir: &Path) {
     }
 }
 
-/// Returns the path of the base layer, the lowest layer of every container. It provides the mount
-/// points that all containers need but most images lack. Creating these mount points for each
-/// container would take ten times as long as mounting on them. Files in the image override this
-/// layer.
+/// Returns the path of the base layer, the lowest layer of every container. The base layer provides
+/// the mount points that all containers need but most images lack. This saves time, because
+/// creating these mount points takes ten times as long as the mounts themselves. Files in the image
+/// override files in the base layer.
 pub(crate) fn base_layer(data_dir: &Path) -> PathBuf {
     data_dir.join("base")
 }
@@ -98,7 +98,8 @@ impl Runtime {
     }
 
     /// Loads the eBPF program with the device rules into the kernel, if the machine needs it
-    /// (cgroup v2). Returns an error if nothing can restrict the access of containers to devices.
+    /// (cgroup v2). Returns an error if the machine has no way to restrict device access for
+    /// containers.
     fn load_device_rules(&self) -> Result<(), RuntimeError> {
         let parents = cgroup::parents(&self.hierarchies, &self.config.cgroup_parent);
         let refused = |source| RuntimeError::Cgroup { source };
@@ -184,9 +185,9 @@ fn dns_warning() -> Option<&'static str> {
     (!files::has_name_server([own, upstream], is_listening)).then_some(NO_NAME_SERVER)
 }
 
-/// Returns whether a program listens on the DNS port of a loopback address. It sends a test
-/// datagram, but need not wait for a reply: if the port is closed, the kernel rejects the datagram
-/// before `send` returns.
+/// Returns whether a program listens on the DNS port of a loopback address. The function sends a
+/// test datagram. It does not wait for a reply, because the kernel rejects a datagram to a closed
+/// port before `send` returns.
 fn is_listening(address: IpAddr) -> bool {
     let probe = || -> io::Result<Option<io::Error>> {
         let socket = UdpSocket::bind((address, 0))?;

@@ -1,9 +1,9 @@
 //! Registers the names of containers with the DNS server, and starts a DNS listener in the network
 //! namespace of each container.
 //!
-//! A link (`--link`) is an alias that only the linking container can resolve. The DNS server stores
-//! the link's records in a private network that only this container sees. The records are updated
-//! when the target container restarts with another address.
+//! A link (`--link`) gives one container an alias for another container, the target. The DNS server
+//! stores the alias in a private network, so other containers cannot resolve it. The DNS records of
+//! the alias are updated when the target restarts with another address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -170,8 +170,8 @@ fn link_network(id: &ContainerId) -> String {
 }
 
 /// Returns the networks and upstream servers for a container's DNS queries. A container without
-/// external access is not allowed to use the machine's name servers, because DNS queries could leak
-/// data.
+/// external access must not use the machine's name servers, because the container could send data
+/// to the outside in its DNS queries.
 fn view(id: &ContainerId, spec: &ContainerSpec, endpoints: &[Endpoint]) -> DnsView {
     let has_links = endpoints.iter().any(|endpoint| !endpoint.spec.links.is_empty());
     let links = has_links.then(|| DnsNetwork { id: link_network(id), name: "links".to_owned() });

@@ -118,9 +118,9 @@ pub(crate) struct Container {
     pub(crate) shim: Option<OwnedFd>,
     pub(crate) exit: watch::Sender<Option<ContainerExit>>,
     pub(crate) watcher: Mutex<Option<JoinHandle<()>>>,
-    /// Lock that serializes start, pause, resume and update. If two starts race, the lock makes the
-    /// second one fail before it changes anything. Otherwise it would fail later, and its cleanup
-    /// would unpublish the running container's ports.
+    /// Lock that serializes start, pause, resume and update. If two starts race, the second start
+    /// fails before it changes anything. Without the lock, the second start would fail later, and
+    /// its cleanup would unpublish the running container's ports.
     pub(crate) starting: Mutex<()>,
     /// Lock that is held while the container is removed.
     pub(crate) removal: tokio::sync::Mutex<()>,
@@ -145,8 +145,8 @@ impl Container {
     }
 
     /// Sends a request to the shim and waits for the reply. After an error, the connection is
-    /// closed and the next request opens a new one. Otherwise, a late reply could be mistaken for
-    /// the reply to the next request.
+    /// closed, so that a late reply cannot be mistaken for the reply to the next request. The next
+    /// request opens a new connection.
     pub(crate) fn request(&self, request: ShimRequest) -> Result<ShimReply, RuntimeError> {
         self.request_with(request, &[]).map(|(reply, _)| reply)
     }
@@ -177,8 +177,8 @@ impl Container {
         if let Some(resources) = &live_state.resources {
             spec.resources.clone_from(resources);
         }
-        // Report published ports only if the container has an address. Containers of a test runtime
-        // (`Runtime::open_bare`) never have an address, so their ports are reported anyway.
+        // Report published ports only if the container has an address. Exception: always report the
+        // ports in a test runtime (`Runtime::open_bare`), whose containers never have an address.
         let address = live_state.connections.port_address();
         let is_bare = spec.namespaces.network == NetworkMode::Bridge && self.record.connections.endpoints.is_empty();
         let has_ports = address.is_some() || is_bare;

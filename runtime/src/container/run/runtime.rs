@@ -41,9 +41,9 @@ pub struct Runtime {
     pub(crate) hierarchies: Vec<Hierarchy>,
     pub(crate) boot_id: String,
     pub(crate) registry: ContainerRegistry,
-    /// Inode numbers of the parent cgroup's directories, which show whether the cgroup was deleted
-    /// and recreated. `None` until the first container is created, because the parent cgroup is
-    /// only set up then.
+    /// Inode numbers of the parent cgroup's directories. If the numbers change, the cgroup was
+    /// deleted and recreated. `None` until the runtime sets up the parent cgroup for the first
+    /// container.
     pub(super) prepared: Mutex<Option<Vec<u64>>>,
     /// The eBPF program with the device rules, if the machine needs it (cgroup v2). It is loaded
     /// when the first container is created.

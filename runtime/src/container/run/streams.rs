@@ -73,7 +73,8 @@ pub(crate) fn attach(container: &Container, streams: StreamSelection) -> Result<
 }
 
 /// Reopens the write end of a pipe, so that each client can choose blocking or non-blocking mode.
-/// The shim gives all clients the same open file, so without reopening they would share one mode.
+/// The mode belongs to the open file, and the shim gives all clients the same open file. Without
+/// reopening, a mode change by one client would affect all clients.
 fn reopen(pipe: OwnedFd) -> OwnedFd {
     // Without `NONBLOCK`, opening the pipe would block if the program has closed the read end.
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;

@@ -19,8 +19,9 @@ use crate::network::in_namespace;
 /// not used.
 const SERVERS_MAX: usize = 3;
 
-/// Timeout for one server. After this time, the next server is asked. Clients wait 5 seconds by
-/// default, which is long enough for an answer from the third server.
+/// Timeout for one upstream server. After this time, the next server is asked. The timeout is
+/// short, so that the third server can still answer before the client gives up (after 5 seconds by
+/// default).
 const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for the last server. It is longer, because there is no other server left to ask.

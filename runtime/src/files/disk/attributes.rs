@@ -41,8 +41,9 @@ impl FileHandle {
     }
 }
 
-/// Sets an extended attribute, or skips it if the filesystem does not support it. File capabilities
-/// are never skipped: they cause an error instead, because a program would later fail without them.
+/// Sets an extended attribute, or skips it if the filesystem does not support it. Exception:
+/// returns an error if file capabilities are not supported, because a program would later fail
+/// without its capabilities.
 fn set_xattr(path: &str, name: &[u8], value: &[u8]) -> rustix::io::Result<()> {
     match rustix::fs::setxattr(path, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) if name != b"security.capability" => Ok(()),

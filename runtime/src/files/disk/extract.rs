@@ -4,10 +4,10 @@
 //! in the container can lead out of this directory. *Source:* Docker since 28.5
 //! (GHSA-hfg8-hc9c-6c3h).
 //!
-//! Programs in the container can change the directory concurrently. So existing files are never
-//! opened for writing, and never modified through their path. Instead, a new file replaces the old
-//! one, and its attributes are set through its descriptor. An archive that would replace a mount
-//! point is refused.
+//! Programs in the container can change the directory during the extraction, so a path may suddenly
+//! refer to another file. For this reason, existing files are never opened for writing, and never
+//! modified through their path. Instead, a new file replaces the old one, and the attributes are
+//! set through the new file's descriptor. An archive that would replace a mount point is refused.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -43,7 +43,7 @@ const LIMITS: ArchiveLimits = ArchiveLimits {
 };
 
 /// Maximum number of bytes to read after an archive's end marker. `tar` adds up to 10 KiB of zeros
-/// there, and the client would get an error if these zeros were not read.
+/// after the marker. The daemon must read these zeros, or the uploading client gets an error.
 const REST_BYTES_MAX: u64 = 1 << 20;
 
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);

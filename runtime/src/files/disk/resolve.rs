@@ -16,8 +16,9 @@ const LINKS_MAX: usize = 40;
 /// Docker.
 const USERS_BYTES_MAX: u64 = 10 << 20;
 
-/// Maximum number of attempts to open one path. A lookup with `..` fails if something on the
-/// machine is renamed or mounted at the same time. *Source:* openat2(2), `EAGAIN`.
+/// Maximum number of attempts to open one path. Retries are needed because a path lookup with `..`
+/// fails if anything on the machine is renamed or mounted during the lookup. *Source:* openat2(2),
+/// `EAGAIN`.
 const TRIES_MAX: usize = 1_000;
 
 /// Opens a path within `root`. Links and `..` cannot escape from `root`. Fails if the path contains

@@ -10,8 +10,9 @@ use super::walk::Walk;
 use crate::files::FilesError;
 
 /// Magic numbers of the kernel's virtual filesystems: proc, sysfs, cgroup, cgroup2, devpts, mqueue,
-/// debugfs, tracefs, securityfs, bpf, configfs, efivarfs, binfmt_misc, fusectl and nsfs. Reading
-/// some of their files blocks or never ends. *Source:* statfs(2).
+/// debugfs, tracefs, securityfs, bpf, configfs, efivarfs, binfmt_misc, fusectl and nsfs. Archives
+/// omit the content of these filesystems, because reading some of their files blocks or never ends.
+/// *Source:* statfs(2).
 const KERNEL_FILESYSTEMS: [i64; 15] = [
     0x9fa0,
     0x6265_6572,

@@ -42,8 +42,9 @@ struct UpperReader<'a> {
     /// The root filesystem of the image.
     image: BorrowedFd<'a>,
     mount_points: &'a MountPoints,
-    /// Directories that are held back, because they are unchanged or only contain mount points.
-    /// [`Self::next`] returns such a directory only together with a file inside it.
+    /// Directories that were not returned yet, because they are unchanged or only contain mount
+    /// points. [`Self::next`] returns such a directory only when it returns a file inside that
+    /// directory.
     waiting: Vec<(usize, UpperFile)>,
 }
 
@@ -52,9 +53,9 @@ impl<'a> UpperReader<'a> {
         Ok(Self { walk: Walk::new(upper)?, image, mount_points, waiting: Vec::new() })
     }
 
-    /// Returns the next file of the layer. Parent directories that were not returned yet come
-    /// before it in the list. The list is empty at the end of the layer. The filter `is_wanted`
-    /// does not apply to directories.
+    /// Returns a list that ends with the next file of the layer. The list starts with the file's
+    /// parent directories, unless an earlier call has returned them. Returns an empty list at the
+    /// end of the layer. The filter `is_wanted` does not apply to directories.
     fn next(&mut self, is_wanted: impl Fn(&UpperFile) -> bool) -> Result<Vec<UpperFile>, FilesError> {
         while let Some(file) = self.walk.next()? {
             let depth = self.walk.depth();
@@ -104,8 +105,9 @@ impl<'a> UpperReader<'a> {
         }
     }
 
-    /// Opens the file at `path` in the image. Links are not followed: if the container has replaced
-    /// a link with a directory, the files in that directory must be reported as new.
+    /// Opens the file at `path` in the image, without following links. The container may have
+    /// replaced a link of the image with a directory. The files in that directory must be reported
+    /// as new, even if the link's target has files with the same names.
     fn in_image(&self, path: &[u8]) -> Option<FileHandle> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
@@ -154,9 +156,9 @@ pub(crate) fn changes(
     }
 }
 
-/// Returns the image's files that the container has removed from an opaque directory. There are no
-/// whiteouts (deletion markers) for these files, because an opaque directory hides the image's
-/// whole directory.
+/// Returns the image's files that the container has removed from the opaque directory `dir`. An
+/// opaque directory hides all files in the image's directory with the same path. So the layer has
+/// no whiteouts (deletion markers) for the removed files.
 fn removed_entries(reader: &UpperReader<'_>, dir: &UpperFile) -> Result<Vec<PathChange>, FilesError> {
     let failed =
         |error: rustix::io::Errno| FilesError::File { action: "compare", path: shown(&dir.path), source: error.into() };

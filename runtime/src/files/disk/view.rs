@@ -39,8 +39,9 @@ pub(crate) struct HomeLock(File);
 
 impl Drop for HomeLock {
     fn drop(&mut self) {
-        // Closing the file is not sufficient. A child process that another thread has just forked
-        // has a copy of the descriptor, and this copy would keep the lock.
+        // Unlock explicitly, because closing the file may not release the lock. If another thread
+        // has just forked, the child process has a copy of the descriptor, and this copy would keep
+        // the lock.
         let _ = flock(&self.0, FlockOperation::Unlock);
     }
 }
@@ -135,7 +136,8 @@ fn lock_home(home: &Path) -> Result<HomeLock, FilesError> {
 }
 
 /// Creates the directories of the writable layer if the container was never started. Returns
-/// whether the layer is durable (its last mount was not an overlayfs `volatile` mount).
+/// whether the layer is durable. The result is false if overlayfs last mounted the layer with the
+/// `volatile` option, which does not sync to disk.
 fn prepare_home(upper: &Path, work: &Path) -> io::Result<bool> {
     // Create the `work` directory last, as the runtime does. If `work` exists, `upper` is then
     // guaranteed to exist and to have the right mode.

@@ -53,10 +53,10 @@ pub(crate) struct BuiltinContents {
     pub(crate) stamp: ExecutableStamp,
 }
 
-/// Writes the layer of `skep/hello` to a temporary directory, together with the data for rebuilding
-/// its tar archive (the skeleton). The same executable always gives the same image. The layer
-/// digest is computed as if the files were in a tar archive. If the filesystem supports reflinks,
-/// the copied executable shares its disk blocks with the original.
+/// Writes the layer of `skep/hello` to a temporary directory. Also writes the skeleton, which is
+/// the data for rebuilding the layer's tar archive. The layer digest is computed as if the files
+/// were in a tar archive. The same executable always gives the same image. If the filesystem
+/// supports reflinks, the copied executable shares its disk blocks with the original.
 ///
 /// # Errors
 /// If the executable cannot be read, or if the disk is full.

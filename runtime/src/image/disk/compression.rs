@@ -41,10 +41,11 @@ impl Compression {
     /// Number of bytes that [`Self::detect`] needs.
     pub(crate) const MAGIC_BYTES: u64 = 10;
 
-    /// Detects the compression by its magic number (RFC 1952, RFC 8878, the xz file format, bzip2).
-    /// A zstd stream may start with a skippable frame. The bzip2 magic number is only three
-    /// letters, so a plain tar archive could start with it by chance. So for bzip2, the next magic
-    /// number (of the first block or the end marker) is checked too.
+    /// Detects the compression format by its magic number (RFC 1952, RFC 8878, the xz file format,
+    /// bzip2). zstd has a second magic number, for streams that start with a skippable frame. The
+    /// bzip2 magic number is only three letters, so a plain tar archive could start with it by
+    /// chance. To rule this out, the function also checks the magic number that follows the bzip2
+    /// header. That number marks either the first block or the end of the stream.
     pub(crate) fn detect(start: &[u8]) -> Self {
         match start {
             [0x1f, 0x8b, ..] => Self::Gzip,

@@ -1,14 +1,14 @@
 //! Writes the files of a layer into one directory. A malicious layer cannot write outside this
 //! directory.
 //!
-//! The writer opens a path one component at a time, relative to the parent directory, and never
-//! lets the kernel follow a link. If a path contains a symbolic link of the layer, `resolve_links`
-//! follows the link within the layer's root, as a program in the container would. If two archive
-//! members have the same path, the second member replaces the first.
+//! The writer never lets the kernel follow a symbolic link. It opens a path one component at a
+//! time, each relative to its parent directory. If a component is a symbolic link, `resolve_links`
+//! resolves the link and treats the layer's directory as `/`, like a program in the container. If
+//! two archive members have the same path, the second member replaces the first.
 //!
-//! The writer sets owner, mode and times of directories at the end. Otherwise, new files would
-//! change the times of their directory. The files would also inherit the directory's group or
-//! default access control list.
+//! The writer sets the owner, mode and times of directories only after it has written all files.
+//! Otherwise, creating a file would change the times of its directory again. The new file would
+//! also inherit the directory's group or default access control list.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};
@@ -130,8 +130,9 @@ impl LayerWriter {
         self.write_member(member, content, budget).map_err(|error| self.image_error(&path, error))
     }
 
-    /// Adds a whiteout (deletion marker) at `path`, which hides the file named `hidden` in the
-    /// lower layers. Does nothing if this layer has its own file with that name.
+    /// Adds a whiteout (deletion marker), which hides a file of the lower layers. `path` is the
+    /// whiteout's path in the archive, and `hidden` is the name of the file to hide. If this layer
+    /// has its own file with that name, that file is kept.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::add`].

@@ -1,9 +1,9 @@
 //! Writes the writable layer of a container as the tar archive of an image layer.
 //!
-//! A program in the container may change the files at the same time. So the packer opens a path one
-//! component at a time, and never follows a link. It never opens devices or pipes. For each file,
-//! it writes exactly the size in the tar header, even if the file grows or shrinks. Files that
-//! disappear in the meantime are left out.
+//! A program in the container may change the files while they are being packed. To stay safe, the
+//! packer opens a path one component at a time, and never follows a link. The packer never opens
+//! devices or pipes. For each file, it writes exactly as many bytes as the tar header states, even
+//! if the file grows or shrinks. Files that are deleted during packing are left out.
 
 use std::collections::BTreeMap;
 use std::ffi::CStr;

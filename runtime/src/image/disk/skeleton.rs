@@ -1,9 +1,9 @@
 //! Rebuilds the tar archive of a layer from the unpacked files.
 //!
-//! The digest of the archive is part of the image, so a push or a save must reproduce the archive
-//! exactly. Keeping a copy of the archive would double the disk space. Instead, the store keeps a
-//! *skeleton*: the headers, the padding, and references to the unpacked files. The skeleton is
-//! compressed and has about 100 bytes for each member.
+//! A push or a save must reproduce the archive byte for byte, because the image refers to the
+//! archive by its digest. Keeping a copy of the archive would double the disk usage. Instead, the
+//! store keeps a *skeleton*: the tar headers, the padding, and references to the unpacked files.
+//! The skeleton is compressed and takes about 100 bytes for each archive member.
 //!
 //! If a later member of an archive replaces an earlier one, the earlier file is kept beside the
 //! skeleton. Almost no archive has such members.
@@ -165,8 +165,9 @@ pub(crate) struct RebuiltArchive {
     records: RecordReader,
     layer: PathBuf,
     skeleton: PathBuf,
-    /// The files that were replaced by later archive members, keyed by their old path. Each pair
-    /// has the position of the replacement in the skeleton, and the file's new name (a number).
+    /// The files that were replaced by later archive members, keyed by their old path. A path has
+    /// one pair for each time it was replaced: the position of the `Replaced` record in the
+    /// skeleton, and the number that the old file was renamed to.
     replaced: BTreeMap<Vec<u8>, Vec<(u64, u64)>>,
     /// The unread part of the current file.
     file: Option<Take<File>>,
@@ -198,9 +199,9 @@ impl RebuiltArchive {
         Ok(rustix::fs::open(place, flags, Mode::empty())?.into())
     }
 
-    /// Returns where a replaced file was moved to, or `None` if it is still in the layer. A file is
-    /// moved when a later archive member replaces it or one of its parent directories. If that
-    /// happened several times, the first replacement counts.
+    /// Returns the new path of a file that was moved out of the layer, or `None` if the file is
+    /// still in the layer. A file is moved when a later archive member replaces the file or one of
+    /// its parent directories. If there are several such members, the first one moved the file.
     fn place(&self, path: &[u8]) -> Option<PathBuf> {
         if self.replaced.is_empty() {
             return None;

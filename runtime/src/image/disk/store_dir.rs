@@ -65,8 +65,9 @@ impl StoreDir {
         Ok(dir)
     }
 
-    /// Starts a background removal of the temporary files that an earlier process has left. New
-    /// temporary files get higher numbers as names, so they are not affected.
+    /// Starts removing the temporary files of an earlier process in the background. Temporary files
+    /// are named by number. This process continues after the highest old number, so the removal
+    /// cannot delete a new file.
     fn remove_old_temp_files(&self) -> Result<(), ImageError> {
         let path = self.root.join("tmp");
         let listed = fs::read_dir(&path).map_err(|error| ImageError::disk("list", &path, error))?;

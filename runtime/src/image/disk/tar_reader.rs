@@ -10,8 +10,9 @@ use crate::image::error::ImageError;
 use crate::image::header::{Extensions, HeaderBlock, TarMember, classify};
 
 const BLOCK_BYTES: u64 = 512;
-/// Maximum length of an extended header in bytes. The kernel accepts extended attributes of at most
-/// 64 KiB and paths of at most 4 KiB, so archives do not need longer headers.
+/// Maximum length of an extended header in bytes. This is enough for real archives, because the
+/// header's values are small: the kernel limits an extended attribute to 64 KiB and a path to 4
+/// KiB.
 const EXTENSION_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads the members of an archive. [`Self::next`] returns the next member, and [`Self::content`]

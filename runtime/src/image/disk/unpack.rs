@@ -142,8 +142,9 @@ fn write_member(
     }
 }
 
-/// Writes an archive member that is not a whiteout. Also updates the data for rebuilding the
-/// archive (see `skeleton.rs`) with the new file and any files that it replaced.
+/// Writes an archive member that is not a whiteout (deletion marker). Also records the new file,
+/// and any files that it replaced, in the skeleton. The skeleton is the data for rebuilding the
+/// archive (see `skeleton.rs`).
 fn add_member(
     writer: &mut LayerWriter,
     member: TarMember,

@@ -67,8 +67,9 @@ impl<'a> ArchiveContents<'a> {
         let raw = CountingReader::new(input, false);
         let compressed = (compression != Compression::None).then(|| raw.counter());
         let decoded = compression.decompress(BufReader::with_capacity(BUFFER_BYTES, raw));
-        // Apply the size limit for unpacked images to the decompressed archive too. This limit is
-        // high enough, because a layer in the archive is never larger than its unpacked form.
+        // Limit the size of the decompressed archive, using the limit for unpacked images. The same
+        // limit works here, because a layer takes no more space in the archive than after it is
+        // unpacked.
         let bytes_max = budget.limits.image_bytes;
         let guard = LimitedReader { input: decoded, bytes_max, compressed, limits: budget.limits.clone(), count: 0 };
         let json_bytes_left = budget.limits.json_total_bytes;
@@ -171,8 +172,9 @@ impl<'a> ArchiveContents<'a> {
         if is_json(&start) { self.read_json(member.size, content).map(Some) } else { Ok(None) }
     }
 
-    /// If the store already has the layer at `path`, takes a lease that protects it from removal.
-    /// The layer is recognised by its file name, which is its digest, so its content is not read.
+    /// Checks whether the store already has the layer that is at `path` in the archive. If so,
+    /// returns a lease that protects the stored layer from removal. The file's content is not read,
+    /// because the file name is the layer's digest.
     fn known_layer(&self, path: &MemberPath) -> Option<ContentLease> {
         let (_, name) = path.parent_and_name().filter(|_| is_blob(path))?;
         let layer = Digest::from_hex(std::str::from_utf8(name).ok()?).ok()?;

@@ -11,9 +11,10 @@ use crate::image::disk::builtin;
 use crate::image::error::ImageError;
 
 impl ImageStore {
-    /// Builds the image `skep/hello` if it is missing or outdated. Does nothing if `text` refers to
-    /// any other image, even one that a user has named `skep/hello`. The image is outdated after a
-    /// reboot, or after the Skep executable has changed.
+    /// Builds the built-in image `skep/hello` if it is missing or outdated. The image is outdated
+    /// after a reboot, or after the Skep executable has changed. Does nothing if the image
+    /// reference `text` refers to another image. This includes a user's own image that is named
+    /// `skep/hello`.
     pub(super) fn refresh_builtin(&self, text: &str) -> Result<(), ImageError> {
         if !refers_to_builtin(&self.catalogue(), text) {
             return Ok(());

@@ -197,8 +197,8 @@ impl ImageStore {
     }
 
     /// Writes the new index and replaces the catalogue. Fails if the change would remove an image
-    /// that a container has pinned. The pins are checked after the slow write, because a container
-    /// can pin an image in the meantime.
+    /// that a container has pinned. A container can pin an image while the index is being written,
+    /// so the pins are checked only after this slow write.
     fn publish(&self, before: &Catalogue, after: Catalogue) -> Result<(), ImageError> {
         let prepared = self.inner.dir.prepare_index(&after.index())?;
         {

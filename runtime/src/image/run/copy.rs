@@ -1,8 +1,8 @@
 //! Copies an image between two stores, over any connection. The image must originally come from a
 //! registry.
 //!
-//! Both sides know the registry digest of the image in advance. The protocol consists of frames:
-//! a length of four bytes, big-endian, and then the content.
+//! Both sides know the registry digest of the image in advance. The two sides exchange frames. Each
+//! frame is a 4-byte big-endian length, followed by the content.
 //!
 //! 1. The sender writes three frames: the index, the manifest and the configuration. The first frame
 //!    is empty if the image has no index. All frames are empty if the sender lacks the image.
@@ -10,8 +10,9 @@
 //!    bytes of the compressed layer, whose size is in the manifest. This step is repeated.
 //! 3. The receiver writes an empty frame.
 //!
-//! Neither side trusts the other. The receiver verifies each part, beginning with the known digest.
-//! The sender sends only the layers of this image, and each of them only once.
+//! Neither side trusts the other. The receiver verifies every part against a digest, starting from
+//! the registry digest that it already knows. The sender sends only the layers of this image, and
+//! sends each layer only once.
 #![expect(clippy::disallowed_methods, reason = "driver: reads the compressed layers")]
 
 use std::collections::BTreeMap;

@@ -18,8 +18,9 @@ use crate::image::error::{ImageError, printable};
 use crate::image::manifest::{Blob, ManifestEntry, SavedImage};
 use crate::image::oci::{Descriptor, OciIndex, OciManifest, Platform};
 
-/// Maximum number of manifests and indexes that are read from one archive. Real images have far
-/// fewer platforms. Without a limit, nested indexes could multiply the work at each level.
+/// Maximum number of manifests and indexes that are read from one archive. A real image has one
+/// manifest for each platform, so it stays far below this limit. Without a limit, nested indexes
+/// could make the work grow exponentially.
 const DESCRIPTORS_MAX: usize = 1_000;
 
 /// Maximum depth of nested indexes. Real archives have only one index below `index.json`. The limit
@@ -250,9 +251,9 @@ impl PlatformSearch<'_, '_> {
         Ok(Some((descriptor.digest.clone(), manifest, config)))
     }
 
-    /// Records a manifest that is for another platform. A manifest with the platform
-    /// `unknown/unknown` is counted as an artifact, because build tools use this platform for
-    /// attestations.
+    /// Records a manifest that was skipped because it is for another platform. The platform
+    /// `unknown/unknown` is a special case: build tools use it for attestations, so such a manifest
+    /// is counted as an artifact and not as an image.
     fn count_mismatch(&mut self, platform: Option<Platform>) {
         match platform.filter(|platform| platform.os != "unknown") {
             Some(platform) => drop(self.present.insert(platform.to_string())),

@@ -74,8 +74,8 @@ impl ImageStore {
     /// layers, except layers that other images use. If `reference` is an id, removes the image with
     /// all its names.
     ///
-    /// With `force`, an image can be removed by id even if it has several names. An image that
-    /// stopped containers use can be removed too, and these containers can still be started
+    /// `force` allows two more cases: removing an image by id although it has several names, and
+    /// removing an image that stopped containers use. These containers can still be started
     /// afterwards. The image of a running container is never removed.
     ///
     /// # Errors
@@ -100,8 +100,9 @@ impl ImageStore {
         })
     }
 
-    /// If the disk is almost full, removes unused images until enough space is free, least recently
-    /// used first. A named image is removed only if it can be pulled again.
+    /// Removes unused images if the disk is almost full. Starts with the least recently used image,
+    /// and stops when enough space is free. An image that has a name is removed only if it can be
+    /// pulled again.
     ///
     /// # Errors
     /// If the disk fails.

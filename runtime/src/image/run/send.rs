@@ -159,8 +159,8 @@ impl OutgoingImage {
         &self.config
     }
 
-    /// Returns the digest of the multi-platform index through which the image was pulled, if any. A
-    /// push sends only this one image, not the other platforms in the index.
+    /// If the image was pulled as part of a multi-platform index, returns the digest of that index.
+    /// A push sends only this image, without the index's images for other platforms.
     #[must_use]
     pub fn index(&self) -> Option<&Digest> {
         self.index.as_ref()

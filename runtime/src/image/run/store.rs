@@ -207,8 +207,8 @@ impl ImageStore {
     }
 }
 
-/// Protects a layer or blob from removal, even if no image uses it. Once the lease is dropped, the
-/// next store change or daemon start removes the content if it is unused.
+/// A lease that protects a layer or blob from removal, even if no image uses it. After the lease is
+/// dropped, unused content is removed at the next store change or daemon start.
 #[derive(Debug)]
 pub(super) struct ContentLease {
     store: ImageStore,
@@ -218,8 +218,8 @@ pub(super) struct ContentLease {
 impl ImageStore {
     /// Takes a lease on a layer. Returns `None` if the layer is not in the store.
     pub(super) fn lease(&self, layer: &Digest) -> Option<ContentLease> {
-        // Wait for any store change that is in progress. That change may have checked the leases
-        // already, and would then remove the layer despite the new lease.
+        // Wait until any running store change has finished. If that change has already checked the
+        // leases, it would not see the new lease and could remove the layer.
         let _writer = self.inner.writer.lock();
         let mut state = self.inner.state.lock();
         let whole = state.catalogue.layers.contains_key(layer) && self.inner.dir.has_layer(layer);

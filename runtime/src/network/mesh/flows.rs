@@ -1,8 +1,8 @@
 //! Reads and deletes the UDP flows in the kernel's connection tracking.
 //!
-//! As long as a UDP client sends packets from the same source port, they go to the same backend. So
-//! the client's flow must be deleted when this backend is removed. *Source:*
-//! `linux/netfilter/nfnetlink_conntrack.h`.
+//! A flow is a connection tracking entry that sends all UDP packets from one client port to the
+//! same backend. When a backend is removed, its flows must be deleted, or the clients would keep
+//! sending to that backend. *Source:* `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::net::SocketAddr;
 

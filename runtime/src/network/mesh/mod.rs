@@ -10,29 +10,32 @@
 //! forwarding entry for each remote container, and answers ARP and neighbour discovery from its own
 //! entries. A machine without peers has no VXLAN device and no open port.
 //!
-//! **Virtual addresses** are rules in the network namespace of each client container
-//! (`tables/balancer.rs`). So the server sees the real client, and the bridge sees only real
-//! addresses. Rules in the machine's namespace would need source NAT, because replies go directly
-//! over the bridge and bypass the machine's IP layer. The drawback of our design: when an address
-//! changes, each local container needs one small nftables batch. If there are many containers, the
-//! mesh's background thread sends these batches, so no caller waits for them.
+//! **Virtual addresses** are implemented by NAT rules in the network namespace of each client
+//! container (`tables/balancer.rs`). So the server sees the client's real address, and the bridge
+//! sees no virtual addresses. If the rules were in the machine's namespace, they would need source
+//! NAT, because replies go directly over the bridge and would bypass the rules. Per-container rules
+//! have a drawback: when an address changes, each local container needs one small nftables batch.
+//! If there are many containers, the mesh's background thread sends these batches, so no caller
+//! waits for them.
 //!
 //! **Ingress** (`tables/ingress.rs`). When a connection arrives, a peer with local backends chooses
-//! one of these backends. A peer without local backends chooses another peer that has backends, and
-//! forwards the packet over the ingress device without source NAT. The receiving peer stores the
-//! sender in the conntrack zone of the connection, and routes the answers back to that sender. So
-//! the backend sees the address of the client.
+//! one of these backends. A peer without local backends forwards the connection over the ingress
+//! device to a peer that has backends. Forwarding uses no source NAT, so the backend sees the
+//! client's address. Replies must return through the forwarding peer. So the receiving peer records
+//! the forwarding peer's number as the connection's conntrack zone, and routes the replies by this
+//! zone.
 //!
-//! **IPv6 clients** (`run/ipv6.rs`) take the same path as IPv4 clients if both peers have IPv6. The
-//! kernel cannot translate between IP versions. So the daemon relays a client to IPv4 if the
-//! backends do not listen on IPv6, or if their peer has no IPv6. Each peer checks only whether its
-//! own backends listen on IPv6, and the other peers do not need this information.
+//! **IPv6 clients** (`run/ipv6.rs`) take the same path as IPv4 clients if both peers have IPv6. If
+//! the backends do not listen on IPv6, or if their peer has no IPv6, the daemon relays the
+//! connection over IPv4. This relay is needed because the kernel cannot translate between IP
+//! versions. Each peer checks whether its own backends listen on IPv6. The other peers do not need
+//! the result.
 //!
-//! **Encryption.** The ingress network can be encrypted like an overlay. The devices of encrypted
-//! networks send their packets through one WireGuard tunnel (`run/tunnel.rs`), between link-local
-//! IPv6 addresses. The kernel binds such a device to the tunnel in both directions, and removes the
-//! device together with the tunnel. So unencrypted packets can neither leave nor arrive, even
-//! without firewall rules. IPsec would depend on such rules.
+//! **Encryption.** The ingress network can be encrypted like an overlay. The VXLAN devices of all
+//! encrypted networks send their packets through one WireGuard tunnel (`run/tunnel.rs`), using
+//! link-local IPv6 addresses. Such a device can send and receive only through the tunnel, and the
+//! kernel removes the device together with the tunnel. So unencrypted packets can neither leave nor
+//! arrive, even without firewall rules. IPsec would need firewall rules for the same guarantee.
 //!
 //! **Invariants**
 //! - VXLAN packets are accepted only from a peer's kernel, and not from the peer's users or

@@ -73,8 +73,9 @@ pub(super) fn parse_address_with_prefix(body: &[u8]) -> Option<(u32, IpAddr, u8)
     Some((device, address, *body.get(1)?))
 }
 
-/// Returns the request that looks up the default route. The address `like` only selects the IP
-/// version. The lookup uses a destination that is reserved for documentation (RFC 5737, RFC 3849).
+/// Returns the request that looks up the default route for the IP version of `like`. The request
+/// asks for the route to an address that is reserved for documentation (RFC 5737, RFC 3849),
+/// because normally only the default route matches such an address.
 pub(super) fn default_route(like: IpAddr) -> Message {
     let (target, bits) = match like {
         IpAddr::V4(_) => (IpAddr::from([192, 0, 2, 1]), 32),
@@ -154,13 +155,14 @@ pub(super) fn delete_rules(version: IpVersion, name: &str) -> Vec<Message> {
 }
 
 /// Returns the requests for the routing rules, each with a description.
-/// 1. Packets from the ingress device use the main table. These packets are marked in order to pass
-///    the reverse path filter, so without this rule they would match rule 2.
+/// 1. Packets from the ingress device use the main table. Without this rule, they would match rule
+///    2, because they are marked too. They need the mark to pass the reverse path filter.
 /// 2. All other marked packets use [`ANSWER_TABLE`].
 /// 3. IPv6 packets from the ingress network to Skep's own addresses use the main table. The source
 ///    address check for container packets needs this route.
-/// 4. All other IPv6 packets from the ingress network use [`ANSWER_TABLE`]. The relay's replies
-///    need a route before they are marked, and the main table may have no route to the client.
+/// 4. All other IPv6 packets from the ingress network use [`ANSWER_TABLE`]. This rule is for the
+///    relay's replies, which the kernel routes before they are marked. The main table may have no
+///    route to the client.
 fn rules(version: IpVersion, (kind, flags): (u16, u16), name: &str) -> Vec<(&'static str, Message)> {
     let family = if version == IpVersion::V4 { AF_INET } else { AF_INET6 };
     let rule = |place: u32, [source_len, target_len]: [u8; 2], table: u32, list: Attributes| {

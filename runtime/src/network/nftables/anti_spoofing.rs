@@ -1,11 +1,11 @@
-//! Computes the nftables table that allows each bridge port to use only its own addresses. The
-//! table is in the `bridge` family.
+//! Computes the nftables table that allows each bridge port to use only its own addresses.
 //!
 //! A container with `CAP_NET_RAW`, which is in Docker's default set, can write any address into a
 //! frame. An attacker could use the address of another container to receive that container's
 //! packets, or to send packets in that container's name. So each bridge port may use only the
-//! addresses of its own endpoint. A table of the bridge family also sees frames between containers.
-//! This table has one set for each kind of address, with an element for each port:
+//! addresses of its own endpoint. The table is in the `bridge` family, because this family also
+//! filters frames between containers. The table has one set for each kind of address, with an
+//! element for each port:
 //! ```text
 //! table bridge skep {
 //!   set own { type iface_index . ipv4_addr; elements = { 7 . 10.9.0.2, 9 . 10.9.0.3 } }
@@ -19,9 +19,9 @@
 //! number of networks.
 //!
 //! On a network that isolates its containers, the chain also drops frames that are not addressed to
-//! the machine. The kernel's flag for isolated ports would be simpler. But with
-//! `bridge-nf-call-iptables`, that flag also blocks connections to a published port on the same
-//! bridge.
+//! the machine. It would be simpler to set the kernel's `isolated` flag on the bridge ports. But
+//! with `bridge-nf-call-iptables`, that flag would also stop a container from reaching the
+//! published ports of other containers on the same bridge.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -213,9 +213,9 @@ impl PortRule {
     }
 }
 
-/// Returns the interface group for the ports of a bridge. The group is a hash (FNV-1a) of the
-/// bridge's name. The two highest bits are fixed, so that the group cannot collide with the small
-/// group numbers that administrators choose.
+/// Returns the interface group number for the ports of a bridge. The number is a hash (FNV-1a) of
+/// the bridge's name. The two highest bits are fixed to make the number large, so that it cannot
+/// collide with the small group numbers that administrators choose.
 pub(crate) fn group(bridge: &str) -> u32 {
     let hash = bridge.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     (hash & !GROUP_MASK) | GROUP_BITS

@@ -96,9 +96,9 @@ pub(crate) fn diff_chains(chains: &BTreeMap<String, Chain>, have: &Snapshot) -> 
     plain.into_iter().chain(hooked).flat_map(|(name, want)| diff_chain(name, want, have.chains.get(name))).collect()
 }
 
-/// Returns the changes for one port. The number of changes does not depend on the other ports. A
-/// map element refers to the port's chain. So the chain is created before the element, and is
-/// removed after the element.
+/// Returns the changes for one port. The number of changes does not depend on the other ports. The
+/// port's chain is created before its map element and removed after it, because the element refers
+/// to the chain.
 pub(crate) fn diff_port(ports: &Ports, have: &Snapshot, key: PortKey) -> Vec<TableChange> {
     let name = ruleset::chain_name(key);
     let listed = have.ports.get(&key);

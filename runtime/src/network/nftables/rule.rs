@@ -65,8 +65,9 @@ pub(crate) enum Rule {
     /// Drops packets from containers to 127.0.0.0/8. Otherwise, the `route_localnet` setting would
     /// let containers reach services that are meant only for programs on this machine.
     GuardLoopback { bridge: String },
-    /// Drops a container's packet if its source address is spoofed. Such an address is not routed
-    /// through this bridge: it belongs to this machine, the loopback interface or another network.
+    /// Drops a container's packet if its source address is spoofed, which means that the route to
+    /// this address does not use the bridge. Examples are this machine's addresses, loopback
+    /// addresses and addresses of other networks.
     GuardSource { bridge: String },
     /// Accepts an IPv4 packet whose source is a container address on this bridge. This lets most
     /// packets skip the route lookup in `GuardSource`. `address` is the machine's address on the
@@ -122,9 +123,9 @@ pub(crate) enum Rule {
     DropLeaving { bridge: String },
     /// Drops all packets from a bridge.
     DropFrom { bridge: String },
-    /// Excludes the packets on a bridge from connection tracking, which also disables NAT for them.
-    /// This is needed because an overlay network can use the same addresses as a network of the
-    /// machine.
+    /// Excludes the packets on an overlay bridge from connection tracking, and so from NAT. An
+    /// overlay can use the same addresses as one of the machine's networks, and connection tracking
+    /// would confuse the connections of the two networks.
     AcceptUntracked { bridge: String },
     /// Drops forbidden frames from the ports of a bridge.
     Port(PortRule),

@@ -75,8 +75,8 @@ pub(crate) const NF_INET_FORWARD: u32 = 2;
 pub(crate) const NF_INET_LOCAL_OUT: u32 = 3;
 pub(crate) const NF_INET_POST_ROUTING: u32 = 4;
 
-/// Numbers that the program `nft` uses for the types of keys and values. The kernel ignores them,
-/// but `nft` needs them to print a set. In a combined type, each part has six bits.
+/// Type ids for the keys and values of a set. The kernel ignores these ids, but the program `nft`
+/// needs them to print the set. A type with several fields uses six bits for the id of each field.
 pub(crate) const TYPE_INTEGER: u32 = 4;
 pub(crate) const TYPE_PORTS_KEY: u32 = (12 << 6) | 13;
 pub(crate) const TYPE_ADDRESS_PORTS_KEY: u32 = (7 << 12) | TYPE_PORTS_KEY;

@@ -141,9 +141,9 @@ impl Bridges {
         std::mem::take(&mut self.removed)
     }
 
-    /// Returns the indexes of changed interfaces, as long as only container veths can be affected.
-    /// Otherwise returns `None`, and the caller must do a full repair. The first call starts to
-    /// listen for changes.
+    /// Returns the indexes of the interfaces that changed since the last call. Returns `None` if
+    /// the changes may affect more than the containers' veth interfaces. The caller must then do a
+    /// full repair. The first call starts to listen for changes.
     pub(super) fn take_changed_ports(&mut self) -> Result<Option<BTreeSet<u32>>, NetworkError> {
         if self.listener.is_none() {
             let groups = RTMGRP_LINK
@@ -301,10 +301,10 @@ impl Bridges {
         bridges.map(|link| link.name.clone()).collect()
     }
 
-    /// Returns the interfaces that forwarded packets before Skep changed the settings. The list is
-    /// read from a bridge alias. Without such an alias, the current settings are used. If these
-    /// already enable forwarding for new interfaces (`default`), the original settings are unknown,
-    /// and the result is empty.
+    /// Returns the interfaces that had forwarding enabled before Skep changed the settings. Reads
+    /// the list from a bridge alias. If no bridge has such an alias, reads the current settings
+    /// instead. In that case, the result is empty if forwarding is already on for new interfaces
+    /// (`default`), because the current settings may no longer be the original ones.
     fn find_forwarding_links(&self) -> BTreeSet<String> {
         let stored = self.others.iter().find_map(forwarding::from_alias);
         stored.unwrap_or_else(|| {

@@ -53,9 +53,9 @@ impl Links {
         result
     }
 
-    /// Returns whether an interface needs no repair. If a container uses the interface, it must be
-    /// a veth host end with the settings of its bridge. If it is unused, it may be any veth host
-    /// end, or already deleted.
+    /// Returns whether an interface needs no repair. An interface that a container uses must be the
+    /// host end of a veth pair, be connected to its bridge, and have the bridge's MTU. An unused
+    /// interface needs no repair if it is the host end of a veth pair, or is already deleted.
     pub(super) fn is_intact(&mut self, index: u32, bridges: &Bridges) -> bool {
         let is_used = self.attached.values().any(|used| *used == index);
         match self.kernel.socket().and_then(|socket| socket.get(&link::get_index(index), link::parse)) {
@@ -68,8 +68,9 @@ impl Links {
         }
     }
 
-    /// Returns whether a veth host end has disappeared since the last call, without a call of
-    /// [`Self::release`]. The kernel deletes a veth pair by itself when its container exits.
+    /// Returns whether a veth host end has disappeared since the last call. Host ends removed by
+    /// [`Self::release`] do not count. A host end can disappear because the kernel deletes the veth
+    /// pair when its container exits.
     pub(super) fn take_lost_port(&mut self) -> bool {
         std::mem::take(&mut self.has_lost_port)
     }

@@ -36,8 +36,8 @@ impl NetworkConfig {
     }
 
     /// Returns the gateway network, which gives a default route and published ports to containers
-    /// on overlay networks. Its subnet is directly below the default network's subnet in the
-    /// address space, and both have the same size.
+    /// on overlay networks. Its subnet has the same size as the default network's subnet, and ends
+    /// where that subnet begins.
     #[must_use]
     pub fn gateway_network(&self) -> NetworkSpec {
         let default = self.bridge_address;

@@ -1,7 +1,8 @@
 //! The methods of [`Network`] that repair the interface pairs of running containers.
 //!
-//! A reconcile cannot access container namespaces, so it only detects which containers need a
-//! repair. The caller then repairs each one by passing in its namespace.
+//! A reconcile only detects which containers need a repair, because it cannot access their network
+//! namespaces. The caller then passes each container's namespace to [`Network::reattach`], which
+//! does the repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::BorrowedFd;
@@ -54,9 +55,9 @@ impl Network {
         self.repair_mtus(id, netns)
     }
 
-    /// Sets the network's MTU on both ends of each veth pair. The host end is updated last, because
-    /// a reconcile checks only that end. If this repair is interrupted, the next reconcile still
-    /// sees a wrong MTU there.
+    /// Sets the network's MTU on both ends of each veth pair. A reconcile checks only the host end,
+    /// so the host end is updated last. If this function is interrupted, the host end still has the
+    /// wrong MTU, and the next reconcile detects that the repair is incomplete.
     fn repair_mtus(&self, id: &ContainerId, netns: BorrowedFd<'_>) -> Result<(), NetworkError> {
         let endpoints = self.state.lock().endpoints.of(id).to_vec();
         for endpoint in &endpoints {

@@ -1,15 +1,15 @@
 //! Accepts connections on the IPv6 addresses of this machine, and relays them to containers that
 //! have only IPv4 addresses.
 //!
-//! The kernel cannot translate between the two families, so the daemon copies the data. The
-//! container sees the address of the bridge instead of the client's address, as in Docker. The
-//! relay has its own thread, so that heavy traffic does not delay the other work of the daemon. The
-//! relayed connections end with the daemon, and the next daemon accepts new ones. Connections over
-//! IPv4 do not need the relay, and they continue without the daemon.
+//! The daemon copies the data itself, because the kernel cannot translate between IPv6 and IPv4.
+//! The container sees the address of the bridge instead of the client's address, as in Docker. The
+//! relay has its own thread, so that heavy traffic does not delay the other work of the daemon.
+//! When the daemon exits, the relayed connections are closed, and clients must reconnect after the
+//! restart. IPv4 connections do not use the relay, so they stay open.
 //!
-//! The sockets of all ports are in one table, and the thread waits for them with one epoll
-//! instance. So other threads can add and remove ports directly, and a removed port is free
-//! immediately.
+//! The sockets of all ports are in one shared table, and the relay thread polls them with one epoll
+//! instance. Other threads add and remove ports directly in this table, without waiting for the
+//! relay thread. So a removed port is free immediately.
 #![expect(clippy::disallowed_methods, reason = "driver: its tasks end when the relay is dropped")]
 
 use std::collections::BTreeMap;
@@ -268,8 +268,9 @@ impl ServedPort {
         self.backends.get(self.next % self.backends.len().max(1)).copied()
     }
 
-    /// Returns whether a UDP client can keep using its current container. This requires that the
-    /// container is still a backend of the port, and that the task relaying its replies still runs.
+    /// Returns whether a UDP client can keep using its current container. The container must still
+    /// be a backend of the port. The async task that relays the container's replies must still be
+    /// running.
     fn is_current(&self, client: &UdpClient) -> bool {
         !client.answers.is_finished() && self.backends.contains(&client.backend)
     }

@@ -54,8 +54,9 @@ impl ReservedPorts {
         Ok(reserved)
     }
 
-    /// Reserves the first free port in the range of `port`. Skips port numbers that the container
-    /// also publishes explicitly. The argument `all` lists all ports of the container.
+    /// Reserves the first free host port in the range that `port` specifies. `all` lists all
+    /// published ports of the container. Skips each number that an entry in `all` requests as a
+    /// fixed port.
     fn reserve_in_range(
         &self,
         port: PublishedPort,

@@ -18,8 +18,8 @@ use super::super::{disk, net, sys};
 /// spares run out, each container creates its own namespace.
 const SPARES_MAX: usize = 16;
 
-/// Time without namespace requests after which the pool is refilled. A busy node has shorter pauses
-/// between requests, so refilling does not slow down its container starts.
+/// The pool is refilled only after no namespace was requested for this long. On a busy node,
+/// requests arrive more often than that, so refilling does not compete with container starts.
 const QUIET_TIME: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]

@@ -156,9 +156,10 @@ impl NetworkState {
         self.restored.insert(id.clone());
     }
 
-    /// Creates the bridges and the tables when the first address is leased. After a daemon restart,
-    /// the tables stay unchanged until the first reconcile. Updating them earlier would remove the
-    /// rules for ports that are not restored yet.
+    /// Creates the bridges and the firewall tables when the first address is leased. After a daemon
+    /// restart, this function leaves the tables unchanged, and the first reconcile updates them. An
+    /// earlier update would delete the rules of published ports that the daemon has not restored
+    /// yet.
     fn prepare(&mut self) -> Result<(), NetworkError> {
         if self.is_prepared {
             return Ok(());

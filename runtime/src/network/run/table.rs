@@ -74,8 +74,8 @@ impl Table {
         self.update_chains();
     }
 
-    /// Sets the bridge names that are taken by non-Skep interfaces. Skep never changes the
-    /// machine's firewall for these names, because that could expose an unrelated interface.
+    /// Sets the bridge names that non-Skep interfaces already use. Skep never changes the machine's
+    /// firewall for these names, because a rule could expose the non-Skep interface.
     pub(super) fn set_refused(&mut self, names: BTreeSet<String>) {
         if names != self.refused {
             (self.refused, self.is_repaired, self.legacy_checked) = (names, false, None);
@@ -112,8 +112,8 @@ impl Table {
         names.filter(|name| !self.refused.contains(*name)).cloned().collect()
     }
 
-    /// Repairs the tables, and returns whether it has undone a change by another program. If no
-    /// table has changed since the last call, this needs only one request. Set `has_lost_port` if
+    /// Repairs the tables. Returns `true` if the repair reverted another program's change. Needs
+    /// only one netlink request if no table has changed since the last call. Set `has_lost_port` if
     /// the anti-spoofing table may still list a deleted bridge port.
     pub(super) fn repair(
         &mut self,

@@ -35,9 +35,9 @@ const PROC: (i64, u64) = (0x9fa0, 1);
 pub struct MountSources(Vec<Option<OwnedFd>>);
 
 impl MountSources {
-    /// Opens the sources of mounts with shared or slave propagation. Call this before all mounts
-    /// are made private. Otherwise, later host mounts below such a source would not appear in the
-    /// container.
+    /// Opens the sources of mounts with shared or slave propagation. Call this before
+    /// `make_private`, which turns off propagation for all mounts. If a source were opened after
+    /// that, new host mounts below the source would not appear in the container.
     ///
     /// # Errors
     /// If a source cannot be opened, or if it is on a mount without the requested propagation.
@@ -268,8 +268,8 @@ fn restrict(mount: &Mount, tree: &OwnedFd) -> io::Result<()> {
     }
 }
 
-/// Makes the mount read-only, but not its submounts. This works on all kernels. The system call
-/// replaces all mount flags, so the security flags must be passed again.
+/// Makes the mount read-only, but not its submounts. This works on all kernels. A remount replaces
+/// all mount flags, so this function passes the current `nosuid`, `nodev` and `noexec` flags again.
 fn make_top_readonly(tree: &OwnedFd) -> io::Result<()> {
     let found = fstatvfs(tree)?.f_flag;
     let mut flags = MountFlags::BIND | MountFlags::RDONLY;

@@ -32,8 +32,9 @@ pub(super) fn mount_overlay(overlay: &OverlayDirs, label: Option<&str>) -> io::R
 /// layer.
 const VOLATILE: &str = "volatile";
 
-/// Mount option for a writable layer that is reused. It lets the new mount succeed while the kernel
-/// is still removing the old mount of a container that has just ended.
+/// Mount option for a writable layer that will be mounted again. Just after a container has exited,
+/// the kernel may still be removing the old mount of the layer. With this option, a new mount
+/// succeeds even during that time.
 const DURABLE: (&str, &str) = ("index", "off");
 
 fn mount_layers(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
@@ -91,9 +92,10 @@ fn one_call_options(overlay: &OverlayDirs, layers: &[Vec<u8>], label: Option<&st
         .concat()
 }
 
-/// Creates a symlink to each layer, highest layer first, and makes their directory the working
-/// directory. The links have numbers as names, which keeps the mount options short. They are on a
-/// tmpfs at the new root's mount point, so they disappear with the old root.
+/// Creates a symlink to each layer, highest layer first, and returns the link names. The names are
+/// numbers, which keeps the mount options short. The links are in a new tmpfs on `overlay.target`,
+/// which also becomes the working directory. They need no cleanup, because the tmpfs is unmounted
+/// together with the old root.
 fn link_layers(overlay: &OverlayDirs) -> io::Result<Vec<Vec<u8>>> {
     mount("tmpfs", &overlay.target, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, None)?;
     chdir(&overlay.target)?;

@@ -17,8 +17,9 @@ use rustix::io::Errno;
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 const DIRECTORY: OFlags = HANDLE.union(OFlags::DIRECTORY);
 
-/// Maximum number of attempts to open one path. A lookup with `..` fails if something on the
-/// machine is renamed or mounted at the same time. *Source:* openat2(2), `EAGAIN`.
+/// Maximum number of attempts to open one path. Retries are needed because the lookup of a path
+/// with `..` fails if any rename or mount happens on the machine at the same time. *Source:*
+/// openat2(2), `EAGAIN`.
 const TRIES_MAX: usize = 1_000;
 
 /// Opens the target of a path. Symbolic links are resolved as in the container.
@@ -46,8 +47,8 @@ pub(super) fn open_directory(path: &Path) -> io::Result<OwnedFd> {
     }
 }
 
-/// Creates a directory if it is missing, like [`open_directory`]. This needs only one lookup if the
-/// parent exists and its path has no symlinks, which is the common case.
+/// Creates a directory if it is missing. Unlike [`open_directory`], this function needs only one
+/// path lookup in the common case: the parent directory exists, and its path has no symlinks.
 ///
 /// # Errors
 /// Returns the errors of [`open_directory`].
@@ -95,8 +96,8 @@ fn path_error(error: Errno) -> io::Error {
     }
 }
 
-/// Opens a file in the root filesystem, and creates it if it is missing. A symlink at this path is
-/// replaced with a file if its target is missing or is on another filesystem.
+/// Opens a file in the root filesystem, and creates the file if it is missing. If the path is a
+/// broken symlink or a symlink to another filesystem, replaces the symlink with an empty file.
 ///
 /// # Errors
 /// If a system call fails.
@@ -125,10 +126,10 @@ const STEPS_MAX: usize = 10_000;
 /// Opens a mount point. If it is missing, creates it (as a directory or an empty file) together
 /// with its parent directories. Returns the descriptor, and whether anything was created.
 ///
+/// The caller must not use `path` again, because another container can change the symlinks in a
+/// shared volume at any time. All later checks and operations must use the returned descriptor.
 /// This function resolves symlinks itself, one component at a time, so that it can create a link's
-/// missing target. If the path is in a volume, another container can swap links concurrently. So
-/// the caller must check and use only the returned descriptor, and never the path. *Source:*
-/// CVE-2021-30465.
+/// missing target. *Source:* CVE-2021-30465.
 ///
 /// # Errors
 /// If the path goes through a non-directory or a symlink loop, or if a system call fails.

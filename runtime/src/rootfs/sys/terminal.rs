@@ -23,9 +23,10 @@ fn open_directory(path: &str) -> io::Result<OwnedFd> {
 /// Opens a new terminal of the container. Returns both ends of the terminal: the shim's end, which
 /// is in non-blocking mode, and the program's end.
 ///
-/// A container cannot redirect this call with a symlink. Only the kernel can create files in a
-/// `devpts` filesystem, including `ptmx`. The program's end (the slave) is opened through the
-/// shim's end (the master), and not by path. *Source:* CVE-2025-52565.
+/// A container cannot use a symlink to make this function open another file. The shim's end (the
+/// master) is opened from `ptmx` in a `devpts` filesystem, where only the kernel can create files.
+/// The program's end (the slave) is opened through the master, without a path. *Source:*
+/// CVE-2025-52565.
 ///
 /// # Errors
 /// If a system call fails, or if no `devpts` filesystem is mounted at `/dev/pts`.

@@ -25,8 +25,8 @@ use crate::rootfs::OverlayDirs;
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
-/// Mount point for a temporary filesystem in the new namespace. This directory is safe to cover,
-/// because it exists on every machine and never contains image layers.
+/// Mount point for a temporary filesystem in the new namespace. `/sys` is used because it exists on
+/// every machine, and because a mount there cannot hide any image layers.
 const SCRATCH: &str = "/sys";
 
 /// A mounted root filesystem that only this process can reach.

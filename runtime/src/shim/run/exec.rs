@@ -125,8 +125,8 @@ pub(super) struct ShimExec {
 impl Execs {
     /// Prepares the shim for exec programs.
     pub(super) fn new() -> io::Result<Self> {
-        // New processes must begin in the shim's own pid namespace. The shim may have selected the
-        // pid namespace of another container earlier, so select its own namespace again.
+        // Make new child processes start in the shim's own pid namespace. An earlier `setns` call
+        // may have selected another container's pid namespace for the shim's children.
         setns(File::open("/proc/self/ns/pid")?, CloneFlags::CLONE_NEWPID)?;
         let mut signals = SigSet::empty();
         signals.add(Signal::SIGCHLD);
@@ -300,8 +300,8 @@ impl ShimExec {
             received => received.unwrap_or_default(),
         };
         match InitReport::decode(&message[..length]) {
-            // Accept this message only before `Program`. After that, the sender is a process that
-            // the container can see. The shim does not trust it, and accepts only `Failed`.
+            // Accept `Terminal` only before `Program`. Later messages come from a process that the
+            // container can see, so the shim does not trust them and accepts only `Failed`.
             Some(InitReport::Terminal) if self.program.is_none() => self.use_terminal(descriptors),
             Some(InitReport::Program(pid)) if self.program.is_none() => self.program = Some(pid),
             Some(InitReport::Failed(failure)) => self.failure = Some(failure),

@@ -76,8 +76,9 @@ pub(super) fn open() -> io::Result<OwnedFd> {
     Ok(requests)
 }
 
-/// Forks a shim for each request. Like `fork`, this function returns in several processes. Each new
-/// shim gets its request, and the fork server gets `None` after the daemon has disconnected.
+/// Forks a shim for each request. Like `fork`, this function returns in both child and parent. In
+/// each new shim, it returns the shim's request. In the fork server, it returns `None` after the
+/// daemon has disconnected.
 pub(super) fn serve(requests: OwnedFd) -> Option<(SpawnRequest, ShimDefaults)> {
     let defaults = ShimDefaults::new();
     loop {

@@ -112,11 +112,11 @@ impl Init {
     /// Starts an exec program in a running container. If something fails, reports the error and
     /// returns the exit code.
     ///
-    /// This process is hidden from the container, because it is in another pid namespace. It first
-    /// enters the container's other namespaces and drops its extra privileges. Only then does it
-    /// fork the child that the container can see. So even with `SYS_PTRACE`, the container cannot
-    /// take over a process that has extra privileges or holds host descriptors. *Source:*
-    /// CVE-2016-9962, CVE-2024-21626.
+    /// The container cannot see this helper process, because the helper is in another pid
+    /// namespace. The helper first enters the container's other namespaces, drops its extra
+    /// privileges, and closes its host descriptors. Then it forks the child that the container can
+    /// see. So even with `SYS_PTRACE`, the container cannot take over a process that has extra
+    /// privileges or holds host descriptors. *Source:* CVE-2016-9962, CVE-2024-21626.
     pub(super) fn run_in_container(mut self: Box<Self>) -> ExitCode {
         let _ = rustix::thread::set_name(c"skep:exec");
         rustix::process::umask(Mode::from_raw_mode(0o022));

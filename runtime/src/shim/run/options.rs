@@ -111,9 +111,9 @@ impl OpenedMounts {
     }
 }
 
-/// Opens `/dev/shm` of another container. The kernel copies a mount only for a process in the same
-/// mount namespace. So this function enters the mount namespace of the other container for a short
-/// time.
+/// Returns a copy of another container's `/dev/shm` mount. This function temporarily enters that
+/// container's mount namespace, because a process can copy only the mounts of its current
+/// namespace.
 fn open_shared_memory(process: ProcessId) -> io::Result<OwnedFd> {
     let own = File::open("/proc/self/ns/mnt")?;
     join(process, "mnt", LinkNameSpaceType::Mount)?;
@@ -127,8 +127,8 @@ fn open_shared_memory(process: ProcessId) -> io::Result<OwnedFd> {
 }
 
 /// Sets the resource limits and, if requested, the `no_new_privs` flag. With the `init` option,
-/// this process keeps running next to the program. In that case, also clears the dumpable flag, so
-/// that the program cannot read this process's memory.
+/// also clears the dumpable flag, so that the program cannot read the init process's memory. This
+/// is needed because the init process then keeps running next to the program.
 pub(super) fn set_limits(options: &ShimOptions) -> io::Result<()> {
     if options.has_init {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
@@ -166,8 +166,9 @@ pub(super) fn filter<'a>(config: &'a ShimConfig, defaults: &'a ShimDefaults) -> 
     }
 }
 
-/// Loads the system call filter. The init process calls this function twice. The first call loads
-/// only the default filter. The second call has `is_last` set, and loads only a custom filter.
+/// Loads the system call filter. The init process calls this function twice, but at most one of the
+/// calls loads a filter. The default filter is loaded in the first call. A custom filter is loaded
+/// in the second call, where `is_last` is true.
 pub(super) fn load_filter(config: &ShimConfig, defaults: &ShimDefaults, is_last: bool) -> io::Result<()> {
     match filter(config, defaults) {
         Some(program) if config.options().has_late_filter() == is_last => security::sys::load_filter(&program),

@@ -22,9 +22,9 @@ const PIPE_BYTES: usize = 64 * 1024;
 /// lost.
 const CLIENT_PIPE_MAX: usize = 16 << 20;
 
-/// Maximum number of reads from a terminal after the program has ended. The kernel stores at most
-/// 64 KiB of output, and one read returns at most 4 KiB. *Source:* `tty_buffer_init` and `n_tty.c`
-/// in the kernel.
+/// Maximum number of reads from a terminal after the program has ended. This is enough to empty the
+/// terminal: the kernel buffers at most 64 KiB of output, and one read returns up to 4 KiB.
+/// *Source:* `tty_buffer_init` and `n_tty.c` in the kernel.
 const TERMINAL_READS_MAX: usize = 32;
 
 /// Creates a pipe for the output of a program. Returns the read end for [`ProgramOutput::new`], and
@@ -65,8 +65,8 @@ struct OutputClient {
 
 impl ProgramOutput {
     /// Creates a stream without clients. `source` is `None` if the stream has already ended. The
-    /// descriptor must be non-blocking, because the shim reads until no output is left after the
-    /// program exits.
+    /// descriptor must be non-blocking. After the program exits, the shim reads until the stream is
+    /// empty, and the last read must not block.
     pub(super) fn new(source: Option<OwnedFd>) -> Self {
         Self { source, clients: Vec::new(), pending: Vec::new() }
     }

@@ -107,8 +107,9 @@ fn create_container(
 ) -> Result<AfterClone, Failure> {
     let created = config.groups.iter().try_for_each(cgroup::create).map_err(|e| cgroup_failure(&e));
     let cgroups = created.and_then(|()| open_cgroups(&config.groups));
-    // Wait even if the cgroup setup has failed, so that the daemon receives the error. Exiting with
-    // an unread datagram would make the kernel reset the connection.
+    // Wait for the daemon's message even if the cgroup setup has failed. If the shim exited with
+    // this message unread, the kernel would reset the connection, and the daemon would not receive
+    // the cgroup error.
     wait_for_directories(control).map_err(failed("wait for the directories of the container"))?;
     let cgroups = cgroups?;
     rustix::process::chdir(dir).map_err(io::Error::from).map_err(failed("enter the run directory"))?;

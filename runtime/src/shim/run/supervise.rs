@@ -179,7 +179,8 @@ impl Shim {
     }
 
     /// Returns all descriptors that the shim must poll. The status socket comes before the init
-    /// process's pidfd, so that the shim handles an error report before the exit of the process.
+    /// process's pidfd. So if the init process reports an error and exits, the shim handles the
+    /// error report first.
     fn sources(&self) -> Vec<(EventSource, PollFd<'_>)> {
         let mut all = Vec::with_capacity(8);
         all.extend(self.status.iter().map(|fd| (EventSource::Status, PollFd::new(fd, PollFlags::IN))));

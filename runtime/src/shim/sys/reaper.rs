@@ -2,9 +2,10 @@
 //! signals to the program, and reaps orphaned processes. When the program ends, this process exits
 //! with the program's exit code.
 //!
-//! This process is a copy of the container's init process, so no additional executable is needed in
-//! the image. The process has the same user, capabilities and system call filter as the program.
-//! The process uses only common system calls, because the filter may forbid other calls.
+//! This process is forked from the runtime's setup process (the container's init process), so the
+//! image needs no additional executable. This process has the same user, capabilities and system
+//! call filter as the program. The filter may forbid unusual system calls, so this module uses only
+//! common ones.
 
 use std::io;
 
@@ -38,9 +39,9 @@ pub fn fork_program() -> io::Result<()> {
     }
 }
 
-/// Moves the calling process into its own process group, which becomes the foreground group of the
-/// terminal (if any). Without its own group, the program would get each terminal signal twice: from
-/// the terminal, and from the container's first process.
+/// Moves the calling process into its own process group. If there is a terminal, this group becomes
+/// the foreground group. Without its own group, the program would get each terminal signal twice:
+/// once directly, and once forwarded by the container's first process.
 fn enter_foreground() {
     let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
     // This call fails harmlessly if there is no terminal. SIGTTOU must be blocked here, or the

@@ -100,8 +100,8 @@ fn with_protocol(text: &str) -> Result<(&str, String), String> {
 /// Parses the text before the target port. Returns the host address and the published ports.
 fn split_address(text: &str) -> Result<(String, &str), String> {
     let Some((ip, published)) = text.rsplit_once(':') else {
-        // If the text has no colon, it is the published port, such as `8080` in `8080:80`. An
-        // address without a published port needs two colons, as in `127.0.0.1::80`.
+        // Text without a colon is the published port, such as `8080` in `8080:80`. It cannot be an
+        // address, because an address without a published port is written as `127.0.0.1::80`.
         return Ok((String::new(), text));
     };
     let ip = ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(ip);

@@ -88,8 +88,9 @@ fn up(lines: usize) -> String {
     if lines == 0 { String::new() } else { format!("\x1b[{lines}A") }
 }
 
-/// Fits the lines to the terminal width. An error message is wrapped and shown in full the first
-/// time, and truncated if it appears again. Lines with a progress bar are always truncated.
+/// Fits the lines to the terminal width. The first line with a given error message is wrapped, so
+/// that the whole message is visible. Further lines with the same message are truncated. Lines with
+/// a progress bar are always truncated.
 fn fitted(lines: &[String], columns: usize) -> Vec<String> {
     let mut known = BTreeSet::new();
     let mut fitted = Vec::new();

@@ -1,8 +1,8 @@
 //! Creates the header line for `--format 'table TEMPLATE'`.
 //!
-//! Docker creates this line by evaluating the template with column headers in place of the field
-//! values. But template functions and comparisons can fail on a header. So this module reads the
-//! field names from the syntax tree and does not evaluate the template.
+//! This module reads the field names from the template's syntax tree. Docker instead evaluates the
+//! template with the column headers as field values. That approach is not used here, because
+//! template functions and comparisons can fail when they get a header instead of a real value.
 
 use super::listing::Column;
 use crate::cli::format::template::{BranchKind, OperandKind, OutputTemplate, Pipeline, TemplateNode, display};

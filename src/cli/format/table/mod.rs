@@ -11,8 +11,9 @@
 //! *Invariants*: The header does not depend on the rows, so an empty listing has a header, too. A
 //! cell of the default table contains no line break.
 //!
-//! *Why does the caller shorten the values, and not this module?* `--no-trunc` also applies to the
-//! output of a template. So the caller writes either short or complete values into the rows.
+//! *Why does the caller shorten the values, and not this module?* `--no-trunc` applies to template
+//! output as well as to the table. Both are created from the same rows, so the rows must already
+//! contain either the short or the complete values.
 //!
 //! *Where to read next*: [`listing`], then [`template`](super::template).
 

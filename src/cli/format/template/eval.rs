@@ -14,8 +14,9 @@ use std::borrow::Cow;
 type EvalResult<T> = Result<T, LocatedProblem<ValueProblem>>;
 type SharedValue<'v> = Cow<'v, Value>;
 
-/// Maximum output length for one row, in bytes. An object in `inspect` has only a few kilobytes. So
-/// longer output is probably caused by accidentally nested loops, and the template fails.
+/// Maximum output length for one row, in bytes. A template that exceeds the limit fails. Even an
+/// object in `inspect` has only a few kilobytes, so such long output probably comes from loops that
+/// were nested by mistake.
 const MAX_OUTPUT: usize = 64 << 20;
 
 /// Maximum number of evaluation steps for one row. A step is one syntax tree node or one loop

@@ -131,8 +131,8 @@ impl FunctionCall<'_, '_> {
     fn index(&self) -> CallResult {
         let (first, keys) = self.arguments.split_first().ok_or_else(|| self.count("at least 1"))?;
         let mut value: &Value = first;
-        // Return an empty string if the key or the map is missing. Go does the same: it returns the
-        // zero value of the element type, and Docker's maps hold strings.
+        // Return an empty string if the key or the map is missing, as Docker does. Go returns the
+        // zero value of the map's element type, and in Docker's maps this type is a string.
         let absent = Value::String(String::new());
         for key in keys {
             value = match (value, &**key) {

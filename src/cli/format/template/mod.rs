@@ -10,18 +10,18 @@
 //! the position of the error.
 //!
 //! *Records and maps*: In Go, an unknown field of a struct is an error, but an unknown key of a map
-//! prints `<no value>`. JSON has no such difference, so this module looks at the keys. If all keys
-//! begin with an upper-case letter, as Docker's fields do, the object is a record and an unknown
-//! field is an error. Every other object is a map, for example labels or an empty object. The row
-//! itself is always a record.
+//! prints `<no value>`. JSON uses objects for both, so this module tells them apart by their keys.
+//! If all keys begin with an upper-case letter, as Docker's fields do, the object is a *record* and
+//! behaves like a struct. Every other object is a map, for example labels or an empty object. The
+//! row itself is always a record.
 //!
 //! *Invariants*: Parsing and evaluation never panic. There are limits for the nesting depth, the
 //! number of evaluation steps, the widths and the length of the output. Each limit has its own
 //! error.
 //!
-//! *Not supported*: `define`, `template`, `block`, and methods of Go types. The first three are
-//! useful only in long templates. Instead of methods, a row can have *lookups*: `{{.Label "k"}}`
-//! returns the value of `k` in the lookup `Label`.
+//! *Not supported*: `define`, `template` and `block`, because they are useful only in long
+//! templates. Methods of Go types are not supported either. To replace them, a row can have *lookup
+//! maps*: `{{.Label "k"}}` returns the value of `k` in the lookup map `Label`.
 //!
 //! *Where to read next*: [`OutputTemplate`], then the files in the order above.
 

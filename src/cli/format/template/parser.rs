@@ -11,8 +11,8 @@ use serde_json::Value;
 
 type ParseResult<T> = Result<T, LocatedProblem<SyntaxProblem>>;
 
-/// Maximum nesting depth of blocks and parentheses. A deeper template is rejected. Real templates
-/// have only a few levels, and this depth is far from overflowing the stack.
+/// Maximum nesting depth of blocks and parentheses. A deeper template is rejected, so that it
+/// cannot overflow the stack. Real templates have only a few levels.
 const MAX_DEPTH: usize = 64;
 
 /// Keywords of the language. No function can have one of these names.
@@ -178,8 +178,8 @@ impl<'a> Parser<'a> {
         Ok(body)
     }
 
-    /// Parses an `else` branch, starting after the keyword. The branch is either a plain block, or
-    /// an `else if` or `else with` that shares the outer `{{end}}`.
+    /// Parses an `else` branch, starting after the `else` keyword. The branch is a plain block, an
+    /// `else if` or an `else with`. A single `{{end}}` closes the whole chain of branches.
     fn otherwise(&mut self, kind: BranchKind) -> ParseResult<Vec<TemplateNode>> {
         match (self.peek_word(), kind) {
             (Some("if"), BranchKind::If | BranchKind::With) => Ok(vec![self.branch(BranchKind::If, "if")?]),

@@ -2,9 +2,9 @@
 //! sort ids and names.
 //!
 //! *Invariants*: Numbers are parsed exactly, without floats. For example, `0.1` CPU is exactly
-//! 100,000,000 billionths. For durations of at least one millisecond, [`parse_duration`] is the
-//! exact inverse of [`go_duration`]. A number that does not fit in 63 bits is rejected, because
-//! Docker's API has no larger numbers.
+//! 100,000,000 billionths of a CPU. If [`go_duration`] formats a duration of at least one
+//! millisecond, [`parse_duration`] returns the same duration. A number that does not fit in 63 bits
+//! is rejected, because Docker's API uses signed 64-bit integers.
 //!
 //! *Where to read next*: [`duration`], [`size`], [`name`].
 

@@ -29,7 +29,7 @@ pub(super) fn schedule(service: &pb::Service) -> Option<Schedule> {
     service.spec.as_ref()?.job.as_ref()?.schedule.clone()?.try_into().ok()
 }
 
-/// After a job was created or updated, waits until the resulting run has ended. A scheduled job
+/// Waits for the end of the run that was started by creating or updating a job. A scheduled job
 /// does not start immediately, so for such a job the function only prints the next run time.
 ///
 /// # Errors

@@ -162,9 +162,9 @@ impl PrivilegesBody {
         let parts = [("user", user), ("role", role), ("type", r#type), ("level", level)];
         let parts = parts.into_iter().filter(|(_, value)| !value.is_empty());
         let parts: Vec<String> = parts.map(|(name, value)| format!("{name}:{value}")).collect();
-        // Keep the stored SELinux options if the client has not changed them. Docker's API cannot
-        // express `filetype` or the order of the options. Losing either would change the spec, and
-        // so replace the tasks.
+        // Keep the stored SELinux options that the client has not changed. Docker's API cannot
+        // express `filetype` or the order of the options, so the request contains neither. If they
+        // were lost, the spec would change and the managers would replace the tasks.
         let options = &mut privileges.selinux_options;
         options.retain(|option| option.starts_with("filetype:") || parts.contains(option));
         let added: Vec<String> = parts.into_iter().filter(|part| !options.contains(part)).collect();

@@ -31,9 +31,9 @@ impl ObjectBody {
         Ok(pb::ObjectSpec { name: self.name, labels: self.labels, content: Some(content) })
     }
 
-    /// Returns the request that updates the labels of a stored object. The managers check that the
-    /// data is unchanged. This code cannot check it, because the managers never reveal a secret's
-    /// data.
+    /// Returns the request that updates the labels of a stored object. An update must not change
+    /// the object's data, and the managers check this rule. This function cannot compare the data
+    /// itself, because the managers never reveal a secret's data.
     ///
     /// # Errors
     /// If the body changes the name or the template driver.

@@ -307,10 +307,11 @@ fn apply_update(body: Option<UpdateBody>, stored: &mut Option<pb::UpdateConfig>)
 }
 
 impl PortBody {
-    /// Converts the port. Skep-specific fields, such as the bind address, are copied from the
-    /// stored port with the same target, even if the published port has changed. A port with two
-    /// bind addresses has two entries in `stored`. In that case the used entry is removed, so that
-    /// the next call uses the second entry.
+    /// Converts the port. Docker clients do not send Skep-specific fields, such as the bind
+    /// address. So these fields are copied from the entry in `stored` that has the same target
+    /// port, even if the published port has changed. A port with two bind addresses has two
+    /// entries. In that case, this function removes the copied entry from `stored`, so that the
+    /// next call copies the second entry.
     fn apply(self, stored: &mut Vec<pb::PortConfig>) -> Result<pb::PortConfig, HttpError> {
         refuse_if(!self.name.is_empty(), "the name of a port", "Skep does not store it")?;
         let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];

@@ -32,9 +32,9 @@ pub(super) fn set_attributes(fd: BorrowedFd<'_>, attributes: &MemberAttributes) 
     Ok(timestamps(attributes).map_or(Ok(()), |times| rustix::fs::futimens(fd, &times))?)
 }
 
-/// Sets an extended attribute. As in other tools, an attribute that the filesystem does not support
-/// is skipped. The exception is file capabilities: they cause an error, because the program would
-/// fail later without them.
+/// Sets an extended attribute. If the filesystem does not support the attribute, it is skipped, as
+/// in other tools. But unsupported file capabilities are an error, because a program that needs
+/// these capabilities would fail later.
 fn set_xattr(fd: BorrowedFd<'_>, name: &[u8], value: &[u8]) -> Result<(), WriteError> {
     match rustix::fs::fsetxattr(fd, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) if name != b"security.capability" => Ok(()),

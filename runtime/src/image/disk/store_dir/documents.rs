@@ -1,8 +1,8 @@
 //! Reads and writes the image configurations and the manifests in the store.
 //!
-//! The modification time of a configuration file records when the image was last used. This avoids
-//! an index write on every use. The filesystem writes the modification time to the disk within
-//! seconds.
+//! The store records an image's last use as the modification time of its configuration file. This
+//! way, the store does not have to rewrite its index each time an image is used. The filesystem
+//! writes the modification time to the disk within seconds.
 
 use std::fs;
 use std::path::Path;

@@ -146,9 +146,9 @@ impl VxlanDevice {
         Ok(())
     }
 
-    /// Creates or repairs the link. Returns its index, and a description of what was repaired. If
-    /// `may_differ` is false, the IPv6 settings are not checked, which saves time on a machine with
-    /// many containers. The caller passes false if only the bridge has changed.
+    /// Creates or repairs the link. Returns its index, and a description of what was repaired. The
+    /// caller sets `may_differ` to false if only the bridge has changed. The function then skips
+    /// the IPv6 settings of an intact link, which saves time on a machine with many containers.
     fn install_link(
         &mut self,
         spec: &DeviceSpec,
@@ -169,8 +169,9 @@ impl VxlanDevice {
             socket.request(&device::place(link.index, mtu, bridge))?;
             damage = damage.or(Some("the device had another bridge or MTU"));
         }
-        // Enable IPv6, because the kernel otherwise rejects IPv6 neighbour entries. Some machines
-        // disable it on all interfaces. Ignore errors, because IPv4-only networks still work.
+        // Enable IPv6 on the device, because the kernel otherwise rejects IPv6 neighbour entries.
+        // Some machines disable IPv6 on all interfaces. Ignore errors, because IPv4-only networks
+        // work without this setting.
         if may_differ || damage.is_some() {
             let _ = enable_ipv6(&self.name);
         }

@@ -207,8 +207,8 @@ impl Ingress {
     }
 
     /// Updates the nftables table for reply packets. `before` is the previous index of the ingress
-    /// device. If the device was recreated, the table is replaced too, because older kernels delete
-    /// its chain together with the old device.
+    /// device. If the device was recreated, the table is replaced too. This is needed because older
+    /// kernels delete the table's chain together with the old device.
     fn update_answers(&mut self, before: Option<u32>, pass: &mut Pass<'_>) {
         let (table, content) = &mut self.answers;
         if before != self.device.index() {
@@ -221,9 +221,9 @@ impl Ingress {
         table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
     }
 
-    /// Deletes the stale UDP flows to `ports` on this machine. A flow is stale if its destination
-    /// is not a current backend or peer. For example, the flow may have begun before the port was
-    /// published.
+    /// Deletes the stale UDP flows to `ports` on this machine. A flow is stale if it does not lead
+    /// to a current backend or peer. For example, a flow that began before the port was published
+    /// leads to no backend.
     fn delete_stale_flows(&mut self, ports: &BTreeSet<u16>, socket: &mut Socket) -> io::Result<()> {
         if ports.is_empty() {
             return Ok(());

@@ -1,7 +1,8 @@
 //! Manages the routes and rules with which the kernel forwards IPv6 ingress traffic.
 //!
-//! The user-space relay serves every IPv6 client that the kernel does not forward. So a failure
-//! here is reported, but does not prevent a task from starting.
+//! A failure in this module is reported, but does not prevent a task from starting. IPv6 clients
+//! can still connect, because the user-space relay serves every client that the kernel does not
+//! forward.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;

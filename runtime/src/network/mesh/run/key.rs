@@ -1,8 +1,8 @@
 //! Stores the private key of this machine.
 //!
-//! The key is stored in a file, so that it survives a daemon restart. Changing the key could
-//! interrupt traffic, because the peers might not receive the new key during the restart. The file
-//! is in the run directory, so a reboot deletes the key.
+//! The key is stored in a file, so that it survives a daemon restart. If a restart changed the key,
+//! traffic could be interrupted until the peers receive the new public key. The file is in the run
+//! directory, so a reboot deletes the key.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the file of the key")]
 
 use std::fs::{self, OpenOptions};

@@ -1,5 +1,5 @@
-//! Reads the kernel's notifications about links, entries, addresses, routes and routing rules. A
-//! notification only says which part to compare with the kernel.
+//! Reads the kernel's notifications about links, entries, addresses, routes and routing rules. The
+//! mesh uses a notification only as a hint about which part of the kernel's state to check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

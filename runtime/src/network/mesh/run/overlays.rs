@@ -26,8 +26,8 @@ use crate::network::net::Socket;
 /// all namespaces.
 const FLOWS_TIME_MAX: Duration = Duration::from_millis(50);
 
-/// Maximum number of containers whose virtual addresses are updated in one batch. Other containers
-/// are updated in the background, so that they do not delay a task start.
+/// Maximum number of containers whose virtual addresses are updated at once. If more containers
+/// need an update, they are updated in the background, so that a starting task does not wait.
 const MEMBERS_AT_ONCE: usize = 16;
 
 /// The state of one overlay network.
@@ -74,9 +74,9 @@ pub(super) struct Overlays {
     clients: BTreeMap<ContainerId, OverlayMember>,
     /// The queue of containers with unsent changes.
     behind: VecDeque<ContainerId>,
-    /// Whether the unsent changes can wait for the next periodic check. By then, a new service
-    /// usually has its first backend. Its virtual address and the backend are then sent in one
-    /// batch instead of two.
+    /// Whether the unsent changes can wait for the next periodic check. They can wait if they only
+    /// add virtual addresses without backends. A new service usually gets its first backend before
+    /// that check, so the address and the backend are sent in one batch instead of two.
     can_wait: bool,
     /// The queue of containers whose stale flows must still be deleted.
     waiting: VecDeque<ContainerId>,

@@ -29,8 +29,8 @@ enum HeldPort {
     #[default]
     No,
     /// A bound socket that reserves the port but accepts no connections. The socket is `None` if
-    /// the kernel does not support this socket type. That is harmless, because other programs
-    /// cannot use the port either.
+    /// the kernel does not support this socket type. In that case the port needs no reservation,
+    /// because other programs cannot open such a socket either.
     Closed {
         _socket: Option<OwnedFd>,
     },
@@ -177,8 +177,9 @@ impl IngressPorts {
 }
 
 impl PortState {
-    /// Reserves the port for IPv4 and for IPv6. Reserves the IPv6 port even if this machine lacks
-    /// the IPv4 address, because the two `addresses` can belong to different peers.
+    /// Reserves the port for IPv4 and for IPv6. The IPv6 port is reserved even if this machine does
+    /// not have the IPv4 address in `addresses`, because the IPv4 and IPv6 addresses can belong to
+    /// different peers.
     fn reserve(
         &mut self,
         id: PortId,

@@ -164,7 +164,7 @@ impl MeshState {
     }
 
     /// Applies pending virtual address changes to a few containers. Returns whether more containers
-    /// are pending. A failed table update is retried like any other part.
+    /// are pending. If a table update fails, the mesh retries it later, as after any other error.
     pub(super) fn catch_up(&mut self) -> bool {
         if !self.overlays.is_behind() {
             return false;
@@ -183,8 +183,9 @@ impl MeshState {
     /// Updates all parts, and returns the first error.
     pub(super) fn update(&mut self, depth: Depth) -> Result<(), MeshError> {
         let mut notices = self.take_notices();
-        // Every new container triggers a notification for its bridge. Checking the bridge's VXLAN
-        // device each time would waste work, so postpone this until the periodic check.
+        // Postpone notifications about overlay bridges until the periodic check. Every new
+        // container triggers such a notification, and it would be wasteful to check the bridge's
+        // VXLAN device each time.
         for bridge in self.overlays.connected_bridges() {
             self.postponed_links.extend(notices.links.take(bridge));
         }
@@ -339,10 +340,10 @@ impl MeshState {
         MeshReport { is_complete: self.is_complete, parts: parts.collect(), repairs, paths: Vec::new() }
     }
 
-    /// Returns the paths to test, each with the destination address for the test packets. If there
-    /// are no ingress ports, peers that share no overlay with this machine are skipped, because
-    /// they might not answer. The list begins after this machine's peer number, so each machine
-    /// tests a different peer first.
+    /// Returns the network paths to test, each with the destination address for the test packets. A
+    /// peer is tested only if it shares an overlay with this machine, or if ingress ports exist.
+    /// Other peers might not answer. The list begins with the peer whose number follows this
+    /// machine's number, so each machine tests a different peer first.
     pub(super) fn paths(&self) -> Vec<(PeerPath, SocketAddr)> {
         let sharing = |is_encrypted: bool| -> BTreeSet<u16> {
             let is_chosen = |spec: &Overlay| spec.is_encrypted || !is_encrypted;

@@ -144,8 +144,8 @@ impl KernelTable {
         }
     }
 
-    /// Compares the desired table with the table in the kernel. Reads the kernel's change counter
-    /// first. If the table changes during the comparison, the next check then notices it.
+    /// Compares the desired table with the table in the kernel. The kernel's change counter is read
+    /// first, so that the next check notices any change that happens during the comparison.
     fn compare(&mut self, wanted: &WantedTable<'_>) -> io::Result<Tally> {
         self.generation = self.read_generation()?;
         let (id, mut kernel) = (self.id.clone(), TableListing::default());

@@ -68,8 +68,9 @@ impl Underlay {
         Transport { source, port: self.local.port, tunnel: None }
     }
 
-    /// Returns the MTU of the encrypted tunnel. WireGuard adds 32 bytes, a UDP header and an IP
-    /// header. If the result is too small for IPv6, the encrypted packets are fragmented.
+    /// Returns the MTU of the encrypted tunnel: the underlay MTU minus WireGuard's overhead (32
+    /// bytes, a UDP header and an IP header). The result is never below the IPv6 minimum. If the
+    /// underlay MTU is too small for that minimum, the encrypted packets are fragmented.
     pub(super) fn tunnel_mtu(&self) -> u32 {
         self.mtu.saturating_sub(if self.local.address.is_ipv4() { 60 } else { 80 }).max(IPV6_MTU_MIN)
     }

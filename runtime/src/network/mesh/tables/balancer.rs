@@ -30,8 +30,9 @@ use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
 use super::rule::{PacketField, destination, rule};
 
 /// Highest backend count for which the table keeps an unused rule. The table has one rule per
-/// backend count, and a new service passes through the small counts as its tasks start. The rules
-/// for 0 and 1 are kept as soon as any count is in use. The others need a higher count in use.
+/// backend count, and a new service needs the rules for 0, 1, 2, ... backends as its tasks start.
+/// The rules for 0 and 1 are kept while any virtual address exists. The rules for 2 and 3 are kept
+/// while some address has at least that many backends.
 const KEPT_COUNT_MAX: u32 = 3;
 
 /// Returns the sets that a container's table needs. `contents` has one element for each overlay to
@@ -49,9 +50,9 @@ pub(crate) fn sets(contents: &[&TableContent]) -> BTreeSet<Set> {
 /// Returns the layout of a table that contains the given [`sets`].
 pub(crate) fn layout(sets: BTreeSet<Set>) -> TableLayout {
     let mut layout = TableLayout { sets, ..TableLayout::default() };
-    // The kernel turns connection tracking off if no rule uses it, so this rule keeps it on.
-    // Otherwise, open connections would lose their address translation when the last backend is
-    // removed.
+    // This rule keeps connection tracking on, because the kernel turns tracking off if no rule uses
+    // it. Without this rule, open connections would lose their address translation when the last
+    // backend is removed.
     let mut rules = vec![rule().translated().accept()];
     for set in layout.sets() {
         let Set::Virtual(version, count) = set else { continue };

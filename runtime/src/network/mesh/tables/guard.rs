@@ -4,15 +4,16 @@
 //! - The source address must be the address of a peer. This blocks packets from other machines,
 //!   unless the network between the machines allows forged source addresses.
 //! - The source port must be below 1024. This blocks packets from ordinary users of a peer.
-//! - A container can use a port below 1024, and masquerading gives its packets a peer's source
-//!   address. So each peer drops the VXLAN packets that its own containers send to other peers.
+//! - Each peer drops the VXLAN packets that its own containers send to other peers. Such packets
+//!   could pass both checks above: a container can use a port below 1024, and masquerading gives
+//!   its packets the peer's source address.
 //! - Packets of an encrypted overlay must arrive through the tunnel. The VXLAN port is the only
 //!   port that is reachable through the tunnel.
 //!
 //! The table checks only packets with our VXLAN network identifiers, so other programs can use the
-//! same port. The table also excludes our VXLAN packets from connection tracking. Otherwise, each
-//! inner connection would need a second conntrack entry, because each inner connection has its own
-//! outer source port.
+//! same port. The table also excludes our VXLAN packets from connection tracking. VXLAN uses a
+//! different UDP source port for each connection that it carries. With tracking, each of these
+//! connections would therefore need a second conntrack entry.
 
 use std::net::IpAddr;
 

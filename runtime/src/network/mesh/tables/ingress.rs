@@ -2,8 +2,9 @@
 //!
 //! Example: a client connects to peer 3, and the backend is on peer 1.
 //! 1. Peer 3 translates the destination to the ingress address of peer 1, and keeps the port.
-//! 2. Peer 1 maps the sender's hardware address to conntrack zone 3. Zones keep two connections
-//!    apart if a client connects to two peers from the same source port.
+//! 2. Peer 1 recognises peer 3 by its hardware address, and puts the connection in conntrack zone
+//!    3. If a client connects to two peers from the same source port, the zones keep the two
+//!    connections apart.
 //! 3. Peer 1 translates the destination to one of its backends.
 //! 4. Reply packets get a mark that is derived from the zone. A routing rule sends marked packets
 //!    to the ingress device.
@@ -14,8 +15,9 @@
 //! Each port has a chain with one rule, which distributes connections over the port's backends by
 //! round robin.
 //!
-//! Each IP version has its own main table. In the IPv6 table, a port without targets has no chain.
-//! Its connections then reach the socket of the relay, which passes them on over IPv4.
+//! Each IP version has its own main table. If a port has no IPv6 targets, the IPv6 table has no
+//! chain for that port. IPv6 connections to the port then reach the daemon's relay, which forwards
+//! them over IPv4.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};

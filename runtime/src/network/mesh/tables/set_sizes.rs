@@ -1,9 +1,9 @@
 //! Chooses the set sizes for a container's nftables table.
 //!
-//! A set without a fixed size starts with four hash buckets, and the kernel wakes a worker thread
-//! each time the set grows. This costs more than all other table changes. A fixed-size set never
-//! grows, and rejects new elements when it is full. So the mesh replaces the table when a set
-//! becomes too small.
+//! The sets have fixed sizes, because growing a set is slower than all other table changes. A set
+//! without a fixed size starts with four hash buckets, and the kernel wakes a worker thread each
+//! time the set grows. A fixed-size set never grows, and rejects new elements when it is full. So
+//! the mesh replaces the table when a set becomes too small.
 
 use std::collections::BTreeMap;
 

@@ -82,9 +82,10 @@ impl NetworkState {
         self.links.port(id, endpoint).is_none() && self.bridges.found(&endpoint.network().bridge()).is_some()
     }
 
-    /// Moves new ports to the fast path. The machine's connection tracking no longer sees the
-    /// packets between these containers, so its entries for them are deleted. An outdated entry
-    /// would make the packets look invalid if they ever take the bridge again.
+    /// Moves new bridge ports to the fast path, and deletes the conntrack entries for connections
+    /// between containers. The fast path bypasses conntrack, so these entries would become stale.
+    /// If the traffic later went through the bridge again, conntrack would treat it as invalid
+    /// because of the stale entries.
     pub(super) fn advance_fast_path(&mut self) {
         let moved = self.fast_path.advance();
         if moved.is_empty() {
