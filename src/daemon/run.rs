@@ -121,11 +121,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let units = NodeUnits::discover(&options.node_generic_resource, &options.cdi_spec_dir)?.into();
     let _lock = disk::lock(&options.data_dir)?;
     let _run_lock = disk::lock_run_dir(&options.run_dir)?;
-    let runtime =
-        Runtime::open(runtime_config(&options.data_dir, &options.run_dir, &options.checked_cgroup_parent()?)?).await?;
-    if options.no_fast_path {
-        runtime.network().turn_off_fast_path();
-    }
+    let runtime = open_runtime(options).await?;
     let registries = Registries::new(runtime.images().clone(), registry_settings);
     let engine = LocalResources::open(options, &runtime, registries.clone()).await?;
     let docker = options.docker.listen(&options.run_dir).await?;
@@ -243,6 +239,15 @@ impl LocalResources {
             settings,
         }))
     }
+}
+
+async fn open_runtime(options: &DaemonOptions) -> anyhow::Result<Arc<Runtime>> {
+    let config = runtime_config(&options.data_dir, &options.run_dir, &options.checked_cgroup_parent()?)?;
+    let runtime = Runtime::open(config).await?;
+    if options.no_fast_path {
+        runtime.network().turn_off_fast_path();
+    }
+    Ok(runtime)
 }
 
 async fn stop_all(membership: &Membership, stop: &CancellationToken) {

@@ -48,7 +48,8 @@ pub enum IdentityError {
         /// Whether a repeated request would have the same result.
         is_final: bool,
     },
-    /// The manager has rejected a request other than a join. For joins, see `NotAdmitted`.
+    /// The manager has rejected a request that prepares the join. If it rejects the join request
+    /// itself, the error is `NotAdmitted`.
     #[error("join the swarm: the manager at {address} says: {reason}")]
     Refused {
         /// Address of the manager, as HOST:PORT.

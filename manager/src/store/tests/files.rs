@@ -165,3 +165,17 @@ fn existing_service_may_keep_an_option_that_is_now_forbidden() {
     assert_eq!(new_version(&mut state, "second").unwrap().rolled, ["old"]);
     update(&mut state, 1, |spec| spec.task.container.privileges.privileged = false).unwrap();
 }
+
+#[test]
+fn service_cannot_add_the_host_network_after_host_namespaces_are_forbidden() {
+    let mut state = with_key();
+    let mut old = spec("old", Mode::Global);
+    old.task.container.privileges.host_uts = true;
+    apply(&mut state, vec![new_service(1, old)]).unwrap();
+    let mut cluster = Cluster::clone(state.cluster().unwrap());
+    cluster.spec.denied = [DangerousOption::HostNamespaces].into_iter().collect();
+    apply(&mut state, vec![Change::PutCluster(Box::new(cluster))]).unwrap();
+    let host = skep_proto::model::NetworkAttachment { network: "host".to_owned(), ..Default::default() };
+    let result = update(&mut state, 1, |spec| spec.task.networks = vec![host]);
+    assert!(matches!(result, Err(Refusal::Denied { .. })), "{result:?}");
+}
