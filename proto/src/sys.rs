@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     #[ignore = "the next test runs it in a child process"]
-    fn helper_process_panics_in_an_essential_thread_or_task() {
+    fn helper_process_panics_on_purpose() {
         match std::env::var(PART).as_deref() {
             Ok("thread") => {
                 let thread = std::thread::Builder::new();
@@ -96,12 +96,7 @@ mod tests {
     fn process_exits_if_an_essential_component_panics() {
         for part in ["thread", "task"] {
             let child = Command::new(std::env::current_exe().unwrap())
-                .args([
-                    "--exact",
-                    "sys::tests::helper_process_panics_in_an_essential_thread_or_task",
-                    "--ignored",
-                    "--nocapture",
-                ])
+                .args(["--exact", "sys::tests::helper_process_panics_on_purpose", "--ignored", "--nocapture"])
                 .env(PART, part)
                 .output()
                 .unwrap();

@@ -355,7 +355,7 @@ impl SimAgent {
         }
     }
 
-    /// Asks the agent to stop, as before an upgrade.
+    /// Asks the agent to shut down cleanly. The agent's containers continue to run.
     pub(crate) fn stop(&mut self, ctx: &mut SimContext) -> Vec<Observation> {
         ctx.log(format_args!("agent {} was asked to stop", self.index));
         self.run_machine(ctx, NodeMachine::stop)

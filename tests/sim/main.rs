@@ -75,7 +75,7 @@ fn simulation_keeps_all_invariants_for_every_seed() {
 
 /// `SKEP_SIM_SEED=N cargo test --test sim replay -- --nocapture` prints all events of one run.
 #[test]
-fn replay_prints_the_events_of_one_seed() {
+fn simulator_replays_one_run_and_prints_its_events() {
     run::replay(number_from_env("SKEP_SIM_SEED").unwrap_or(1), number_from_env("SKEP_SIM_SEED").is_some());
 }
 

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn task_with_a_disconnect_timeout_needs_the_leader_to_start() {
+    fn task_with_a_disconnect_timeout_starts_only_after_the_leader_answers() {
         let mut worker = prepared(false);
         let effects = worker.step(NOW, TASK, TaskInput::Prepared(Ok(())));
         assert!(!effects.contains(&WorkerEffect::Start(TASK)) && worker.needs_contact());

@@ -53,7 +53,7 @@ impl ProgressLine {
         Self { status: status.into(), detail: None, id: None }
     }
 
-    /// Returns the first line of a pull.
+    /// Returns the progress message `Pulling from REPOSITORY`, which starts an image pull.
     pub(crate) fn pulling(repository: &str, tag: &str) -> Self {
         Self { status: format!("Pulling from {repository}"), detail: None, id: Some(tag.to_owned()) }
     }

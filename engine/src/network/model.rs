@@ -1,4 +1,4 @@
-//! Describes networks, and requests to create them.
+//! Defines the types for a local network and for a request to create a network.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

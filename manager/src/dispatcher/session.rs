@@ -201,7 +201,7 @@ impl NodeSession {
     /// Returns the acknowledgement of a report whose statuses are committed.
     pub fn acknowledge_report(&mut self, seq: u64) -> pb::ManagerMessage {
         self.stored_seq = self.stored_seq.max(seq);
-        // Also acknowledge any newer reports, if none of them has statuses to commit.
+        // If no statuses are waiting for a commit, acknowledge all reports received so far.
         let upto = if self.stored_seq == self.storing_seq { self.newest_seq } else { seq };
         self.ack(upto)
     }

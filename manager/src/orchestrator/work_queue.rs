@@ -11,10 +11,12 @@ use crate::store::{ChangedObjects, State};
 /// takes milliseconds. It is a safety net in case a bug loses a change notification.
 pub const FULL_SCAN_EVERY: Duration = Duration::from_secs(30);
 
-/// After a plan without changes, a service is not planned again for its planning time multiplied by
-/// this factor. This pause is the *cooldown*. It prevents a service with a million tasks from
-/// keeping the loop busy or constantly blocking readers of the state. With a thousand tasks, the
-/// cooldown is only a few milliseconds.
+/// Factor for the length of a cooldown: `cooldown = planning time * COOLDOWN_FACTOR`.
+///
+/// A *cooldown* is a pause before the orchestrator plans the same service again. The cooldown
+/// starts after a plan that changed nothing. Without cooldowns, a service with a million tasks
+/// could keep the loop busy or constantly block readers of the state. For a service with a thousand
+/// tasks, the cooldown is only a few milliseconds.
 pub const COOLDOWN_FACTOR: u32 = 8;
 
 /// Maximum cooldown of a service, even if there are many large services. When a task ends, the

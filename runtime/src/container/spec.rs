@@ -134,7 +134,8 @@ pub struct ContainerSpec {
     pub resources: Resources,
     /// Ports of this machine that are forwarded to the container.
     pub ports: Vec<PublishedPort>,
-    /// An optional watchdog, which stops the container if the daemon's periodic refreshes stop.
+    /// Time limits of the container's watchdog, if any. The daemon resets the watchdog regularly.
+    /// If a reset does not come in time, the shim stops the container.
     #[serde(rename = "lifeline")]
     pub watchdog: Option<Watchdog>,
     /// Whether the program runs in a terminal. Its standard error is then part of its standard

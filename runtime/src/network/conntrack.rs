@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_connections_to_other_addresses_are_kept() {
+    fn udp_connection_is_deleted_only_if_it_uses_the_published_address() {
         let removed = |address: Ipv4Addr| {
             let key = PortKey { address: address.into(), ..DNS };
             let removed_backends = vec![(key, PortBackend { address: CONTAINER, port: 5353 })];

@@ -130,9 +130,9 @@ fn mounted_files_are_not_exported() {
     });
 }
 
-/// In this test, a program repeatedly replaces a directory with a link to a directory of the
-/// machine. At the same time, the daemon reads and writes files in this directory. *Source:*
-/// CVE-2026-41568, CVE-2026-42306.
+/// The daemon must never follow a container's symlink to files on the host. The container
+/// repeatedly replaces the directory `/t/d` with a symlink to a host directory. Meanwhile, the
+/// daemon reads and writes files in `/t/d`. *Source:* CVE-2026-41568, CVE-2026-42306.
 fn symlinks_cannot_redirect_the_daemon_to_host_files() {
     with_env(async |env| {
         let runtime = env.open().await;

@@ -24,8 +24,8 @@ pub fn rollback(
     let stack =
         draft.history().ok_or_else(|| refuse("it has no history; only `skep stack deploy` records one".to_owned()))?;
     let target = match request.revision {
-        // If other commands have changed the services since the last deploy, restore the newest
-        // revision. This undoes only those changes.
+        // Undo only the changes made after the last deploy, for example by `skep service update`.
+        // The newest revision holds the service specs from before those changes.
         0 if draft.found(now).is_some() => stack.revisions.last(),
         0 => stack.rollback_target(),
         number => stack.revisions.iter().find(|revision| revision.number == number),

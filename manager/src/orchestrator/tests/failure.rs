@@ -101,7 +101,7 @@ fn failure_action_is_triggered_when_the_failure_ratio_is_exceeded() {
 }
 
 #[test]
-fn update_clears_its_failure_when_the_replica_recovers() {
+fn update_status_shows_no_failure_after_the_failed_replica_recovers() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Continue));
     world.update(service, image("bad"));
     world.run_for(service, 1, is_bad);
@@ -116,7 +116,7 @@ fn nowhere(spec: &mut ServiceSpec) {
 
 /// In Docker Swarm, an unschedulable task blocks the update forever (weakness O1).
 #[test]
-fn unschedulable_task_fails_the_update_at_the_deadline() {
+fn update_fails_if_a_task_has_no_node_by_the_deadline() {
     for (action, expected) in
         [(FailureAction::Pause, UpdateState::Paused), (FailureAction::Rollback, UpdateState::Completed)]
     {

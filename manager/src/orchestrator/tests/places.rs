@@ -173,7 +173,7 @@ fn update_parallelism_includes_global_tasks_on_disconnected_nodes() {
 }
 
 #[test]
-fn update_respects_its_parallelism_despite_a_slow_leader_clock() {
+fn update_keeps_the_parallelism_limit_if_the_leader_clock_is_behind() {
     let (mut world, service) = World::up(1, replicated(3));
     world.update(service, |spec| {
         spec.mode = Mode::Replicated { replicas: 4 };

@@ -96,7 +96,7 @@ fn ended_tasks_are_deleted_when_their_slot_is_removed() {
 }
 
 #[test]
-fn removed_service_is_deleted_when_its_last_task_is_gone() {
+fn removing_a_service_deletes_its_tasks_and_its_record() {
     let (mut world, service) = World::up(2, replicated(5));
     world.remove(service);
     world.settle(service);

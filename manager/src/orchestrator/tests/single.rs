@@ -75,7 +75,7 @@ fn single_writer_task_survives_a_short_outage_of_its_node() {
 }
 
 #[test]
-fn single_writer_update_completes_after_a_node_outage() {
+fn update_of_a_single_writer_service_completes_when_the_lost_node_returns() {
     let (mut world, service) = World::up(2, single_writer(1));
     let old = world.head(service, 1).id;
     world.set_node_state(1, NodeState::Down);

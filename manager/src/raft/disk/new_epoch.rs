@@ -177,8 +177,8 @@ pub fn has_archive(path: &Path) -> bool {
     read_member(&sibling(path, "before")).is_ok_and(|member| member.is_some())
 }
 
-/// Deletes the current directory at `path`, which belongs to an unfinished join. Then moves the
-/// archived directory back to `path`.
+/// Moves the archived raft directory `NAME.before` back to `path`. First deletes the directory that
+/// an unfinished join has left at `path`.
 ///
 /// # Errors
 /// If a file operation fails.

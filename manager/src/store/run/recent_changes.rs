@@ -5,9 +5,10 @@ use std::collections::VecDeque;
 
 use skep_proto::model::TaskId;
 
-/// Maximum number of remembered changes for each object (about two kilobytes). A watcher that falls
-/// further behind must check all tasks of the object. The limit is high enough, because one plan
-/// changes only a few tasks of a node.
+/// Maximum number of task changes that the store remembers for each watched object, such as a node.
+/// A full list takes about two kilobytes. If a watcher misses more changes than this limit, the
+/// watcher must check all tasks of the object. That case is rare, because one plan changes only a
+/// few tasks of a node.
 const RECENT_MAX: usize = 128;
 
 /// The tasks that a watcher must check because they may have changed. The watcher reads the tasks

@@ -5,34 +5,48 @@
 //! kernel's lists. [`change`] computes the differences and encodes them as one atomic batch. These
 //! modules do no I/O. `network/net.rs` sends the messages.
 //!
-//! This example shows the table for the bridge `skep0`. Two containers publish port 8080. Another
-//! container publishes port 8081, but only on 127.0.0.1:
+//! The example below shows the table for the bridge `skep0`, partly in pseudocode. Two containers
+//! publish port 8080. A third container publishes port 8081, but only on 127.0.0.1.
 //! ```text
 //! table ip skep {
-//!   map ports { type inet_proto . inet_service : verdict; elements = { tcp . 8080 : goto tcp-8080 } }
-//!   map address_ports { type ipv4_addr . inet_proto . inet_service : verdict;
-//!                       elements = { 127.0.0.1 . tcp . 8081 : goto tcp-127.0.0.1-8081 } }
-//!   chain guard       { hook prerouting, raw:    iifname skep0 ip daddr 127.0.0.0/8 drop
-//!                                                iifname skep0, from the address of a container: accept
-//!                                                iifname skep0, and a reply to the source would not return to skep0: drop }
-//!   chain prerouting  { hook prerouting, dstnat: ip daddr 127.0.0.0/8 accept
-//!                                                fib daddr type local  ip daddr . meta l4proto . th dport vmap @address_ports
-//!                                                fib daddr type local  meta l4proto . th dport vmap @ports }
-//!   chain output      { hook output, dstnat:     the same without the first rule }
-//!   chain postrouting { hook postrouting, srcnat: masquerade packets that leave the bridge, that return to it through a
-//!                                                published port, or that come from 127.0.0.1 }
-//!   chain to-skep0    { within the bridge, a reply, or to a published port: accept; other packets: drop }
-//!   chain forward     { hook forward, filter:    from an internal or overlay network: jump from-BRIDGE, which only drops;
-//!                                                to a bridge: jump to-BRIDGE;
-//!                                                within another bridge: accept;
-//!                                                between other interfaces: drop, unless the machine is a router }
-//!   chain tcp-8080    { meta l4proto tcp dnat ip to numgen inc mod 2 map { 0 : 10.9.0.2 . 80, 1 : 10.9.0.3 . 80 } }
+//!   map ports         { tcp . 8080 : goto tcp-8080 }
+//!   map address_ports { 127.0.0.1 . tcp . 8081 : goto tcp-127.0.0.1-8081 }
+//!   chain guard (hook prerouting, priority raw) {
+//!     drop packets from skep0 to 127.0.0.0/8
+//!     accept packets from skep0 whose source is the address of a container
+//!     drop packets from skep0 if a reply would not return to skep0
+//!   }
+//!   chain prerouting (hook prerouting, priority dstnat) {
+//!     accept packets to 127.0.0.0/8
+//!     for packets to this machine, look up address, protocol and port in @address_ports
+//!     for packets to this machine, look up protocol and port in @ports
+//!   }
+//!   chain output (hook output, priority dstnat) { the two lookups of the chain prerouting }
+//!   chain postrouting (hook postrouting, priority srcnat) {
+//!     masquerade packets that leave the bridge
+//!     masquerade packets that return to the bridge through a published port
+//!     masquerade packets from 127.0.0.1
+//!   }
+//!   chain to-skep0 {
+//!     accept packets within the bridge, replies, and packets to a published port
+//!     drop all other packets
+//!   }
+//!   chain forward (hook forward, priority filter) {
+//!     for packets from an internal or overlay network, jump to from-BRIDGE, which only drops
+//!     for packets to a bridge, jump to to-BRIDGE
+//!     accept packets within another bridge
+//!     drop packets between other interfaces, unless the machine is a router
+//!   }
+//!   chain tcp-8080 {
+//!     meta l4proto tcp dnat ip to numgen inc mod 2 map { 0 : 10.9.0.2 . 80, 1 : 10.9.0.3 . 80 }
+//!   }
 //!   chain tcp-127.0.0.1-8081 { … }
 //! }
 //! ```
-//! The kernel finds the chain for a new connection with two hash lookups, even if thousands of ports
-//! are published. If the containers of a port change, one rule is replaced. The map of backends is
-//! part of this rule, so the number of backends is always equal to the modulus of `numgen`.
+//! The kernel needs only two hash lookups to find the chain for a new connection, even with
+//! thousands of published ports. A port's chain has one rule, in which `numgen` selects the
+//! backends in turn. This rule contains both the backends and their count. So a change of the
+//! backends replaces only one rule, and the count is always correct.
 //!
 //! [`anti_spoofing`] computes the second table, which prevents containers from using each other's
 //! addresses.
