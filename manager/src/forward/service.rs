@@ -167,8 +167,7 @@ impl Forwarder {
         }
         if needs_leader(request.uri().path()) {
             let (head, body) = request.into_parts();
-            // Box the call, because each nested future would otherwise contain its own copy of this
-            // struct.
+            // Box the call. Otherwise, each nested future would contain a copy of it.
             let call = Box::new(LeaderCall { forwarder: self, origin, head, body: ReplayBody::new(body) });
             return call.run(services).await;
         }
@@ -261,8 +260,7 @@ impl LeaderCall<'_> {
                     }
                 },
             };
-            // Box this large future, so that calls that are served locally do not allocate memory
-            // for it.
+            // Box this large future, so that local calls do not allocate memory for it.
             let error = match Box::pin(self.forward(&target)).await {
                 ForwardOutcome::Answered(response) => return Ok(response),
                 ForwardOutcome::NotRun(error) => error,
