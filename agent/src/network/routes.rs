@@ -88,7 +88,9 @@ impl NetworkView {
         };
         let ipv6_backend = |task: &&LocalTask| {
             let target = backend(task).port();
-            let address = task.ipv6.filter(|_| task.ipv6_ports.contains(&(port.protocol, target)))?;
+            // SCTP has no relay as a fallback, so the agent does not look for SCTP sockets.
+            let listens = port.protocol == Protocol::Sctp || task.ipv6_ports.contains(&(port.protocol, target));
+            let address = task.ipv6.filter(|_| listens)?;
             Some(SocketAddrV6::new(address, target, 0, 0))
         };
         let chosen = || local.iter().filter(|task| task.is_leaving != has_staying);
@@ -281,6 +283,14 @@ mod tests {
         let udp = LocalTask { ipv6_ports: [(Protocol::Udp, 80)].into(), ..local_task(3) };
         let port = view().ingress_port(WEB, &PORT, &[&tcp, &udp, &local_task(4)]);
         assert_eq!((port.backends.len(), format!("{:?}", port.ipv6_backends)), (3, "[[fd00::2]:80]".to_owned()));
+    }
+
+    #[test]
+    fn ipv6_sctp_clients_go_to_every_task_with_an_ipv6_address() {
+        let (sctp, plain) =
+            (PortConfig { protocol: Protocol::Sctp, ..PORT }, LocalTask { ipv6: None, ..local_task(3) });
+        let port = view().ingress_port(WEB, &sctp, &[&local_task(2), &plain]);
+        assert_eq!(format!("{:?}", port.ipv6_backends), "[[fd00::2]:80]");
     }
 
     #[test]

@@ -287,7 +287,7 @@ pub enum Protocol {
     Tcp,
     /// UDP.
     Udp,
-    /// SCTP. Ports with this protocol answer only on IPv4 addresses.
+    /// SCTP. Only ingress ports with this protocol answer on IPv6 addresses.
     Sctp,
 }
 

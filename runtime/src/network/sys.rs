@@ -173,6 +173,8 @@ pub(super) fn reserve(protocol: Protocol, address: SocketAddr) -> io::Result<Own
     if protocol == Protocol::Udp {
         setsockopt(&fd, sockopt::Ipv6RecvPacketInfo, &true)?;
         rustix::net::bind(&fd, &address)?;
+    } else if protocol == Protocol::Sctp {
+        rustix::net::bind(&fd, &address)?;
     } else {
         set_socket_reuseaddr(&fd, true)?;
         rustix::net::bind(&fd, &address)?;

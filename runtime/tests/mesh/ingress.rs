@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener, TcpStream};
 use std::time::Duration;
 
+use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto};
 use skep_runtime::Protocol;
 use skep_runtime::network::mesh::{IngressNetwork, IngressPort};
 
@@ -88,6 +89,46 @@ fn ingress_preserves_the_address_of_an_ipv6_client() {
     for damage in ["ip link del sk0-in", "ip -6 rule del pref 100", "ip -6 route flush table 23387"] {
         one.namespace.run(damage);
         expect("11 sees fd92::63");
+    }
+}
+
+/// Returns an SCTP packet that begins a connection. *Source:* RFC 9260, 3 and appendix A.
+fn sctp_init(source: u16, port: u16) -> Vec<u8> {
+    let chunk = [1, 0, 0, 20, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1];
+    let mut packet = [&source.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], &chunk].concat();
+    let checksum = !packet.iter().fold(u32::MAX, |sum, byte| {
+        (0..8).fold(sum ^ u32::from(*byte), |sum, _| (sum >> 1) ^ (0x82f6_3b78 & (sum & 1).wrapping_neg()))
+    });
+    packet[8..12].copy_from_slice(&checksum.to_le_bytes());
+    packet
+}
+
+#[test]
+fn ingress_forwards_sctp_over_ipv6() {
+    let Some([one, two]) = machines(ipv4) else { return };
+    let a = one.start_with_ipv6(11);
+    let ipv6_backends = vec![SocketAddrV6::new(a.gateway_ipv6.unwrap(), 80, 0, 0)];
+    let local = IngressPort { backends: vec![a.backend()], ipv6_backends, ..IngressPort::default() };
+    let remote = IngressPort { peers: vec![(1, 1)], ..IngressPort::default() };
+    for (machine, peer, port) in [(&one, &two, local), (&two, &one, remote)] {
+        let addresses = peer.namespace.inside(|| peer.mesh.ipv6_addresses());
+        machine.change(|mesh| {
+            mesh.set_peer_ipv6(peer.number.into(), addresses);
+            mesh.set_port(Protocol::Sctp, 8080, Some(port));
+        });
+    }
+    // The kernel may not support SCTP sockets. So a firewall rule in the container counts the
+    // packets. The source port tells which machine the client has called.
+    a.namespace.run("nft add table ip6 t; nft add chain ip6 t in '{ type filter hook input priority 0; }'");
+    let socket = rustix::net::socket(AddressFamily::INET6, SocketType::RAW, Some(ipproto::SCTP)).unwrap();
+    for (entry, source) in [(1, 5001), (2, 5002)] {
+        let rule = format!("ip6 saddr fd92::63 meta l4proto sctp th sport {source} th dport 80 counter");
+        a.namespace.run(&format!("nft add rule ip6 t in {rule}"));
+        let (packet, target) = (sctp_init(source, 8080), SocketAddr::new(ipv6(entry), 0));
+        wait_for(&rule, || {
+            rustix::net::sendto(&socket, &packet, SendFlags::empty(), &target).unwrap();
+            !a.namespace.run("nft list table ip6 t").contains("counter packets 0 ")
+        });
     }
 }
 

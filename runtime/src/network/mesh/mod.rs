@@ -29,7 +29,7 @@
 //! the backends do not listen on IPv6, or if their peer has no IPv6, the daemon relays the
 //! connection over IPv4. This relay is needed because the kernel cannot translate between IP
 //! versions. Each peer checks whether its own backends listen on IPv6. The other peers do not need
-//! the result.
+//! the result. SCTP has no relay and no such check.
 //!
 //! **Encryption.** The ingress network can be encrypted like an overlay. The VXLAN devices of all
 //! encrypted networks send their packets through one WireGuard tunnel (`run/tunnel.rs`), using

@@ -159,7 +159,7 @@ pub struct IngressPort {
     /// The backends on this machine.
     pub backends: Vec<SocketAddrV4>,
     /// The IPv6 addresses of the local backends that listen on IPv6. If the list is empty, the
-    /// daemon relays IPv6 clients to the IPv4 addresses in `backends`.
+    /// daemon relays IPv6 clients to the IPv4 addresses in `backends`, except for SCTP.
     pub ipv6_backends: Vec<SocketAddrV6>,
     /// The other peers that have backends, as pairs of (peer number, backend count). Connections
     /// are forwarded to these peers only if this machine has no backend.

@@ -145,9 +145,9 @@ impl IngressPorts {
             .map(|version| ingress::targets(version, id.1, port, |peer| (peers.locate)(version, peer)));
         let is_served = !port.is_local_only && !port.backends.is_empty();
         let for_ipv6 = port.ipv6_address.map(IpAddr::V6).or(port.address);
-        let has_ipv6 = id.0 != Protocol::Sctp && for_ipv6.is_none_or(|address| address.is_ipv6());
+        let has_ipv6 = for_ipv6.is_none_or(|address| address.is_ipv6());
         let has_one_address = for_ipv6.is_some_and(|address| !address.is_unspecified());
-        let inner = peers.own_ipv6.filter(|_| has_ipv6 && has_one_address && is_served);
+        let inner = peers.own_ipv6.filter(|_| id.0 != Protocol::Sctp && has_ipv6 && has_one_address && is_served);
         // Release the `for_peers` socket first, because it would prevent binding the port on all
         // addresses.
         if inner.is_none() {
@@ -200,7 +200,8 @@ impl PortState {
         }
         let reserved = match (for_ipv6.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), id.0) {
             (IpAddr::V4(_), _) => Ok(()),
-            (_, Protocol::Sctp) => for_ipv6.map_or(Ok(()), |address| Err(NetworkError::NoSctp { address, port: id.1 })),
+            // The relay does not support SCTP. Without targets, the call only reserves the port.
+            (address, Protocol::Sctp) => self.ipv6.relay(id, address, &[], relay),
             (address, _) => self.ipv6.relay(id, address, targets, relay),
         };
         reserved.and(missing)
