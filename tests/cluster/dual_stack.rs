@@ -27,6 +27,7 @@ fn task_sees_the_address_of_an_ipv6_client() {
     manager.skep(&["network", "create", "--driver", "overlay", "--ipv6", "back"]).ok();
     create(manager, "--name dual -p 8080:80", "exec nc -ll -p 80 -e busybox netstat -tn");
     create(manager, "--name plain -p 8081:80", "exec httpd -f -p 0.0.0.0:80");
+    create(manager, "--name host -p published=8082,target=80,mode=host", "exec nc -ll -p 80 -e busybox netstat -tn");
     create(manager, "--name client --network back", "exec sleep 1000");
 
     // The service `plain` listens only on IPv4, so IPv6 clients reach it through a relay.
@@ -39,6 +40,10 @@ fn task_sees_the_address_of_an_ipv6_client() {
             });
         }
     }
+    wait_for("the client's address from the port with mode=host", SOON, || {
+        let answer = swarm.network.run(&["sh", "-c", "sleep 0.2 | busybox nc -w 2 fd99::11 8082"]);
+        String::from_utf8_lossy(&answer.stdout).contains(" fd99::1:").then_some(())
+    });
     let device = manager.run(&["ip", "-details", "link", "show", "skep0-in"]);
     assert!(String::from_utf8_lossy(&device.stdout).contains("dev skep0-wg"), "{device:?}");
 

@@ -164,7 +164,7 @@ pub fn started(info: &ContainerInfo) -> Started {
 
 /// Converts a published port that this node has allocated. The result is always a host-mode port,
 /// because the managers allocate all other ports.
-fn host_port(port: &PublishedPort) -> PortConfig {
+pub(crate) fn host_port(port: &PublishedPort) -> PortConfig {
     let protocol = match port.protocol {
         skep_runtime::Protocol::Tcp => Protocol::Tcp,
         skep_runtime::Protocol::Udp => Protocol::Udp,

@@ -6,12 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4, SocketAddrV6};
 use skep_proto::model::{NetworkContent, ObjectId, PortConfig, Protocol, ServiceId, TaskId};
 use skep_proto::pb;
 use skep_runtime::dns::NameRecord;
-use skep_runtime::network::mesh::{Balancer, IngressPort, OverlayEndpoint};
+use skep_runtime::network::mesh::{Balancer, HostPort, IngressPort, OverlayEndpoint};
 use skep_runtime::network::{EndpointSpec, NetworkDriver, NetworkSpec, Subnet, hardware_address};
 
 use super::view::{NetworkView, addresses};
 
-/// A running task of this node that can get connections from ingress ports.
+/// A running task of this node that can get connections from published ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LocalTask {
     /// The address on the bridge of this node.
@@ -23,9 +23,29 @@ pub(super) struct LocalTask {
     /// The target port for each published port. The values are from the spec with which the task
     /// was created.
     pub(super) targets: BTreeMap<(Protocol, u16), u16>,
+    /// The ports with `mode=host`, with the numbers that this node has chosen.
+    pub(super) host_ports: Vec<PortConfig>,
     /// Whether the task is about to stop. Other nodes may still forward connections to this node. A
     /// stopping task gets these connections only if its service has no other local task.
     pub(super) is_leaving: bool,
+}
+
+/// Returns the `mode=host` ports whose IPv6 clients the kernel can forward to a task. If tasks
+/// publish one port on different addresses, the clients of the later addresses stay with the relay.
+pub(super) fn host_ports<'a>(tasks: impl Iterator<Item = &'a LocalTask>) -> BTreeMap<(Protocol, u16), HostPort> {
+    let mut ports: BTreeMap<(Protocol, u16), HostPort> = BTreeMap::new();
+    for task in tasks {
+        let Some(ipv6) = task.ipv6 else { continue };
+        for port in task.host_ports.iter().filter(|port| task.ipv6_ports.contains(&(port.protocol, port.target))) {
+            let IpAddr::V6(address) = port.bind_address.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED)) else { continue };
+            let known =
+                ports.entry((port.protocol, port.published)).or_insert(HostPort { address, backends: Vec::new() });
+            if known.address == address {
+                known.backends.push(SocketAddrV6::new(ipv6, port.target, 0, 0));
+            }
+        }
+    }
+    ports
 }
 
 impl NetworkView {
@@ -274,7 +294,14 @@ mod tests {
 
     fn local_task(host: u8) -> LocalTask {
         let (address, ipv6) = ([172, 16, 0, host].into(), format!("fd00::{host}").parse().ok());
-        LocalTask { address, ipv6, ipv6_ports: BTreeSet::new(), targets: BTreeMap::new(), is_leaving: false }
+        LocalTask {
+            address,
+            ipv6,
+            ipv6_ports: BTreeSet::new(),
+            targets: BTreeMap::new(),
+            host_ports: Vec::new(),
+            is_leaving: false,
+        }
     }
 
     #[test]

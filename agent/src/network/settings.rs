@@ -7,9 +7,11 @@ use skep_proto::model::{ObjectId, Protocol, ServiceId, TaskId};
 use skep_proto::pb;
 use skep_runtime::dns::NameRecord;
 use skep_runtime::network::NetworkSpec;
-use skep_runtime::network::mesh::{Balancer, IngressNetwork, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
+use skep_runtime::network::mesh::{
+    Balancer, HostPort, IngressNetwork, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer,
+};
 
-use super::routes::LocalTask;
+use super::routes::{LocalTask, host_ports};
 use super::view::NetworkView;
 
 /// The running tasks of this node, by service.
@@ -31,6 +33,7 @@ pub(super) enum TrafficSetting {
         records: Vec<NameRecord>,
     },
     Port((Protocol, u16), Option<IngressPort>),
+    HostPort((Protocol, u16), Option<HostPort>),
 }
 
 /// Records which settings were given to the runtime, so that they can be removed later.
@@ -41,6 +44,7 @@ pub(super) struct GivenSettings {
     /// The networks that the runtime failed to create and that must be retried.
     pub(super) failed: BTreeSet<ObjectId>,
     ports: BTreeMap<ServiceId, Vec<(Protocol, u16)>>,
+    host_ports: BTreeMap<(Protocol, u16), HostPort>,
 }
 
 impl GivenSettings {
@@ -69,7 +73,17 @@ impl GivenSettings {
             records: view.records(network, service),
         }));
         settings.extend(self.ports(view, local, &changed.ports));
+        settings.extend(self.changed_host_ports(local));
         settings
+    }
+
+    /// Returns a setting for each `mode=host` port whose IPv6 backends have changed.
+    fn changed_host_ports(&mut self, local: &LocalTasks) -> Vec<TrafficSetting> {
+        let old = std::mem::replace(&mut self.host_ports, host_ports(local.values().flat_map(BTreeMap::values)));
+        let new = &self.host_ports;
+        let keys: BTreeSet<(Protocol, u16)> = old.keys().chain(new.keys()).copied().collect();
+        let changed = keys.into_iter().filter(|key| old.get(key) != new.get(key));
+        changed.map(|key| TrafficSetting::HostPort(key, new.get(&key).cloned())).collect()
     }
 
     /// Returns the runtime setting that adds or removes a network, or retries a failed creation.

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener
 use std::time::Duration;
 
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto};
-use skep_runtime::Protocol;
-use skep_runtime::network::mesh::{IngressNetwork, IngressPort};
+use skep_runtime::network::mesh::{HostPort, IngressNetwork, IngressPort};
+use skep_runtime::{ContainerId, Protocol, PublishedPort};
 
 use crate::examine;
 use crate::machines::{
@@ -89,6 +89,27 @@ fn ingress_preserves_the_address_of_an_ipv6_client() {
     for damage in ["ip link del sk0-in", "ip -6 rule del pref 100", "ip -6 route flush table 23387"] {
         one.namespace.run(damage);
         expect("11 sees fd92::63");
+    }
+}
+
+#[test]
+fn host_port_is_relayed_only_without_ipv6_backends() {
+    let Some([alone]) = machines(|_| LOCALHOST.into()) else { return };
+    let (a, id, socket) = (alone.start_with_ipv6(11), ContainerId::new("c11").unwrap(), udp_socket());
+    let ports = [Protocol::Tcp, Protocol::Udp].map(|protocol| PublishedPort {
+        published: 8080,
+        target: 80,
+        protocol,
+        ..PublishedPort::default()
+    });
+    alone.namespace.inside(|| alone.network.publish_at(&id, a.gateway, &ports)).unwrap();
+    let backends = vec![SocketAddrV6::new(a.gateway_ipv6.unwrap(), 80, 0, 0)];
+    let direct = HostPort { address: Ipv6Addr::UNSPECIFIED, backends };
+    for (host, answer) in [(Some(direct), "11 sees fd92::63"), (None, "11 sees 10.98.255.1")] {
+        alone.change(|mesh| ports.iter().for_each(|port| mesh.set_host_port(port.protocol, 8080, host.clone())));
+        wait_for(answer, || ask(ipv6(1), 8080).is_ok_and(|found| found == answer));
+        wait_for_udp(&socket, ipv6(1), 8080, answer);
+        assert_eq!(ask(ipv4(1), 8080).unwrap(), "11 sees 10.92.0.99");
     }
 }
 

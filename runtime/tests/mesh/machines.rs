@@ -120,7 +120,7 @@ pub(crate) struct Machine {
     pub(crate) number: u8,
     pub(crate) namespace: Namespace,
     pub(crate) mesh: Mesh,
-    network: Arc<Network>,
+    pub(crate) network: Arc<Network>,
     /// Temporary directory that stores the mesh key.
     directory: TempDir,
     /// The addresses of all machines.

@@ -246,6 +246,9 @@ impl SharedNetworks {
                 names.set_records(&network, &owner, records);
             }
             TrafficSetting::Port((protocol, number), port) => mesh.set_port(runtime_protocol(protocol), number, port),
+            TrafficSetting::HostPort((protocol, number), port) => {
+                mesh.set_host_port(runtime_protocol(protocol), number, port);
+            }
         }
         Ok(())
     }

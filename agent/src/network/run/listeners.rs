@@ -30,10 +30,11 @@ pub(super) struct Ipv6Listeners {
 
 impl Ipv6Listeners {
     /// Reads the sockets for the first time, and stores the result in `task`. Returns `None` if the
-    /// task has no IPv6 address or no ingress port.
+    /// task has no IPv6 address or no published port.
     pub(super) async fn open(task: &mut LocalTask, pid: Option<u32>) -> Option<Self> {
-        let pid = pid.filter(|_| task.ipv6.is_some() && !task.targets.is_empty())?;
-        let ports: BTreeSet<_> = task.targets.iter().map(|((protocol, _), target)| (*protocol, *target)).collect();
+        let mut ports: BTreeSet<_> = task.targets.iter().map(|((protocol, _), target)| (*protocol, *target)).collect();
+        ports.extend(task.host_ports.iter().map(|port| (port.protocol, port.target)));
+        let pid = pid.filter(|_| task.ipv6.is_some() && !ports.is_empty())?;
         let probe = SocketProbe::open(pid).await?;
         task.ipv6_ports = probe.ipv6_ports(ports.clone()).await;
         Some(Self { probe, ports })

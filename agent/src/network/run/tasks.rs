@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::apply::{NodeNetworks, SharedNetworks};
 use super::listeners::Ipv6Listeners;
 use super::probe::SocketProbe;
-use crate::executor::container::{container_id, published, runtime_protocol, service_id, task_id};
+use crate::executor::container::{container_id, host_port, published, runtime_protocol, service_id, task_id};
 use crate::network::drain::{OpenRequests, rest_of_grace};
 use crate::network::routes::LocalTask;
 use crate::order::TaskOrder;
@@ -73,9 +73,13 @@ impl NodeNetworks {
         // Managers below feature level 3 send no data path settings, so there is no routing mesh.
         // Without a mesh, this node publishes the task's ingress ports directly.
         let has_mesh = self.0.wanted.lock().view.data_path.is_some();
-        let (ingress, own): (Vec<PortConfig>, _) =
+        let (ingress, own): (Vec<PortConfig>, Vec<PortConfig>) =
             ports.iter().copied().partition(|port| has_mesh && port.mode == PublishMode::Ingress);
+        let needs_endpoint = !ingress.is_empty() || (has_mesh && own.iter().any(has_ipv6_clients));
         if ingress.is_empty() && overlays(networks).next().is_none() {
+            if needs_endpoint {
+                self.add_port_endpoint(spec).await;
+            }
             return Ok(());
         }
         self.apply().await;
@@ -86,6 +90,9 @@ impl NodeNetworks {
             networks.into_iter().map(|network| shared.endpoint(network, key)).collect::<Result<Vec<_>, _>>()
         });
         spec.endpoints = endpoints.await?;
+        if needs_endpoint {
+            self.add_port_endpoint(spec).await;
+        }
         if ingress.is_empty() {
             return Ok(());
         }
@@ -93,11 +100,10 @@ impl NodeNetworks {
         let texts: Vec<String> =
             ingress.iter().map(|port| format!("{}:{}/{}", port.published, port.target, port.protocol)).collect();
         spec.labels.insert(PORTS_LABEL.to_owned(), texts.join(","));
-        self.add_port_endpoint(spec).await;
         Ok(())
     }
 
-    /// Adds the network interface on which a task receives ingress connections. The interface has
+    /// Adds the network interface for the published ports of a task. The interface has
     /// an IPv6 address if the node has IPv6.
     async fn add_port_endpoint(&self, spec: &mut ContainerSpec) {
         if spec.namespaces.network != NetworkMode::Bridge {
@@ -129,15 +135,23 @@ impl NodeNetworks {
         }
     }
 
-    /// Records a running task. Returns whether its service has ingress ports.
+    /// Records a running task. Returns whether the change must be applied.
     pub(super) async fn add_local(&self, task: TaskId) -> bool {
         let Ok(info) = self.0.runtime.inspect(&container_id(&self.0.runtime, task)) else { return false };
         let Some((service, address)) = service_id(&info).zip(info.address).filter(|_| info.exit.is_none()) else {
             return false;
         };
         let ipv6 = info.endpoints.iter().find(|endpoint| endpoint.ipv4 == address).and_then(|endpoint| endpoint.ipv6);
-        let mut local =
-            LocalTask { address, ipv6, ipv6_ports: BTreeSet::new(), targets: targets(&info), is_leaving: false };
+        let host_ports =
+            info.ports.iter().map(|port| PortConfig { bind_address: port.address, ..host_port(port) }).collect();
+        let mut local = LocalTask {
+            address,
+            ipv6,
+            ipv6_ports: BTreeSet::new(),
+            targets: targets(&info),
+            host_ports,
+            is_leaving: false,
+        };
         let listeners = Ipv6Listeners::open(&mut local, info.pid).await;
         let has_ports = self.edit_local(service, |tasks| drop(tasks.insert(task, local)));
         if let Some(listeners) = listeners {
@@ -154,17 +168,20 @@ impl NodeNetworks {
         }
     }
 
-    /// Changes the local tasks of a service. Returns whether the service has ingress ports.
+    /// Changes the local tasks of a service. Returns whether the change must be applied, because
+    /// the service has ingress ports or a task has `mode=host` ports.
     fn edit_local(&self, service: ServiceId, edit: impl FnOnce(&mut BTreeMap<TaskId, LocalTask>)) -> bool {
         let mut wanted = self.0.wanted.lock();
         let tasks = wanted.local.entry(service).or_default();
+        let had_host_ports = tasks.values().any(|task| !task.host_ports.is_empty());
         edit(tasks);
+        let has_host_ports = tasks.values().any(|task| !task.host_ports.is_empty());
         if tasks.is_empty() {
             wanted.local.remove(&service);
         }
         let has_ports = wanted.view.ports.contains_key(&service);
         wanted.view.changed.ports.extend(has_ports.then_some(service));
-        has_ports
+        has_ports || had_host_ports || has_host_ports
     }
 
     /// Removes a task from the targets of the ingress ports, and waits at most `grace` until the
@@ -181,6 +198,8 @@ impl NodeNetworks {
         let Ok(info) = self.0.runtime.inspect(&container_id(&self.0.runtime, task)) else { return };
         let Some((service, pid)) = service_id(&info).zip(info.pid).filter(|_| info.exit.is_none()) else { return };
         if !self.0.wanted.lock().view.leads_to(service) {
+            // The task may still get the IPv6 clients of its `mode=host` ports.
+            self.close_ports(task);
             return;
         }
         let begun = Instant::now();
@@ -227,6 +246,11 @@ impl SharedNetworks {
         let is_held_by_task = self.runtime.list().iter().any(|info| task_id(info).is_some() && holds_port(info));
         if is_held_by_task { Ok(()) } else { Err(ConnectTaskError::Node(problem)) }
     }
+}
+
+/// Returns whether a `mode=host` port answers over IPv6.
+fn has_ipv6_clients(port: &PortConfig) -> bool {
+    port.protocol != Protocol::Sctp && port.bind_address.is_none_or(|address| address.is_ipv6())
 }
 
 /// Reads the target of each ingress port from the label of a container.

@@ -31,6 +31,9 @@
 //! versions. Each peer checks whether its own backends listen on IPv6. The other peers do not need
 //! the result. SCTP has no relay and no such check.
 //!
+//! **Host ports** ([`HostPort`]) use only the IPv6 table of the ingress, and need no device. The
+//! caller must remove such a port when its containers stop, because the mesh does not reserve it.
+//!
 //! **Encryption.** The ingress network can be encrypted like an overlay. The VXLAN devices of all
 //! encrypted networks send their packets through one WireGuard tunnel (`run/tunnel.rs`), using
 //! link-local IPv6 addresses. Such a device can send and receive only through the tunnel, and the
@@ -43,7 +46,7 @@
 //!   VXLAN device.
 //! - Packets from the ingress device reach only published ports. They are never forwarded to a
 //!   third peer.
-//! - A port has rules only while this process has reserved the port. So the mesh never takes the
+//! - An ingress port has rules only while this process has reserved the port. So it never takes the
 //!   connections of another program.
 //! - A change of a table is one atomic batch.
 //!
@@ -74,7 +77,8 @@ mod wireguard;
 
 pub use error::MeshError;
 pub use model::{
-    Balancer, DEFAULT_PORT, INGRESS_VNI, IngressNetwork, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer,
+    Balancer, DEFAULT_PORT, HostPort, INGRESS_VNI, IngressNetwork, IngressPort, LocalPeer, Overlay, OverlayEndpoint,
+    Peer,
 };
 pub use report::{MeshPart, MeshRepair, MeshReport, PeerPath};
 pub use run::Mesh;

@@ -166,6 +166,16 @@ pub struct IngressPort {
     pub peers: Vec<(u16, u32)>,
 }
 
+/// The IPv6 backends of a port that containers publish only on this machine. The parent module
+/// `network` reserves the port, serves its IPv4 clients, and has its relay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostPort {
+    /// The address on which the port accepts connections. `::` means all IPv6 addresses.
+    pub address: Ipv6Addr,
+    /// The containers that listen on IPv6.
+    pub backends: Vec<SocketAddrV6>,
+}
+
 /// Returns the hardware address of a peer's ingress device.
 pub(super) fn ingress_hardware(peer: u16) -> MacAddress {
     let [high, low] = peer.to_be_bytes();

@@ -143,7 +143,7 @@ impl Ingress {
         pass: &mut Pass<'_>,
     ) {
         let (name, local, mtu) = (self.device.name().to_owned(), underlay.local, underlay.ingress_mtu());
-        if self.is_used || !self.ports.is_empty() {
+        if self.is_used || !self.ports.is_empty() || self.ports.has_host_ports() {
             self.ipv6.turn_on(&self.network, pass.depth >= Depth::Devices || access.notices.has_routing);
         }
         self.ipv6.update_entries(mtu >= IPV6_MTU_MIN, &mut self.device.entries);
@@ -178,7 +178,12 @@ impl Ingress {
 
     /// Updates the ports, and the main IPv4 and IPv6 tables. Returns the UDP ports whose rules have
     /// changed.
-    fn update_ports(&mut self, underlay: &Underlay, route: &PeerRoute<'_>, pass: &mut Pass<'_>) -> BTreeSet<u16> {
+    fn update_ports(
+        &mut self,
+        underlay: &Underlay,
+        route: &PeerRoute<'_>,
+        pass: &mut Pass<'_>,
+    ) -> BTreeSet<(u16, IpVersion)> {
         let (name, local, mtu) = (self.device.name(), underlay.local, underlay.ingress_mtu());
         // Move the content out temporarily, because `locate` borrows the other IPv6 fields.
         let mut ipv6_content = std::mem::take(&mut self.ipv6.table.1);
@@ -224,14 +229,14 @@ impl Ingress {
     /// Deletes the stale UDP flows to `ports` on this machine. A flow is stale if it does not lead
     /// to a current backend or peer. For example, a flow that began before the port was published
     /// leads to no backend.
-    fn delete_stale_flows(&mut self, ports: &BTreeSet<u16>, socket: &mut Socket) -> io::Result<()> {
+    fn delete_stale_flows(&mut self, ports: &BTreeSet<(u16, IpVersion)>, socket: &mut Socket) -> io::Result<()> {
         if ports.is_empty() {
             return Ok(());
         }
         let own = socket.list(&routing::list_addresses(), routing::parse_address)?;
         self.main.0.delete_flows(|flow| {
             let called = flow.called;
-            ports.contains(&called.port())
+            ports.contains(&(called.port(), IpVersion::of(called.ip())))
                 && (called.ip().is_loopback() || own.iter().any(|(_, address)| *address == called.ip()))
                 && !self.ports.is_current(flow)
         })

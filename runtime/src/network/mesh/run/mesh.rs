@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::super::model::{Balancer, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
+use super::super::model::{Balancer, HostPort, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
 use super::super::tables::layout::TableFamily;
 use super::super::{MeshError, MeshReport, entry};
 use super::pass::Depth;
@@ -120,6 +120,12 @@ impl Mesh {
     /// Sets or removes an ingress port, which accepts connections on every peer.
     pub fn set_port(&self, protocol: Protocol, published: u16, port: Option<IngressPort>) {
         self.change().ingress.ports.set((protocol, published), port);
+    }
+
+    /// Sets or removes the IPv6 backends of a port that containers publish on this machine. They
+    /// are ignored while an ingress port has the same protocol and number.
+    pub fn set_host_port(&self, protocol: Protocol, published: u16, port: Option<HostPort>) {
+        self.change().ingress.ports.set_host((protocol, published), port);
     }
 
     /// Declares that the whole desired state has been set. Before this call, the mesh does not

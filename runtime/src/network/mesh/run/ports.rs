@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 use rustix::net::Shutdown;
 
 use super::super::flows::Flow;
-use super::super::model::{IngressPort, PortId};
+use super::super::model::{HostPort, IngressPort, PortId};
 use super::super::tables::content::TableContent;
 use super::super::tables::ingress::{self, PortRules};
 use super::super::tables::layout::IpVersion;
@@ -65,14 +65,30 @@ pub(super) struct IngressPeers<'a> {
 #[derive(Debug, Default)]
 pub(super) struct IngressPorts {
     by_id: BTreeMap<PortId, PortState>,
+    /// The desired IPv6 rules of the host ports. Their current rules are in `by_id`.
+    host: BTreeMap<PortId, PortRules>,
     /// The ports that have changed, or whose reservation must be tried again.
     changed: BTreeSet<PortId>,
     relay: Relay,
 }
 
 impl IngressPorts {
+    /// Returns whether there is no ingress port. Host ports do not count.
     pub(super) fn is_empty(&self) -> bool {
-        self.by_id.is_empty()
+        self.by_id.values().all(|state| state.wanted.is_none())
+    }
+
+    pub(super) fn has_host_ports(&self) -> bool {
+        !self.host.is_empty()
+    }
+
+    pub(super) fn set_host(&mut self, id: PortId, port: Option<HostPort>) {
+        self.host.remove(&id);
+        if let Some(HostPort { address, backends }) = port {
+            let (address, targets) = (Some(IpAddr::V6(address)), backends.into_iter().map(SocketAddr::V6).collect());
+            self.host.insert(id, PortRules { address, is_served: false, is_relayed: false, targets });
+        }
+        self.changed.insert(id);
     }
 
     pub(super) fn set(&mut self, id: PortId, port: Option<IngressPort>) {
@@ -105,29 +121,31 @@ impl IngressPorts {
     }
 
     /// Reserves the changed ports, and writes their rules to `contents` (one for IPv4, one for
-    /// IPv6). Returns the UDP ports whose rules have changed.
+    /// IPv6). Returns the UDP ports whose rules have changed, each with the IP version of the rules.
     pub(super) fn update(
         &mut self,
         contents: [&mut TableContent; 2],
         peers: &IngressPeers<'_>,
         pass: &mut Pass<'_>,
-    ) -> BTreeSet<u16> {
+    ) -> BTreeSet<(u16, IpVersion)> {
         let mut udp = BTreeSet::new();
         for id in std::mem::take(&mut self.changed) {
             let mut state = self.by_id.remove(&id).unwrap_or_default();
             let rules = match state.wanted.clone() {
                 Some(port) => self.reserve(&mut state, (id, &port), peers, pass),
-                None => [None, None],
+                None => [None, self.host.get(&id).cloned()],
             };
             for (place, version) in [IpVersion::V4, IpVersion::V6].into_iter().enumerate() {
                 let (old, new) = (state.rules[place].as_ref(), rules[place].as_ref());
                 if old != new {
                     ingress::set_port(&mut *contents[place], version, id, old, new);
-                    udp.extend((id.0 == Protocol::Udp).then_some(id.1));
+                    udp.extend((id.0 == Protocol::Udp).then_some((id.1, version)));
                 }
             }
             if state.wanted.is_some() {
                 self.by_id.insert(id, PortState { rules, ..state });
+            } else if self.host.contains_key(&id) {
+                self.by_id.insert(id, PortState { rules, ..PortState::default() });
             }
         }
         udp
