@@ -1,6 +1,7 @@
 //! Connects a task to its networks and ingress ports, and drains the task before it stops.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use skep_proto::model::network::overlays;
@@ -248,9 +249,11 @@ impl SharedNetworks {
     }
 }
 
-/// Returns whether a `mode=host` port answers over IPv6.
+/// Returns whether the kernel can forward IPv6 clients of a `mode=host` port. Clients of a loopback
+/// or link-local address always go through the relay.
 fn has_ipv6_clients(port: &PortConfig) -> bool {
-    port.protocol != Protocol::Sctp && port.bind_address.is_none_or(|address| address.is_ipv6())
+    let is_routed = |address| matches!(address, IpAddr::V6(it) if !it.is_loopback() && !it.is_unicast_link_local());
+    port.protocol != Protocol::Sctp && port.bind_address.is_none_or(is_routed)
 }
 
 /// Reads the target of each ingress port from the label of a container.

@@ -90,7 +90,7 @@ fn container_of(spec: &mut pb::ServiceSpec) -> Option<&mut pb::ContainerSpec> {
     spec.task.as_mut()?.container.as_mut()
 }
 
-const LOADED_IMAGE_WARNING: &str = "the image was not found in a registry, so the image of this node is used; \
+const LOADED_IMAGE_WARNING: &str = "no registry has answered with this image, so the image of this node is used; \
     a node without this content uses its own image with the same name";
 
 /// Pins the spec's image to a digest. Returns a warning if the digest cannot be found. If the

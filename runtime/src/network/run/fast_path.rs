@@ -61,6 +61,7 @@ impl FastPath {
     pub(super) fn prepare(&mut self, index: u32) {
         if !self.is_off
             && let Err(error) = self.send(&requests::add_qdisc(index))
+            && !matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENODEV))
         {
             self.fail(&error);
         }
