@@ -30,7 +30,7 @@ SECTIONS {
 *.skep.*(
  .text._ZN111*
  .text._ZN3std2r*
- .text._ZN3std3sys9*
+ .text._ZN3std3*
  .text._ZN4skep3s*
  .text._ZN4skep4*
  .text._ZN73_$LT$skep..s*
@@ -122,12 +122,12 @@ SECTIONS {
  .text._ZN3std4p*
  .text._ZN4core3ops8function5*
  .text._ZN4core3ptr104*
- .text._ZN4core3ptr110*
+ .text._ZN4core3ptr111*
  .text._ZN4core3ptr112drop_in_place$LT$core..o*
  .text._ZN4core3ptr114*
  .text._ZN4core3ptr135*
  .text._ZN4core3ptr159*
- .text._ZN4core3ptr38*
+ .text._ZN4core3ptr38d*
  .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr57drop_in_place$LT$a*
  .text._ZN4core3ptr58drop_in_place$LT$skep_runtime..s*
@@ -367,7 +367,7 @@ SECTIONS {
 )
 *.skep.*(
  .text._ZN101_$LT$a*
- .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4f*
+ .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
  .text._ZN103_$LT$alloc..vec..into_iter..IntoIter$LT$T$C$A$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
  .text._ZN106_$LT$core..iter..adapters..f*
  .text._ZN115_$LT$core..iter..adapters..filter_map..FilterMap$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$9*
@@ -394,23 +394,24 @@ SECTIONS {
  .text._ZN3std4sync4o*
  .text._ZN44*
  .text._ZN4core3ptr106drop_in_place$LT$alloc..vec..Vec$LT$a*
- .text._ZN4core3ptr117drop_in_place$LT$alloc..collections..btree..m*
  .text._ZN4core3ptr117drop_in_place$LT$core..option..Option$LT$t*
- .text._ZN4core3ptr127drop_in_place$LT$core..option..Option$LT$a*
  .text._ZN4core3ptr168drop_in_place$LT$c*
  .text._ZN4core3ptr35d*
  .text._ZN4core3ptr42drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr46drop_in_place$LT$h2*
+ .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr49drop_in_place$LT$h*
  .text._ZN4core3ptr51drop_in_place$LT$c*
+ .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr52drop_in_place$LT$c*
  .text._ZN4core3ptr52drop_in_place$LT$hyper..b*
+ .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr59drop_in_place$LT$c*
  .text._ZN4core3ptr60drop_in_place$LT$c*
  .text._ZN4core3ptr634*
  .text._ZN4core3ptr67drop_in_place$LT$tokio..r*
- .text._ZN4core3ptr75drop_in_place$LT$cl*
+ .text._ZN4core3ptr75drop_in_place$LT$clap_builder..parser..matches..a*
  .text._ZN4core3ptr83drop_in_place$LT$alloc..vec..Vec$LT$clap_builder..u*
  .text._ZN4core3ptr86drop_in_place$LT$alloc..vec..Vec$LT$c*
  .text._ZN4core3ptr93drop_in_place$LT$alloc..vec..Vec$LT$a*
@@ -431,12 +432,11 @@ SECTIONS {
  .text._ZN5alloc3str2*
  .text._ZN5alloc3vec16in_place_collect10*
  .text._ZN5bytes5*
- .text._ZN5prost7message7Message6d*
  .text._ZN5prost8encoding6*
  .text._ZN5prost8encoding93*
  .text._ZN5prost8encoding9btree_map1*
  .text._ZN5prost8encoding9btree_map6*
- .text._ZN5tokio4sync4mpsc4list11T*
+ .text._ZN5tokio7runtime2io6*
  .text._ZN67_$LT$a*
  .text._ZN69_$LT$skep_proto..pb..R*
  .text._ZN70_$LT$alloc..v*
@@ -454,16 +454,17 @@ SECTIONS {
  .text._ZN7tracing4*
  .text._ZN80_$LT$skep.*
  .text._ZN82_$LT$skep..cli..i*
+ .text._ZN82_$LT$tokio..sync..mpsc..chan..T*
  .text._ZN83_$LT$skep..cli..a*
  .text._ZN83_$LT$skep..cli..c*
- .text._ZN83_$LT$tonic_prost..codec..ProstDecoder$LT$U$GT$$u20$as$u20$tonic..codec..Decoder$GT$1*
+ .text._ZN83_$LT$tonic_prost..codec..ProstD*
  .text._ZN84_$LT$skep..cli..c*
- .text._ZN84_$LT$skep..cli..o*
  .text._ZN84_$LT$skep..cli..sy*
  .text._ZN85_$LT$skep..cli..c*
+ .text._ZN86_$LT$a*
  .text._ZN86_$LT$skep..cli..c*
  .text._ZN86_$LT$skep..cli..i*
- .text._ZN87_$LT$skep..cli..c*
+ .text._ZN87_$LT$skep..cli..b*
  .text._ZN87_$LT$tokio..i*
  .text._ZN89_$LT$t*
  .text._ZN90_$LT$skep..cli..c*
@@ -472,11 +473,10 @@ SECTIONS {
  .text._ZN91_$LT$skep..cli..o*
  .text._ZN92_$LT$hyper.*
  .text._ZN93_$LT$ht*
- .text._ZN93_$LT$skep..cli..con*
+ .text._ZN93_$LT$skep..cli..c*
  .text._ZN93_$LT$skep..cli..o*
  .text._ZN94_$LT$alloc..collections..v*
  .text._ZN94_$LT$skep..cli..o*
- .text._ZN97_$LT$a*
  .text._ZN98_$LT$a*
  .text._ZN99*
  .text._ZN9hashbrown3map28HashMap$LT$K$C$V$C$S$C$A$GT$6i*
@@ -526,7 +526,6 @@ SECTIONS {
  .text._ZN5tokio7process3imp1*
  .text._ZN5tokio7runtime2*
  .text._ZN5tokio7runtime4park1*
- .text._ZN5tokio7runtime4park4*
  .text._ZN5tokio7runtime4park5Inner4*
  .text._ZN5tokio7runtime4park5Inner6*
  .text._ZN5tokio7runtime4park5c*
@@ -713,8 +712,8 @@ SECTIONS {
  .text._ZN*
 )
 *.parking_lot.*(
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock14*
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
+ .text.unlikely._ZN11parking_lot1*
+ .text.unlikely._ZN11parking_lot9*
  .text.unlikely._ZN3*
 )
 *.parking_lot_core.*(
@@ -994,29 +993,30 @@ SECTIONS {
  .text._ZN104_$LT$t*
  .text._ZN105_$LT$skep_*
  .text._ZN108*
- .text._ZN10serde_core3*
+ .text._ZN10serde_core3ser12*
  .text._ZN10serde_json3*
  .text._ZN10skep_proto2pb12i*
  .text._ZN10skep_proto3*
- .text._ZN10tokio_util4u*
- .text._ZN10tokio_util5*
- .text._ZN110_$LT$f*
+ .text._ZN10t*
+ .text._ZN110*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$12c*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$13*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$14*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$17*
- .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5ev*
+ .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5*
+ .text._ZN113_$LT$tracing_subscriber..layer..layered..Layered$LT$L$C$S$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$2*
  .text._ZN115*
  .text._ZN116*
  .text._ZN117*
- .text._ZN119*
+ .text._ZN119_$LT$tok*
  .text._ZN11skep_engine5*
  .text._ZN11skep_engine9container3run4*
  .text._ZN120*
- .text._ZN122_$LT$f*
- .text._ZN124_$LT$tracing_subscriber..fmt..fmt_layer..Layer$LT$S$C$N$C$E$C$W$GT$$u20$as$u20$tracing_subscriber..layer..Layer$LT$S$GT$$GT$8on_ev*
- .text._ZN12futures_util6stream1*
- .text._ZN12skep_manager3net1*
+ .text._ZN122*
+ .text._ZN12futures_util6stream17futures_unordered27FuturesUnordered$LT$Fut$GT$3*
+ .text._ZN12futures_util6stream17futures_unordered27FuturesUnordered$LT$Fut$GT$4*
+ .text._ZN12futures_util6stream17futures_unordered4*
+ .text._ZN12skep_manager3net17*
  .text._ZN12skep_manager3run7manager7Manager1*
  .text._ZN12skep_manager3run7manager7Manager5*
  .text._ZN12skep_manager4raft3run4Raft5*
@@ -1034,10 +1034,12 @@ SECTIONS {
  .text._ZN142*
  .text._ZN146*
  .text._ZN16*
+ .text._ZN18tracing_subscriber3fmt3*
  .text._ZN18tracing_subscriber5*
  .text._ZN18tracing_subscriber6filter3env7*
  .text._ZN18tracing_subscriber6filter3env9EnvFilter12*
- .text._ZN24*
+ .text._ZN18tracing_subscriber6filter3env9EnvFilter3*
+ .text._ZN247_$LT$$LT$skep_*
  .text._ZN257_$LT$$LT$skep_proto..pb..local_server..LocalServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..SwarmI*
  .text._ZN264*
  .text._ZN2h25codec12*
@@ -1051,7 +1053,7 @@ SECTIONS {
  .text._ZN2h25proto8*
  .text._ZN2h26*
  .text._ZN36*
- .text._ZN3std2os4unix3net4*
+ .text._ZN3std2o*
  .text._ZN3std6*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$6*
  .text._ZN4core3o*
@@ -1062,7 +1064,7 @@ SECTIONS {
  .text._ZN4core3ptr110drop_in_place$LT$skep_e*
  .text._ZN4core3ptr112drop_in_place$LT$skep_manager..net..r*
  .text._ZN4core3ptr115drop_in_place$LT$core..option..Option$LT$s*
- .text._ZN4core3ptr115drop_in_place$LT$tokio..s*
+ .text._ZN4core3ptr115drop_in_place$LT$tokio..sync..b*
  .text._ZN4core3ptr119drop_in_place$LT$h*
  .text._ZN4core3ptr126drop_in_place$LT$tokio..runtime..task..core..Stage$LT$skep..daemon..r*
  .text._ZN4core3ptr132drop_in_place$LT$tokio_*
@@ -1075,7 +1077,7 @@ SECTIONS {
  .text._ZN4core3ptr143drop_in_place$LT$tow*
  .text._ZN4core3ptr144drop_in_place$LT$s*
  .text._ZN4core3ptr145drop_in_place$LT$c*
- .text._ZN4core3ptr145drop_in_place$LT$tow*
+ .text._ZN4core3ptr145drop_in_place$LT$t*
  .text._ZN4core3ptr149drop_in_place$LT$t*
  .text._ZN4core3ptr150drop_in_place$LT$skep.*
  .text._ZN4core3ptr152drop_in_place$LT$skep..daemon..membership..a*
@@ -1083,7 +1085,6 @@ SECTIONS {
  .text._ZN4core3ptr154drop_in_place$LT$h*
  .text._ZN4core3ptr154drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr154drop_in_place$LT$skep_e*
- .text._ZN4core3ptr156drop_in_place$LT$a*
  .text._ZN4core3ptr159drop_in_place$LT$$*
  .text._ZN4core3ptr161drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$$u*
@@ -1092,7 +1093,7 @@ SECTIONS {
  .text._ZN4core3ptr167drop_in_place$LT$t*
  .text._ZN4core3ptr168drop_in_place$LT$skep.*
  .text._ZN4core3ptr170drop_in_place$LT$s*
- .text._ZN4core3ptr173drop_in_place$LT$to*
+ .text._ZN4core3ptr173drop_in_place$LT$t*
  .text._ZN4core3ptr177drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr180drop_in_place$LT$skep_manager..net..run..L*
  .text._ZN4core3ptr181drop_in_place$LT$skep.*
@@ -1100,7 +1101,6 @@ SECTIONS {
  .text._ZN4core3ptr186drop_in_place$LT$t*
  .text._ZN4core3ptr188drop_in_place$LT$t*
  .text._ZN4core3ptr190drop_in_place$LT$tow*
- .text._ZN4core3ptr192drop_in_place$LT$t*
  .text._ZN4core3ptr210drop_in_place$LT$c*
  .text._ZN4core3ptr211drop_in_place$LT$tokio_*
  .text._ZN4core3ptr212drop_in_place$LT$tokio..t*
@@ -1110,7 +1110,7 @@ SECTIONS {
  .text._ZN4core3ptr222drop_in_place$LT$h*
  .text._ZN4core3ptr228drop_in_place$LT$$LT$f*
  .text._ZN4core3ptr230drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
- .text._ZN4core3ptr231drop_in_place$LT$s*
+ .text._ZN4core3ptr231drop_in_place$LT$skep.*
  .text._ZN4core3ptr232drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$skep..d*
  .text._ZN4core3ptr232drop_in_place$LT$h*
  .text._ZN4core3ptr235drop_in_place$LT$s*
@@ -1155,16 +1155,14 @@ SECTIONS {
  .text._ZN4core3ptr42drop_in_place$LT$h2*
  .text._ZN4core3ptr42drop_in_place$LT$t*
  .text._ZN4core3ptr430*
+ .text._ZN4core3ptr432*
  .text._ZN4core3ptr436drop_in_place$LT$a*
- .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr497*
  .text._ZN4core3ptr50drop_in_place$LT$skep..d*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr51drop_in_place$LT$skep..cli..p*
- .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr52drop_in_place$LT$skep_e*
  .text._ZN4core3ptr530*
- .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr55drop_in_place$LT$skep_manager..net..run..A*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
@@ -1181,6 +1179,7 @@ SECTIONS {
  .text._ZN4core3ptr62drop_in_place$LT$skep..d*
  .text._ZN4core3ptr63drop_in_place$LT$skep..daemon..service..i*
  .text._ZN4core3ptr63drop_in_place$LT$skep_agent..e*
+ .text._ZN4core3ptr66drop_in_place$LT$tr*
  .text._ZN4core3ptr67drop_in_place$LT$skep_a*
  .text._ZN4core3ptr70drop_in_place$LT$core..option..Option$LT$t*
  .text._ZN4core3ptr710*
@@ -1206,10 +1205,9 @@ SECTIONS {
  .text._ZN4core3ptr90drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr91drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr92drop_in_place$LT$skep_m*
- .text._ZN4core3ptr93drop_in_place$LT$skep..daemon..d*
- .text._ZN4core3ptr94drop_in_place$LT$skep..d*
- .text._ZN4core3ptr96drop_in_place$LT$alloc..vec..into_iter..IntoIter$LT$skep_a*
- .text._ZN4core3ptr96drop_in_place$LT$core..option..Option$LT$h*
+ .text._ZN4core3ptr93drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr94drop_in_place$LT$skep.*
+ .text._ZN4core3ptr96drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3ptr96drop_in_place$LT$skep..d*
  .text._ZN4core3ptr96drop_in_place$LT$skep_*
  .text._ZN4core3ptr98drop_in_place$LT$skep.*
@@ -1225,6 +1223,8 @@ SECTIONS {
  .text._ZN4skep6daemon10membership10Membership1*
  .text._ZN4skep6daemon10membership10Membership8*
  .text._ZN4skep6daemon10membership11*
+ .text._ZN4skep6daemon10membership12pending_join4*
+ .text._ZN4skep6daemon10membership12pending_join6*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore4*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore6*
  .text._ZN4skep6daemon10membership4join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$16*
@@ -1246,26 +1246,23 @@ SECTIONS {
  .text._ZN4skep6daemon4d*
  .text._ZN4skep6daemon4gate4Gate3*
  .text._ZN4skep6daemon6docker10serve_unix28_$u7b$$u7b$closure$u7d$$u7d$1*
- .text._ZN4skep6daemon6docker15*
+ .text._ZN4skep6daemon6docker15D*
  .text._ZN4skep6daemon6docker16*
  .text._ZN4skep6daemon6docker9guest_api1*
- .text._ZN4skep6daemon7address6l*
+ .text._ZN4skep6daemon7address5*
  .text._ZN4skep6daemon7address9*
  .text._ZN4skep6daemon7o*
  .text._ZN4skep6daemon7service5i*
- .text._ZN4skep6daemon7service5swarm4*
  .text._ZN4skep6daemon7service5swarm5*
  .text._ZN4skep6daemon7service5swarm9d*
  .text._ZN4skep6daemon7t*
  .text._ZN4skep6daemon8deadline13with_deadline1*
- .text._ZN4skep9*
  .text._ZN50_$LT$$R*
  .text._ZN5alloc11collections5btree3*
  .text._ZN5alloc11collections5btree6*
  .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$16*
  .text._ZN5alloc4*
  .text._ZN5hyper5proto2h26s*
- .text._ZN5prost7*
  .text._ZN5prost8encoding1*
  .text._ZN5prost8encoding5bytes5*
  .text._ZN5tokio3net3tcp8listener11TcpListener6*
@@ -1273,12 +1270,13 @@ SECTIONS {
  .text._ZN5tokio6*
  .text._ZN5tokio7runtime2*
  .text._ZN5tokio7runtime4*
+ .text._ZN5tokio7runtime7runtime7Runtime5*
  .text._ZN5tokio7runtime8*
- .text._ZN5tokio7runtime9scheduler12*
+ .text._ZN5tokio7runtime9scheduler6*
  .text._ZN5tonic4*
  .text._ZN5tonic5codec6decode18Streaming$LT$T$GT$3*
  .text._ZN5tonic6s*
- .text._ZN5tonic8*
+ .text._ZN5tonic8response17Response$LT$T$GT$9*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$11e*
  .text._ZN66_$LT$alloc..b*
@@ -1301,24 +1299,22 @@ SECTIONS {
  .text._ZN81_$LT$st*
  .text._ZN81_$LT$t*
  .text._ZN82_$LT$skep..d*
- .text._ZN82_$LT$tokio..sync..mpsc..chan..R*
- .text._ZN82_$LT$tokio_r*
+ .text._ZN82_$LT$t*
  .text._ZN83_$LT$h*
  .text._ZN83_$LT$skep..d*
  .text._ZN83_$LT$t*
  .text._ZN84_$LT$skep_manager..r*
- .text._ZN86_$LT$a*
  .text._ZN87_$LT$c*
  .text._ZN87_$LT$t*
  .text._ZN88_$LT$t*
  .text._ZN89_$LT$skep_e*
  .text._ZN89_$LT$skep_m*
- .text._ZN91_$LT$serde_json..ser..Compound$LT$W$C$F$GT$$u20$as$u20$serde_core..ser..SerializeStruct$GT$3*
+ .text._ZN91_$LT$se*
  .text._ZN92_$LT$skep..d*
+ .text._ZN93_$LT$skep..d*
  .text._ZN93_$LT$t*
  .text._ZN94_$LT$tokio_rustls..s*
  .text._ZN95_$LT$hyper..co*
- .text._ZN95_$LT$skep..cli..d*
  .text._ZN95_$LT$skep_m*
  .text._ZN96_$LT$t*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$10swarm_i*
@@ -1398,7 +1394,7 @@ SECTIONS {
  .text._ZN111*
  .text._ZN113*
  .text._ZN114*
- .text._ZN115_$LT$c*
+ .text._ZN115*
  .text._ZN124*
  .text._ZN12futures_t*
  .text._ZN12t*
@@ -1424,7 +1420,7 @@ SECTIONS {
  .text._ZN4core3ptr126drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr136drop_in_place$LT$$*
  .text._ZN4core3ptr138drop_in_place$LT$hy*
- .text._ZN4core3ptr146*
+ .text._ZN4core3ptr146drop_in_place$LT$$*
  .text._ZN4core3ptr147*
  .text._ZN4core3ptr159drop_in_place$LT$c*
  .text._ZN4core3ptr161drop_in_place$LT$c*
@@ -1442,6 +1438,7 @@ SECTIONS {
  .text._ZN4core3ptr215drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr217*
  .text._ZN4core3ptr219*
+ .text._ZN4core3ptr222*
  .text._ZN4core3ptr226*
  .text._ZN4core3ptr235*
  .text._ZN4core3ptr248*
@@ -1476,13 +1473,12 @@ SECTIONS {
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr59drop_in_place$LT$skep_proto..pb..a*
  .text._ZN4core3ptr60drop_in_place$LT$skep_a*
- .text._ZN4core3ptr61drop_in_place$LT$$*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..p*
  .text._ZN4core3ptr62drop_in_place$LT$t*
  .text._ZN4core3ptr63drop_in_place$LT$skep_a*
  .text._ZN4core3ptr66drop_in_place$LT$t*
- .text._ZN4core3ptr67drop_in_place$LT$skep_a*
+ .text._ZN4core3ptr67drop_in_place$LT$$*
  .text._ZN4core3ptr69drop_in_place$LT$f*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr71drop_in_place$LT$f*
@@ -1662,10 +1658,7 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher11assignments15SentAssignments1*
  .text._ZN12skep_manager10dispatcher11assignments15SentAssignments6*
  .text._ZN12skep_manager10dispatcher11assignments15SentAssignments7*
- .text._ZN12skep_manager10dispatcher12node_monitor11NodeMonitor1*
- .text._ZN12skep_manager10dispatcher12node_monitor11NodeMonitor3*
- .text._ZN12skep_manager10dispatcher12node_monitor11NodeMonitor5*
- .text._ZN12skep_manager10dispatcher12node_monitor11r*
+ .text._ZN12skep_manager10dispatcher12*
  .text._ZN12skep_manager10dispatcher13session_queue12SessionQueue13*
  .text._ZN12skep_manager10dispatcher13session_queue12SessionQueue3*
  .text._ZN12skep_manager10dispatcher3*
@@ -1685,7 +1678,6 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher8s*
  .text._ZN12skep_manager10dispatcher9*
  .text._ZN12skep_manager10membership11*
- .text._ZN12skep_manager10membership13*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule3*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule7*
  .text._ZN12skep_manager10membership3*
@@ -1821,7 +1813,6 @@ SECTIONS {
  .text._ZN4core3ptr203*
  .text._ZN4core3ptr212*
  .text._ZN4core3ptr215drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..B*
- .text._ZN4core3ptr217drop_in_place$LT$$LP$s*
  .text._ZN4core3ptr217drop_in_place$LT$$u*
  .text._ZN4core3ptr222drop_in_place$LT$tok*
  .text._ZN4core3ptr227drop_in_place$LT$$*
@@ -1991,7 +1982,7 @@ SECTIONS {
  .text._ZN10skep_proto5model6object6*
  .text._ZN10skep_proto5model7network14NetworkContent3*
  .text._ZN10skep_proto5model7network14NetworkContent5b*
- .text._ZN10skep_proto5proof1*
+ .text._ZN10skep_proto5proof12i*
  .text._ZN10skep_proto5proof6*
  .text._ZN10skep_proto6reason6Reason6*
  .text._ZN10skep_proto7convert4n*
@@ -2209,7 +2200,6 @@ SECTIONS {
  .text._ZN4core3ptr136*
  .text._ZN4core3ptr138*
  .text._ZN4core3ptr146*
- .text._ZN4core3ptr148*
  .text._ZN4core3ptr154*
  .text._ZN4core3ptr160*
  .text._ZN4core3ptr161*
@@ -2235,7 +2225,7 @@ SECTIONS {
  .text._ZN4core3ptr55drop_in_place$LT$s*
  .text._ZN4core3ptr56drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr56drop_in_place$LT$t*
- .text._ZN4core3ptr57drop_in_place$LT$skep_i*
+ .text._ZN4core3ptr57drop_in_place$LT$s*
  .text._ZN4core3ptr58drop_in_place$LT$skep_runtime..i*
  .text._ZN4core3ptr59drop_in_place$LT$skep_runtime..i*
  .text._ZN4core3ptr60drop_in_place$LT$skep_runtime..i*
@@ -2244,7 +2234,7 @@ SECTIONS {
  .text._ZN4core3ptr624*
  .text._ZN4core3ptr62drop_in_place$LT$skep_runtime..i*
  .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..c*
- .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..network..s*
+ .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr64drop_in_place$LT$skep_runtime..i*
  .text._ZN4core3ptr64drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr65drop_in_place$LT$$*
@@ -2253,9 +2243,8 @@ SECTIONS {
  .text._ZN4core3ptr67drop_in_place$LT$skep_runtime..i*
  .text._ZN4core3ptr68drop_in_place$LT$$*
  .text._ZN4core3ptr68drop_in_place$LT$skep_runtime..n*
- .text._ZN4core3ptr69drop_in_place$LT$skep_runtime..network..r*
+ .text._ZN4core3ptr69drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..network..e*
- .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..network..mesh..run..n*
  .text._ZN4core3ptr72drop_in_place$LT$a*
  .text._ZN4core3ptr72drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr73drop_in_place$LT$$*
@@ -2265,6 +2254,7 @@ SECTIONS {
  .text._ZN4core3ptr76drop_in_place$LT$$*
  .text._ZN4core3ptr76drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr77drop_in_place$LT$a*
+ .text._ZN4core3ptr77drop_in_place$LT$s*
  .text._ZN4core3ptr78*
  .text._ZN4core3ptr79drop_in_place$LT$a*
  .text._ZN4core3ptr79drop_in_place$LT$s*
@@ -2469,7 +2459,6 @@ SECTIONS {
  .text._ZN4core3ptr68*
  .text._ZN4core3ptr7*
  .text._ZN4core4*
- .text._ZN52*
  .text._ZN55*
  .text._ZN5alloc3*
  .text._ZN6*
@@ -2571,6 +2560,7 @@ SECTIONS {
  .text._ZN7*
 )
 *.serde_json.*(
+ .text._ZN55_$LT$str$u20$as$u20$serde_json..value..index..Index$GT$10*
  .text._ZN70_$LT$serde_json..read..SliceRead$u20$as$u20$serde_json..read..Read$GT$10*
  .text.unlikely._ZN10serde_json4read9*
 )
@@ -2578,33 +2568,28 @@ SECTIONS {
  .text._ZN100_$LT$$*
  .text._ZN100_$LT$h*
  .text._ZN100_$LT$skep..cli..container..l*
- .text._ZN100_$LT$skep..cli..service..c*
  .text._ZN100_$LT$skep..cli..service..re*
  .text._ZN101*
- .text._ZN102_$LT$h*
- .text._ZN102_$LT$skep..cli..c*
- .text._ZN102_$LT$skep..cli..service..option_lists..OptionL*
- .text._ZN102_$LT$skep..cli..service..placement..PlacementL*
- .text._ZN102_$LT$skep..cli..service..s*
+ .text._ZN102*
  .text._ZN103_$LT$h*
  .text._ZN103_$LT$skep..cli..container..c*
+ .text._ZN103_$LT$skep..cli..s*
  .text._ZN104_$LT$c*
  .text._ZN104_$LT$hyper.*
- .text._ZN104_$LT$skep..cli..container..cr*
+ .text._ZN104_$LT$s*
  .text._ZN105_$LT$s*
  .text._ZN106_$LT$h*
  .text._ZN106_$LT$s*
  .text._ZN109_$LT$a*
- .text._ZN10serde_c*
- .text._ZN10serde_json2de10from_s*
- .text._ZN10serde_json2de21Deserializer$LT$R$GT$12*
- .text._ZN10serde_json2de21Deserializer$LT$R$GT$13*
- .text._ZN10serde_json2de21Deserializer$LT$R$GT$7*
- .text._ZN10serde_json5value2de8*
- .text._ZN10serde_json5value8*
+ .text._ZN10serde_core2*
+ .text._ZN10serde_core3ser10Serializer11collect_m*
+ .text._ZN10serde_core3ser5impls81*
+ .text._ZN10serde_json2*
+ .text._ZN10serde_json5value2de82*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$10swarm_i*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$11*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$4*
+ .text._ZN10skep_proto2pb12s*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$10l*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$11get_s*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$13*
@@ -2621,9 +2606,10 @@ SECTIONS {
  .text._ZN15*
  .text._ZN182*
  .text._ZN20*
+ .text._ZN28*
  .text._ZN2h25c*
  .text._ZN2h25proto1*
- .text._ZN2h25proto7streams5store1*
+ .text._ZN2h25proto7streams5*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$15*
  .text._ZN2h25proto7streams7streams2*
  .text._ZN2h25proto7streams7streams3*
@@ -2633,20 +2619,20 @@ SECTIONS {
  .text._ZN3std2io5impls70*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$8*
  .text._ZN4core3ptr104drop_in_place$LT$h*
+ .text._ZN4core3ptr104drop_in_place$LT$skep.*
  .text._ZN4core3ptr106drop_in_place$LT$core..o*
  .text._ZN4core3ptr107drop_in_place$LT$skep..c*
  .text._ZN4core3ptr109drop_in_place$LT$core..t*
- .text._ZN4core3ptr110drop_in_place$LT$skep..cli..l*
+ .text._ZN4core3ptr110drop_in_place$LT$skep..c*
+ .text._ZN4core3ptr117drop_in_place$LT$alloc..collections..btree..m*
  .text._ZN4core3ptr121drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr125drop_in_place$LT$an*
- .text._ZN4core3ptr125drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..sync..m*
  .text._ZN4core3ptr127drop_in_place$LT$s*
  .text._ZN4core3ptr134drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_p*
  .text._ZN4core3ptr136drop_in_place$LT$h*
- .text._ZN4core3ptr137drop_in_place$LT$h*
  .text._ZN4core3ptr138drop_in_place$LT$h*
- .text._ZN4core3ptr161drop_in_place$LT$c*
+ .text._ZN4core3ptr161drop_in_place$LT$core..p*
  .text._ZN4core3ptr166drop_in_place$LT$hy*
  .text._ZN4core3ptr166drop_in_place$LT$tow*
  .text._ZN4core3ptr170drop_in_place$LT$$*
@@ -2678,10 +2664,8 @@ SECTIONS {
  .text._ZN4core3ptr255*
  .text._ZN4core3ptr259drop_in_place$LT$h*
  .text._ZN4core3ptr261drop_in_place$LT$h*
- .text._ZN4core3ptr275*
  .text._ZN4core3ptr283drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..I*
  .text._ZN4core3ptr296drop_in_place$LT$t*
- .text._ZN4core3ptr298drop_in_place$LT$tonic..t*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..co*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..t*
  .text._ZN4core3ptr304drop_in_place$LT$t*
@@ -2691,10 +2675,11 @@ SECTIONS {
  .text._ZN4core3ptr315drop_in_place$LT$t*
  .text._ZN4core3ptr319drop_in_place$LT$$*
  .text._ZN4core3ptr322drop_in_place$LT$ton*
- .text._ZN4core3ptr324drop_in_place$LT$ton*
+ .text._ZN4core3ptr324drop_in_place$LT$t*
+ .text._ZN4core3ptr327drop_in_place$LT$c*
+ .text._ZN4core3ptr330drop_in_place$LT$c*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
- .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..Re*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr342drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..R*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..cl*
@@ -2720,6 +2705,7 @@ SECTIONS {
  .text._ZN4core3ptr41drop_in_place$LT$s*
  .text._ZN4core3ptr423*
  .text._ZN4core3ptr431drop_in_place$LT$h*
+ .text._ZN4core3ptr440drop_in_place$LT$h*
  .text._ZN4core3ptr449drop_in_place$LT$h*
  .text._ZN4core3ptr44drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr456*
@@ -2764,20 +2750,17 @@ SECTIONS {
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..s*
  .text._ZN4core3ptr66drop_in_place$LT$t*
  .text._ZN4core3ptr67drop_in_place$LT$skep..cli..container..cr*
- .text._ZN4core3ptr67drop_in_place$LT$skep..cli..s*
- .text._ZN4core3ptr68drop_in_place$LT$c*
  .text._ZN4core3ptr68drop_in_place$LT$skep..cli..container..cr*
  .text._ZN4core3ptr69drop_in_place$LT$c*
  .text._ZN4core3ptr69drop_in_place$LT$skep..cli..c*
- .text._ZN4core3ptr70drop_in_place$LT$skep..cli..c*
- .text._ZN4core3ptr70drop_in_place$LT$skep..cli..i*
+ .text._ZN4core3ptr70drop_in_place$LT$skep..c*
  .text._ZN4core3ptr71drop_in_place$LT$s*
  .text._ZN4core3ptr72drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..Sl*
  .text._ZN4core3ptr72drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr72drop_in_place$LT$t*
  .text._ZN4core3ptr73drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr73drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
- .text._ZN4core3ptr75drop_in_place$LT$alloc..vec..Vec$LT$s*
  .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..N*
  .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
  .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
@@ -2800,17 +2783,15 @@ SECTIONS {
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..w*
  .text._ZN4core3ptr81drop_in_place$LT$tonic..c*
  .text._ZN4core3ptr829*
- .text._ZN4core3ptr82drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..model..f*
  .text._ZN4core3ptr82drop_in_place$LT$skep..cli..se*
  .text._ZN4core3ptr83drop_in_place$LT$f*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..service..l*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..w*
- .text._ZN4core3ptr84drop_in_place$LT$alloc..vec..Vec$LT$skep.*
+ .text._ZN4core3ptr84drop_in_place$LT$alloc..vec..Vec$LT$skep..cli..s*
  .text._ZN4core3ptr84drop_in_place$LT$h*
  .text._ZN4core3ptr84drop_in_place$LT$skep..cli..container..command..a*
  .text._ZN4core3ptr85drop_in_place$LT$alloc..vec..i*
- .text._ZN4core3ptr85drop_in_place$LT$h*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..conn*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..s*
  .text._ZN4core3ptr86drop_in_place$LT$$*
@@ -2839,7 +2820,6 @@ SECTIONS {
  .text._ZN4skep3cli11convergence5*
  .text._ZN4skep3cli4a*
  .text._ZN4skep3cli4info3*
- .text._ZN4skep3cli4info4*
  .text._ZN4skep3cli4info8*
  .text._ZN4skep3cli4list7*
  .text._ZN4skep3cli4list9*
@@ -2861,7 +2841,10 @@ SECTIONS {
  .text._ZN4skep3cli6docker6attach6*
  .text._ZN4skep3cli6docker6c*
  .text._ZN4skep3cli6docker6o*
- .text._ZN4skep3cli6docker7*
+ .text._ZN4skep3cli6docker7request10ApiRequest3*
+ .text._ZN4skep3cli6docker7request10ApiRequest4*
+ .text._ZN4skep3cli6docker7request10ApiRequest7*
+ .text._ZN4skep3cli6docker7request10ApiRequest9*
  .text._ZN4skep3cli6docker8terminal4*
  .text._ZN4skep3cli6format5table4*
  .text._ZN4skep3cli6format5table7listing4*
@@ -2872,34 +2855,31 @@ SECTIONS {
  .text._ZN4skep3cli6format5units4size5*
  .text._ZN4skep3cli6format5units8duration14*
  .text._ZN4skep3cli6format5w*
- .text._ZN4skep3cli6format6filter7Filters1*
- .text._ZN4skep3cli6format6filter7Filters4*
- .text._ZN4skep3cli6format6filter7Filters5*
- .text._ZN4skep3cli6format6filter7Filters7t*
+ .text._ZN4skep3cli6format6filter11ListFilters1*
+ .text._ZN4skep3cli6format6filter11ListFilters4*
+ .text._ZN4skep3cli6format6filter11ListFilters5*
+ .text._ZN4skep3cli6format6filter11ListFilters7t*
  .text._ZN4skep3cli6format8template5value7*
  .text._ZN4skep3cli6output5*
  .text._ZN4skep3cli7c*
- .text._ZN4skep3cli7o*
- .text._ZN4skep3cli7service12option_lists11OptionL*
- .text._ZN4skep3cli7service12option_lists4*
- .text._ZN4skep3cli7service15*
  .text._ZN4skep3cli7service4li*
  .text._ZN4skep3cli7service5*
  .text._ZN4skep3cli7service6c*
  .text._ZN4skep3cli7service6pretty4c*
  .text._ZN4skep3cli7service7c*
  .text._ZN4skep3cli7service7network19ServiceNetworkF*
- .text._ZN4skep3cli7service7o*
  .text._ZN4skep3cli7service8re*
  .text._ZN4skep3cli7service8s*
  .text._ZN4skep3cli7service9placement14PlacementL*
  .text._ZN4skep3cli9container3run1*
  .text._ZN4skep3cli9container3run7e*
  .text._ZN4skep3cli9container4lis*
- .text._ZN4skep3cli9container5p*
  .text._ZN4skep3cli9container6create3run4b*
  .text._ZN4skep3cli9container6create3run6*
- .text._ZN4skep3cli9container6create4*
+ .text._ZN4skep3cli9container6create4body1_102*
+ .text._ZN4skep3cli9container6create4body1_103*
+ .text._ZN4skep3cli9container6create4body1_106*
+ .text._ZN4skep3cli9container6create4body1_109*
  .text._ZN4skep3cli9container6create5*
  .text._ZN4skep3cli9container6create6h*
  .text._ZN4skep3cli9container6create9resources13*
@@ -2911,23 +2891,21 @@ SECTIONS {
  .text._ZN5alloc5s*
  .text._ZN5hyper5proto2h12*
  .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$12*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$14*
+ .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$14poll_read_b*
  .text._ZN5hyper5proto2h14conn5*
+ .text._ZN5hyper5proto2h16d*
  .text._ZN5hyper5proto2h16encode7Encoder14*
- .text._ZN5hyper5proto2h18dispatch32Dispatcher$LT$D$C$Bs$C$I$C$T$GT$10i*
- .text._ZN5hyper5proto2h18dispatch32Dispatcher$LT$D$C$Bs$C$I$C$T$GT$10poll_w*
+ .text._ZN5hyper5proto2h18*
  .text._ZN5hyper5proto2h2*
  .text._ZN5hyper5proto4*
- .text._ZN5hyper6c*
+ .text._ZN5hyper6cl*
+ .text._ZN5prost8encoding5bytes6*
  .text._ZN5prost8encoding7*
- .text._ZN5prost8encoding8*
  .text._ZN5tokio2*
  .text._ZN5tokio3net4*
- .text._ZN5tokio7runtime9scheduler14current_thread6*
  .text._ZN5ton*
  .text._ZN5tower6*
  .text._ZN61*
- .text._ZN63_$LT$s*
  .text._ZN65_$LT$skep_proto..pb..I*
  .text._ZN65_$LT$skep_proto..pb..T*
  .text._ZN66_$LT$skep_proto..pb..S*
@@ -2950,10 +2928,9 @@ SECTIONS {
  .text._ZN74_$LT$b*
  .text._ZN74_$LT$skep.*
  .text._ZN75_$LT$F*
- .text._ZN75_$LT$an*
+ .text._ZN75_$LT$a*
  .text._ZN75_$LT$skep..cli..p*
  .text._ZN75_$LT$skep_proto..pb..S*
- .text._ZN77_$LT$h*
  .text._ZN77_$LT$skep_proto..pb..I*
  .text._ZN78_$LT$skep..cli..p*
  .text._ZN79_$LT$h*
@@ -2965,53 +2942,45 @@ SECTIONS {
  .text._ZN82_$LT$f*
  .text._ZN82_$LT$h*
  .text._ZN82_$LT$skep..cli..c*
- .text._ZN82_$LT$t*
  .text._ZN83*
  .text._ZN84_$LT$h*
- .text._ZN84_$LT$skep..cli..service..s*
  .text._ZN84_$LT$skep..cli..service..t*
  .text._ZN84_$LT$t*
  .text._ZN85_$LT$h*
  .text._ZN86_$LT$skep..cli..se*
  .text._ZN87*
- .text._ZN88_$LT$h*
+ .text._ZN88_$LT$h2*
+ .text._ZN88_$LT$hyper..client..dispatch..C*
  .text._ZN89_$LT$f*
  .text._ZN89_$LT$skep..cli..se*
  .text._ZN90_$LT$s*
  .text._ZN91_$LT$h*
- .text._ZN91_$LT$se*
  .text._ZN91_$LT$skep..cli..f*
  .text._ZN91_$LT$skep..cli..se*
- .text._ZN92_$LT$skep..cli..c*
  .text._ZN92_$LT$skep..cli..image..c*
  .text._ZN92_$LT$skep..cli..image..lo*
  .text._ZN92_$LT$skep..cli..service..h*
  .text._ZN92_$LT$skep..cli..service..n*
- .text._ZN92_$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN92_$LT$skep..cli..service..placement..PlacementL*
- .text._ZN92_$LT$skep..cli..service..r*
  .text._ZN92_$LT$skep..cli..service..s*
  .text._ZN93_$LT$h*
  .text._ZN93_$LT$skep..cli..no*
- .text._ZN93_$LT$skep..cli..service..c*
- .text._ZN94_$LT$skep..cli..n*
+ .text._ZN93_$LT$skep..cli..se*
  .text._ZN94_$LT$skep..cli..service..t*
- .text._ZN94_$LT$tokio..i*
+ .text._ZN94_$LT$t*
  .text._ZN95_$LT$a*
  .text._ZN95_$LT$h*
  .text._ZN95_$LT$skep..cli..c*
  .text._ZN95_$LT$skep..cli..service..h*
  .text._ZN95_$LT$skep..cli..service..network..ServiceNetworkF*
  .text._ZN96_$LT$skep..cli..c*
- .text._ZN96_$LT$skep..cli..image..c*
  .text._ZN96_$LT$skep..cli..s*
- .text._ZN97_$LT$s*
+ .text._ZN97_$LT$skep.*
  .text._ZN97_$LT$t*
  .text._ZN98_$LT$$*
  .text._ZN98_$LT$c*
  .text._ZN98_$LT$h*
  .text._ZN98_$LT$skep..cli..c*
- .text._ZN98_$LT$tow*
  .text._ZN9hashbrown3r*
  .text.unlikely._ZN6anyhow5error3*
  .text.unlikely._ZN6anyhow9*
@@ -3044,7 +3013,7 @@ SECTIONS {
  .text._ZN84_$LT$t*
 )
 *.skep_proto.*(
- .text._ZN10skep_proto5model4i*
+ .text._ZN10skep_proto5model11*
  .text._ZN10skep_proto7convert4spec119*
  .text._ZN10skep_proto7convert4spec125*
  .text._ZN10skep_proto7convert4task120*
@@ -3088,6 +3057,7 @@ SECTIONS {
  .text._ZN4core3ptr74*
  .text._ZN4core3ptr76drop_in_place$LT$tokio..s*
  .text._ZN5tokio3net3tcp6st*
+ .text._ZN5tokio7runtime4park4*
  .text._ZN5tokio7runtime6*
  .text._ZN5tokio7runtime8blocking4*
  .text._ZN5tokio7runtime9*
@@ -3166,8 +3136,6 @@ SECTIONS {
 *.parking_lot.*(
  .text._ZN1*
  .text._ZN3*
- .text.unlikely._ZN11parking_lot7*
- .text.unlikely._ZN11parking_lot9*
 )
 *.percent_encoding.*(
  .text._ZN16percent_encoding12*
@@ -3217,11 +3185,13 @@ SECTIONS {
  .text.unlikely._ZN6*
 )
 *.skep.*(
- .text._ZN107*
+ .text._ZN107_$LT$s*
  .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10*
  .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
  .text._ZN10skep_agent3*
  .text._ZN11skep_d*
+ .text._ZN11skep_engine8registry3*
+ .text._ZN12futures_util6stream1*
  .text._ZN12skep_manager3run7manager7Manager3*
  .text._ZN12skep_manager3run7manager7Manager8*
  .text._ZN12skep_manager4raft3*
@@ -3232,16 +3202,14 @@ SECTIONS {
  .text._ZN263*
  .text._ZN2h25f*
  .text._ZN2h25proto7streams10prioritize10Prioritize1*
- .text._ZN2h25proto7streams5store5Store8*
  .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$17*
- .text._ZN3std3*
  .text._ZN3std4sync6*
  .text._ZN4core3ptr110drop_in_place$LT$skep_d*
  .text._ZN4core3ptr111drop_in_place$LT$skep.*
  .text._ZN4core3ptr111drop_in_place$LT$tok*
- .text._ZN4core3ptr112drop_in_place$LT$skep_manager..n*
+ .text._ZN4core3ptr112drop_in_place$LT$skep_m*
  .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..Vec$LT$h*
- .text._ZN4core3ptr117drop_in_place$LT$core..o*
+ .text._ZN4core3ptr117drop_in_place$LT$c*
  .text._ZN4core3ptr118drop_in_place$LT$skep..daemon..r*
  .text._ZN4core3ptr120drop_in_place$LT$$*
  .text._ZN4core3ptr123drop_in_place$LT$t*
@@ -3251,23 +3219,26 @@ SECTIONS {
  .text._ZN4core3ptr135drop_in_place$LT$tokio..ta*
  .text._ZN4core3ptr135drop_in_place$LT$tokio_*
  .text._ZN4core3ptr136drop_in_place$LT$skep_d*
+ .text._ZN4core3ptr141drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr142drop_in_place$LT$s*
- .text._ZN4core3ptr143*
+ .text._ZN4core3ptr143drop_in_place$LT$s*
+ .text._ZN4core3ptr143drop_in_place$LT$t*
  .text._ZN4core3ptr148drop_in_place$LT$h*
  .text._ZN4core3ptr149drop_in_place$LT$skep..daemon..membership..l*
+ .text._ZN4core3ptr149drop_in_place$LT$skep_p*
  .text._ZN4core3ptr152drop_in_place$LT$skep_*
  .text._ZN4core3ptr152drop_in_place$LT$t*
  .text._ZN4core3ptr154drop_in_place$LT$skep_*
  .text._ZN4core3ptr155drop_in_place$LT$skep..daemon..membership..a*
- .text._ZN4core3ptr155drop_in_place$LT$skep_engine..r*
  .text._ZN4core3ptr157drop_in_place$LT$skep..d*
  .text._ZN4core3ptr158drop_in_place$LT$skep_m*
- .text._ZN4core3ptr159drop_in_place$LT$alloc..c*
+ .text._ZN4core3ptr159drop_in_place$LT$s*
  .text._ZN4core3ptr159drop_in_place$LT$t*
  .text._ZN4core3ptr160drop_in_place$LT$$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$..s*
  .text._ZN4core3ptr160drop_in_place$LT$skep.*
  .text._ZN4core3ptr162drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$c*
+ .text._ZN4core3ptr169drop_in_place$LT$skep_e*
  .text._ZN4core3ptr171drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$tokio..r*
@@ -3297,7 +3268,7 @@ SECTIONS {
  .text._ZN4core3ptr265drop_in_place$LT$alloc..b*
  .text._ZN4core3ptr265drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr274drop_in_place$LT$tokio..runtime..task..core..S*
- .text._ZN4core3ptr277drop_in_place$LT$tok*
+ .text._ZN4core3ptr281drop_in_place$LT$tok*
  .text._ZN4core3ptr284drop_in_place$LT$a*
  .text._ZN4core3ptr290drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$tokio..runtime..blocking..task..BlockingTask$LT$skep_*
  .text._ZN4core3ptr295drop_in_place$LT$tokio_*
@@ -3313,9 +3284,10 @@ SECTIONS {
  .text._ZN4core3ptr344drop_in_place$LT$h*
  .text._ZN4core3ptr352*
  .text._ZN4core3ptr355drop_in_place$LT$$*
- .text._ZN4core3ptr356drop_in_place$LT$alloc..b*
  .text._ZN4core3ptr359drop_in_place$LT$$*
+ .text._ZN4core3ptr360drop_in_place$LT$a*
  .text._ZN4core3ptr366drop_in_place$LT$h*
+ .text._ZN4core3ptr367drop_in_place$LT$s*
  .text._ZN4core3ptr370drop_in_place$LT$a*
  .text._ZN4core3ptr370drop_in_place$LT$h*
  .text._ZN4core3ptr371drop_in_place$LT$a*
@@ -3328,10 +3300,9 @@ SECTIONS {
  .text._ZN4core3ptr410*
  .text._ZN4core3ptr425*
  .text._ZN4core3ptr431*
- .text._ZN4core3ptr442drop_in_place$LT$a*
+ .text._ZN4core3ptr442*
  .text._ZN4core3ptr446*
  .text._ZN4core3ptr46drop_in_place$LT$hy*
- .text._ZN4core3ptr49drop_in_place$LT$skep_a*
  .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..run..s*
@@ -3345,6 +3316,7 @@ SECTIONS {
  .text._ZN4core3ptr55drop_in_place$LT$skep..d*
  .text._ZN4core3ptr56drop_in_place$LT$skep_a*
  .text._ZN4core3ptr579*
+ .text._ZN4core3ptr57drop_in_place$LT$skep..d*
  .text._ZN4core3ptr59drop_in_place$LT$skep..d*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..l*
@@ -3364,8 +3336,7 @@ SECTIONS {
  .text._ZN4core3ptr81drop_in_place$LT$skep_*
  .text._ZN4core3ptr82drop_in_place$LT$skep..d*
  .text._ZN4core3ptr85drop_in_place$LT$skep..d*
- .text._ZN4core3ptr85drop_in_place$LT$skep_m*
- .text._ZN4core3ptr86drop_in_place$LT$skep_agent..run..d*
+ .text._ZN4core3ptr85drop_in_place$LT$skep_*
  .text._ZN4core3ptr86drop_in_place$LT$skep_d*
  .text._ZN4core3ptr87drop_in_place$LT$skep_*
  .text._ZN4core3ptr89drop_in_place$LT$skep_d*
@@ -3376,20 +3347,19 @@ SECTIONS {
  .text._ZN4core3ptr92drop_in_place$LT$skep..d*
  .text._ZN4core3ptr92drop_in_place$LT$skep_d*
  .text._ZN4core3ptr93drop_in_place$LT$core..p*
- .text._ZN4core3ptr94drop_in_place$LT$skep.*
+ .text._ZN4core3ptr95drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr95drop_in_place$LT$skep_*
- .text._ZN4core3ptr97drop_in_place$LT$$u*
+ .text._ZN4core3ptr97drop_in_place$LT$$*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..run..s*
  .text._ZN4skep6daemon3run13*
  .text._ZN4skep6daemon4*
  .text._ZN4skep6daemon6docker10*
  .text._ZN5hyper5error5Error1*
- .text._ZN5hyper5proto2h14*
+ .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$10*
+ .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$8*
  .text._ZN5hyper5proto2h16encode7Encoder6*
- .text._ZN5hyper5proto2h18*
  .text._ZN5hyper6*
  .text._ZN65_$LT$T*
- .text._ZN75_$LT$a*
  .text._ZN79_$LT$tokio..i*
  .text._ZN8a*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$11*
@@ -3400,16 +3370,15 @@ SECTIONS {
  .text._ZN103*
  .text._ZN10skep_agent1*
  .text._ZN10skep_agent3run5steps5*
- .text._ZN10skep_agent4disk5Files10*
- .text._ZN10skep_agent4disk5Files6*
- .text._ZN10skep_agent4disk9*
+ .text._ZN10skep_agent4d*
  .text._ZN10skep_agent4node8*
  .text._ZN10skep_agent4node9task_list47_$LT$impl$u20$skep_agent..node..NodeMachine$GT$7w*
  .text._ZN10skep_agent4t*
  .text._ZN10skep_agent5o*
- .text._ZN10skep_agent6record11*
+ .text._ZN10skep_agent6record13e*
  .text._ZN10skep_agent6w*
- .text._ZN10skep_agent7network3run5tasks63*
+ .text._ZN10skep_agent7network3run5tasks63_$LT$impl$u20$skep_agent..network..run..apply..NodeNetworks$GT$11*
+ .text._ZN10skep_agent7network3run5tasks63_$LT$impl$u20$skep_agent..network..run..apply..NodeNetworks$GT$9*
  .text._ZN10skep_agent7network3run5tasks7*
  .text._ZN10skep_agent7network4view11NetworkView8*
  .text._ZN10skep_agent8executor10supervisor10Supervisor1*
@@ -3429,6 +3398,7 @@ SECTIONS {
  .text._ZN10skep_agent8executor8task_dir7TaskDir5*
  .text._ZN10skep_agent8executor9*
  .text._ZN11*
+ .text._ZN121*
  .text._ZN12skep_runtime9*
  .text._ZN15futures_channel4mpsc5*
  .text._ZN3std3sys1*
@@ -3440,7 +3410,8 @@ SECTIONS {
  .text._ZN4core3ptr104drop_in_place$LT$h*
  .text._ZN4core3ptr105drop_in_place$LT$s*
  .text._ZN4core3ptr106drop_in_place$LT$c*
- .text._ZN4core3ptr106drop_in_place$LT$s*
+ .text._ZN4core3ptr106drop_in_place$LT$skep_agent..e*
+ .text._ZN4core3ptr106drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr107drop_in_place$LT$s*
  .text._ZN4core3ptr108drop_in_place$LT$r*
  .text._ZN4core3ptr108drop_in_place$LT$skep_agent..executor..supervisor..Supervisor..f*
@@ -3453,7 +3424,6 @@ SECTIONS {
  .text._ZN4core3ptr134drop_in_place$LT$a*
  .text._ZN4core3ptr136drop_in_place$LT$h*
  .text._ZN4core3ptr138drop_in_place$LT$h*
- .text._ZN4core3ptr139drop_in_place$LT$a*
  .text._ZN4core3ptr143*
  .text._ZN4core3ptr144*
  .text._ZN4core3ptr145drop_in_place$LT$$*
@@ -3463,7 +3433,6 @@ SECTIONS {
  .text._ZN4core3ptr153drop_in_place$LT$s*
  .text._ZN4core3ptr154*
  .text._ZN4core3ptr155*
- .text._ZN4core3ptr156*
  .text._ZN4core3ptr157drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr157drop_in_place$LT$skep_e*
  .text._ZN4core3ptr158drop_in_place$LT$$*
@@ -3473,7 +3442,6 @@ SECTIONS {
  .text._ZN4core3ptr161drop_in_place$LT$s*
  .text._ZN4core3ptr162drop_in_place$LT$s*
  .text._ZN4core3ptr163drop_in_place$LT$alloc..collections..btree..map..BTreeMap$LT$alloc..vec..Vec$LT$u8$GT$$C$t*
- .text._ZN4core3ptr164drop_in_place$LT$a*
  .text._ZN4core3ptr164drop_in_place$LT$h*
  .text._ZN4core3ptr165*
  .text._ZN4core3ptr166*
@@ -3564,9 +3532,7 @@ SECTIONS {
  .text._ZN4core3ptr72drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr73drop_in_place$LT$c*
  .text._ZN4core3ptr74drop_in_place$LT$c*
- .text._ZN4core3ptr75drop_in_place$LT$a*
- .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
- .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr75*
  .text._ZN4core3ptr77drop_in_place$LT$alloc..vec..Vec$LT$s*
  .text._ZN4core3ptr78drop_in_place$LT$c*
  .text._ZN4core3ptr78drop_in_place$LT$s*
@@ -3595,6 +3561,7 @@ SECTIONS {
  .text._ZN4core6*
  .text._ZN5alloc11collections5btree3m*
  .text._ZN5alloc11collections5btree6*
+ .text._ZN5prost7message7Message1*
  .text._ZN5prost8encoding5bytes1*
  .text._ZN5prost8encoding7*
  .text._ZN5prost8encoding93*
@@ -3610,10 +3577,11 @@ SECTIONS {
  .text._ZN73*
  .text._ZN74_$LT$b*
  .text._ZN75_$LT$$*
+ .text._ZN77_$LT$skep_a*
  .text._ZN77_$LT$skep_e*
  .text._ZN80_$LT$h*
- .text._ZN80_$LT$skep_a*
  .text._ZN83_$LT$b*
+ .text._ZN83_$LT$skep_agent..executor..t*
  .text._ZN85_$LT$skep_a*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$11*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$16*
@@ -3673,12 +3641,13 @@ SECTIONS {
  .text._ZN11skep_docker5model9container8networks4*
  .text._ZN11skep_docker5model9container8networks8*
  .text._ZN11skep_docker5model9container8networks9e*
- .text._ZN11skep_docker6server1*
+ .text._ZN11skep_docker6server10c*
+ .text._ZN11skep_docker6server10ra*
+ .text._ZN11skep_docker6server12*
  .text._ZN11skep_docker6server4call4Call15*
  .text._ZN11skep_docker6server4call4Call6*
  .text._ZN11skep_docker6server4call4Call7*
- .text._ZN11skep_docker6server5r*
- .text._ZN11skep_docker6server6a*
+ .text._ZN11skep_docker6server5*
  .text._ZN11skep_docker6server6c*
  .text._ZN11skep_docker6server6stream12StreamSender4*
  .text._ZN11skep_docker6server6stream4*
@@ -3731,9 +3700,9 @@ SECTIONS {
  .text._ZN4core3ptr109drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr109drop_in_place$LT$st*
  .text._ZN4core3ptr110drop_in_place$LT$s*
- .text._ZN4core3ptr112drop_in_place$LT$$*
  .text._ZN4core3ptr113drop_in_place$LT$a*
  .text._ZN4core3ptr118drop_in_place$LT$a*
+ .text._ZN4core3ptr120drop_in_place$LT$$*
  .text._ZN4core3ptr125drop_in_place$LT$c*
  .text._ZN4core3ptr126drop_in_place$LT$s*
  .text._ZN4core3ptr128*
@@ -3751,7 +3720,6 @@ SECTIONS {
  .text._ZN4core3ptr162*
  .text._ZN4core3ptr164drop_in_place$LT$s*
  .text._ZN4core3ptr178*
- .text._ZN4core3ptr179drop_in_place$LT$skep_d*
  .text._ZN4core3ptr182*
  .text._ZN4core3ptr183drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr188drop_in_place$LT$t*
@@ -3770,11 +3738,11 @@ SECTIONS {
  .text._ZN4core3ptr259*
  .text._ZN4core3ptr267*
  .text._ZN4core3ptr269*
- .text._ZN4core3ptr273*
- .text._ZN4core3ptr286drop_in_place$LT$a*
+ .text._ZN4core3ptr273drop_in_place$LT$tok*
  .text._ZN4core3ptr292drop_in_place$LT$a*
  .text._ZN4core3ptr294*
  .text._ZN4core3ptr298*
+ .text._ZN4core3ptr302*
  .text._ZN4core3ptr304drop_in_place$LT$s*
  .text._ZN4core3ptr325*
  .text._ZN4core3ptr326drop_in_place$LT$s*
@@ -3833,6 +3801,7 @@ SECTIONS {
  .text._ZN4core3ptr75*
  .text._ZN4core3ptr76drop_in_place$LT$t*
  .text._ZN4core3ptr77drop_in_place$LT$skep_docker..model..container..s*
+ .text._ZN4core3ptr78drop_in_place$LT$skep_docker..model..c*
  .text._ZN4core3ptr80drop_in_place$LT$$*
  .text._ZN4core3ptr81drop_in_place$LT$a*
  .text._ZN4core3ptr83drop_in_place$LT$a*
@@ -4039,7 +4008,7 @@ SECTIONS {
  .text._ZN4core3ptr68drop_in_place$LT$skep_e*
  .text._ZN4core3ptr69drop_in_place$LT$t*
  .text._ZN4core3ptr70drop_in_place$LT$c*
- .text._ZN4core3ptr70drop_in_place$LT$s*
+ .text._ZN4core3ptr70drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr73drop_in_place$LT$skep_e*
  .text._ZN4core3ptr76drop_in_place$LT$t*
  .text._ZN4core3ptr81drop_in_place$LT$a*
@@ -4113,9 +4082,7 @@ SECTIONS {
  .text._ZN120*
  .text._ZN124_$LT$arc_swap..strategy..hybrid..HybridStrategy$LT$Cfg$GT$$u20$as$u20$arc_swap..strategy..sealed..InnerStrategy$LT$T$GT$$GT$1*
  .text._ZN12futures_util6stream6*
- .text._ZN12skep_manager10dispatcher11*
- .text._ZN12skep_manager10dispatcher12node_monitor11NodeMonitor9*
- .text._ZN12skep_manager10dispatcher13session_queue12SessionQueue14h*
+ .text._ZN12skep_manager10dispatcher1*
  .text._ZN12skep_manager10dispatcher5*
  .text._ZN12skep_manager10dispatcher6*
  .text._ZN12skep_manager10dispatcher7*
@@ -4126,10 +4093,10 @@ SECTIONS {
  .text._ZN12skep_manager12orchestrator4s*
  .text._ZN12skep_manager12orchestrator4view11PlannerView11*
  .text._ZN12skep_manager12orchestrator4view11PlannerView8*
- .text._ZN12skep_manager12orchestrator5trial8*
  .text._ZN12skep_manager12orchestrator6r*
  .text._ZN12skep_manager12orchestrator6update7R*
  .text._ZN12skep_manager12orchestrator7f*
+ .text._ZN12skep_manager12orchestrator7monitor8*
  .text._ZN12skep_manager12orchestrator7p*
  .text._ZN12skep_manager3api13single_writer11*
  .text._ZN12skep_manager3api16*
@@ -4155,7 +4122,7 @@ SECTIONS {
  .text._ZN12skep_manager3s*
  .text._ZN12skep_manager4raft7p*
  .text._ZN12skep_manager5store13network_index12NetworkIndex10set_t*
- .text._ZN12skep_manager5store13network_index12NetworkIndex11u*
+ .text._ZN12skep_manager5store13network_index12NetworkIndex11*
  .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$9*
  .text._ZN12skep_manager5store3run5Store13*
  .text._ZN12skep_manager5store3run5Store15*
@@ -4220,12 +4187,12 @@ SECTIONS {
  .text._ZN4core3ptr135drop_in_place$LT$c*
  .text._ZN4core3ptr136drop_in_place$LT$a*
  .text._ZN4core3ptr140drop_in_place$LT$a*
- .text._ZN4core3ptr142*
+ .text._ZN4core3ptr142drop_in_place$LT$s*
  .text._ZN4core3ptr144drop_in_place$LT$s*
  .text._ZN4core3ptr147drop_in_place$LT$tokio.*
  .text._ZN4core3ptr148drop_in_place$LT$s*
  .text._ZN4core3ptr148drop_in_place$LT$t*
- .text._ZN4core3ptr150drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr150drop_in_place$LT$a*
  .text._ZN4core3ptr151drop_in_place$LT$t*
  .text._ZN4core3ptr152*
  .text._ZN4core3ptr154*
@@ -4340,7 +4307,6 @@ SECTIONS {
  .text._ZN4core3ptr64drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr65drop_in_place$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$skep_manager..sc*
- .text._ZN4core3ptr65drop_in_place$LT$skep_manager..store..n*
  .text._ZN4core3ptr65drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr66drop_in_place$LT$skep_m*
  .text._ZN4core3ptr67drop_in_place$LT$s*
@@ -4441,6 +4407,7 @@ SECTIONS {
 )
 *.skep_proto.*(
  .text._ZN102*
+ .text._ZN10skep_proto4seal1*
  .text._ZN10skep_proto5model4t*
  .text._ZN10skep_proto5model7s*
  .text._ZN10skep_proto5model8template10TaskValues6*
@@ -4463,7 +4430,7 @@ SECTIONS {
  .text._ZN4core3ptr55drop_in_place$LT$s*
  .text._ZN4core3str7*
  .text._ZN68_$LT$skep_proto..m*
- .text.unl*
+ .text.unlikely._ZN5*
 )
 *.skep_runtime.*(
  .text._ZN100*
@@ -4471,6 +4438,7 @@ SECTIONS {
  .text._ZN107*
  .text._ZN108*
  .text._ZN109_$LT$serde..private..de..content..ContentRefDeserializer$LT$E$GT$$u20$as$u20$serde_core..de..Deserializer$GT$15deserialize_s*
+ .text._ZN12skep_runtime3b*
  .text._ZN12skep_runtime3dns3run10*
  .text._ZN12skep_runtime3dns3run9*
  .text._ZN12skep_runtime4d*
@@ -4519,7 +4487,9 @@ SECTIONS {
  .text._ZN12skep_runtime7network3run7network7Network15*
  .text._ZN12skep_runtime7network3run7network7Network16*
  .text._ZN12skep_runtime7network3run7network7Network7*
- .text._ZN12skep_runtime7network3run9*
+ .text._ZN12skep_runtime7network3run9fast_path8FastPath3*
+ .text._ZN12skep_runtime7network3run9fast_path8FastPath6*
+ .text._ZN12skep_runtime7network3run9fi*
  .text._ZN12skep_runtime7network3s*
  .text._ZN12skep_runtime7network4disk10f*
  .text._ZN12skep_runtime7network4disk12*
@@ -4545,7 +4515,7 @@ SECTIONS {
  .text._ZN12skep_runtime7network8nftables6change10*
  .text._ZN12skep_runtime7network8nftables6change6*
  .text._ZN12skep_runtime7network8nftables6change7*
- .text._ZN12skep_runtime7network9e*
+ .text._ZN12skep_runtime7network9*
  .text._ZN12skep_runtime8security1*
  .text._ZN12skep_runtime8security4disk1*
  .text._ZN12skep_runtime9container3run10h*
@@ -4573,8 +4543,7 @@ SECTIONS {
  .text._ZN12skep_runtime9container3run9endpoints11*
  .text._ZN12skep_runtime9container3run9endpoints14o*
  .text._ZN12skep_runtime9container3run9endpoints1_*
- .text._ZN12skep_runtime9container3run9endpoints4*
- .text._ZN12skep_runtime9container3run9endpoints6*
+ .text._ZN12skep_runtime9container3run9endpoints2*
  .text._ZN12skep_runtime9container4spec11*
  .text._ZN12skep_runtime9container4spec16*
  .text._ZN12skep_runtime9container4spec1_101*
@@ -4609,7 +4578,6 @@ SECTIONS {
  .text._ZN4core3ptr106*
  .text._ZN4core3ptr107*
  .text._ZN4core3ptr109*
- .text._ZN4core3ptr111*
  .text._ZN4core3ptr112drop_in_place$LT$$*
  .text._ZN4core3ptr116*
  .text._ZN4core3ptr119drop_in_place$LT$t*
@@ -4640,14 +4608,13 @@ SECTIONS {
  .text._ZN4core3ptr53drop_in_place$LT$s*
  .text._ZN4core3ptr55*
  .text._ZN4core3ptr56drop_in_place$LT$skep_runtime..d*
- .text._ZN4core3ptr58d*
+ .text._ZN4core3ptr58drop_in_place$LT$se*
+ .text._ZN4core3ptr58drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr593*
  .text._ZN4core3ptr59drop_in_place$LT$t*
  .text._ZN4core3ptr61*
  .text._ZN4core3ptr62*
- .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr64*
- .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..e*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..o*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..s*
  .text._ZN4core3ptr67drop_in_place$LT$t*
@@ -4655,6 +4622,7 @@ SECTIONS {
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr70drop_in_place$LT$skep_runtime..c*
  .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..network..c*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..network..r*
  .text._ZN4core3ptr75drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr76*
  .text._ZN4core3ptr81*
