@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::{env, fs};
 
-use targets::Target;
+use targets::FuzzTarget;
 
-static TARGET: LazyLock<&Target> = LazyLock::new(|| {
+static TARGET: LazyLock<&FuzzTarget> = LazyLock::new(|| {
     let name = env::var("SKEP_FUZZ_TARGET").expect("SKEP_FUZZ_TARGET must be set");
     targets::ALL.iter().find(|target| target.name == name).expect("SKEP_FUZZ_TARGET must name a target")
 });

@@ -1,14 +1,14 @@
 //! File operations that several crates need.
-#![expect(clippy::disallowed_methods, reason = "driver: writes files")]
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
+use std::fs::{DirBuilder, File};
+use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::Path;
 
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
+pub use skep_common::disk::sync_parent;
 
 /// A block of zeros. To overwrite a file, this block is written repeatedly.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -22,33 +22,13 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Replaces the content of a file atomically. After a crash, the file has either the complete old
-/// content or the complete new content. The order matters: sync the content, rename the file, then
-/// sync its directory.
-///
-/// The crate `skep-runtime` has a similar function. It is duplicated on purpose, because the two
-/// crates must not depend on each other: the runtime knows nothing about the cluster, and this
-/// crate knows nothing about the runtime.
+/// Replaces the content of a file atomically, and syncs it to disk. `mode` contains the permissions
+/// of the new file.
 ///
 /// # Errors
 /// If a system call fails.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    sync_parent(path)
-}
-
-/// Syncs the file's parent directory, so that a newly created or renamed file keeps its name after
-/// a crash.
-///
-/// # Errors
-/// If a system call fails.
-pub fn sync_parent(path: &Path) -> io::Result<()> {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+    skep_common::disk::replace(path, content, mode, true)
 }
 
 /// Overwrites the whole content of a file with zeros. Copy-on-write file systems and flash memory
@@ -91,6 +71,7 @@ fn write_zeros(file: &File, range: Range<u64>) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

@@ -1,8 +1,8 @@
 //! File operations that are shared by several parts of the runtime and by the engine.
 #![expect(clippy::disallowed_methods, reason = "driver: writes and removes files")]
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,23 +25,10 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 
 /// Replaces a file atomically. The new content survives a power loss if `is_synced` is set.
 ///
-/// The crate `skep-proto` has a similar function. The runtime cannot call that function, because
-/// the runtime must not depend on the crates of the cluster.
-///
 /// # Errors
 /// If the file cannot be written, synced or renamed.
 pub fn replace_with_sync(path: &Path, content: &[u8], is_synced: bool) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let mut file = File::create(&temporary)?;
-    file.write_all(content)?;
-    if is_synced {
-        file.sync_all()?;
-    }
-    fs::rename(&temporary, path)?;
-    match path.parent() {
-        Some(dir) if is_synced => File::open(dir)?.sync_all(),
-        _ => Ok(()),
-    }
+    skep_common::disk::replace(path, content, 0o666, is_synced)
 }
 
 /// A temporary file or directory. It is removed with its content when this value is dropped.

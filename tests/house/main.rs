@@ -9,7 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The crates that the binary uses.
-const CRATES: [&str; 8] = ["image-reference", "proto", "compose", "manager", "agent", "docker", "engine", "runtime"];
+const CRATES: [&str; 9] =
+    ["common", "image-reference", "proto", "compose", "manager", "agent", "docker", "engine", "runtime"];
 
 /// Files and folders with these names may do I/O. All other files of a crate must work without I/O.
 const DRIVERS: [&str; 9] = ["run", "service", "client", "disk", "net", "sys", "executor", "server", "endpoint"];
@@ -101,6 +102,7 @@ fn only_listed_source_files_may_contain_io_code() {
 #[test]
 fn crates_have_no_forbidden_dependencies() {
     let forbidden = [
+        ("common", &["skep_"][..]),
         (
             "image-reference",
             &["skep_proto", "skep_manager", "skep_agent", "skep_docker", "skep_engine", "skep_runtime"][..],

@@ -7,7 +7,7 @@ use skep_proto::model::NodeRole;
 
 use super::check;
 use super::queue::{ProposalOwner, ProposalResult, SimEvent};
-use super::requests::{self, ApiAnswer, ApiRequest};
+use super::requests::{self, ApiAnswer, SimRequest};
 use super::simulation::Simulation;
 use super::time::{MS, Micros};
 
@@ -42,8 +42,8 @@ impl Simulation {
 
     /// Returns whether the request is safe now. A manager must not be demoted while another manager
     /// is being replaced.
-    fn is_allowed(&self, request: &ApiRequest) -> bool {
-        !matches!(request, ApiRequest::Role(_, NodeRole::Worker)) || !self.is_replacing_voter()
+    fn is_allowed(&self, request: &SimRequest) -> bool {
+        !matches!(request, SimRequest::Role(_, NodeRole::Worker)) || !self.is_replacing_voter()
     }
 
     fn send_call(&mut self, number: u64, worst: Micros) {
@@ -74,7 +74,7 @@ impl Simulation {
         let Some(daemon) = &self.managers[manager].daemon else { return };
         let (store, group) = (daemon.store.clone(), daemon.raft.group());
         match request {
-            ApiRequest::Read => {
+            SimRequest::Read => {
                 let specs = requests::specs_of(&store.read());
                 let versions = self.user.reads.remove(&number).unwrap_or_default();
                 let verdict =
@@ -120,7 +120,7 @@ impl Simulation {
             return;
         };
         self.ctx.log(format_args!("user: call {number} was committed at version {version}"));
-        if let Some(ApiRequest::AddNode(node)) = self.user.calls.get(&number).map(|call| call.request.clone()) {
+        if let Some(SimRequest::AddNode(node)) = self.user.calls.get(&number).map(|call| call.request.clone()) {
             self.add_agent(node);
         }
         if self.deliver_answer(number, ApiAnswer::Done) {

@@ -11,7 +11,7 @@ use super::agent::AgentDaemon;
 use super::check::{Verdict, violated};
 use super::manager::SimManager;
 use super::queue::{ProposalOwner, SimEvent};
-use super::requests::ApiRequest;
+use super::requests::SimRequest;
 use super::simulation::Simulation;
 use super::time::{MS, Micros, SECOND};
 use super::{manager_index, raft_id};
@@ -116,7 +116,7 @@ impl Simulation {
     fn has_open_demotion(&self) -> bool {
         let is_recent = |started_at: Micros| self.ctx.now - started_at < DEMOTION_MAX;
         let open = self.user.calls.values().filter(|call| call.ended.is_none() && is_recent(call.started_at));
-        open.into_iter().any(|call| matches!(call.request, ApiRequest::Role(_, NodeRole::Worker)))
+        open.into_iter().any(|call| matches!(call.request, SimRequest::Role(_, NodeRole::Worker)))
     }
 
     /// Returns whether a voter has lost its data and is not replaced yet. Until it is replaced, a

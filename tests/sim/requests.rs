@@ -24,7 +24,7 @@ use super::{CLUSTER, check, secrets};
 
 /// A request to the control API.
 #[derive(Clone, Debug)]
-pub(crate) enum ApiRequest {
+pub(crate) enum SimRequest {
     Create(ServiceId, Box<ServiceSpec>),
     Scale(ServiceId, u32),
     Edit(ServiceId, SpecEdit),
@@ -57,7 +57,7 @@ pub(crate) enum UpdateAction {
     Rollback,
 }
 
-/// A change of a service spec. [`ApiRequest::Scale`] changes the number of replicas.
+/// A change of a service spec. [`SimRequest::Scale`] changes the number of replicas.
 #[derive(Clone, Debug)]
 pub(crate) enum SpecEdit {
     Image(&'static str),
@@ -105,7 +105,7 @@ pub(crate) enum ApiAnswer {
 /// effect at any time after its start, or never.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiCall {
-    pub(crate) request: ApiRequest,
+    pub(crate) request: SimRequest,
     pub(crate) started_at: Micros,
     pub(crate) ended: Option<(Micros, ApiAnswer)>,
 }
@@ -153,7 +153,7 @@ fn object(state: &State, id: ObjectId) -> Option<&Arc<Object>> {
     ObjectKind::ALL.into_iter().find_map(|kind| state.object(kind, id))
 }
 
-impl ApiRequest {
+impl SimRequest {
     /// Returns the id of the object that the request changes, or `None` for reads and stack
     /// requests.
     pub(crate) fn target(&self) -> Option<StoredId> {
@@ -235,13 +235,13 @@ impl ApiRequest {
 /// If there is nothing to propose. The error is the API response for the user.
 pub(crate) fn changes(
     ctx: &mut SimContext,
-    request: &ApiRequest,
+    request: &SimRequest,
     (state, group): (&State, &Group),
     now: Moment,
 ) -> Result<Vec<Change>, ApiAnswer> {
     match request {
-        ApiRequest::Stack(request) => stacks::changes(ctx, request, state, now).ok_or(ApiAnswer::Failed),
-        ApiRequest::AddVersion(id, version) => {
+        SimRequest::Stack(request) => stacks::changes(ctx, request, state, now).ok_or(ApiAnswer::Failed),
+        SimRequest::AddVersion(id, version) => {
             let object = object(state, *id).ok_or(ApiAnswer::Refused)?;
             let planned = plan_version(state, object, &secrets::content(&object.spec.name, *version)).ok();
             // The secret's content was generated for a specific version number. Fail if a
@@ -259,19 +259,19 @@ pub(crate) fn changes(
 }
 
 /// Returns the change for a request that needs only one change.
-fn change(request: &ApiRequest, state: &State, group: &Group, now: Moment) -> Result<Change, ApiAnswer> {
+fn change(request: &SimRequest, state: &State, group: &Group, now: Moment) -> Result<Change, ApiAnswer> {
     let refused = ApiAnswer::Refused;
     match request {
-        ApiRequest::Create(id, spec) => {
+        SimRequest::Create(id, spec) => {
             validate::service(spec).map_err(|_| ApiAnswer::Failed)?;
             Ok(Change::CreateService { service: *id, spec: spec.clone() })
         }
-        ApiRequest::Scale(id, _) | ApiRequest::Edit(id, _) => {
+        SimRequest::Scale(id, _) | SimRequest::Edit(id, _) => {
             let service = state.service(*id).filter(|service| !service.removing).ok_or(refused.clone())?;
             let spec = Box::new(request.edit_service(&service.spec).ok_or(refused)?);
             Ok(Change::UpdateService { service: *id, if_version: service.meta.version, spec })
         }
-        ApiRequest::UpdateAction(id, steering) => {
+        SimRequest::UpdateAction(id, steering) => {
             let service = state.service(*id).filter(|service| !service.removing).ok_or(refused)?;
             let is_paused = service.update_status.as_ref().is_some_and(|it| it.state == UpdateState::Paused);
             let change = match steering {
@@ -285,37 +285,37 @@ fn change(request: &ApiRequest, state: &State, group: &Group, now: Moment) -> Re
             };
             change.map_err(|_| ApiAnswer::Failed)
         }
-        ApiRequest::Remove(id) => {
+        SimRequest::Remove(id) => {
             let service = state.service(*id).filter(|service| !service.removing).ok_or(refused)?;
             Ok(Change::RemoveService { service: *id, if_version: service.meta.version })
         }
-        ApiRequest::Availability(id, _) | ApiRequest::Label(id, _) | ApiRequest::Role(id, _) => {
+        SimRequest::Availability(id, _) | SimRequest::Label(id, _) | SimRequest::Role(id, _) => {
             let node = state.node(*id).ok_or(refused.clone())?;
             let spec = request.edit_node(&node.spec).ok_or(refused)?;
             check_demotion(node, &spec, group)?;
             Ok(Change::SetNodeSpec { node: *id, if_version: node.meta.version, spec })
         }
-        ApiRequest::Read | ApiRequest::SpecChanged(..) | ApiRequest::AddVersion(..) | ApiRequest::Stack(_) => {
+        SimRequest::Read | SimRequest::SpecChanged(..) | SimRequest::AddVersion(..) | SimRequest::Stack(_) => {
             Err(ApiAnswer::Failed)
         }
-        ApiRequest::AddNode(id) => Ok(Change::PutNode(Box::new(new_node(*id)))),
-        ApiRequest::RemoveNode(id) => {
+        SimRequest::AddNode(id) => Ok(Change::PutNode(Box::new(new_node(*id)))),
+        SimRequest::RemoveNode(id) => {
             let node = state.node(*id).ok_or(refused)?;
             // Never force the removal of a node that is down. That would tell the managers that the
             // machine is switched off, which the simulated user cannot know.
             check_removal(state, node, node.status.state != NodeState::Down).map_err(|_| ApiAnswer::Failed)?;
             Ok(Change::RemoveNode { node: *id, if_version: node.meta.version })
         }
-        ApiRequest::CreateObject(id, spec) => {
+        SimRequest::CreateObject(id, spec) => {
             spec.check().map_err(|_| ApiAnswer::Failed)?;
             Ok(Change::CreateObject { id: *id, spec: spec.clone() })
         }
-        ApiRequest::LabelObject(id, _) => {
+        SimRequest::LabelObject(id, _) => {
             let object = object(state, *id).ok_or(refused.clone())?;
             let labels = request.edit_object(&object.spec).ok_or(refused)?.labels;
             Ok(Change::SetObjectLabels { id: *id, if_version: object.meta.version, labels })
         }
-        ApiRequest::RemoveObject(id) => {
+        SimRequest::RemoveObject(id) => {
             let if_version = object(state, *id).ok_or(refused)?.meta.version;
             Ok(Change::RemoveObject { id: *id, if_version })
         }

@@ -12,7 +12,7 @@ use super::check;
 use super::context::SimContext;
 use super::executor::Phase;
 use super::queue::{Side, SimEvent};
-use super::requests::{self, ApiRequest};
+use super::requests::{self, SimRequest};
 use super::rng::SimRng;
 use super::simulation::Simulation;
 use super::time::{MS, Micros};
@@ -33,15 +33,15 @@ pub(crate) fn content(name: &str, version: u32) -> Vec<u8> {
 
 /// Returns a random request. The first requests create a secret or config, and services that use
 /// it. Later requests sometimes add a version.
-pub(crate) fn random_request(rng: &mut SimRng, state: &State, number: u64) -> Option<ApiRequest> {
+pub(crate) fn random_request(rng: &mut SimRng, state: &State, number: u64) -> Option<SimRequest> {
     let Some(object) = random_stored_object(rng, state) else {
-        return Some(ApiRequest::CreateObject(ObjectId::new(rng.bits()), Box::new(random_object(rng, number))));
+        return Some(SimRequest::CreateObject(ObjectId::new(rng.bits()), Box::new(random_object(rng, number))));
     };
     if requests::services(state).count() < 2 {
         return rng.chance(500).then(|| random_creation(rng, state, number));
     }
     let version = object.versions.newest() + 1;
-    (version <= VERSIONS_MAX && rng.chance(250)).then_some(ApiRequest::AddVersion(object.id, version))
+    (version <= VERSIONS_MAX && rng.chance(250)).then_some(SimRequest::AddVersion(object.id, version))
 }
 
 fn random_stored_object<'a>(rng: &mut SimRng, state: &'a State) -> Option<&'a Object> {

@@ -13,7 +13,7 @@ use skep_proto::model::{
 };
 
 use super::executor::{CRASHING, ENDING, MISSING, STEADY};
-use super::requests::{self, ApiCall, ApiRequest, ClusterSpecs, SpecEdit, StoredId, port, zone_constraint};
+use super::requests::{self, ApiCall, ClusterSpecs, SimRequest, SpecEdit, StoredId, port, zone_constraint};
 use super::rng::SimRng;
 use super::time::Micros;
 use super::workload::Workload;
@@ -71,13 +71,13 @@ impl User {
     }
 
     /// Creates a random request based on the current state.
-    pub(crate) fn next_request(&mut self, rng: &mut SimRng, state: &State, now: Micros) -> (u64, ApiRequest) {
+    pub(crate) fn next_request(&mut self, rng: &mut SimRng, state: &State, now: Micros) -> (u64, SimRequest) {
         self.count += 1;
         let has_workloads = state.feature_level() >= skep_manager::feature::WORKLOADS;
         let workload = if has_workloads { self.workload } else { Workload::Plain };
         let special = workload.request(rng, state, self.count);
         let mut request = special.unwrap_or_else(|| random_request(rng, state, self.count));
-        if let ApiRequest::Create(_, spec) = &mut request {
+        if let SimRequest::Create(_, spec) = &mut request {
             workload.extend(rng, state, spec);
         }
         self.calls.insert(self.count, ApiCall { request: request.clone(), started_at: now, ended: None });
@@ -89,11 +89,11 @@ impl User {
     }
 
     /// Creates another request for the same object, or a read.
-    pub(crate) fn next_concurrent_request(&mut self, rng: &mut SimRng, request: &ApiRequest, now: Micros) -> u64 {
+    pub(crate) fn next_concurrent_request(&mut self, rng: &mut SimRng, request: &SimRequest, now: Micros) -> u64 {
         let concurrent = match request.target() {
             Some(StoredId::Service(service)) => random_service_request(rng, service),
             Some(StoredId::Node(node)) => random_node_request(rng, node),
-            Some(StoredId::Object(object)) => random_label(rng).map(|owner| ApiRequest::LabelObject(object, owner)),
+            Some(StoredId::Object(object)) => random_label(rng).map(|owner| SimRequest::LabelObject(object, owner)),
             None => None,
         };
         let Some(request) = concurrent else { return self.next_read(now) };
@@ -105,7 +105,7 @@ impl User {
     /// Creates a read request. The read must return all changes that have been acknowledged so far.
     pub(crate) fn next_read(&mut self, now: Micros) -> u64 {
         self.count += 1;
-        self.calls.insert(self.count, ApiCall { request: ApiRequest::Read, started_at: now, ended: None });
+        self.calls.insert(self.count, ApiCall { request: SimRequest::Read, started_at: now, ended: None });
         self.reads.insert(self.count, self.history.min_versions.clone());
         self.count
     }
@@ -130,7 +130,7 @@ impl User {
         for (id, spec) in changes {
             self.count += 1;
             let (request, ended) =
-                (ApiRequest::SpecChanged(id, Box::new(spec)), Some((now, requests::ApiAnswer::Done)));
+                (SimRequest::SpecChanged(id, Box::new(spec)), Some((now, requests::ApiAnswer::Done)));
             self.calls.insert(self.count, ApiCall { request, started_at: now, ended });
         }
     }
@@ -141,7 +141,7 @@ impl User {
     }
 }
 
-fn random_request(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
+fn random_request(rng: &mut SimRng, state: &State, number: u64) -> SimRequest {
     let services: Vec<ServiceId> = requests::services(state).map(|service| service.id).collect();
     let nodes: Vec<NodeId> = state.nodes().map(|node| node.id).collect();
     let (service, node) = (rng.pick(&services), rng.pick(&nodes));
@@ -151,18 +151,18 @@ fn random_request(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
     }
     let draw = rng.below(100);
     let request = match (draw, service, node) {
-        (0..15, Some(service), _) => Some(ApiRequest::Scale(service, u32::try_from(rng.below(9)).unwrap_or(1))),
-        (15..38, Some(service), _) => Some(ApiRequest::Edit(service, random_edit(rng, has_rollbacks))),
-        (38..45, Some(service), _) => Some(ApiRequest::Remove(service)),
+        (0..15, Some(service), _) => Some(SimRequest::Scale(service, u32::try_from(rng.below(9)).unwrap_or(1))),
+        (15..38, Some(service), _) => Some(SimRequest::Edit(service, random_edit(rng, has_rollbacks))),
+        (38..45, Some(service), _) => Some(SimRequest::Remove(service)),
         (45..61, _, Some(node)) => {
             use Availability::{Active, Drain, Pause};
-            rng.pick(&[Active, Active, Active, Pause, Drain]).map(|wanted| ApiRequest::Availability(node, wanted))
+            rng.pick(&[Active, Active, Active, Pause, Drain]).map(|wanted| SimRequest::Availability(node, wanted))
         }
-        (61..68, _, Some(node)) => random_label(rng).map(|zone| ApiRequest::Label(node, zone)),
-        (68..71, _, Some(node)) if nodes.len() > 3 && !is_manager(state, node) => Some(ApiRequest::RemoveNode(node)),
-        (71..74, ..) => Some(ApiRequest::AddNode(NodeId::new(rng.bits()))),
-        (74..80, ..) => Some(ApiRequest::Read),
-        (80..84, _, Some(node)) => Some(ApiRequest::Role(node, random_role(state, node))),
+        (61..68, _, Some(node)) => random_label(rng).map(|zone| SimRequest::Label(node, zone)),
+        (68..71, _, Some(node)) if nodes.len() > 3 && !is_manager(state, node) => Some(SimRequest::RemoveNode(node)),
+        (71..74, ..) => Some(SimRequest::AddNode(NodeId::new(rng.bits()))),
+        (74..80, ..) => Some(SimRequest::Read),
+        (80..84, _, Some(node)) => Some(SimRequest::Role(node, random_role(state, node))),
         (84..91, ..) => Some(random_object_request(rng, state, number)),
         _ => None,
     };
@@ -170,34 +170,34 @@ fn random_request(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
     match request {
         Some(request) => request,
         None if services.len() < SERVICES_MAX => create(rng),
-        None => service.map_or_else(|| create(rng), ApiRequest::Remove),
+        None => service.map_or_else(|| create(rng), SimRequest::Remove),
     }
 }
 
 /// Returns a request that creates a service.
-pub(crate) fn random_creation(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
+pub(crate) fn random_creation(rng: &mut SimRng, state: &State, number: u64) -> SimRequest {
     let id = ServiceId::new(rng.bits());
     let mut spec = random_spec(rng, number);
     if state.feature_level() >= skep_manager::feature::WORKLOADS {
         add_reactions(rng, &mut spec);
     }
-    ApiRequest::Create(id, Box::new(with_networks(spec, id, state)))
+    SimRequest::Create(id, Box::new(with_networks(spec, id, state)))
 }
 
-fn random_service_request(rng: &mut SimRng, service: ServiceId) -> Option<ApiRequest> {
+fn random_service_request(rng: &mut SimRng, service: ServiceId) -> Option<SimRequest> {
     match rng.below(4) {
-        0 => Some(ApiRequest::Scale(service, u32::try_from(rng.below(9)).unwrap_or(1))),
-        1 => Some(ApiRequest::Edit(service, SpecEdit::Env(rng.below(3)))),
-        2 => Some(ApiRequest::Edit(service, SpecEdit::MaxPerNode(rng.pick(&[None, Some(1), Some(3)]).flatten()))),
+        0 => Some(SimRequest::Scale(service, u32::try_from(rng.below(9)).unwrap_or(1))),
+        1 => Some(SimRequest::Edit(service, SpecEdit::Env(rng.below(3)))),
+        2 => Some(SimRequest::Edit(service, SpecEdit::MaxPerNode(rng.pick(&[None, Some(1), Some(3)]).flatten()))),
         _ => None,
     }
 }
 
-fn random_node_request(rng: &mut SimRng, node: NodeId) -> Option<ApiRequest> {
+fn random_node_request(rng: &mut SimRng, node: NodeId) -> Option<SimRequest> {
     use Availability::{Active, Drain, Pause};
     match rng.below(3) {
-        0 => rng.pick(&[Active, Active, Pause, Drain]).map(|wanted| ApiRequest::Availability(node, wanted)),
-        1 => random_label(rng).map(|zone| ApiRequest::Label(node, zone)),
+        0 => rng.pick(&[Active, Active, Pause, Drain]).map(|wanted| SimRequest::Availability(node, wanted)),
+        1 => random_label(rng).map(|zone| SimRequest::Label(node, zone)),
         _ => None,
     }
 }
@@ -207,12 +207,12 @@ fn random_label(rng: &mut SimRng) -> Option<String> {
 }
 
 /// Creates, labels or removes a config or secret.
-fn random_object_request(rng: &mut SimRng, state: &State, number: u64) -> ApiRequest {
+fn random_object_request(rng: &mut SimRng, state: &State, number: u64) -> SimRequest {
     let objects: Vec<ObjectId> = requests::objects(state).map(|object| object.id).collect();
     match (rng.pick(&objects), random_label(rng)) {
-        (Some(object), Some(owner)) if rng.chance(500) => ApiRequest::LabelObject(object, owner),
-        (Some(object), _) if objects.len() >= OBJECTS_MAX || rng.chance(300) => ApiRequest::RemoveObject(object),
-        _ => ApiRequest::CreateObject(ObjectId::new(rng.bits()), Box::new(random_object(rng, number))),
+        (Some(object), Some(owner)) if rng.chance(500) => SimRequest::LabelObject(object, owner),
+        (Some(object), _) if objects.len() >= OBJECTS_MAX || rng.chance(300) => SimRequest::RemoveObject(object),
+        _ => SimRequest::CreateObject(ObjectId::new(rng.bits()), Box::new(random_object(rng, number))),
     }
 }
 
@@ -317,7 +317,7 @@ fn add_reactions(rng: &mut SimRng, spec: &mut ServiceSpec) {
 
 /// Sometimes pauses, resumes, aborts or rolls back the update of a service. Prefers unfinished
 /// updates.
-fn random_update_action(rng: &mut SimRng, state: &State) -> Option<ApiRequest> {
+fn random_update_action(rng: &mut SimRng, state: &State) -> Option<SimRequest> {
     use requests::UpdateAction::{Abort, Pause, Resume, Rollback};
     let updated: Vec<&Service> = requests::services(state).filter(|it| it.spec_version > 1).collect();
     let service = rng.pick(&updated)?;
@@ -327,7 +327,7 @@ fn random_update_action(rng: &mut SimRng, state: &State) -> Option<ApiRequest> {
         _ => (40, [Rollback; 3]),
     };
     let steering = rng.pick(&choices)?;
-    rng.chance(permille).then_some(ApiRequest::UpdateAction(service.id, steering))
+    rng.chance(permille).then_some(SimRequest::UpdateAction(service.id, steering))
 }
 
 fn random_restart_policy(rng: &mut SimRng) -> RestartPolicy {

@@ -8,7 +8,7 @@ use skep_manager::store::State;
 use skep_proto::model::{Affinity, HealthTest, Mode, Mount, ServiceSpec};
 
 use super::executor::STEADY;
-use super::requests::{self, ApiRequest};
+use super::requests::{self, SimRequest};
 use super::rng::SimRng;
 use super::{jobs, secrets, stacks};
 
@@ -39,9 +39,9 @@ impl Workload {
     }
 
     /// Sometimes returns a request that is specific to this workload.
-    pub(crate) fn request(self, rng: &mut SimRng, state: &State, number: u64) -> Option<ApiRequest> {
+    pub(crate) fn request(self, rng: &mut SimRng, state: &State, number: u64) -> Option<SimRequest> {
         match self {
-            Self::Stacks => stacks::random_request(rng, state).map(ApiRequest::Stack),
+            Self::Stacks => stacks::random_request(rng, state).map(SimRequest::Stack),
             Self::Secrets => secrets::random_request(rng, state, number),
             Self::Placement => random_placement_request(rng, state, number),
             Self::Plain | Self::Jobs => None,
@@ -72,7 +72,7 @@ pub(crate) fn add_health_check(rng: &mut SimRng, spec: &mut ServiceSpec) {
 /// Creates additional services, because the placement features need several services. Returns a
 /// create request with a probability of 50%, and `None` otherwise. Always returns `None` if three
 /// or more services exist.
-fn random_placement_request(rng: &mut SimRng, state: &State, number: u64) -> Option<ApiRequest> {
+fn random_placement_request(rng: &mut SimRng, state: &State, number: u64) -> Option<SimRequest> {
     (requests::services(state).count() < 3 && rng.chance(500)).then(|| super::user::random_creation(rng, state, number))
 }
 

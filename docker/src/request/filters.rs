@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
+use skep_common::label::has_label;
+
 use super::Pattern;
 use crate::error::HttpError;
 
@@ -99,10 +101,7 @@ impl Filters {
     /// `label` filter, and none of the labels in the `label!` filter. A filter entry without `=`
     /// matches any value.
     pub(crate) fn allows_labels(&self, labels: &BTreeMap<String, String>) -> bool {
-        let has = |wanted: &str| match wanted.split_once('=') {
-            Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
-            None => labels.contains_key(wanted),
-        };
+        let has = |wanted: &str| has_label(labels, wanted);
         self.values("label").all(has) && !self.values("label!").any(has)
     }
 }

@@ -180,7 +180,7 @@ impl Call {
         let first = rest.recv().await;
         if first.is_none() {
             producer.await.unwrap_or_else(|error| {
-                tracing::error!(%error, "the answer to a Docker client has crashed");
+                tracing::error!(%error, "the task that writes a response to a Docker client has panicked");
                 Err(HttpError::internal("the daemon has a bug and could not answer; its log has the details"))
             })?;
         }

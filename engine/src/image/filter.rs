@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_common::label::has_label;
 use skep_runtime::image::Image;
 
 /// Selects the images that `prune` is allowed to remove. An empty filter matches all images.
@@ -32,10 +33,7 @@ impl PruneFilter {
 /// `KEY=VALUE`.
 #[must_use]
 pub fn has_labels(labels: &BTreeMap<String, String>, filters: &[String]) -> bool {
-    filters.iter().all(|filter| match filter.split_once('=') {
-        Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
-        None => labels.contains_key(filter),
-    })
+    filters.iter().all(|filter| has_label(labels, filter))
 }
 
 #[cfg(test)]

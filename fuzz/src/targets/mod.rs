@@ -10,7 +10,7 @@ mod sandbox;
 mod shim;
 
 /// A fuzz target: one kind of input, and the properties to check for it.
-pub(crate) struct Target {
+pub(crate) struct FuzzTarget {
     pub(crate) name: &'static str,
     /// Checks the properties for one input. Returns whether the code under test accepted the input.
     pub(crate) check: fn(&[u8]) -> bool,
@@ -22,13 +22,13 @@ pub(crate) struct Target {
 }
 
 /// All targets. `fuzz/run` reads the names from these lines.
-pub(crate) static ALL: [Target; 6] = [
-    Target { name: "dns", check: dns::check, seeds: dns::seeds, needs_root: false },
-    Target { name: "archive", check: archive::check, seeds: archive::seeds, needs_root: true },
-    Target { name: "manifest", check: manifest::check, seeds: manifest::seeds, needs_root: true },
-    Target { name: "reference", check: reference::check, seeds: reference::seeds, needs_root: false },
-    Target { name: "mount-options", check: mount_options::check, seeds: mount_options::seeds, needs_root: false },
-    Target { name: "shim", check: shim::check, seeds: shim::seeds, needs_root: false },
+pub(crate) static ALL: [FuzzTarget; 6] = [
+    FuzzTarget { name: "dns", check: dns::check, seeds: dns::seeds, needs_root: false },
+    FuzzTarget { name: "archive", check: archive::check, seeds: archive::seeds, needs_root: true },
+    FuzzTarget { name: "manifest", check: manifest::check, seeds: manifest::seeds, needs_root: true },
+    FuzzTarget { name: "reference", check: reference::check, seeds: reference::seeds, needs_root: false },
+    FuzzTarget { name: "mount-options", check: mount_options::check, seeds: mount_options::seeds, needs_root: false },
+    FuzzTarget { name: "shim", check: shim::check, seeds: shim::seeds, needs_root: false },
 ];
 
 fn bytes_of(texts: &[&str]) -> Vec<Vec<u8>> {

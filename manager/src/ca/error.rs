@@ -95,6 +95,6 @@ pub enum CaError {
     #[error(transparent)]
     Caller(#[from] CallerError),
     /// The node object could not be written.
-    #[error("write the node")]
+    #[error("store the node object")]
     Write(#[source] ProposeError),
 }

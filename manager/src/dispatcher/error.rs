@@ -15,7 +15,7 @@ pub enum DispatchError {
     #[error("open the session: the first message must be a hello, and a later one must not")]
     Hello,
     /// The agent opened the stream, but did not send its `Hello` message in time.
-    #[error("open the session: no hello came in time")]
+    #[error("open the session: the agent did not send its first message in time")]
     Silent,
     /// A message is malformed.
     #[error("read the agent's message")]

@@ -115,7 +115,7 @@ impl SessionHandle {
 
 /// The open sessions. Each node has at most one.
 #[derive(Clone, Debug, Default)]
-pub struct Registry(Arc<Mutex<Sessions>>);
+pub struct SessionRegistry(Arc<Mutex<Sessions>>);
 
 #[derive(Debug, Default)]
 struct Sessions {
@@ -126,7 +126,7 @@ struct Sessions {
     debts: BTreeMap<NodeId, RateLimiter>,
 }
 
-impl Registry {
+impl SessionRegistry {
     /// Registers a node's session, and ends its previous session, if any. The rate limit state
     /// carries over to the new session.
     pub fn register(&self, node: NodeId, handle: Arc<SessionHandle>) {
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn new_session_of_a_node_ends_the_old_session() {
-        let registry = Registry::default();
+        let registry = SessionRegistry::default();
         let node = NodeId::new(1);
         let handle = |id| Arc::new(SessionHandle::new(SessionId::new(id), Moment(1)));
         let (first, second) = (handle(1), handle(2));
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn reconnecting_does_not_reset_the_rate_limit() {
-        let (registry, node, price) = (Registry::default(), NodeId::new(1), 2 * ALLOWANCE);
+        let (registry, node, price) = (SessionRegistry::default(), NodeId::new(1), 2 * ALLOWANCE);
         let handle = |id| Arc::new(SessionHandle::new(SessionId::new(id), Moment(1)));
         let (first, second, third) = (handle(1), handle(2), handle(3));
         registry.register(node, Arc::clone(&first));

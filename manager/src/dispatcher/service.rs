@@ -23,7 +23,7 @@ use super::error::DispatchError;
 use super::intake::{self, AgentHello};
 use super::node_monitor::{SessionEnd, SessionEvent};
 use super::rate_limiter::price;
-use super::registry::{Registry, SessionHandle};
+use super::registry::{SessionHandle, SessionRegistry};
 use super::session::say;
 use super::settings::SessionSettings;
 use crate::caller::{Caller, PeerAddress};
@@ -50,7 +50,7 @@ type Outgoing = mpsc::Sender<Result<pb::ManagerMessage, Status>>;
 #[derive(Clone, Debug)]
 pub struct Dispatcher {
     pub(super) store: Store,
-    pub(super) registry: Registry,
+    pub(super) registry: SessionRegistry,
     pub(super) clock: Clock,
     pub(super) channels: watch::Sender<Option<TermChannels>>,
     own: u64,
@@ -76,7 +76,7 @@ impl Dispatcher {
     /// the current leader.
     #[must_use]
     pub fn new(store: Store, own: u64, leader: watch::Receiver<Option<u64>>) -> Self {
-        let (registry, channels) = (Registry::default(), watch::Sender::new(None));
+        let (registry, channels) = (SessionRegistry::default(), watch::Sender::new(None));
         Self { store, registry, clock: Clock::start(), channels, own, leader, before: None }
     }
 

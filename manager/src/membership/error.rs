@@ -73,6 +73,6 @@ pub enum MembershipError {
     #[error("change the group of managers: this manager does not lead the swarm")]
     NotLeader,
     /// The state could not be written.
-    #[error("write the node")]
+    #[error("store the node object")]
     Write(#[from] ProposeError),
 }

@@ -132,6 +132,12 @@ impl TokenSecret {
     }
 }
 
+/// Compares two secrets in constant time. The time reveals only whether their lengths differ.
+#[must_use]
+pub fn is_same_secret(one: impl AsRef<[u8]>, other: impl AsRef<[u8]>) -> bool {
+    one.as_ref().ct_eq(other.as_ref()).into()
+}
+
 impl PartialEq for TokenSecret {
     /// Compares in constant time. A normal comparison takes longer if more bytes are correct, and
     /// this would help an attacker to guess the secret.

@@ -34,7 +34,7 @@ pub enum Comparison {
 
 /// The target of a jump instruction.
 #[derive(Clone, Copy)]
-enum Target {
+enum JumpTarget {
     Next,
     True,
     False,
@@ -43,7 +43,7 @@ enum Target {
 /// An instruction whose jump distances are not known yet.
 enum PendingInstruction {
     Plain(u16, u32),
-    Jump(u16, u32, Target, Target),
+    Jump(u16, u32, JumpTarget, JumpTarget),
 }
 
 /// Returns filter instructions that end the filter with `result` if all conditions are met.
@@ -58,9 +58,9 @@ pub(super) fn case_code(conditions: &[ArgumentCondition], result: u32) -> Vec<Fi
             let next = program.len() + 1;
             let distance = |target| {
                 let skipped = match target {
-                    Target::Next => 0,
-                    Target::True if !condition.is_negated => end - next,
-                    Target::False if condition.is_negated => end - next,
+                    JumpTarget::Next => 0,
+                    JumpTarget::True if !condition.is_negated => end - next,
+                    JumpTarget::False if condition.is_negated => end - next,
                     _ => length - next,
                 };
                 u8::try_from(skipped).expect("six conditions have fewer than 50 instructions")
@@ -84,20 +84,20 @@ fn steps(condition: &ArgumentCondition) -> Vec<PendingInstruction> {
         Comparison::Equal { mask, value } => vec![
             PendingInstruction::Plain(LOAD, high),
             PendingInstruction::Plain(AND, upper(mask)),
-            PendingInstruction::Jump(JUMP_EQUAL, upper(value), Target::Next, Target::False),
+            PendingInstruction::Jump(JUMP_EQUAL, upper(value), JumpTarget::Next, JumpTarget::False),
             PendingInstruction::Plain(LOAD, low),
             PendingInstruction::Plain(AND, lower(mask)),
-            PendingInstruction::Jump(JUMP_EQUAL, lower(value), Target::True, Target::False),
+            PendingInstruction::Jump(JUMP_EQUAL, lower(value), JumpTarget::True, JumpTarget::False),
         ],
         Comparison::AtLeast(value) => {
             let mut steps = vec![PendingInstruction::Plain(LOAD, high)];
             if let Some(greater) = upper(value).checked_add(1) {
-                steps.push(PendingInstruction::Jump(JUMP_AT_LEAST, greater, Target::True, Target::Next));
+                steps.push(PendingInstruction::Jump(JUMP_AT_LEAST, greater, JumpTarget::True, JumpTarget::Next));
             }
             steps.extend([
-                PendingInstruction::Jump(JUMP_EQUAL, upper(value), Target::Next, Target::False),
+                PendingInstruction::Jump(JUMP_EQUAL, upper(value), JumpTarget::Next, JumpTarget::False),
                 PendingInstruction::Plain(LOAD, low),
-                PendingInstruction::Jump(JUMP_AT_LEAST, lower(value), Target::True, Target::False),
+                PendingInstruction::Jump(JUMP_AT_LEAST, lower(value), JumpTarget::True, JumpTarget::False),
             ]);
             steps
         }

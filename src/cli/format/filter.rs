@@ -4,6 +4,8 @@
 //! one of them. The label filter is an exception: as in Docker, the object must have all given
 //! labels.
 
+use skep_common::label::has_label;
+
 use super::error::FormatError;
 use std::collections::BTreeMap;
 
@@ -94,10 +96,7 @@ impl ListFilters {
 
     /// Returns whether `labels` contains every `key` or `key=value` of the filter.
     pub(crate) fn has_labels(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
-        self.values(name).iter().all(|wanted| match wanted.split_once('=') {
-            Some((key, value)) => labels.get(key).is_some_and(|actual| actual == value),
-            None => labels.contains_key(wanted),
-        })
+        self.values(name).iter().all(|wanted| has_label(labels, wanted))
     }
 
     /// Returns whether an object matches the common filters `id`, `name` and `label`.

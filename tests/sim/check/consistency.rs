@@ -11,7 +11,7 @@ use skep_manager::store::State;
 use skep_proto::model::ObjectKind;
 
 use super::super::manager::SimManager;
-use super::super::requests::{self, ApiAnswer, ApiCall, ApiRequest, ClusterSpecs, StoredId, StoredSpec};
+use super::super::requests::{self, ApiAnswer, ApiCall, ClusterSpecs, SimRequest, StoredId, StoredSpec};
 use super::super::time::Micros;
 use super::super::user::{MinVersions, WriteHistory};
 use super::{InvariantChecker, Verdict, violated};
@@ -42,7 +42,7 @@ enum KnownResult {
 
 #[derive(Clone, Debug)]
 struct Operation<'a> {
-    request: &'a ApiRequest,
+    request: &'a SimRequest,
     started_at: Micros,
     ended: Micros,
     known: KnownResult,
@@ -51,7 +51,7 @@ struct Operation<'a> {
 /// The control API must behave as if there were one copy of the state and one call at a time.
 pub(crate) fn invariant_control_api_is_linearizable(calls: &BTreeMap<u64, ApiCall>, initial: &ClusterSpecs) -> Verdict {
     let created = calls.values().filter_map(|call| match &call.request {
-        ApiRequest::Create(..) | ApiRequest::AddNode(_) | ApiRequest::CreateObject(..) => call.request.target(),
+        SimRequest::Create(..) | SimRequest::AddNode(_) | SimRequest::CreateObject(..) => call.request.target(),
         _ => None,
     });
     for id in created.chain(initial.keys().copied()) {
@@ -66,7 +66,7 @@ pub(crate) fn invariant_control_api_is_linearizable(calls: &BTreeMap<u64, ApiCal
 
 fn operations(id: StoredId, calls: &BTreeMap<u64, ApiCall>) -> Vec<Operation<'_>> {
     let affected =
-        calls.values().filter(|call| call.request.target() == Some(id) || matches!(call.request, ApiRequest::Read));
+        calls.values().filter(|call| call.request.target() == Some(id) || matches!(call.request, SimRequest::Read));
     let mut operations: Vec<Operation<'_>> = affected.filter_map(|call| operation(id, call)).collect();
     let reads = operations.iter().filter(|operation| matches!(operation.known, KnownResult::Read(_))).count();
     let mut excess = operations.len().saturating_sub(CALLS_MAX).min(reads);
@@ -83,10 +83,10 @@ fn operations(id: StoredId, calls: &BTreeMap<u64, ApiCall>) -> Vec<Operation<'_>
 /// object.
 fn operation(id: StoredId, call: &ApiCall) -> Option<Operation<'_>> {
     let (ended, known) = match &call.ended {
-        None if matches!(call.request, ApiRequest::Read) => return None,
+        None if matches!(call.request, SimRequest::Read) => return None,
         // Skip `UpdateAction` requests. They change no spec directly, and each unanswered call would
         // double the search space.
-        None | Some((_, ApiAnswer::Done)) if matches!(call.request, ApiRequest::UpdateAction(..)) => return None,
+        None | Some((_, ApiAnswer::Done)) if matches!(call.request, SimRequest::UpdateAction(..)) => return None,
         None => (Micros::MAX, KnownResult::Unknown),
         Some((_, ApiAnswer::Failed)) => return None,
         Some((at, ApiAnswer::Done)) => (*at, KnownResult::Done),
@@ -106,11 +106,11 @@ fn spec_after(operation: &Operation<'_>, before: &Option<StoredSpec>) -> Option<
     }
 }
 
-fn apply_request(request: &ApiRequest, before: &Option<StoredSpec>) -> Option<Option<StoredSpec>> {
+fn apply_request(request: &SimRequest, before: &Option<StoredSpec>) -> Option<Option<StoredSpec>> {
     match (request, before) {
-        (ApiRequest::Create(_, spec), None) => Some(Some(StoredSpec::Service(spec.clone()))),
-        (ApiRequest::AddNode(id), None) => Some(Some(StoredSpec::Node(requests::new_node(*id).spec))),
-        (ApiRequest::CreateObject(_, spec), None) => Some(Some(StoredSpec::Object(spec.clone()))),
+        (SimRequest::Create(_, spec), None) => Some(Some(StoredSpec::Service(spec.clone()))),
+        (SimRequest::AddNode(id), None) => Some(Some(StoredSpec::Node(requests::new_node(*id).spec))),
+        (SimRequest::CreateObject(_, spec), None) => Some(Some(StoredSpec::Object(spec.clone()))),
         (request, Some(_)) if request.is_removal() => Some(None),
         (request, Some(StoredSpec::Service(spec))) => {
             request.edit_service(spec).map(|spec| Some(StoredSpec::Service(Box::new(spec))))
@@ -246,7 +246,7 @@ mod tests {
 
     fn label(started_at: Micros, ended: Option<Micros>, zone: &str) -> ApiCall {
         ApiCall {
-            request: ApiRequest::Label(NODE, zone.into()),
+            request: SimRequest::Label(NODE, zone.into()),
             started_at,
             ended: ended.map(|at| (at, ApiAnswer::Done)),
         }
@@ -256,7 +256,7 @@ mod tests {
         let mut spec = new_node(NODE).spec;
         spec.labels.insert("zone".into(), zone.into());
         let specs = BTreeMap::from([(StoredId::Node(NODE), StoredSpec::Node(spec))]);
-        ApiCall { request: ApiRequest::Read, started_at, ended: Some((ended, ApiAnswer::Read(specs))) }
+        ApiCall { request: SimRequest::Read, started_at, ended: Some((ended, ApiAnswer::Read(specs))) }
     }
 
     fn initial_specs() -> ClusterSpecs {
@@ -304,12 +304,12 @@ mod tests {
     #[test]
     fn checker_detects_a_wrongly_rejected_node_removal() {
         let refused = |started_at, ended| ApiCall {
-            request: ApiRequest::RemoveNode(NODE),
+            request: SimRequest::RemoveNode(NODE),
             started_at,
             ended: Some((ended, ApiAnswer::Refused)),
         };
         let done = |started_at, ended| ApiCall {
-            request: ApiRequest::RemoveNode(NODE),
+            request: SimRequest::RemoveNode(NODE),
             started_at,
             ended: Some((ended, ApiAnswer::Done)),
         };

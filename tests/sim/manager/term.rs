@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use skep_manager::dispatcher::batch::{Batch, PendingWrite};
 use skep_manager::dispatcher::node_monitor::NodeMonitor;
-use skep_manager::dispatcher::registry::Registry;
+use skep_manager::dispatcher::registry::SessionRegistry;
 use skep_manager::dispatcher::settings::SessionSettings;
 use skep_manager::store::{Store, Subscription, TaskPlacement};
 use skep_manager::{allocator, dispatcher, orchestrator, scheduler};
@@ -64,7 +64,7 @@ pub(super) struct AllocatorState {
 pub(super) struct DispatcherState {
     pub(super) monitor: NodeMonitor,
     pub(super) subscription: Subscription,
-    pub(super) registry: Registry,
+    pub(super) registry: SessionRegistry,
     pub(super) sessions: BTreeMap<ConnId, SimSession>,
     pub(super) settings: SessionSettings,
     /// Number of times that the settings have changed.
@@ -124,7 +124,7 @@ impl Term {
             dispatcher: DispatcherState {
                 monitor,
                 subscription,
-                registry: Registry::default(),
+                registry: SessionRegistry::default(),
                 sessions: BTreeMap::new(),
                 settings,
                 settings_version: 0,

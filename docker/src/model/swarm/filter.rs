@@ -1,7 +1,6 @@
 //! The filters for listing swarm objects.
 
-use std::collections::BTreeMap;
-
+use skep_common::label::has_label;
 use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode;
 
@@ -144,13 +143,6 @@ fn allows_name(filters: &Filters, name: &str) -> bool {
 
 fn allows_word(filters: &Filters, name: &str, word: &str) -> bool {
     !filters.has(name) || filters.values(name).any(|wanted| wanted.eq_ignore_ascii_case(word))
-}
-
-fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
-    match wanted.split_once('=') {
-        Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
-        None => labels.contains_key(wanted),
-    }
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use super::container::{Awaited, Container, RunStage};
 use super::disk::RecordStore;
 use super::engine::{Engine, blocking};
 use super::execs::check_running;
-use super::machine::{LocalMachine, Machine};
+use super::machine::{LocalMachine, MachineAccess};
 use crate::container::{ContainerDetails, ContainerError, ContainerState, ExecDetails, NewContainer, WaitedExit};
 use crate::event::Events;
 use crate::network::Networks;
@@ -89,7 +89,7 @@ impl Containers {
 
     /// Like [`Self::open`], but takes the machine as a parameter, so that tests can pass a fake.
     pub(super) async fn open_on(
-        machine: Arc<dyn Machine>,
+        machine: Arc<dyn MachineAccess>,
         data_dir: PathBuf,
         run_dir: PathBuf,
         events: Events,

@@ -13,7 +13,7 @@ use super::cluster_networks::Attachments;
 use super::container::Container;
 use super::disk::{RecordStore, StoredContainer, StoredState};
 use super::execs::Exec;
-use super::machine::Machine;
+use super::machine::MachineAccess;
 use crate::container::execs::ExecTable;
 use crate::container::index::ContainerIndex;
 use crate::container::lifecycle::Lifecycle;
@@ -30,7 +30,7 @@ const STARTS_MAX: usize = 16;
 /// other components of the engine.
 #[derive(Debug)]
 pub(super) struct Engine {
-    pub(super) machine: Arc<dyn Machine>,
+    pub(super) machine: Arc<dyn MachineAccess>,
     pub(super) records: RecordStore,
     pub(super) networks: Networks,
     pub(super) attachments: Attachments,
@@ -46,7 +46,7 @@ pub(super) struct Engine {
 
 impl Engine {
     pub(super) fn new(
-        machine: Arc<dyn Machine>,
+        machine: Arc<dyn MachineAccess>,
         records: RecordStore,
         networks: Networks,
         events: Events,

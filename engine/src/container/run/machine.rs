@@ -22,7 +22,7 @@ use crate::volume::{ANONYMOUS, NewVolume, Volume, VolumeError, Volumes};
 /// The host operations that the engine needs to run containers. The methods from `list` to
 /// `processes` mirror the [`Runtime`] methods with the same names.
 #[async_trait]
-pub(super) trait Machine: Debug + Send + Sync {
+pub(super) trait MachineAccess: Debug + Send + Sync {
     /// Returns the current time in Unix nanoseconds.
     fn now_ns(&self) -> u64;
     /// Returns the runtime. The engine needs it to access the files of a container, and to change
@@ -86,7 +86,7 @@ impl LocalMachine {
 }
 
 #[async_trait]
-impl Machine for LocalMachine {
+impl MachineAccess for LocalMachine {
     fn now_ns(&self) -> u64 {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)

@@ -208,7 +208,7 @@ impl Engine {
         if !record.is_transient
             && let Err(error) = self.remove_run(container).await
         {
-            tracing::warn!(container.id = %container.id, %error, "the parts of a run that did not start cannot be removed");
+            tracing::warn!(container.id = %container.id, %error, "failed to clean up after a container that did not start");
         }
         self.end_use(&record).await;
     }

@@ -17,12 +17,12 @@ macro_rules! needs_root {
     };
 }
 
-struct Machine {
+struct MachineAccess {
     dir: tempfile::TempDir,
     events: Events,
 }
 
-impl Machine {
+impl MachineAccess {
     fn new() -> Self {
         Self { dir: tempfile::tempdir().unwrap(), events: Events::default() }
     }
@@ -69,7 +69,7 @@ fn tmpfs(name: &str) -> NewVolume {
 
 #[test]
 fn volumes_survive_a_daemon_restart() {
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     let volumes = machine.open();
     let labels = BTreeMap::from([("a".to_owned(), "b".to_owned())]);
     let created = volumes.create(NewVolume { labels: labels.clone(), ..named("db") }).unwrap();
@@ -84,7 +84,7 @@ fn volumes_survive_a_daemon_restart() {
 
 #[test]
 fn half_created_volume_is_removed_at_startup_only_if_empty() {
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     drop(machine.open());
     let volumes_dir = machine.dir.path().join("volumes");
     fs::create_dir_all(volumes_dir.join("empty/_data")).unwrap();
@@ -101,7 +101,7 @@ fn half_created_volume_is_removed_at_startup_only_if_empty() {
 /// right now.
 #[test]
 fn empty_volume_from_a_newer_skep_version_is_not_deleted() {
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     drop(machine.open().create(named("db")).unwrap());
     let record = machine.dir.path().join("volumes/db/volume.json");
     let newer = fs::read_to_string(&record).unwrap().replace("\"version\": 1", "\"version\": 2");
@@ -114,7 +114,7 @@ fn empty_volume_from_a_newer_skep_version_is_not_deleted() {
 
 #[test]
 fn volume_in_use_cannot_be_removed() {
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     let volumes = machine.open();
     let path = volumes.create(named("db")).unwrap().path;
     volumes.create(named("other")).unwrap();
@@ -135,7 +135,7 @@ fn volume_in_use_cannot_be_removed() {
 
 #[test]
 fn named_volumes_are_not_pruned_by_default() {
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     let volumes = machine.open();
     let anonymous = [(); 3].map(|()| volumes.create(NewVolume::default()).unwrap());
     assert!(anonymous.iter().all(|volume| volume.name.len() == 64 && volume.labels.contains_key(ANONYMOUS)));
@@ -155,7 +155,7 @@ fn named_volumes_are_not_pruned_by_default() {
 
 #[test]
 fn concurrent_requests_create_a_volume_only_once() {
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     let volumes = machine.open();
     thread::scope(|scope| {
         for _ in 0..8 {
@@ -175,7 +175,7 @@ fn concurrent_requests_create_a_volume_only_once() {
 #[test]
 fn volume_with_mount_options_is_mounted_while_in_use() {
     needs_root!();
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     let volumes = machine.open();
     volumes.create(tmpfs("memory")).unwrap();
     assert!(matches!(volumes.create(with_options("memory", &[("type", "x")])), Err(VolumeError::Exists { .. })));
@@ -195,7 +195,7 @@ fn volume_with_mount_options_is_mounted_while_in_use() {
 #[test]
 fn restarted_daemon_unmounts_only_unused_volumes() {
     needs_root!();
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     let volumes = machine.open();
     for name in ["used", "unused"] {
         volumes.create(tmpfs(name)).unwrap();
@@ -213,7 +213,7 @@ fn restarted_daemon_unmounts_only_unused_volumes() {
 #[test]
 fn removing_a_bind_volume_keeps_its_source_directory() {
     needs_root!();
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     let volumes = machine.open();
     let source = machine.dir.path().join("source");
     fs::create_dir(&source).unwrap();
@@ -238,7 +238,7 @@ fn removing_a_bind_volume_keeps_its_source_directory() {
 #[test]
 fn volume_that_contains_a_mount_point_cannot_be_removed() {
     needs_root!();
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     let volumes = machine.open();
     let disk = machine.dir.path().join("disk");
     fs::create_dir(&disk).unwrap();
@@ -256,7 +256,7 @@ fn volume_that_contains_a_mount_point_cannot_be_removed() {
 #[test]
 fn only_an_empty_volume_is_filled_from_the_image() {
     needs_root!();
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     let volumes = machine.open();
     let layers = [machine.layer()];
     let path = volumes.create(named("db")).unwrap().path;
@@ -274,7 +274,7 @@ fn only_an_empty_volume_is_filled_from_the_image() {
 #[test]
 fn image_files_are_copied_to_a_volume_atomically() {
     needs_root!();
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     let volumes = machine.open();
     let layers = [machine.layer()];
     let (early, late) = (volumes.create(named("early")).unwrap().path, volumes.create(named("late")).unwrap().path);
@@ -297,7 +297,7 @@ fn image_files_are_copied_to_a_volume_atomically() {
 #[test]
 fn bind_volume_can_be_filled_from_the_image() {
     needs_root!();
-    let machine = Machine::new();
+    let machine = MachineAccess::new();
     let volumes = machine.open();
     let source = machine.dir.path().join("source");
     fs::create_dir(&source).unwrap();

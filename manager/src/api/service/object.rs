@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use skep_proto::convert::{object_kind, required};
 use skep_proto::model::object::check_labels;
+use skep_proto::model::token::is_same_secret;
 use skep_proto::model::{Object, ObjectId, ObjectKind, ObjectSpec};
 use skep_proto::pb;
 use skep_proto::pb::object_spec::Content;
@@ -61,7 +62,7 @@ pub(super) async fn update(store: &Store, request: pb::UpdateObjectRequest) -> R
     check_labels(kind, &labels)?;
     let object = |state: &State| {
         let object = lookup::object(state, kind, &r#ref)?;
-        let is_same = expected_data.is_empty() || object.spec.content.data() == expected_data.as_slice();
+        let is_same = expected_data.is_empty() || is_same_secret(object.spec.content.data(), &expected_data);
         if is_same { Ok(object.id) } else { Err(ApiError::OtherData { what: format!("{kind} {}", object.spec.name) }) }
     };
     let id = object(&store.read())?;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use skep_common::label::has_label;
 use skep_proto::model::{NodeId, Service, ServiceId, Task, TaskId, TaskState};
 use skep_proto::pb;
 
@@ -73,10 +74,7 @@ fn requested_tasks(state: &State, request: &pb::ListTasksRequest) -> Result<Vec<
 
 /// Returns whether the service has all these labels. A label without `=` matches any value.
 fn has_labels(service: &Service, wanted: &[String]) -> bool {
-    wanted.iter().all(|label| match label.split_once('=') {
-        Some((key, value)) => service.spec.labels.get(key).is_some_and(|found| found == value),
-        None => service.spec.labels.contains_key(label),
-    })
+    wanted.iter().all(|label| has_label(&service.spec.labels, label))
 }
 
 /// Returns a task's list entry, or `None` if the task has ended and its service is removed. Such

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_proto::model::token::is_same_secret;
 use skep_proto::model::{
     Cluster, FeatureLevel, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeStatus, ServiceId, TaskState,
     TaskStatus,
@@ -52,8 +53,8 @@ impl ApplyContext<'_> {
     /// same error, so an attacker who guesses tokens learns nothing.
     pub(in super::super) fn use_token(&mut self, token: &str) -> Result<(), Refusal> {
         let cluster = self.state.cluster().ok_or(Refusal::Cluster("it does not exist yet"))?;
-        let Some(position) = cluster.grants.iter().position(|grant| grant.token == token) else {
-            let stands = token == cluster.worker_token || token == cluster.manager_token;
+        let Some(position) = cluster.grants.iter().position(|grant| is_same_secret(&grant.token, token)) else {
+            let stands = is_same_secret(token, &cluster.worker_token) || is_same_secret(token, &cluster.manager_token);
             return if stands { Ok(()) } else { Err(Refusal::NoToken) };
         };
         cluster.grants[position].check(self.at)?;

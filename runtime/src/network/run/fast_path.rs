@@ -185,7 +185,7 @@ impl Programs {
     /// Loads the programs. Their map sends the packets for all `ports` to the bridge.
     fn load<'a>(mut ports: impl Iterator<Item = &'a FastPort>) -> io::Result<Self> {
         let map = Map::new("skep_ports", ENTRIES_MAX)?;
-        let delivery = Delivery::for_kernel(kernel::version(&rustix::system::uname().release().to_string_lossy()));
+        let delivery = Delivery::for_kernel(kernel::version(&nix::sys::utsname::uname()?.release().to_string_lossy()));
         let for_container = load(PROGRAM_TYPE, "skep_container", &program::for_container(map.descriptor(), delivery))?;
         let for_uplink = load(PROGRAM_TYPE, "skep_uplink", &program::for_uplink(map.descriptor(), delivery))?;
         let programs = Self { map, for_container, for_uplink };

@@ -80,8 +80,8 @@ async fn engine_manages_containers_from_an_older_daemon() {
     let id = skep_runtime::ContainerId::new("task-of-an-old-daemon").unwrap();
     let old = bed.world.machine();
     let spec = ContainerSpec { name: "web.1".into(), ..config("sleep").spec };
-    super::super::machine::Machine::create(&*old, &id, spec).await.unwrap();
-    super::super::machine::Machine::start(&*old, &id).await.unwrap();
+    super::super::machine::MachineAccess::create(&*old, &id, spec).await.unwrap();
+    super::super::machine::MachineAccess::start(&*old, &id).await.unwrap();
     let containers = bed.open().await;
     assert_eq!(containers.get("web.1").unwrap().state, ContainerState::Running);
     assert!(containers.stop("web.1", StopRequest::default()).await.unwrap());

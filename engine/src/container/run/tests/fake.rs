@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::container::VolumeMount;
-use crate::container::run::machine::Machine;
+use crate::container::run::machine::MachineAccess;
 use crate::network::{FakeHost, NetworkHost};
 use crate::volume::{Volume, VolumeError};
 
@@ -197,7 +197,7 @@ fn wrong_state(run: &FakeRun, action: &'static str) -> RuntimeError {
 }
 
 #[async_trait]
-impl Machine for FakeMachine {
+impl MachineAccess for FakeMachine {
     fn now_ns(&self) -> u64 {
         self.world.now_ms() * 1_000_000
     }

@@ -5,7 +5,7 @@ use skep_image_reference::ImageReference;
 use skep_runtime::image::Digest;
 use skep_runtime::image::oci::Platform;
 
-use super::fake::{FakeRegistry, Fault};
+use super::fake::{FakeRegistry, RegistryFault};
 use super::{Node, tar};
 use crate::registry::RemoteImage;
 
@@ -52,7 +52,8 @@ async fn pulled_image_is_not_treated_as_a_local_only_image() {
 async fn client_reads_all_pages_of_tags_and_skips_invalid_tags() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     registry.add("web/page2", json!({"tags": ["1", "5000/other", "", "2"]}).to_string().into_bytes());
-    registry.fail("web/tags/list", Fault::Status(200, vec![("link", "</v2/web/page2>; rel=\"next\"".to_owned())]));
+    registry
+        .fail("web/tags/list", RegistryFault::Status(200, vec![("link", "</v2/web/page2>; rel=\"next\"".to_owned())]));
     let name = ImageReference::parse(&format!("{}/web", registry.address)).unwrap();
     let names = node.registries.tags(&name, None).await.unwrap();
     assert_eq!(names.iter().map(ImageReference::tag).collect::<Vec<_>>(), ["1", "2"]);

@@ -27,7 +27,7 @@ const FRAME_BYTES: usize = 10_000;
 
 /// A fault to inject into one response.
 #[derive(Clone, Debug)]
-pub(super) enum Fault {
+pub(super) enum RegistryFault {
     /// Answers with this status and these headers.
     Status(u16, Vec<(&'static str, String)>),
     /// Breaks the connection after this number of bytes.
@@ -56,7 +56,7 @@ pub(super) struct FakeState {
     pub(super) content: BTreeMap<String, Vec<u8>>,
     /// Faults to inject, each with the path suffix to which it applies. Each fault is used once,
     /// oldest first.
-    pub(super) faults: Vec<(String, Fault)>,
+    pub(super) faults: Vec<(String, RegistryFault)>,
     /// The required `Authorization` header value, and the challenge to send when a request lacks
     /// it.
     pub(super) guard: Option<(String, String)>,
@@ -130,7 +130,7 @@ impl FakeRegistry {
     }
 
     /// Adds a fault for the next request whose path ends with `path_end`.
-    pub(super) fn fail(&self, path_end: impl ToString, fault: Fault) {
+    pub(super) fn fail(&self, path_end: impl ToString, fault: RegistryFault) {
         self.state.lock().faults.push((path_end.to_string(), fault));
     }
 
@@ -158,7 +158,7 @@ impl FakeRegistry {
     /// Records a request. Returns the next fault to inject into this request, or an error response
     /// if the request is refused.
     #[expect(clippy::result_large_err, reason = "it is a test")]
-    fn check(&self, request: &Request<Incoming>) -> Result<Option<Fault>, Response<Body>> {
+    fn check(&self, request: &Request<Incoming>) -> Result<Option<RegistryFault>, Response<Body>> {
         let mut state = self.state.lock();
         let text = |name| request.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let path = request.uri().path().to_owned();
@@ -177,14 +177,14 @@ impl FakeRegistry {
         }
         let fault =
             state.faults.iter().position(|(end, _)| path.ends_with(end)).map(|index| state.faults.remove(index).1);
-        if let Some(Fault::Status(status, headers)) = &fault {
+        if let Some(RegistryFault::Status(status, headers)) = &fault {
             let body = json!({"errors": [{"code": "FAKE", "message": "as ordered"}]});
             return Err(reply(*status, headers, whole(body.to_string().into_bytes())));
         }
         Ok(fault)
     }
 
-    fn answer(&self, request: &Request<Incoming>, fault: Option<Fault>) -> Response<Body> {
+    fn answer(&self, request: &Request<Incoming>, fault: Option<RegistryFault>) -> Response<Body> {
         let state = self.state.lock();
         let path = request.uri().path().to_owned();
         let range = request.headers().get(RANGE).and_then(|value| value.to_str().ok()).map(str::to_owned);
@@ -201,17 +201,17 @@ fn accepts_manifests(headers: &HeaderMap) -> bool {
     headers.get_all(ACCEPT).iter().any(|kind| kind == "application/vnd.oci.image.manifest.v1+json")
 }
 
-fn send(content: Vec<u8>, range: Option<&str>, fault: Option<Fault>) -> Response<Body> {
+fn send(content: Vec<u8>, range: Option<&str>, fault: Option<RegistryFault>) -> Response<Body> {
     let start = range.and_then(|range| range.strip_prefix("bytes=")?.strip_suffix('-')?.parse::<usize>().ok());
-    let start = start.filter(|_| !matches!(fault, Some(Fault::IgnoreRange)));
-    let content = if let Some(Fault::Replace(other)) = &fault { other.clone() } else { content };
+    let start = start.filter(|_| !matches!(fault, Some(RegistryFault::IgnoreRange)));
+    let content = if let Some(RegistryFault::Replace(other)) = &fault { other.clone() } else { content };
     let total = content.len();
     let rest = content[start.unwrap_or(0).min(total)..].to_vec();
     let mut headers = vec![(CONTENT_LENGTH.as_str(), rest.len().to_string())];
     headers.extend(start.map(|start| (CONTENT_RANGE.as_str(), format!("bytes {start}-{}/{total}", total - 1))));
     let body = match fault {
-        Some(Fault::Break(count)) => frames(&rest[..count], End::Break),
-        Some(Fault::Stall(count)) => frames(&rest[..count], End::Stall),
+        Some(RegistryFault::Break(count)) => frames(&rest[..count], End::Break),
+        Some(RegistryFault::Stall(count)) => frames(&rest[..count], End::Stall),
         _ => whole(rest),
     };
     reply(if start.is_some() { 206 } else { 200 }, &headers, body)

@@ -24,7 +24,7 @@ mod fake;
 mod pushing;
 mod real;
 
-use fake::{FakeRegistry, Fault};
+use fake::{FakeRegistry, RegistryFault};
 
 /// A node with an image store and the [`Registries`] that are tested.
 struct Node {
@@ -156,7 +156,7 @@ async fn pulled_manifest_must_match_the_digest_in_the_image_name() {
     let digest = Digest::of(manifest.as_bytes());
     let name = format!("{}/web@{digest}", registry.address);
     assert_eq!(node.pull(&name).await.unwrap().digest, digest);
-    registry.fail(&digest, Fault::Replace(manifest.replace("sha256:", "sha256: ").into_bytes()));
+    registry.fail(&digest, RegistryFault::Replace(manifest.replace("sha256:", "sha256: ").into_bytes()));
     let error = node.pull(&name).await.unwrap_err();
     assert!(matches!(cause(&error), RegistryError::Image(ImageError::WrongDigest { .. })), "{error}");
 }
@@ -209,7 +209,7 @@ async fn credentials_are_not_sent_to_another_server_after_a_redirect() {
     storage.state.lock().content.insert("/signed".to_owned(), content);
     registry.state.lock().content.insert(path, Vec::new());
     let location = format!("http://{}/signed?key=1", storage.address);
-    registry.fail(&layers[0], Fault::Status(307, vec![("location", location)]));
+    registry.fail(&layers[0], RegistryFault::Status(307, vec![("location", location)]));
     node.pull_with(&format!("{}/web", registry.address), password()).await.unwrap();
     assert_eq!(storage.seen("/signed?key=1").len(), 1);
     assert_eq!(storage.seen("/signed")[0].authorization, None);
@@ -220,7 +220,7 @@ async fn pull_fails_after_too_many_redirects() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     for _ in 0..20 {
         let location = "/v2/web/manifests/latest".to_owned();
-        registry.fail("latest", Fault::Status(302, vec![("location", location)]));
+        registry.fail("latest", RegistryFault::Status(302, vec![("location", location)]));
     }
     let error = node.pull(&format!("{}/web", registry.address)).await.unwrap_err();
     assert!(matches!(cause(&error), RegistryError::Malformed { .. }), "{error}");
@@ -232,9 +232,9 @@ async fn interrupted_download_is_resumed() {
     let node = Node::with(RegistrySettings::default().with_read_timeout(Duration::from_secs(10)));
     let registry = FakeRegistry::start().await;
     let layers = registry.add_image("web", "latest", &[tar(1, 300_000)]);
-    registry.fail(&layers[0], Fault::Break(50_000));
-    registry.fail(&layers[0], Fault::Stall(100_000));
-    registry.fail(&layers[0], Fault::IgnoreRange);
+    registry.fail(&layers[0], RegistryFault::Break(50_000));
+    registry.fail(&layers[0], RegistryFault::Stall(100_000));
+    registry.fail(&layers[0], RegistryFault::IgnoreRange);
     node.pull(&format!("{}/web", registry.address)).await.unwrap();
     let ranges: Vec<_> = registry.seen(&layers[0].to_string()).into_iter().map(|request| request.range).collect();
     assert_eq!(ranges, [None, Some("bytes=50000-".to_owned()), Some("bytes=150000-".to_owned())]);
@@ -244,14 +244,14 @@ async fn interrupted_download_is_resumed() {
 async fn request_is_retried_after_a_temporary_failure() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     registry.add_image("web", "latest", &[tar(1, 10)]);
-    registry.fail("latest", Fault::Status(503, Vec::new()));
-    registry.fail("latest", Fault::Status(429, vec![("retry-after", "1".to_owned())]));
+    registry.fail("latest", RegistryFault::Status(503, Vec::new()));
+    registry.fail("latest", RegistryFault::Status(429, vec![("retry-after", "1".to_owned())]));
     node.pull(&format!("{}/web", registry.address)).await.unwrap();
-    registry.fail("latest", Fault::Status(429, vec![("retry-after", "3600".to_owned())]));
+    registry.fail("latest", RegistryFault::Status(429, vec![("retry-after", "3600".to_owned())]));
     let error = node.pull(&format!("{}/web", registry.address)).await.unwrap_err();
     let expected = "accepts no more requests for 3600 seconds; log in for a higher limit, or use a mirror";
     assert!(cause(&error).to_string().ends_with(expected), "{error}");
-    registry.fail("latest", Fault::Status(418, Vec::new()));
+    registry.fail("latest", RegistryFault::Status(418, Vec::new()));
     let error = node.pull(&format!("{}/web", registry.address)).await.unwrap_err();
     assert!(cause(&error).to_string().ends_with("it answered with status 418 (as ordered)"), "{error}");
 }
@@ -264,12 +264,12 @@ async fn pull_of_a_corrupt_layer_leaves_no_files() {
     let content = registry.state.lock().content[&format!("/v2/web/blobs/{}", layers[1])].clone();
     let mut changed = content.clone();
     *changed.last_mut().unwrap() ^= 1;
-    registry.fail(&layers[1], Fault::Replace(changed));
+    registry.fail(&layers[1], RegistryFault::Replace(changed));
     let error = node.pull(&name).await.unwrap_err();
     assert!(matches!(cause(&error), RegistryError::Image(_)), "{error:?}");
     node.wait_until_empty().await;
     for other in [&content[..content.len() - 1], &[&content[..], b"more"].concat()] {
-        registry.fail(&layers[1], Fault::Replace(other.to_vec()));
+        registry.fail(&layers[1], RegistryFault::Replace(other.to_vec()));
         let error = node.pull(&name).await.unwrap_err();
         assert!(cause(&error).to_string().ends_with("another size than its manifest says"), "{error:?}");
         node.wait_until_empty().await;
@@ -282,7 +282,7 @@ async fn download_fails_after_five_attempts_without_progress() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let layers = registry.add_image("web", "latest", &[tar(1, 50_000)]);
     for _ in 0..10 {
-        registry.fail(&layers[0], Fault::Break(10));
+        registry.fail(&layers[0], RegistryFault::Break(10));
     }
     let error = node.pull(&format!("{}/web", registry.address)).await.unwrap_err();
     assert!(matches!(cause(&error), RegistryError::Interrupted { .. }), "{error:?}");
@@ -306,7 +306,7 @@ async fn simultaneous_pulls_of_the_same_image_share_one_download() {
 async fn cancelled_pull_removes_its_files() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let layers = registry.add_image("web", "latest", &[tar(1, 10), tar(2, 50_000)]);
-    registry.fail(&layers[1], Fault::Stall(20_000));
+    registry.fail(&layers[1], RegistryFault::Stall(20_000));
     let pull = node.registries.pull(request(&format!("{}/web", registry.address)));
     let mut progress = pull.progress();
     let half = progress.wait_for(|progress| {

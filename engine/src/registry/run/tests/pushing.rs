@@ -83,7 +83,7 @@ async fn interrupted_upload_is_resumed() {
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 2_500_000));
     // The upload id is 2, because the fake registry uses the number of earlier requests as the id.
-    registry.fail("/uploads/2", Fault::Break(1_200_000));
+    registry.fail("/uploads/2", RegistryFault::Break(1_200_000));
     let outgoing = node.registries.images.send(&ImageReference::parse(&name).unwrap()).unwrap();
     let size = outgoing.pack(&outgoing.layers()[0]).unwrap().size_bytes;
     drop(outgoing);
@@ -100,7 +100,7 @@ async fn large_upload_is_split_if_the_registry_requires_chunks() {
     let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 2_500_000));
-    registry.fail("/uploads/2", Fault::Status(413, Vec::new()));
+    registry.fail("/uploads/2", RegistryFault::Status(413, Vec::new()));
     node.push(&name).await.0.unwrap();
     let parts = registry.seen("/uploads/").into_iter().filter(|request| request.method == Method::PATCH);
     let ranges: Vec<_> = parts.map(|request| request.range.unwrap_or_default()).collect();
@@ -114,7 +114,7 @@ async fn large_upload_is_retried_in_chunks_after_an_early_disconnect() {
     let node = Node::with(RegistrySettings::default().with_part_bytes(1_000_000));
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 2_500_000));
-    registry.fail("/uploads/2", Fault::Break(0));
+    registry.fail("/uploads/2", RegistryFault::Break(0));
     node.push(&name).await.0.unwrap();
     let parts = registry.seen("/uploads/").into_iter().filter(|request| request.method == Method::PATCH);
     let ranges: Vec<_> = parts.map(|request| request.range.unwrap_or_default()).collect();
@@ -128,10 +128,10 @@ async fn bytes_that_are_sent_again_do_not_count_as_upload_progress() {
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 2_500_000));
     // Simulate a registry that reports 1,200,000 stored bytes, but then refuses the rest.
-    for fault in [Fault::Break(1_200_000), Fault::IgnoreRange, Fault::Status(416, Vec::new())] {
+    for fault in [RegistryFault::Break(1_200_000), RegistryFault::IgnoreRange, RegistryFault::Status(416, Vec::new())] {
         registry.fail("/uploads/2", fault);
     }
-    registry.fail("/uploads/7", Fault::Break(1_200_000));
+    registry.fail("/uploads/7", RegistryFault::Break(1_200_000));
     node.push(&name).await.0.unwrap();
     let parts = registry.seen("/uploads/7").into_iter().filter(|request| request.method == Method::PATCH);
     let ranges: Vec<_> = parts.map(|request| request.range.unwrap_or_default()).collect();
@@ -143,8 +143,8 @@ async fn small_uploads_are_retried_after_a_failure() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 10_000));
-    registry.fail("/uploads/2", Fault::Break(500));
-    registry.fail("/manifests/latest", Fault::Status(503, Vec::new()));
+    registry.fail("/uploads/2", RegistryFault::Break(500));
+    registry.fail("/manifests/latest", RegistryFault::Status(503, Vec::new()));
     node.push(&name).await.0.unwrap();
     Node::new().pull(&name).await.unwrap();
 }
@@ -154,7 +154,7 @@ async fn refused_push_does_not_change_the_tag() {
     let (registry, node) = (FakeRegistry::start().await, Node::new());
     let name = format!("{}/web", registry.address);
     node.import(&name, &tar(1, 10_000));
-    registry.fail("/uploads/", Fault::Status(403, Vec::new()));
+    registry.fail("/uploads/", RegistryFault::Status(403, Vec::new()));
     let error = push_cause(node.push(&name).await.0);
     assert!(error.to_string().contains("log in as a user who may push there (skep login) (as ordered)"), "{error}");
     assert!(registry.seen("/manifests/").is_empty());
@@ -176,7 +176,7 @@ async fn credentials_are_not_sent_to_a_separate_upload_server() {
     registry.state.lock().content.insert("/token".to_owned(), br#"{"token":"ticket","expires_in":300}"#.to_vec());
     storage.state.lock().uploads.insert(7, Vec::new());
     let location = format!("http://{}/v2/x/blobs/uploads/7", storage.address);
-    registry.fail("/uploads/", Fault::Status(202, vec![("location", location)]));
+    registry.fail("/uploads/", RegistryFault::Status(202, vec![("location", location)]));
     node.push_with(&name, Some(password())).await.0.unwrap();
     let stored = storage.seen("/uploads/7");
     assert_eq!((stored.len(), &stored[0].authorization), (1, &None));

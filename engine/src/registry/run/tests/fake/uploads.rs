@@ -8,11 +8,15 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use skep_runtime::image::Digest;
 
-use super::{Body, FakeRegistry, Fault, reply, whole};
+use super::{Body, FakeRegistry, RegistryFault, reply, whole};
 
 impl FakeRegistry {
     /// Answers a request that changes the registry or asks for the state of an upload.
-    pub(super) async fn write(&self, request: Request<Incoming>, fault: Option<Fault>) -> io::Result<Response<Body>> {
+    pub(super) async fn write(
+        &self,
+        request: Request<Incoming>,
+        fault: Option<RegistryFault>,
+    ) -> io::Result<Response<Body>> {
         let (method, uri) = (request.method().clone(), request.uri().clone());
         let path = uri.path().to_owned();
         let query = |name: &str| {
@@ -68,12 +72,12 @@ impl FakeRegistry {
         reply(202, &[(LOCATION.as_str(), location)], whole(Vec::new()))
     }
 
-    /// Stores the request body. If `fault` is `Fault::Break(n)`, breaks the connection after `n`
+    /// Stores the request body. If `fault` is `RegistryFault::Break(n)`, breaks the connection after `n`
     /// bytes.
-    async fn receive(&self, number: usize, request: Request<Incoming>, fault: Option<Fault>) -> io::Result<()> {
+    async fn receive(&self, number: usize, request: Request<Incoming>, fault: Option<RegistryFault>) -> io::Result<()> {
         assert!(request.headers().contains_key(CONTENT_LENGTH), "some registries need the length");
         let mut body = request.into_body();
-        let mut left = if let Some(Fault::Break(count)) = fault { count } else { usize::MAX };
+        let mut left = if let Some(RegistryFault::Break(count)) = fault { count } else { usize::MAX };
         while let Some(frame) = body.frame().await {
             let Ok(data) = frame.map_err(io::Error::other)?.into_data() else { continue };
             let count = data.len().min(left);

@@ -1,0 +1,35 @@
+//! Replaces files atomically.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// Replaces the content of a file atomically. `mode` contains the permissions of the new file.
+///
+/// If `is_synced` is true, the file has either the complete old content or the complete new content
+/// after a power loss. The order matters: sync the content, rename the file, then sync its
+/// directory.
+///
+/// # Errors
+/// If a system call fails.
+pub fn replace(path: &Path, content: &[u8], mode: u32, is_synced: bool) -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
+    file.write_all(content)?;
+    if is_synced {
+        file.sync_all()?;
+    }
+    fs::rename(&temporary, path)?;
+    if is_synced { sync_parent(path) } else { Ok(()) }
+}
+
+/// Syncs the file's parent directory, so that a newly created or renamed file keeps its name after
+/// a crash.
+///
+/// # Errors
+/// If a system call fails.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+}
