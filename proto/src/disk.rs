@@ -70,6 +70,7 @@ fn write_zeros(file: &File, range: Range<u64>) -> io::Result<()> {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "tests: use real files")]
 mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
