@@ -35,7 +35,7 @@ fn packets_between_containers_bypass_the_bridge() {
     let network = network();
     let [a, b] = ["a", "b"].map(|name| Member::start(&network, name, &[on(&bridge(1))]));
     run("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
-    let is_tracked = || run("cat /proc/net/nf_conntrack").contains(&format!("dst={} ", b.address()));
+    let is_tracked = || run("conntrack -L").contains(&format!("dst={} ", b.address()));
     assert!(takes_the_bridge(&a, (&b, "b")) && is_tracked());
     finish_setup(&network);
     assert!(!is_tracked());
