@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::mount::{Mount, MountKind};
-use super::network::network_container;
+use super::network::{has_host_network, network_container};
 use super::spec::TaskSpec;
 
 /// A group of options that a cluster can deny.
@@ -59,7 +59,7 @@ impl DangerousOption {
                 Self::Capabilities => has_privileged_hook || !container.cap_add.is_empty(),
                 Self::Devices => !privileges.devices.is_empty() || !privileges.device_rules.is_empty(),
                 Self::HostNamespaces => {
-                    task.networks.iter().any(|attachment| attachment.network == "host")
+                    has_host_network(&task.networks)
                         || privileges.host_pid
                         || privileges.host_ipc
                         || privileges.host_uts

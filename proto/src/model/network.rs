@@ -265,6 +265,12 @@ pub fn network_container(attachments: &[NetworkAttachment]) -> Option<&str> {
     attachments.iter().find_map(NetworkAttachment::container)
 }
 
+/// Returns whether one of the attachments is the network of the node.
+#[must_use]
+pub fn has_host_network(attachments: &[NetworkAttachment]) -> bool {
+    attachments.iter().any(|attachment| attachment.network == "host")
+}
+
 /// Returns the overlay networks among these attachments.
 pub fn overlays(attachments: &[NetworkAttachment]) -> impl Iterator<Item = ObjectId> {
     attachments.iter().filter_map(NetworkAttachment::overlay)

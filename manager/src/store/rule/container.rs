@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_proto::model::network::network_container;
+use skep_proto::model::network::{has_host_network, network_container};
 use skep_proto::model::{
     ContainerSpec, FileContent, Object, ObjectContent, ObjectId, RegistryLogin, Service, ServiceId, ServiceSpec,
     TaskSpec,
@@ -45,7 +45,7 @@ impl ApplyContext<'_> {
                 option.is_used_by(task)
                     && without_versions(task) == without_versions(&spec.task)
                     && network_container(&task.networks) == network_container(&spec.task.networks)
-                    && has_host_network(task) == has_host_network(&spec.task)
+                    && has_host_network(&task.networks) == has_host_network(&spec.task.networks)
             };
             if !known().any(|task| is_same(task)) {
                 return Err(Refusal::Denied { name: spec.name.to_string(), option });
@@ -106,10 +106,6 @@ impl ApplyContext<'_> {
         self.write_object((kind, id), Some(after));
         Ok(())
     }
-}
-
-fn has_host_network(task: &TaskSpec) -> bool {
-    task.networks.iter().any(|attachment| attachment.network == "host")
 }
 
 /// Returns a task's container spec with the secret and config versions cleared. A service may keep
