@@ -91,7 +91,8 @@ fn container_of(spec: &mut pb::ServiceSpec) -> Option<&mut pb::ContainerSpec> {
 }
 
 const LOADED_IMAGE_WARNING: &str = "no registry has answered with this image, so the image of this node is used; \
-    a node without this content uses its own image with the same name";
+    a node without this content uses its own image with the same name; \
+    push the image to a registry, so that all nodes run the same content";
 
 /// Pins the spec's image to a digest. Returns a warning if the digest cannot be found. If the
 /// client uses API version 1.30 or later, this function does not ask the registry, because such a

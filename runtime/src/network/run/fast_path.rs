@@ -161,7 +161,11 @@ impl FastPath {
     }
 
     fn fail(&mut self, error: &io::Error) {
-        tracing::warn!(%error, "failed to set up the fast path between containers; their packets take the bridge");
+        tracing::warn!(
+            %error,
+            "failed to set up the fast path, so traffic between containers is slower; load the kernel modules \
+             sch_ingress and cls_bpf and restart the daemon, or start it with --no-fast-path"
+        );
         self.turn_off();
     }
 
