@@ -7,8 +7,7 @@
 //! The cluster has 100 secrets and 100 overlay networks. Every service refers to a secret, but the
 //! simulated agents never fetch its content. `CONNECTED` is the number of tasks that use overlay
 //! networks. These tasks belong to services with 100 replicas each. One machine could not simulate
-//! networks for all tasks, because each node on a network stores all endpoints of that network and
-//! a list of all other nodes.
+//! networks for all tasks, because each node on a network stores all endpoints of that network.
 //!
 //! The program runs as two processes, so that the memory and CPU time of the manager can be
 //! measured separately. The first process is the manager, and the second process contains all

@@ -2,8 +2,8 @@
 //! traffic.
 //!
 //! A node gets the configuration of an overlay network only if the node has a live task or an
-//! attached container on that network. The node also gets the list of other nodes and the ingress
-//! ports in two cases: the node uses an overlay network, or any service has an ingress port.
+//! attached container on that network. The node also gets the addresses of the other nodes (peers)
+//! that it needs, see [`PeerScope`].
 //!
 //! The store's change journals record which keys have changed, but not their values. The session
 //! looks up the current values and sends them.
@@ -31,8 +31,39 @@ pub struct SentNetworks {
     /// update.
     position: Option<u64>,
     networks: BTreeSet<ObjectId>,
-    has_peers: bool,
+    peers: PeerScope,
     data_path: Option<pb::DataPath>,
+}
+
+/// Which peers a node needs. Two nodes always agree whether they may exchange unencrypted packets.
+/// This matters, because a node can stop its containers from forging packets only for known peers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum PeerScope {
+    /// No peers, because the node uses no overlay network and no service has an ingress port.
+    #[default]
+    None,
+    /// The nodes that share an overlay network with the node.
+    Shared,
+    /// Like `Shared`, and the keys of all other nodes. A node on an encrypted network must know a
+    /// key before the first handshake, because WireGuard repeats a handshake only after five seconds.
+    SharedAndKeys,
+    /// All nodes, and the ingress ports. Every node may forward the connections of an ingress port.
+    All,
+}
+
+impl PeerScope {
+    fn of(state: &State, networks: &BTreeSet<ObjectId>) -> Self {
+        let content = |id: &ObjectId| state.object(ObjectKind::Network, *id)?.spec.content.network();
+        if state.networks().has_ingress() {
+            Self::All
+        } else if networks.is_empty() {
+            Self::None
+        } else if networks.iter().filter_map(content).any(NetworkContent::is_encrypted) {
+            Self::SharedAndKeys
+        } else {
+            Self::Shared
+        }
+    }
 }
 
 impl SentNetworks {
@@ -61,14 +92,22 @@ impl SentNetworks {
             return Vec::new();
         }
         let networks: BTreeSet<ObjectId> = index.networks_on(node).collect();
-        let needs_peers = index.has_ingress() || !networks.is_empty();
+        let scope = PeerScope::of(state, &networks);
         let mut changes = Vec::new();
-        let data_path = data_path(state, node).filter(|_| needs_peers);
+        let data_path = data_path(state, node).filter(|_| scope != PeerScope::None);
         if data_path.is_some() && data_path != self.data_path {
             changes.extend(data_path.clone().map(Change::DataPath));
             self.data_path = data_path;
         }
-        self.add_facts(state, seen, needs_peers, &mut changes);
+        let old_scope = std::mem::replace(&mut self.peers, scope);
+        let is_same = old_scope == scope && (scope == PeerScope::All || networks == self.networks);
+        match seen.filter(|_| is_same).and_then(|seen| changed_facts(state, scope, &networks, seen)) {
+            Some(changed) => changes.extend(changed),
+            None => {
+                changes.extend((old_scope != PeerScope::None).then_some(Change::AllPeers(pb::AllPeers {})));
+                changes.extend(all_facts(state, scope, &networks));
+            }
+        }
         changes.extend(self.networks.difference(&networks).map(|id| Change::NetworkLeft(id.to_bytes())));
         for &id in &networks {
             add_network(state, id, seen.filter(|_| self.networks.contains(&id)), &mut changes);
@@ -76,17 +115,49 @@ impl SentNetworks {
         self.networks = networks;
         paged(changes, seen.is_none())
     }
+}
 
-    fn add_facts(&mut self, state: &State, seen: Option<u64>, needs_peers: bool, changes: &mut Vec<Change>) {
-        let had_peers = std::mem::replace(&mut self.has_peers, needs_peers);
-        let changed = seen.filter(|_| had_peers && needs_peers).and_then(|seen| state.networks().settings_since(seen));
-        match changed {
-            Some(changed) => changes.extend(changed.into_iter().map(|key| fact(state, key))),
-            None => {
-                changes.extend(had_peers.then_some(Change::AllPeers(pb::AllPeers {})));
-                changes.extend(state.networks().facts().take_while(|_| needs_peers).map(|key| fact(state, key)));
-            }
+/// Returns all peers and ingress ports that a node on `networks` needs.
+fn all_facts(state: &State, scope: PeerScope, networks: &BTreeSet<ObjectId>) -> Vec<Change> {
+    let index = state.networks();
+    let keys: BTreeSet<SharedSetting> = match scope {
+        PeerScope::All | PeerScope::SharedAndKeys => index.facts().collect(),
+        PeerScope::Shared | PeerScope::None => {
+            let nodes = networks.iter().flat_map(|id| index.nodes(*id));
+            nodes.filter_map(|node| index.number(node)).map(SharedSetting::Peer).collect()
         }
+    };
+    keys.into_iter().filter_map(|key| scoped_fact(state, scope, networks, key)).collect()
+}
+
+/// Returns the changes to [`all_facts`] since the journal position `seen`. Returns `None` if the
+/// journals cannot provide these changes.
+fn changed_facts(state: &State, scope: PeerScope, networks: &BTreeSet<ObjectId>, seen: u64) -> Option<Vec<Change>> {
+    let index = state.networks();
+    let mut changed = if scope == PeerScope::None { BTreeSet::new() } else { index.settings_since(seen)? };
+    for &id in networks.iter().filter(|_| scope != PeerScope::All) {
+        let nodes = index.nodes_since(id, seen)?;
+        changed.extend(nodes.into_iter().filter_map(|node| index.number(node)).map(SharedSetting::Peer));
+    }
+    Some(changed.into_iter().filter_map(|key| scoped_fact(state, scope, networks, key)).collect())
+}
+
+/// Returns a [`fact`] in the form that a node on `networks` gets.
+fn scoped_fact(state: &State, scope: PeerScope, networks: &BTreeSet<ObjectId>, key: SharedSetting) -> Option<Change> {
+    let index = state.networks();
+    let is_shared =
+        |number| index.peer(number).is_some_and(|it| index.networks_on(it).any(|id| networks.contains(&id)));
+    match (scope, key) {
+        (PeerScope::All, _) => Some(fact(state, key)),
+        (_, SharedSetting::Peer(number)) if is_shared(number) => Some(fact(state, key)),
+        (PeerScope::SharedAndKeys, SharedSetting::Peer(number)) => {
+            Some(Change::Peer(pb::NetworkPeer { key_only: true, ..peer(state, number) }))
+        }
+        // A peer without an address tells the agent to forget this peer.
+        (_, SharedSetting::Peer(number)) => {
+            Some(Change::Peer(pb::NetworkPeer { number: number.into(), ..Default::default() }))
+        }
+        (_, SharedSetting::Ports(_) | SharedSetting::Target(..)) => None,
     }
 }
 
@@ -125,17 +196,7 @@ fn data_path(state: &State, node: NodeId) -> Option<pb::DataPath> {
 
 fn fact(state: &State, key: SharedSetting) -> Change {
     match key {
-        SharedSetting::Peer(number) => {
-            let node = state.networks().peer(number).and_then(|id| state.node(id));
-            let ipv6 = node.iter().flat_map(|node| &node.description.ipv6_addresses);
-            Change::Peer(pb::NetworkPeer {
-                ipv6_addresses: ipv6.map(ToString::to_string).collect(),
-                number: number.into(),
-                address: node.and_then(|node| node.data_path_address()).map(|it| it.to_string()).unwrap_or_default(),
-                down: node.is_some_and(|node| node.status.state == NodeState::Down),
-                public_key: node.and_then(|node| node.description.data_path_key).map(Vec::from).unwrap_or_default(),
-            })
-        }
+        SharedSetting::Peer(number) => Change::Peer(peer(state, number)),
         SharedSetting::Ports(id) => {
             let ports = state.service(id).map(|service| service.ingress_ports()).unwrap_or_default();
             let ports = ports.iter().map(Into::into).collect();
@@ -145,6 +206,19 @@ fn fact(state: &State, key: SharedSetting) -> Change {
             let tasks = state.networks().ready_tasks(id, number);
             Change::Target(pb::IngressTarget { service_id: id.to_bytes(), peer: number.into(), tasks })
         }
+    }
+}
+
+fn peer(state: &State, number: u16) -> pb::NetworkPeer {
+    let node = state.networks().peer(number).and_then(|id| state.node(id));
+    let ipv6 = node.iter().flat_map(|node| &node.description.ipv6_addresses);
+    pb::NetworkPeer {
+        ipv6_addresses: ipv6.map(ToString::to_string).collect(),
+        number: number.into(),
+        address: node.and_then(|node| node.data_path_address()).map(|it| it.to_string()).unwrap_or_default(),
+        down: node.is_some_and(|node| node.status.state == NodeState::Down),
+        public_key: node.and_then(|node| node.description.data_path_key).map(Vec::from).unwrap_or_default(),
+        key_only: false,
     }
 }
 

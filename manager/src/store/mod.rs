@@ -73,6 +73,7 @@ mod job_index;
 mod journal;
 pub mod leader_state;
 mod level;
+mod network_entry;
 mod network_index;
 mod object_table;
 mod port;

@@ -18,6 +18,7 @@ use skep_proto::model::{
 
 use super::index::{count_down, set};
 use super::journal::Journal;
+use super::network_entry::NetworkEntry;
 
 /// A service, task or container that uses an overlay network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,17 +40,6 @@ pub enum SharedSetting {
     Ports(ServiceId),
     /// How many ready tasks a service has on a node. The second value is the node's number.
     Target(ServiceId, u16),
-}
-
-/// The services, tasks and containers that use one overlay network.
-#[derive(Clone, Debug, Default)]
-struct NetworkEntry {
-    /// The taken IPv4 addresses, and the taken IPv6 addresses.
-    taken: [BTreeSet<IpAddr>; 2],
-    members: BTreeSet<NetworkMember>,
-    /// Number of live tasks and attached containers on each node.
-    nodes: BTreeMap<NodeId, u32>,
-    journal: Journal<NetworkMember>,
 }
 
 /// The properties of a live task that affect the network indexes.
@@ -158,6 +148,18 @@ impl NetworkIndex {
     pub fn networks_on(&self, node: NodeId) -> impl Iterator<Item = ObjectId> {
         let all = (node, ObjectId::new(0))..=(node, ObjectId::new(u128::MAX));
         self.on_nodes.range(all).map(|(_, network)| *network)
+    }
+
+    /// Returns the nodes that have a live task or an attached container on a network.
+    pub fn nodes(&self, network: ObjectId) -> impl Iterator<Item = NodeId> {
+        self.networks.get(&network).into_iter().flat_map(|entry| entry.nodes.keys()).copied()
+    }
+
+    /// Returns the nodes that joined or left a network after `position`. Returns `None` if the
+    /// journal has already dropped some of these changes.
+    #[must_use]
+    pub fn nodes_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NodeId>> {
+        self.networks.get(&network)?.node_journal.since(position)
     }
 
     /// Returns whether any service has an ingress port.
@@ -342,26 +344,18 @@ impl NetworkIndex {
     }
 
     fn count_on_node(&mut self, network: ObjectId, node: NodeId, is_added: bool) {
-        let nodes = &mut self.networks.entry(network).or_default().nodes;
-        if is_added {
-            *nodes.entry(node).or_default() += 1;
-        } else {
-            count_down(nodes, node);
-        }
-        set(&mut self.on_nodes, (node, network), nodes.contains_key(&node));
+        let entry = self.networks.entry(network).or_default();
+        entry.count_on_node(self.position, node, is_added);
+        set(&mut self.on_nodes, (node, network), entry.nodes.contains_key(&node));
         self.audience.nodes.insert(node);
     }
 
     fn set_member(&mut self, network: ObjectId, member: NetworkMember, addresses: &[NetworkAddress], is_added: bool) {
         self.position += 1;
         self.audience.networks.insert(network);
-        let journal = Journal::begin(self.position);
-        let entry = self.networks.entry(network).or_insert_with(|| NetworkEntry { journal, ..NetworkEntry::default() });
-        set(&mut entry.members, member, is_added);
-        for address in addresses.iter().filter(|address| address.network == network).map(|it| it.address.addr()) {
-            set(&mut entry.taken[usize::from(address.is_ipv6())], address, is_added);
-        }
-        entry.journal.add(self.position, member, entry.members.len());
+        let entry = self.networks.entry(network).or_insert_with(|| NetworkEntry::begin(self.position));
+        let own = addresses.iter().filter(|address| address.network == network).map(|it| it.address.addr());
+        entry.set_member(self.position, member, own, is_added);
     }
 
     fn set_target(&mut self, task: &TaskTraffic, is_added: bool) {

@@ -3,7 +3,7 @@
 use skep_proto::model::{DesiredState, PublishMode, TaskState};
 
 use super::*;
-use crate::fixture::network::create_ingress;
+use crate::fixture::network::{create_encrypted, create_ingress};
 use crate::fixture::{World, node_id, port};
 
 /// Returns a short description of each change in the node's next update.
@@ -11,6 +11,8 @@ fn news(sent: &mut SentNetworks, node: u32, world: &World) -> Vec<String> {
     let changes = sent.update(node_id(node), &world.state).into_iter().flat_map(|page| page.changes);
     let text = |change| match change {
         Change::DataPath(own) => format!("own {} {}", own.address, own.ingress_subnet).trim_end().to_owned(),
+        Change::Peer(peer) if peer.address.is_empty() => format!("forget peer {}", peer.number),
+        Change::Peer(peer) if peer.key_only => format!("key {}", peer.number),
         Change::Peer(peer) => format!("peer {}{}", peer.number, if peer.down { " down" } else { "" }),
         Change::AllPeers(_) => "forget peers".to_owned(),
         Change::Network(object) => format!("network {}", object.spec.unwrap().name),
@@ -32,7 +34,7 @@ fn node_receives_only_the_networks_of_its_tasks() {
     assert_eq!(news(&mut sent, 1, &world), [""; 0]);
 
     let own = world.task_on(web, 1, 1);
-    let all = ["own 192.0.2.1", "peer 1", "peer 2", "network front", "service web [10.0.0.2]", "task [10.0.0.3]"];
+    let all = ["own 192.0.2.1", "peer 1", "network front", "service web [10.0.0.2]", "task [10.0.0.3]"];
     assert_eq!(news(&mut sent, 1, &world), all);
 
     world.changed = Default::default();
@@ -43,14 +45,53 @@ fn node_receives_only_the_networks_of_its_tasks() {
     let other = world.task_on(web, 2, 2);
     world.report(other, TaskState::Running);
     assert!(world.changed.traffic.contains(&node_id(1)));
-    assert_eq!(news(&mut sent, 1, &world), ["task [10.0.0.4] ready"]);
+    assert_eq!(news(&mut sent, 1, &world), ["peer 2", "task [10.0.0.4] ready"]);
     world.set_desired(other, DesiredState::Shutdown);
     assert_eq!(news(&mut sent, 1, &world), ["task [10.0.0.4]"]);
     world.report(other, TaskState::Shutdown);
-    assert_eq!(news(&mut sent, 1, &world), ["task []"]);
+    assert_eq!(news(&mut sent, 1, &world), ["forget peer 2", "task []"]);
 
     world.report(own, TaskState::Failed);
     assert_eq!(news(&mut sent, 1, &world), ["forget peers", "left"]);
+}
+
+#[test]
+fn node_keeps_a_peer_while_they_share_any_network() {
+    let mut world = World::with_networks(3);
+    let (front, back) = (world.network("front", &[]), world.network("back", &[]));
+    let (web, db) = (world.service_on("web", &[front]), world.service_on("db", &[back]));
+    let (_, own_db) = (world.task_on(web, 1, 1), world.task_on(db, 1, 1));
+    let (_, other_db) = (world.task_on(web, 2, 2), world.task_on(db, 2, 2));
+    world.task_on(db, 3, 3);
+    let mut sent = SentNetworks::default();
+    let mut peers =
+        |world: &World| news(&mut sent, 1, world).into_iter().filter(|text| text.contains("peer")).collect::<Vec<_>>();
+    assert_eq!(peers(&world), ["peer 1", "peer 2", "peer 3"]);
+    world.report(other_db, TaskState::Failed);
+    assert_eq!(peers(&world), ["peer 2"]);
+    world.set_node_state(2, NodeState::Down);
+    assert_eq!(peers(&world), ["peer 2 down"]);
+    world.report(own_db, TaskState::Failed);
+    assert_eq!(peers(&world), ["forget peers", "peer 1", "peer 2 down"]);
+
+    world.update(web, |spec| spec.ports = vec![port(80, 8080, PublishMode::Ingress)]);
+    assert_eq!(peers(&world), ["forget peers", "peer 1", "peer 2 down", "peer 3"]);
+    world.update(web, |spec| spec.ports.clear());
+    assert_eq!(peers(&world), ["forget peers", "peer 1", "peer 2 down"]);
+}
+
+#[test]
+fn node_on_an_encrypted_network_receives_the_keys_of_all_nodes() {
+    let (mut world, mut sent) = (World::with_networks(2), SentNetworks::default());
+    let network = ObjectId::new(7);
+    world.apply(vec![create_encrypted(network, "secret")]);
+    let web = world.service_on("web", &[network]);
+    world.task_on(web, 1, 1);
+    assert_eq!(news(&mut sent, 1, &world)[1..3], ["peer 1", "key 2"]);
+    let other = world.task_on(web, 2, 2);
+    assert_eq!(news(&mut sent, 1, &world)[0], "peer 2");
+    world.report(other, TaskState::Failed);
+    assert_eq!(news(&mut sent, 1, &world)[0], "key 2");
 }
 
 #[test]
@@ -87,8 +128,8 @@ fn session_that_missed_many_changes_receives_the_whole_network_state() {
     }
     let pages = sent.update(node_id(1), &world.state);
     assert_eq!(pages.iter().map(|page| page.more).collect::<Vec<_>>(), [true, false]);
-    assert!(matches!(pages[0].changes[0].change, Some(Change::Network(_))));
-    assert_eq!(pages.iter().map(|page| page.changes.len()).sum::<usize>(), 3_002);
+    assert!(matches!(pages[0].changes[1].change, Some(Change::Network(_))));
+    assert_eq!(pages.iter().map(|page| page.changes.len()).sum::<usize>(), 3_003);
 }
 
 #[test]
