@@ -15,6 +15,12 @@ pub struct OldKernel {
     release: String,
 }
 
+/// Returns the release of the running kernel, as `uname -r` prints it.
+#[must_use]
+pub fn release() -> String {
+    nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default()
+}
+
 /// Returns the first two numbers of a release such as `6.1.0-56-amd64`. A missing number is 0.
 pub(crate) fn version(release: &str) -> (u32, u32) {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|n| n.parse::<u32>().ok());

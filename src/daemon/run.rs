@@ -77,8 +77,7 @@ pub(crate) fn main(options: &DaemonOptions) -> anyhow::Result<Exit> {
     if !nix::unistd::geteuid().is_root() {
         bail!("run a node: namespaces and cgroups need root; run it as root, or with sudo");
     }
-    let system = nix::sys::utsname::uname().context("read the version of the kernel")?;
-    skep_runtime::kernel::check_release(&system.release().to_string_lossy())?;
+    skep_runtime::kernel::check_release(&skep_runtime::kernel::release())?;
     if options.background {
         // Detach from the terminal's session, so that the node survives when the terminal closes.
         // Ignore errors: `setsid` fails only for a process group leader, which has already

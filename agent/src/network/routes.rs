@@ -30,13 +30,21 @@ pub(super) struct LocalTask {
     pub(super) is_leaving: bool,
 }
 
+impl LocalTask {
+    /// Returns whether IPv6 clients may be forwarded to a target port. SCTP has no relay as a
+    /// fallback, so the agent does not look for SCTP sockets.
+    fn listens_on_ipv6(&self, protocol: Protocol, target: u16) -> bool {
+        protocol == Protocol::Sctp || self.ipv6_ports.contains(&(protocol, target))
+    }
+}
+
 /// Returns the `mode=host` ports whose IPv6 clients the kernel can forward to a task. If tasks
 /// publish one port on different addresses, the clients of the later addresses stay with the relay.
 pub(super) fn host_ports<'a>(tasks: impl Iterator<Item = &'a LocalTask>) -> BTreeMap<(Protocol, u16), HostPort> {
     let mut ports: BTreeMap<(Protocol, u16), HostPort> = BTreeMap::new();
     for task in tasks {
         let Some(ipv6) = task.ipv6 else { continue };
-        for port in task.host_ports.iter().filter(|port| task.ipv6_ports.contains(&(port.protocol, port.target))) {
+        for port in task.host_ports.iter().filter(|port| task.listens_on_ipv6(port.protocol, port.target)) {
             let IpAddr::V6(address) = port.bind_address.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED)) else { continue };
             let known =
                 ports.entry((port.protocol, port.published)).or_insert(HostPort { address, backends: Vec::new() });
@@ -108,9 +116,7 @@ impl NetworkView {
         };
         let ipv6_backend = |task: &&LocalTask| {
             let target = backend(task).port();
-            // SCTP has no relay as a fallback, so the agent does not look for SCTP sockets.
-            let listens = port.protocol == Protocol::Sctp || task.ipv6_ports.contains(&(port.protocol, target));
-            let address = task.ipv6.filter(|_| listens)?;
+            let address = task.ipv6.filter(|_| task.listens_on_ipv6(port.protocol, target))?;
             Some(SocketAddrV6::new(address, target, 0, 0))
         };
         let chosen = || local.iter().filter(|task| task.is_leaving != has_staying);
@@ -318,6 +324,8 @@ mod tests {
             (PortConfig { protocol: Protocol::Sctp, ..PORT }, LocalTask { ipv6: None, ..local_task(3) });
         let port = view().ingress_port(WEB, &sctp, &[&local_task(2), &plain]);
         assert_eq!(format!("{:?}", port.ipv6_backends), "[[fd00::2]:80]");
+        let tasks = [local_task(2), plain].map(|task| LocalTask { host_ports: vec![sctp], ..task });
+        assert_eq!(host_ports(tasks.iter())[&(Protocol::Sctp, sctp.published)].backends, port.ipv6_backends);
     }
 
     #[test]

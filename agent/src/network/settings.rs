@@ -73,7 +73,9 @@ impl GivenSettings {
             records: view.records(network, service),
         }));
         settings.extend(self.ports(view, local, &changed.ports));
-        settings.extend(self.changed_host_ports(local));
+        if changed.has_host_ports {
+            settings.extend(self.changed_host_ports(local));
+        }
         settings
     }
 
@@ -125,7 +127,11 @@ fn local_peer(own: &pb::DataPath) -> Option<LocalPeer> {
 }
 
 fn peer(peer: &pb::NetworkPeer) -> Option<Peer> {
-    Some(Peer { address: peer.address.parse().ok()?, public_key: peer.public_key.as_slice().try_into().ok() })
+    Some(Peer {
+        address: peer.address.parse().ok()?,
+        public_key: peer.public_key.as_slice().try_into().ok(),
+        is_key_only: peer.key_only,
+    })
 }
 
 fn ipv6_addresses(peer: Option<&pb::NetworkPeer>) -> Vec<Ipv6Addr> {

@@ -38,6 +38,8 @@ pub(super) struct ChangedParts {
     pub(super) networks: BTreeSet<ObjectId>,
     pub(super) services: BTreeSet<(ObjectId, ServiceId)>,
     pub(super) ports: BTreeSet<ServiceId>,
+    /// Whether a local task with `mode=host` ports has changed.
+    pub(super) has_host_ports: bool,
 }
 
 /// Parses IP addresses, and skips strings that are not addresses.

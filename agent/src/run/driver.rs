@@ -34,7 +34,7 @@ const CATCH_UP_MAX: usize = 64;
 /// Minimum interval between status reports while tasks are being prepared or started. Reports are
 /// throttled, because each one can cause a Raft log entry and network updates for all nodes. Once
 /// the last task has started, the report is sent immediately.
-const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An event of the loop.
 pub(crate) enum DriverEvent {

@@ -24,7 +24,7 @@ pub(crate) fn read_machine(data_dir: &Path) -> MachineSummary {
     let release = release.unwrap_or_default();
     let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     MachineSummary {
-        kernel_version: rustix::system::uname().release().to_string_lossy().into_owned(),
+        kernel_version: skep_runtime::kernel::release(),
         os_name: release_value(&release, "PRETTY_NAME").unwrap_or_else(|| "Linux".to_owned()),
         os_version: release_value(&release, "VERSION_ID").unwrap_or_default(),
         cpus: available_parallelism().map_or(1, NonZero::get),

@@ -29,7 +29,9 @@ pub(super) fn check(message: &[u8]) -> bool {
     let mut is_answered = false;
     for (transport, limit) in [(QueryTransport::Udp, 4096), (QueryTransport::Tcp, 65_535)] {
         let message = &message[..message.len().min(limit)];
-        let Resolution::Answer(answer) = resolve(message, transport, &RECORDS, &networks, message.len()) else {
+        let Resolution::Answer { message: answer, .. } =
+            resolve(message, transport, &RECORDS, &networks, message.len())
+        else {
             continue;
         };
         assert_eq!(answer[..2], message[..2], "the answer has another id");

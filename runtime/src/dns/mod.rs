@@ -13,6 +13,7 @@
 //! - A container can resolve the names of its own networks, but not the names of other networks.
 //! - A query for a known name never leaves the machine, even if the name has no address of the
 //!   requested type.
+//! - A virtual address works in a container before the container gets it in an answer.
 //! - Each container has its own limits for connections and forwarded queries. So a slow or dead
 //!   upstream server does not delay queries for known names, or queries from other containers.
 //! - All containers share one more limit for forwarded queries. Each container also has a small
@@ -36,4 +37,5 @@ mod run;
 
 pub use answer::{QueryTransport, Resolution, resolve};
 pub use records::{DnsNetwork, NameRecord, Records};
+pub(crate) use run::prepare_namespace;
 pub use run::{DNS_ADDRESS, DnsError, DnsListener, DnsView, NameServer, Upstreams};

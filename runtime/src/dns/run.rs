@@ -18,7 +18,8 @@ use tokio::time::{sleep, timeout};
 use self::upstream::{read_message, write_message};
 use super::answer::{ErrorCode, QueryTransport, Resolution, UDP_BYTES_MAX, error_answer, resolve};
 use super::records::{DnsNetwork, NameRecord, Records};
-use crate::network::{add_port_alias, in_namespace};
+use crate::network::mesh::MeshMember;
+use crate::network::{AliasChain, PortAlias, add_port_alias, in_namespace};
 
 /// The address of the name server in each container, as in Docker.
 pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -26,9 +27,9 @@ pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The standard DNS port.
 const DNS_PORT: u16 = 53;
 
-/// The port to which the sockets are actually bound. It is above the kernel's range of ephemeral
-/// ports.
-const SOCKET_PORT: u16 = 61_053;
+/// Redirects the standard DNS port to the port of the sockets. That port is above the kernel's range
+/// of ephemeral ports.
+const ALIAS: PortAlias = PortAlias { address: DNS_ADDRESS, alias: DNS_PORT, port: 61_053 };
 
 /// Maximum number of in-flight UDP queries to upstream servers for one container. Further queries
 /// for unknown names fail immediately.
@@ -105,6 +106,7 @@ struct Resolver {
     records: Arc<RwLock<Records>>,
     view: RwLock<DnsView>,
     namespace: Arc<OwnedFd>,
+    member: Option<MeshMember>,
     /// Two semaphores that limit forwarded queries. The first is this container's reserve. The
     /// second is shared by all containers, and is used when the reserve is exhausted.
     permits: [Arc<Semaphore>; 2],
@@ -129,20 +131,25 @@ impl NameServer {
     }
 
     /// Starts answering queries at [`DNS_ADDRESS`] in a network namespace. The namespace's loopback
-    /// interface must be up.
+    /// interface must be up. `member` gets the addresses of each answer before the answer is sent.
     ///
     /// # Errors
     /// If the sockets or their firewall rules cannot be created.
     ///
     /// # Panics
     /// If this function is called outside a tokio runtime.
-    pub fn serve(&self, net_namespace: BorrowedFd<'_>, view: DnsView) -> Result<DnsListener, DnsError> {
+    pub fn serve(
+        &self,
+        net_namespace: BorrowedFd<'_>,
+        view: DnsView,
+        member: Option<MeshMember>,
+    ) -> Result<DnsListener, DnsError> {
         let namespace = Arc::new(net_namespace.try_clone_to_owned()?);
         let (udp, tcp) = in_namespace(namespace.as_fd(), || open_sockets(!view.networks.is_empty()))?;
         let (udp, tcp) = (UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?);
         let permits = [Arc::new(Semaphore::new(FORWARDED_RESERVED)), Arc::clone(&self.shared_permits)];
         let (records, view) = (Arc::clone(&self.records), RwLock::new(view));
-        let resolver = Arc::new(Resolver { records, view, namespace, permits });
+        let resolver = Arc::new(Resolver { records, view, namespace, member, permits });
         let mut tasks = JoinSet::new();
         tasks.spawn(serve_udp(Arc::clone(&resolver), Arc::new(udp)));
         tasks.spawn(serve_tcp(Arc::clone(&resolver), tcp));
@@ -167,6 +174,14 @@ impl Resolver {
         resolve(query, transport, &self.records.read(), &self.view.read().networks, rotation)
     }
 
+    /// Waits until the container can use the virtual addresses among `addresses`.
+    async fn prepare(&self, addresses: Vec<IpAddr>) {
+        if let Some(member) = self.member.as_ref().filter(|member| !member.is_prepared(&addresses)).cloned() {
+            // Ignore the error, which means that the daemon is shutting down.
+            let _ = tokio::task::spawn_blocking(move || member.prepare(&addresses)).await;
+        }
+    }
+
     fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.permits.iter().find_map(|permits| Arc::clone(permits).try_acquire_owned().ok())
     }
@@ -183,12 +198,17 @@ impl Resolver {
 /// restarts, so that clients retry. Clients must retry because such a container has no fallback
 /// name server.
 fn open_sockets(has_names: bool) -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
-    let address = SocketAddr::from((DNS_ADDRESS, SOCKET_PORT));
+    let address = SocketAddr::from((DNS_ADDRESS, ALIAS.port));
     let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
     udp.set_nonblocking(true)?;
     tcp.set_nonblocking(true)?;
-    add_port_alias(DNS_ADDRESS, DNS_PORT, SOCKET_PORT, has_names)?;
+    add_port_alias(ALIAS, if has_names { &[AliasChain::Ports] } else { &[AliasChain::Ports, AliasChain::Refusals] })?;
     Ok((udp, tcp))
+}
+
+/// Does a part of the work of [`NameServer::serve`] in advance, in the thread's network namespace.
+pub(crate) fn prepare_namespace() -> io::Result<()> {
+    add_port_alias(ALIAS, &[AliasChain::Ports])
 }
 
 /// Answers UDP queries. Send errors are ignored, because the client retries.
@@ -201,7 +221,10 @@ async fn serve_udp(resolver: Arc<Resolver>, socket: Arc<UdpSocket>) {
         };
         while forwarded.try_join_next().is_some() {}
         let answer = match resolver.resolve(&query, QueryTransport::Udp) {
-            Resolution::Answer(answer) => answer,
+            Resolution::Answer { message, addresses } => {
+                resolver.prepare(addresses).await;
+                message
+            }
             Resolution::Ignore => continue,
             Resolution::Forward if forwarded.len() >= FORWARDED_MAX => error_answer(&query, ErrorCode::ServerFailure),
             Resolution::Forward => {
@@ -243,7 +266,10 @@ async fn serve_connection(resolver: Arc<Resolver>, mut stream: TcpStream) -> io:
     loop {
         let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
         let answer = match resolver.resolve(&query, QueryTransport::Tcp) {
-            Resolution::Answer(answer) => answer,
+            Resolution::Answer { message, addresses } => {
+                resolver.prepare(addresses).await;
+                message
+            }
             Resolution::Forward => resolver.forward(&query, QueryTransport::Tcp).await,
             Resolution::Ignore => return Ok(()),
         };

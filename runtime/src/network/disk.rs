@@ -2,10 +2,14 @@
 #![expect(clippy::disallowed_methods, reason = "driver: owns the settings files")]
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+use rustix::fs::{Mode, OFlags, openat};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 use super::NetworkError;
 use super::bridge::Bridge;
@@ -35,12 +39,43 @@ const NAMESPACE_SETTINGS: [(&str, &str, &str, &str); 3] = [
 
 /// Configures the network namespace of this thread. New interfaces then ignore the routes and
 /// addresses that are announced by other machines or containers.
+///
+/// Uses a temporary mount of `proc` if possible. The machine's `/proc` caches the directories of all
+/// namespaces under the same names, so a lookup there gets slower with every container.
 pub(super) fn harden_namespace() -> Result<(), NetworkError> {
+    let proc = mount_proc().or_else(|_| File::open("/proc").map(OwnedFd::from));
+    let proc = proc.map_err(|source| NetworkError::Setting { path: "/proc".into(), source })?;
     NAMESPACE_SETTINGS.iter().try_for_each(|(family, interface, name, value)| {
-        let path = setting_path(family, interface, name);
-        let written = fs::write(&path, value);
-        ignore_missing(written.map_err(|source| NetworkError::Setting { path, source }))
+        let written = write_below(&proc, &format!("sys/net/{family}/conf/{interface}/{name}"), value);
+        ignore_missing(
+            written.map_err(|source| NetworkError::Setting { path: setting_path(family, interface, name), source }),
+        )
     })
+}
+
+/// Returns a new mount of `proc`, which has no mount point.
+fn mount_proc() -> io::Result<OwnedFd> {
+    let context = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
+}
+
+fn write_below(directory: &OwnedFd, path: &str, value: &str) -> io::Result<()> {
+    File::from(openat(directory, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?).write_all(value.as_bytes())
+}
+
+/// The directory with the IPv6 settings of the machine's interfaces. It stays open, because opening
+/// it is slow on a machine with many containers.
+#[derive(Debug, Default)]
+pub(super) struct Ipv6Settings(Option<OwnedFd>);
+
+impl Ipv6Settings {
+    /// Disables IPv6 on a new bridge port. The port would otherwise get routes, and the kernel reads
+    /// all IPv6 routes whenever an interface changes. Ignores errors, because this only saves time.
+    pub(super) fn disable(&mut self, interface: &str) {
+        self.0 = self.0.take().or_else(|| File::open("/proc/sys/net/ipv6/conf").map(OwnedFd::from).ok());
+        let _ = self.0.as_ref().map(|directory| write_below(directory, &format!("{interface}/disable_ipv6"), "1"));
+    }
 }
 
 /// Applies the settings of a bridge.

@@ -125,6 +125,8 @@ pub use address::Lease;
 pub use bridge::hardware_address;
 pub use error::NetworkError;
 pub(crate) use net::{add_port_alias, switch_on_loopback};
+pub(crate) use port_alias::{AliasChain, PortAlias};
+pub(crate) use run::create_namespace;
 pub use run::{Network, NetworkConfig};
 pub(crate) use spec::needs_gateway;
 pub use spec::{

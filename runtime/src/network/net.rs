@@ -8,6 +8,7 @@ use super::changed_links::ChangedLinks;
 use super::netlink::wire::{NLM_F_ACK, NLM_F_DUMP};
 use super::netlink::{Message, replies};
 use super::nftables::wire::{NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END, batch_boundary};
+use super::port_alias::{AliasChain, AliasFamily, PortAlias};
 use super::sys::{self, Family};
 use super::{link, veth};
 
@@ -132,16 +133,21 @@ pub(crate) fn switch_on_loopback() -> io::Result<()> {
     Socket::open(Family::Route)?.request(&link::set_link_up(veth::LOOPBACK))
 }
 
-/// Redirects packets for port `alias` to `port`. Both ports are on the loopback address `address`,
-/// in this thread's network namespace. Does nothing if the alias already exists. If `is_silent` is
-/// set, UDP clients get no "connection refused" error when nothing listens on the port.
-pub(crate) fn add_port_alias(address: std::net::Ipv4Addr, alias: u16, port: u16, is_silent: bool) -> io::Result<()> {
-    let messages: Vec<_> =
-        super::port_alias::messages(address, alias, port, is_silent).into_iter().enumerate().collect();
-    match Socket::open(Family::Netfilter)?.batch(&messages) {
-        Err((_, error)) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        _ => Ok(()),
-    }
+/// Creates the chains of a port alias in this thread's network namespace. Skips the chains that
+/// already exist.
+pub(crate) fn add_port_alias(alias: PortAlias, chains: &[AliasChain]) -> io::Result<()> {
+    let mut socket = Socket::open(Family::Netfilter)?;
+    let mut add = |chain: AliasChain, family| {
+        if socket.get(&chain.get(family), |_| Some(()))?.is_some() {
+            return Ok(());
+        }
+        let messages: Vec<_> = chain.create(family, alias).into_iter().enumerate().collect();
+        socket.batch(&messages).map_err(|(_, error)| error)
+    };
+    chains.iter().try_for_each(|chain| match add(*chain, AliasFamily::Netdev) {
+        Err(error) if is_unsupported(&error) => add(*chain, AliasFamily::Ip),
+        other => other,
+    })
 }
 
 /// Returns whether the error means that an interface, table or set does not exist. The kernel has
@@ -150,8 +156,8 @@ pub(super) fn is_missing(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT))
 }
 
-/// Returns whether the error means that the kernel does not support the nftables `bridge` family.
-/// In many distributions, this family needs a separate kernel module.
+/// Returns whether the error means that the kernel does not support an nftables family. For
+/// example, the family `bridge` needs a separate kernel module in many distributions.
 pub(super) fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT | libc::ENOENT | libc::EPROTONOSUPPORT))
 }

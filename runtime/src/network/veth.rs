@@ -8,7 +8,7 @@ use super::bridge::{FAMILY_IPV6, octets};
 use super::link::{self, Link};
 use super::netlink::wire::{
     AF_INET, AF_INET6, IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_BRPORT_MODE, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME,
-    IFLA_INET6_ADDR_GEN_MODE, IFLA_INFO_DATA, IFLA_INFO_KIND, IFLA_INFO_SLAVE_DATA, IFLA_INFO_SLAVE_KIND,
+    IFLA_INET6_ADDR_GEN_MODE, IFLA_INFO_DATA, IFLA_INFO_KIND, IFLA_INFO_SLAVE_DATA, IFLA_INFO_SLAVE_KIND, IFLA_LINK,
     IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_NET_NS_FD, IFLA_NUM_RX_QUEUES, IFLA_NUM_TX_QUEUES,
     IN6_ADDR_GEN_MODE_NONE, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, RT_TABLE_MAIN, RTA_GATEWAY, RTA_OIF, RTM_DELLINK,
     RTM_NEWLINK, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT, VETH_INFO_PEER,
@@ -75,11 +75,10 @@ pub(crate) fn create(name: &str, netns: BorrowedFd<'_>, endpoint: &Endpoint, mtu
 /// Returns the request that creates the macvlan or ipvlan interface of an endpoint in the
 /// container's namespace. `parent` is the index of the machine's interface.
 pub(crate) fn create_child(name: &str, netns: BorrowedFd<'_>, endpoint: &Endpoint, parent: u32) -> Message {
-    const PARENT: u16 = 5;
     const MODE: u16 = 1;
     let mut attributes = Attributes::new()
         .text(IFLA_IFNAME, name)
-        .u32(PARENT, parent)
+        .u32(IFLA_LINK, parent)
         .u32(IFLA_NET_NS_FD, netns.as_raw_fd().cast_unsigned());
     if let Some(mtu) = endpoint.network().mtu {
         attributes = attributes.u32(IFLA_MTU, mtu);
@@ -116,8 +115,8 @@ pub(crate) fn delete(name: &str) -> Message {
     Message::new(RTM_DELLINK, 0, &link::header(0, false), &Attributes::new().text(IFLA_IFNAME, name))
 }
 
-/// Returns the request that connects a veth host end to the bridge, brings it up, and sets its
-/// alias and `group`. If `has_ipv6` is true, the request also disables automatic IPv6 addresses.
+/// Returns the request that connects a veth host end to the bridge, and sets its alias and
+/// `group`. If `has_ipv6` is true, the request also disables automatic IPv6 addresses.
 /// With such an address, the host end would send router solicitations and multicast listener
 /// reports to all containers. Pass `false` if the interface has no IPv6 support, because the kernel
 /// would refuse the setting.
@@ -127,7 +126,7 @@ pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str, 
     let attributes = Attributes::new().bytes(IFLA_IFALIAS, alias.as_bytes());
     let attributes = attributes.u32(IFLA_GROUP, group).u32(IFLA_MASTER, bridge);
     let attributes = if has_ipv6 { attributes.nest(IFLA_AF_SPEC, &families) } else { attributes };
-    Message::new(RTM_NEWLINK, 0, &link::header(index, true), &attributes)
+    Message::new(RTM_NEWLINK, 0, &link::header(index, false), &attributes)
 }
 
 /// Returns the request that enables hairpin mode, which lets a frame leave the bridge through the

@@ -110,6 +110,14 @@ pub enum RootStep {
         /// Whether the file is read-only.
         read_only: bool,
     },
+    /// Attaches the directory of a v1 cgroup, which was opened before `pivot_root`. A new mount of
+    /// the hierarchy would be slower, because the kernel would visit all cgroups of the machine.
+    Cgroup {
+        /// Mount point.
+        at: String,
+        /// Position of the cgroup among the container's v1 cgroups.
+        position: usize,
+    },
     /// Makes a path and everything below it read-only. Does nothing if the path does not exist.
     ReadonlyPath {
         /// Path in the container.
@@ -146,6 +154,7 @@ impl fmt::Display for RootStep {
             Self::Parameter { at, value } => write!(out, "write {value} to {at}"),
             Self::Sysctl { path, value } => write!(out, "write {value:?} to /proc/sys/{path}"),
             Self::File { at, .. } => write!(out, "attach {at}"),
+            Self::Cgroup { at, .. } => write!(out, "attach {at}"),
             Self::ReadonlyPath { at } | Self::RemountReadonly { at } => write!(out, "make {at} read-only"),
             Self::Label { at, .. } => write!(out, "set the SELinux label of {at}"),
             Self::Mask { at } => write!(out, "hide {at}"),
@@ -301,24 +310,19 @@ fn cgroups(groups: &[ControlGroup], is_writable: bool) -> Vec<RootStep> {
     // The tmpfs starts as writable, so that the cgroup directories can be created. This is safe,
     // because the mount becomes read-only before the container's program starts.
     let mut steps = vec![mount("tmpfs", "/sys/fs/cgroup", "mode=755,size=64k", NO_EXEC_NO_DEV)];
-    for group in v1 {
+    for (position, group) in v1.enumerate() {
         let at = format!("/sys/fs/cgroup/{}", group.label);
         steps.extend(
             group.controllers.iter().filter(|c| **c != group.label && !c.contains('=')).map(|controller| {
                 RootStep::Link { at: format!("/sys/fs/cgroup/{controller}"), to: group.label.clone() }
             }),
         );
-        steps.push(RootStep::Mount { kind: "cgroup", at, options: v1_options(group), restrict });
+        steps.push(RootStep::Cgroup { at, position });
     }
     if !is_writable {
         steps.push(RootStep::RemountReadonly { at: "/sys/fs/cgroup" });
     }
     steps
-}
-
-fn v1_options(group: &ControlGroup) -> String {
-    let named = group.controllers.iter().any(|c| c.starts_with("name="));
-    format!("{}{}", if named { "none," } else { "" }, group.controllers.join(","))
 }
 
 #[cfg(test)]
@@ -365,7 +369,9 @@ mod tests {
     fn outer_filesystems_are_mounted_before_inner_ones() {
         let groups = [group(Version::V1, &["cpu", "cpuacct"], "cpu,cpuacct")];
         let steps = root_steps(&RootOptions { groups: &groups, ..PLAIN });
-        let at = |path: &str| position(&steps, |s| matches!(s, RootStep::Mount { at, .. } if at == path));
+        let at = |path: &str| {
+            position(&steps, |s| matches!(s, RootStep::Mount { at, .. } | RootStep::Cgroup { at, .. } if at == path))
+        };
         assert!(at("/dev") < at("/dev/pts") && at("/sys") < at("/sys/fs/cgroup"));
         assert!(at("/sys/fs/cgroup") < at("/sys/fs/cgroup/cpu,cpuacct"));
         assert!(steps.contains(&RootStep::Link { at: "/sys/fs/cgroup/cpu".to_owned(), to: "cpu,cpuacct".to_owned() }));
@@ -414,11 +420,6 @@ mod tests {
         assert!(
             steps.iter().any(|s| matches!(s, RootStep::Mount { kind: "cgroup2", at, .. } if at == "/sys/fs/cgroup"))
         );
-    }
-
-    #[test]
-    fn named_cgroup_hierarchy_is_mounted_without_controllers() {
-        assert_eq!(v1_options(&group(Version::V1, &["name=systemd"], "systemd")), "none,name=systemd");
     }
 
     #[test]

@@ -20,6 +20,7 @@ use rustix::process::{chdir, fchdir, getcwd, pivot_root};
 
 use super::mounts::{FILES, MountRestrictions};
 use super::{OverlayDirs, RootStep};
+use crate::cgroup::{ControlGroup, Version};
 use crate::security::disk::LABEL_ATTRIBUTE;
 use crate::security::selinux;
 
@@ -77,6 +78,28 @@ pub fn make_files(dir: &Path, contents: &[String], label: Option<&str>) -> io::R
     FILES.iter().zip(contents).map(make).collect()
 }
 
+/// Mounts that are created before `pivot_root`, and that [`run_step`] attaches afterwards.
+#[derive(Debug, Default)]
+pub struct DetachedMounts {
+    /// The result of [`make_files`].
+    pub files: Vec<OwnedFd>,
+    /// The result of [`open_cgroups`].
+    pub cgroups: Vec<OwnedFd>,
+}
+
+/// Returns the directory of each v1 cgroup as a mount that can be attached after `pivot_root`. All
+/// mounts must already be private.
+///
+/// # Errors
+/// If a system call fails.
+pub fn open_cgroups(groups: &[ControlGroup], is_writable: bool) -> io::Result<Vec<OwnedFd>> {
+    let open = |group: &ControlGroup| {
+        let tree = open_tree(CWD, &group.dir, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
+        attributes::restrict_to_data(tree.as_fd(), is_writable).map(|()| tree)
+    };
+    groups.iter().filter(|group| group.version == Version::V1).map(open).collect()
+}
+
 /// Mounts the overlay, makes it the root filesystem, and unmounts the old root. `label` is the
 /// SELinux label of all files.
 ///
@@ -92,11 +115,11 @@ pub fn enter_root(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> 
     Ok(chdir("/")?)
 }
 
-/// Runs one step. `files` are the files that [`make_files`] has returned.
+/// Runs one step.
 ///
 /// # Errors
 /// If a system call fails.
-pub fn run_step(step: &RootStep, files: &[OwnedFd]) -> io::Result<()> {
+pub fn run_step(step: &RootStep, detached: &DetachedMounts) -> io::Result<()> {
     match step {
         RootStep::Mount { kind, at, options, restrict } => mount_filesystem(kind, at, options, *restrict),
         RootStep::Device { at, numbers } => make_device(at, *numbers),
@@ -106,7 +129,8 @@ pub fn run_step(step: &RootStep, files: &[OwnedFd]) -> io::Result<()> {
         RootStep::Link { at, to } => Ok(symlink(to, at)?),
         RootStep::Parameter { at, value } => set_parameter(at, value),
         RootStep::Sysctl { path, value } => fs::write(Path::new("/proc/sys").join(path), value),
-        RootStep::File { at, read_only } => attach_file(at, *read_only, files),
+        RootStep::File { at, read_only } => attach_file(at, *read_only, &detached.files),
+        RootStep::Cgroup { at, position } => attach_cgroup(at, detached.cgroups.get(*position)),
         RootStep::ReadonlyPath { at } => make_readonly(at),
         RootStep::RemountReadonly { at } => Ok(mount_remount(*at, READONLY, "")?),
         RootStep::Label { at, label } => Ok(lsetxattr(*at, LABEL_ATTRIBUTE, label.as_bytes(), XattrFlags::empty())?),
@@ -170,6 +194,13 @@ fn attach_file(at: &str, read_only: bool, files: &[OwnedFd]) -> io::Result<()> {
         other => other?,
     }
     if read_only { Ok(mount_remount(at, MountFlags::BIND | MountFlags::RDONLY, "")?) } else { Ok(()) }
+}
+
+/// Creates a mount point and attaches a cgroup. The path needs no checks, because it is in a new
+/// tmpfs.
+fn attach_cgroup(at: &str, tree: Option<&OwnedFd>) -> io::Result<()> {
+    rustix::fs::mkdir(at, Mode::from_raw_mode(0o755))?;
+    Ok(move_mount(tree.ok_or(Errno::NOENT)?, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
 const READONLY: MountFlags = MountFlags::BIND

@@ -13,7 +13,7 @@ const SERVER: [u8; 4] = [10, 5, 0, 12];
 
 /// Tells `machine` the public key of the machine `other`.
 fn give_key(machine: &Machine, other: &Machine, address: fn(u8) -> IpAddr) {
-    let peer = Peer { address: address(other.number), public_key: other.mesh.public_key() };
+    let peer = Peer { address: address(other.number), public_key: other.mesh.public_key(), is_key_only: false };
     machine.mesh.set_peer(other.number.into(), Some(peer));
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, UdpSocket};
 
-use skep_runtime::network::mesh::DEFAULT_PORT;
+use skep_runtime::network::mesh::{DEFAULT_PORT, Peer};
 
 use crate::machines::{VNI, ipv4, machines, udp_socket, wait_for, wait_for_udp};
 use crate::pair;
@@ -66,4 +66,20 @@ fn genuine_vxlan_packets_are_accepted_from_any_source_port() {
     // VXLAN picks one of 512 source ports per flow and direction. Open many flows to cover them.
     let ask = |_| wait_for_udp(&udp_socket(), [10, 5, 0, 12].into(), 80, "12 sees 10.5.0.11");
     a.namespace.inside(|| (0..1500).for_each(ask));
+}
+
+#[test]
+fn peer_that_shares_no_network_cannot_send_into_an_overlay() {
+    let Some([one, two, three]) = machines(ipv4) else { return };
+    let (_a, b) = pair(&one, &two);
+    let server = b.namespace.inside(|| UdpSocket::bind("0.0.0.0:7").unwrap());
+    two.change(|mesh| mesh.set_peer(3, Some(Peer { address: ipv4(3), public_key: None, is_key_only: true })));
+    let [genuine, other] = [&one, &three].map(|machine| machine.namespace.inside(|| bind(601)));
+    let mut count = 0;
+    wait_for("ten packets of the genuine peer", || {
+        send(1, &other, ipv4(2));
+        send(0, &genuine, ipv4(2));
+        count += std::iter::from_fn(|| received(&server)).inspect(|byte| assert_eq!(*byte, 0)).count();
+        count >= 10
+    });
 }

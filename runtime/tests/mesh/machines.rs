@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns, unshare};
 use skep_runtime::network::mesh::{DEFAULT_PORT, IngressNetwork, LocalPeer, Mesh, Overlay, OverlayEndpoint, Peer};
-use skep_runtime::network::{EndpointSpec, Network, NetworkConfig, NetworkDriver, NetworkSpec, Subnet};
+use skep_runtime::network::{Endpoint, EndpointSpec, Network, NetworkConfig, NetworkDriver, NetworkSpec, Subnet};
 use skep_runtime::{ContainerId, network::hardware_address};
 use tempfile::TempDir;
 
@@ -154,7 +154,7 @@ impl Machine {
     pub(crate) fn set_peers(&self, mesh: &Mesh) {
         mesh.set_local(self.local(IngressNetwork::RESERVED));
         for (number, address) in (1..).zip(&self.addresses) {
-            mesh.set_peer(number, Some(Peer { address: *address, public_key: None }));
+            mesh.set_peer(number, Some(Peer { address: *address, public_key: None, is_key_only: false }));
         }
     }
 
@@ -217,19 +217,23 @@ impl Machine {
     fn start_on(&self, gateway: NetworkSpec, host: u8, is_encrypted: bool) -> Container {
         let (id, namespace) = (ContainerId::new(format!("c{host}")).unwrap(), Namespace::new());
         let addresses @ [IpAddr::V4(ipv4), IpAddr::V6(ipv6)] = overlay_addresses(host) else { unreachable!() };
-        let (gateway, gateway_ipv6) = self.namespace.inside(|| {
+        let endpoints = self.namespace.inside(|| {
             let network = self.set_overlay(is_encrypted);
             let overlay = EndpointSpec { network, ipv4: Some(ipv4), ipv6: Some(ipv6), ..EndpointSpec::default() };
             let gateway = EndpointSpec { network: gateway, ..EndpointSpec::default() };
             let endpoints = self.network.lease_endpoints(&id, &[overlay, gateway]).unwrap();
             self.network.attach_endpoints(&id, namespace.0.as_fd(), &endpoints).unwrap();
-            self.mesh.attach(&id, namespace.0.as_fd(), &[OVERLAY.into()]).unwrap();
-            (endpoints[1].ipv4, endpoints[1].ipv6)
+            // Ignore the error, because some tests set up the rest of the mesh later.
+            let _ = self.mesh.apply();
+            endpoints
         });
         namespace.inside(|| serve(host));
         let endpoint =
             OverlayEndpoint { addresses: addresses.into(), hardware: hardware_address(ipv4), peer: self.number.into() };
-        Container { namespace, endpoint, gateway, gateway_ipv6 }
+        let (gateway, gateway_ipv6) = (endpoints[1].ipv4, endpoints[1].ipv6);
+        let container = Container { id, namespace, endpoint, endpoints, gateway, gateway_ipv6 };
+        container.attach(&self.mesh);
+        container
     }
 }
 
@@ -241,14 +245,20 @@ pub(crate) fn announce(machines: &[&Machine], containers: &[&Container]) {
 
 /// A container with TCP and UDP servers on port 80.
 pub(crate) struct Container {
+    pub(crate) id: ContainerId,
     pub(crate) namespace: Namespace,
     pub(crate) endpoint: OverlayEndpoint,
+    endpoints: Vec<Endpoint>,
     /// The container's address on the gateway network.
     pub(crate) gateway: Ipv4Addr,
     pub(crate) gateway_ipv6: Option<Ipv6Addr>,
 }
 
 impl Container {
+    pub(crate) fn attach(&self, mesh: &Mesh) {
+        mesh.attach(&self.id, self.namespace.0.as_fd(), &self.endpoints).unwrap();
+    }
+
     pub(crate) fn backend(&self) -> SocketAddrV4 {
         SocketAddrV4::new(self.gateway, 80)
     }
@@ -307,6 +317,14 @@ pub(crate) fn ask_udp(socket: &UdpSocket, address: impl Into<IpAddr>, port: u16)
     socket.send_to(b"?", SocketAddr::new(address.into(), port)).ok()?;
     let count = socket.recv(&mut buffer).ok()?;
     Some(String::from_utf8_lossy(&buffer[..count]).trim_end().to_owned())
+}
+
+/// Waits for the next datagram.
+pub(crate) fn receive_udp(socket: &UdpSocket) -> String {
+    let mut buffer = [0; 64];
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let count = socket.recv(&mut buffer).unwrap();
+    String::from_utf8_lossy(&buffer[..count]).trim_end().to_owned()
 }
 
 /// Sends datagrams until the expected answer arrives.

@@ -11,13 +11,13 @@ mod encryption;
 mod forged;
 mod ingress;
 mod machines;
+mod virtual_addresses;
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use machines::{
-    Container, Machine, OVERLAY, announce, ask, ask_udp, echo, ipv4, ipv6, is_refused, machines, open,
-    overlay_addresses, run, udp_socket, wait_for, wait_for_udp,
+    Container, Machine, OVERLAY, announce, ask_udp, echo, ipv4, ipv6, machines, open, overlay_addresses, run,
+    udp_socket, wait_for,
 };
 use skep_runtime::network::mesh::{Balancer, MeshReport};
 
@@ -87,76 +87,6 @@ fn overlay_supports_ipv6_even_if_the_host_disables_ipv6() {
     one.namespace.run("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6");
     let (a, _b) = pair(&one, &two);
     wait_for("an answer over IPv6", || a.namespace.ask(overlay_addresses(12)[1], 80).is_ok());
-}
-
-#[test]
-fn single_machine_needs_no_vxlan_device_for_load_balancing() {
-    let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
-    let (a, _b) = pair(&alone, &alone);
-    balance(&alone, 2, &[12]);
-    assert_eq!(a.namespace.ask([10, 5, 0, 2], 80).unwrap(), "12 sees 10.5.0.11");
-    assert_eq!(alone.namespace.run("ip link show type vxlan"), "");
-    assert_eq!(alone.mesh.overlay_mtu(false), 1450);
-}
-
-#[test]
-fn connections_to_a_virtual_address_go_only_to_its_current_backends() {
-    let Some([one, two]) = machines(ipv4) else { return };
-    let (a, _b) = pair(&one, &two);
-    for (client, balancer) in overlay_addresses(11).into_iter().zip(overlay_addresses(2)) {
-        let answers = || a.namespace.inside(|| (0..40).map(|_| ask(balancer, 80).unwrap()).collect::<BTreeSet<_>>());
-        balance(&one, 2, &[11, 12]);
-        assert_eq!(answers(), [format!("11 sees {client}"), format!("12 sees {client}")].into());
-        balance(&one, 2, &[12]);
-        assert_eq!(answers(), [format!("12 sees {client}")].into());
-        let (_, stream) = a.namespace.inside(|| open(balancer, 80)).unwrap();
-        balance(&one, 2, &[]);
-        assert!(is_refused(a.namespace.ask(balancer, 80)));
-        echo(&stream);
-    }
-    assert_eq!(examine(&one).repairs, []);
-}
-
-#[test]
-fn all_client_containers_eventually_use_the_new_backend() {
-    let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
-    let containers: Vec<Container> = (11..=30).map(|host| alone.start(host)).collect();
-    balance(&alone, 2, &[]);
-    balance(&alone, 2, &[11, 13]);
-    balance(&alone, 2, &[12]);
-    for container in &containers {
-        let answer = || container.namespace.ask([10, 5, 0, 2], 80);
-        wait_for("the last backend", || answer().is_ok_and(|text| text.starts_with("12 sees")));
-    }
-    assert_eq!(examine(&alone).repairs, []);
-}
-
-#[test]
-fn connections_survive_when_the_load_balancer_table_grows() {
-    let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
-    let (a, _b) = pair(&alone, &alone);
-    balance(&alone, 2, &[12]);
-    let (_, stream) = a.namespace.inside(|| open([10, 5, 0, 2], 80)).unwrap();
-    // The nftables sets initially hold 96 elements, so 200 more addresses force them to grow.
-    (20..220).for_each(|host| balance(&alone, host, &[12]));
-    echo(&stream);
-    for host in [2, 20, 219] {
-        assert_eq!(a.namespace.ask([10, 5, 0, host], 80).unwrap(), "12 sees 10.5.0.11");
-    }
-    assert_eq!(examine(&alone).repairs, []);
-}
-
-#[test]
-fn udp_packets_do_not_go_to_a_removed_backend() {
-    let Some([one, two]) = machines(ipv4) else { return };
-    let (a, _b) = pair(&one, &two);
-    let socket = a.namespace.inside(udp_socket);
-    for (client, balancer) in overlay_addresses(11).into_iter().zip(overlay_addresses(2)) {
-        for backend in [12, 11] {
-            balance(&one, 2, &[backend]);
-            wait_for_udp(&socket, balancer, 80, &format!("{backend} sees {client}"));
-        }
-    }
 }
 
 #[test]

@@ -199,7 +199,6 @@ pub(crate) async fn info(membership: &Membership, runtime: &Runtime) -> pb::Info
     let description = membership.description().await.unwrap_or_default();
     let containers = runtime.list();
     let running = containers.iter().filter(|info| info.status == ContainerStatus::Running).count();
-    let kernel = nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned());
     let reply = pb::InfoReply {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         hostname: config.hostname.clone(),
@@ -207,7 +206,7 @@ pub(crate) async fn info(membership: &Membership, runtime: &Runtime) -> pb::Info
         data_dir: config.data_dir.display().to_string(),
         resources: Some(description.resources.into()),
         platform: pb::NodeDescription::from(&description).platform,
-        kernel: kernel.unwrap_or_default(),
+        kernel: skep_runtime::kernel::release(),
         operating_system: operating_system(),
         containers_running: count(running),
         containers_stopped: count(containers.len() - running),

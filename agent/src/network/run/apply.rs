@@ -61,6 +61,8 @@ pub(super) struct WantedTraffic {
 #[derive(Debug, Default)]
 struct AppliedTraffic {
     settings: GivenSettings,
+    /// Whether the mesh was told that its desired state is complete.
+    has_run: bool,
     /// The last failure. It is kept so that the same failure is logged only once.
     failure: Option<String>,
 }
@@ -129,7 +131,7 @@ impl NodeNetworks {
 
     /// Passes all changes to the runtime. If the runtime fails to create a network, schedules a
     /// retry. Routing mesh errors are retried by the mesh itself. This function blocks.
-    fn apply_or_retry(&self) {
+    pub(super) fn apply_or_retry(&self) {
         if self.0.apply() || std::mem::replace(&mut self.0.wanted.lock().is_retry_scheduled, true) {
             return;
         }
@@ -201,6 +203,10 @@ impl SharedNetworks {
         let WantedTraffic { view, local, .. } = &mut *wanted;
         let settings = applied.settings.catch_up(view, local);
         drop(wanted);
+        // Each new task calls this function, but usually an earlier call has applied its changes.
+        if std::mem::replace(&mut applied.has_run, true) && settings.is_empty() && applied.failure.is_none() {
+            return true;
+        }
         let mut failures = Vec::new();
         for setting in settings {
             let network: Option<ObjectId> = match &setting {

@@ -68,6 +68,7 @@ impl NodeNetworks {
         let is_changed = *known != ports;
         *known = ports;
         wanted.view.changed.ports.extend(is_changed.then_some(service));
+        wanted.view.changed.has_host_ports |= is_changed;
         Some(is_changed)
     }
 }

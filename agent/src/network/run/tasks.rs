@@ -83,10 +83,10 @@ impl NodeNetworks {
             }
             return Ok(());
         }
-        self.apply().await;
-        let (key, checked) = ((order.template.service, order.task), ingress.clone());
+        let (this, key, checked) = (self.clone(), (order.template.service, order.task), ingress.clone());
         let networks: Vec<ObjectId> = overlays(networks).collect();
         let endpoints = self.blocking(move |shared| {
+            this.apply_or_retry();
             checked.iter().try_for_each(|port| shared.check_port(port))?;
             networks.into_iter().map(|network| shared.endpoint(network, key)).collect::<Result<Vec<_>, _>>()
         });
@@ -182,6 +182,7 @@ impl NodeNetworks {
         }
         let has_ports = wanted.view.ports.contains_key(&service);
         wanted.view.changed.ports.extend(has_ports.then_some(service));
+        wanted.view.changed.has_host_ports |= had_host_ports || has_host_ports;
         has_ports || had_host_ports || has_host_ports
     }
 
@@ -253,7 +254,7 @@ impl SharedNetworks {
 /// or link-local address always go through the relay.
 fn has_ipv6_clients(port: &PortConfig) -> bool {
     let is_routed = |address| matches!(address, IpAddr::V6(it) if !it.is_loopback() && !it.is_unicast_link_local());
-    port.protocol != Protocol::Sctp && port.bind_address.is_none_or(is_routed)
+    port.bind_address.is_none_or(is_routed)
 }
 
 /// Reads the target of each ingress port from the label of a container.

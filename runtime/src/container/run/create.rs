@@ -22,11 +22,15 @@ use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
 use crate::container::{ContainerId, ContainerSpec, NamespaceMode, PublishedPort, RuntimeError, command, signal};
 use crate::image::Image;
 use crate::logs::net::check_receiver;
-use crate::network::{DEFAULT_NETWORK, Lease, Network};
+use crate::network::{DEFAULT_NETWORK, Lease};
 use crate::rootfs::{OverlayDirs, targets};
 use crate::shim::options::ShimOptions;
 use crate::shim::protocol::{ProcessId, ShimConfig, ShimReply, ShimState, WatchdogConfig, file};
 use crate::watchdog::{self, Watchdog};
+
+/// Names of the writable layer, and of the working directory of overlayfs.
+const UPPER: &str = "upper";
+const WORK: &str = "work";
 
 /// A container that is being created.
 struct ContainerBuilder<'a> {
@@ -79,7 +83,7 @@ impl ContainerBuilder<'_> {
         // later. Until then, other processes in a shared pid namespace could read the machine's
         // `/proc/net` through the init process.
         let network = network.filter(|_| record.spec.namespaces.pid == NamespaceMode::Own);
-        let netns = network.and_then(Network::take_spare_namespace);
+        let netns = network.and_then(|_| self.runtime.spares.take_namespace());
         let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, netns.as_ref());
         spawned.map_err(|source| self.spawn_failed(source))?;
         drop(shim_end);
@@ -118,8 +122,8 @@ impl ContainerBuilder<'_> {
                 layers: iter::once(host_setup::base_layer(&self.runtime.config.data_dir))
                     .chain(image.layers.iter().cloned())
                     .collect(),
-                upper: self.dirs.files().join("upper"),
-                work: self.dirs.files().join("work"),
+                upper: self.dirs.files().join(UPPER),
+                work: self.dirs.files().join(WORK),
                 is_durable: self.dirs.home.is_some(),
                 target: self.dirs.run.clone(),
             },
@@ -195,7 +199,7 @@ impl ContainerBuilder<'_> {
         self.runtime.restrict_devices(&self.groups, device_access)?;
         let text = serde_json::to_vec(shim_config).expect("a shim configuration can be written as JSON");
         connection.send_config(&text).map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })?;
-        self.make_data_dirs(shim_config)?;
+        self.make_data_dirs()?;
         if let Some(labels) = &record.confinement.selinux {
             confinement::label_files(&record.spec, &shim_config.overlay, labels)?;
         }
@@ -209,23 +213,17 @@ impl ContainerBuilder<'_> {
         self.finish()
     }
 
-    fn make_data_dirs(&self, shim_config: &ShimConfig) -> Result<(), RuntimeError> {
+    fn make_data_dirs(&self) -> Result<(), RuntimeError> {
         let ContainerDirs { data, home, .. } = &self.dirs;
-        let OverlayDirs { upper, work, .. } = &shim_config.overlay;
         match home {
-            None => fs::create_dir(data).map_err(file_error("create", data))?,
+            None if self.runtime.spares.take_directory(&self.runtime.config.data_dir, data) => Ok(()),
+            None => make_data_dir(data),
             // If the `work` directory exists, an earlier container has used this writable layer.
             // Keep the permissions of the root directory, because that container may have changed
             // them.
-            Some(_) if work.exists() => return Ok(()),
-            Some(home) => fs::create_dir_all(home).map_err(file_error("create", home))?,
+            Some(home) if home.join(WORK).exists() => Ok(()),
+            Some(home) => fs::create_dir_all(home).map_err(file_error("create", home)).and_then(|()| make_layer(home)),
         }
-        fs::create_dir_all(upper).map_err(file_error("create", upper))?;
-        // The container's root directory inherits the mode of this directory. So the mode must not
-        // depend on the daemon's umask.
-        let open = fs::Permissions::from_mode(0o755);
-        fs::set_permissions(upper, open).map_err(file_error("set the mode of", upper))?;
-        fs::create_dir(work).map_err(file_error("create", work))
     }
 
     fn spawn_failed(&self, source: io::Error) -> RuntimeError {
@@ -292,6 +290,22 @@ impl ContainerBuilder<'_> {
             removal: tokio::sync::Mutex::new(()),
         })
     }
+}
+
+/// Creates a data directory with an empty writable layer.
+pub(super) fn make_data_dir(dir: &Path) -> Result<(), RuntimeError> {
+    fs::create_dir(dir).map_err(file_error("create", dir))?;
+    make_layer(dir)
+}
+
+fn make_layer(dir: &Path) -> Result<(), RuntimeError> {
+    let (upper, work) = (&dir.join(UPPER), &dir.join(WORK));
+    fs::create_dir_all(upper).map_err(file_error("create", upper))?;
+    // The container's root directory inherits the mode of this directory. So the mode must not
+    // depend on the daemon's umask.
+    let open = fs::Permissions::from_mode(0o755);
+    fs::set_permissions(upper, open).map_err(file_error("set the mode of", upper))?;
+    fs::create_dir(work).map_err(file_error("create", work))
 }
 
 /// Stores the published ports in a file if some port numbers were assigned automatically. A

@@ -302,13 +302,14 @@ fn start_network_services(
     netns: BorrowedFd<'_>,
     connections: &Connections,
 ) -> Result<(), RuntimeError> {
-    if connections.needs_listener() {
-        let served = runtime.container_names.serve(id, netns, spec, &connections.endpoints);
-        served.map_err(|source| RuntimeError::NameServer { id: id.clone(), source })?;
+    let mesh = runtime.backend.mesh();
+    // Attach to the mesh first, because the name server's answers need its virtual addresses.
+    mesh.map_or(Ok(()), |mesh| mesh.attach(id, netns, &connections.endpoints))?;
+    if !connections.needs_listener() {
+        return Ok(());
     }
-    let networks = connections.endpoints.iter().map(Endpoint::network);
-    let overlays: Vec<_> = networks.filter(|n| n.driver == NetworkDriver::Overlay).map(|n| n.id.clone()).collect();
-    Ok(runtime.backend.mesh().map_or(Ok(()), |mesh| mesh.attach(id, netns, &overlays))?)
+    let served = runtime.container_names.serve((id, spec), netns, &connections.endpoints, mesh);
+    served.map_err(|source| RuntimeError::NameServer { id: id.clone(), source })
 }
 
 /// Stops the services that [`start_network_services`] has started, and removes the DNS names of the container.

@@ -266,7 +266,7 @@ fn filter(spec: &ContainerSpec, capabilities: CapabilitySet) -> Result<FilterCho
         SeccompProfile::Default if !spec.privileged => FilterChoice::Default,
         SeccompProfile::Default | SeccompProfile::Unconfined => FilterChoice::Unconfined,
         SeccompProfile::Custom(text) => {
-            let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+            let kernel = crate::kernel::release();
             let program = profile::compile(text, capabilities, &kernel);
             FilterChoice::Custom(program.map_err(|e| OptionError::Seccomp { reason: e.to_string() })?)
         }

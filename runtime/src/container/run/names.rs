@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use crate::container::{ContainerId, ContainerSpec};
 use crate::dns::{DnsError, DnsListener, DnsNetwork, DnsView, NameRecord, NameServer, Upstreams};
 use crate::network::Endpoint;
+use crate::network::mesh::Mesh;
 
 /// The DNS names of this node's containers.
 #[derive(Default)]
@@ -51,17 +52,17 @@ impl ContainerNames {
     /// networks of `endpoints`.
     pub(crate) fn serve(
         &self,
-        id: &ContainerId,
+        (id, spec): (&ContainerId, &ContainerSpec),
         netns: BorrowedFd<'_>,
-        spec: &ContainerSpec,
         endpoints: &[Endpoint],
+        mesh: Option<&Mesh>,
     ) -> Result<(), DnsError> {
         let view = view(id, spec, endpoints);
         if let Some(listener) = self.listeners.lock().get(id) {
             listener.set_view(view);
             return Ok(());
         }
-        let listener = self.server.serve(netns, view)?;
+        let listener = self.server.serve(netns, view, mesh.map(|mesh| mesh.member(id)))?;
         self.listeners.lock().insert(id.clone(), listener);
         Ok(())
     }

@@ -17,6 +17,7 @@ use super::backend::Backend;
 use super::fork_server::ForkServer;
 use super::names::ContainerNames;
 use super::registry::{Container, ContainerRegistry};
+use super::spares::{Spares, spares_dir};
 use super::{adopt, backend, create, end, host_setup, log_stream, sys};
 use crate::cgroup::{self, DeviceProgram, Hierarchy, Version};
 use crate::container::{
@@ -52,6 +53,7 @@ pub struct Runtime {
     pub(super) security: SecurityModules,
     /// Starts shims.
     pub(crate) fork_server: ForkServer,
+    pub(crate) spares: Spares,
     /// Counter that generates unique names for directories in the trash.
     pub(crate) discarded: AtomicU64,
     /// Removes the directories in the trash.
@@ -100,6 +102,8 @@ impl Runtime {
         let remover = BackgroundRemover::start();
         // Remove the files that the previous daemon left in the trash.
         remover.empty(&trash).map_err(create::file_error("list", &trash))?;
+        // Ignore the error, because the directory exists only if that daemon has created containers.
+        let _ = remover.empty(&spares_dir(&config.data_dir));
         let runtime = Arc::new(Self {
             config,
             backend,
@@ -110,6 +114,7 @@ impl Runtime {
             device_program: OnceLock::new(),
             security: SecurityModules::detect(Path::new("/")),
             fork_server,
+            spares: Spares::default(),
             discarded: AtomicU64::new(0),
             remover,
             warned_no_dns: AtomicBool::new(false),

@@ -43,7 +43,7 @@ async fn next_datagram(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
 fn serve(namespace: &File, upstreams: Upstreams) -> DnsListener {
     let server = NameServer::new();
     server.set_records("front", "a", vec![record("web", &["10.0.0.2"])]);
-    server.serve(namespace.as_fd(), DnsView { networks: vec![network("front")], upstreams }).unwrap()
+    server.serve(namespace.as_fd(), DnsView { networks: vec![network("front")], upstreams }, None).unwrap()
 }
 
 #[tokio::test]
@@ -89,7 +89,7 @@ async fn dns_server_tolerates_faulty_upstream_servers() {
 async fn flood_of_queries_from_one_container_does_not_block_other_containers() {
     let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
     let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
-    let [flooder, other] = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());
+    let [flooder, other] = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone(), None).unwrap());
     let take_all = |it: &DnsListener| std::iter::from_fn(|| it.resolver.take_permit()).collect::<Vec<_>>();
     let (flood, reserve) = (take_all(&flooder), take_all(&other));
     assert_eq!((flood.len(), reserve.len()), (FORWARDED_RESERVED + FORWARDED_SHARED_MAX, FORWARDED_RESERVED));
@@ -107,7 +107,7 @@ async fn dns_query_to_a_stopped_daemon_is_dropped_or_refused_as_configured() {
     for (has_names, expected) in [(true, None), (false, Some(io::ErrorKind::ConnectionRefused))] {
         let namespace = new_namespace();
         // Add the firewall rules without opening the sockets, to simulate a stopped daemon.
-        in_namespace(namespace.as_fd(), || add_port_alias(DNS_ADDRESS, DNS_PORT, SOCKET_PORT, has_names)).unwrap();
+        in_namespace(namespace.as_fd(), || open_sockets(has_names).map(drop)).unwrap();
         let client = in_namespace(namespace.as_fd(), || std::net::UdpSocket::bind("0.0.0.0:0")).unwrap();
         client.connect(SERVER).unwrap();
         client.send(&query("web", TYPE::A)).unwrap();
@@ -123,7 +123,7 @@ async fn dns_query_to_a_stopped_daemon_is_dropped_or_refused_as_configured() {
 async fn bad_upstream_server_does_not_affect_other_containers() {
     let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
     let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
-    let _listeners = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());
+    let _listeners = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone(), None).unwrap());
     let [silent, working] = namespaces.each_ref().map(|it| udp_socket(it, "127.0.0.3:53"));
     let [waiting, other] = namespaces.each_ref().map(|it| udp_socket(it, "0.0.0.0:0"));
 

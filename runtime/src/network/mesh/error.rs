@@ -62,11 +62,19 @@ pub enum MeshError {
         #[source]
         source: io::Error,
     },
-    /// The virtual addresses of a container cannot be set up.
-    #[error("set up the virtual addresses of the container: {problem}")]
+    /// The network namespace of a container cannot be kept open.
+    #[error("open the network namespace of the container")]
     Attach {
-        /// A sentence that describes the problem.
-        problem: String,
+        /// The kernel's error.
+        #[source]
+        source: io::Error,
+    },
+    /// The mesh cannot notice when a container uses a virtual address without a DNS query.
+    #[error("open a packet socket, so containers can reach virtual addresses only by name")]
+    PacketSocket {
+        /// The kernel's error.
+        #[source]
+        source: io::Error,
     },
     /// Test packets cannot be sent.
     #[error("send test packets to the other machines")]

@@ -4,7 +4,7 @@
 //! same backend. When a backend is removed, its flows must be deleted, or the clients would keep
 //! sending to that backend. *Source:* `linux/netfilter/nfnetlink_conntrack.h`.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::model::address_from;
 use crate::network::netlink::wire::NLA_F_NESTED;
@@ -55,19 +55,38 @@ pub(super) fn parse_count(body: &[u8]) -> Option<u32> {
 /// If the connection in `body` is a stale UDP flow, returns the request that deletes the
 /// connection.
 pub(super) fn delete_if(body: &[u8], is_stale: impl Fn(Flow) -> bool) -> Option<Message> {
-    let (head, list) = body.split_at_checked(4)?;
-    let original = attribute(list, CTA_TUPLE_ORIG)?;
-    let flow = Flow { called: side(original, DESTINATION)?, reached: side(attribute(list, CTA_TUPLE_REPLY)?, SOURCE)? };
-    is_stale(flow).then(|| {
-        let tuple = Attributes::new().bytes(CTA_TUPLE_ORIG | NLA_F_NESTED, original);
-        let zoned = attribute(list, CTA_ZONE).into_iter().fold(tuple, |tuple, zone| tuple.bytes(CTA_ZONE, zone));
-        Message::new(IPCTNL_MSG_CT_DELETE, 0, &[head[0], 0, 0, 0], &zoned)
-    })
+    let (original, reply) = tuples(body)?;
+    is_stale(Flow { called: side(original, DESTINATION)?, reached: side(reply, SOURCE)? }).then(|| delete(body))?
 }
 
-fn side(tuple: &[u8], [ipv4, ipv6, port]: [u16; 3]) -> Option<SocketAddr> {
-    let (addresses, ports) = (attribute(tuple, CTA_TUPLE_IP)?, attribute(tuple, CTA_TUPLE_PROTO)?);
+/// If the connection in `body` goes to `address` without address translation, returns the request
+/// that deletes the connection. The connection can have any protocol.
+pub(super) fn delete_if_untranslated(body: &[u8], address: IpAddr) -> Option<Message> {
+    let (original, reply) = tuples(body)?;
+    (side_address(original, DESTINATION)? == address && side_address(reply, SOURCE)? == address)
+        .then(|| delete(body))?
+}
+
+/// Returns the addresses and ports of a connection, for the original and for the reply direction.
+fn tuples(body: &[u8]) -> Option<(&[u8], &[u8])> {
+    let list = body.get(4..)?;
+    attribute(list, CTA_TUPLE_ORIG).zip(attribute(list, CTA_TUPLE_REPLY))
+}
+
+fn delete(body: &[u8]) -> Option<Message> {
+    let (head, list) = body.split_at_checked(4)?;
+    let tuple = Attributes::new().bytes(CTA_TUPLE_ORIG | NLA_F_NESTED, attribute(list, CTA_TUPLE_ORIG)?);
+    let zoned = attribute(list, CTA_ZONE).into_iter().fold(tuple, |tuple, zone| tuple.bytes(CTA_ZONE, zone));
+    Some(Message::new(IPCTNL_MSG_CT_DELETE, 0, &[head[0], 0, 0, 0], &zoned))
+}
+
+fn side(tuple: &[u8], kinds: [u16; 3]) -> Option<SocketAddr> {
+    let ports = attribute(tuple, CTA_TUPLE_PROTO)?;
     attribute(ports, CTA_PROTO_NUM).filter(|protocol| *protocol == [UDP])?;
-    let address = address_from(attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?)?;
-    Some(SocketAddr::new(address, u16::from_be_bytes(*attribute(ports, port)?.first_chunk()?)))
+    Some(SocketAddr::new(side_address(tuple, kinds)?, u16::from_be_bytes(*attribute(ports, kinds[2])?.first_chunk()?)))
+}
+
+fn side_address(tuple: &[u8], [ipv4, ipv6, _]: [u16; 3]) -> Option<IpAddr> {
+    let addresses = attribute(tuple, CTA_TUPLE_IP)?;
+    address_from(attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?)
 }

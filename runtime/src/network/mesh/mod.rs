@@ -13,10 +13,14 @@
 //! **Virtual addresses** are implemented by NAT rules in the network namespace of each client
 //! container (`tables/balancer.rs`). So the server sees the client's real address, and the bridge
 //! sees no virtual addresses. If the rules were in the machine's namespace, they would need source
-//! NAT, because replies go directly over the bridge and would bypass the rules. Per-container rules
-//! have a drawback: when an address changes, each local container needs one small nftables batch.
-//! If there are many containers, the mesh's background thread sends these batches, so no caller
-//! waits for them.
+//! NAT, because replies go directly over the bridge and would bypass the rules.
+//!
+//! **A container gets only the virtual addresses that it uses** (`subscriptions.rs`). So a new
+//! service costs nothing for the other containers. The name server adds an address before it
+//! answers a query for it ([`MeshMember`]). If a program uses an address without a query, the mesh
+//! sees the ARP request, adds the address, and sends the first packets again (`run/first_use.rs`).
+//! When an address changes, each subscribed container needs one small nftables batch. If there are
+//! many such containers, the mesh's background thread sends the batches.
 //!
 //! **Ingress** (`tables/ingress.rs`). When a connection arrives, a peer with local backends chooses
 //! one of these backends. A peer without local backends forwards the connection over the ingress
@@ -56,7 +60,8 @@
 //! On older kernels, the thread checks a table whenever the kernel's change counter has increased.
 //!
 //! **Restart.** The objects in the kernel keep working without this process. Only the relay for
-//! IPv6 clients and the user-space tunnel (`run/user_tunnel.rs`) stop. A new process changes
+//! IPv6 clients and the user-space tunnel (`run/user_tunnel.rs`) stop, and containers get no
+//! further virtual addresses. A new process changes
 //! nothing until [`Mesh::set_complete`]. Then it replaces each table atomically, keeps the devices
 //! and entries that are correct, and removes the others.
 //!
@@ -68,9 +73,11 @@ mod entry;
 mod error;
 mod flows;
 mod model;
+mod packet;
 mod report;
 mod routing;
 mod run;
+mod subscriptions;
 mod sys;
 mod tables;
 mod wireguard;
@@ -81,4 +88,4 @@ pub use model::{
     Peer,
 };
 pub use report::{MeshPart, MeshRepair, MeshReport, PeerPath};
-pub use run::Mesh;
+pub use run::{Mesh, MeshMember};

@@ -108,6 +108,8 @@ pub struct Peer {
     pub address: IpAddr,
     /// The peer's public key. Without a key, the peer is unreachable on encrypted overlays.
     pub public_key: Option<[u8; 32]>,
+    /// Whether only the encrypted tunnel needs this peer. Its unencrypted packets are dropped.
+    pub is_key_only: bool,
 }
 
 /// A virtual network that spans several peers.
@@ -134,6 +136,15 @@ pub struct OverlayEndpoint {
     pub hardware: [u8; 6],
     /// Number of the peer on which the container runs.
     pub peer: u16,
+}
+
+/// The interface of a local container on an overlay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct OverlayInterface {
+    pub(super) network_id: String,
+    /// Name of the interface in the container.
+    pub(super) name: String,
+    pub(super) hardware: MacAddress,
 }
 
 /// A virtual address, which distributes new connections over its backends.

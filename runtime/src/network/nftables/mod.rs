@@ -12,7 +12,8 @@
 //!   map ports         { tcp . 8080 : goto tcp-8080 }
 //!   map address_ports { 127.0.0.1 . tcp . 8081 : goto tcp-127.0.0.1-8081 }
 //!   chain guard (hook prerouting, priority raw) {
-//!     drop packets from skep0 to 127.0.0.0/8
+//!     accept packets from interfaces that do not belong to Skep
+//!     drop packets to 127.0.0.0/8
 //!     accept packets from skep0 whose source is the address of a container
 //!     drop packets from skep0 if a reply would not return to skep0
 //!   }
@@ -32,7 +33,9 @@
 //!     drop all other packets
 //!   }
 //!   chain forward (hook forward, priority filter) {
-//!     for packets from an internal or overlay network, jump to from-BRIDGE, which only drops
+//!     for packets from or to an internal network, jump as in the rules below
+//!     accept the later packets of connections to published ports
+//!     for packets from an overlay network, jump to from-BRIDGE, which only drops
 //!     for packets to a bridge, jump to to-BRIDGE
 //!     accept packets within another bridge
 //!     drop packets between other interfaces, unless the machine is a router

@@ -48,8 +48,8 @@ const THIRD_WORD: u32 = 10;
 /// Number of the register for verdicts.
 const VERDICT: u32 = 0;
 /// Numbers of the comparison operators.
-pub(super) const EQUAL: u32 = 0;
-pub(super) const DIFFERENT: u32 = 1;
+pub(crate) const EQUAL: u32 = 0;
+pub(crate) const DIFFERENT: u32 = 1;
 /// Bits that describe a connection. `STATUS_DNAT` means that the destination was rewritten.
 /// `STATE_KNOWN` means that the connection is established, or related to an established connection.
 const STATUS_DNAT: u32 = 0x20;
@@ -62,9 +62,11 @@ const STATE_KNOWN: u32 = 0x6;
 /// variant or field is renamed, all daemons replace their rules after the upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// Drops packets from containers to 127.0.0.0/8. Otherwise, the `route_localnet` setting would
-    /// let containers reach services that are meant only for programs on this machine.
-    GuardLoopback { bridge: String },
+    /// Accepts packets that arrive on an interface that does not belong to Skep.
+    AcceptForeign,
+    /// Drops packets to 127.0.0.0/8. Otherwise, the `route_localnet` setting would let containers
+    /// reach services that are meant only for programs on this machine.
+    GuardLoopback,
     /// Drops a container's packet if its source address is spoofed, which means that the route to
     /// this address does not use the bridge. Examples are this machine's addresses, loopback
     /// addresses and addresses of other networks.
@@ -102,6 +104,9 @@ pub(crate) enum Rule {
     /// Accepts the packets of connections that were made to a published port. Such connections keep
     /// working after the port is unpublished.
     AcceptPublished { bridge: String },
+    /// Accepts the later packets of a connection whose destination was rewritten. So the packets of
+    /// published ports skip the rules of all bridges.
+    AcceptTranslated,
     /// Accepts replies to containers.
     AcceptKnown { bridge: String },
     /// Drops packets to containers, unless an earlier rule has accepted them. As a result, another
@@ -144,7 +149,10 @@ impl Rule {
     /// backend map, and `set` is the id of that map.
     pub(crate) fn expressions(&self, map: &str, set: u32) -> Attributes {
         let program = match self {
-            Self::GuardLoopback { bridge } => drop_packet(from(bridge).address(DESTINATION, LOOPBACK)),
+            Self::AcceptForeign => {
+                accept(Expressions::new().meta(META_IIFGROUP).compare(DIFFERENT, &GROUP.to_ne_bytes()))
+            }
+            Self::GuardLoopback => drop_packet(Expressions::new().address(DESTINATION, LOOPBACK)),
             Self::GuardSource { bridge } => drop_packet(has_forged_source(bridge)),
             Self::AcceptSubnet { bridge, address } => {
                 let inside = from(bridge).address(SOURCE, *address).payload(REGISTER, 1, SOURCE, 4);
@@ -164,6 +172,9 @@ impl Rule {
             Self::AcceptFrom { bridge } => accept(from(bridge)),
             Self::AcceptTo { bridge } => accept(to(bridge)),
             Self::AcceptPublished { bridge } => accept(connection(to(bridge), CT_STATUS, STATUS_DNAT)),
+            Self::AcceptTranslated => {
+                accept(connection(connection(Expressions::new(), CT_STATUS, STATUS_DNAT), CT_STATE, STATE_KNOWN))
+            }
             Self::AcceptKnown { bridge } => accept(connection(to(bridge), CT_STATE, STATE_KNOWN)),
             Self::DropTo { bridge } => drop_packet(to(bridge)),
             Self::AcceptWithin { bridge } => accept(interface(to(bridge), META_IIFNAME, EQUAL, bridge)),

@@ -73,18 +73,16 @@ pub(crate) fn ipv6(bridges: &[Bridge], foreign_bridges: Option<&BTreeSet<String>
 /// it. Then the `to-` chain of the destination bridge accepts or drops it.
 fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
     let mut chains = BTreeMap::new();
-    let (mut guard, mut input, mut masquerade) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut leaving, mut arriving) = (Vec::new(), Vec::new());
+    let (mut input, mut masquerade) = (Vec::new(), Vec::new());
+    // The jumps for internal networks come first, so that no other rule accepts their packets.
+    // Overlays need no such care, because their packets belong to no tracked connection.
+    let (mut internal, mut others) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
     for bridge in bridges {
         let name = || bridge.name.clone();
-        let subnet = bridge.addresses().find(|address| address.addr().is_ipv6() == is_ipv6);
+        let [leaving, arriving] = if bridge.is_closed && !bridge.is_overlay { &mut internal } else { &mut others };
         if bridge.is_overlay {
-            guard.push(Rule::AcceptUntracked { bridge: name() });
             input.push(Rule::DropFrom { bridge: name() });
-        } else if let Some(subnet) = subnet {
-            guard.extend((!is_ipv6).then(|| Rule::GuardLoopback { bridge: name() }));
-            guard.extend((!is_ipv6).then(|| Rule::AcceptSubnet { bridge: name(), address: subnet }));
-            guard.push(Rule::GuardSource { bridge: name() });
+        } else if let Some(subnet) = subnet(bridge, is_ipv6) {
             masquerade.extend(masquerade_rules(bridge, subnet.trunc()));
         }
         if bridge.is_closed {
@@ -96,19 +94,38 @@ fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffi
         arriving.push(Rule::JumpTo { bridge: name(), chain: chain.clone() });
         chains.insert(chain, Chain { hook: None, rules: arrival_rules(bridge) });
     }
-    let mut forward = [leaving, arriving].concat();
+    let mut forward = [internal.concat(), vec![Rule::AcceptTranslated], others.concat()].concat();
     if let Some(ForeignTraffic { before, bridges }) = foreign {
         forward.extend(bridges.iter().map(|name| Rule::AcceptWithin { bridge: name.clone() }));
         forward.extend(before.iter().map(|name| Rule::AcceptFrom { bridge: name.clone() }));
         forward.push(Rule::DropForeign);
     }
     chains.extend([
-        hooked("guard", "filter", (NF_INET_PRE_ROUTING, RAW), guard),
+        hooked("guard", "filter", (NF_INET_PRE_ROUTING, RAW), guard_rules(bridges, is_ipv6)),
         hooked("postrouting", "nat", (NF_INET_POST_ROUTING, SRCNAT), masquerade),
         hooked("forward", "filter", (NF_INET_FORWARD, FILTER), forward),
     ]);
     chains.extend((!input.is_empty()).then(|| hooked("input", "filter", (INPUT, FILTER), input)));
     chains
+}
+
+fn subnet(bridge: &Bridge, is_ipv6: bool) -> Option<IpNet> {
+    bridge.addresses().find(|address| address.addr().is_ipv6() == is_ipv6)
+}
+
+/// Returns the rules that check the addresses in the packets of containers. Every packet of the
+/// machine passes these rules, so the rules for common packets come first.
+fn guard_rules(bridges: &[Bridge], is_ipv6: bool) -> Vec<Rule> {
+    let (overlays, local): (Vec<&Bridge>, _) = bridges.iter().partition(|bridge| bridge.is_overlay);
+    let local = || local.iter().filter_map(|bridge| Some((bridge.name.clone(), subnet(bridge, is_ipv6)?)));
+    let mut rules = vec![Rule::AcceptForeign];
+    if !is_ipv6 {
+        rules.push(Rule::GuardLoopback);
+        rules.extend(local().map(|(bridge, address)| Rule::AcceptSubnet { bridge, address }));
+    }
+    rules.extend(local().map(|(bridge, _)| Rule::GuardSource { bridge }));
+    rules.extend(overlays.iter().map(|bridge| Rule::AcceptUntracked { bridge: bridge.name.clone() }));
+    rules
 }
 
 /// Returns the rules for packets that the machine forwards to a bridge.

@@ -122,7 +122,7 @@ impl FastPath {
         wanted.into_values().for_each(|port| self.add(port));
     }
 
-    /// Moves the ports that are due to the fast path. Returns the indexes of these ports.
+    /// Moves the ports that are due to the fast path. Returns the indexes of their bridges.
     pub(super) fn advance(&mut self) -> BTreeSet<u32> {
         if self.programs.is_none() && !self.due.is_empty() {
             match Programs::load(self.ports.values()) {
@@ -134,7 +134,7 @@ impl FastPath {
         for _ in 0..PORTS_AT_ONCE {
             let Some(&port) = self.due.pop_first().and_then(|id| self.ports.get(&id)) else { break };
             match self.add_filter(port) {
-                Ok(()) => drop(moved.insert(port.index)),
+                Ok(()) => drop(moved.insert(port.bridge)),
                 // The container has exited, or its interface has no queueing discipline.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EINVAL)) => {}
                 Err(error) => self.fail(&error),
@@ -189,7 +189,7 @@ impl Programs {
     /// Loads the programs. Their map sends the packets for all `ports` to the bridge.
     fn load<'a>(mut ports: impl Iterator<Item = &'a FastPort>) -> io::Result<Self> {
         let map = Map::new("skep_ports", ENTRIES_MAX)?;
-        let delivery = Delivery::for_kernel(kernel::version(&nix::sys::utsname::uname()?.release().to_string_lossy()));
+        let delivery = Delivery::for_kernel(kernel::version(&kernel::release()));
         let for_container = load(PROGRAM_TYPE, "skep_container", &program::for_container(map.descriptor(), delivery))?;
         let for_uplink = load(PROGRAM_TYPE, "skep_uplink", &program::for_uplink(map.descriptor(), delivery))?;
         let programs = Self { map, for_container, for_uplink };

@@ -3,12 +3,12 @@
 #![expect(clippy::disallowed_methods, reason = "driver: waits for the kernel")]
 
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::super::net::Socket;
+use super::super::net::{Socket, switch_on_loopback};
 use super::super::netlink::Message;
 use super::super::spec::gateway_endpoint;
 use super::super::{Endpoint, NetworkError, NetworkSpec, Subnet, bridge, disk, link, sys, veth};
@@ -21,6 +21,14 @@ use crate::container::ContainerId;
 /// use".
 const ATTEMPTS: u32 = 200;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(25);
+
+/// Creates a network namespace, and prepares it for the interfaces of a container. Then runs `more`
+/// in the new namespace.
+pub(crate) fn create_namespace(more: impl FnOnce() -> io::Result<()>) -> io::Result<OwnedFd> {
+    let prepare = || disk::harden_namespace().map_err(io::Error::other).and_then(|()| switch_on_loopback());
+    let (namespace, prepared) = sys::new_namespace(|| prepare().and_then(|()| more()))?;
+    prepared.map(|()| namespace)
+}
 
 /// The network namespace of a container.
 pub(super) struct ContainerNetns<'a> {
@@ -49,9 +57,14 @@ impl<'a> ContainerNetns<'a> {
     }
 
     /// Configures the interface `name` for the endpoint: renames the interface, adds the addresses,
-    /// and brings the interface up.
-    pub(super) fn configure(&mut self, endpoint: &Endpoint, name: &str) -> Result<(), NetworkError> {
-        let index = self.index(name)?;
+    /// and brings the interface up. `index` is the index of the interface, if the caller knows it.
+    pub(super) fn configure(
+        &mut self,
+        endpoint: &Endpoint,
+        name: &str,
+        index: Option<u32>,
+    ) -> Result<(), NetworkError> {
+        let index = index.map_or_else(|| self.index(name), Ok)?;
         if name != endpoint.interface {
             self.request("rename the interface", &veth::rename(index, &endpoint.interface))?;
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::BorrowedFd;
 
+use super::super::disk::Ipv6Settings;
 use super::super::link::{self, Link};
 use super::super::netlink::Message;
 use super::super::nftables::anti_spoofing;
@@ -23,6 +24,7 @@ pub(super) struct Links {
     missing_mtus: BTreeMap<u32, u32>,
     has_lost_port: bool,
     remover: LinkRemover,
+    ipv6_settings: Ipv6Settings,
 }
 
 impl Links {
@@ -57,13 +59,12 @@ impl Links {
     /// host end of a veth pair, be connected to its bridge, and have the bridge's MTU. An unused
     /// interface needs no repair if it is the host end of a veth pair, or is already deleted.
     pub(super) fn is_intact(&mut self, index: u32, bridges: &Bridges) -> bool {
-        let is_used = self.attached.values().any(|used| *used == index);
         match self.kernel.socket().and_then(|socket| socket.get(&link::get_index(index), link::parse)) {
-            Ok(Some(link)) => veth::owner(&link).is_some_and(|(name, _)| {
+            Ok(Some(link)) => veth::owner(&link).is_some_and(|(name, id)| {
                 let fits = |bridge: FoundBridge| link.mtu == bridge.mtu && is_connected(&link, (name, bridge));
-                !is_used || bridges.found(name).is_some_and(fits)
+                self.attached.get(&(id, name.to_owned())) != Some(&index) || bridges.found(name).is_some_and(fits)
             }),
-            Ok(None) => !is_used,
+            Ok(None) => self.attached.values().all(|used| *used != index),
             Err(_) => false,
         }
     }
@@ -75,7 +76,7 @@ impl Links {
         std::mem::take(&mut self.has_lost_port)
     }
 
-    /// Creates the interface pair of an endpoint and returns the index of the host end. The host
+    /// Creates the interface pair of an endpoint and returns the host end. The host
     /// end is still down and not connected to the bridge.
     pub(super) fn make_pair(
         &mut self,
@@ -83,14 +84,15 @@ impl Links {
         netns: BorrowedFd<'_>,
         endpoint: &Endpoint,
         mtu: u32,
-    ) -> Result<u32, NetworkError> {
+    ) -> Result<Link, NetworkError> {
         let bridge = endpoint.network().bridge();
         let name = self.create(id, &bridge, |name| veth::create(name, netns, endpoint, mtu));
         let name = name.map_err(failed("create the interfaces", id))?;
         let missing = || failed("create the interfaces", id)(io::Error::from_raw_os_error(libc::ENODEV));
-        let index = self.kernel.get(&name)?.ok_or_else(missing)?.index;
-        self.remember(id, &bridge, index);
-        Ok(index)
+        let link = self.kernel.get(&name)?.ok_or_else(missing)?;
+        self.ipv6_settings.disable(&name);
+        self.remember(id, &bridge, link.index);
+        Ok(link)
     }
 
     /// Stores the index of a host end. This is needed because [`Self::repair`] finds only host ends
@@ -130,7 +132,8 @@ impl Links {
     }
 
     /// Connects a host end to its bridge and brings the host end up. The IP settings of the host
-    /// end do not matter, because a bridge port passes every frame to the bridge.
+    /// end do not matter, because a bridge port passes every frame to the bridge. The host end is
+    /// brought up last, because each change of an active interface notifies all parts of the kernel.
     pub(super) fn connect(
         &mut self,
         id: &ContainerId,
@@ -147,7 +150,8 @@ impl Links {
                 }
                 other => other?,
             }
-            socket.request(&veth::enable_hairpin(index))
+            socket.request(&veth::enable_hairpin(index))?;
+            socket.request(&link::set_link_up(index))
         });
         joined.map_err(failed("connect the interface", id))
     }

@@ -3,8 +3,7 @@
 //! - `network` contains the public calls. `state` decides the order of the changes.
 //! - `bridges` manages the bridges and forwarding. `links` manages the host ends of interface pairs,
 //!   and `link_remover` removes them in the background. Both use `machine_links`.
-//! - `inside` configures the network namespace of a container. `spare_namespaces` creates such
-//!   namespaces in advance.
+//! - `inside` configures the network namespace of a container.
 //! - `table` manages the nftables tables, and the rules in tables of other programs. It uses
 //!   `firewalld` for the zones of that firewall.
 //! - `fast_path` manages the filters that move packets between containers without the bridge.
@@ -28,8 +27,8 @@ mod pair_repair;
 pub(super) mod relay;
 mod repair_log;
 mod reserved_ports;
-mod spare_namespaces;
 mod state;
 mod table;
 
+pub(crate) use inside::create_namespace;
 pub use network::{Network, NetworkConfig};

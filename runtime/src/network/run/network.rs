@@ -1,7 +1,7 @@
 //! The public methods of this component, which manage networks, endpoints and published ports.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::BorrowedFd;
 
 use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
@@ -13,7 +13,6 @@ use super::super::{
 };
 use super::inside::ContainerNetns;
 use super::machine_links::MachineLinks;
-use super::spare_namespaces::SpareNamespaces;
 use super::state::NetworkState;
 use crate::container::{ContainerId, PublishedPort};
 
@@ -59,7 +58,6 @@ fn built_in(id: &str, bridge_name: String, address: Ipv4Net) -> NetworkSpec {
 pub struct Network {
     config: NetworkConfig,
     pub(super) state: Mutex<NetworkState>,
-    spares: SpareNamespaces,
 }
 
 /// Methods for networks.
@@ -69,7 +67,7 @@ impl Network {
     #[must_use]
     pub fn new(config: NetworkConfig) -> Self {
         let state = Mutex::new(NetworkState::new(&config));
-        Self { config, state, spares: SpareNamespaces::default() }
+        Self { config, state }
     }
 
     pub(crate) const fn config(&self) -> &NetworkConfig {
@@ -177,7 +175,6 @@ impl Network {
     /// # Errors
     /// If the kernel refuses a change. The other objects are still removed.
     pub fn remove_all(&self) -> Result<(), NetworkError> {
-        self.spares.clear();
         let mut state = self.state.lock();
         let removed = state.remove_all();
         *state = NetworkState::new(&self.config);
@@ -187,11 +184,6 @@ impl Network {
 
 /// Methods for endpoints and ports.
 impl Network {
-    /// Returns an unused network namespace for a new container, if one was created in advance.
-    pub(crate) fn take_spare_namespace(&self) -> Option<OwnedFd> {
-        self.spares.take()
-    }
-
     /// Adds endpoints to a container and chooses the addresses of the endpoints. Also creates the
     /// networks that do not exist on this node yet.
     ///
@@ -232,7 +224,7 @@ impl Network {
         self.attach_inside((id, netns), inside, new)
     }
 
-    /// Like [`Self::attach_endpoints`], but for a namespace from [`Self::take_spare_namespace`].
+    /// Like [`Self::attach_endpoints`], but for a namespace from [`create_namespace`](super::create_namespace).
     pub(crate) fn attach_to_spare(
         &self,
         id: &ContainerId,
@@ -253,9 +245,9 @@ impl Network {
         let old: Vec<Endpoint> = all.iter().filter(is_old).cloned().collect();
         let mut made = Vec::new();
         let attached = new.iter().try_for_each(|endpoint| {
-            let name = self.state.lock().make_interface(id, netns, endpoint)?;
+            let (name, index) = self.state.lock().make_interface(id, netns, endpoint)?;
             made.extend([name.clone(), endpoint.interface.clone()]);
-            inside.configure(endpoint, &name)
+            inside.configure(endpoint, &name, index)
         });
         let result = attached.and_then(|()| inside.move_routes(&old, &all));
         if result.is_err() {

@@ -18,7 +18,7 @@ use rustix::mount::{
 
 use super::attributes::make_tree_readonly;
 use super::overlay::mount_overlay;
-use super::{mask, paths, run_step};
+use super::{DetachedMounts, mask, paths, run_step};
 use crate::container::{Mount, MountAccess, MountSource, Propagation};
 use crate::rootfs::{OverlayDirs, RootExtras, RootStep, targets, tmpfs};
 use crate::security::selinux;
@@ -86,7 +86,7 @@ impl MountSources {
             for step in targets::protection_steps(&real).iter().filter(|_| is_protected) {
                 match (step, &null) {
                     (RootStep::Mask { at }, Some(null)) => mask(at, &descriptor_path(null)),
-                    _ => run_step(step, &[]),
+                    _ => run_step(step, &DetachedMounts::default()),
                 }
                 .map_err(|e| io::Error::other(format!("{step}: {e}")))?;
             }

@@ -9,7 +9,18 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 /// # Errors
 /// If a system call fails. The error is `ENOSYS` if the kernel is older than 5.12.
 pub(crate) fn make_tree_readonly(tree: BorrowedFd<'_>, is_recursive: bool) -> io::Result<()> {
-    let attributes = libc::mount_attr { attr_set: libc::MOUNT_ATTR_RDONLY, attr_clr: 0, propagation: 0, userns_fd: 0 };
+    add_attributes(tree, libc::MOUNT_ATTR_RDONLY, is_recursive)
+}
+
+/// Forbids programs, devices and setuid bits on a mount. Also forbids writing, unless `is_writable`
+/// is true.
+pub(super) fn restrict_to_data(tree: BorrowedFd<'_>, is_writable: bool) -> io::Result<()> {
+    let read_only = if is_writable { 0 } else { libc::MOUNT_ATTR_RDONLY };
+    add_attributes(tree, libc::MOUNT_ATTR_NOEXEC | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOSUID | read_only, false)
+}
+
+fn add_attributes(tree: BorrowedFd<'_>, attr_set: u64, is_recursive: bool) -> io::Result<()> {
+    let attributes = libc::mount_attr { attr_set, attr_clr: 0, propagation: 0, userns_fd: 0 };
     let size = size_of::<libc::mount_attr>();
     let flags = libc::AT_EMPTY_PATH | if is_recursive { libc::AT_RECURSIVE } else { 0 };
     // SAFETY: the path is an empty C string, `attributes` is valid for `size` bytes, and both stay

@@ -1,7 +1,6 @@
 //! Mounts layers with overlayfs.
 
 use std::ffi::CString;
-use std::fs;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
@@ -24,7 +23,7 @@ use crate::security::selinux;
 pub(super) fn mount_overlay(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
     // Check the kernel version to see whether `lowerdir+` is supported. Simply trying it would make
     // older kernels log an error each time.
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let release = crate::kernel::release();
     if supports_lowerdir_append(&release) { mount_layers(overlay, label) } else { mount_in_one_call(overlay, label) }
 }
 

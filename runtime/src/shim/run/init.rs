@@ -18,6 +18,7 @@ use super::exec::{CREATE_PROCESS, explain};
 use super::fork_server::ShimDefaults;
 use super::options::{self, OpenedMounts};
 use crate::container::{TerminalSize, set_terminal_size};
+use crate::rootfs::sys::DetachedMounts;
 use crate::rootfs::{self, RootOptions};
 use crate::security::{self, UserIds, user};
 use crate::shim::protocol::{Failure, InitReport, ShimConfig};
@@ -53,9 +54,9 @@ pub(super) struct Init {
     /// Socket for reports to the shim and for the start request. `execve` closes this socket, which
     /// tells the shim that the program was started.
     pub(super) status: OwnedFd,
-    /// Mounts of the generated files, such as `/etc/hosts`. These mounts are opened before
-    /// `pivot_root` and attached afterwards.
-    pub(super) files: Vec<OwnedFd>,
+    /// Mounts of the cgroups and of the generated files, such as `/etc/hosts`. These mounts are
+    /// opened before `pivot_root` and attached afterwards.
+    pub(super) detached: DetachedMounts,
     /// Mounts that the user has requested. These mounts are opened before `pivot_root` and attached
     /// afterwards.
     pub(super) mounts: OpenedMounts,
@@ -76,7 +77,7 @@ impl Init {
         pipes: [Option<OwnedFd>; 3],
         status: OwnedFd,
     ) -> Self {
-        let (terminal_size, files, mounts) = Default::default();
+        let (terminal_size, detached, mounts) = Default::default();
         Self {
             config,
             defaults,
@@ -84,7 +85,7 @@ impl Init {
             pipes,
             terminal_size,
             status,
-            files,
+            detached,
             mounts,
             container: None,
             network: None,
@@ -229,7 +230,9 @@ impl Init {
 
     fn enter_root(&mut self) -> io::Result<()> {
         let label = self.config.options().root.mount_label.as_deref();
-        self.files = rootfs::sys::make_files(&self.config.overlay.target, &self.config.files, label)?;
+        let files = rootfs::sys::make_files(&self.config.overlay.target, &self.config.files, label)?;
+        let cgroups = rootfs::sys::open_cgroups(&self.config.groups, self.config.options().root.is_system_writable)?;
+        self.detached = DetachedMounts { files, cgroups };
         rootfs::sys::enter_root(&self.config.overlay, label)
     }
 
@@ -241,7 +244,7 @@ impl Init {
         let (groups, extras) = (&self.config.groups, &self.config.options().root);
         let options = RootOptions { read_only: self.config.read_only, network_admin, groups, extras };
         for step in rootfs::root_steps(&options) {
-            rootfs::sys::run_step(&step, &self.files).map_err(|e| io::Error::other(format!("{step}: {e}")))?;
+            rootfs::sys::run_step(&step, &self.detached).map_err(|e| io::Error::other(format!("{step}: {e}")))?;
         }
         rustix::process::umask(Mode::from_raw_mode(0o022));
         Ok(())

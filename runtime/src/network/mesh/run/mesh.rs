@@ -1,6 +1,7 @@
 //! The public methods of the mesh, and the thread that repairs the mesh.
 #![expect(clippy::disallowed_methods, reason = "driver: its thread ends when the mesh is dropped")]
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv6Addr;
 use std::os::fd::BorrowedFd;
@@ -9,23 +10,28 @@ use std::sync::{Arc, Weak};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 
-use super::super::model::{Balancer, HostPort, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
-use super::super::tables::layout::TableFamily;
-use super::super::{MeshError, MeshReport, entry};
+use super::super::model::{
+    Balancer, HostPort, IngressPort, LocalPeer, Overlay, OverlayEndpoint, OverlayInterface, Peer,
+};
+use super::super::tables::layout::IpVersion;
+use super::super::{MeshError, MeshPart, MeshReport, entry};
+use super::balancers::{Balancers, MeshMember};
+use super::first_use::RequestListener;
 use super::pass::Depth;
 use super::probe;
-use super::state::MeshState;
-use super::table::KernelTable;
+use super::state::{MeshState, RETRY_CHECKS};
 use crate::container::{ContainerId, Protocol};
-use crate::network::Network;
 use crate::network::ipv6::IPV6_MTU_MIN;
-use crate::network::net::Socket;
-use crate::network::sys::{self, Family};
+use crate::network::{Endpoint, Network, NetworkDriver};
 
 /// Interval between periodic checks. It is short because a repair must finish within a second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Maximum time that one periodic check spends on deleting stale flows. The next check handles the
+/// remaining containers.
+const FLOWS_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Maximum number of paths to peers that [`Mesh::examine`] tests. Any further peers are not tested.
 const PATHS_MAX: usize = 256;
@@ -33,7 +39,7 @@ const PATHS_MAX: usize = 256;
 /// Connects the containers of this machine with those of its peers. Clones share their state.
 ///
 /// The `set_*` calls can be made in any order, and only store their arguments. Every call can block
-/// for some milliseconds, because one lock protects the state. All calls must be made in the same
+/// for some milliseconds, because locks protect the state. All calls must be made in the same
 /// network namespace.
 #[derive(Clone, Debug)]
 pub struct Mesh(Arc<MeshInner>);
@@ -41,6 +47,9 @@ pub struct Mesh(Arc<MeshInner>);
 #[derive(Debug)]
 struct MeshInner {
     state: Mutex<MeshState>,
+    balancers: Arc<RwLock<Balancers>>,
+    /// A listener for each IP version that has virtual addresses. `None` until it has started.
+    listeners: Mutex<BTreeMap<IpVersion, Option<RequestListener>>>,
     network: Arc<Network>,
     thread: Mutex<Option<Thread>>,
 }
@@ -51,8 +60,10 @@ impl Mesh {
     /// private key of this machine, and should be on a tmpfs.
     #[must_use]
     pub fn new(network: Arc<Network>, key_file: PathBuf) -> Self {
-        let state = Mutex::new(MeshState::new(Arc::clone(&network), key_file));
-        Self(Arc::new(MeshInner { state, network, thread: Mutex::new(None) }))
+        let state = MeshState::new(Arc::clone(&network), key_file);
+        let balancers = Arc::new(RwLock::new(Balancers::new(state.names.table("balancer"))));
+        let (listeners, thread) = Default::default();
+        Self(Arc::new(MeshInner { state: Mutex::new(state), balancers, listeners, network, thread }))
     }
 
     /// Returns the [`Network`] that provides the bridges for the mesh.
@@ -94,6 +105,9 @@ impl Mesh {
 
     /// Sets an overlay, or removes it with its endpoints and balancers.
     pub fn set_overlay(&self, network_id: &str, overlay: Option<Overlay>) {
+        if overlay.is_none() {
+            self.0.balancers.write().wanted.remove_network(network_id);
+        }
         let state = &mut *self.change();
         state.overlays.set(network_id, overlay, &state.names, &mut state.guard.1);
     }
@@ -101,6 +115,8 @@ impl Mesh {
     /// Replaces the endpoints of one owner on an overlay. `owner` is a name that the caller chooses
     /// for a group of endpoints. Endpoints on this machine are ignored.
     pub fn set_endpoints(&self, network_id: &str, owner: &str, endpoints: Vec<OverlayEndpoint>) {
+        let addresses = endpoints.iter().flat_map(|endpoint| &endpoint.addresses).copied();
+        self.0.balancers.write().wanted.add_container_addresses(network_id, addresses);
         let entries = entry::of_endpoints(&endpoints);
         let overlays = &mut self.change().overlays;
         if !entries.is_empty() || overlays.by_id.contains_key(network_id) {
@@ -110,11 +126,11 @@ impl Mesh {
 
     /// Replaces the virtual addresses that `owner` has set on an overlay.
     pub fn set_balancers(&self, network_id: &str, owner: &str, balancers: Vec<Balancer>) {
-        let overlays = &mut self.change().overlays;
-        if !balancers.is_empty() || overlays.by_id.contains_key(network_id) {
-            let backends = balancers.into_iter().map(|balancer| (balancer.address, balancer.backends));
-            overlays.entry(network_id).balancers.set(owner, backends.collect());
+        for balancer in &balancers {
+            self.0.listeners.lock().entry(IpVersion::of(balancer.address)).or_default();
         }
+        let backends = balancers.into_iter().map(|balancer| (balancer.address, balancer.backends));
+        self.0.balancers.write().wanted.set_backends(network_id, owner, backends.collect());
     }
 
     /// Sets or removes an ingress port, which accepts connections on every peer.
@@ -133,6 +149,7 @@ impl Mesh {
     /// objects that are not in the desired state.
     pub fn set_complete(&self) {
         self.change().is_complete = true;
+        self.0.balancers.write().is_complete = true;
     }
 
     /// Applies the changes to the kernel, and starts the repair thread. Does nothing before
@@ -148,11 +165,14 @@ impl Mesh {
             return Ok(());
         }
         let started = self.start_thread().map_err(|source| MeshError::Thread { source });
-        let updated = state.update(Depth::Nothing);
-        if let Some(thread) = self.0.thread.lock().as_ref().filter(|_| state.overlays.is_behind()) {
+        let updated = state.update(Depth::Nothing).and(started).and(self.0.start_listeners());
+        drop(state);
+        let mut balancers = self.0.balancers.write();
+        let balanced = balancers.update();
+        if let Some(thread) = self.0.thread.lock().as_ref().filter(|_| balancers.is_behind()) {
             thread.unpark();
         }
-        updated.and(started)
+        updated.and(balanced)
     }
 
     fn start_thread(&self) -> io::Result<()> {
@@ -206,36 +226,34 @@ impl Mesh {
         key.ok().map(|key| boringtun::x25519::PublicKey::from(key).to_bytes())
     }
 
-    /// Gives a container the virtual addresses of the given overlays, and removes the virtual
-    /// addresses of all other overlays. `netns` is the container's network namespace. The mesh
-    /// keeps this namespace open until [`Self::detach`].
+    /// Lets a container use the virtual addresses of the overlays among its `endpoints`, and removes
+    /// the virtual addresses of all other overlays. `netns` is the container's network namespace.
+    /// The mesh keeps this namespace open until [`Self::detach`].
     ///
     /// # Errors
-    /// If the kernel refuses the rules.
-    pub fn attach(&self, id: &ContainerId, netns: BorrowedFd<'_>, network_ids: &[String]) -> Result<(), MeshError> {
-        let mut state = self.0.state.lock();
-        if network_ids.is_empty() && !state.overlays.is_attached(id) {
-            return Ok(());
-        }
-        let table = KernelTable::new(TableFamily::Inet, state.names.table("balancer"));
-        let open =
-            || Ok(table.in_container(id.as_str(), sys::in_namespace(netns, || Socket::open(Family::Netfilter))?));
-        let attached = state.overlays.attach(id, network_ids.iter().cloned().collect(), open);
-        attached.map_err(|source| MeshError::Netlink { source })?;
-        if state.is_complete {
-            // Ignore the error, because it may come from another part of the mesh. The status of
-            // this container is checked below.
-            let _ = state.update(Depth::Nothing);
-        }
-        let problem = state.overlays.client_problem(id).cloned();
-        problem.map_or(Ok(()), |problem| Err(MeshError::Attach { problem }))
+    /// If the process has too many open files.
+    pub fn attach(&self, id: &ContainerId, netns: BorrowedFd<'_>, endpoints: &[Endpoint]) -> Result<(), MeshError> {
+        let overlays = endpoints.iter().filter(|endpoint| endpoint.network().driver == NetworkDriver::Overlay);
+        let interface = |endpoint: &Endpoint| OverlayInterface {
+            network_id: endpoint.network().id.clone(),
+            name: endpoint.interface.clone(),
+            hardware: endpoint.mac,
+        };
+        let attached = self.0.balancers.write().attach(id, netns, overlays.map(interface).collect());
+        attached.map_err(|source| MeshError::Attach { source })
+    }
+
+    /// Returns the handle with which the name server gives virtual addresses to a container.
+    #[must_use]
+    pub fn member(&self, id: &ContainerId) -> MeshMember {
+        MeshMember { balancers: Arc::clone(&self.0.balancers), id: id.clone() }
     }
 
     /// Forgets a container. Does nothing if the container is not attached.
     pub fn detach(&self, id: &ContainerId) {
-        let client = self.0.state.lock().overlays.detach(id);
+        let table = self.0.balancers.write().detach(id);
         // Close the socket without holding the lock, because closing can be slow.
-        drop(client);
+        drop(table);
     }
 
     /// Compares all parts with the kernel, repairs them, and sends test packets to the peers. Takes
@@ -252,8 +270,13 @@ impl Mesh {
         // Run two passes. The first pass creates new parts, so that the second pass does not report
         // these parts as missing.
         let _ = (state.update(Depth::Nothing), state.update(Depth::Everything));
-        let (report, paths) = (state.report(), state.paths());
+        let (mut report, paths) = (state.report(), state.paths());
         drop(state);
+        self.0.balancers.write().examine(&mut report);
+        if let Err(error) = self.0.start_listeners() {
+            let (name, problem) = ("first use of virtual addresses".to_owned(), Some(error.sentence()));
+            report.parts.push(MeshPart { name, network_id: None, wanted: 1, found: 0, problem });
+        }
         let (mut clear, mut encrypted): (Vec<_>, Vec<_>) =
             paths.into_iter().take(PATHS_MAX).partition(|(path, _)| !path.is_encrypted);
         let measured = std::thread::scope(|scope| {
@@ -270,27 +293,62 @@ impl Mesh {
     /// # Errors
     /// If the kernel refuses a change. The other objects are still removed.
     pub fn remove_all(&self) -> Result<(), MeshError> {
-        self.0.state.lock().remove_all()
+        self.0.listeners.lock().clear();
+        let removed = self.0.balancers.write().remove_all();
+        self.0.state.lock().remove_all().and(removed)
+    }
+}
+
+impl MeshInner {
+    fn start_listeners(&self) -> Result<(), MeshError> {
+        for (version, listener) in self.listeners.lock().iter_mut().filter(|(_, listener)| listener.is_none()) {
+            let started = RequestListener::start(*version, Arc::downgrade(&self.balancers));
+            *listener = Some(started.map_err(|source| MeshError::PacketSocket { source })?);
+        }
+        Ok(())
+    }
+
+    /// Runs one periodic check. If `is_retry` is true, also retries the virtual addresses that have
+    /// failed.
+    fn check(&self, is_retry: bool) {
+        let mut state = self.state.lock();
+        if !state.is_complete {
+            return;
+        }
+        state.check();
+        MutexGuard::unlock_fair(state);
+        if is_retry {
+            // Ignore the error, because `apply` and `examine` report it.
+            let _ = self.start_listeners();
+        }
+        self.with_balancers(|balancers| balancers.repair(is_retry));
+        let start = Instant::now();
+        while self.with_balancers(Balancers::delete_stale_flows) && start.elapsed() < FLOWS_TIME_MAX {}
+    }
+
+    /// Runs `work` under the lock of the virtual addresses. Unlocks fairly, so that a waiting caller
+    /// gets the lock before this thread takes it again.
+    fn with_balancers<T>(&self, work: impl FnOnce(&mut Balancers) -> T) -> T {
+        let mut balancers = self.balancers.write();
+        let result = work(&mut balancers);
+        RwLockWriteGuard::unlock_fair(balancers);
+        result
     }
 }
 
 /// Runs the periodic checks. Between checks, applies pending virtual address changes.
 fn check_regularly(shared: &Weak<MeshInner>) {
-    let (mut checked, mut is_behind) = (Instant::now(), false);
+    let (mut checked, mut checks, mut is_behind) = (Instant::now(), 0_u64, false);
     loop {
         if !is_behind {
             std::thread::park_timeout(CHECK_INTERVAL.saturating_sub(checked.elapsed()));
         }
         let Some(shared) = shared.upgrade() else { return };
-        let mut state = shared.state.lock();
         if checked.elapsed() >= CHECK_INTERVAL {
-            if state.is_complete {
-                state.check();
-            }
+            checks += 1;
+            shared.check(checks.is_multiple_of(RETRY_CHECKS));
             checked = Instant::now();
         }
-        is_behind = state.is_complete && state.catch_up();
-        // Unlock fairly, so that a waiting caller gets the lock before this thread takes it again.
-        MutexGuard::unlock_fair(state);
+        is_behind = shared.with_balancers(Balancers::catch_up);
     }
 }

@@ -4,13 +4,17 @@
 //! - `state` holds all parts, and updates them in the right order. One such update is a `pass`.
 //! - `underlay` finds the interface towards the peers. `notices` reads the kernel's notifications.
 //! - `table` and `device` keep one nftables table or one VXLAN device in its desired state.
-//! - `overlays` manages the devices of overlays, and the virtual addresses in containers.
+//! - `overlays` manages the devices of overlays.
+//! - `balancers` manages the virtual addresses in containers. `first_use` notices when a container
+//!   needs one more address.
 //! - `ingress` manages the ingress device and its tables. `ports` reserves the published ports.
 //! - `tunnel` manages the encrypted tunnel, and `key` manages the private key. `user_tunnel` is
 //!   used if the kernel has no WireGuard.
 //! - `probe` sends test packets to the peers.
 
+mod balancers;
 mod device;
+mod first_use;
 mod ingress;
 mod ipv6;
 mod key;
@@ -27,4 +31,5 @@ mod tunnel;
 mod underlay;
 mod user_tunnel;
 
+pub use balancers::MeshMember;
 pub use mesh::Mesh;

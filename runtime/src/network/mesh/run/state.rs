@@ -35,7 +35,7 @@ const ALONE: LocalPeer = LocalPeer {
 };
 
 /// Number of periodic checks after which a failed part is retried.
-const RETRY_CHECKS: u64 = 4;
+pub(super) const RETRY_CHECKS: u64 = 4;
 
 /// Number of periodic checks between two full comparisons of all devices with the kernel. Full
 /// comparisons are needed because some changes, such as a changed setting, cause no notification.
@@ -55,8 +55,8 @@ pub(super) struct MeshState {
     pub(super) is_changed: bool,
     local: LocalPeer,
     peers: BTreeMap<u16, Peer>,
-    /// The peers by address. A machine that has rejoined the cluster can have two numbers for a
-    /// while.
+    /// The peers that may send unencrypted packets, by address. A machine that has rejoined the
+    /// cluster can have two numbers for a while.
     addresses: BTreeSet<(IpAddr, u16)>,
     changed_peers: BTreeSet<u16>,
     /// The cached underlay properties, or `None` if they must be read from the kernel again.
@@ -120,16 +120,18 @@ impl MeshState {
         }
         if let Some(peer) = peer {
             self.peers.insert(number, peer);
-            self.addresses.insert((peer.address, number));
-            guard::set_peer(&mut self.guard.1, peer.address, true);
             self.ingress.set_peer(number, peer.address, true);
+        }
+        if let Some(Peer { address, is_key_only: false, .. }) = peer {
+            self.addresses.insert((address, number));
+            guard::set_peer(&mut self.guard.1, address, true);
         }
         self.changed_peers.insert(number);
     }
 
     /// Forgets the desired state, and removes all objects from the kernel.
     pub(super) fn remove_all(&mut self) -> Result<(), MeshError> {
-        self.overlays.clear();
+        self.overlays = Overlays::default();
         self.ingress.clear(&self.names);
         self.changed_peers.extend(self.peers.keys());
         (self.peers, self.addresses, self.guard.1) = Default::default();
@@ -159,25 +161,10 @@ impl MeshState {
             // Ignore the error, because the failed part has already logged it.
             let _ = self.run_pass(&notices, depth);
         }
-        self.overlays.end_wait();
-        self.overlays.delete_stale_flows();
-    }
-
-    /// Applies pending virtual address changes to a few containers. Returns whether more containers
-    /// are pending. If a table update fails, the mesh retries it later, as after any other error.
-    pub(super) fn catch_up(&mut self) -> bool {
-        if !self.overlays.is_behind() {
-            return false;
-        }
-        let mut pass =
-            Pass { depth: Depth::Nothing, needs_retry: false, first_error: None, repairs: &mut self.repairs };
-        self.overlays.catch_up(&mut pass);
-        self.needs_retry |= pass.needs_retry;
-        self.overlays.is_behind()
     }
 
     fn is_suspect(&mut self) -> bool {
-        self.guard.0.is_suspect() || self.ingress.is_suspect() || self.overlays.is_suspect()
+        self.guard.0.is_suspect() || self.ingress.is_suspect()
     }
 
     /// Updates all parts, and returns the first error.
@@ -235,7 +222,6 @@ impl MeshState {
         self.ingress.update(&underlay, if local.ingress.is_encrypted { &encrypted } else { &clear }, access, pass);
         self.overlays.update_devices(&[clear, encrypted], access, pass);
         self.update_uplinks();
-        self.overlays.update_clients(pass);
         if !is_connected {
             self.update_guard(None, pass);
         }

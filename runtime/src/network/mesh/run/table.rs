@@ -1,12 +1,13 @@
 //! Keeps one nftables table in its desired state.
 
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use super::super::flows::{self, Flow};
 use super::super::tables::batch::TableId;
-use super::super::tables::content::{ContentChanges, TableContent};
-use super::super::tables::layout::{TableFamily, TableLayout};
+use super::super::tables::content::{Bytes, ContentChanges, TableContent};
+use super::super::tables::layout::{Set, TableFamily, TableLayout};
 use super::super::tables::listing::{self, TableListing, Tally};
 use super::super::tables::set_sizes::SetSizes;
 use super::super::{MeshError, MeshPart};
@@ -14,7 +15,7 @@ use super::pass::{Depth, PartStatus, Pass};
 use crate::network::net::{Socket, is_missing};
 use crate::network::netlink::Message;
 use crate::network::nftables::snapshot;
-use crate::network::sys::Family;
+use crate::network::sys::{Family, in_namespace};
 
 /// The desired state of a table.
 #[derive(Debug)]
@@ -41,9 +42,10 @@ pub(super) struct KernelTable {
     part: String,
     /// The socket that owns the table. The socket is opened when it is first needed.
     socket: Option<Socket>,
+    /// The network namespace, if the table is in a container. The sets of such a table have fixed
+    /// sizes.
+    netns: Option<Arc<OwnedFd>>,
     known: Known,
-    /// Whether the sets have fixed sizes.
-    is_sized: bool,
     sizes: SetSizes,
     /// Whether the kernel can protect the table from other programs.
     can_own: bool,
@@ -61,7 +63,7 @@ impl KernelTable {
             part,
             socket: None,
             known: Known::Nothing,
-            is_sized: false,
+            netns: None,
             sizes: SetSizes::default(),
             can_own: true,
             generation: 0,
@@ -69,10 +71,9 @@ impl KernelTable {
         }
     }
 
-    /// Configures this table to live in a container's network namespace. `socket` must belong to
-    /// that namespace.
-    pub(super) fn in_container(self, container: &str, socket: Socket) -> Self {
-        Self { part: format!("virtual addresses in {container}"), socket: Some(socket), is_sized: true, ..self }
+    /// Configures this table to live in a container's network namespace.
+    pub(super) fn in_container(self, container: &str, netns: Arc<OwnedFd>) -> Self {
+        Self { part: format!("virtual addresses in {container}"), netns: Some(netns), ..self }
     }
 
     pub(super) fn problem(&self) -> Option<&String> {
@@ -119,7 +120,7 @@ impl KernelTable {
     }
 
     fn install(&mut self, wanted: &WantedTable<'_>, known: &Known, pass: &mut Pass<'_>) -> io::Result<()> {
-        let fits = !self.is_sized || self.sizes.fit(&wanted.layout, wanted.contents);
+        let fits = self.netns.is_none() || self.sizes.fit(&wanted.layout, wanted.contents);
         if fits && let Known::Installed(old) = known {
             let damage = match self.send(self.id.update(old, &wanted.layout, wanted.changes, &self.sizes)) {
                 Ok(())
@@ -161,16 +162,18 @@ impl KernelTable {
         Ok(self.status.tally)
     }
 
+    /// Returns the keys that a set has in the kernel, or `None` if the set does not exist.
+    pub(super) fn read_keys(&mut self, set: Set) -> io::Result<Option<Vec<Bytes>>> {
+        let request = listing::list_elements(&self.id, set);
+        match self.socket()?.list(&request, listing::parse_elements) {
+            Err(error) if is_missing(&error) => Ok(None),
+            lists => Ok(Some(lists?.into_iter().flatten().map(|(key, _)| key).collect())),
+        }
+    }
+
     /// Deletes the stale UDP flows in the table's network namespace.
     pub(super) fn delete_flows(&mut self, is_stale: impl Fn(Flow) -> bool) -> io::Result<()> {
-        let socket = self.socket()?;
-        if socket.get(&flows::count(), flows::parse_count)? == Some(0) {
-            return Ok(());
-        }
-        for request in socket.list(&flows::list(), |body| flows::delete_if(body, &is_stale))? {
-            socket.request(&request).or_else(|error| if is_missing(&error) { Ok(()) } else { Err(error) })?;
-        }
-        Ok(())
+        delete_connections(self.socket()?, |body| flows::delete_if(body, &is_stale))
     }
 
     /// Sends a batch. Each batch increases the kernel's change counter by one.
@@ -188,9 +191,25 @@ impl KernelTable {
     }
 
     fn socket(&mut self) -> io::Result<&mut Socket> {
-        let socket = self.socket.take().map_or_else(|| Socket::open(Family::Netfilter), Ok)?;
+        let open = || Socket::open(Family::Netfilter);
+        let socket = match (self.socket.take(), &self.netns) {
+            (Some(socket), _) => socket,
+            (None, Some(netns)) => in_namespace(netns.as_fd(), open)?,
+            (None, None) => open()?,
+        };
         Ok(self.socket.insert(socket))
     }
+}
+
+/// Deletes the connections for which `deletion` returns a request.
+pub(super) fn delete_connections(socket: &mut Socket, deletion: impl Fn(&[u8]) -> Option<Message>) -> io::Result<()> {
+    if socket.get(&flows::count(), flows::parse_count)? == Some(0) {
+        return Ok(());
+    }
+    for request in socket.list(&flows::list(), deletion)? {
+        socket.request(&request).or_else(|error| if is_missing(&error) { Ok(()) } else { Err(error) })?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

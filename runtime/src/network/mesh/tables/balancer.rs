@@ -25,7 +25,7 @@ use std::net::IpAddr;
 
 use super::super::flows::Flow;
 use super::super::model::octets;
-use super::content::{ContentChanges, TableContent};
+use super::content::TableContent;
 use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
 use super::rule::{PacketField, destination, rule};
 
@@ -35,8 +35,8 @@ use super::rule::{PacketField, destination, rule};
 /// while some address has at least that many backends.
 const KEPT_COUNT_MAX: u32 = 3;
 
-/// Returns the sets that a container's table needs. `contents` has one element for each overlay to
-/// which the container is attached.
+/// Returns the sets that a container's table needs. `contents` has one element for each virtual
+/// address that the container uses.
 pub(crate) fn sets(contents: &[&TableContent]) -> BTreeSet<Set> {
     let mut sets = BTreeSet::from([Set::Backends(IpVersion::V4), Set::Backends(IpVersion::V6)]);
     for set in contents.iter().flat_map(|content| content.elements.keys()) {
@@ -85,11 +85,6 @@ pub(crate) fn set(content: &mut TableContent, address: IpAddr, backends: Option<
     content.include(Set::Virtual(version, old_count), key.clone(), false);
     content.include(Set::Virtual(version, count), key, backends.is_some());
     has_stale_flows
-}
-
-/// Returns whether the changes only add virtual addresses without backends.
-pub(crate) fn only_adds_unused_addresses(changes: &ContentChanges) -> bool {
-    changes.elements.iter().all(|((set, _), (before, _))| matches!(set, Set::Virtual(_, 0)) && before.is_none())
 }
 
 /// Returns whether a flow to a virtual address is stale. A flow is stale if it does not lead to a

@@ -109,7 +109,11 @@ pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
         if own.is_ipv4() { ipv4_rules(device) } else { ipv6_rules(device, own) };
     let from_peer = || rule().interface(INPUT_NAME, device);
     let to_peer = || rule().interface(OUTPUT_NAME, device);
-    let mark = |rule: MeshRule| rule.load(&[PacketField::Zone]).map(Set::Marks).store(MARK);
+    // Most packets are not from a peer. The first conditions spare them the other rules and the lookup.
+    zone.insert(0, rule().load(&[INPUT_NAME]).compare(Compare::Different, &interface_bytes(device)).accept());
+    let mark = |rule: MeshRule| {
+        rule.load(&[PacketField::Zone]).compare(Compare::Different, &[0; 2]).map(Set::Marks).store(MARK)
+    };
     zone.push(from_peer().load(&[SOURCE_HARDWARE]).map(Set::Zones).store(PacketField::Zone));
     let address_and_port = [destination(version), PROTOCOL, DESTINATION_PORT];
     let dispatch = [

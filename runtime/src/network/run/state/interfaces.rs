@@ -7,48 +7,50 @@ use super::{NetworkState, port_addresses};
 use crate::container::ContainerId;
 use crate::network::conntrack::StaleConnections;
 use crate::network::fast_path::FastPort;
+use crate::network::link::Link;
 use crate::network::nftables::anti_spoofing::PortAddress;
 use crate::network::{Endpoint, NetworkDriver, NetworkError};
 
 impl NetworkState {
-    /// Creates the interface of an endpoint in `netns`, and returns the current name of the
-    /// interface in that namespace.
+    /// Creates the interface of an endpoint in `netns`. Returns the current name of the interface in
+    /// that namespace, and its index if the index is known.
     pub(in crate::network::run) fn make_interface(
         &mut self,
         id: &ContainerId,
         netns: BorrowedFd<'_>,
         endpoint: &Endpoint,
-    ) -> Result<String, NetworkError> {
+    ) -> Result<(String, Option<u32>), NetworkError> {
         match &endpoint.network().driver {
             NetworkDriver::Macvlan { parent, .. } | NetworkDriver::Ipvlan { parent } => {
-                self.links.make_child(id, netns, endpoint, parent)
+                Ok((self.links.make_child(id, netns, endpoint, parent)?, None))
             }
             NetworkDriver::Bridge | NetworkDriver::Overlay => {
-                self.make_pair(id, netns, endpoint)?;
+                let index = self.make_pair(id, netns, endpoint)?;
                 self.fast_port(id, endpoint).into_iter().for_each(|port| self.fast_path.add(port));
-                Ok(endpoint.interface.clone())
+                Ok((endpoint.interface.clone(), Some(index)))
             }
         }
     }
 
     /// Creates an endpoint's veth pair. Adds the endpoint's addresses to the anti-spoofing table
-    /// before the pair is connected to the bridge, so that even the first frame is checked.
-    fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, endpoint: &Endpoint) -> Result<(), NetworkError> {
+    /// before the pair is connected to the bridge, so that even the first frame is checked. Returns
+    /// the index of the container's end.
+    fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, endpoint: &Endpoint) -> Result<u32, NetworkError> {
         let name = endpoint.network().bridge();
         let bridge = self.bridges.found(&name).map_or_else(|| self.find_again(&name), Ok)?;
-        let port = self.links.make_pair(id, netns, endpoint, bridge.mtu)?;
+        let Link { index: port, peer, .. } = self.links.make_pair(id, netns, endpoint, bridge.mtu)?;
         if !endpoint.network().isolates_containers {
             self.fast_path.prepare(port);
         }
         let all = || port_addresses(&self.links, &self.endpoints);
         self.table.add_port_addresses(&PortAddress::of(port, endpoint), all)?;
         if self.links.connect(id, port, (&name, bridge)).is_ok() {
-            return Ok(());
+            return Ok(peer);
         }
         // The bridge may have been deleted since the last check.
         let bridge = self.find_again(&name);
         self.links.remember(id, &name, port);
-        self.links.connect(id, port, (&name, bridge?))
+        self.links.connect(id, port, (&name, bridge?)).map(|()| peer)
     }
 
     /// Repairs all bridges, and returns the bridge called `name`.
@@ -91,9 +93,10 @@ impl NetworkState {
         if moved.is_empty() {
             return;
         }
-        let tracked = || self.endpoints.all().filter(|(_, it)| it.network().driver == NetworkDriver::Bridge);
-        if tracked().any(|(id, endpoint)| self.links.port(id, endpoint).is_some_and(|port| moved.contains(&port))) {
-            let containers = tracked().map(|(_, endpoint)| endpoint.ipv4.into()).collect();
+        let is_moved = |name: &str| self.bridges.found(name).is_some_and(|bridge| moved.contains(&bridge.index));
+        if self.endpoints.bridges().iter().any(|bridge| !bridge.is_overlay && is_moved(&bridge.name)) {
+            let tracked = self.endpoints.all().filter(|(_, it)| it.network().driver == NetworkDriver::Bridge);
+            let containers = tracked.map(|(_, endpoint)| endpoint.ipv4.into()).collect();
             if let Err(error) = self.table.delete_connections(&StaleConnections { containers, ..Default::default() }) {
                 tracing::warn!(%error, "connections between containers cannot be deleted");
             }

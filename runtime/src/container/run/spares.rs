@@ -1,0 +1,180 @@
+//! Creates network namespaces and data directories for containers in advance. This work is done at
+//! times when no containers are being created.
+//!
+//! Creating a network namespace is the slowest step of a container start, and all other network
+//! setup must wait for it. With a spare namespace, the daemon creates the interfaces while the shim
+//! is still creating the cgroups. Each spare is used only once, so no state leaks between
+//! containers.
+#![expect(clippy::disallowed_methods, reason = "driver: makes directories")]
+
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use super::{create, watch};
+use crate::{dns, network};
+
+/// Number of spares in one pool. The namespaces together need a few megabytes of kernel memory.
+/// When the spares run out, each container creates its own namespace and directory.
+const SPARES_MAX: usize = 24;
+
+/// A pool is refilled only after no spare was requested for this long. On a busy node, requests
+/// arrive more often than that, so refilling does not compete with container starts.
+const QUIET_TIME: Duration = Duration::from_millis(100);
+
+/// The spares of a runtime.
+#[derive(Debug, Default)]
+pub(crate) struct Spares {
+    namespaces: SparePool<OwnedFd>,
+    directories: SparePool<PathBuf>,
+}
+
+impl Spares {
+    /// Returns an unused network namespace, if there is one.
+    pub(crate) fn take_namespace(&self) -> Option<OwnedFd> {
+        self.namespaces.take(create_namespace)
+    }
+
+    /// Moves an unused directory with an empty writable layer to `target`. Returns `false` if there
+    /// is no such directory. `data_dir` is the data directory of the runtime.
+    pub(crate) fn take_directory(&self, data_dir: &Path, target: &Path) -> bool {
+        // The time makes the names differ from the leftovers of an earlier daemon.
+        let (parent, mut names) = (spares_dir(data_dir), (0..).map(|count| format!("{}-{count}", watch::now_ms())));
+        let create = move || Some(parent.join(names.next()?)).filter(|dir| create::make_data_dir(dir).is_ok());
+        self.directories.take(create).is_some_and(|dir| std::fs::rename(dir, target).is_ok())
+    }
+
+    /// Forgets all spares. The caller must remove [`spares_dir`].
+    pub(crate) fn clear(&self) {
+        self.namespaces.clear();
+        self.directories.clear();
+    }
+}
+
+/// Returns the directory that contains the spare directories.
+pub(crate) fn spares_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("spares")
+}
+
+fn create_namespace() -> Option<OwnedFd> {
+    network::create_namespace(dns::prepare_namespace).ok()
+}
+
+/// A pool of unused objects. It stays empty until the first request, so it costs nothing on a
+/// machine without containers.
+#[derive(Debug)]
+struct SparePool<T>(Arc<(Mutex<SpareList<T>>, Condvar)>);
+
+#[derive(Debug)]
+struct SpareList<T> {
+    spares: Vec<T>,
+    /// Whether a spare was requested since the refill thread last checked.
+    was_requested: bool,
+    is_wanted: bool,
+    has_thread: bool,
+}
+
+impl<T> Default for SparePool<T> {
+    fn default() -> Self {
+        let list = SpareList { spares: Vec::new(), was_requested: false, is_wanted: false, has_thread: false };
+        Self(Arc::new((Mutex::new(list), Condvar::new())))
+    }
+}
+
+impl<T: Send + 'static> SparePool<T> {
+    /// Returns a spare if there is one, and creates new spares with `create` in the background.
+    fn take(&self, create: impl FnMut() -> Option<T> + Send + 'static) -> Option<T> {
+        let mut list = self.0.0.lock();
+        (list.was_requested, list.is_wanted) = (true, true);
+        if !list.has_thread {
+            let (shared, thread) = (Arc::clone(&self.0), std::thread::Builder::new().name("skep:spares".to_owned()));
+            // If the thread cannot start, the callers simply get no spares.
+            list.has_thread = thread.spawn(move || refill(&shared, create)).is_ok();
+        }
+        list.spares.pop()
+    }
+}
+
+impl<T> SparePool<T> {
+    /// Drops all spares, and waits for the refill thread. No new spares are created until the next
+    /// [`Self::take`].
+    fn clear(&self) {
+        let (list, changed) = &*self.0;
+        let mut list = list.lock();
+        (list.spares, list.is_wanted) = (Vec::new(), false);
+        changed.notify_all();
+        changed.wait_while(&mut list, |list| list.has_thread && !list.is_wanted);
+    }
+}
+
+impl<T> Drop for SparePool<T> {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+/// Creates spares until the list is full. After an error, the next request tries again.
+fn refill<T>((list, changed): &(Mutex<SpareList<T>>, Condvar), mut create: impl FnMut() -> Option<T>) {
+    let mut list = list.lock();
+    while list.is_wanted && list.spares.len() < SPARES_MAX {
+        if std::mem::take(&mut list.was_requested) {
+            changed.wait_for(&mut list, QUIET_TIME);
+            continue;
+        }
+        match MutexGuard::unlocked(&mut list, &mut create) {
+            Some(spare) if list.is_wanted => list.spares.push(spare),
+            _ => break,
+        }
+    }
+    list.has_thread = false;
+    changed.notify_all();
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::time::Instant;
+
+    use super::*;
+
+    /// Waits until the thread has ended, and returns the number of spares.
+    fn count_when_settled<T>(spares: &SparePool<T>) -> usize {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while spares.0.0.lock().has_thread {
+            assert!(Instant::now() < deadline, "the thread does not end");
+            std::thread::yield_now();
+        }
+        spares.0.0.lock().spares.len()
+    }
+
+    #[test]
+    fn each_spare_namespace_is_fresh_and_used_only_once() {
+        if create_namespace().is_none() {
+            assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot create a network namespace");
+            return eprintln!("SKIP: cannot create a network namespace");
+        }
+        let spares = Spares::default();
+        assert!(spares.take_namespace().is_none(), "there is no spare before the first request");
+        assert_eq!(count_when_settled(&spares.namespaces), SPARES_MAX);
+        let taken: Vec<OwnedFd> = (0..SPARES_MAX).map(|_| spares.take_namespace().unwrap()).collect();
+        let mut inodes: BTreeSet<u64> = taken.iter().map(|fd| rustix::fs::fstat(fd).unwrap().st_ino).collect();
+        inodes.insert(rustix::fs::stat("/proc/thread-self/ns/net").unwrap().st_ino);
+        assert_eq!(inodes.len(), SPARES_MAX + 1);
+
+        spares.clear();
+        assert_eq!(count_when_settled(&spares.namespaces), 0);
+    }
+
+    #[test]
+    fn spare_directory_is_moved_to_its_container() {
+        let (data, spares) = (tempfile::tempdir().unwrap(), Spares::default());
+        let target = data.path().join("container");
+        std::fs::create_dir(spares_dir(data.path())).unwrap();
+        assert!(!spares.take_directory(data.path(), &target) && !target.exists());
+        assert_eq!(count_when_settled(&spares.directories), SPARES_MAX);
+        assert!(spares.take_directory(data.path(), &target) && target.join("upper").is_dir());
+    }
+}
