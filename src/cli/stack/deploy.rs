@@ -89,9 +89,15 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     let mut request = pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(&stack) };
     // Request the plan first, so that the user sees all problems with their line numbers before any
     // registry is contacted.
-    let problems = daemon.control().get_stack_plan(request.clone()).await?.into_inner().problems;
-    refuse_problems(&stack, problems.iter())?;
-    resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
+    let checked = check(daemon, &stack, request.clone());
+    let resolved = resolve_images(daemon, &mut request, flags.request.resolve_image);
+    if flags.request.resolve_image == ResolveImage::Never {
+        let (checked, resolved) = tokio::join!(checked, resolved);
+        checked.and(resolved)?;
+    } else {
+        checked.await?;
+        resolved.await?;
+    }
     let registry = RegistryFlags { with_registry_auth: flags.with_registry_auth, no_resolve_image: false };
     for service in &stack.spec.services {
         let login = registry.login(image(service.spec.as_ref()))?;
@@ -99,6 +105,11 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     }
     let applied = daemon.control().deploy_stack(request).await?.into_inner();
     follow(daemon, &flags.stack, &applied, &flags.wait).await
+}
+
+/// Returns an error with the problems of a deploy.
+async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) -> anyhow::Result<()> {
+    refuse_problems(stack, daemon.control().get_stack_plan(request).await?.get_ref().problems.iter())
 }
 
 pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
