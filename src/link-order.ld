@@ -11,6 +11,7 @@ SECTIONS {
  .text._ZN70_$LT$a*
 )
 *.nix.*(
+ .text._ZN3nix3sys7*
  .text._ZN3nix5*
 )
 *.rustix.*(
@@ -30,10 +31,13 @@ SECTIONS {
 *.skep.*(
  .text._ZN111*
  .text._ZN3std2r*
- .text._ZN3std3*
+ .text._ZN3std3sys9*
  .text._ZN4skep3s*
  .text._ZN4skep4*
  .text._ZN73_$LT$skep..s*
+)
+*.skep_common.*(
+ .text._ZN11skep_common4disk7*
 )
 *.skep_runtime.*(
  .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4f*
@@ -58,7 +62,6 @@ SECTIONS {
  .text._ZN111*
  .text._ZN113_$LT$core..i*
  .text._ZN115*
- .text._ZN12skep_runtime4disk17r*
  .text._ZN12skep_runtime4logs4disk1*
  .text._ZN12skep_runtime4logs4disk9LogW*
  .text._ZN12skep_runtime4logs5codec1*
@@ -78,9 +81,7 @@ SECTIONS {
  .text._ZN12skep_runtime6cgroup5group12*
  .text._ZN12skep_runtime6cgroup9hierarchy1_*
  .text._ZN12skep_runtime6k*
- .text._ZN12skep_runtime6rootfs3sys10*
- .text._ZN12skep_runtime6rootfs3sys12*
- .text._ZN12skep_runtime6rootfs3sys13*
+ .text._ZN12skep_runtime6rootfs3sys1*
  .text._ZN12skep_runtime6rootfs3sys4m*
  .text._ZN12skep_runtime6rootfs3sys5paths14*
  .text._ZN12skep_runtime6rootfs3sys5paths4*
@@ -224,7 +225,6 @@ SECTIONS {
  .text._ZN12clap_builder4util9*
  .text._ZN12clap_builder6output5usage5Usage23*
  .text._ZN12clap_builder6parser1*
- .text._ZN12clap_builder6parser5*
  .text._ZN12clap_builder6parser6parser6Parser12*
  .text._ZN12clap_builder6parser6parser6Parser15p*
  .text._ZN12clap_builder6parser6parser6Parser15r*
@@ -232,8 +232,6 @@ SECTIONS {
  .text._ZN12clap_builder6parser6parser6Parser19*
  .text._ZN12clap_builder6parser6parser6Parser5*
  .text._ZN12clap_builder6parser6parser6Parser7*
- .text._ZN12clap_builder6parser7matches11arg_matches10ArgMatches11c*
- .text._ZN12clap_builder6parser7matches11arg_matches10ArgMatches15*
  .text._ZN12clap_builder6parser7matches11m*
  .text._ZN12clap_builder6parser9*
  .text._ZN12clap_builder7builder3arg3Arg19*
@@ -367,13 +365,12 @@ SECTIONS {
 )
 *.skep.*(
  .text._ZN101_$LT$a*
- .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
+ .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4f*
  .text._ZN103_$LT$alloc..vec..into_iter..IntoIter$LT$T$C$A$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
  .text._ZN106_$LT$core..iter..adapters..f*
  .text._ZN115_$LT$core..iter..adapters..filter_map..FilterMap$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$9*
  .text._ZN12c*
  .text._ZN2h25codec12framed_write1*
- .text._ZN2h25frame1*
  .text._ZN2h25frame4*
  .text._ZN2h25proto10connection22DynConnection$LT$B$GT$10*
  .text._ZN2h25proto7streams10prioritize10Prioritize11q*
@@ -381,7 +378,6 @@ SECTIONS {
  .text._ZN2h25proto7streams10prioritize10Prioritize9*
  .text._ZN2h25proto7streams4send4Send12*
  .text._ZN2h25proto7streams4send4Send2*
- .text._ZN2h25proto7streams5store14Queue$LT$N$GT$3*
  .text._ZN2h25proto7streams5store14Queue$LT$N$GT$4*
  .text._ZN2h25proto7streams6b*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$10p*
@@ -390,14 +386,15 @@ SECTIONS {
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$9*
  .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$8*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$2*
+ .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$33*
  .text._ZN2h25proto7streams7streams7Actions3*
  .text._ZN3std4sync4o*
  .text._ZN44*
- .text._ZN4core3ptr106drop_in_place$LT$alloc..vec..Vec$LT$a*
+ .text._ZN4core3ptr117drop_in_place$LT$a*
  .text._ZN4core3ptr117drop_in_place$LT$core..option..Option$LT$t*
  .text._ZN4core3ptr168drop_in_place$LT$c*
  .text._ZN4core3ptr35d*
- .text._ZN4core3ptr42drop_in_place$LT$skep_proto..pb..I*
+ .text._ZN4core3ptr42drop_in_place$LT$sk*
  .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr46drop_in_place$LT$h2*
  .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
@@ -407,18 +404,16 @@ SECTIONS {
  .text._ZN4core3ptr52drop_in_place$LT$c*
  .text._ZN4core3ptr52drop_in_place$LT$hyper..b*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
+ .text._ZN4core3ptr57drop_in_place$LT$t*
  .text._ZN4core3ptr59drop_in_place$LT$c*
  .text._ZN4core3ptr60drop_in_place$LT$c*
  .text._ZN4core3ptr634*
  .text._ZN4core3ptr67drop_in_place$LT$tokio..r*
- .text._ZN4core3ptr75drop_in_place$LT$clap_builder..parser..matches..a*
+ .text._ZN4core3ptr75drop_in_place$LT$cl*
  .text._ZN4core3ptr83drop_in_place$LT$alloc..vec..Vec$LT$clap_builder..u*
- .text._ZN4core3ptr86drop_in_place$LT$alloc..vec..Vec$LT$c*
- .text._ZN4core3ptr93drop_in_place$LT$alloc..vec..Vec$LT$a*
- .text._ZN4core3ptr96drop_in_place$LT$$*
  .text._ZN4core3ptr99drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3str21_$LT$impl$u20$str$GT$12*
- .text._ZN4core3str7*
+ .text._ZN4core5error5Error5*
  .text._ZN4http10extensions10Extensions6r*
  .text._ZN4http6header3map15*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$11try_i*
@@ -427,21 +422,21 @@ SECTIONS {
  .text._ZN4skep3cli4m*
  .text._ZN4skep3cli8*
  .text._ZN4sl*
- .text._ZN5alloc11collections5btree3map25BTreeMap$LT$K$C$V$C$A$GT$6*
+ .text._ZN5alloc11collections5btree3map25BTreeMap$LT$K$C$V$C$A$GT$6i*
  .text._ZN5alloc11collections5btree3map25I*
  .text._ZN5alloc3str2*
- .text._ZN5alloc3vec16in_place_collect10*
+ .text._ZN5alloc3vec16i*
  .text._ZN5bytes5*
+ .text._ZN5prost7message7Message6d*
  .text._ZN5prost8encoding6*
- .text._ZN5prost8encoding93*
  .text._ZN5prost8encoding9btree_map1*
  .text._ZN5prost8encoding9btree_map6*
+ .text._ZN5tokio4sync4mpsc4list11Tx$LT$T$GT$1*
  .text._ZN5tokio7runtime2io6*
  .text._ZN67_$LT$a*
  .text._ZN69_$LT$skep_proto..pb..R*
  .text._ZN70_$LT$alloc..v*
  .text._ZN71_$LT$skep.*
- .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$15*
  .text._ZN73_$LT$skep.*
  .text._ZN74_$LT$skep..u*
  .text._ZN75_$LT$$*
@@ -453,32 +448,35 @@ SECTIONS {
  .text._ZN79_$LT$skep..cli..v*
  .text._ZN7tracing4*
  .text._ZN80_$LT$skep.*
+ .text._ZN81_$LT$skep..cli..a*
  .text._ZN82_$LT$skep..cli..i*
- .text._ZN82_$LT$tokio..sync..mpsc..chan..T*
  .text._ZN83_$LT$skep..cli..a*
  .text._ZN83_$LT$skep..cli..c*
- .text._ZN83_$LT$tonic_prost..codec..ProstD*
+ .text._ZN83_$LT$skep..cli..i*
+ .text._ZN83_$LT$tonic_prost..codec..ProstDecoder$LT$U$GT$$u20$as$u20$tonic..codec..Decoder$GT$1*
  .text._ZN84_$LT$skep..cli..c*
+ .text._ZN84_$LT$skep..cli..o*
  .text._ZN84_$LT$skep..cli..sy*
  .text._ZN85_$LT$skep..cli..c*
  .text._ZN86_$LT$a*
  .text._ZN86_$LT$skep..cli..c*
  .text._ZN86_$LT$skep..cli..i*
- .text._ZN87_$LT$skep..cli..b*
+ .text._ZN87_$LT$skep..cli..c*
  .text._ZN87_$LT$tokio..i*
  .text._ZN89_$LT$t*
  .text._ZN90_$LT$skep..cli..c*
  .text._ZN90_$LT$skep..cli..image..c*
  .text._ZN91_$LT$h2*
  .text._ZN91_$LT$skep..cli..o*
- .text._ZN92_$LT$hyper.*
+ .text._ZN92_$LT$hyper..proto..h2..P*
+ .text._ZN92_$LT$skep..cli..c*
  .text._ZN93_$LT$ht*
- .text._ZN93_$LT$skep..cli..c*
- .text._ZN93_$LT$skep..cli..o*
+ .text._ZN93_$LT$skep..cli..con*
  .text._ZN94_$LT$alloc..collections..v*
  .text._ZN94_$LT$skep..cli..o*
  .text._ZN98_$LT$a*
- .text._ZN99*
+ .text._ZN99_$LT$a*
+ .text._ZN99_$LT$skep..cli..c*
  .text._ZN9hashbrown3map28HashMap$LT$K$C$V$C$S$C$A$GT$6i*
  .text.unlikely._ZN3s*
  .text.unlikely._ZN5a*
@@ -697,7 +695,6 @@ SECTIONS {
  .text._ZN4*
 )
 *.nix.*(
- .text._ZN3nix3sys7*
  .text._ZN3nix6unistd1*
  .text._ZN9*
 )
@@ -712,7 +709,8 @@ SECTIONS {
  .text._ZN*
 )
 *.parking_lot.*(
- .text.unlikely._ZN11parking_lot1*
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock14*
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
  .text.unlikely._ZN11parking_lot9*
  .text.unlikely._ZN3*
 )
@@ -982,102 +980,82 @@ SECTIONS {
 )
 *.skep.*(
  .text._ZN101_$LT$h*
- .text._ZN101_$LT$tokio_rustls..s*
- .text._ZN101_$LT$tow*
- .text._ZN102_$LT$c*
- .text._ZN102_$LT$hyper..proto..h2..s*
+ .text._ZN101_$LT$t*
+ .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
+ .text._ZN102_$LT$h*
  .text._ZN102_$LT$t*
  .text._ZN103_$LT$a*
  .text._ZN103_$LT$t*
- .text._ZN104_$LT$hyper..s*
- .text._ZN104_$LT$t*
  .text._ZN105_$LT$skep_*
  .text._ZN108*
  .text._ZN10serde_core3ser12*
  .text._ZN10serde_json3*
  .text._ZN10skep_proto2pb12i*
  .text._ZN10skep_proto3*
- .text._ZN10t*
- .text._ZN110*
+ .text._ZN10tokio_util4u*
+ .text._ZN10tokio_util5*
+ .text._ZN110_$LT$f*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$12c*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$13*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$14*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$17*
- .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5*
- .text._ZN113_$LT$tracing_subscriber..layer..layered..Layered$LT$L$C$S$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$2*
- .text._ZN115*
- .text._ZN116*
+ .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5ev*
+ .text._ZN115_$LT$c*
  .text._ZN117*
- .text._ZN119_$LT$tok*
+ .text._ZN119*
  .text._ZN11skep_engine5*
  .text._ZN11skep_engine9container3run4*
  .text._ZN120*
  .text._ZN122*
- .text._ZN12futures_util6stream17futures_unordered27FuturesUnordered$LT$Fut$GT$3*
- .text._ZN12futures_util6stream17futures_unordered27FuturesUnordered$LT$Fut$GT$4*
- .text._ZN12futures_util6stream17futures_unordered4*
+ .text._ZN12futures_util6stream1*
  .text._ZN12skep_manager3net17*
  .text._ZN12skep_manager3run7manager7Manager1*
  .text._ZN12skep_manager3run7manager7Manager5*
- .text._ZN12skep_manager4raft3run4Raft5*
- .text._ZN12skep_manager5*
+ .text._ZN12skep_manager5store3run5Store7*
+ .text._ZN12skep_manager5store3run7*
  .text._ZN12skep_manager7forward7service16*
+ .text._ZN12skep_manager7forward7service9*
  .text._ZN12skep_r*
- .text._ZN12tokio_rustls6co*
- .text._ZN12tokio_rustls6s*
- .text._ZN12tracing_core5field5Visit10*
- .text._ZN12tracing_core5field5Visit11*
+ .text._ZN12t*
  .text._ZN132_$LT$s*
- .text._ZN135_$LT$clap_builder..builder..value_parser..EnumValueParser$LT$E$GT$$u20$as$u20$clap_builder..builder..value_parser..TypedValueParser$GT$9parse_ref1*
+ .text._ZN135*
  .text._ZN136*
  .text._ZN137_$LT$futures_util..stream..futures_u*
  .text._ZN142*
  .text._ZN146*
  .text._ZN16*
- .text._ZN18tracing_subscriber3fmt3*
- .text._ZN18tracing_subscriber5*
- .text._ZN18tracing_subscriber6filter3env7*
- .text._ZN18tracing_subscriber6filter3env9EnvFilter12*
- .text._ZN18tracing_subscriber6filter3env9EnvFilter3*
+ .text._ZN18tracing_subscriber6*
  .text._ZN247_$LT$$LT$skep_*
  .text._ZN257_$LT$$LT$skep_proto..pb..local_server..LocalServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..SwarmI*
  .text._ZN264*
- .text._ZN2h25codec12*
- .text._ZN2h25proto10connection22DynConnection$LT$B$GT$19*
- .text._ZN2h25proto7streams10prioritize10Prioritize13*
- .text._ZN2h25proto7streams4send4Send13*
- .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$12*
- .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$13*
- .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$13*
- .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$3*
- .text._ZN2h25proto8*
- .text._ZN2h26*
+ .text._ZN2h*
  .text._ZN36*
  .text._ZN3std2o*
  .text._ZN3std6*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$6*
  .text._ZN4core3o*
+ .text._ZN4core3ptr100drop_in_place$LT$skep_*
  .text._ZN4core3ptr101drop_in_place$LT$skep_manager..ru*
  .text._ZN4core3ptr102drop_in_place$LT$c*
  .text._ZN4core3ptr107drop_in_place$LT$skep_e*
  .text._ZN4core3ptr109drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr110drop_in_place$LT$core..option..Option$LT$a*
  .text._ZN4core3ptr110drop_in_place$LT$skep_e*
  .text._ZN4core3ptr112drop_in_place$LT$skep_manager..net..r*
+ .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..Vec$LT$h*
  .text._ZN4core3ptr115drop_in_place$LT$core..option..Option$LT$s*
- .text._ZN4core3ptr115drop_in_place$LT$tokio..sync..b*
+ .text._ZN4core3ptr115drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr119drop_in_place$LT$h*
  .text._ZN4core3ptr126drop_in_place$LT$tokio..runtime..task..core..Stage$LT$skep..daemon..r*
- .text._ZN4core3ptr132drop_in_place$LT$tokio_*
+ .text._ZN4core3ptr133drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr136drop_in_place$LT$h2..proto..streams..streams..Streams$LT$hyper..proto..h2..SendBuf$LT$bytes..bytes..Bytes$GT$$C$h2..s*
  .text._ZN4core3ptr138drop_in_place$LT$h2..proto..connection..ConnectionInner$LT$h2..s*
- .text._ZN4core3ptr139drop_in_place$LT$tok*
  .text._ZN4core3ptr141drop_in_place$LT$skep..daemon..membership..i*
  .text._ZN4core3ptr143drop_in_place$LT$skep..daemon..membership..i*
- .text._ZN4core3ptr143drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_a*
  .text._ZN4core3ptr143drop_in_place$LT$tow*
  .text._ZN4core3ptr144drop_in_place$LT$s*
- .text._ZN4core3ptr145drop_in_place$LT$c*
- .text._ZN4core3ptr145drop_in_place$LT$t*
+ .text._ZN4core3ptr145drop_in_place$LT$tow*
+ .text._ZN4core3ptr146drop_in_place$LT$f*
  .text._ZN4core3ptr149drop_in_place$LT$t*
  .text._ZN4core3ptr150drop_in_place$LT$skep.*
  .text._ZN4core3ptr152drop_in_place$LT$skep..daemon..membership..a*
@@ -1087,7 +1065,6 @@ SECTIONS {
  .text._ZN4core3ptr154drop_in_place$LT$skep_e*
  .text._ZN4core3ptr159drop_in_place$LT$$*
  .text._ZN4core3ptr161drop_in_place$LT$$*
- .text._ZN4core3ptr164drop_in_place$LT$$u*
  .text._ZN4core3ptr164drop_in_place$LT$h*
  .text._ZN4core3ptr166drop_in_place$LT$http_*
  .text._ZN4core3ptr167drop_in_place$LT$t*
@@ -1095,31 +1072,36 @@ SECTIONS {
  .text._ZN4core3ptr170drop_in_place$LT$s*
  .text._ZN4core3ptr173drop_in_place$LT$t*
  .text._ZN4core3ptr177drop_in_place$LT$tokio..s*
+ .text._ZN4core3ptr180drop_in_place$LT$c*
  .text._ZN4core3ptr180drop_in_place$LT$skep_manager..net..run..L*
  .text._ZN4core3ptr181drop_in_place$LT$skep.*
  .text._ZN4core3ptr183drop_in_place$LT$skep.*
+ .text._ZN4core3ptr184drop_in_place$LT$c*
  .text._ZN4core3ptr186drop_in_place$LT$t*
  .text._ZN4core3ptr188drop_in_place$LT$t*
  .text._ZN4core3ptr190drop_in_place$LT$tow*
- .text._ZN4core3ptr210drop_in_place$LT$c*
+ .text._ZN4core3ptr211drop_in_place$LT$f*
  .text._ZN4core3ptr211drop_in_place$LT$tokio_*
  .text._ZN4core3ptr212drop_in_place$LT$tokio..t*
+ .text._ZN4core3ptr214drop_in_place$LT$t*
  .text._ZN4core3ptr218drop_in_place$LT$ton*
  .text._ZN4core3ptr219drop_in_place$LT$tokio..t*
  .text._ZN4core3ptr220drop_in_place$LT$tokio..runtime..task..core..Stage$LT$t*
  .text._ZN4core3ptr222drop_in_place$LT$h*
+ .text._ZN4core3ptr222drop_in_place$LT$tokio.*
+ .text._ZN4core3ptr224drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr228drop_in_place$LT$$LT$f*
  .text._ZN4core3ptr230drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr231drop_in_place$LT$skep.*
  .text._ZN4core3ptr232drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$skep..d*
  .text._ZN4core3ptr232drop_in_place$LT$h*
  .text._ZN4core3ptr235drop_in_place$LT$s*
+ .text._ZN4core3ptr236drop_in_place$LT$f*
  .text._ZN4core3ptr237*
  .text._ZN4core3ptr238drop_in_place$LT$ton*
  .text._ZN4core3ptr244drop_in_place$LT$$*
  .text._ZN4core3ptr248drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr252drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..I*
- .text._ZN4core3ptr260drop_in_place$LT$s*
  .text._ZN4core3ptr261drop_in_place$LT$c*
  .text._ZN4core3ptr264drop_in_place$LT$a*
  .text._ZN4core3ptr266drop_in_place$LT$h*
@@ -1157,20 +1139,21 @@ SECTIONS {
  .text._ZN4core3ptr430*
  .text._ZN4core3ptr432*
  .text._ZN4core3ptr436drop_in_place$LT$a*
+ .text._ZN4core3ptr45drop_in_place$LT$skep_proto..pb..P*
+ .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr497*
  .text._ZN4core3ptr50drop_in_place$LT$skep..d*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
- .text._ZN4core3ptr51drop_in_place$LT$skep..cli..p*
  .text._ZN4core3ptr52drop_in_place$LT$skep_e*
  .text._ZN4core3ptr530*
- .text._ZN4core3ptr53drop_in_place$LT$t*
+ .text._ZN4core3ptr53drop_in_place$LT$tokio..runtime..b*
+ .text._ZN4core3ptr54drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr55drop_in_place$LT$skep_manager..net..run..A*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
  .text._ZN4core3ptr56drop_in_place$LT$skep_manager..ra*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..c*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr57drop_in_place$LT$h*
- .text._ZN4core3ptr57drop_in_place$LT$t*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr59drop_in_place$LT$skep_m*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..run..c*
@@ -1179,21 +1162,18 @@ SECTIONS {
  .text._ZN4core3ptr62drop_in_place$LT$skep..d*
  .text._ZN4core3ptr63drop_in_place$LT$skep..daemon..service..i*
  .text._ZN4core3ptr63drop_in_place$LT$skep_agent..e*
- .text._ZN4core3ptr66drop_in_place$LT$tr*
  .text._ZN4core3ptr67drop_in_place$LT$skep_a*
- .text._ZN4core3ptr70drop_in_place$LT$core..option..Option$LT$t*
+ .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr710*
  .text._ZN4core3ptr71drop_in_place$LT$skep_engine..r*
- .text._ZN4core3ptr71drop_in_place$LT$skep_m*
- .text._ZN4core3ptr72drop_in_place$LT$alloc..c*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_manager..raft..n*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
- .text._ZN4core3ptr74drop_in_place$LT$tr*
+ .text._ZN4core3ptr74drop_in_place$LT$t*
  .text._ZN4core3ptr750*
  .text._ZN4core3ptr80drop_in_place$LT$core..option..Option$LT$h*
  .text._ZN4core3ptr80drop_in_place$LT$h*
  .text._ZN4core3ptr80drop_in_place$LT$skep_*
  .text._ZN4core3ptr83drop_in_place$LT$skep_*
- .text._ZN4core3ptr84drop_in_place$LT$$*
  .text._ZN4core3ptr84drop_in_place$LT$skep..daemon..service..swarm..i*
  .text._ZN4core3ptr85drop_in_place$LT$skep..daemon..r*
  .text._ZN4core3ptr85drop_in_place$LT$skep..daemon..se*
@@ -1201,13 +1181,11 @@ SECTIONS {
  .text._ZN4core3ptr86drop_in_place$LT$skep_agent..run..agent..Agent..s*
  .text._ZN4core3ptr87drop_in_place$LT$skep_a*
  .text._ZN4core3ptr89drop_in_place$LT$skep..daemon..r*
- .text._ZN4core3ptr89drop_in_place$LT$skep_manager..s*
- .text._ZN4core3ptr90drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr91drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr92drop_in_place$LT$skep_m*
  .text._ZN4core3ptr93drop_in_place$LT$skep..d*
- .text._ZN4core3ptr94drop_in_place$LT$skep.*
- .text._ZN4core3ptr96drop_in_place$LT$alloc..vec..i*
+ .text._ZN4core3ptr94drop_in_place$LT$skep..daemon..m*
+ .text._ZN4core3ptr94drop_in_place$LT$skep_*
  .text._ZN4core3ptr96drop_in_place$LT$skep..d*
  .text._ZN4core3ptr96drop_in_place$LT$skep_*
  .text._ZN4core3ptr98drop_in_place$LT$skep.*
@@ -1222,15 +1200,12 @@ SECTIONS {
  .text._ZN4http6header3map2*
  .text._ZN4skep6daemon10membership10Membership1*
  .text._ZN4skep6daemon10membership10Membership8*
- .text._ZN4skep6daemon10membership11*
- .text._ZN4skep6daemon10membership12pending_join4*
- .text._ZN4skep6daemon10membership12pending_join6*
+ .text._ZN4skep6daemon10membership11agent_watch54_$LT$impl$u20$skep..daemon..membership..Membership$GT$11*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore4*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore6*
  .text._ZN4skep6daemon10membership4join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$16*
- .text._ZN4skep6daemon10membership5leave1*
- .text._ZN4skep6daemon10membership5leave54_$LT$impl$u20$skep..daemon..membership..Membership$GT$1*
- .text._ZN4skep6daemon10membership6*
+ .text._ZN4skep6daemon10membership5*
+ .text._ZN4skep6daemon10membership6s*
  .text._ZN4skep6daemon10membership7manager13*
  .text._ZN4skep6daemon10membership7manager17*
  .text._ZN4skep6daemon10membership8autolock54_$LT$impl$u20$skep..daemon..membership..Membership$GT$19*
@@ -1246,6 +1221,7 @@ SECTIONS {
  .text._ZN4skep6daemon4d*
  .text._ZN4skep6daemon4gate4Gate3*
  .text._ZN4skep6daemon6docker10serve_unix28_$u7b$$u7b$closure$u7d$$u7d$1*
+ .text._ZN4skep6daemon6docker13DockerOptions6*
  .text._ZN4skep6daemon6docker15D*
  .text._ZN4skep6daemon6docker16*
  .text._ZN4skep6daemon6docker9guest_api1*
@@ -1253,24 +1229,32 @@ SECTIONS {
  .text._ZN4skep6daemon7address9*
  .text._ZN4skep6daemon7o*
  .text._ZN4skep6daemon7service5i*
+ .text._ZN4skep6daemon7service5swarm1*
  .text._ZN4skep6daemon7service5swarm5*
  .text._ZN4skep6daemon7service5swarm9d*
  .text._ZN4skep6daemon7t*
  .text._ZN4skep6daemon8deadline13with_deadline1*
+ .text._ZN4skep9*
  .text._ZN50_$LT$$R*
+ .text._ZN50_$LT$T*
  .text._ZN5alloc11collections5btree3*
  .text._ZN5alloc11collections5btree6*
  .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$16*
  .text._ZN5alloc4*
  .text._ZN5hyper5proto2h26s*
+ .text._ZN5prost7*
  .text._ZN5prost8encoding1*
  .text._ZN5prost8encoding5bytes5*
+ .text._ZN5prost8encoding7message5*
  .text._ZN5tokio3net3tcp8listener11TcpListener6*
- .text._ZN5tokio4*
+ .text._ZN5tokio3net4unix8*
+ .text._ZN5tokio4sync4mpsc4list11R*
+ .text._ZN5tokio4sync4mpsc7*
+ .text._ZN5tokio4sync5*
+ .text._ZN5tokio4t*
  .text._ZN5tokio6*
  .text._ZN5tokio7runtime2*
  .text._ZN5tokio7runtime4*
- .text._ZN5tokio7runtime7runtime7Runtime5*
  .text._ZN5tokio7runtime8*
  .text._ZN5tokio7runtime9scheduler6*
  .text._ZN5tonic4*
@@ -1280,23 +1264,20 @@ SECTIONS {
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$11e*
  .text._ZN66_$LT$alloc..b*
- .text._ZN67_$LT$M*
  .text._ZN68_$LT$skep.*
  .text._ZN68_$LT$skep_proto..pb..P*
- .text._ZN6r*
+ .text._ZN6rustls4conn1*
+ .text._ZN6rustls4conn26ConnectionCore$LT$Data$GT$1*
  .text._ZN72_$LT$c*
  .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$1*
  .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$7*
- .text._ZN74_$LT$a*
  .text._ZN76_$LT$skep..d*
  .text._ZN76_$LT$tr*
- .text._ZN78_$LT$tokio..s*
- .text._ZN79_$LT$se*
  .text._ZN79_$LT$skep_runtime..i*
  .text._ZN79_$LT$tr*
  .text._ZN7t*
  .text._ZN80_$LT$tokio_*
- .text._ZN81_$LT$st*
+ .text._ZN81_$LT$std..i*
  .text._ZN81_$LT$t*
  .text._ZN82_$LT$skep..d*
  .text._ZN82_$LT$t*
@@ -1304,12 +1285,14 @@ SECTIONS {
  .text._ZN83_$LT$skep..d*
  .text._ZN83_$LT$t*
  .text._ZN84_$LT$skep_manager..r*
+ .text._ZN84_$LT$tok*
  .text._ZN87_$LT$c*
  .text._ZN87_$LT$t*
- .text._ZN88_$LT$t*
+ .text._ZN88_$LT$tokio.*
  .text._ZN89_$LT$skep_e*
  .text._ZN89_$LT$skep_m*
  .text._ZN91_$LT$se*
+ .text._ZN92_$LT$h2*
  .text._ZN92_$LT$skep..d*
  .text._ZN93_$LT$skep..d*
  .text._ZN93_$LT$t*
@@ -1317,9 +1300,11 @@ SECTIONS {
  .text._ZN95_$LT$hyper..co*
  .text._ZN95_$LT$skep_m*
  .text._ZN96_$LT$t*
+ .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10poll_f*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$10swarm_i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$12i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$4*
+ .text._ZN99_$LT$r*
  .text.unlikely._ZN78*
  .text.unlikely._ZN9*
 )
@@ -1563,6 +1548,9 @@ SECTIONS {
  .text.unlikely._ZN3*
  .text.unlikely._ZN5alloc7raw_vec2*
 )
+*.skep_common.*(
+ .text._ZN11skep_common4*
+)
 *.skep_docker.*(
  .text._ZN11skep_docker6server3*
  .text._ZN11skep_docker6server7machine6*
@@ -1574,10 +1562,7 @@ SECTIONS {
  .text._ZN103_$LT$alloc..vec..into_iter..IntoIter$LT$T$C$A$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
  .text._ZN108*
  .text._ZN111*
- .text._ZN116_$LT$a*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$12n*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$2*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$4l*
+ .text._ZN116*
  .text._ZN11skep_engine5image3run6Images12*
  .text._ZN11skep_engine5image3run6Images3n*
  .text._ZN11skep_engine5image7changes5*
@@ -1592,6 +1577,9 @@ SECTIONS {
  .text._ZN11skep_engine9container3run4disk5*
  .text._ZN11skep_engine9container3run6engine6Engine3*
  .text._ZN11skep_engine9container3run6engine8*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$12n*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$2*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$4l*
  .text._ZN136*
  .text._ZN3std4*
  .text._ZN4core3o*
@@ -1601,11 +1589,11 @@ SECTIONS {
  .text._ZN4core3ptr111*
  .text._ZN4core3ptr114drop_in_place$LT$a*
  .text._ZN4core3ptr117drop_in_place$LT$a*
- .text._ZN4core3ptr189*
+ .text._ZN4core3ptr195*
  .text._ZN4core3ptr355*
  .text._ZN4core3ptr38d*
  .text._ZN4core3ptr409*
- .text._ZN4core3ptr43*
+ .text._ZN4core3ptr434*
  .text._ZN4core3ptr54drop_in_place$LT$t*
  .text._ZN4core3ptr56d*
  .text._ZN4core3ptr72drop_in_place$LT$$*
@@ -1638,7 +1626,8 @@ SECTIONS {
  .text._ZN104_$LT$a*
  .text._ZN104_$LT$core..iter..s*
  .text._ZN105_$LT$s*
- .text._ZN106_$LT$c*
+ .text._ZN106_$LT$core..iter..adapters..G*
+ .text._ZN106_$LT$core..iter..adapters..chain..Chain$LT$A$C$B$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
  .text._ZN108_$LT$a*
  .text._ZN108_$LT$t*
  .text._ZN10skep_proto2pb15*
@@ -1674,7 +1663,7 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher7session11NodeSession6*
  .text._ZN12skep_manager10dispatcher8networks12*
  .text._ZN12skep_manager10dispatcher8registry13SessionHandle3*
- .text._ZN12skep_manager10dispatcher8registry8Registry8*
+ .text._ZN12skep_manager10dispatcher8registry15SessionRegistry8*
  .text._ZN12skep_manager10dispatcher8s*
  .text._ZN12skep_manager10dispatcher9*
  .text._ZN12skep_manager10membership11*
@@ -1733,7 +1722,7 @@ SECTIONS {
  .text._ZN12skep_manager4raft7machine4*
  .text._ZN12skep_manager4raft7pending6*
  .text._ZN12skep_manager5store12*
- .text._ZN12skep_manager5store13network_index12NetworkIndex11n*
+ .text._ZN12skep_manager5store13network_index12NetworkIndex11ne*
  .text._ZN12skep_manager5store15*
  .text._ZN12skep_manager5store3run14trust_mismatch49_$LT$impl$u20$skep_manager..store..run..Store$GT$18h*
  .text._ZN12skep_manager5store3run14trust_mismatch49_$LT$impl$u20$skep_manager..store..run..Store$GT$2*
@@ -1973,7 +1962,7 @@ SECTIONS {
  .text._ZN108*
  .text._ZN10skep_proto11*
  .text._ZN10skep_proto3t*
- .text._ZN10skep_proto4d*
+ .text._ZN10skep_proto4disk8*
  .text._ZN10skep_proto5model2id6*
  .text._ZN10skep_proto5model2id9*
  .text._ZN10skep_proto5model4no*
@@ -2007,7 +1996,7 @@ SECTIONS {
 *.skep_runtime.*(
  .text._ZN102*
  .text._ZN103*
- .text._ZN104_$LT$core..iter..adapters..cloned..Cloned$LT$I$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
+ .text._ZN104_$LT$core..iter..adapters..cl*
  .text._ZN104_$LT$core..iter..adapters..co*
  .text._ZN106_$LT$core..iter..adapters..G*
  .text._ZN106_$LT$core..iter..adapters..f*
@@ -2093,7 +2082,7 @@ SECTIONS {
  .text._ZN12skep_runtime6cgroup6h*
  .text._ZN12skep_runtime6cgroup7d*
  .text._ZN12skep_runtime6cgroup9*
- .text._ZN12skep_runtime7network3n*
+ .text._ZN12skep_runtime7network3net6*
  .text._ZN12skep_runtime7network3run11pair_repair62_$LT$impl$u20$skep_runtime..network..run..network..Network$GT$1*
  .text._ZN12skep_runtime7network3run12*
  .text._ZN12skep_runtime7network3run13machine_links12MachineLinks4*
@@ -2115,18 +2104,21 @@ SECTIONS {
  .text._ZN12skep_runtime7network3run7network8*
  .text._ZN12skep_runtime7network3sys6*
  .text._ZN12skep_runtime7network4l*
+ .text._ZN12skep_runtime7network4mesh13subscriptions13Subscriptions10*
  .text._ZN12skep_runtime7network4mesh3run3*
  .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh10*
  .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh14*
  .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh3*
  .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh5*
+ .text._ZN12skep_runtime7network4mesh3run4mesh9*
  .text._ZN12skep_runtime7network4mesh3run4pass4Pass6*
  .text._ZN12skep_runtime7network4mesh3run4pass4Pass7*
  .text._ZN12skep_runtime7network4mesh3run5*
  .text._ZN12skep_runtime7network4mesh3run6*
  .text._ZN12skep_runtime7network4mesh3run7*
- .text._ZN12skep_runtime7network4mesh3run8overlays8Overlays8*
- .text._ZN12skep_runtime7network4mesh3run8u*
+ .text._ZN12skep_runtime7network4mesh3run8*
+ .text._ZN12skep_runtime7network4mesh3run9balancers9Balancers11*
+ .text._ZN12skep_runtime7network4mesh3run9balancers9Balancers8*
  .text._ZN12skep_runtime7network4mesh5m*
  .text._ZN12skep_runtime7network4mesh6c*
  .text._ZN12skep_runtime7network4mesh6tables5batch7TableId6r*
@@ -2162,6 +2154,7 @@ SECTIONS {
  .text._ZN12skep_runtime9container3run3end10*
  .text._ZN12skep_runtime9container3run5adopt5*
  .text._ZN12skep_runtime9container3run5p*
+ .text._ZN12skep_runtime9container3run6s*
  .text._ZN12skep_runtime9container3run7backend1*
  .text._ZN12skep_runtime9container3run7backend7Backend4*
  .text._ZN12skep_runtime9container3run7devices11*
@@ -2216,7 +2209,7 @@ SECTIONS {
  .text._ZN4core3ptr302*
  .text._ZN4core3ptr304*
  .text._ZN4core3ptr311*
- .text._ZN4core3ptr32*
+ .text._ZN4core3ptr322*
  .text._ZN4core3ptr36*
  .text._ZN4core3ptr44*
  .text._ZN4core3ptr49*
@@ -2253,12 +2246,12 @@ SECTIONS {
  .text._ZN4core3ptr75drop_in_place$LT$$*
  .text._ZN4core3ptr76drop_in_place$LT$$*
  .text._ZN4core3ptr76drop_in_place$LT$skep_runtime..n*
- .text._ZN4core3ptr77drop_in_place$LT$a*
- .text._ZN4core3ptr77drop_in_place$LT$s*
+ .text._ZN4core3ptr77*
  .text._ZN4core3ptr78*
  .text._ZN4core3ptr79drop_in_place$LT$a*
  .text._ZN4core3ptr79drop_in_place$LT$s*
- .text._ZN4core3ptr81drop_in_place$LT$s*
+ .text._ZN4core3ptr81drop_in_place$LT$skep_runtime..n*
+ .text._ZN4core3ptr81drop_in_place$LT$st*
  .text._ZN4core3ptr83drop_in_place$LT$c*
  .text._ZN4core3ptr86drop_in_place$LT$a*
  .text._ZN4core3ptr87drop_in_place$LT$$*
@@ -2307,7 +2300,7 @@ SECTIONS {
  .text._ZN77_$LT$skep_runtime..image..c*
  .text._ZN79_$LT$a*
  .text._ZN79_$LT$f*
- .text._ZN79_$LT$skep_runtime..n*
+ .text._ZN79_$LT$skep_runtime..network..s*
  .text._ZN82_$LT$sk*
  .text._ZN82_$LT$std..io..buffered..bufreader..BufReader$LT$R$GT$$u20$as$u20$std..io..Read$GT$4*
  .text._ZN85_$LT$skep_runtime..image..c*
@@ -2320,6 +2313,7 @@ SECTIONS {
  .text._ZN94_$LT$a*
  .text._ZN95*
  .text._ZN96*
+ .text._ZN99_$LT$sk*
  .text.unlikely._ZN3std3*
 )
 *.tar.*(
@@ -2459,8 +2453,7 @@ SECTIONS {
  .text._ZN4core3ptr68*
  .text._ZN4core3ptr7*
  .text._ZN4core4*
- .text._ZN55*
- .text._ZN5alloc3*
+ .text._ZN5*
  .text._ZN6*
  .text._ZN70*
  .text._ZN7asn1_rs10asn1_types6tagged8o*
@@ -2496,6 +2489,9 @@ SECTIONS {
 *.clap_builder.*(
  .text._ZN102*
  .text._ZN12clap_builder4util5*
+ .text._ZN12clap_builder6parser5*
+ .text._ZN12clap_builder6parser7matches11arg_matches10ArgMatches11c*
+ .text._ZN12clap_builder6parser7matches11arg_matches10ArgMatches15*
  .text._ZN12clap_builder7builder7command7Command10*
  .text._ZN79*
 )
@@ -2560,7 +2556,6 @@ SECTIONS {
  .text._ZN7*
 )
 *.serde_json.*(
- .text._ZN55_$LT$str$u20$as$u20$serde_json..value..index..Index$GT$10*
  .text._ZN70_$LT$serde_json..read..SliceRead$u20$as$u20$serde_json..read..Read$GT$10*
  .text.unlikely._ZN10serde_json4read9*
 )
@@ -2568,24 +2563,25 @@ SECTIONS {
  .text._ZN100_$LT$$*
  .text._ZN100_$LT$h*
  .text._ZN100_$LT$skep..cli..container..l*
+ .text._ZN100_$LT$skep..cli..service..c*
  .text._ZN100_$LT$skep..cli..service..re*
- .text._ZN101*
- .text._ZN102*
+ .text._ZN101_$LT$skep..cli..c*
+ .text._ZN101_$LT$skep..cli..se*
+ .text._ZN102_$LT$skep..cli..c*
+ .text._ZN102_$LT$skep..cli..service..option_lists..OptionL*
+ .text._ZN102_$LT$skep..cli..service..placement..PlacementL*
+ .text._ZN102_$LT$skep..cli..service..s*
  .text._ZN103_$LT$h*
  .text._ZN103_$LT$skep..cli..container..c*
- .text._ZN103_$LT$skep..cli..s*
+ .text._ZN103_$LT$skep..cli..service..c*
  .text._ZN104_$LT$c*
  .text._ZN104_$LT$hyper.*
- .text._ZN104_$LT$s*
+ .text._ZN104_$LT$skep..cli..c*
  .text._ZN105_$LT$s*
- .text._ZN106_$LT$h*
- .text._ZN106_$LT$s*
+ .text._ZN106*
  .text._ZN109_$LT$a*
- .text._ZN10serde_core2*
- .text._ZN10serde_core3ser10Serializer11collect_m*
- .text._ZN10serde_core3ser5impls81*
+ .text._ZN10serde_c*
  .text._ZN10serde_json2*
- .text._ZN10serde_json5value2de82*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$10swarm_i*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$11*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$4*
@@ -2595,26 +2591,16 @@ SECTIONS {
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$13*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$14c*
  .text._ZN10skep_proto5*
- .text._ZN112*
- .text._ZN121_$LT$h*
- .text._ZN125*
- .text._ZN12futures_util6future6future9*
+ .text._ZN10tokio_util4sync4mpsc19P*
+ .text._ZN112_$LT$s*
+ .text._ZN121_$LT$hy*
  .text._ZN130*
  .text._ZN132*
- .text._ZN137_$LT$alloc..v*
+ .text._ZN137_$LT$a*
  .text._ZN14*
  .text._ZN15*
  .text._ZN182*
  .text._ZN20*
- .text._ZN28*
- .text._ZN2h25c*
- .text._ZN2h25proto1*
- .text._ZN2h25proto7streams5*
- .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$15*
- .text._ZN2h25proto7streams7streams2*
- .text._ZN2h25proto7streams7streams3*
- .text._ZN2h25proto7streams7streams7*
- .text._ZN2h25s*
  .text._ZN3std2io19*
  .text._ZN3std2io5impls70*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$8*
@@ -2622,20 +2608,22 @@ SECTIONS {
  .text._ZN4core3ptr104drop_in_place$LT$skep.*
  .text._ZN4core3ptr106drop_in_place$LT$core..o*
  .text._ZN4core3ptr107drop_in_place$LT$skep..c*
- .text._ZN4core3ptr109drop_in_place$LT$core..t*
- .text._ZN4core3ptr110drop_in_place$LT$skep..c*
- .text._ZN4core3ptr117drop_in_place$LT$alloc..collections..btree..m*
+ .text._ZN4core3ptr109drop_in_place$LT$st*
+ .text._ZN4core3ptr110drop_in_place$LT$skep..cli..l*
+ .text._ZN4core3ptr114drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr121drop_in_place$LT$tokio..n*
- .text._ZN4core3ptr125drop_in_place$LT$an*
+ .text._ZN4core3ptr122drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..sync..m*
- .text._ZN4core3ptr127drop_in_place$LT$s*
+ .text._ZN4core3ptr127drop_in_place$LT$sk*
+ .text._ZN4core3ptr127drop_in_place$LT$st*
+ .text._ZN4core3ptr128drop_in_place$LT$c*
  .text._ZN4core3ptr134drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_p*
  .text._ZN4core3ptr136drop_in_place$LT$h*
  .text._ZN4core3ptr138drop_in_place$LT$h*
- .text._ZN4core3ptr161drop_in_place$LT$core..p*
- .text._ZN4core3ptr166drop_in_place$LT$hy*
+ .text._ZN4core3ptr161drop_in_place$LT$c*
  .text._ZN4core3ptr166drop_in_place$LT$tow*
  .text._ZN4core3ptr170drop_in_place$LT$$*
+ .text._ZN4core3ptr172drop_in_place$LT$t*
  .text._ZN4core3ptr174drop_in_place$LT$s*
  .text._ZN4core3ptr175drop_in_place$LT$h*
  .text._ZN4core3ptr1779*
@@ -2644,31 +2632,31 @@ SECTIONS {
  .text._ZN4core3ptr184drop_in_place$LT$skep_*
  .text._ZN4core3ptr185drop_in_place$LT$skep_proto..pb..local_client..LocalClient$LT$tonic..transport..channel..Channel$GT$..swarm_i*
  .text._ZN4core3ptr186drop_in_place$LT$h*
- .text._ZN4core3ptr189drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..list_n*
  .text._ZN4core3ptr191drop_in_place$LT$skep_proto..pb..l*
  .text._ZN4core3ptr193drop_in_place$LT$h*
- .text._ZN4core3ptr194drop_in_place$LT$h*
  .text._ZN4core3ptr195drop_in_place$LT$h*
  .text._ZN4core3ptr195drop_in_place$LT$skep..cli..d*
- .text._ZN4core3ptr195drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..w*
+ .text._ZN4core3ptr195drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..l*
  .text._ZN4core3ptr197drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..c*
  .text._ZN4core3ptr199drop_in_place$LT$core..p*
  .text._ZN4core3ptr2029*
- .text._ZN4core3ptr214drop_in_place$LT$h*
  .text._ZN4core3ptr219drop_in_place$LT$hyper..proto..h2..client..h*
  .text._ZN4core3ptr225drop_in_place$LT$$*
  .text._ZN4core3ptr234drop_in_place$LT$ht*
  .text._ZN4core3ptr235drop_in_place$LT$h*
  .text._ZN4core3ptr240drop_in_place$LT$s*
+ .text._ZN4core3ptr241drop_in_place$LT$c*
  .text._ZN4core3ptr247drop_in_place$LT$h*
  .text._ZN4core3ptr255*
  .text._ZN4core3ptr259drop_in_place$LT$h*
  .text._ZN4core3ptr261drop_in_place$LT$h*
  .text._ZN4core3ptr283drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..I*
+ .text._ZN4core3ptr292drop_in_place$LT$a*
  .text._ZN4core3ptr296drop_in_place$LT$t*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..co*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..t*
- .text._ZN4core3ptr304drop_in_place$LT$t*
+ .text._ZN4core3ptr301drop_in_place$LT$h*
+ .text._ZN4core3ptr304drop_in_place$LT$ton*
  .text._ZN4core3ptr307drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..S*
  .text._ZN4core3ptr309drop_in_place$LT$tok*
  .text._ZN4core3ptr313drop_in_place$LT$tokio..runtime..task..core..Co*
@@ -2677,20 +2665,18 @@ SECTIONS {
  .text._ZN4core3ptr322drop_in_place$LT$ton*
  .text._ZN4core3ptr324drop_in_place$LT$t*
  .text._ZN4core3ptr327drop_in_place$LT$c*
- .text._ZN4core3ptr330drop_in_place$LT$c*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
+ .text._ZN4core3ptr339drop_in_place$LT$h*
  .text._ZN4core3ptr342drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..R*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..C*
  .text._ZN4core3ptr346drop_in_place$LT$tonic..co*
- .text._ZN4core3ptr348drop_in_place$LT$$LT$t*
  .text._ZN4core3ptr348drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr34d*
  .text._ZN4core3ptr356drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..I*
  .text._ZN4core3ptr359drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..RefRequest$GT$$C$skep_proto..pb..RefRequest$C$skep_proto..pb..S*
- .text._ZN4core3ptr369drop_in_place$LT$tok*
  .text._ZN4core3ptr375drop_in_place$LT$a*
  .text._ZN4core3ptr379drop_in_place$LT$tonic..t*
  .text._ZN4core3ptr381drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..SwarmI*
@@ -2711,24 +2697,25 @@ SECTIONS {
  .text._ZN4core3ptr456*
  .text._ZN4core3ptr458*
  .text._ZN4core3ptr45drop_in_place$LT$serde_json..v*
- .text._ZN4core3ptr461*
- .text._ZN4core3ptr462drop_in_place$LT$h*
- .text._ZN4core3ptr462drop_in_place$LT$t*
+ .text._ZN4core3ptr461drop_in_place$LT$h*
+ .text._ZN4core3ptr462*
  .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..T*
  .text._ZN4core3ptr47drop_in_place$LT$skep..cli..l*
  .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..Ta*
  .text._ZN4core3ptr48drop_in_place$LT$h*
  .text._ZN4core3ptr48drop_in_place$LT$j*
- .text._ZN4core3ptr48drop_in_place$LT$skep.*
- .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..S*
+ .text._ZN4core3ptr48drop_in_place$LT$skep..c*
+ .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..Se*
+ .text._ZN4core3ptr48drop_in_place$LT$t*
  .text._ZN4core3ptr499*
  .text._ZN4core3ptr503*
  .text._ZN4core3ptr50drop_in_place$LT$h*
  .text._ZN4core3ptr51drop_in_place$LT$skep..cli..a*
+ .text._ZN4core3ptr51drop_in_place$LT$st*
  .text._ZN4core3ptr524*
  .text._ZN4core3ptr52drop_in_place$LT$hyper..proto..h1..conn..W*
- .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..N*
- .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..S*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_proto..p*
+ .text._ZN4core3ptr53drop_in_place$LT$skep..cli..system..e*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..pb..I*
@@ -2740,33 +2727,31 @@ SECTIONS {
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..pb..C*
  .text._ZN4core3ptr61drop_in_place$LT$skep..cli..se*
  .text._ZN4core3ptr62drop_in_place$LT$t*
- .text._ZN4core3ptr63drop_in_place$LT$skep..cli..s*
+ .text._ZN4core3ptr63drop_in_place$LT$skep..cli..se*
  .text._ZN4core3ptr64drop_in_place$LT$h*
- .text._ZN4core3ptr65drop_in_place$LT$a*
+ .text._ZN4core3ptr65drop_in_place$LT$alloc..vec..Vec$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr66drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..D*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..c*
+ .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..placement..PlacementL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..s*
  .text._ZN4core3ptr66drop_in_place$LT$t*
  .text._ZN4core3ptr67drop_in_place$LT$skep..cli..container..cr*
+ .text._ZN4core3ptr68drop_in_place$LT$c*
  .text._ZN4core3ptr68drop_in_place$LT$skep..cli..container..cr*
- .text._ZN4core3ptr69drop_in_place$LT$c*
  .text._ZN4core3ptr69drop_in_place$LT$skep..cli..c*
- .text._ZN4core3ptr70drop_in_place$LT$skep..c*
+ .text._ZN4core3ptr70drop_in_place$LT$skep..cli..c*
+ .text._ZN4core3ptr70drop_in_place$LT$skep..cli..i*
  .text._ZN4core3ptr71drop_in_place$LT$s*
- .text._ZN4core3ptr72drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..Sl*
  .text._ZN4core3ptr72drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr72drop_in_place$LT$t*
  .text._ZN4core3ptr73drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
  .text._ZN4core3ptr73drop_in_place$LT$skep..cli..c*
- .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
- .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..N*
- .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
- .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..p*
+ .text._ZN4core3ptr75drop_in_place$LT$c*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..node..l*
- .text._ZN4core3ptr77drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
  .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..Se*
  .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..U*
  .text._ZN4core3ptr77drop_in_place$LT$s*
@@ -2785,13 +2770,12 @@ SECTIONS {
  .text._ZN4core3ptr829*
  .text._ZN4core3ptr82drop_in_place$LT$skep..cli..se*
  .text._ZN4core3ptr83drop_in_place$LT$f*
+ .text._ZN4core3ptr83drop_in_place$LT$h*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..service..l*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..w*
- .text._ZN4core3ptr84drop_in_place$LT$alloc..vec..Vec$LT$skep..cli..s*
  .text._ZN4core3ptr84drop_in_place$LT$h*
  .text._ZN4core3ptr84drop_in_place$LT$skep..cli..container..command..a*
- .text._ZN4core3ptr85drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..conn*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..s*
  .text._ZN4core3ptr86drop_in_place$LT$$*
@@ -2801,18 +2785,16 @@ SECTIONS {
  .text._ZN4core3ptr89drop_in_place$LT$skep..cli..service..c*
  .text._ZN4core3ptr90drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr91drop_in_place$LT$skep..cli..c*
- .text._ZN4core3ptr93drop_in_place$LT$$*
  .text._ZN4core3ptr93drop_in_place$LT$skep..cli..service..r*
  .text._ZN4core3ptr93drop_in_place$LT$skep..cli..service..t*
  .text._ZN4core3ptr95drop_in_place$LT$h*
  .text._ZN4core3ptr95drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr99drop_in_place$LT$skep..c*
- .text._ZN4core3ptr99drop_in_place$LT$st*
  .text._ZN4core4iter6traits8iterator8Iterator8*
  .text._ZN4core5array40_$LT$impl$u20$$u5b$T$u3b$$u20$N$u5d$$GT$3*
  .text._ZN4core5e*
  .text._ZN4core5slice4sort6shared9smallsort2*
- .text._ZN4core6*
+ .text._ZN4core6option15*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
  .text._ZN4http7request7Builder8*
  .text._ZN4skep3cli11convergence15f*
@@ -2820,11 +2802,12 @@ SECTIONS {
  .text._ZN4skep3cli11convergence5*
  .text._ZN4skep3cli4a*
  .text._ZN4skep3cli4info3*
+ .text._ZN4skep3cli4info4*
  .text._ZN4skep3cli4info8*
  .text._ZN4skep3cli4list7*
  .text._ZN4skep3cli4list9*
  .text._ZN4skep3cli4node4l*
- .text._ZN4skep3cli4node7c*
+ .text._ZN4skep3cli4node7*
  .text._ZN4skep3cli4w*
  .text._ZN4skep3cli5e*
  .text._ZN4skep3cli5flags3*
@@ -2832,7 +2815,7 @@ SECTIONS {
  .text._ZN4skep3cli5image4list10*
  .text._ZN4skep3cli5image4load6*
  .text._ZN4skep3cli5image6*
- .text._ZN4skep3cli5login1*
+ .text._ZN4skep3cli5l*
  .text._ZN4skep3cli5n*
  .text._ZN4skep3cli5swarm11*
  .text._ZN4skep3cli5swarm3*
@@ -2841,10 +2824,7 @@ SECTIONS {
  .text._ZN4skep3cli6docker6attach6*
  .text._ZN4skep3cli6docker6c*
  .text._ZN4skep3cli6docker6o*
- .text._ZN4skep3cli6docker7request10ApiRequest3*
- .text._ZN4skep3cli6docker7request10ApiRequest4*
- .text._ZN4skep3cli6docker7request10ApiRequest7*
- .text._ZN4skep3cli6docker7request10ApiRequest9*
+ .text._ZN4skep3cli6docker7*
  .text._ZN4skep3cli6docker8terminal4*
  .text._ZN4skep3cli6format5table4*
  .text._ZN4skep3cli6format5table7listing4*
@@ -2860,34 +2840,38 @@ SECTIONS {
  .text._ZN4skep3cli6format6filter11ListFilters5*
  .text._ZN4skep3cli6format6filter11ListFilters7t*
  .text._ZN4skep3cli6format8template5value7*
+ .text._ZN4skep3cli6format8template8compiled3*
  .text._ZN4skep3cli6output5*
  .text._ZN4skep3cli7c*
+ .text._ZN4skep3cli7service12option_lists11OptionL*
+ .text._ZN4skep3cli7service12option_lists4*
+ .text._ZN4skep3cli7service3job5*
  .text._ZN4skep3cli7service4li*
  .text._ZN4skep3cli7service5*
  .text._ZN4skep3cli7service6c*
  .text._ZN4skep3cli7service6pretty4c*
  .text._ZN4skep3cli7service7c*
  .text._ZN4skep3cli7service7network19ServiceNetworkF*
+ .text._ZN4skep3cli7service7o*
  .text._ZN4skep3cli7service8re*
  .text._ZN4skep3cli7service8s*
  .text._ZN4skep3cli7service9placement14PlacementL*
+ .text._ZN4skep3cli7service9placement4*
  .text._ZN4skep3cli9container3run1*
- .text._ZN4skep3cli9container3run7e*
+ .text._ZN4skep3cli9container3run7exit_of28_$u7b$$u7b$closure$u7d$$u7d$17*
  .text._ZN4skep3cli9container4lis*
+ .text._ZN4skep3cli9container5p*
  .text._ZN4skep3cli9container6create3run4b*
  .text._ZN4skep3cli9container6create3run6*
- .text._ZN4skep3cli9container6create4body1_102*
- .text._ZN4skep3cli9container6create4body1_103*
- .text._ZN4skep3cli9container6create4body1_106*
- .text._ZN4skep3cli9container6create4body1_109*
+ .text._ZN4skep3cli9container6create4*
  .text._ZN4skep3cli9container6create5*
  .text._ZN4skep3cli9container6create6h*
- .text._ZN4skep3cli9container6create9resources13*
+ .text._ZN4skep3cli9container6create9*
  .text._ZN4skep3cli9container7*
  .text._ZN53_$LT$h*
  .text._ZN59_$LT$s*
- .text._ZN5alloc3s*
- .text._ZN5alloc3vec16V*
+ .text._ZN5alloc3*
+ .text._ZN5alloc5boxed1*
  .text._ZN5alloc5s*
  .text._ZN5hyper5proto2h12*
  .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$12*
@@ -2898,11 +2882,11 @@ SECTIONS {
  .text._ZN5hyper5proto2h18*
  .text._ZN5hyper5proto2h2*
  .text._ZN5hyper5proto4*
- .text._ZN5hyper6cl*
- .text._ZN5prost8encoding5bytes6*
- .text._ZN5prost8encoding7*
+ .text._ZN5hyper6c*
+ .text._ZN5p*
  .text._ZN5tokio2*
  .text._ZN5tokio3net4*
+ .text._ZN5tokio4*
  .text._ZN5ton*
  .text._ZN5tower6*
  .text._ZN61*
@@ -2917,43 +2901,48 @@ SECTIONS {
  .text._ZN6anyhow5error15*
  .text._ZN6anyhow5error22*
  .text._ZN6anyhow7context10*
+ .text._ZN6anyhow7context112_$LT$impl$u20$anyhow..Context$LT$T$C$core..convert..Infallible$GT$$u20$for$u20$core..option..Option$LT$T$GT$$GT$7*
  .text._ZN6anyhow7context89*
  .text._ZN70_$LT$skep_proto..pb..NodeD*
- .text._ZN71_$LT$skep_proto..pb..Se*
+ .text._ZN71_$LT$skep_proto..pb..S*
  .text._ZN72_$LT$skep_proto..pb..Mi*
  .text._ZN72_$LT$skep_proto..pb..UpdateC*
  .text._ZN73_$LT$skep_proto..pb..ContainerSpec$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN73_$LT$skep_proto..pb..ContainerSpec$u20$as$u20$prost..message..Message$GT$11e*
  .text._ZN73_$LT$skep_proto..pb..R*
  .text._ZN74_$LT$b*
- .text._ZN74_$LT$skep.*
  .text._ZN75_$LT$F*
- .text._ZN75_$LT$a*
+ .text._ZN75_$LT$an*
  .text._ZN75_$LT$skep..cli..p*
  .text._ZN75_$LT$skep_proto..pb..S*
+ .text._ZN77_$LT$h*
  .text._ZN77_$LT$skep_proto..pb..I*
  .text._ZN78_$LT$skep..cli..p*
  .text._ZN79_$LT$h*
  .text._ZN79_$LT$skep..cli..n*
  .text._ZN80_$LT$h*
- .text._ZN80_$LT$serde_json..de..M*
- .text._ZN80_$LT$serde_json..de..SeqAccess$LT$R$GT$$u20$as$u20$serde_core..de..SeqAccess$GT$17next_element_seed16*
+ .text._ZN80_$LT$s*
  .text._ZN81_$LT$skep..cli..f*
+ .text._ZN82_$LT$core..char..ToL*
  .text._ZN82_$LT$f*
  .text._ZN82_$LT$h*
  .text._ZN82_$LT$skep..cli..c*
  .text._ZN83*
  .text._ZN84_$LT$h*
+ .text._ZN84_$LT$skep..cli..service..s*
  .text._ZN84_$LT$skep..cli..service..t*
  .text._ZN84_$LT$t*
  .text._ZN85_$LT$h*
+ .text._ZN85_$LT$st*
+ .text._ZN86_$LT$c*
  .text._ZN86_$LT$skep..cli..se*
  .text._ZN87*
  .text._ZN88_$LT$h2*
+ .text._ZN88_$LT$ht*
  .text._ZN88_$LT$hyper..client..dispatch..C*
  .text._ZN89_$LT$f*
  .text._ZN89_$LT$skep..cli..se*
- .text._ZN90_$LT$s*
+ .text._ZN90_$LT$skep.*
  .text._ZN91_$LT$h*
  .text._ZN91_$LT$skep..cli..f*
  .text._ZN91_$LT$skep..cli..se*
@@ -2961,26 +2950,33 @@ SECTIONS {
  .text._ZN92_$LT$skep..cli..image..lo*
  .text._ZN92_$LT$skep..cli..service..h*
  .text._ZN92_$LT$skep..cli..service..n*
+ .text._ZN92_$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN92_$LT$skep..cli..service..placement..PlacementL*
+ .text._ZN92_$LT$skep..cli..service..r*
  .text._ZN92_$LT$skep..cli..service..s*
  .text._ZN93_$LT$h*
  .text._ZN93_$LT$skep..cli..no*
- .text._ZN93_$LT$skep..cli..se*
+ .text._ZN93_$LT$skep..cli..service..c*
+ .text._ZN94_$LT$skep..cli..n*
  .text._ZN94_$LT$skep..cli..service..t*
- .text._ZN94_$LT$t*
+ .text._ZN94_$LT$tokio..i*
+ .text._ZN94_$LT$tokio_s*
  .text._ZN95_$LT$a*
  .text._ZN95_$LT$h*
  .text._ZN95_$LT$skep..cli..c*
  .text._ZN95_$LT$skep..cli..service..h*
  .text._ZN95_$LT$skep..cli..service..network..ServiceNetworkF*
- .text._ZN96_$LT$skep..cli..c*
+ .text._ZN96_$LT$skep..cli..container..c*
+ .text._ZN96_$LT$skep..cli..container..r*
+ .text._ZN96_$LT$skep..cli..image..c*
  .text._ZN96_$LT$skep..cli..s*
- .text._ZN97_$LT$skep.*
- .text._ZN97_$LT$t*
+ .text._ZN97_$LT$skep..cli..s*
+ .text._ZN97_$LT$tow*
  .text._ZN98_$LT$$*
  .text._ZN98_$LT$c*
- .text._ZN98_$LT$h*
  .text._ZN98_$LT$skep..cli..c*
+ .text._ZN98_$LT$tow*
+ .text._ZN99_$LT$t*
  .text._ZN9hashbrown3r*
  .text.unlikely._ZN6anyhow5error3*
  .text.unlikely._ZN6anyhow9*
@@ -2990,6 +2986,7 @@ SECTIONS {
  .text._ZN11skep_docker5model5swarm4node1*
  .text._ZN11skep_docker5model5swarm4task10*
  .text._ZN11skep_docker5model5swarm4task15d*
+ .text._ZN11skep_docker5model5swarm5parts7*
  .text._ZN4core3ptr70drop_in_place$LT$a*
  .text._ZN5alloc7*
  .text._ZN65_$LT$skep_proto..pb..T*
@@ -3107,11 +3104,8 @@ SECTIONS {
 )
 *.hyper.*(
  .text._ZN3std3*
- .text._ZN4core3ptr42*
  .text._ZN4core3ptr49*
  .text._ZN4core3ptr8*
- .text._ZN5hyper5error5Error4*
- .text._ZN5hyper5error5Error6*
  .text._ZN72*
  .text._ZN8*
 )
@@ -3143,9 +3137,6 @@ SECTIONS {
 )
 *.rand.*(
  .text._ZN5*
-)
-*.regex_automata.*(
- .text._ZN5alloc3vec9*
 )
 *.rustix.*(
  .text._ZN6rustix3*
@@ -3189,46 +3180,43 @@ SECTIONS {
  .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10*
  .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
  .text._ZN10skep_agent3*
+ .text._ZN116*
  .text._ZN11skep_d*
  .text._ZN11skep_engine8registry3*
- .text._ZN12futures_util6stream1*
  .text._ZN12skep_manager3run7manager7Manager3*
  .text._ZN12skep_manager3run7manager7Manager8*
- .text._ZN12skep_manager4raft3*
+ .text._ZN12skep_manager4*
  .text._ZN12skep_manager7forward4*
  .text._ZN12skep_manager7forward7service10LeaderCall13*
  .text._ZN134*
  .text._ZN259*
  .text._ZN263*
- .text._ZN2h25f*
- .text._ZN2h25proto7streams10prioritize10Prioritize1*
- .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$17*
- .text._ZN3std4sync6*
+ .text._ZN3std3sys1*
+ .text._ZN4core3ptr108drop_in_place$LT$rustls..conn..ConnectionCommon$LT$rustls..s*
  .text._ZN4core3ptr110drop_in_place$LT$skep_d*
  .text._ZN4core3ptr111drop_in_place$LT$skep.*
  .text._ZN4core3ptr111drop_in_place$LT$tok*
  .text._ZN4core3ptr112drop_in_place$LT$skep_m*
- .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..Vec$LT$h*
  .text._ZN4core3ptr117drop_in_place$LT$c*
  .text._ZN4core3ptr118drop_in_place$LT$skep..daemon..r*
  .text._ZN4core3ptr120drop_in_place$LT$$*
- .text._ZN4core3ptr123drop_in_place$LT$t*
+ .text._ZN4core3ptr123drop_in_place$LT$tok*
  .text._ZN4core3ptr126drop_in_place$LT$tokio..runtime..task..core..Stage$LT$skep..d*
+ .text._ZN4core3ptr127drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr129drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr134drop_in_place$LT$s*
  .text._ZN4core3ptr135drop_in_place$LT$tokio..ta*
- .text._ZN4core3ptr135drop_in_place$LT$tokio_*
+ .text._ZN4core3ptr135drop_in_place$LT$tokio_r*
  .text._ZN4core3ptr136drop_in_place$LT$skep_d*
  .text._ZN4core3ptr141drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr142drop_in_place$LT$s*
  .text._ZN4core3ptr143drop_in_place$LT$s*
  .text._ZN4core3ptr143drop_in_place$LT$t*
- .text._ZN4core3ptr148drop_in_place$LT$h*
  .text._ZN4core3ptr149drop_in_place$LT$skep..daemon..membership..l*
  .text._ZN4core3ptr149drop_in_place$LT$skep_p*
  .text._ZN4core3ptr152drop_in_place$LT$skep_*
  .text._ZN4core3ptr152drop_in_place$LT$t*
- .text._ZN4core3ptr154drop_in_place$LT$skep_*
+ .text._ZN4core3ptr154drop_in_place$LT$s*
  .text._ZN4core3ptr155drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr157drop_in_place$LT$skep..d*
  .text._ZN4core3ptr158drop_in_place$LT$skep_m*
@@ -3238,7 +3226,7 @@ SECTIONS {
  .text._ZN4core3ptr160drop_in_place$LT$skep.*
  .text._ZN4core3ptr162drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$c*
- .text._ZN4core3ptr169drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr171drop_in_place$LT$f*
  .text._ZN4core3ptr171drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$tokio..r*
@@ -3259,13 +3247,12 @@ SECTIONS {
  .text._ZN4core3ptr236drop_in_place$LT$s*
  .text._ZN4core3ptr236drop_in_place$LT$ton*
  .text._ZN4core3ptr238drop_in_place$LT$t*
- .text._ZN4core3ptr239drop_in_place$LT$h*
  .text._ZN4core3ptr250drop_in_place$LT$ton*
  .text._ZN4core3ptr254drop_in_place$LT$t*
  .text._ZN4core3ptr258drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$skep..daemon..d*
  .text._ZN4core3ptr264*
  .text._ZN4core3ptr265drop_in_place$LT$$*
- .text._ZN4core3ptr265drop_in_place$LT$alloc..b*
+ .text._ZN4core3ptr265drop_in_place$LT$a*
  .text._ZN4core3ptr265drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr274drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr281drop_in_place$LT$tok*
@@ -3282,7 +3269,7 @@ SECTIONS {
  .text._ZN4core3ptr340drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr344drop_in_place$LT$a*
  .text._ZN4core3ptr344drop_in_place$LT$h*
- .text._ZN4core3ptr352*
+ .text._ZN4core3ptr352drop_in_place$LT$h*
  .text._ZN4core3ptr355drop_in_place$LT$$*
  .text._ZN4core3ptr359drop_in_place$LT$$*
  .text._ZN4core3ptr360drop_in_place$LT$a*
@@ -3296,12 +3283,12 @@ SECTIONS {
  .text._ZN4core3ptr380*
  .text._ZN4core3ptr391drop_in_place$LT$$*
  .text._ZN4core3ptr39d*
- .text._ZN4core3ptr40drop_in_place$LT$h*
  .text._ZN4core3ptr410*
  .text._ZN4core3ptr425*
- .text._ZN4core3ptr431*
+ .text._ZN4core3ptr431drop_in_place$LT$ton*
  .text._ZN4core3ptr442*
  .text._ZN4core3ptr446*
+ .text._ZN4core3ptr45drop_in_place$LT$skep..d*
  .text._ZN4core3ptr46drop_in_place$LT$hy*
  .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..n*
@@ -3310,46 +3297,46 @@ SECTIONS {
  .text._ZN4core3ptr51drop_in_place$LT$rustls..m*
  .text._ZN4core3ptr51drop_in_place$LT$skep_a*
  .text._ZN4core3ptr52drop_in_place$LT$skep_a*
+ .text._ZN4core3ptr52drop_in_place$LT$t*
  .text._ZN4core3ptr53drop_in_place$LT$skep_a*
+ .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr54drop_in_place$LT$r*
  .text._ZN4core3ptr54drop_in_place$LT$skep..d*
  .text._ZN4core3ptr55drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr56drop_in_place$LT$skep..d*
  .text._ZN4core3ptr56drop_in_place$LT$skep_a*
  .text._ZN4core3ptr579*
  .text._ZN4core3ptr57drop_in_place$LT$skep..d*
- .text._ZN4core3ptr59drop_in_place$LT$skep..d*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..l*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr63drop_in_place$LT$skep..daemon..s*
  .text._ZN4core3ptr64drop_in_place$LT$skep_a*
  .text._ZN4core3ptr64drop_in_place$LT$skep_d*
  .text._ZN4core3ptr654*
  .text._ZN4core3ptr658*
- .text._ZN4core3ptr65drop_in_place$LT$tokio..runtime..blocking..p*
  .text._ZN4core3ptr66drop_in_place$LT$skep_m*
- .text._ZN4core3ptr67drop_in_place$LT$tokio..t*
+ .text._ZN4core3ptr67drop_in_place$LT$t*
  .text._ZN4core3ptr70drop_in_place$LT$r*
  .text._ZN4core3ptr72drop_in_place$LT$skep..d*
  .text._ZN4core3ptr74drop_in_place$LT$skep..d*
  .text._ZN4core3ptr760*
- .text._ZN4core3ptr78drop_in_place$LT$rustls..s*
  .text._ZN4core3ptr81drop_in_place$LT$skep_*
  .text._ZN4core3ptr82drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr84drop_in_place$LT$tok*
  .text._ZN4core3ptr85drop_in_place$LT$skep..d*
- .text._ZN4core3ptr85drop_in_place$LT$skep_*
+ .text._ZN4core3ptr85drop_in_place$LT$skep_m*
  .text._ZN4core3ptr86drop_in_place$LT$skep_d*
  .text._ZN4core3ptr87drop_in_place$LT$skep_*
  .text._ZN4core3ptr89drop_in_place$LT$skep_d*
  .text._ZN4core3ptr89drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr90drop_in_place$LT$skep..d*
- .text._ZN4core3ptr90drop_in_place$LT$skep_*
+ .text._ZN4core3ptr90drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr924*
  .text._ZN4core3ptr92drop_in_place$LT$skep..d*
  .text._ZN4core3ptr92drop_in_place$LT$skep_d*
- .text._ZN4core3ptr93drop_in_place$LT$core..p*
- .text._ZN4core3ptr95drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr95drop_in_place$LT$al*
  .text._ZN4core3ptr95drop_in_place$LT$skep_*
- .text._ZN4core3ptr97drop_in_place$LT$$*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..run..s*
  .text._ZN4skep6daemon3run13*
  .text._ZN4skep6daemon4*
@@ -3360,9 +3347,10 @@ SECTIONS {
  .text._ZN5hyper5proto2h16encode7Encoder6*
  .text._ZN5hyper6*
  .text._ZN65_$LT$T*
- .text._ZN79_$LT$tokio..i*
+ .text._ZN75_$LT$a*
  .text._ZN8a*
- .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$11*
+ .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
+ .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$11s*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$13r*
  .text._ZN98_$LT$t*
 )
@@ -3449,7 +3437,7 @@ SECTIONS {
  .text._ZN4core3ptr176*
  .text._ZN4core3ptr177drop_in_place$LT$sk*
  .text._ZN4core3ptr182*
- .text._ZN4core3ptr183drop_in_place$LT$s*
+ .text._ZN4core3ptr183drop_in_place$LT$skep_e*
  .text._ZN4core3ptr188*
  .text._ZN4core3ptr193*
  .text._ZN4core3ptr195drop_in_place$LT$t*
@@ -3648,6 +3636,7 @@ SECTIONS {
  .text._ZN11skep_docker6server4call4Call6*
  .text._ZN11skep_docker6server4call4Call7*
  .text._ZN11skep_docker6server5*
+ .text._ZN11skep_docker6server6a*
  .text._ZN11skep_docker6server6c*
  .text._ZN11skep_docker6server6stream12StreamSender4*
  .text._ZN11skep_docker6server6stream4*
@@ -3720,6 +3709,7 @@ SECTIONS {
  .text._ZN4core3ptr162*
  .text._ZN4core3ptr164drop_in_place$LT$s*
  .text._ZN4core3ptr178*
+ .text._ZN4core3ptr179drop_in_place$LT$skep_d*
  .text._ZN4core3ptr182*
  .text._ZN4core3ptr183drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr188drop_in_place$LT$t*
@@ -3871,18 +3861,6 @@ SECTIONS {
  .text._ZN112*
  .text._ZN113_$LT$a*
  .text._ZN113_$LT$c*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$10*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$11*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$13r*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$14*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$4k*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$4w*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$5i*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$5s*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$6a*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$6c*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$6n*
- .text._ZN116_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..Machine$GT$6rem*
  .text._ZN119*
  .text._ZN11skep_engine5event3run6Events7*
  .text._ZN11skep_engine5event3run6n*
@@ -3921,6 +3899,18 @@ SECTIONS {
  .text._ZN11skep_engine9container9lifecycle1*
  .text._ZN11skep_engine9container9lifecycle9Lifecycle1*
  .text._ZN11skep_engine9container9lifecycle9Lifecycle6*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$10*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$11*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$13r*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$14*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$4k*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$4w*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$5i*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$5s*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$6a*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$6c*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$6n*
+ .text._ZN122_$LT$skep_engine..container..run..machine..LocalMachine$u20$as$u20$skep_engine..container..run..machine..MachineAccess$GT$6rem*
  .text._ZN12futures_util6future6future9*
  .text._ZN12skep_runtime9container3run3*
  .text._ZN135*
@@ -3943,19 +3933,18 @@ SECTIONS {
  .text._ZN4core3ptr159drop_in_place$LT$skep_e*
  .text._ZN4core3ptr160drop_in_place$LT$skep_engine..container..run..f*
  .text._ZN4core3ptr161drop_in_place$LT$s*
- .text._ZN4core3ptr171*
- .text._ZN4core3ptr172drop_in_place$LT$$*
- .text._ZN4core3ptr173*
  .text._ZN4core3ptr177*
  .text._ZN4core3ptr178*
+ .text._ZN4core3ptr179drop_in_place$LT$$*
  .text._ZN4core3ptr180drop_in_place$LT$s*
  .text._ZN4core3ptr180drop_in_place$LT$t*
  .text._ZN4core3ptr181drop_in_place$LT$a*
- .text._ZN4core3ptr188*
+ .text._ZN4core3ptr183drop_in_place$LT$$*
+ .text._ZN4core3ptr188drop_in_place$LT$s*
  .text._ZN4core3ptr192*
- .text._ZN4core3ptr201*
  .text._ZN4core3ptr203*
  .text._ZN4core3ptr206*
+ .text._ZN4core3ptr207*
  .text._ZN4core3ptr212*
  .text._ZN4core3ptr220*
  .text._ZN4core3ptr225drop_in_place$LT$t*
@@ -3969,8 +3958,8 @@ SECTIONS {
  .text._ZN4core3ptr279*
  .text._ZN4core3ptr280*
  .text._ZN4core3ptr285*
- .text._ZN4core3ptr294*
  .text._ZN4core3ptr299*
+ .text._ZN4core3ptr300*
  .text._ZN4core3ptr304*
  .text._ZN4core3ptr305*
  .text._ZN4core3ptr312*
@@ -3980,16 +3969,15 @@ SECTIONS {
  .text._ZN4core3ptr341*
  .text._ZN4core3ptr347*
  .text._ZN4core3ptr348drop_in_place$LT$s*
- .text._ZN4core3ptr348drop_in_place$LT$t*
- .text._ZN4core3ptr353*
- .text._ZN4core3ptr358*
+ .text._ZN4core3ptr354*
+ .text._ZN4core3ptr358drop_in_place$LT$a*
  .text._ZN4core3ptr359*
  .text._ZN4core3ptr364drop_in_place$LT$a*
- .text._ZN4core3ptr368*
  .text._ZN4core3ptr371*
- .text._ZN4core3ptr373*
- .text._ZN4core3ptr378*
+ .text._ZN4core3ptr374*
+ .text._ZN4core3ptr379drop_in_place$LT$a*
  .text._ZN4core3ptr38*
+ .text._ZN4core3ptr395*
  .text._ZN4core3ptr402*
  .text._ZN4core3ptr46drop_in_place$LT$t*
  .text._ZN4core3ptr50drop_in_place$LT$$*
@@ -4009,7 +3997,7 @@ SECTIONS {
  .text._ZN4core3ptr69drop_in_place$LT$t*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr70drop_in_place$LT$skep_engine..c*
- .text._ZN4core3ptr73drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr73*
  .text._ZN4core3ptr76drop_in_place$LT$t*
  .text._ZN4core3ptr81drop_in_place$LT$a*
  .text._ZN4core3ptr83drop_in_place$LT$a*
@@ -4070,6 +4058,7 @@ SECTIONS {
 *.skep_manager.*(
  .text._ZN103*
  .text._ZN104_$LT$futures_util..stream..s*
+ .text._ZN106_$LT$core..iter..adapters..chain..Chain$LT$A$C$B$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
  .text._ZN10tokio_util4sync1*
  .text._ZN110*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$10l*
@@ -4086,8 +4075,8 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher5*
  .text._ZN12skep_manager10dispatcher6*
  .text._ZN12skep_manager10dispatcher7*
- .text._ZN12skep_manager10dispatcher8registry1*
- .text._ZN12skep_manager10dispatcher8registry8Registry1*
+ .text._ZN12skep_manager10dispatcher8registry13*
+ .text._ZN12skep_manager10dispatcher8registry15SessionRegistry1*
  .text._ZN12skep_manager12orchestrator1*
  .text._ZN12skep_manager12orchestrator4p*
  .text._ZN12skep_manager12orchestrator4s*
@@ -4122,7 +4111,7 @@ SECTIONS {
  .text._ZN12skep_manager3s*
  .text._ZN12skep_manager4raft7p*
  .text._ZN12skep_manager5store13network_index12NetworkIndex10set_t*
- .text._ZN12skep_manager5store13network_index12NetworkIndex11*
+ .text._ZN12skep_manager5store13network_index12NetworkIndex11u*
  .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$9*
  .text._ZN12skep_manager5store3run5Store13*
  .text._ZN12skep_manager5store3run5Store15*
@@ -4316,7 +4305,7 @@ SECTIONS {
  .text._ZN4core3ptr69drop_in_place$LT$skep_manager..dispatcher..n*
  .text._ZN4core3ptr69drop_in_place$LT$skep_manager..f*
  .text._ZN4core3ptr69drop_in_place$LT$skep_manager..r*
- .text._ZN4core3ptr69drop_in_place$LT$skep_manager..store..network_index..NetworkI*
+ .text._ZN4core3ptr69drop_in_place$LT$skep_manager..store..network_i*
  .text._ZN4core3ptr707*
  .text._ZN4core3ptr70drop_in_place$LT$s*
  .text._ZN4core3ptr71drop_in_place$LT$skep_manager..n*
@@ -4470,6 +4459,7 @@ SECTIONS {
  .text._ZN12skep_runtime6cgroup6*
  .text._ZN12skep_runtime6rootfs7targets4*
  .text._ZN12skep_runtime7network1*
+ .text._ZN12skep_runtime7network3n*
  .text._ZN12skep_runtime7network3run13*
  .text._ZN12skep_runtime7network3run14reserved_ports13ReservedPorts6*
  .text._ZN12skep_runtime7network3run5links5Links1*
@@ -4492,6 +4482,7 @@ SECTIONS {
  .text._ZN12skep_runtime7network3run9fi*
  .text._ZN12skep_runtime7network3s*
  .text._ZN12skep_runtime7network4disk10f*
+ .text._ZN12skep_runtime7network4disk11w*
  .text._ZN12skep_runtime7network4disk12*
  .text._ZN12skep_runtime7network4disk13*
  .text._ZN12skep_runtime7network4disk14*
@@ -4530,9 +4521,7 @@ SECTIONS {
  .text._ZN12skep_runtime9container3run5n*
  .text._ZN12skep_runtime9container3run5s*
  .text._ZN12skep_runtime9container3run5w*
- .text._ZN12skep_runtime9container3run6c*
- .text._ZN12skep_runtime9container3run6limits1*
- .text._ZN12skep_runtime9container3run6limits5c*
+ .text._ZN12skep_runtime9container3run6*
  .text._ZN12skep_runtime9container3run7b*
  .text._ZN12skep_runtime9container3run7devices6*
  .text._ZN12skep_runtime9container3run7r*
@@ -4576,7 +4565,6 @@ SECTIONS {
  .text._ZN4core3ptr102*
  .text._ZN4core3ptr103*
  .text._ZN4core3ptr106*
- .text._ZN4core3ptr107*
  .text._ZN4core3ptr109*
  .text._ZN4core3ptr112drop_in_place$LT$$*
  .text._ZN4core3ptr116*
