@@ -50,7 +50,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServicesFlags) -> anyhow::Resul
 pub(crate) async fn run_for(daemon: &Daemon, flags: &ServicesFlags, refs: Vec<String>) -> anyhow::Result<Exit> {
     let mut filters = flags.list.filters(&FILTERS)?;
     filters.expect_words("mode", &["replicated", "global", "replicated-job", "global-job"])?;
-    let stream = daemon.control().list_services(pb::ListServicesRequest { refs }).await?.into_inner();
+    let stream =
+        daemon.control().list_services(pb::ListServicesRequest { refs, ..Default::default() }).await?.into_inner();
     flags.list.show(&listing(&collect(stream).await?, &filters))?;
     Ok(Exit::Done)
 }

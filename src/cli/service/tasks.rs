@@ -96,7 +96,10 @@ pub(super) async fn run_for_services(daemon: &Daemon, flags: ServiceTasksFlags) 
     let of = |service| pb::ListTasksRequest { services: vec![service], ..Default::default() };
     let exit = run(daemon, &flags.tasks, flags.services.iter().cloned().map(of).map(Ok).collect()).await?;
     if flags.tasks.list.is_table() {
-        let services = daemon.control().list_services(pb::ListServicesRequest { refs: flags.services }).await?;
+        let services = daemon
+            .control()
+            .list_services(pb::ListServicesRequest { refs: flags.services, ..Default::default() })
+            .await?;
         let notes = collect(services.into_inner()).await?.into_iter().filter_map(|entry| scale_note(&entry, now()));
         notes.into_iter().try_for_each(|note| crate::cli::output::print_to_stderr(&note))?;
     }

@@ -39,7 +39,9 @@ pub(super) async fn get(daemon: &DaemonConnection, name: &str) -> Result<pb::Ser
 async fn list(call: Call) -> Answer {
     let (filters, has_status) = (service_filters(&call.query)?, call.query.flag("status"));
     let daemon = DaemonConnection::to_manager(&call).await?;
-    let entries = daemon.control().list_services(pb::ListServicesRequest::default()).await?.into_inner();
+    let [id_prefixes, name_prefixes] = ["id", "name"].map(|name| filters.values(name).map(str::to_owned).collect());
+    let request = pb::ListServicesRequest { refs: Vec::new(), id_prefixes, name_prefixes };
+    let entries = daemon.control().list_services(request).await?.into_inner();
     list_reply(&call, entries, move |entry| {
         let mut shown = service(entry.service.as_ref().filter(|service| wants_service(&filters, service))?);
         if has_status {

@@ -190,7 +190,7 @@ impl Control for ControlService {
     }
 
     async fn list_services(&self, request: Request<pb::ListServicesRequest>) -> RpcResult<Self::ListServicesStream> {
-        Ok(Response::new(service::list(&self.store, &self.authorize(request)?.refs)?))
+        Ok(Response::new(service::list(&self.store, &self.authorize(request)?)?))
     }
 
     async fn watch_service(&self, request: Request<pb::WatchServiceRequest>) -> RpcResult<Self::WatchServiceStream> {

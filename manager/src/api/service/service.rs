@@ -85,14 +85,24 @@ pub(super) fn get(store: &Store, word: &str) -> Result<pb::ServiceReply, ApiErro
     reply(store, id)
 }
 
-pub(super) fn list(store: &Store, words: &[String]) -> Result<ReplyStream<pb::ServiceEntry>, ApiError> {
+pub(super) fn list(
+    store: &Store,
+    request: &pb::ListServicesRequest,
+) -> Result<ReplyStream<pb::ServiceEntry>, ApiError> {
+    let pb::ListServicesRequest { refs: words, id_prefixes, name_prefixes } = request;
     let ids: Vec<ServiceId> = {
         let state = store.read();
         let named: Result<Vec<_>, _> = words.iter().map(|w| lookup::service(&state, w).map(|s| s.id)).collect();
-        let all = state.services().filter(|service| !service.removing).map(|service| service.id);
+        let all = state.services().filter(|service| !service.removing);
+        let all = all.filter(|it| name_prefixes.is_empty() || has_prefix(it.spec.name.as_str(), name_prefixes));
+        let all = all.map(|it| it.id).filter(|id| id_prefixes.is_empty() || has_prefix(&id.to_string(), id_prefixes));
         if words.is_empty() { all.collect() } else { named? }
     };
     Ok(stream_entries(store.clone(), &ids, SERVICES_PAGE_MAX, entry))
+}
+
+fn has_prefix(text: &str, prefixes: &[String]) -> bool {
+    prefixes.iter().any(|prefix| text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix)))
 }
 
 pub(super) fn watch(

@@ -74,7 +74,7 @@ pub(in super::super) async fn start(daemon: &Daemon, flags: &JobRunFlags) -> any
 pub(in super::super) async fn list(daemon: &Daemon, flags: &JobRunsFlags) -> anyhow::Result<Exit> {
     let mut filters = flags.list.filters(&["state"])?;
     filters.expect_words("state", &["running", "complete", "failed", "replaced"])?;
-    let request = pb::ListServicesRequest { refs: vec![flags.service.clone()] };
+    let request = pb::ListServicesRequest { refs: vec![flags.service.clone()], ..Default::default() };
     let entries = collect(daemon.control().list_services(request).await?.into_inner()).await?;
     let found = entries.into_iter().find_map(|entry| entry.service).unwrap_or_default();
     let zone = schedule(&found).map(|schedule| schedule.zone).unwrap_or_default();
