@@ -6,6 +6,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use super::bridge::{FAMILY_IPV6, octets};
 use super::link::{self, Link};
+use super::mesh::entry::{self, EntryKey, EntryValue};
 use super::netlink::wire::{
     AF_INET, AF_INET6, IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_BRPORT_MODE, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME,
     IFLA_INET6_ADDR_GEN_MODE, IFLA_INFO_DATA, IFLA_INFO_KIND, IFLA_INFO_SLAVE_DATA, IFLA_INFO_SLAVE_KIND, IFLA_LINK,
@@ -137,6 +138,11 @@ pub(crate) fn enable_hairpin(index: u32) -> Message {
     let data = Attributes::new().u8(IFLA_BRPORT_MODE, 1);
     let info = Attributes::new().text(IFLA_INFO_SLAVE_KIND, "bridge").nest(IFLA_INFO_SLAVE_DATA, &data);
     Message::new(RTM_NEWLINK, 0, &link::header(index, false), &Attributes::new().nest(IFLA_LINKINFO, &info))
+}
+
+/// Returns the request that tells the bridge which port leads to a hardware address.
+pub(crate) fn add_forwarding_entry(index: u32, hardware: [u8; 6]) -> Message {
+    entry::change(index, EntryKey::Port(hardware), Some(EntryValue::Present), None)
 }
 
 /// Returns the request that adds or replaces a default route of the container.

@@ -25,7 +25,7 @@ const NUD_PERMANENT: u16 = 0x80;
 
 /// Identifies a forwarding or neighbour entry of a VXLAN device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum EntryKey {
+pub(crate) enum EntryKey {
     /// A forwarding entry that tells the device which peer gets the frames for this address.
     Forward(MacAddress),
     /// A forwarding entry that tells the bridge to send frames for this address to the device.
@@ -37,7 +37,7 @@ pub(super) enum EntryKey {
 /// The value of a forwarding or neighbour entry. Each variant belongs to the [`EntryKey`] variant
 /// at the same position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum EntryValue {
+pub(crate) enum EntryValue {
     Peer(IpAddr),
     Present,
     Hardware(MacAddress),
@@ -116,7 +116,7 @@ pub(super) fn lists(device: u32) -> [Message; 2] {
 /// Returns the request that sets an entry. If `value` is `None`, the request deletes the entry.
 /// `tunnel` is the index of the tunnel through which the device reaches the peers, or `None` if the
 /// device uses no tunnel.
-pub(super) fn change(device: u32, key: EntryKey, value: Option<EntryValue>, tunnel: Option<u32>) -> Message {
+pub(crate) fn change(device: u32, key: EntryKey, value: Option<EntryValue>, tunnel: Option<u32>) -> Message {
     let list = Attributes::new();
     let (family, state, flags, list) = match key {
         EntryKey::Forward(hardware) => (AF_BRIDGE, NUD_PERMANENT, NTF_SELF, list.bytes(NDA_LLADDR, &hardware)),

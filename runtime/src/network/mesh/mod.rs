@@ -69,7 +69,7 @@
 
 mod claims;
 mod device;
-mod entry;
+pub(super) mod entry;
 mod error;
 mod flows;
 mod model;

@@ -135,12 +135,22 @@ impl Subscriptions {
     /// Subscribes a container to a virtual address. Ignores other addresses. Call
     /// [`Self::distribute`] first.
     pub(super) fn subscribe(&mut self, id: &ContainerId, address: IpAddr) {
+        // Earlier flows to the address need no search, because they cause ARP requests.
+        self.add_subscription(id, address, None);
+    }
+
+    /// Like [`Self::subscribe`], but for an address to which the container may already have flows.
+    pub(super) fn resubscribe(&mut self, id: &ContainerId, address: IpAddr) {
+        self.add_subscription(id, address, Some(address));
+    }
+
+    fn add_subscription(&mut self, id: &ContainerId, address: IpAddr, stale: Option<IpAddr>) {
         let Some(network) = self.interface(id, address).map(|interface| interface.network_id.clone()) else { return };
         let found = self.networks.get_mut(&network).and_then(|overlay| overlay.addresses.get_mut(&address));
         let Some((found, member)) = found.zip(self.members.get_mut(id)) else { return };
         if found.subscribers.insert(id.clone()) {
             member.addresses.insert(address, network);
-            member.add_changes(id, &found.content.additions(), Some(address), &mut self.behind);
+            member.add_changes(id, &found.content.additions(), stale, &mut self.behind);
         }
     }
 
@@ -180,7 +190,7 @@ impl Subscriptions {
         // A client may still know the hardware address of the former container. It would then send
         // no ARP request, and its first use of the virtual address would go unnoticed.
         for address in reused {
-            self.members.keys().cloned().collect::<Vec<_>>().iter().for_each(|id| self.subscribe(id, address));
+            self.members.keys().cloned().collect::<Vec<_>>().iter().for_each(|id| self.resubscribe(id, address));
         }
     }
 

@@ -156,6 +156,14 @@ impl Links {
         joined.map_err(failed("connect the interface", id))
     }
 
+    /// Tells the bridge which port leads to an endpoint. Otherwise, the bridge would copy the
+    /// endpoint's first frames from other machines to all ports. Ignores errors, because the bridge
+    /// also learns the port from the endpoint's answers.
+    pub(super) fn announce(&mut self, index: u32, endpoint: &Endpoint) {
+        let _ =
+            self.kernel.socket().and_then(|socket| socket.request(&veth::add_forwarding_entry(index, endpoint.mac)));
+    }
+
     /// Returns the index of an endpoint's host end.
     pub(super) fn port(&self, id: &ContainerId, endpoint: &Endpoint) -> Option<u32> {
         self.attached.get(&(id.clone(), endpoint.network().bridge())).copied()

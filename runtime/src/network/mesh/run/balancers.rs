@@ -6,19 +6,22 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
 
+use super::super::flows::{self, Flow};
 use super::super::model::{OverlayInterface, address_from};
 use super::super::subscriptions::{Subscriptions, UnsentChanges};
 use super::super::tables::balancer;
 use super::super::tables::layout::{IpVersion, LayoutCache, Set, TableFamily};
 use super::super::{MeshError, MeshRepair, MeshReport};
 use super::pass::{Depth, Pass};
-use super::table::{KernelTable, WantedTable};
+use super::table::{KernelTable, WantedTable, delete_connections};
 use crate::container::ContainerId;
+use crate::network::net::Socket;
+use crate::network::sys::{Family, in_namespace};
 
 /// Maximum number of containers whose tables are updated at once. If more containers need an
 /// update, they are updated in the background, so that the caller does not wait.
@@ -170,14 +173,12 @@ impl Balancers {
         result
     }
 
-    /// Deletes the UDP flows to removed backends in one container. Returns whether more containers
-    /// wait. One container takes a few milliseconds, because the kernel scans the connections of
-    /// all namespaces.
-    pub(super) fn delete_stale_flows(&mut self) -> bool {
-        let Some(id) = self.waiting.pop_front() else { return false };
-        let Some((stale, table)) = self.stale.remove(&id).zip(self.tables.get_mut(&id)) else { return true };
-        delete_stale_flows(table, &self.wanted, &id, &stale);
-        !self.waiting.is_empty()
+    /// Returns the next container that can have UDP flows to removed backends.
+    pub(super) fn take_stale_flows(&mut self) -> Option<StaleFlows> {
+        let take = |id: ContainerId| Some((self.stale.remove(&id)?, self.namespaces.get(&id)?, id));
+        let (addresses, netns, id) = std::iter::from_fn(|| self.waiting.pop_front()).find_map(take)?;
+        let entry = |address| (address, self.wanted.backends(&id, address).unwrap_or_default().to_vec());
+        Some(StaleFlows { backends: addresses.into_iter().map(entry).collect(), netns: Arc::clone(netns), id })
     }
 
     /// Passes the changed addresses to their subscribers, and then runs `work`. Does nothing while
@@ -212,7 +213,7 @@ impl Balancers {
     fn restore(&mut self, id: &ContainerId, pass: &mut Pass<'_>) {
         let Some(mut table) = self.new_table(id) else { return };
         let Some(addresses) = read_addresses(&mut table).transpose() else { return };
-        addresses.into_iter().flatten().for_each(|address| self.wanted.subscribe(id, address));
+        addresses.into_iter().flatten().for_each(|address| self.wanted.resubscribe(id, address));
         self.tables.insert(id.clone(), table);
         self.update_table(id, pass);
     }
@@ -228,8 +229,7 @@ impl Balancers {
     /// connections need connection tracking.
     fn update_table(&mut self, id: &ContainerId, pass: &mut Pass<'_>) {
         let unsent = self.wanted.take_unsent(id);
-        let is_new = unsent.is_some() && !self.tables.contains_key(id);
-        if is_new {
+        if unsent.is_some() && !self.tables.contains_key(id) {
             self.tables.extend(self.new_table(id).map(|table| (id.clone(), table)));
         }
         let Some(table) = self.tables.get_mut(id) else { return };
@@ -238,24 +238,33 @@ impl Balancers {
         let sets = balancer::sets(&contents);
         let layout = self.layout.get(sets.clone(), || balancer::layout(sets));
         table.update(Some(WantedTable { layout, contents: &contents, changes: &[&changes] }), pass);
-        if is_new {
-            // Search for flows now, while the container has none and the search is therefore cheap.
-            delete_stale_flows(table, &self.wanted, id, &stale);
-        } else if !stale.is_empty() {
+        if !stale.is_empty() {
             self.waiting.extend((!self.stale.contains_key(id)).then(|| id.clone()));
             self.stale.entry(id.clone()).or_default().extend(stale);
         }
     }
 }
 
-/// Deletes a container's UDP flows to `addresses` if they do not lead to a current backend.
-fn delete_stale_flows(table: &mut KernelTable, wanted: &Subscriptions, id: &ContainerId, addresses: &BTreeSet<IpAddr>) {
-    let deleted = table.delete_flows(|flow| {
-        let called = flow.called.ip();
-        addresses.contains(&called) && balancer::is_stale(flow, wanted.backends(id, called))
-    });
-    if let Err(error) = deleted {
-        tracing::warn!(container = %id, %error, "UDP flows to removed backends cannot be deleted");
+/// The virtual addresses that can have stale flows in one container, with their current backends.
+#[derive(Debug)]
+pub(super) struct StaleFlows {
+    id: ContainerId,
+    netns: Arc<OwnedFd>,
+    backends: BTreeMap<IpAddr, Vec<IpAddr>>,
+}
+
+impl StaleFlows {
+    /// Deletes the UDP flows that do not lead to a current backend. Call this without the lock. It
+    /// takes several milliseconds, because the kernel scans the connections of all namespaces.
+    pub(super) fn delete(&self) {
+        let is_stale =
+            |flow: Flow| self.backends.get(&flow.called.ip()).is_some_and(|all| !all.contains(&flow.reached.ip()));
+        let socket = in_namespace(self.netns.as_fd(), || Socket::open(Family::Netfilter));
+        if let Err(error) =
+            socket.and_then(|mut it| delete_connections(&mut it, |body| flows::delete_if(body, is_stale)))
+        {
+            tracing::warn!(container = %self.id, %error, "UDP flows to removed backends cannot be deleted");
+        }
     }
 }
 

@@ -323,7 +323,11 @@ impl MeshInner {
         }
         self.with_balancers(|balancers| balancers.repair(is_retry));
         let start = Instant::now();
-        while self.with_balancers(Balancers::delete_stale_flows) && start.elapsed() < FLOWS_TIME_MAX {}
+        while start.elapsed() < FLOWS_TIME_MAX
+            && let Some(flows) = self.with_balancers(Balancers::take_stale_flows)
+        {
+            flows.delete();
+        }
     }
 
     /// Runs `work` under the lock of the virtual addresses. Unlocks fairly, so that a waiting caller

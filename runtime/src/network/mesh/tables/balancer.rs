@@ -23,7 +23,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::super::flows::Flow;
 use super::super::model::octets;
 use super::content::TableContent;
 use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
@@ -85,12 +84,6 @@ pub(crate) fn set(content: &mut TableContent, address: IpAddr, backends: Option<
     content.include(Set::Virtual(version, old_count), key.clone(), false);
     content.include(Set::Virtual(version, count), key, backends.is_some());
     has_stale_flows
-}
-
-/// Returns whether a flow to a virtual address is stale. A flow is stale if it does not lead to a
-/// current backend of this address.
-pub(crate) fn is_stale(flow: Flow, backends: Option<&[IpAddr]>) -> bool {
-    !backends.unwrap_or_default().contains(&flow.reached.ip())
 }
 
 #[cfg(test)]

@@ -45,6 +45,9 @@ impl NetworkState {
         let all = || port_addresses(&self.links, &self.endpoints);
         self.table.add_port_addresses(&PortAddress::of(port, endpoint), all)?;
         if self.links.connect(id, port, (&name, bridge)).is_ok() {
+            if endpoint.network().driver == NetworkDriver::Overlay {
+                self.links.announce(port, endpoint);
+            }
             return Ok(peer);
         }
         // The bridge may have been deleted since the last check.
