@@ -395,7 +395,6 @@ SECTIONS {
  .text._ZN4core3ptr168drop_in_place$LT$c*
  .text._ZN4core3ptr35d*
  .text._ZN4core3ptr42drop_in_place$LT$sk*
- .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr46drop_in_place$LT$h2*
  .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr49drop_in_place$LT$h*
@@ -468,7 +467,7 @@ SECTIONS {
  .text._ZN90_$LT$skep..cli..image..c*
  .text._ZN91_$LT$h2*
  .text._ZN91_$LT$skep..cli..o*
- .text._ZN92_$LT$hyper..proto..h2..P*
+ .text._ZN92_$LT$hyper.*
  .text._ZN92_$LT$skep..cli..c*
  .text._ZN93_$LT$ht*
  .text._ZN93_$LT$skep..cli..con*
@@ -524,6 +523,7 @@ SECTIONS {
  .text._ZN5tokio7process3imp1*
  .text._ZN5tokio7runtime2*
  .text._ZN5tokio7runtime4park1*
+ .text._ZN5tokio7runtime4park4*
  .text._ZN5tokio7runtime4park5Inner4*
  .text._ZN5tokio7runtime4park5Inner6*
  .text._ZN5tokio7runtime4park5c*
@@ -709,14 +709,7 @@ SECTIONS {
  .text._ZN*
 )
 *.parking_lot.*(
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock14*
  .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
- .text.unlikely._ZN11parking_lot9*
- .text.unlikely._ZN3*
-)
-*.parking_lot_core.*(
- .text._ZN*
- .text.unlikely._ZN16parking_lot_core1*
 )
 *.pem.*(
  .text._ZN1*
@@ -1002,7 +995,7 @@ SECTIONS {
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5ev*
  .text._ZN115_$LT$c*
  .text._ZN117*
- .text._ZN119*
+ .text._ZN119_$LT$tok*
  .text._ZN11skep_engine5*
  .text._ZN11skep_engine9container3run4*
  .text._ZN120*
@@ -1135,6 +1128,7 @@ SECTIONS {
  .text._ZN4core3ptr41drop_in_place$LT$r*
  .text._ZN4core3ptr422drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr42drop_in_place$LT$h2*
+ .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr42drop_in_place$LT$t*
  .text._ZN4core3ptr430*
  .text._ZN4core3ptr432*
@@ -1292,15 +1286,13 @@ SECTIONS {
  .text._ZN89_$LT$skep_e*
  .text._ZN89_$LT$skep_m*
  .text._ZN91_$LT$se*
- .text._ZN92_$LT$h2*
+ .text._ZN92_$LT$h*
  .text._ZN92_$LT$skep..d*
  .text._ZN93_$LT$skep..d*
  .text._ZN93_$LT$t*
  .text._ZN94_$LT$tokio_rustls..s*
  .text._ZN95_$LT$hyper..co*
- .text._ZN95_$LT$skep_m*
  .text._ZN96_$LT$t*
- .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10poll_f*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$10swarm_i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$12i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$4*
@@ -1667,6 +1659,7 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher8s*
  .text._ZN12skep_manager10dispatcher9*
  .text._ZN12skep_manager10membership11*
+ .text._ZN12skep_manager10membership13*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule3*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule7*
  .text._ZN12skep_manager10membership3*
@@ -1802,6 +1795,7 @@ SECTIONS {
  .text._ZN4core3ptr203*
  .text._ZN4core3ptr212*
  .text._ZN4core3ptr215drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..B*
+ .text._ZN4core3ptr217drop_in_place$LT$$LP$s*
  .text._ZN4core3ptr217drop_in_place$LT$$u*
  .text._ZN4core3ptr222drop_in_place$LT$tok*
  .text._ZN4core3ptr227drop_in_place$LT$$*
@@ -2556,6 +2550,7 @@ SECTIONS {
  .text._ZN7*
 )
 *.serde_json.*(
+ .text._ZN55_$LT$str$u20$as$u20$serde_json..value..index..Index$GT$10*
  .text._ZN70_$LT$serde_json..read..SliceRead$u20$as$u20$serde_json..read..Read$GT$10*
  .text.unlikely._ZN10serde_json4read9*
 )
@@ -2585,15 +2580,16 @@ SECTIONS {
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$10swarm_i*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$11*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$4*
- .text._ZN10skep_proto2pb12s*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$10l*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$11get_s*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$13*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$14c*
  .text._ZN10skep_proto5*
  .text._ZN10tokio_util4sync4mpsc19P*
+ .text._ZN110_$LT$t*
  .text._ZN112_$LT$s*
- .text._ZN121_$LT$hy*
+ .text._ZN121_$LT$h*
+ .text._ZN12futures_util6future6future9*
  .text._ZN130*
  .text._ZN132*
  .text._ZN137_$LT$a*
@@ -2632,11 +2628,11 @@ SECTIONS {
  .text._ZN4core3ptr184drop_in_place$LT$skep_*
  .text._ZN4core3ptr185drop_in_place$LT$skep_proto..pb..local_client..LocalClient$LT$tonic..transport..channel..Channel$GT$..swarm_i*
  .text._ZN4core3ptr186drop_in_place$LT$h*
+ .text._ZN4core3ptr189drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..list_n*
  .text._ZN4core3ptr191drop_in_place$LT$skep_proto..pb..l*
  .text._ZN4core3ptr193drop_in_place$LT$h*
  .text._ZN4core3ptr195drop_in_place$LT$h*
  .text._ZN4core3ptr195drop_in_place$LT$skep..cli..d*
- .text._ZN4core3ptr195drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..l*
  .text._ZN4core3ptr197drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..c*
  .text._ZN4core3ptr199drop_in_place$LT$core..p*
  .text._ZN4core3ptr2029*
@@ -2661,6 +2657,7 @@ SECTIONS {
  .text._ZN4core3ptr309drop_in_place$LT$tok*
  .text._ZN4core3ptr313drop_in_place$LT$tokio..runtime..task..core..Co*
  .text._ZN4core3ptr315drop_in_place$LT$t*
+ .text._ZN4core3ptr316drop_in_place$LT$ton*
  .text._ZN4core3ptr319drop_in_place$LT$$*
  .text._ZN4core3ptr322drop_in_place$LT$ton*
  .text._ZN4core3ptr324drop_in_place$LT$t*
@@ -2669,6 +2666,7 @@ SECTIONS {
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr339drop_in_place$LT$h*
+ .text._ZN4core3ptr342drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
  .text._ZN4core3ptr342drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..R*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..C*
@@ -2706,12 +2704,9 @@ SECTIONS {
  .text._ZN4core3ptr48drop_in_place$LT$j*
  .text._ZN4core3ptr48drop_in_place$LT$skep..c*
  .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..Se*
- .text._ZN4core3ptr48drop_in_place$LT$t*
  .text._ZN4core3ptr499*
  .text._ZN4core3ptr503*
  .text._ZN4core3ptr50drop_in_place$LT$h*
- .text._ZN4core3ptr51drop_in_place$LT$skep..cli..a*
- .text._ZN4core3ptr51drop_in_place$LT$st*
  .text._ZN4core3ptr524*
  .text._ZN4core3ptr52drop_in_place$LT$hyper..proto..h1..conn..W*
  .text._ZN4core3ptr52drop_in_place$LT$skep_proto..p*
@@ -2719,7 +2714,7 @@ SECTIONS {
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..pb..I*
- .text._ZN4core3ptr55drop_in_place$LT$skep..cli..f*
+ .text._ZN4core3ptr55drop_in_place$LT$skep..c*
  .text._ZN4core3ptr55drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr56drop_in_place$LT$skep..cli..image..lo*
  .text._ZN4core3ptr57drop_in_place$LT$skep_i*
@@ -2790,9 +2785,7 @@ SECTIONS {
  .text._ZN4core3ptr95drop_in_place$LT$h*
  .text._ZN4core3ptr95drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr99drop_in_place$LT$skep..c*
- .text._ZN4core4iter6traits8iterator8Iterator8*
  .text._ZN4core5array40_$LT$impl$u20$$u5b$T$u3b$$u20$N$u5d$$GT$3*
- .text._ZN4core5e*
  .text._ZN4core5slice4sort6shared9smallsort2*
  .text._ZN4core6option15*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
@@ -2809,7 +2802,8 @@ SECTIONS {
  .text._ZN4skep3cli4node4l*
  .text._ZN4skep3cli4node7*
  .text._ZN4skep3cli4w*
- .text._ZN4skep3cli5e*
+ .text._ZN4skep3cli5error1*
+ .text._ZN4skep3cli5error3*
  .text._ZN4skep3cli5flags3*
  .text._ZN4skep3cli5flags6labels6*
  .text._ZN4skep3cli5image4list10*
@@ -2887,22 +2881,16 @@ SECTIONS {
  .text._ZN5tokio2*
  .text._ZN5tokio3net4*
  .text._ZN5tokio4*
+ .text._ZN5tokio7runtime9scheduler14current_thread6*
  .text._ZN5ton*
  .text._ZN5tower6*
  .text._ZN61*
  .text._ZN65_$LT$skep_proto..pb..I*
  .text._ZN65_$LT$skep_proto..pb..T*
  .text._ZN66_$LT$skep_proto..pb..S*
- .text._ZN66_$LT$tonic..status..C*
  .text._ZN68_$LT$skep_proto..pb..T*
  .text._ZN69_$LT$skep_proto..pb..P*
- .text._ZN6anyhow5error10*
- .text._ZN6anyhow5error11*
- .text._ZN6anyhow5error15*
- .text._ZN6anyhow5error22*
- .text._ZN6anyhow7context10*
  .text._ZN6anyhow7context112_$LT$impl$u20$anyhow..Context$LT$T$C$core..convert..Infallible$GT$$u20$for$u20$core..option..Option$LT$T$GT$$GT$7*
- .text._ZN6anyhow7context89*
  .text._ZN70_$LT$skep_proto..pb..NodeD*
  .text._ZN71_$LT$skep_proto..pb..S*
  .text._ZN72_$LT$skep_proto..pb..Mi*
@@ -2912,7 +2900,6 @@ SECTIONS {
  .text._ZN73_$LT$skep_proto..pb..R*
  .text._ZN74_$LT$b*
  .text._ZN75_$LT$F*
- .text._ZN75_$LT$an*
  .text._ZN75_$LT$skep..cli..p*
  .text._ZN75_$LT$skep_proto..pb..S*
  .text._ZN77_$LT$h*
@@ -2933,7 +2920,6 @@ SECTIONS {
  .text._ZN84_$LT$skep..cli..service..t*
  .text._ZN84_$LT$t*
  .text._ZN85_$LT$h*
- .text._ZN85_$LT$st*
  .text._ZN86_$LT$c*
  .text._ZN86_$LT$skep..cli..se*
  .text._ZN87*
@@ -2978,8 +2964,6 @@ SECTIONS {
  .text._ZN98_$LT$tow*
  .text._ZN99_$LT$t*
  .text._ZN9hashbrown3r*
- .text.unlikely._ZN6anyhow5error3*
- .text.unlikely._ZN6anyhow9*
 )
 *.skep_docker.*(
  .text._ZN111*
@@ -3054,7 +3038,6 @@ SECTIONS {
  .text._ZN4core3ptr74*
  .text._ZN4core3ptr76drop_in_place$LT$tokio..s*
  .text._ZN5tokio3net3tcp6st*
- .text._ZN5tokio7runtime4park4*
  .text._ZN5tokio7runtime6*
  .text._ZN5tokio7runtime8blocking4*
  .text._ZN5tokio7runtime9*
@@ -3104,8 +3087,11 @@ SECTIONS {
 )
 *.hyper.*(
  .text._ZN3std3*
+ .text._ZN4core3ptr42*
  .text._ZN4core3ptr49*
  .text._ZN4core3ptr8*
+ .text._ZN5hyper5error5Error4*
+ .text._ZN5hyper5error5Error6*
  .text._ZN72*
  .text._ZN8*
 )
@@ -3130,6 +3116,13 @@ SECTIONS {
 *.parking_lot.*(
  .text._ZN1*
  .text._ZN3*
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock14*
+ .text.unlikely._ZN11parking_lot9*
+ .text.unlikely._ZN3*
+)
+*.parking_lot_core.*(
+ .text._ZN*
+ .text.unlikely._ZN16parking_lot_core1*
 )
 *.percent_encoding.*(
  .text._ZN16percent_encoding12*
@@ -3283,11 +3276,13 @@ SECTIONS {
  .text._ZN4core3ptr380*
  .text._ZN4core3ptr391drop_in_place$LT$$*
  .text._ZN4core3ptr39d*
+ .text._ZN4core3ptr40drop_in_place$LT$h*
  .text._ZN4core3ptr410*
  .text._ZN4core3ptr425*
  .text._ZN4core3ptr431drop_in_place$LT$ton*
  .text._ZN4core3ptr442*
  .text._ZN4core3ptr446*
+ .text._ZN4core3ptr44drop_in_place$LT$skep_a*
  .text._ZN4core3ptr45drop_in_place$LT$skep..d*
  .text._ZN4core3ptr46drop_in_place$LT$hy*
  .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
@@ -3302,7 +3297,7 @@ SECTIONS {
  .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr54drop_in_place$LT$r*
  .text._ZN4core3ptr54drop_in_place$LT$skep..d*
- .text._ZN4core3ptr55drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr55drop_in_place$LT$skep.*
  .text._ZN4core3ptr56drop_in_place$LT$skep..d*
  .text._ZN4core3ptr56drop_in_place$LT$skep_a*
  .text._ZN4core3ptr579*
@@ -3760,7 +3755,7 @@ SECTIONS {
  .text._ZN4core3ptr554*
  .text._ZN4core3ptr556drop_in_place$LT$tokio..runtime..task..core..Cell$LT$tokio_util..task..task_tracker..TrackedFuture$LT$skep_docker..server..stream..$LT$impl$u20$skep_docker..server..call..Call$GT$..s*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
- .text._ZN4core3ptr56drop_in_place$LT$s*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_d*
  .text._ZN4core3ptr56drop_in_place$LT$t*
  .text._ZN4core3ptr581*
  .text._ZN4core3ptr58drop_in_place$LT$se*
@@ -3786,7 +3781,7 @@ SECTIONS {
  .text._ZN4core3ptr71drop_in_place$LT$skep_docker..model..c*
  .text._ZN4core3ptr71drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr71drop_in_place$LT$skep_engine..r*
- .text._ZN4core3ptr72drop_in_place$LT$skep_docker..model..c*
+ .text._ZN4core3ptr72drop_in_place$LT$skep_docker..m*
  .text._ZN4core3ptr73drop_in_place$LT$s*
  .text._ZN4core3ptr75*
  .text._ZN4core3ptr76drop_in_place$LT$t*
@@ -4059,6 +4054,7 @@ SECTIONS {
  .text._ZN103*
  .text._ZN104_$LT$futures_util..stream..s*
  .text._ZN106_$LT$core..iter..adapters..chain..Chain$LT$A$C$B$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
+ .text._ZN108_$LT$c*
  .text._ZN10tokio_util4sync1*
  .text._ZN110*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$10l*
@@ -4112,6 +4108,8 @@ SECTIONS {
  .text._ZN12skep_manager4raft7p*
  .text._ZN12skep_manager5store13network_index12NetworkIndex10set_t*
  .text._ZN12skep_manager5store13network_index12NetworkIndex11u*
+ .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$14v*
+ .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$19v*
  .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$9*
  .text._ZN12skep_manager5store3run5Store13*
  .text._ZN12skep_manager5store3run5Store15*
@@ -4194,6 +4192,7 @@ SECTIONS {
  .text._ZN4core3ptr170drop_in_place$LT$s*
  .text._ZN4core3ptr172drop_in_place$LT$$*
  .text._ZN4core3ptr172drop_in_place$LT$s*
+ .text._ZN4core3ptr175drop_in_place$LT$$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$..l*
  .text._ZN4core3ptr176drop_in_place$LT$$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$..c*
  .text._ZN4core3ptr176drop_in_place$LT$$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$..r*
  .text._ZN4core3ptr177*
@@ -4220,6 +4219,7 @@ SECTIONS {
  .text._ZN4core3ptr227drop_in_place$LT$tok*
  .text._ZN4core3ptr230drop_in_place$LT$$*
  .text._ZN4core3ptr230drop_in_place$LT$tonic..c*
+ .text._ZN4core3ptr231drop_in_place$LT$t*
  .text._ZN4core3ptr238drop_in_place$LT$$*
  .text._ZN4core3ptr238drop_in_place$LT$tonic..s*
  .text._ZN4core3ptr244drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..S*
@@ -4244,6 +4244,7 @@ SECTIONS {
  .text._ZN4core3ptr372drop_in_place$LT$h*
  .text._ZN4core3ptr374drop_in_place$LT$$LT$$LT$skep_proto..pb..control_server..ControlServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..C*
  .text._ZN4core3ptr376drop_in_place$LT$$*
+ .text._ZN4core3ptr382*
  .text._ZN4core3ptr392*
  .text._ZN4core3ptr41drop_in_place$LT$s*
  .text._ZN4core3ptr422drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..E*
@@ -4272,6 +4273,7 @@ SECTIONS {
  .text._ZN4core3ptr55drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr561*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..s*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr574*
  .text._ZN4core3ptr57drop_in_place$LT$skep_m*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..m*
@@ -4603,6 +4605,7 @@ SECTIONS {
  .text._ZN4core3ptr61*
  .text._ZN4core3ptr62*
  .text._ZN4core3ptr64*
+ .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..e*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..o*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..s*
  .text._ZN4core3ptr67drop_in_place$LT$t*
