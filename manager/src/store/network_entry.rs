@@ -44,7 +44,7 @@ impl NetworkEntry {
         self.journal.add(position, member, self.members.len());
     }
 
-    /// Counts one more or one less member on a node.
+    /// Increments or decrements the member count of a node.
     pub(super) fn count_on_node(&mut self, position: u64, node: NodeId, is_added: bool) {
         let nodes_before = self.nodes.len();
         if is_added {

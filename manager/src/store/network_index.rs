@@ -31,7 +31,7 @@ pub enum NetworkMember {
     Container(NodeId, u128),
 }
 
-/// A piece of network configuration that all nodes need.
+/// A piece of network configuration that does not belong to one overlay network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SharedSetting {
     /// The address and the state of a node. The value is the node's number.
@@ -168,7 +168,7 @@ impl NetworkIndex {
         !self.ingress.is_empty()
     }
 
-    /// Returns all pieces of network configuration that every node needs.
+    /// Returns all [`SharedSetting`]s.
     pub fn facts(&self) -> impl Iterator<Item = SharedSetting> {
         let services = self.ingress.iter().flat_map(move |(&service, nodes)| {
             let targets =

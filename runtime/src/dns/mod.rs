@@ -19,7 +19,7 @@
 //! - All containers share one more limit for forwarded queries. Each container also has a small
 //!   reserve, so it can still forward queries when other containers have used up the shared limit.
 //! - A program in a container can listen on port 53, because the server's sockets use another port.
-//!   Two firewall rules in the container's namespace redirect queries for this server to that other
+//!   Firewall rules in the container's namespace redirect queries for this server to that other
 //!   port (`network/port_alias.rs`).
 //!
 //! **Crash and restart.** The sockets close when the daemon exits. While the daemon is down, UDP

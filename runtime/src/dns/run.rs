@@ -206,7 +206,8 @@ fn open_sockets(has_names: bool) -> io::Result<(std::net::UdpSocket, std::net::T
     Ok((udp, tcp))
 }
 
-/// Does a part of the work of [`NameServer::serve`] in advance, in the thread's network namespace.
+/// Creates the redirect of the DNS port in the thread's network namespace. [`NameServer::serve`]
+/// then has less work.
 pub(crate) fn prepare_namespace() -> io::Result<()> {
     add_port_alias(ALIAS, &[AliasChain::Ports])
 }

@@ -56,7 +56,7 @@ fn first_datagram_to_an_unused_virtual_address_is_delivered() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
     one.start_fast_path();
-    // The container tracks connections only after the first address, so the others take another path.
+    // The first address turns on connection tracking, so later addresses also test the deletion of flows.
     for (host, size) in [(2, 1), (3, 1), (4, 4_000)] {
         balance(&one, host, &[12]);
         for (client, balancer) in overlay_addresses(11).into_iter().zip(overlay_addresses(host)) {

@@ -107,7 +107,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     follow(daemon, &flags.stack, &applied, &flags.wait).await
 }
 
-/// Returns an error with the problems of a deploy.
+/// Fails if the managers find problems in the stack.
 async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) -> anyhow::Result<()> {
     refuse_problems(stack, daemon.control().get_stack_plan(request).await?.get_ref().problems.iter())
 }

@@ -102,7 +102,7 @@ impl Runtime {
         let remover = BackgroundRemover::start();
         // Remove the files that the previous daemon left in the trash.
         remover.empty(&trash).map_err(create::file_error("list", &trash))?;
-        // Ignore the error, because the directory exists only if that daemon has created containers.
+        // Ignore the error, because the directory is missing at the first start and after a purge.
         let _ = remover.empty(&spares_dir(&config.data_dir));
         let runtime = Arc::new(Self {
             config,

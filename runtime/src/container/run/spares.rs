@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::{create, watch};
+use super::{create, end, watch};
 use crate::{dns, network};
 
 /// Number of spares in one pool. The namespaces together need a few megabytes of kernel memory.
@@ -41,10 +41,12 @@ impl Spares {
     /// Moves an unused directory with an empty writable layer to `target`. Returns `false` if there
     /// is no such directory. `data_dir` is the data directory of the runtime.
     pub(crate) fn take_directory(&self, data_dir: &Path, target: &Path) -> bool {
-        // The time makes the names differ from the leftovers of an earlier daemon.
+        // The timestamp prevents name conflicts with the directories of an earlier daemon.
         let (parent, mut names) = (spares_dir(data_dir), (0..).map(|count| format!("{}-{count}", watch::now_ms())));
         let create = move || Some(parent.join(names.next()?)).filter(|dir| create::make_data_dir(dir).is_ok());
-        self.directories.take(create).is_some_and(|dir| std::fs::rename(dir, target).is_ok())
+        let Some(dir) = self.directories.take(create) else { return false };
+        // For example, the move fails if the two directories are on different filesystems.
+        std::fs::rename(&dir, target).inspect_err(|_| drop(end::remove_dir(&dir))).is_ok()
     }
 
     /// Forgets all spares. The caller must remove [`spares_dir`].

@@ -16,9 +16,11 @@
 //! NAT, because replies go directly over the bridge and would bypass the rules.
 //!
 //! **A container gets only the virtual addresses that it uses** (`subscriptions.rs`). So a new
-//! service costs nothing for the other containers. The name server adds an address before it
-//! answers a query for it ([`MeshMember`]). If a program uses an address without a query, the mesh
-//! sees the ARP request, adds the address, and sends the first packets again (`run/first_use.rs`).
+//! service costs nothing for the other containers, unless its address belonged to a container
+//! before. The name server adds an address before it answers a query for it ([`MeshMember`]). If a
+//! program uses an address without a query, the mesh sees the ARP request, adds the address, and
+//! sends the first packets again (`run/first_use.rs`).
+//!
 //! When an address changes, each subscribed container needs one small nftables batch. If there are
 //! many such containers, the mesh's background thread sends the batches.
 //!

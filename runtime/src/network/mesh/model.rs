@@ -108,7 +108,7 @@ pub struct Peer {
     pub address: IpAddr,
     /// The peer's public key. Without a key, the peer is unreachable on encrypted overlays.
     pub public_key: Option<[u8; 32]>,
-    /// Whether only the encrypted tunnel needs this peer. Its unencrypted packets are dropped.
+    /// Whether this peer is known only for its WireGuard key. Its unencrypted packets are dropped.
     pub is_key_only: bool,
 }
 

@@ -16,7 +16,7 @@ const NEIGHBOUR_SOLICITATION: u8 = 135;
 const NEXT_HEADER: u32 = 20;
 const ICMP_TYPE: u32 = 54;
 
-/// The special offset at which a socket filter reads the type of a packet, and one of these types.
+/// The filter offset of the packet type, and the type of outgoing packets.
 const PACKET_TYPE: u32 = 0xffff_f004;
 const OUTGOING: u32 = 4;
 

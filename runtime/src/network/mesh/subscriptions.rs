@@ -135,7 +135,7 @@ impl Subscriptions {
     /// Subscribes a container to a virtual address. Ignores other addresses. Call
     /// [`Self::distribute`] first.
     pub(super) fn subscribe(&mut self, id: &ContainerId, address: IpAddr) {
-        // Earlier flows to the address need no search, because they cause ARP requests.
+        // Older flows cause an ARP request, and `first_use` deletes them then.
         self.add_subscription(id, address, None);
     }
 

@@ -75,7 +75,7 @@ fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffi
     let mut chains = BTreeMap::new();
     let (mut input, mut masquerade) = (Vec::new(), Vec::new());
     // The jumps for internal networks come first, so that no other rule accepts their packets.
-    // Overlays need no such care, because their packets belong to no tracked connection.
+    // The jumps for overlays can come later, because their packets are not tracked.
     let (mut internal, mut others) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
     for bridge in bridges {
         let name = || bridge.name.clone();

@@ -155,10 +155,19 @@ impl Balancers {
         let _ = self.run_pass(Depth::Nothing, |this, pass| due.iter().for_each(|id| this.update_table(id, pass)));
     }
 
-    /// Compares all tables with the kernel, repairs them, and adds the results to a report.
-    pub(super) fn examine(&mut self, report: &mut MeshReport) {
+    /// Returns the containers that have a table.
+    pub(super) fn users(&self) -> Vec<ContainerId> {
+        self.tables.keys().cloned().collect()
+    }
+
+    /// Compares the table of a container with the kernel, and repairs it.
+    pub(super) fn examine(&mut self, id: &ContainerId) {
         // Ignore the error, because the report contains it.
-        let _ = self.run_pass(Depth::Everything, Self::update_all);
+        let _ = self.run_pass(Depth::Everything, |this, pass| this.update_table(id, pass));
+    }
+
+    /// Adds the tables and their repairs to a report.
+    pub(super) fn add_to_report(&self, report: &mut MeshReport) {
         report.parts.extend(self.tables.values().filter_map(KernelTable::report));
         report.repairs.extend(self.repairs.iter().cloned());
         report.repairs.sort_by_key(|repair| repair.time);

@@ -82,7 +82,7 @@ fn listen(socket: &Weak<OwnedFd>, balancers: &Weak<RwLock<Balancers>>) {
         let owners = balancers.read().wanted.owners(sender);
         for id in owners {
             let is_recent = |at: &Instant| at.elapsed() < REPLAY_INTERVAL;
-            // Packets can also be held if the table has got the address after they were sent.
+            // Replay even if the table has the address, because older packets may still wait.
             let is_due = |all: &Balancers| match replays.get(&id).is_some_and(is_recent) {
                 true => all.wanted.lacks(&id, address),
                 false => all.wanted.interface(&id, address).is_some(),

@@ -272,7 +272,10 @@ impl Mesh {
         let _ = (state.update(Depth::Nothing), state.update(Depth::Everything));
         let (mut report, paths) = (state.report(), state.paths());
         drop(state);
-        self.0.balancers.write().examine(&mut report);
+        // Lock once for each container, so that DNS answers need not wait for all of them.
+        let users = self.0.balancers.read().users();
+        users.iter().for_each(|id| self.0.with_balancers(|balancers| balancers.examine(id)));
+        self.0.balancers.read().add_to_report(&mut report);
         if let Err(error) = self.0.start_listeners() {
             let (name, problem) = ("first use of virtual addresses".to_owned(), Some(error.sentence()));
             report.parts.push(MeshPart { name, network_id: None, wanted: 1, found: 0, problem });

@@ -109,7 +109,7 @@ pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
         if own.is_ipv4() { ipv4_rules(device) } else { ipv6_rules(device, own) };
     let from_peer = || rule().interface(INPUT_NAME, device);
     let to_peer = || rule().interface(OUTPUT_NAME, device);
-    // Most packets are not from a peer. The first conditions spare them the other rules and the lookup.
+    // Most packets are not from a peer, so they skip the other rules and the map lookup.
     zone.insert(0, rule().load(&[INPUT_NAME]).compare(Compare::Different, &interface_bytes(device)).accept());
     let mark = |rule: MeshRule| {
         rule.load(&[PacketField::Zone]).compare(Compare::Different, &[0; 2]).map(Set::Marks).store(MARK)

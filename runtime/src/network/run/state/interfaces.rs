@@ -44,16 +44,16 @@ impl NetworkState {
         }
         let all = || port_addresses(&self.links, &self.endpoints);
         self.table.add_port_addresses(&PortAddress::of(port, endpoint), all)?;
-        if self.links.connect(id, port, (&name, bridge)).is_ok() {
-            if endpoint.network().driver == NetworkDriver::Overlay {
-                self.links.announce(port, endpoint);
-            }
-            return Ok(peer);
+        if self.links.connect(id, port, (&name, bridge)).is_err() {
+            // The bridge may have been deleted since the last check.
+            let bridge = self.find_again(&name);
+            self.links.remember(id, &name, port);
+            self.links.connect(id, port, (&name, bridge?))?;
         }
-        // The bridge may have been deleted since the last check.
-        let bridge = self.find_again(&name);
-        self.links.remember(id, &name, port);
-        self.links.connect(id, port, (&name, bridge?)).map(|()| peer)
+        if endpoint.network().driver == NetworkDriver::Overlay {
+            self.links.announce(port, endpoint);
+        }
+        Ok(peer)
     }
 
     /// Repairs all bridges, and returns the bridge called `name`.
