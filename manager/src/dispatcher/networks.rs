@@ -35,8 +35,8 @@ pub struct SentNetworks {
     data_path: Option<pb::DataPath>,
 }
 
-/// Which peers a node needs. The relation must be symmetric, because a node blocks the forged packets
-/// of its containers only towards known peers.
+/// Which peers a node needs. The relation must be symmetric, because a node blocks the forged
+/// packets of its containers only towards known peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum PeerScope {
     /// No peers, because the node uses no overlay network and no service has an ingress port.

@@ -27,8 +27,8 @@ pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The standard DNS port.
 const DNS_PORT: u16 = 53;
 
-/// Redirects the standard DNS port to the port of the sockets. That port is above the kernel's range
-/// of ephemeral ports.
+/// Redirects the standard DNS port to the port of the sockets. That port is above the kernel's
+/// range of ephemeral ports.
 const ALIAS: PortAlias = PortAlias { address: DNS_ADDRESS, alias: DNS_PORT, port: 61_053 };
 
 /// Maximum number of in-flight UDP queries to upstream servers for one container. Further queries

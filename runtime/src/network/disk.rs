@@ -40,8 +40,8 @@ const NAMESPACE_SETTINGS: [(&str, &str, &str, &str); 3] = [
 /// Configures the network namespace of this thread. New interfaces then ignore the routes and
 /// addresses that are announced by other machines or containers.
 ///
-/// Uses a temporary mount of `proc` if possible. The machine's `/proc` caches the directories of all
-/// namespaces under the same names, so a lookup there gets slower with every container.
+/// Uses a temporary mount of `proc` if possible. The machine's `/proc` caches the directories of
+/// all namespaces under the same names, so a lookup there gets slower with every container.
 pub(super) fn harden_namespace() -> Result<(), NetworkError> {
     let proc = mount_proc().or_else(|_| File::open("/proc").map(OwnedFd::from));
     let proc = proc.map_err(|source| NetworkError::Setting { path: "/proc".into(), source })?;

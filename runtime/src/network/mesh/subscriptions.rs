@@ -1,4 +1,4 @@
-//! Records which container uses which virtual address, and which changes each container still needs.
+//! Records which container uses which virtual address, and which changes it still needs.
 //!
 //! A container *subscribes* to a virtual address when it first uses the address. Its table contains
 //! only these addresses. So a change of an address causes no work for the other containers.
