@@ -3,3 +3,4 @@
 
 pub mod disk;
 pub mod label;
+pub mod name;

@@ -1,6 +1,7 @@
 //! The filters for listing swarm objects.
 
 use skep_common::label::has_label;
+use skep_common::name::has_prefix;
 use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode;
 
@@ -137,8 +138,7 @@ pub(crate) fn wants_object(filters: &Filters, object: &pb::Object) -> bool {
 /// Returns true if the filter "name" is not set, or if `name` begins with one of the filter's
 /// values.
 fn allows_name(filters: &Filters, name: &str) -> bool {
-    let is_prefix = |wanted: &str| name.get(..wanted.len()).is_some_and(|start| start.eq_ignore_ascii_case(wanted));
-    !filters.has("name") || filters.values("name").any(is_prefix)
+    !filters.has("name") || filters.values("name").any(|wanted| has_prefix(name, wanted))
 }
 
 fn allows_word(filters: &Filters, name: &str, word: &str) -> bool {

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use skep_common::name::has_prefix;
 use skep_proto::convert::{ConvertError, required};
 use skep_proto::model::{Moment, NodeId, RunCause, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb;
@@ -94,15 +95,16 @@ pub(super) fn list(
         let state = store.read();
         let named: Result<Vec<_>, _> = words.iter().map(|w| lookup::service(&state, w).map(|s| s.id)).collect();
         let all = state.services().filter(|service| !service.removing);
-        let all = all.filter(|it| name_prefixes.is_empty() || has_prefix(it.spec.name.as_str(), name_prefixes));
-        let all = all.map(|it| it.id).filter(|id| id_prefixes.is_empty() || has_prefix(&id.to_string(), id_prefixes));
+        let all = all.filter(|it| name_prefixes.is_empty() || has_any_prefix(it.spec.name.as_str(), name_prefixes));
+        let all =
+            all.map(|it| it.id).filter(|id| id_prefixes.is_empty() || has_any_prefix(&id.to_string(), id_prefixes));
         if words.is_empty() { all.collect() } else { named? }
     };
     Ok(stream_entries(store.clone(), &ids, SERVICES_PAGE_MAX, entry))
 }
 
-fn has_prefix(text: &str, prefixes: &[String]) -> bool {
-    prefixes.iter().any(|prefix| text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix)))
+fn has_any_prefix(text: &str, prefixes: &[String]) -> bool {
+    prefixes.iter().any(|prefix| has_prefix(text, prefix))
 }
 
 pub(super) fn watch(
