@@ -22,15 +22,15 @@ use super::netlink::{Attributes, Message};
 use super::nftables::rule::{DIFFERENT, EQUAL};
 use super::nftables::wire::{
     NF_ACCEPT, NF_INET_LOCAL_OUT, NFT_MSG_GETCHAIN, NFT_MSG_NEWCHAIN, NFT_MSG_NEWRULE, NFT_MSG_NEWTABLE,
-    NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_TABLE, NFTA_CHAIN_TYPE, NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY,
-    NFTA_LIST_ELEM, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_TABLE_NAME, message, value, verdict,
+    NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_TABLE, NFTA_CHAIN_TYPE, NFTA_HOOK_DEV, NFTA_HOOK_HOOKNUM,
+    NFTA_HOOK_PRIORITY, NFTA_LIST_ELEM, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE, NFTA_TABLE_NAME,
+    message, value, verdict,
 };
 
 const TABLE: &str = "skep-alias";
 
-/// The hook for the packets that arrive on one interface, and the attribute that names the interface.
+/// The hook for the packets that arrive on one interface.
 const INGRESS: u32 = 0;
-const NFTA_HOOK_DEV: u16 = 3;
 
 /// Priority of the chains. With this value, they run after any firewall rules of the container.
 const LAST: u32 = 500;

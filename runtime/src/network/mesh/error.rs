@@ -70,7 +70,7 @@ pub enum MeshError {
         source: io::Error,
     },
     /// The mesh cannot notice when a container uses a virtual address without a DNS query.
-    #[error("open a packet socket, so containers can reach virtual addresses only by name")]
+    #[error("open a packet socket, which needs the kernel module af_packet; until then, use the names of services")]
     PacketSocket {
         /// The kernel's error.
         #[source]

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::model::{MacAddress, address_from, octets};
 use super::tables::layout::IpVersion;
-use crate::security::seccomp::FilterInstruction;
+use crate::security::seccomp::{FilterInstruction, JUMP_EQUAL, LOAD, RETURN, branch, instruction};
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -20,11 +20,8 @@ const ICMP_TYPE: u32 = 54;
 const PACKET_TYPE: u32 = 0xffff_f004;
 const OUTGOING: u32 = 4;
 
-/// Operations of a socket filter.
+/// Like [`LOAD`], but for one byte instead of four.
 const LOAD_BYTE: u16 = 0x30;
-const LOAD_WORD: u16 = 0x20;
-const JUMP_EQUAL: u16 = 0x15;
-const RETURN: u16 = 0x06;
 
 /// Returns the sender and the wanted address of an ARP request or a neighbour solicitation. `frame`
 /// begins with the Ethernet header.
@@ -52,21 +49,16 @@ pub(super) fn request_filter(version: IpVersion) -> Vec<FilterInstruction> {
 /// destination. Incoming packets must not pass, because another container may have forged them.
 pub(super) fn outgoing_filter(address: IpAddr) -> Vec<FilterInstruction> {
     let last = octets(address).last_chunk().copied().unwrap_or_default();
-    filter(&[
-        (LOAD_WORD, PACKET_TYPE, OUTGOING),
-        (LOAD_WORD, if address.is_ipv4() { 16 } else { 36 }, u32::from_be_bytes(last)),
-    ])
+    filter(&[(LOAD, PACKET_TYPE, OUTGOING), (LOAD, if address.is_ipv4() { 16 } else { 36 }, u32::from_be_bytes(last))])
 }
 
 /// Returns a filter that accepts a packet if it meets all conditions. A condition consists of a
 /// load operation, an offset and the expected value.
 fn filter(conditions: &[(u16, u32, u32)]) -> Vec<FilterInstruction> {
-    let instruction = |code, jump_false, operand| FilterInstruction { code, jump_true: 0, jump_false, operand };
     let check = |&(load, offset, value): &(u16, u32, u32)| {
-        let skip_return = FilterInstruction { jump_true: 1, ..instruction(JUMP_EQUAL, 0, value) };
-        [instruction(load, 0, offset), skip_return, instruction(RETURN, 0, 0)]
+        [instruction(load, offset), branch(JUMP_EQUAL, value, 1, 0), instruction(RETURN, 0)]
     };
-    conditions.iter().flat_map(check).chain([instruction(RETURN, 0, u32::MAX)]).collect()
+    conditions.iter().flat_map(check).chain([instruction(RETURN, u32::MAX)]).collect()
 }
 
 /// Returns a copy of an IP packet that can be sent again, or `None` if the packet is not addressed
