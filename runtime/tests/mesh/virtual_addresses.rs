@@ -1,12 +1,15 @@
 //! Tests virtual addresses.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::fd::AsFd;
 
+use skep_runtime::dns::{DNS_ADDRESS, DnsNetwork, DnsView, NameRecord, NameServer, Upstreams};
 use skep_runtime::network::mesh::Mesh;
 
 use crate::machines::{
-    Container, ask, echo, ipv4, is_refused, machines, open, overlay_addresses, receive_udp, udp_socket, wait_for,
-    wait_for_udp,
+    Container, OVERLAY, ask, echo, ipv4, is_refused, machines, open, overlay_addresses, receive_udp, udp_socket,
+    wait_for, wait_for_udp,
 };
 use crate::{balance, examine, pair};
 
@@ -49,6 +52,27 @@ fn container_gets_only_the_virtual_addresses_that_it_uses() {
     let rules = a.namespace.run("nft list ruleset");
     assert!(rules.contains("10.5.0.2") && !rules.contains("10.5.0.3"), "{rules}");
     assert_eq!(b.namespace.run("nft list ruleset"), "");
+}
+
+#[test]
+fn name_server_adds_a_virtual_address_before_it_answers() {
+    let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
+    let (a, _b) = pair(&alone, &alone);
+    balance(&alone, 2, &[12]);
+    let (tokio, server) = (tokio::runtime::Runtime::new().unwrap(), NameServer::new());
+    let record = NameRecord { name: "web".into(), addresses: vec![[10, 5, 0, 2].into()], has_reverse: false };
+    server.set_records(OVERLAY, "web", vec![record]);
+    let networks = vec![DnsNetwork { id: OVERLAY.into(), name: OVERLAY.into() }];
+    let view = DnsView { networks, upstreams: Upstreams::None };
+    let netns = a.namespace.inside(|| File::open("/proc/thread-self/ns/net").unwrap());
+    let member = Some(alone.mesh.member(&a.id));
+    let _listener = tokio.block_on(async { server.serve(netns.as_fd(), view, member).unwrap() });
+
+    let socket = a.namespace.inside(udp_socket);
+    // A query for the IPv4 address of `web`.
+    socket.send_to(b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x03web\0\0\x01\0\x01", (DNS_ADDRESS, 53)).unwrap();
+    receive_udp(&socket);
+    assert!(a.namespace.run("nft list ruleset").contains("10.5.0.2"));
 }
 
 #[test]
