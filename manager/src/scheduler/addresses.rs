@@ -2,11 +2,10 @@
 //! addresses. The scheduler only counts the addresses. The store assigns them later, when it
 //! applies the placements.
 
-use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use skep_proto::model::network::overlays;
-use skep_proto::model::{ObjectId, Revision, TaskId};
+use skep_proto::model::{ObjectId, Revision};
 
 use crate::store::State;
 
@@ -17,19 +16,10 @@ pub(super) struct AddressBudget {
 }
 
 impl AddressBudget {
-    /// Truncates `tasks`, so that each remaining task can get an address on every network of the
-    /// revision.
-    pub(super) fn limit<'a>(
-        &self,
-        state: &State,
-        revision: &Revision,
-        tasks: &'a BTreeSet<TaskId>,
-    ) -> Cow<'a, BTreeSet<TaskId>> {
+    /// Returns how many more tasks of the revision can get an address on each of their networks.
+    pub(super) fn room(&self, state: &State, revision: &Revision) -> usize {
         let free = overlays(&revision.task.networks).map(|id| state.free_addresses(id, self.planned(id)).unwrap_or(0));
-        match free.min().and_then(|free| usize::try_from(free).ok()).filter(|free| *free < tasks.len()) {
-            Some(free) => Cow::Owned(tasks.iter().copied().take(free).collect()),
-            None => Cow::Borrowed(tasks),
-        }
+        free.min().and_then(|free| usize::try_from(free).ok()).unwrap_or(usize::MAX)
     }
 
     /// Records that the pass has placed `count` tasks of the revision.

@@ -88,7 +88,7 @@ impl<'a> TaskRequirements<'a> {
         if !candidate.is_available {
             return Err(Rejection::Unavailable);
         }
-        if let Some(broken) = self.placement.constraints.iter().find(|constraint| !constraint.holds(candidate.node)) {
+        if let Some(broken) = self.placement.constraints.iter().find(|constraint| !candidate.satisfies(constraint)) {
             return Err(Rejection::Constraint(broken));
         }
         if !self.placement.allows_platform(candidate.node) {
@@ -113,7 +113,7 @@ impl<'a> TaskRequirements<'a> {
 
     /// Returns how many soft constraints and soft affinities are violated on the node.
     pub(super) fn misses(&self, nodes: &NodeSet<'_>, index: usize) -> usize {
-        let constraints = self.placement.preferred.iter().filter(|rule| !rule.holds(nodes.get(index).node));
+        let constraints = self.placement.preferred.iter().filter(|rule| !nodes.get(index).satisfies(rule));
         constraints.count() + self.broken_affinities(nodes, index).filter(|rule| rule.is_soft).count()
     }
 

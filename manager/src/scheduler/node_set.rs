@@ -6,10 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::{GenericResource, Node, NodeId, Protocol, Revision, ServiceId};
+use skep_proto::model::{Constraint, GenericResource, Node, NodeClass, NodeId, Protocol, Revision, ServiceId};
 
 use super::filter::TaskRequirements;
-use crate::store::{NodeUsage, State};
+use crate::store::{NodeCapacity, NodeUsage, State};
+
+/// Maximum number of node classes that a pass remembers. A node of any other class represents
+/// itself. The limit keeps a pass fast in a cluster where each node has a unique label.
+const CLASSES_MAX: usize = 64;
 
 /// Something that a task reserves on its node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,9 +45,16 @@ pub(super) fn demand(revision: &Revision) -> impl Iterator<Item = (Resource, u64
 /// A node, and the resources that are still free on this node in the current pass.
 #[derive(Debug)]
 pub(super) struct Candidate<'a> {
+    pub(super) id: NodeId,
     pub(super) node: &'a Node,
+    /// A node of the same [`NodeClass`]. Most clusters have few classes, so this node is usually in
+    /// the CPU cache.
+    representative: &'a Node,
     /// Whether the node accepts tasks.
     pub(super) is_available: bool,
+    /// The node's total CPU and memory.
+    pub(super) cpus: u64,
+    pub(super) memory: u64,
     pub(super) cpus_free: u64,
     pub(super) memory_free: u64,
     /// Number of tasks of all services that should run on the node, including the tasks that this
@@ -68,8 +79,15 @@ pub(super) struct NodeSet<'a> {
 
 impl<'a> NodeSet<'a> {
     pub(super) fn new(state: &'a State) -> Self {
-        let candidates: Vec<Candidate<'a>> =
-            state.nodes_in_use().map(|(node, usage)| Candidate::new(node, usage)).collect();
+        let (mut candidates, mut classes) = (Vec::with_capacity(state.nodes_max()), BTreeMap::new());
+        for capacity in state.node_capacities() {
+            let representative = match classes.get(&capacity.class) {
+                Some(known) => *known,
+                None if classes.len() < CLASSES_MAX => *classes.entry(capacity.class).or_insert(capacity.node),
+                None => capacity.node,
+            };
+            candidates.push(Candidate::new(capacity, representative));
+        }
         let service_tasks = vec![0; candidates.len()];
         Self { state, candidates, service: None, service_tasks, taken: BTreeMap::new(), placed: Vec::new() }
     }
@@ -109,7 +127,7 @@ impl<'a> NodeSet<'a> {
     }
 
     pub(super) fn find(&self, node: NodeId) -> Option<usize> {
-        self.candidates.binary_search_by_key(&node, |candidate| candidate.node.id).ok()
+        self.candidates.binary_search_by_key(&node, |candidate| candidate.id).ok()
     }
 
     /// Returns how many live (not stopping) tasks of the selected service are on the node.
@@ -166,16 +184,33 @@ impl<'a> NodeSet<'a> {
 }
 
 impl<'a> Candidate<'a> {
-    fn new(node: &'a Node, usage: &'a NodeUsage) -> Self {
-        let has = &node.description.resources;
+    fn new(
+        NodeCapacity { id, node, accepts_tasks, resources: has, usage, .. }: NodeCapacity<'a>,
+        representative: &'a Node,
+    ) -> Self {
         Self {
+            id,
             node,
-            is_available: node.accepts_tasks(),
+            representative,
+            is_available: accepts_tasks,
+            cpus: has.nano_cpus,
+            memory: has.memory_bytes,
             cpus_free: has.nano_cpus.saturating_sub(usage.nano_cpus),
             memory_free: has.memory_bytes.saturating_sub(usage.memory_bytes),
             active: usage.active,
             usage,
         }
+    }
+
+    /// Returns a node that has the same value as this node for the key of a constraint or of a
+    /// placement preference.
+    pub(super) fn node_for(&self, key: &str) -> &'a Node {
+        if NodeClass::determines(key) { self.representative } else { self.node }
+    }
+
+    /// Returns whether the node satisfies a constraint.
+    pub(super) fn satisfies(&self, constraint: &Constraint) -> bool {
+        constraint.holds(self.node_for(&constraint.key))
     }
 
     /// Returns whether the node has a live (not stopping) task of the service. Ignores the

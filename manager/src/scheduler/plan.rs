@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::{Moment, Seed, Service, ServiceId, Task, TaskId};
+use skep_proto::model::{Moment, Seed, Service, ServiceId, Task};
 
 use super::addresses::AddressBudget;
 use super::explain::explain;
@@ -99,11 +99,11 @@ impl<'a> PassBuilder<'a> {
             self.nodes.select_service(service.id);
             let need = TaskRequirements::new(state, service, revision, &self.nodes);
             let (waiting, placed_before) = (tasks.len(), self.plan.placed.len());
-            let tasks = &*self.addresses.limit(state, revision, tasks);
-            let left = self.place_group(service, &need, tasks);
+            let room = self.addresses.room(state, revision);
+            let left = self.place_group(service, &need, tasks.take(room));
             self.addresses.spend(revision, self.plan.placed.len() - placed_before);
             let reason = self.handle_unplaced(&need, left);
-            let reason = reason.or_else(|| self.addresses.explain(state, revision).filter(|_| tasks.len() < waiting));
+            let reason = reason.or_else(|| self.addresses.explain(state, revision).filter(|_| room < waiting));
             if let Some(reason) = reason {
                 waits_for_neighbor |= need.neighbors.iter().any(|(rule, _)| !rule.is_anti);
                 self.plan.waiting.push((group, reason));
@@ -121,13 +121,18 @@ impl<'a> PassBuilder<'a> {
     }
 
     /// Places the tasks of one group. Tasks that are bound to a specific node are placed first.
-    fn place_group(&mut self, service: &Service, need: &TaskRequirements<'_>, tasks: &BTreeSet<TaskId>) -> Unplaced {
+    fn place_group(
+        &mut self,
+        service: &Service,
+        need: &TaskRequirements<'_>,
+        tasks: impl Iterator<Item = &'a Task>,
+    ) -> Unplaced {
         let (state, mut left, mut free) = (self.state, Unplaced::default(), Vec::new());
         // A task with per-slot volumes must run on the node that has its volumes, so it is placed
         // before the tasks that can run anywhere. Searching for such tasks is cheap, because the
         // API limits the number of slots with volumes.
         let has_volumes = !service.placement_status.volume_nodes.is_empty() && need.revision.task.has_slot_volumes();
-        for task in tasks.iter().filter_map(|id| state.task(*id)) {
+        for task in tasks {
             if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {
                 break;
             }
@@ -162,11 +167,13 @@ impl<'a> PassBuilder<'a> {
         }
         self.seed.draw();
         let mut spread = Spread::new(&self.nodes, need, &penalties, self.seed);
-        for (placed, task) in tasks.iter().enumerate() {
-            let Some(index) = spread.take(&self.nodes, need) else { return tasks.len() - placed };
-            self.place(need, task, index);
-        }
-        0
+        let next = || spread.take(&self.nodes, need).inspect(|index| self.nodes.place(*index, need));
+        let mut chosen: Vec<usize> = std::iter::from_fn(next).take(tasks.len()).collect();
+        // Any task of the group can take any of these nodes. The tasks are sorted by id. If the
+        // nodes are sorted too, the store updates its indexes in order, which is much faster.
+        chosen.sort_unstable();
+        tasks.iter().zip(&chosen).for_each(|(task, index)| self.add_to_plan(task, *index));
+        tasks.len() - chosen.len()
     }
 
     /// Handles the tasks that could not be placed. If their priority allows it, preempts other
@@ -214,7 +221,11 @@ impl<'a> PassBuilder<'a> {
 
     fn place(&mut self, need: &TaskRequirements<'_>, task: &Task, index: usize) {
         self.nodes.place(index, need);
-        let node = self.nodes.get(index).node.id;
+        self.add_to_plan(task, index);
+    }
+
+    fn add_to_plan(&mut self, task: &Task, index: usize) {
+        let node = self.nodes.get(index).id;
         self.plan.placed.push(TaskPlacement { task: task.id, if_version: task.meta.version, node });
     }
 }

@@ -16,7 +16,7 @@
 //! of the tree, the next task goes to the branch with the fewest tasks of the service. Each choice
 //! takes logarithmic time in the number of nodes.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -25,9 +25,8 @@ use skep_proto::model::{Seed, Strategy, label_of};
 use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 
-/// A node on which a task may fit. Nodes are compared field by field, in the order of the fields.
-/// The smallest value is the best node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// A node on which a task may fit. The node with the smallest [`RankedNode::rank`] is the best.
+#[derive(Clone, Copy, Debug)]
 struct RankedNode {
     penalty: u16,
     misses: u16,
@@ -43,7 +42,7 @@ struct RankedNode {
 /// How full a node is, packed into one number for fast comparison. From the highest bits to the
 /// lowest, it contains the service's task count (24 bits), the reserved share of resources (16
 /// bits), and the total task count (24 bits).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug)]
 struct Fill(u64);
 
 impl Fill {
@@ -55,12 +54,11 @@ impl Fill {
         // reserved on them. Placing such a task does not change the reserved share, so the same
         // node would be chosen every time.
         let share = if is_binpack || need.nano_cpus > 0 || need.memory_bytes > 0 {
-            let has = &node.node.description.resources;
             let left = |free: u64, each: u64| free.saturating_sub(each.saturating_mul(u64::from(more) + 1));
             let share =
                 |has: u64, left: u64| has.saturating_sub(left).saturating_mul(1000).checked_div(has).unwrap_or(0);
-            share(has.nano_cpus, left(node.cpus_free, need.nano_cpus))
-                .max(share(has.memory_bytes, left(node.memory_free, need.memory_bytes)))
+            share(node.cpus, left(node.cpus_free, need.nano_cpus))
+                .max(share(node.memory, left(node.memory_free, need.memory_bytes)))
         } else {
             0
         };
@@ -125,7 +123,7 @@ fn build_tree(nodes: &NodeSet<'_>, keys: &[String], ranked_nodes: Vec<RankedNode
     let Some((key, deeper)) = keys.split_first() else { return build_leaf(nodes, ranked_nodes) };
     let mut values: BTreeMap<&str, Vec<RankedNode>> = BTreeMap::new();
     for ranked_node in ranked_nodes {
-        values.entry(label_of(key, nodes.get(ranked_node.index()).node)).or_default().push(ranked_node);
+        values.entry(label_of(key, nodes.get(ranked_node.index()).node_for(key))).or_default().push(ranked_node);
     }
     let (mut order, mut branches) = (Vec::new(), Vec::new());
     for ranked_nodes in values.into_values() {
@@ -141,7 +139,33 @@ fn build_leaf(nodes: &NodeSet<'_>, ranked_nodes: Vec<RankedNode>) -> Branch {
     Branch::Leaf(BinaryHeap::from(open.map(Reverse).collect::<Vec<_>>()))
 }
 
+impl Ord for RankedNode {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.rank().cmp(&other.rank())
+    }
+}
+
+impl PartialOrd for RankedNode {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for RankedNode {
+    fn eq(&self, other: &Self) -> bool {
+        self.rank() == other.rank()
+    }
+}
+
+impl Eq for RankedNode {}
+
 impl RankedNode {
+    /// Packs all criteria into one number, so that a comparison needs no branches.
+    fn rank(&self) -> u128 {
+        let rules = (u128::from(self.penalty) << 16) | u128::from(self.misses);
+        (rules << 96) | (u128::from(self.fill.0) << 32) | u128::from(self.tie)
+    }
+
     fn index(self) -> usize {
         usize::try_from(self.node).expect("a number of 32 bits fits")
     }

@@ -14,7 +14,7 @@ use skep_proto::model::{
 };
 
 use super::change::{Change, Transaction};
-use super::changed_objects::ChangedObjects;
+use super::changed_objects::{ChangedObjects, unite};
 use super::error::Refusal;
 use super::state::State;
 use super::task_table::Handle;
@@ -94,7 +94,7 @@ impl State {
         let results: Vec<_> = transactions.into_iter().map(apply).collect();
         let audience = self.networks.take_nodes_to_notify();
         if results.iter().any(Result::is_ok) {
-            effects.changed.traffic.extend(audience);
+            unite(&mut effects.changed.traffic, audience);
         }
         results
     }

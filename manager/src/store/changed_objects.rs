@@ -86,16 +86,18 @@ impl ChangedObjects {
 
     /// Adds all changes of `other`.
     pub fn merge(&mut self, other: Self) {
-        self.services.extend(other.services);
-        self.assignments.extend(other.assignments);
-        for (node, tasks) in other.tasks {
-            self.tasks.entry(node).or_default().extend(tasks);
+        unite(&mut self.services, other.services);
+        unite(&mut self.assignments, other.assignments);
+        if self.tasks.is_empty() {
+            self.tasks = other.tasks;
+        } else {
+            other.tasks.into_iter().for_each(|(node, tasks)| self.tasks.entry(node).or_default().extend(tasks));
         }
-        self.nodes.extend(other.nodes);
-        self.traffic.extend(other.traffic);
+        unite(&mut self.nodes, other.nodes);
+        unite(&mut self.traffic, other.traffic);
         self.scheduling |= other.scheduling;
         self.cluster |= other.cluster;
-        self.objects.extend(other.objects);
+        unite(&mut self.objects, other.objects);
         self.all |= other.all;
     }
 
@@ -105,9 +107,26 @@ impl ChangedObjects {
         self.tasks.entry(node).or_default().push(task);
     }
 
+    /// Does the same as [`Self::add_assignment`] for many tasks. Building a tree from a sorted list
+    /// is several times faster than inserting the items one by one.
+    pub(super) fn add_assignments(&mut self, mut assigned: Vec<(NodeId, TaskId)>) {
+        assigned.sort_by_key(|(node, _)| *node);
+        let of_node = |pairs: &[(NodeId, TaskId)]| (pairs[0].0, pairs.iter().map(|(_, task)| *task).collect());
+        let tasks: BTreeMap<NodeId, Vec<TaskId>> = assigned.chunk_by(|a, b| a.0 == b.0).map(of_node).collect();
+        self.merge(Self { assignments: tasks.keys().copied().collect(), tasks, ..Self::default() });
+    }
+
     /// Returns whether nothing changed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
+}
+
+/// Adds the items of `other` to `items`. Only the items of the smaller set are moved.
+pub(super) fn unite<T: Ord>(items: &mut BTreeSet<T>, mut other: BTreeSet<T>) {
+    if items.len() < other.len() {
+        std::mem::swap(items, &mut other);
+    }
+    items.extend(other);
 }

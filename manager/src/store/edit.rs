@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{Cluster, Node, NodeId, Service, ServiceId, Slot, Task};
+use skep_proto::model::{Cluster, Node, NodeClass, NodeId, Service, ServiceId, Slot, Task};
 
 use super::files::referenced_files;
 use super::index::{Footprint, NodeEntry, ServiceEntry, count_down};
@@ -31,6 +31,8 @@ impl State {
         }
         let entry = self.nodes.entry(id).or_default();
         entry.accepts_tasks = node.as_ref().is_some_and(|node| node.accepts_tasks());
+        entry.resources = node.as_ref().map(|node| node.description.resources).unwrap_or_default();
+        entry.class = node.as_deref().map(NodeClass::of).unwrap_or_default();
         if entry.accepts_tasks {
             self.unavailable.remove(&id);
         } else {
@@ -226,7 +228,7 @@ impl State {
         let (group, id) = ((task.service, task.spec_version), task.id);
         let tasks = self.waiting.entry(group).or_default();
         if waits {
-            tasks.insert(id);
+            tasks.insert(id, handle);
         } else {
             tasks.remove(&id);
         }

@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::model::{Node, NodeId, PortConfig, Protocol, PublishMode, Revision, Service, ServiceId, Slot, Task};
+use skep_proto::model::{
+    Node, NodeClass, NodeId, PortConfig, Protocol, PublishMode, Resources, Revision, Service, ServiceId, Slot, Task,
+};
 
 use super::job_index::JobIndex;
 use super::task_table::{Handle, TaskTable};
@@ -50,10 +52,31 @@ pub(super) struct NodeEntry {
     /// Whether the node exists and accepts new tasks. Cached here to avoid a node lookup for each
     /// placement.
     pub(super) accepts_tasks: bool,
+    /// The node's total CPU and memory, and its class. They are cached for the same reason.
+    pub(super) resources: Resources,
+    pub(super) class: NodeClass,
     pub(super) tasks: BTreeSet<Handle>,
     /// The tasks that still use resources of the node, but should stop.
     pub(super) stopping: BTreeSet<Handle>,
     pub(super) usage: NodeUsage,
+}
+
+/// The properties of a node that the scheduler reads in every pass. Only `node` needs an access to
+/// the node's own memory, which is slow in a large cluster because it is rarely in the CPU cache.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeCapacity<'a> {
+    /// The node's id.
+    pub id: NodeId,
+    /// The whole node.
+    pub node: &'a Node,
+    /// Whether the node accepts new tasks.
+    pub accepts_tasks: bool,
+    /// The node's total CPU and memory.
+    pub resources: Resources,
+    /// The class of the node.
+    pub class: NodeClass,
+    /// The resources that the node's tasks use.
+    pub usage: &'a NodeUsage,
 }
 
 /// A service and its tasks.

@@ -94,7 +94,7 @@ pub use chunk::{StateBuildError, StateBuilder};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
 pub use files::{FileError, ResolvedFiles};
 pub use fit::{ResolvedAffinity, VolumeBinding};
-pub use index::NodeUsage;
+pub use index::{NodeCapacity, NodeUsage};
 pub use job_index::JobIndex;
 pub use leader_state::{LeaderState, NodeCredentials, RotationProgress};
 pub use network_index::{NetworkIndex, NetworkMember, SharedSetting, is_ready};

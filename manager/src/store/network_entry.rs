@@ -44,16 +44,19 @@ impl NetworkEntry {
         self.journal.add(position, member, self.members.len());
     }
 
-    /// Increments or decrements the member count of a node.
-    pub(super) fn count_on_node(&mut self, position: u64, node: NodeId, is_added: bool) {
+    /// Increments or decrements the member count of a node. Returns whether the node has joined or
+    /// left the network.
+    pub(super) fn count_on_node(&mut self, position: u64, node: NodeId, is_added: bool) -> bool {
         let nodes_before = self.nodes.len();
         if is_added {
             *self.nodes.entry(node).or_default() += 1;
         } else {
             count_down(&mut self.nodes, node);
         }
-        if self.nodes.len() != nodes_before {
+        let has_changed = self.nodes.len() != nodes_before;
+        if has_changed {
             self.node_journal.add(position, node, self.nodes.len());
         }
+        has_changed
     }
 }

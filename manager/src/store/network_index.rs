@@ -79,7 +79,7 @@ pub fn is_ready(task: &Task) -> bool {
 pub struct NetworkIndex {
     networks: BTreeMap<ObjectId, NetworkEntry>,
     /// The networks on which each node has a live task or an attached container.
-    on_nodes: BTreeSet<(NodeId, ObjectId)>,
+    on_nodes: BTreeMap<NodeId, BTreeSet<ObjectId>>,
     peers: BTreeMap<u16, NodeId>,
     numbers: BTreeMap<NodeId, u16>,
     /// The services that have ingress ports. For each service, the map has the number of ready
@@ -96,6 +96,7 @@ pub struct NetworkIndex {
 struct NodesToNotify {
     is_everybody: bool,
     networks: BTreeSet<ObjectId>,
+    /// The nodes that have left a network.
     nodes: BTreeSet<NodeId>,
 }
 
@@ -146,8 +147,7 @@ impl NetworkIndex {
 
     /// Returns the networks on which a node has a live task or an attached container.
     pub fn networks_on(&self, node: NodeId) -> impl Iterator<Item = ObjectId> {
-        let all = (node, ObjectId::new(0))..=(node, ObjectId::new(u128::MAX));
-        self.on_nodes.range(all).map(|(_, network)| *network)
+        self.on_nodes.get(&node).into_iter().flatten().copied()
     }
 
     /// Returns the nodes that have a live task or an attached container on a network.
@@ -230,12 +230,11 @@ impl NetworkIndex {
 
     /// Returns the nodes that must be told about the changes since the last call.
     pub(super) fn take_nodes_to_notify(&mut self) -> BTreeSet<NodeId> {
-        let NodesToNotify { is_everybody, networks, mut nodes } = std::mem::take(&mut self.audience);
+        let NodesToNotify { is_everybody, networks, nodes } = std::mem::take(&mut self.audience);
         if is_everybody {
             return self.numbers.keys().copied().collect();
         }
-        nodes.extend(networks.iter().filter_map(|id| self.networks.get(id)).flat_map(|entry| entry.nodes.keys()));
-        nodes
+        networks.into_iter().flat_map(|id| self.nodes(id)).chain(nodes).collect()
     }
 
     /// Updates the indexes after a node was added, changed or removed.
@@ -344,10 +343,14 @@ impl NetworkIndex {
     }
 
     fn count_on_node(&mut self, network: ObjectId, node: NodeId, is_added: bool) {
-        let entry = self.networks.entry(network).or_default();
-        entry.count_on_node(self.position, node, is_added);
-        set(&mut self.on_nodes, (node, network), entry.nodes.contains_key(&node));
-        self.audience.nodes.insert(node);
+        if self.networks.entry(network).or_default().count_on_node(self.position, node, is_added) {
+            let networks = self.on_nodes.entry(node).or_default();
+            set(networks, network, is_added);
+            if networks.is_empty() {
+                self.on_nodes.remove(&node);
+            }
+            self.audience.nodes.extend((!is_added).then_some(node));
+        }
     }
 
     fn set_member(&mut self, network: ObjectId, member: NetworkMember, addresses: &[NetworkAddress], is_added: bool) {

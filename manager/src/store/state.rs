@@ -10,7 +10,7 @@ use skep_proto::model::{
 };
 
 use super::freeze::FrozenState;
-use super::index::{self, IDLE, NodeEntry, NodeUsage, ServiceEntry};
+use super::index::{self, IDLE, NodeCapacity, NodeEntry, NodeUsage, ServiceEntry};
 use super::job_index::JobIndex;
 use super::network_index::NetworkIndex;
 use super::object_table::ObjectTable;
@@ -55,7 +55,7 @@ pub struct State {
     /// previous spec.
     pub(super) files: BTreeSet<(ObjectId, ServiceId)>,
     /// Tasks that wait for the scheduler, by service and spec version.
-    pub(super) waiting: BTreeMap<(ServiceId, u64), BTreeSet<TaskId>>,
+    pub(super) waiting: BTreeMap<(ServiceId, u64), BTreeMap<TaskId, Handle>>,
     /// Point-in-time views for unfinished snapshots and backups, the oldest first.
     pub(super) frozen: Vec<FrozenState>,
 }
@@ -141,8 +141,11 @@ impl State {
 
     /// Returns all nodes, ordered by id, each with the resources that its tasks use. This is faster
     /// than a lookup for each node.
-    pub fn nodes_in_use(&self) -> impl Iterator<Item = (&Arc<Node>, &NodeUsage)> {
-        self.nodes.values().filter_map(|entry| Some((entry.node.as_ref()?, &entry.usage)))
+    pub fn node_capacities(&self) -> impl Iterator<Item = NodeCapacity<'_>> {
+        self.nodes.iter().filter_map(|(&id, entry)| {
+            let NodeEntry { accepts_tasks, resources, class, ref usage, .. } = *entry;
+            Some(NodeCapacity { id, node: entry.node.as_deref()?, accepts_tasks, resources, class, usage })
+        })
     }
 
     /// Returns one service, even if it is being removed.
@@ -236,9 +239,9 @@ impl State {
 
     /// Returns the tasks that wait for the scheduler (PENDING, desired <= RUNNING), grouped by
     /// service and spec version. This includes tasks that were created for one node and wait for
-    /// free resources there.
-    pub fn unassigned(&self) -> impl Iterator<Item = ((ServiceId, u64), &BTreeSet<TaskId>)> {
-        self.waiting.iter().map(|(&group, tasks)| (group, tasks))
+    /// free resources there. The tasks of a group are ordered by id.
+    pub fn unassigned(&self) -> impl Iterator<Item = ((ServiceId, u64), impl ExactSizeIterator<Item = &Task>)> {
+        self.waiting.iter().map(|(&group, tasks)| (group, tasks.values().map(|&handle| self.tasks.get(handle))))
     }
 
     /// Returns the resources that are used by the tasks on a node.

@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use ipnet::IpNet;
+use sha2::{Digest, Sha256};
 
 use super::node::{Node, NodeRole, Platform};
 
@@ -41,6 +42,31 @@ pub enum Operand {
      [not] exists"
 )]
 pub struct ConstraintError(String);
+
+/// Identifies the nodes that have the same labels, engine labels, role and platform. For a key that
+/// [`NodeClass::determines`], all nodes of a class have the same value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodeClass([u64; 2]);
+
+impl NodeClass {
+    /// Returns the class of a node. The hash is cryptographic, because a node chooses its own
+    /// engine labels and must not be able to join the class of other nodes.
+    #[must_use]
+    pub fn of(node: &Node) -> Self {
+        let (labels, description) = (&node.spec.labels, &node.description);
+        let hash =
+            Sha256::digest(format!("{:?}", (labels, &description.engine_labels, node.role, &description.platform)));
+        let (words, _) = hash.as_chunks();
+        Self([u64::from_le_bytes(words[0]), u64::from_le_bytes(words[1])])
+    }
+
+    /// Returns whether the class of a node determines its value for the key of a constraint or of a
+    /// placement preference.
+    #[must_use]
+    pub fn determines(key: &str) -> bool {
+        !matches!(attribute(key), Some(Attribute::Id | Attribute::Hostname | Attribute::Ip))
+    }
+}
 
 /// The node property that a constraint tests. The key of the constraint selects this property.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -41,18 +41,18 @@ pub(super) fn from_text(text: &str) -> Option<u128> {
     if text.len() != ID_TEXT_LEN {
         return None;
     }
-    text.bytes().try_fold(0u128, |number, byte| {
-        let digit = DIGITS.iter().position(|&d| d == byte)?;
-        number.checked_mul(36)?.checked_add(u128::try_from(digit).ok()?)
-    })
+    text.bytes().try_fold(0u128, |number, byte| number.checked_mul(36)?.checked_add(digit_value(byte)?))
+}
+
+fn digit_value(byte: u8) -> Option<u128> {
+    char::from(byte).to_digit(36).filter(|_| !byte.is_ascii_uppercase()).map(u128::from)
 }
 
 /// Returns the smallest and the largest number whose text form begins with `prefix`. Returns `None`
 /// if no id can begin with `prefix`.
 #[must_use]
 pub fn prefix_range(prefix: &str) -> Option<(u128, u128)> {
-    let digits: Option<Vec<u128>> =
-        prefix.bytes().map(|b| DIGITS.iter().position(|&d| d == b).and_then(|d| u128::try_from(d).ok())).collect();
+    let digits: Option<Vec<u128>> = prefix.bytes().map(digit_value).collect();
     let digits = digits.filter(|d| !d.is_empty() && d.len() <= ID_TEXT_LEN)?;
     let fill = |rest: u128| -> u128 {
         let padded = digits.iter().copied().chain(std::iter::repeat(rest)).take(ID_TEXT_LEN);

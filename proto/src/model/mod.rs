@@ -64,7 +64,7 @@ pub use autoscale::{Autoscale, MetricTarget, ScaleEvent};
 pub use cluster::{
     BACKDATE, Cluster, ClusterEpoch, ClusterSpec, FeatureLevel, PAST_ROOTS_MAX, RaftTiming, Rotation, SnapshotSettings,
 };
-pub use constraint::{Constraint, ConstraintError, Operand, label_of};
+pub use constraint::{Constraint, ConstraintError, NodeClass, Operand, label_of};
 pub use container::{HealthCheck, HealthTest, Hook, PreStartStep};
 pub use disconnect::OnDisconnect;
 pub use file::{FileReference, OnChange};

@@ -257,7 +257,7 @@ fn place_one_on_each(world: &mut World, oldest_first: bool) -> bool {
     let before = world.state.index();
     for node in nodes {
         let is_taken = world.state.tasks_on(node).any(skep_proto::model::Task::holds_resources);
-        let waiting = world.state.unassigned().flat_map(|(_, tasks)| tasks.iter().copied());
+        let waiting = world.state.unassigned().flat_map(|(_, tasks)| tasks.map(|task| task.id));
         let mut waiting: Vec<_> = waiting.map(|task| world.state.task(task).unwrap()).collect();
         waiting.sort_by_key(|task| task.meta.created_at);
         let next = if oldest_first { waiting.first() } else { waiting.last() };

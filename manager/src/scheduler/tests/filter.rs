@@ -1,9 +1,9 @@
 //! Tests of the filters that decide whether a node is suitable, and of the explanations for waiting
 //! tasks.
 
-use skep_proto::model::{Availability, Constraint, Mode, NodeState, PublishMode, ServiceSpec};
+use skep_proto::model::{Availability, Constraint, Mode, Node, NodeRole, NodeState, PublishMode, ServiceSpec};
 
-use crate::fixture::{World, port, replicated, spec};
+use crate::fixture::{World, node_id, port, replicated, spec};
 
 fn cpus(count: u64) -> ServiceSpec {
     let mut spec = replicated(1);
@@ -142,4 +142,27 @@ fn global_task_waits_if_its_node_is_full() {
     let plan = world.schedule();
     assert_eq!(world.tasks_per_node(service).into_keys().collect::<Vec<_>>(), [1, 3]);
     assert!(plan.waiting[0].1.contains("insufficient resources on 1 node"), "{}", plan.waiting[0].1);
+}
+
+/// The nodes begin in one class. The scheduler must see the one node that differs from the others.
+#[test]
+fn scheduler_finds_the_only_node_that_satisfies_a_constraint() {
+    type Edit = fn(&mut Node);
+    let table: [(&str, &str, Edit); 7] = [
+        ("node.hostname", "bee", |node| node.description.hostname = "bee".into()),
+        ("node.ip", "192.0.2.9", |node| node.status.address = "192.0.2.9".into()),
+        ("node.id", &node_id(2).to_string(), |_| ()),
+        ("node.role", "manager", |node| node.role = NodeRole::Manager),
+        ("node.platform.arch", "riscv64", |node| node.description.platform.architecture = "riscv64".into()),
+        ("node.labels.a", "b", |node| node.spec.labels.extend([("a".into(), "b".into())])),
+        ("engine.labels.a", "b", |node| node.description.engine_labels.extend([("a".into(), "b".into())])),
+    ];
+    for (key, value, edit) in table {
+        let mut world = World::new(3);
+        world.edit_node(2, edit);
+        let service = world.create(constrained(key, value));
+        world.add_tasks(service, 3);
+        world.schedule();
+        assert_eq!(world.tasks_per_node(service), [(2, 3)].into(), "{key}");
+    }
 }

@@ -72,11 +72,16 @@ impl ApplyContext<'_> {
 
     /// Assigns pending tasks to nodes. Outdated items are skipped.
     pub(in super::super) fn assign(&mut self, placed: &[TaskPlacement]) {
-        let mut assigned = Vec::with_capacity(placed.len());
+        let (mut assigned, mut handles) = (Vec::with_capacity(placed.len()), Vec::with_capacity(placed.len()));
+        let mut group = None;
         for item in placed {
-            let Some(handle) = self.state.tasks.find(item.task) else { continue };
+            // Consecutive tasks usually belong to one group, whose index is much smaller than the
+            // index of all tasks.
+            let in_group = group.and_then(|group| self.state.waiting.get(&group)?.get(&item.task).copied());
+            let Some(handle) = in_group.or_else(|| self.state.tasks.find(item.task)) else { continue };
             let accepts_tasks = self.state.nodes.get(&item.node).is_some_and(|entry| entry.accepts_tasks);
             let task = self.state.tasks.get(handle);
+            group = Some((task.service, task.spec_version));
             if !accepts_tasks || !may_assign(task, item) {
                 // Wake the scheduler, so that it plans this task again. The task or node changed
                 // after the scheduler made its plan. That change did not wake the scheduler,
@@ -96,10 +101,11 @@ impl ApplyContext<'_> {
                 task.addresses = addresses;
                 task.status = status;
             });
-            self.effects.changed.add_assignment(item.node, item.task);
-            assigned.push(handle);
+            assigned.push((item.node, item.task));
+            handles.push(handle);
         }
-        self.record_volume_nodes(&assigned);
+        self.effects.changed.add_assignments(assigned);
+        self.record_volume_nodes(&handles);
     }
 
     /// Stores observed states. Outdated items are skipped.

@@ -57,7 +57,7 @@ fn contents(state: &State) -> StateContents {
         slots: state.services().flat_map(|service| slots(service.id)).collect(),
         on: nodes().map(|id| (id, state.tasks_on(id).map(|task| task.id).collect())).collect(),
         stopping: nodes().flat_map(|id| state.stopping_on(id)).map(|task| task.id).collect(),
-        waiting: state.unassigned().map(|(group, tasks)| (group, tasks.clone())).collect(),
+        waiting: state.unassigned().map(|(group, tasks)| (group, tasks.map(|task| task.id).collect())).collect(),
         usage: nodes().map(|id| (id, state.usage(id).clone())).collect(),
         names: state.names.clone().into_iter().collect(),
         ports: state.ports.clone(),
