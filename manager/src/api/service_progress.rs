@@ -5,8 +5,8 @@ mod job;
 mod paused;
 
 use skep_proto::model::{
-    Availability, DesiredState, Freshness, Mode, Node, NodeState, Service, ServiceId, Slot, Task, TaskFailure,
-    TaskState, UpdateState,
+    Availability, DesiredState, Freshness, Mode, Node, NodeState, Service, ServiceId, ServiceSpec, Slot, Task,
+    TaskFailure, TaskState, UpdateState,
 };
 use skep_proto::pb;
 
@@ -84,11 +84,11 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
 
 /// Returns a warning if a global service has no task because no node is suitable.
 #[must_use]
-pub fn warnings(state: &State, service: &Service) -> Vec<String> {
-    if !service.spec.mode.is_global() || desired(state, service) > 0 {
+pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
+    if !spec.mode.is_global() || state.nodes().any(|node| node.accepts_tasks() && spec.task.placement.allows(node)) {
         return Vec::new();
     }
-    let (name, nodes) = (&service.spec.name, state.nodes().filter(|node| node.accepts_tasks()).count());
+    let (name, nodes) = (&spec.name, state.nodes().filter(|node| node.accepts_tasks()).count());
     let why = match nodes {
         0 => "no node takes tasks at the moment".to_owned(),
         1 => "the only node that takes tasks does not satisfy its constraints".to_owned(),

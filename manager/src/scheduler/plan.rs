@@ -185,8 +185,10 @@ impl<'a> PassBuilder<'a> {
         let all = self.nodes.len();
         // Create the explanation first, because the preemption below reserves resources and would
         // distort it.
+        let bound = || explain(need, &self.nodes, left.bound.iter().copied().collect::<BTreeSet<_>>().into_iter());
         let reason = match left.free {
-            0 => explain(need, &self.nodes, left.bound.iter().copied().collect::<BTreeSet<_>>().into_iter()),
+            0 if need.revision.task.has_slot_volumes() => bound() + "; a slot runs only on the node with its volumes",
+            0 => bound(),
             _ => explain(need, &self.nodes, 0..all),
         };
         if need.priority == 0 {

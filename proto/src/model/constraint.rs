@@ -109,6 +109,10 @@ impl Constraint {
                 "the key must be node.id, node.hostname, node.ip, node.role, node.platform.os, node.platform.arch, \
                  node.labels.<name> or engine.labels.<name>",
             ),
+            _ if any(|value| value.starts_with('=')) => Err("the operator is == or !="),
+            _ if any(|value| value.contains("&&") || value.contains("||")) => {
+                Err("it has no && and no ||; give several constraints, or write KEY in (A, B)")
+            }
             Some(Attribute::Label(_) | Attribute::EngineLabel(_)) => Ok(()),
             _ if self.operand == Operand::Exists => Err("every node has this property; only a label can be missing"),
             _ if any(str::is_empty) => Err("it needs a value"),
@@ -123,15 +127,20 @@ impl Constraint {
     }
 
     /// Returns whether this constraint contradicts `other`, so that no node can satisfy both.
-    /// Always returns `false` for constraints on the IP address or the architecture, because two
-    /// different values of these attributes can match the same node.
     #[must_use]
     pub fn excludes(&self, other: &Self) -> bool {
-        if !self.equal || self.key != other.key || matches!(attribute(&self.key), Some(Attribute::Ip | Attribute::Arch))
-        {
+        if !self.equal || self.key != other.key {
             return false;
         }
-        let is_listed = |value: &String| other.values().iter().any(|listed| listed.eq_ignore_ascii_case(value));
+        let covers = |listed: &str, value: &str| match attribute(&self.key) {
+            Some(Attribute::Arch) => architecture(listed).eq_ignore_ascii_case(architecture(value)),
+            // Two blocks of addresses either are disjoint, or one contains the other.
+            Some(Attribute::Ip) => parse_block(listed)
+                .zip(parse_block(value))
+                .is_some_and(|(listed, value)| listed.contains(&value) || (other.equal && value.contains(&listed))),
+            _ => listed.eq_ignore_ascii_case(value),
+        };
+        let is_listed = |value: &String| other.values().iter().any(|listed| covers(listed, value));
         match (&self.operand, &other.operand) {
             (_, Operand::Exists) => !other.equal && !self.values().iter().any(String::is_empty),
             (Operand::Exists, _) => false,
@@ -280,8 +289,11 @@ pub(super) fn architecture(name: &str) -> &str {
 /// Returns whether `address`, with or without a port, belongs to `block`. `block` is one address or
 /// a network such as `10.0.0.0/8`.
 fn within(block: &str, address: &str) -> bool {
-    let block = block.parse::<IpNet>().ok().or_else(|| parse_ip(block).map(IpNet::from));
-    block.zip(parse_ip(address)).is_some_and(|(block, ip)| block.contains(&ip))
+    parse_block(block).zip(parse_ip(address)).is_some_and(|(block, ip)| block.contains(&ip))
+}
+
+fn parse_block(block: &str) -> Option<IpNet> {
+    block.parse().ok().or_else(|| parse_ip(block).map(IpNet::from))
 }
 
 fn parse_ip(address: &str) -> Option<IpAddr> {
@@ -323,6 +335,31 @@ mod tests {
 
     fn holds(key: &str, equal: bool, value: &str) -> bool {
         Constraint::new(key, equal, value).holds(&node())
+    }
+
+    #[test]
+    fn constraints_on_addresses_and_architectures_can_exclude_each_other() {
+        let table = [
+            ("node.ip==10.0.0.1", "node.ip==10.0.0.2", true),
+            ("node.ip==10.0.0.0/8", "node.ip!=10.0.0.0/7", true),
+            ("node.ip==10.0.0.0/8", "node.ip!=10.0.0.0/9", false),
+            ("node.ip==10.0.0.0/8", "node.ip==10.0.0.1", false),
+            ("node.ip==10.0.0.1", "node.ip==10.0.0.0/8", false),
+            ("node.platform.arch==amd64", "node.platform.arch==x86_64", false),
+            ("node.platform.arch==amd64", "node.platform.arch!=x86_64", true),
+            ("node.platform.arch==amd64", "node.platform.arch==arm64", true),
+        ];
+        for (first, second, excludes) in table {
+            let [a, b] = [first, second].map(|text| text.parse::<Constraint>().unwrap());
+            assert_eq!(a.excludes(&b), excludes, "{first}, {second}");
+        }
+    }
+
+    #[test]
+    fn constraint_with_a_foreign_operator_is_refused() {
+        for text in ["node.labels.a===b", "node.labels.a==b && node.labels.c==d", "node.hostname==a||b"] {
+            assert!(text.parse::<Constraint>().unwrap().check().is_err(), "{text}");
+        }
     }
 
     #[test]

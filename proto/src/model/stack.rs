@@ -107,11 +107,15 @@ impl StackContent {
         }
     }
 
-    /// Returns the content to send to clients. It omits the specs that are stored in each revision.
+    /// Returns the content to send to clients. It omits the specs and the volume nodes that are
+    /// stored in each revision.
     #[must_use]
     pub fn without_snapshots(&self) -> pb::StackContent {
         let mut content = pb::StackContent::from(self);
-        content.revisions.iter_mut().for_each(|revision| revision.snapshot.clear());
+        for revision in &mut content.revisions {
+            revision.snapshot.clear();
+            revision.removed_volumes.clear();
+        }
         content
     }
 }

@@ -45,7 +45,7 @@ pub(super) async fn create(
     // Only global services need the state to compute warnings. Avoid the lock for all other
     // services.
     let state = is_global.then(|| store.read());
-    let warnings = state.and_then(|state| Some(warnings(&state, state.service(service)?))).unwrap_or_default();
+    let warnings = state.and_then(|state| Some(warnings(&state, &state.service(service)?.spec))).unwrap_or_default();
     Ok(pb::CreateServiceReply { meta: Some(meta), warnings: [idle, warnings].concat() })
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn update(store: &Store, request: pb::UpdateServiceRequest) -> 
     store.propose(Transaction { changes: [change].into_iter().chain(login).collect(), at: sys::now() }).await?;
     let reply = reply(store, service)?;
     let state = store.read();
-    let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
+    let warnings = state.service(service).map(|service| warnings(&state, &service.spec)).unwrap_or_default();
     Ok(pb::ServiceReply { warnings: [idle, warnings].concat(), ..reply })
 }
 

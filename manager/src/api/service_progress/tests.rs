@@ -63,8 +63,8 @@ fn global_service_without_a_suitable_node_causes_a_warning() {
     let key = "node.platform.os".to_owned();
     global.task.placement.constraints = vec![Constraint::new(&key, true, "notreal")];
     let idle = world.create(global);
-    assert!(warnings(&world.state, world.service(fits)).is_empty());
-    let warning = warnings(&world.state, world.service(idle)).concat();
+    assert!(warnings(&world.state, &world.service(fits).spec).is_empty());
+    let warning = warnings(&world.state, &world.service(idle).spec).concat();
     assert!(warning.contains("none of the 2 nodes that take tasks satisfies its constraints"), "{warning}");
 }
 

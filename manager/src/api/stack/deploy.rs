@@ -174,14 +174,14 @@ fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     }
 }
 
-/// Returns the changes that begin to remove a stack, or `None` if the stack is empty. After the
-/// tasks have stopped, the stack loop removes the networks, secrets and configs.
+/// Returns the changes that begin to remove a stack, or `None` if no stack has exactly this name.
+/// After the tasks have stopped, the stack loop removes the networks, secrets and configs.
 #[must_use]
 pub fn remove(state: &State, name: &str, seed: Seed) -> Option<Vec<Change>> {
     let mut draft = StackDraft::new(state, name, seed);
     let has_objects =
         KINDS.into_iter().flat_map(|kind| state.objects(kind)).any(|object| belongs_to(&object.spec.labels, name));
-    if draft.live.is_empty() && !has_objects && state.stack(name).is_none() {
+    if draft.check_spelling().is_err() || (draft.live.is_empty() && !has_objects && state.stack(name).is_none()) {
         return None;
     }
     let rollout = Some(pb::StackRollout { removing: true, ..Default::default() });

@@ -12,6 +12,7 @@ use skep_proto::pb::{self, StackAction, StackOrigin, StackState};
 
 use super::progress::pause_notice;
 use crate::api::network::refused_port;
+use crate::api::service_progress::warnings;
 use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
 
 /// Maximum number of changes that are listed in the summary of a revision.
@@ -137,7 +138,8 @@ impl<'a> StackDraft<'a> {
         self.step("service", &name, action);
         if let Some(step) = self.plan.steps.last_mut() {
             let paused = before.filter(|live| live.id == id).and_then(|live| pause_notice(live, &spec));
-            step.notice = paused.into_iter().chain(spec.ineffective_warnings()).collect::<Vec<_>>().join("; ");
+            let warnings = warnings(self.state, &spec).into_iter().chain(spec.ineffective_warnings());
+            step.notice = paused.into_iter().chain(warnings).collect::<Vec<_>>().join("; ");
         }
         if let Some(step) = self.plan.steps.last_mut().filter(|_| action != StackAction::Keep) {
             (step.before, step.after) = (before.map(|live| (&live.spec).into()), Some((&spec).into()));
@@ -236,6 +238,7 @@ impl<'a> StackDraft<'a> {
     /// argument `ended` is the outcome to record for the previous revision.
     pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
         self.check_ports();
+        self.wait_for_predecessors();
         let history = self.history();
         // Do not reuse the revision number of a deploy that was rolled back, because a client may
         // still wait for that deploy.
@@ -274,8 +277,11 @@ impl<'a> StackDraft<'a> {
         }
         let kept: BTreeSet<Vec<u8>> = self.wanted.values().map(|(id, _)| id.to_bytes()).collect();
         self.rollout.watched = kept.into_iter().filter(|id| self.rollout.watched.contains(id)).collect();
+        let removed_volumes = self.removed_volumes();
+        let restored_volumes = self.restored_volumes(&removed_volumes);
         let own = pb::StackRevision {
             summary: self.summary(),
+            removed_volumes,
             ..with_specs(revision, self.wanted.values().map(|(_, spec)| spec))
         };
         let mut added: Vec<pb::StackRevision> = self.found(Moment(own.created_at)).into_iter().chain([own]).collect();
@@ -289,6 +295,7 @@ impl<'a> StackDraft<'a> {
             outcome: ended.or_else(|| outcome(StackState::Replaced, "").filter(|_| is_unfinished)),
             added,
             rollout: Some(self.rollout.clone()),
+            restored_volumes,
         };
         self.object_change(change)
     }

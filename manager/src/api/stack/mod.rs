@@ -22,8 +22,8 @@
 //!   with the same progress reports that users see.
 //!
 //! [`draft`] collects the changes, [`objects`] matches networks, secrets and configs, [`progress`]
-//! finds failed and waiting services, [`pre_start`] orders the pre-start jobs, and [`advance`]
-//! decides the loop's next step.
+//! finds failed and waiting services, [`pre_start`] orders the pre-start jobs, [`volumes`] keeps
+//! slots with their volumes, and [`advance`] decides the loop's next step.
 
 pub mod advance;
 pub mod deploy;
@@ -35,5 +35,6 @@ pub mod rollback;
 pub mod run;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 pub use draft::StackTransaction;

@@ -75,9 +75,9 @@ impl StackDraft<'_> {
         let (state, stack, kind, wanted) = (self.state, self.name, spec.content.kind(), spec.name.clone());
         let is_own = |object: &Object| belongs_to(&object.spec.labels, stack);
         let has_name = |object: &Object| *object.spec.labels.get(NAME_LABEL).unwrap_or(&object.spec.name) == wanted;
-        let same = state
-            .objects(kind)
-            .find(|object| is_own(object) && has_name(object) && object.spec.content == spec.content);
+        // After `secret update`, running tasks can still have the content of an earlier version.
+        let has_content = |object: &Object| object.versions.newest() == 1 && object.spec.content == spec.content;
+        let same = state.objects(kind).find(|object| is_own(object) && has_name(object) && has_content(object));
         if let Some(existing) = same {
             return self.keep(existing, spec.labels);
         }

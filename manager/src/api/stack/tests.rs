@@ -6,7 +6,10 @@ use std::time::Duration;
 use proptest::prelude::*;
 use prost::Message;
 use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL, PRE_START_LABEL, REVISIONS_MAX};
-use skep_proto::model::{DesiredState, ObjectId, ObjectKind, Protocol, PublishMode, Service, ServiceName, TaskState};
+use skep_proto::model::{
+    DesiredState, FileContent, Mode, Mount, MountKind, ObjectContent, ObjectId, ObjectKind, Protocol, PublishMode,
+    Service, ServiceName, TaskState,
+};
 use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackState};
 
@@ -387,7 +390,7 @@ fn plan_warns_about_settings_that_have_no_effect() {
         world().stack_plan(&request(vec![web])).plan.steps.remove(0).notice
     };
     assert_eq!(notice(&spec), "");
-    spec.mode = skep_proto::model::Mode::Global;
+    spec.mode = Mode::Global;
     assert!(notice(&spec).starts_with("a limit of replicas per node has no effect on service"), "{}", notice(&spec));
 }
 
@@ -549,4 +552,78 @@ proptest! {
         let candidates = if deploys.last().is_some_and(|last| last.1) { &working[..] } else { &working[working.len() - 1..] };
         prop_assert!(candidates.contains(&world.running_images()), "{:?}", world.running_images());
     }
+}
+
+fn with_slot_volumes(name: &str, mode: Mode) -> pb::StackService {
+    let mut spec = replicated(1);
+    (spec.name, spec.mode, spec.task.container.image) = (ServiceName::new(name).unwrap(), mode, "v1".to_owned());
+    spec.task.container.mounts = vec![Mount {
+        kind: MountKind::Volume(Default::default()),
+        source: "data-{{.Task.Slot}}".to_owned(),
+        target: "/data".to_owned(),
+        read_only: false,
+        subpath: Default::default(),
+    }];
+    pb::StackService { spec: Some((&spec).into()), dependencies: Vec::new() }
+}
+
+#[test]
+fn slots_return_to_their_volumes_when_a_rollback_creates_the_service_again() {
+    let (db, web) = (with_slot_volumes("db", Mode::Replicated { replicas: 12 }), service("web", "v1"));
+    let nodes = |world: &World| {
+        let running = world.state.tasks_of(world.named("db").id).filter(|task| task.status.state == TaskState::Running);
+        running.map(|task| (task.slot, task.node)).collect::<Vec<_>>()
+    };
+    for failing in [vec![service("web", "bad")], vec![with_slot_volumes("db", Mode::Global), service("web", "bad")]] {
+        let mut world = world();
+        world.deploy(&request(vec![db.clone(), web.clone()]));
+        let (first, before) = (world.named("db").id, nodes(&world));
+        world.deploy(&request(failing));
+        assert_ne!(world.named("db").id, first);
+        assert_eq!((before.len(), nodes(&world)), (12, before));
+    }
+}
+
+#[test]
+fn service_with_slot_volumes_waits_for_the_tasks_of_its_predecessor() {
+    let (mut world, db) = (world(), with_slot_volumes("db", Mode::Replicated { replicas: 2 }));
+    let (whole, pruned) = (request(vec![db, service("web", "v1")]), request(vec![service("web", "v1")]));
+    world.deploy(&whole);
+    world.begin_deploy(&pruned);
+    world.begin_deploy(&whole);
+    let seed = world.seed();
+    world.apply(advance(&world.state, "shop", world.now, seed).changes);
+    assert!(world.state.is_held_by_stack(world.named("db")));
+    world.run_stack(40);
+    assert_eq!(world.running_images(), ["db=v1", "db=v1", "web=v1"]);
+}
+
+#[test]
+fn plan_warns_about_a_global_service_that_fits_on_no_node() {
+    let mut spec = replicated(1);
+    (spec.mode, spec.task.placement.constraints) = (Mode::Global, vec!["node.labels.a==b".parse().unwrap()]);
+    let service = pb::StackService { spec: Some((&spec).into()), dependencies: Vec::new() };
+    let plan = world().stack_plan(&request(vec![service])).plan;
+    assert!(plan.steps[0].notice.starts_with("no task of global service"), "{plan:?}");
+}
+
+#[test]
+fn deploy_replaces_a_secret_that_was_updated_by_hand() {
+    let mut world = world();
+    world.deploy(&with_secret("one", "v1"));
+    let secret = world.state.object_by_name(ObjectKind::Secret, "key").unwrap();
+    let ObjectContent::Secret(before) = &secret.spec.content else { panic!("it is a secret") };
+    let content = FileContent { data: b"two".to_vec().into(), ..before.clone() };
+    world.apply(vec![Change::AddObjectVersion { id: secret.id, if_version: secret.meta.version, content }]);
+    world.deploy(&with_secret("two", "v1"));
+    assert_eq!(world.secret_of_web(), ("key.v2", &b"two"[..]));
+    assert!(!world.stack_plan(&with_secret("two", "v1")).plan.changes);
+}
+
+#[test]
+fn stack_is_not_removed_by_a_name_in_another_case() {
+    let mut world = world();
+    world.deploy(&request(vec![service("web", "v1")]));
+    let seed = world.seed();
+    assert_eq!(remove(&world.state, "SHOP", seed), None);
 }

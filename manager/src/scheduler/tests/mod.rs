@@ -45,7 +45,9 @@ impl World {
     /// Assigns all waiting tasks of the service to one node, bypassing the scheduler.
     fn place_all_on(&mut self, service: ServiceId, node: u32) {
         let waiting = self.state.unassigned().filter(|((of, _), _)| *of == service).flat_map(|(_, tasks)| tasks);
-        let placed = waiting.map(|task| TaskPlacement { task: task.id, if_version: task.meta.version, node: node_id(node) }).collect();
+        let placed = waiting
+            .map(|task| TaskPlacement { task: task.id, if_version: task.meta.version, node: node_id(node) })
+            .collect();
         self.apply(vec![Change::Assign(placed)]);
     }
 

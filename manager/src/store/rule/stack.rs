@@ -57,6 +57,16 @@ impl ApplyContext<'_> {
         stack.trim();
         let spec = ObjectSpec { name: change.name, labels, content: ObjectContent::Stack(stack) };
         self.write_object((ObjectKind::Stack, id), Some(Object { id, meta, spec, versions: Default::default() }));
+        change.restored_volumes.into_iter().for_each(|volumes| self.restore_volume_nodes(volumes));
         Ok(())
+    }
+
+    /// Gives a new service the volume nodes of its predecessor. Ignores an invalid entry.
+    fn restore_volume_nodes(&mut self, volumes: pb::ServiceVolumes) {
+        let status = pb::PlacementStatus { volume_nodes: volumes.nodes, last_move: None }.try_into();
+        if let (Some(service), Ok(placement_status)) = (self.state.service_by_name(&volumes.service), status) {
+            let after = Service { placement_status, ..Service::clone(service) };
+            self.write_service(after.id, Some(after));
+        }
     }
 }
