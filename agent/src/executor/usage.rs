@@ -85,7 +85,7 @@ fn read_number(answer: &[u8]) -> io::Result<u64> {
     match status {
         None => Err(io::Error::other("the answer is not HTTP")),
         Some(200) => {
-            body.and_then(parse_millis).ok_or_else(|| io::Error::other("the answer is not one number from 0 up"))
+            body.and_then(parse_millis).ok_or_else(|| io::Error::other("the answer is not one number, or is negative or too large"))
         }
         Some(status) => Err(io::Error::other(format!("the answer has the status {status}"))),
     }

@@ -35,7 +35,7 @@ pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let since = task.status.running_since.unwrap_or(task.status.applied_at);
     // If the start time is in the future, it came from an earlier leader whose clock was fast. Use
     // the current leader's election time instead.
-    let since = if since > view.now { view.led_since } else { since.max(view.led_since) };
+    let since = if view.is_in_future(since) { view.led_since } else { since.max(view.led_since) };
     let end = since + view.service.rollout().monitor;
     (end > view.now).then_some(end)
 }
@@ -83,7 +83,7 @@ pub(super) fn deadline(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     }
     // Ignore a timestamp in the future, which came from an earlier leader whose clock was fast.
     let resumed_at = under_way(view).map(|status| status.started_at);
-    let starts = resumed_at.into_iter().chain([task.meta.updated_at]).filter(|at| *at <= view.now);
+    let starts = resumed_at.into_iter().chain([task.meta.updated_at]).filter(|at| !view.is_in_future(*at));
     Some(starts.fold(view.led_since, Moment::max) + view.service.rollout().deadline)
 }
 

@@ -30,7 +30,7 @@ pub(super) fn begin_when_due(view: &PlannerView<'_>, draft: &mut PlanDraft) {
     }
     // The last move may have a future timestamp, if the leader that recorded it had a fast clock.
     let last = service.placement_status.last_move.as_ref().map(|last| last.at);
-    let due = last.map(|at| if at > view.now { view.led_since } else { at } + every);
+    let due = last.map(|at| if view.is_in_future(at) { view.led_since } else { at } + every);
     if let Some(due) = due.filter(|due| *due > view.now) {
         return draft.wake_at(due);
     }

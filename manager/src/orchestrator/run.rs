@@ -61,8 +61,10 @@ fn plan_round(store: &Store, planner: &mut Planner, clock: &mut SteadyClock) -> 
     let mut round = planner.begin_round(&store.read(), clock.now(), seed());
     let mut timer = StepTimer::start();
     loop {
-        let now = clock.now();
-        let planned = planner.plan_next(&store.read(), now, seed(), &mut round);
+        // Read the clock after the state, so that no timestamp in the state is newer than `now`.
+        let (state, now) = (store.read(), clock.now());
+        let planned = planner.plan_next(&state, now, seed(), &mut round);
+        drop(state);
         let Some(planned) = planned else { return round.into_batches() };
         planner.start_cooldown(&planned, timer.lap(), now);
         for reason in &planned.reasons {

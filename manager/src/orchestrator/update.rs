@@ -329,7 +329,7 @@ fn delay_end(view: &PlannerView<'_>, task: &Task, since: Moment) -> Option<Momen
     let until = since + view.service.rollout().delay;
     // Skip the delay if the start time is in the future. Such a time was written by a leader with a
     // fast clock.
-    (task.meta.created_at >= status.started_at && since <= view.now && until > view.now).then_some(until)
+    (task.meta.created_at >= status.started_at && !view.is_in_future(since) && until > view.now).then_some(until)
 }
 
 /// Returns the update status if an update is replacing tasks and is neither paused nor completed.

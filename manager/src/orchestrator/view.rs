@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_proto::model::{
     Availability, DesiredState, Freshness, Moment, Node, NodeState, Revision, Service, Slot, Task, TaskState,
@@ -12,6 +13,9 @@ use skep_proto::model::{
 
 use super::drain::PLACEMENT_TIME_MAX;
 use crate::store::State;
+
+/// How far a stored timestamp may be ahead of the leader's clock and still count as correct.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// Whether a task may stay on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +91,12 @@ impl<'a> PlannerView<'a> {
         let is_constrained = service.revisions.values().any(constrained);
         let (rooms, freshness) = (RefCell::default(), service.freshness());
         Self { state, service, now, led_since, is_constrained, rooms, freshness }
+    }
+
+    /// Returns whether a stored timestamp is so far ahead that it must come from an earlier leader
+    /// whose clock was fast. A timestamp that is only a little ahead is still usable.
+    pub(super) fn is_in_future(&self, at: Moment) -> bool {
+        at > self.now + CLOCK_TOLERANCE
     }
 
     /// Returns the deadline by which a pending task must find a node, or `None` if it has passed.

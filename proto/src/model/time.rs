@@ -4,14 +4,10 @@ use std::time::Duration;
 
 use super::moment::Moment;
 
-/// [`SteadyTime`] jumps forward to the wall-clock time if it is behind by more than this amount.
-/// Jumps are needed because the first clock synchronization after boot can move the wall clock by
-/// years.
-const STEP_MIN: Duration = Duration::from_secs(1);
-
 /// A clock that follows the machine's wall clock but never goes backwards. If the wall clock is set
 /// back, `SteadyTime` keeps advancing at normal speed. So timers stay correct and events stay in
-/// order.
+/// order. It is never behind the wall clock, so a timestamp that was taken from the wall clock is
+/// never in its future.
 #[derive(Clone, Copy, Debug)]
 pub struct SteadyTime {
     zero: Duration,
@@ -29,7 +25,7 @@ impl SteadyTime {
     /// value of the wall clock.
     pub fn now(&mut self, count: Duration, wall: Moment) -> Moment {
         let steady = self.base + count.saturating_sub(self.zero);
-        if wall.since(steady) > STEP_MIN {
+        if wall > steady {
             *self = Self::new(count, wall);
             return wall;
         }
@@ -68,6 +64,14 @@ pub fn clock_offset(sent: Moment, round: Duration, received: Moment, answered: M
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn steady_time_is_never_behind_the_wall_clock() {
+        // The clock starts at 10,000.9 ms. Only 0.2 ms later, the wall clock shows 10,001.
+        let mut time = SteadyTime::new(Duration::ZERO, Moment(10_000));
+        assert_eq!(time.now(Duration::from_micros(200), Moment(10_001)), Moment(10_001));
+        assert_eq!(time.now(Duration::from_millis(5), Moment(10_500)), Moment(10_500));
+    }
 
     #[test]
     fn message_delay_does_not_affect_the_measured_clock_offset() {

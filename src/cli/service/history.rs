@@ -113,7 +113,11 @@ fn row(records: &[SpecRecord], place: usize, now: Moment) -> Row {
         (Some(version), _) => format!("rollback to version {version}"),
         (None, Some(before)) => {
             let changed = changes(&records[before].spec, &record.spec);
-            let names: BTreeSet<&str> = changed.iter().map(FieldChange::name).collect();
+            let mut names: BTreeSet<&str> = changed.iter().map(FieldChange::name).collect();
+            // The autoscaler changes the replicas of the current version, without a new version.
+            if names.len() > 1 && record.spec.autoscale.is_some() {
+                names.remove("Replicas");
+            }
             names.into_iter().collect::<Vec<_>>().join(", ")
         }
         (None, None) if record.spec_version == 1 => "created".to_owned(),

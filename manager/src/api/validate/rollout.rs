@@ -24,10 +24,24 @@ fn autoscale(spec: &ServiceSpec, settings: &Autoscale) -> Result<(), Invalid> {
     {
         return refuse("a percentage of memory needs --reserve-memory or --limit-memory");
     }
+    let (reserved, limits) = (&spec.task.reservations, &spec.task.limits);
+    if exceeds_limit(settings.cpu_percent, reserved.nano_cpus, limits.nano_cpus) {
+        return refuse("a task cannot reach --scale-cpu, because --limit-cpu is lower; lower the percentage");
+    }
+    if exceeds_limit(settings.memory_percent, reserved.memory_bytes, limits.memory_bytes) {
+        return refuse("a task cannot reach --scale-memory, because --limit-memory is lower; lower the percentage");
+    }
     if settings.bounded(replicas) != replicas {
         return refuse("the number of replicas must be between --replicas-min and --replicas-max");
     }
     Ok(())
+}
+
+/// Returns whether a target is above the limit. The target is a percentage of the reservation, or
+/// else of the limit. An amount of 0 means that it is not set.
+fn exceeds_limit(percent: Option<u32>, reserved: u64, limit: u64) -> bool {
+    let base = if reserved == 0 { limit } else { reserved };
+    limit != 0 && percent.is_some_and(|percent| u128::from(base) * u128::from(percent) > u128::from(limit) * 100)
 }
 
 #[cfg(test)]
@@ -49,11 +63,14 @@ mod tests {
 
     #[test]
     fn invalid_autoscaler_settings_are_refused() {
-        let cases: [(Mistake, &str); 5] = [
+        let cases: [(Mistake, &str); 8] = [
             (|_, _| {}, ""),
             (|spec, _| spec.mode = Mode::Global, "only replicated"),
             (|_, settings| settings.cpu_percent = None, "no target"),
             (|_, settings| settings.memory_percent = Some(50), "--reserve-memory"),
+            (|spec, it| (spec.task.limits.memory_bytes, it.memory_percent) = (20 << 20, Some(150)), "cannot reach"),
+            (|spec, it| (spec.task.limits.nano_cpus, it.cpu_percent) = (100_000_000, Some(200)), "cannot reach"),
+            (|spec, it| (spec.task.reservations.nano_cpus, it.cpu_percent) = (100_000_000, Some(200)), ""),
             (|_, settings| settings.min_replicas = 3, "between"),
         ];
         for (mistake, words) in cases {
