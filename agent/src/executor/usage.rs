@@ -84,9 +84,9 @@ fn read_number(answer: &[u8]) -> io::Result<u64> {
     let body = text.split_once("\r\n\r\n").map(|(_, body)| body).filter(|_| (answer.len() as u64) < ANSWER_BYTES_MAX);
     match status {
         None => Err(io::Error::other("the answer is not HTTP")),
-        Some(200) => {
-            body.and_then(parse_millis).ok_or_else(|| io::Error::other("the answer is not one number, or is negative or too large"))
-        }
+        Some(200) => body
+            .and_then(parse_millis)
+            .ok_or_else(|| io::Error::other("the answer is not one number, or is negative or too large")),
         Some(status) => Err(io::Error::other(format!("the answer has the status {status}"))),
     }
 }

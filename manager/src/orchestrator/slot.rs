@@ -97,7 +97,8 @@ pub(super) fn phase(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPhase 
 /// Returns whether the task was created before a user resumed the update or started a new one. If
 /// so, the task belongs to an earlier attempt, and the update retries its slot.
 fn is_from_earlier_attempt(view: &PlannerView<'_>, task: &Task) -> bool {
-    under_way(view).is_some_and(|status| task.meta.created_at < status.started_at && !view.is_in_future(status.started_at))
+    under_way(view)
+        .is_some_and(|status| task.meta.created_at < status.started_at && !view.is_in_future(status.started_at))
 }
 
 fn phase_without_wanted(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPhase {

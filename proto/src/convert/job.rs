@@ -5,13 +5,10 @@ use std::time::Duration;
 use super::error::ConvertError;
 use super::fields::{each, in_range, moment, moment_ms, span, span_in, span_ms, unknown};
 use crate::model::{
-    ConcurrencyPolicy, JobRun, JobSettings, JobStatus, MissedRuns, Moment, RunCause, RunState, Schedule, Zone,
+    ConcurrencyPolicy, JOB_HISTORY_MAX, JobRun, JobSettings, JobStatus, MissedRuns, Moment, RunCause, RunState,
+    Schedule, Zone,
 };
 use crate::pb;
-
-/// Maximum number of runs in a job's history. The limit is needed because each change to a run
-/// writes the whole history to the Raft log.
-const HISTORY_MAX: u64 = 100;
 
 /// Allowed range for the delay before a finished job is removed. The minimum gives a waiting client
 /// a few seconds to read the result.
@@ -27,7 +24,8 @@ impl TryFrom<pb::JobSettings> for JobSettings {
             Ok(pb::ConcurrencyPolicy::Allow) => ConcurrencyPolicy::Allow,
             Err(_) => return Err(unknown("job", "concurrency policy", part.concurrency)),
         };
-        in_range(part.history.into(), "the number of runs that a job keeps", 0, HISTORY_MAX)?;
+        // The value 0 selects the default.
+        in_range(part.history.max(1).into(), "the number of runs that a job keeps", 1, JOB_HISTORY_MAX.into())?;
         let remove_after = |ms| span_in(ms, "the time until an ended job is removed", REMOVE_AFTER_MS);
         Ok(Self {
             backoff_limit: part.backoff_limit,

@@ -10,6 +10,10 @@ use super::spec::{Mode, ServiceSpec};
 /// Default number of runs that a job keeps.
 pub const JOB_HISTORY_DEFAULT: u32 = 5;
 
+/// Maximum number of runs in a job's history. The limit is needed because each change to a run
+/// writes the whole history to the Raft log.
+pub const JOB_HISTORY_MAX: u32 = 100;
+
 /// Maximum number of concurrent runs of one job. Further runs are refused or skipped. The limit
 /// keeps hanging runs from filling up the cluster.
 pub const ACTIVE_RUNS_MAX: usize = 10;

@@ -70,7 +70,7 @@ pub use disconnect::OnDisconnect;
 pub use file::{FileReference, OnChange};
 pub use grant::{Grant, GrantError};
 pub use id::{ClusterId, NodeId, ObjectId, ParseIdError, ServiceId, SessionId, TaskId};
-pub use job::{ConcurrencyPolicy, JobRun, JobSettings, JobStatus, RunCause, RunState};
+pub use job::{ConcurrencyPolicy, JOB_HISTORY_MAX, JobRun, JobSettings, JobStatus, RunCause, RunState};
 pub use lock::{Autolock, KeyId, KeyIdError, UnlockKey, UnlockKeyError};
 pub use login::{RegistryLogin, RegistryLogins};
 pub use moment::{Moment, Seed};

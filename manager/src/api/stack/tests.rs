@@ -570,15 +570,18 @@ fn with_slot_volumes(name: &str, mode: Mode) -> pb::StackService {
 #[test]
 fn slots_return_to_their_volumes_when_a_rollback_creates_the_service_again() {
     let (db, web) = (with_slot_volumes("db", Mode::Replicated { replicas: 12 }), service("web", "v1"));
-    let nodes = |world: &World| {
-        let running = world.state.tasks_of(world.named("db").id).filter(|task| task.status.state == TaskState::Running);
-        running.map(|task| (task.slot, task.node)).collect::<Vec<_>>()
-    };
+    let nodes = |world: &World| world.named("db").placement_status.volume_nodes.clone();
     for failing in [vec![service("web", "bad")], vec![with_slot_volumes("db", Mode::Global), service("web", "bad")]] {
         let mut world = world();
         world.deploy(&request(vec![db.clone(), web.clone()]));
         let (first, before) = (world.named("db").id, nodes(&world));
-        world.deploy(&request(failing));
+        world.begin_deploy(&request(failing));
+        for _ in 0..40 {
+            if world.stack_states().contains(&StackState::RolledBack) {
+                break;
+            }
+            world.run_stack(1);
+        }
         assert_ne!(world.named("db").id, first);
         assert_eq!((before.len(), nodes(&world)), (12, before));
     }
@@ -602,6 +605,7 @@ fn service_with_slot_volumes_waits_for_the_tasks_of_its_predecessor() {
 fn plan_warns_about_a_global_service_that_fits_on_no_node() {
     let mut spec = replicated(1);
     (spec.mode, spec.task.placement.constraints) = (Mode::Global, vec!["node.labels.a==b".parse().unwrap()]);
+    spec.task.container.image = "v1".to_owned();
     let service = pb::StackService { spec: Some((&spec).into()), dependencies: Vec::new() };
     let plan = world().stack_plan(&request(vec![service])).plan;
     assert!(plan.steps[0].notice.starts_with("no task of global service"), "{plan:?}");

@@ -112,6 +112,32 @@ fn update_waits_for_the_configured_delay_between_tasks() {
 }
 
 #[test]
+fn timestamp_just_ahead_of_the_clock_still_counts_for_delay_monitor_and_deadline() {
+    let (long, tick) = (Duration::from_secs(30), Duration::from_millis(1));
+    let plain = update_without_monitoring();
+    for config in [UpdateConfig { delay: long, ..plain }, UpdateConfig { monitor: long, ..plain }] {
+        let (mut world, service) = World::up(1, rolling(2, config));
+        world.wait(Duration::from_secs(3600));
+        world.settle(service);
+        world.wait(Duration::from_secs(3600));
+        world.update(service, force);
+        for round in 0..20 {
+            // Each round plans with a clock that is a little behind the newest timestamps.
+            world.now = world.now - tick;
+            world.plan_all(service);
+            world.wait(2 * tick);
+            if round % 2 == 0 {
+                world.place();
+            } else {
+                world.run_agents();
+            }
+        }
+        assert_eq!(updated_slots(&world, service), 1);
+        assert_eq!(world.service(service).update_status.as_ref().unwrap().state, UpdateState::Updating);
+    }
+}
+
+#[test]
 fn backward_clock_jump_does_not_delay_an_update() {
     let delay = Duration::from_secs(30);
     let (mut world, service) = World::up(1, rolling(2, UpdateConfig { delay, ..update_without_monitoring() }));

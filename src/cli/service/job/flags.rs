@@ -4,7 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
-use skep_proto::model::{ConcurrencyPolicy, Cron, MissedRuns, Mode, Schedule, ServiceSpec, Zone};
+use skep_proto::model::{ConcurrencyPolicy, Cron, JOB_HISTORY_MAX, MissedRuns, Mode, Schedule, ServiceSpec, Zone};
 
 use crate::cli::error::usage;
 use crate::cli::format::units::parse_duration;
@@ -25,7 +25,7 @@ pub(crate) struct JobFlags {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     job_remove_after: Option<Duration>,
     /// Number of runs that the job keeps with their tasks and logs (default: 5)
-    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=i64::from(JOB_HISTORY_MAX)))]
     job_history: Option<u32>,
     /// Run the job at these times, such as "30 2 * * *", @daily or "@every 10m"; none removes the
     /// schedule
