@@ -82,6 +82,8 @@ struct Unplaced {
     bound: Vec<usize>,
     /// Whether any task is bound to a node that was removed.
     has_removed_node: bool,
+    /// Whether any task waits because a task of a removed service still uses its volumes.
+    has_busy_volumes: bool,
 }
 
 impl<'a> PassBuilder<'a> {
@@ -132,6 +134,7 @@ impl<'a> PassBuilder<'a> {
         // before the tasks that can run anywhere. Searching for such tasks is cheap, because the
         // API limits the number of slots with volumes.
         let has_volumes = !service.placement_status.volume_nodes.is_empty() && need.revision.task.has_slot_volumes();
+        let busy = if has_volumes { state.slots_of_predecessors(service) } else { BTreeSet::new() };
         for task in tasks {
             if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {
                 break;
@@ -143,6 +146,9 @@ impl<'a> PassBuilder<'a> {
             }
             match task.node.or(binding.map(|binding| binding.node)).map(|node| self.nodes.find(node)) {
                 None => free.push(task),
+                Some(Some(index)) if busy.contains(&(self.nodes.get(index).id, task.slot)) => {
+                    left.has_busy_volumes = true;
+                }
                 Some(Some(index)) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
                 // A move for rebalancing is optional, so it must not preempt other tasks.
                 Some(Some(_)) if task.is_move => {}
@@ -180,7 +186,10 @@ impl<'a> PassBuilder<'a> {
     /// tasks to free resources. Returns why the tasks wait, or `None` if all tasks were placed.
     fn handle_unplaced(&mut self, need: &TaskRequirements<'_>, mut left: Unplaced) -> Option<String> {
         if left.free == 0 && left.bound.is_empty() {
-            return left.has_removed_node.then(|| "no suitable node (the only possible node was removed)".to_owned());
+            let busy =
+                left.has_busy_volumes.then_some("waits for a task of the removed service to release the volumes");
+            let removed = left.has_removed_node.then_some("no suitable node (the only possible node was removed)");
+            return busy.or(removed).map(str::to_owned);
         }
         let all = self.nodes.len();
         // Create the explanation first, because the preemption below reserves resources and would

@@ -2,6 +2,9 @@
 //! scheduler, the orchestrator and the API must get the same results, so they share these
 //! functions.
 
+use std::collections::BTreeSet;
+
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
     Availability, DesiredState, Moment, Node, NodeId, NodeState, Placement, Revision, Service, ServiceId, Slot, Task,
     TaskId, TaskState,
@@ -144,6 +147,16 @@ impl State {
         };
         let ends_at = away_since.zip(spec.placement.volume_move_after).map(|(since, after)| since + after);
         Some(VolumeBinding { node: id, ends_at })
+    }
+
+    /// Returns the node and the slot of each unfinished task of a removed service that had this
+    /// service's name and stack. Such a task may still write to the volumes of its slot.
+    #[must_use]
+    pub fn slots_of_predecessors(&self, service: &Service) -> BTreeSet<(NodeId, Slot)> {
+        let others = stack_of(&service.spec.labels).into_iter().flat_map(|stack| self.services_of_stack(stack));
+        let removed = others.filter(|other| other.removing && other.spec.name == service.spec.name);
+        let tasks = removed.flat_map(|other| self.tasks_of(other.id)).filter(|task| task.holds_resources());
+        tasks.filter_map(|task| Some((task.node?, task.slot))).collect()
     }
 
     /// Returns the only node on which a waiting task may run, or `None` if the task is not bound to

@@ -12,7 +12,6 @@ use super::objects::{KINDS, NAME_LABEL};
 use super::pre_start::due_updates;
 use super::progress::{failure, is_satisfied, stored_progress};
 use super::rollback::restore;
-use super::volumes::has_running_predecessor;
 use crate::store::{Change, State};
 
 /// How long a stack object is kept if the stack's first deploy was rolled back. During this time,
@@ -71,10 +70,8 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     }
     let mut rollout = stack.rollout.clone();
     rollout.waiting.retain(|waiting| {
-        watched.iter().find(|(service, _)| service.id.to_bytes() == waiting.id).is_some_and(|(service, _)| {
-            let may_start = waiting.dependencies.iter().all(|dependency| is_satisfied(state, dependency));
-            !may_start || has_running_predecessor(state, &service.spec)
-        })
+        let exists = watched.iter().any(|(service, _)| service.id.to_bytes() == waiting.id);
+        exists && !waiting.dependencies.iter().all(|dependency| is_satisfied(state, dependency))
     });
     let mut changes = match due_updates(state, (stack, &mut rollout), now) {
         Ok(updates) => updates,

@@ -238,7 +238,6 @@ impl<'a> StackDraft<'a> {
     /// argument `ended` is the outcome to record for the previous revision.
     pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
         self.check_ports();
-        self.wait_for_predecessors();
         let history = self.history();
         // Do not reuse the revision number of a deploy that was rolled back, because a client may
         // still wait for that deploy.
@@ -277,8 +276,7 @@ impl<'a> StackDraft<'a> {
         }
         let kept: BTreeSet<Vec<u8>> = self.wanted.values().map(|(id, _)| id.to_bytes()).collect();
         self.rollout.watched = kept.into_iter().filter(|id| self.rollout.watched.contains(id)).collect();
-        let removed_volumes = self.removed_volumes();
-        let restored_volumes = self.restored_volumes(&removed_volumes);
+        let (removed_volumes, restored_volumes) = self.volume_nodes();
         let own = pb::StackRevision {
             summary: self.summary(),
             removed_volumes,

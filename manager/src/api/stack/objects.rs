@@ -75,8 +75,7 @@ impl StackDraft<'_> {
         let (state, stack, kind, wanted) = (self.state, self.name, spec.content.kind(), spec.name.clone());
         let is_own = |object: &Object| belongs_to(&object.spec.labels, stack);
         let has_name = |object: &Object| *object.spec.labels.get(NAME_LABEL).unwrap_or(&object.spec.name) == wanted;
-        // After `secret update`, running tasks can still have the content of an earlier version.
-        let has_content = |object: &Object| object.versions.newest() == 1 && object.spec.content == spec.content;
+        let has_content = |object: &Object| object.spec.content == spec.content && self.delivers_newest(object);
         let same = state.objects(kind).find(|object| is_own(object) && has_name(object) && has_content(object));
         if let Some(existing) = same {
             return self.keep(existing, spec.labels);
@@ -98,6 +97,14 @@ impl StackDraft<'_> {
         }
         spec.labels.insert(NAME_LABEL.to_owned(), wanted);
         self.create(spec)
+    }
+
+    /// Returns whether the running tasks of the stack have the newest version of a secret or config.
+    /// After `secret update`, a service without a reaction to changes still has an older version.
+    fn delivers_newest(&self, object: &Object) -> bool {
+        let files = self.live.values().flat_map(|service| service.spec.task.container.files());
+        let mut own = files.map(|(_, file)| file).filter(|file| file.id == Some(object.id));
+        object.versions.newest() == 1 || own.all(|file| file.on_change != OnChange::Nothing)
     }
 
     fn create(&mut self, mut spec: ObjectSpec) -> (ObjectId, String) {

@@ -19,8 +19,8 @@ use super::objects::NAME_LABEL;
 use super::rollback::rollback;
 use crate::fixture::network::create_network;
 use crate::fixture::{World, port, replicated};
-use crate::orchestrator;
 use crate::store::{Change, Refusal, Transaction};
+use crate::{orchestrator, scheduler};
 
 fn world() -> World {
     let mut world = World::new(2);
@@ -588,17 +588,31 @@ fn slots_return_to_their_volumes_when_a_rollback_creates_the_service_again() {
 }
 
 #[test]
-fn service_with_slot_volumes_waits_for_the_tasks_of_its_predecessor() {
+fn slot_waits_until_the_task_of_the_removed_service_has_ended() {
     let (mut world, db) = (world(), with_slot_volumes("db", Mode::Replicated { replicas: 2 }));
     let (whole, pruned) = (request(vec![db, service("web", "v1")]), request(vec![service("web", "v1")]));
     world.deploy(&whole);
+    let old: Vec<_> = world.state.tasks_of(world.named("db").id).map(|task| (task.id, task.node)).collect();
     world.begin_deploy(&pruned);
     world.begin_deploy(&whole);
-    let seed = world.seed();
-    world.apply(advance(&world.state, "shop", world.now, seed).changes);
-    assert!(world.state.is_held_by_stack(world.named("db")));
-    world.run_stack(40);
-    assert_eq!(world.running_images(), ["db=v1", "db=v1", "web=v1"]);
+    let (new, seed) = (world.named("db").id, world.seed());
+    world.commit(&orchestrator::plan(&world.state, new, (world.now, world.led_since), seed).transactions);
+    let schedule = |world: &World| scheduler::plan(&world.state, world.now, world.seed);
+    assert!(schedule(&world).placed.is_empty() && schedule(&world).waiting[0].1.contains("release the volumes"));
+    world.report(old[0].0, TaskState::Shutdown);
+    assert_eq!(schedule(&world).placed.iter().map(|placed| Some(placed.node)).collect::<Vec<_>>(), [old[0].1]);
+}
+
+#[test]
+fn stored_volume_nodes_are_restored_only_once() {
+    let (mut world, db) = (world(), with_slot_volumes("db", Mode::Replicated { replicas: 2 }));
+    let (whole, pruned) = (request(vec![db, service("web", "v1")]), request(vec![service("web", "v1")]));
+    for request in [&whole, &pruned, &whole] {
+        world.deploy(request);
+    }
+    world.apply(vec![super::draft::removal(world.named("db"))]);
+    world.begin_deploy(&whole);
+    assert!(world.named("db").placement_status.volume_nodes.is_empty());
 }
 
 #[test]
