@@ -12,7 +12,8 @@
 //! not use the same resources. Some tasks can run on one node only: tasks of global services, tasks
 //! that move to a chosen node, and tasks whose slot has volumes. The scheduler only checks whether
 //! these tasks fit. If a task has no node, [`preempt`] may stop other tasks to free resources, and
-//! [`explain`] says why the task waits.
+//! [`explain`] says why the task waits. Nodes with the same labels, role and platform form a class.
+//! The scheduler reads these properties from one node of each class, which saves cache misses.
 //!
 //! **Invariants.**
 //! - No resource is reserved twice. Only the scheduler loop assigns nodes, and it proposes one pass
