@@ -12,10 +12,17 @@ use crate::archive::Archive;
 use crate::files::VmFiles;
 use crate::modules;
 
-/// Maximum time between two output lines of the virtual machine. Each test prints a line, and the
-/// slowest test takes about a minute. The total time has no limit, because it depends on the load
-/// of the host.
-const SILENCE_MAX: Duration = Duration::from_secs(300);
+/// Maximum time between two test results or status messages of the virtual machine. The slowest
+/// test takes about a minute. Other output does not count, because a stuck kernel can repeat its
+/// warnings for ever. The total time has no limit, because it depends on the load of the host.
+const STEP_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// The emulation mode. It does not use KVM, because not every test host has KVM, and all hosts
+/// should test the same virtual machine.
+///
+/// One thread emulates all processors. With one thread per processor, QEMU 7.2 can freeze when the
+/// kernel patches its own code. For example, the kernel does this when the first CPU limit is set.
+const ACCELERATOR: &str = "tcg,thread=single";
 
 /// Memory of the virtual machine in MiB. During the boot, the memory must hold three copies of the
 /// programs: in the archive, in the initramfs and in the final root filesystem.
@@ -24,6 +31,10 @@ const MEMORY_MIB: &str = "1024";
 /// The kernel command line. `quiet` and `loglevel=1` suppress all kernel messages except panics,
 /// because a message could appear in the middle of a test result.
 const KERNEL_ARGUMENTS: &str = "console=ttyS0 quiet loglevel=1 panic=-1 cgroup_no_v1=all";
+
+/// Prefixes of the output lines that show progress.
+const TEST_RESULT: &str = "test ";
+const STATUS_MESSAGE: &str = "vm: ";
 
 /// Settings of one virtual machine.
 pub(crate) struct Guest<'a> {
@@ -57,9 +68,7 @@ pub(crate) fn run(files: &VmFiles, guest: &Guest<'_>) -> Transcript {
     let root = tempfile::NamedTempFile::new().expect("make a file");
     write_root(files, guest, root.reopen().expect("open the file")).expect("write the first root filesystem");
     let mut command = files.emulator();
-    // Do not use KVM. It is not available on every test host, and all hosts should test the same
-    // virtual machine.
-    command.args(["-M", "q35", "-accel", "tcg", "-cpu", "max", "-smp", "2", "-m", MEMORY_MIB]);
+    command.args(["-M", "q35", "-accel", ACCELERATOR, "-cpu", "max", "-smp", "2", "-m", MEMORY_MIB]);
     command.args(["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio", "-append", KERNEL_ARGUMENTS]);
     command.arg("-kernel").arg(&files.kernel).arg("-initrd").arg(root.path());
     if let Some(disk) = guest.disk {
@@ -107,33 +116,38 @@ fn listen(console: impl io::Read + Send + 'static, mut record: File) -> Transcri
             let _ = sender.send(line);
         }
     });
-    collect(&lines)
+    collect(&lines, STEP_TIME_MAX)
 }
 
-fn collect(lines: &Receiver<String>) -> Transcript {
-    let mut transcript = Transcript(Vec::new());
-    loop {
-        match lines.recv_timeout(SILENCE_MAX) {
-            Ok(line) => transcript.0.push(line),
-            Err(RecvTimeoutError::Disconnected) => return transcript,
-            Err(RecvTimeoutError::Timeout) => {
-                panic!("the machine has printed nothing for {SILENCE_MAX:?}: {transcript}")
+/// Collects all lines. Panics if the machine makes no progress for `step_time_max`.
+fn collect(lines: &Receiver<String>, step_time_max: Duration) -> Transcript {
+    let (mut transcript, mut deadline) = (Transcript(Vec::new()), Instant::now() + step_time_max);
+    while let Some(time_left) = deadline.checked_duration_since(Instant::now()) {
+        match lines.recv_timeout(time_left) {
+            Ok(line) => {
+                if line.starts_with(TEST_RESULT) || line.starts_with(STATUS_MESSAGE) {
+                    deadline = Instant::now() + step_time_max;
+                }
+                transcript.0.push(line);
             }
+            Err(RecvTimeoutError::Disconnected) => return transcript,
+            Err(RecvTimeoutError::Timeout) => break,
         }
     }
+    panic!("the machine has finished no test for {step_time_max:?}: {transcript}")
 }
 
 impl Transcript {
     /// Returns the status messages of the machine, which start with `vm: `.
     pub(crate) fn status_messages(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().filter_map(|line| line.strip_prefix("vm: "))
+        self.0.iter().filter_map(|line| line.strip_prefix(STATUS_MESSAGE))
     }
 
     /// Returns the names of the tests and whether they passed, from lines such as `test NAME ...
     /// ok`.
     pub(crate) fn results(&self) -> Vec<(&str, bool)> {
         let parse = |line| -> Option<(&str, bool)> {
-            let (name, verdict) = str::strip_prefix(line, "test ")?.split_once(" ... ")?;
+            let (name, verdict) = str::strip_prefix(line, TEST_RESULT)?.split_once(" ... ")?;
             Some((name, verdict == "ok"))
         };
         self.0.iter().map(String::as_str).filter_map(parse).collect()
@@ -144,4 +158,14 @@ impl std::fmt::Display for Transcript {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.iter().try_for_each(|line| write!(f, "\n  {line}"))
     }
+}
+
+#[test]
+#[should_panic(expected = "the machine has finished no test")]
+fn repeated_kernel_warnings_do_not_extend_the_time_limit() {
+    let (sender, lines) = mpsc::sync_channel(0);
+    // The number of warnings is limited, so that the test also ends if the time limit is broken.
+    let mut warnings = std::iter::repeat_n("watchdog: BUG: soft lockup".to_owned(), 3_000_000);
+    thread::spawn(move || warnings.try_for_each(|line| sender.send(line)));
+    collect(&lines, Duration::from_millis(10));
 }

@@ -5,7 +5,7 @@
 //! [`archive`] creates the first root filesystem: busybox, the kernel modules ([`modules`]), the
 //! program under test, and a shell script with tests (`guest/`). The machine prints a line for each
 //! test and switches itself off. [`machine`] reads these lines, and kills the emulator if the
-//! machine is silent for too long.
+//! machine makes no progress for too long.
 //!
 //! These tests cannot measure speed, because emulated processors are five to ten times slower.
 
