@@ -37,5 +37,5 @@ mod run;
 
 pub use answer::{QueryTransport, Resolution, resolve};
 pub use records::{DnsNetwork, NameRecord, Records};
-pub(crate) use run::prepare_namespace;
+pub(crate) use run::DnsSockets;
 pub use run::{DNS_ADDRESS, DnsError, DnsListener, DnsView, NameServer, Upstreams};

@@ -4,7 +4,7 @@ mod upstream;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -144,8 +144,25 @@ impl NameServer {
         view: DnsView,
         member: Option<MeshMember>,
     ) -> Result<DnsListener, DnsError> {
+        self.serve_on(net_namespace, None, view, member)
+    }
+
+    /// Like [`Self::serve`], but uses `sockets` if they were opened in advance.
+    pub(crate) fn serve_on(
+        &self,
+        net_namespace: BorrowedFd<'_>,
+        sockets: Option<DnsSockets>,
+        view: DnsView,
+        member: Option<MeshMember>,
+    ) -> Result<DnsListener, DnsError> {
         let namespace = Arc::new(net_namespace.try_clone_to_owned()?);
-        let (udp, tcp) = in_namespace(namespace.as_fd(), || open_sockets(!view.networks.is_empty()))?;
+        let DnsSockets { udp, tcp } = sockets.map_or_else(|| in_namespace(net_namespace, DnsSockets::open), Ok)?;
+        // While the daemon restarts, queries are normally dropped, so that clients retry. But a
+        // container without DNS names has fallback name servers. Its queries are refused, so that
+        // it asks these servers at once.
+        if view.networks.is_empty() {
+            in_namespace(net_namespace, || add_port_alias(ALIAS, &[AliasChain::Refusals]))?;
+        }
         let (udp, tcp) = (UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?);
         let permits = [Arc::new(Semaphore::new(FORWARDED_RESERVED)), Arc::clone(&self.shared_permits)];
         let (records, view) = (Arc::clone(&self.records), RwLock::new(view));
@@ -193,23 +210,23 @@ impl Resolver {
     }
 }
 
-/// Opens the DNS sockets in the thread's network namespace. `has_names` says whether the container
-/// is on a network with DNS names. If so, queries are dropped instead of refused while the daemon
-/// restarts, so that clients retry. Clients must retry because such a container has no fallback
-/// name server.
-fn open_sockets(has_names: bool) -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
-    let address = SocketAddr::from((DNS_ADDRESS, ALIAS.port));
-    let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
-    udp.set_nonblocking(true)?;
-    tcp.set_nonblocking(true)?;
-    add_port_alias(ALIAS, if has_names { &[AliasChain::Ports] } else { &[AliasChain::Ports, AliasChain::Refusals] })?;
-    Ok((udp, tcp))
+/// The sockets on which the queries of one container arrive.
+#[derive(Debug)]
+pub(crate) struct DnsSockets {
+    udp: std::net::UdpSocket,
+    tcp: std::net::TcpListener,
 }
 
-/// Creates the redirect of the DNS port in the thread's network namespace. [`NameServer::serve`]
-/// then has less work.
-pub(crate) fn prepare_namespace() -> io::Result<()> {
-    add_port_alias(ALIAS, &[AliasChain::Ports])
+impl DnsSockets {
+    /// Opens the sockets in the thread's network namespace, and redirects the DNS port to them.
+    pub(crate) fn open() -> io::Result<Self> {
+        let address = SocketAddr::from((DNS_ADDRESS, ALIAS.port));
+        let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
+        udp.set_nonblocking(true)?;
+        tcp.set_nonblocking(true)?;
+        add_port_alias(ALIAS, &[AliasChain::Ports])?;
+        Ok(Self { udp, tcp })
+    }
 }
 
 /// Answers UDP queries. Send errors are ignored, because the client retries.

@@ -2,8 +2,8 @@
 //! interfaces.
 
 use super::netlink::wire::{
-    IFF_UP, IFLA_ADDRESS, IFLA_EXT_MASK, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME, IFLA_INFO_KIND, IFLA_LINK,
-    IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, RTEXT_FILTER_SKIP_STATS, RTM_GETLINK, RTM_NEWLINK,
+    IFF_UP, IFLA_ADDRESS, IFLA_EXT_MASK, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME, IFLA_INFO_KIND, IFLA_LINKINFO,
+    IFLA_MASTER, IFLA_MTU, RTEXT_FILTER_SKIP_STATS, RTM_GETLINK, RTM_NEWLINK,
 };
 use super::netlink::{Attributes, Message, attribute, attributes, number, text};
 
@@ -23,8 +23,6 @@ pub(crate) struct Link {
     pub(crate) group: u32,
     /// Index of the bridge to which the interface belongs, or 0.
     pub(crate) master: u32,
-    /// For a veth interface, the index of the other end in the namespace of that end.
-    pub(crate) peer: u32,
     /// Maximum length of a packet in bytes.
     pub(crate) mtu: u32,
     /// Hardware address of the interface.
@@ -47,7 +45,6 @@ fn apply_attribute(mut link: Link, (kind, payload): (u16, &[u8])) -> Link {
         IFLA_IFALIAS => text(payload).clone_into(&mut link.alias),
         IFLA_GROUP => link.group = number(payload).unwrap_or_default(),
         IFLA_MASTER => link.master = number(payload).unwrap_or_default(),
-        IFLA_LINK => link.peer = number(payload).unwrap_or_default(),
         IFLA_MTU => link.mtu = number(payload).unwrap_or_default(),
         IFLA_ADDRESS => payload.clone_into(&mut link.hardware),
         IFLA_LINKINFO => text(attribute(payload, IFLA_INFO_KIND).unwrap_or_default()).clone_into(&mut link.kind),

@@ -126,8 +126,8 @@ pub use bridge::hardware_address;
 pub use error::NetworkError;
 pub(crate) use net::{add_port_alias, switch_on_loopback};
 pub(crate) use port_alias::{AliasChain, PortAlias};
-pub(crate) use run::create_namespace;
 pub use run::{Network, NetworkConfig};
+pub(crate) use run::{RoutingSocket, create_namespace};
 pub(crate) use spec::needs_gateway;
 pub use spec::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, MacvlanMode, NameLink, NetworkDriver, NetworkSpec,

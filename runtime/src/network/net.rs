@@ -57,6 +57,12 @@ impl Socket {
         }
     }
 
+    /// Returns the index of an interface in the socket's network namespace. This is much faster than
+    /// a netlink request, because the kernel takes no lock and reports no other details.
+    pub(super) fn interface_index(&self, name: &str) -> io::Result<u32> {
+        Ok(rustix::net::netdevice::name_to_index(&self.fd, name)?)
+    }
+
     /// Requests a list of objects.
     pub(super) fn list<T>(&mut self, message: &Message, parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
         for _ in 0..LIST_ATTEMPTS {

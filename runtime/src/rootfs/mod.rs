@@ -5,7 +5,8 @@
 //! [`mounts::root_steps`]. For example, these steps mount `/proc` and generated files such as
 //! `/etc/hosts`. [`sys`] makes the system calls for all of this. The machine needs no cleanup,
 //! because all mounts are in the container's mount namespace. The kernel removes them when the
-//! container's last process exits.
+//! container's last process exits. To save time, the daemon runs some of the steps in advance
+//! ([`prepared`]).
 //!
 //! **Images are untrusted.** In an image, `/etc` or `/proc` can be a symlink to any path. Each
 //! [`RootStep`] therefore runs after `pivot_root`, when a symlink can no longer lead out of the
@@ -34,6 +35,7 @@
 
 pub mod extras;
 pub mod mounts;
+pub mod prepared;
 pub mod sys;
 pub mod targets;
 pub mod tmpfs;

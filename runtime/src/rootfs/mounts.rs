@@ -72,6 +72,18 @@ pub enum RootStep {
         /// Restrictions of the mount.
         restrict: MountRestrictions,
     },
+    /// Attaches a filesystem that the daemon has created in advance.
+    Prepared {
+        /// Mount point.
+        at: String,
+        /// Position of the filesystem among the prepared filesystems.
+        position: usize,
+    },
+    /// Creates a directory in the filesystem of an earlier step.
+    Directory {
+        /// Path in the container.
+        at: String,
+    },
     /// Creates a character device that every user may read and write.
     Device {
         /// Path in the container.
@@ -150,11 +162,11 @@ impl fmt::Display for RootStep {
             Self::Mount { kind, at, .. } => write!(out, "mount {kind} at {at}"),
             Self::Device { at, .. } => write!(out, "make {at}"),
             Self::Node(node) => write!(out, "make {}", node.path),
-            Self::Link { at, .. } => write!(out, "make {at}"),
+            Self::Link { at, .. } | Self::Directory { at } => write!(out, "make {at}"),
             Self::Parameter { at, value } => write!(out, "write {value} to {at}"),
             Self::Sysctl { path, value } => write!(out, "write {value:?} to /proc/sys/{path}"),
             Self::File { at, .. } => write!(out, "attach {at}"),
-            Self::Cgroup { at, .. } => write!(out, "attach {at}"),
+            Self::Cgroup { at, .. } | Self::Prepared { at, .. } => write!(out, "attach {at}"),
             Self::ReadonlyPath { at } | Self::RemountReadonly { at } => write!(out, "make {at} read-only"),
             Self::Label { at, .. } => write!(out, "set the SELinux label of {at}"),
             Self::Mask { at } => write!(out, "hide {at}"),
@@ -174,7 +186,7 @@ const NO_EXEC_NO_DEV: MountRestrictions = MountRestrictions { no_exec: true, no_
 const READONLY: MountRestrictions = MountRestrictions { no_exec: true, no_dev: true, read_only: true };
 
 /// Default size of `/dev/shm` in bytes. *Source:* Docker.
-const SHM_BYTES: u64 = 64 << 20;
+pub(super) const SHM_BYTES: u64 = 64 << 20;
 
 /// Standard devices. *Source:* OCI runtime specification, "Default Devices".
 const DEVICES: [(&str, (u32, u32)); 6] = [
@@ -214,7 +226,7 @@ const MASKED_PATHS: [&str; 12] = [
 
 /// Kernel parameters that let every user of the container send pings and listen on ports below
 /// 1024. This is safe, because the container has its own network. *Source:* Docker since 20.10.
-const PARAMETERS: [(&str, &str); 2] =
+pub(super) const PARAMETERS: [(&str, &str); 2] =
     [("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"), ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")];
 
 /// Kernel parameter that enables IP forwarding in the container. VPN servers require this setting,
@@ -282,9 +294,13 @@ fn system(is_writable: bool) -> MountRestrictions {
 
 fn filesystems(extras: &RootExtras) -> Vec<RootStep> {
     let shm_bytes = if extras.shm_bytes == 0 { SHM_BYTES } else { extras.shm_bytes };
+    let directory = |at: &str| RootStep::Directory { at: at.to_owned() };
     vec![
         mount("proc", "/proc", "", NO_EXEC_NO_DEV),
         mount("tmpfs", "/dev", "mode=755,size=65536k", UNRESTRICTED),
+        directory("/dev/pts"),
+        directory("/dev/mqueue"),
+        directory("/dev/shm"),
         // Group 5 is `tty`. Terminals belong to this group, so that other users cannot write to
         // them.
         mount(
@@ -317,7 +333,7 @@ fn cgroups(groups: &[ControlGroup], is_writable: bool) -> Vec<RootStep> {
                 RootStep::Link { at: format!("/sys/fs/cgroup/{controller}"), to: group.label.clone() }
             }),
         );
-        steps.push(RootStep::Cgroup { at, position });
+        steps.extend([RootStep::Directory { at: at.clone() }, RootStep::Cgroup { at, position }]);
     }
     if !is_writable {
         steps.push(RootStep::RemountReadonly { at: "/sys/fs/cgroup" });

@@ -29,6 +29,7 @@ mod attributes;
 mod devices;
 mod overlay;
 mod paths;
+mod prepare;
 mod terminal;
 mod view;
 
@@ -37,6 +38,11 @@ pub use view::{MountedRoot, mount_root, open_root_only};
 
 pub use attach::{MountSources, attach_tree};
 pub(crate) use attributes::make_tree_readonly;
+pub(crate) use prepare::prepare_filesystems;
+
+/// Modes of the standard devices, and of directories that are created as mount points.
+const DEVICE_MODE: Mode = Mode::from_raw_mode(0o666);
+const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o755);
 
 /// Makes all mounts private, so that later mounts and unmounts do not affect the machine.
 ///
@@ -85,6 +91,8 @@ pub struct DetachedMounts {
     pub files: Vec<OwnedFd>,
     /// The result of [`open_cgroups`].
     pub cgroups: Vec<OwnedFd>,
+    /// The filesystems that the daemon has created in advance. The list may be empty.
+    pub prepared: Vec<OwnedFd>,
 }
 
 /// Returns the directory of each v1 cgroup as a mount that can be attached after `pivot_root`. All
@@ -122,15 +130,18 @@ pub fn enter_root(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> 
 pub fn run_step(step: &RootStep, detached: &DetachedMounts) -> io::Result<()> {
     match step {
         RootStep::Mount { kind, at, options, restrict } => mount_filesystem(kind, at, options, *restrict),
+        RootStep::Prepared { at, position } => {
+            ensure_mount_point(at).and_then(|()| attach_mount(at, detached.prepared.get(*position)))
+        }
+        RootStep::Directory { at } => Ok(rustix::fs::mkdir(at, DIRECTORY_MODE)?),
         RootStep::Device { at, numbers } => make_device(at, *numbers),
         RootStep::Node(node) => devices::make_node(node),
-        // Skip this link if the kernel has no `/proc/kcore`. All other link targets always exist.
-        RootStep::Link { to, .. } if to == "/proc/kcore" && !Path::new(to).exists() => Ok(()),
+        RootStep::Link { to, .. } if is_useless_link(to) => Ok(()),
         RootStep::Link { at, to } => Ok(symlink(to, at)?),
         RootStep::Parameter { at, value } => set_parameter(at, value),
         RootStep::Sysctl { path, value } => fs::write(Path::new("/proc/sys").join(path), value),
         RootStep::File { at, read_only } => attach_file(at, *read_only, &detached.files),
-        RootStep::Cgroup { at, position } => attach_cgroup(at, detached.cgroups.get(*position)),
+        RootStep::Cgroup { at, position } => attach_mount(at, detached.cgroups.get(*position)),
         RootStep::ReadonlyPath { at } => make_readonly(at),
         RootStep::RemountReadonly { at } => Ok(mount_remount(*at, READONLY, "")?),
         RootStep::Label { at, label } => Ok(lsetxattr(*at, LABEL_ATTRIBUTE, label.as_bytes(), XattrFlags::empty())?),
@@ -146,18 +157,26 @@ pub fn make_root_readonly() -> io::Result<()> {
     Ok(mount_remount("/", MountFlags::BIND | MountFlags::RDONLY, "")?)
 }
 
-/// Mounts a filesystem on a directory. Refuses a mount point that is a symlink. The filesystem
+/// Returns whether a link would lead nowhere. Some kernels have no `/proc/kcore`. All other link
+/// targets always exist.
+fn is_useless_link(to: &str) -> bool {
+    to == "/proc/kcore" && !Path::new(to).exists()
+}
+
+/// Creates a mount point if it is missing. Refuses a mount point that is a symlink. A filesystem
 /// would be mounted at the link's target, where later steps would not protect it. For example, if
 /// `/proc` were a link to `/`, the container could change the machine's kernel parameters.
-fn mount_filesystem(kind: &str, at: &str, options: &str, restrict: MountRestrictions) -> io::Result<()> {
+fn ensure_mount_point(at: &str) -> io::Result<()> {
     match fs::symlink_metadata(at) {
-        Ok(found) if !found.is_dir() => {
-            return Err(io::Error::other("the image has a link or a file there, but a directory is needed"));
-        }
-        Ok(_) => {}
-        Err(e) if e.kind() == io::ErrorKind::NotFound => paths::make_directory(Path::new(at))?,
-        Err(e) => return Err(e),
+        Ok(found) if found.is_dir() => Ok(()),
+        Ok(_) => Err(io::Error::other("the image has a link or a file there, but a directory is needed")),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => paths::make_directory(Path::new(at)),
+        Err(e) => Err(e),
     }
+}
+
+fn mount_filesystem(kind: &str, at: &str, options: &str, restrict: MountRestrictions) -> io::Result<()> {
+    ensure_mount_point(at)?;
     let text = CString::new(options)?;
     let data = (!options.is_empty()).then_some(text.as_c_str());
     Ok(mount(kind, at, kind, flags(restrict), data)?)
@@ -173,7 +192,7 @@ fn flags(restrict: MountRestrictions) -> MountFlags {
 
 fn make_device(at: &str, (major, minor): (u32, u32)) -> io::Result<()> {
     // The umask is 0 here, so the device gets exactly this mode.
-    Ok(mknodat(CWD, at, FileType::CharacterDevice, Mode::from_raw_mode(0o666), makedev(major, minor))?)
+    Ok(mknodat(CWD, at, FileType::CharacterDevice, DEVICE_MODE, makedev(major, minor))?)
 }
 
 fn set_parameter(at: &str, value: &str) -> io::Result<()> {
@@ -196,10 +215,8 @@ fn attach_file(at: &str, read_only: bool, files: &[OwnedFd]) -> io::Result<()> {
     if read_only { Ok(mount_remount(at, MountFlags::BIND | MountFlags::RDONLY, "")?) } else { Ok(()) }
 }
 
-/// Creates a mount point and attaches a cgroup. The path needs no checks, because it is in a new
-/// tmpfs.
-fn attach_cgroup(at: &str, tree: Option<&OwnedFd>) -> io::Result<()> {
-    rustix::fs::mkdir(at, Mode::from_raw_mode(0o755))?;
+/// Attaches a detached mount. The image must have no control over the path `at`.
+fn attach_mount(at: &str, tree: Option<&OwnedFd>) -> io::Result<()> {
     Ok(move_mount(tree.ok_or(Errno::NOENT)?, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 

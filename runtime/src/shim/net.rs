@@ -9,9 +9,10 @@ use rustix::net::{
     recvmsg, sendmsg,
 };
 
-/// Maximum number of descriptors in one datagram: one for each standard stream. If a datagram has
-/// more descriptors, the kernel closes the extra descriptors.
-pub const DESCRIPTORS_MAX: usize = 3;
+/// Maximum number of descriptors in one datagram. The request to start a shim needs the most: a
+/// connection, a network namespace, and up to five filesystems. If a datagram has more descriptors,
+/// the kernel closes the extra descriptors.
+pub const DESCRIPTORS_MAX: usize = 7;
 
 /// Sends a datagram with descriptors.
 ///

@@ -17,6 +17,7 @@ use super::environment::Environment;
 use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState};
 use super::runtime::Runtime;
 use super::shim_connection::ShimConnection;
+use super::spares::SpareNamespace;
 use super::{confinement, devices, end, host_setup, limits, log_config, watch};
 use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
 use crate::container::{ContainerId, ContainerSpec, NamespaceMode, PublishedPort, RuntimeError, command, signal};
@@ -49,7 +50,9 @@ pub(crate) fn create(
     let groups = devices::groups(runtime, id.as_str(), &spec);
     let dirs = ContainerDirs { home: spec.home.clone(), ..ContainerDirs::new(&runtime.config, id.as_str()) };
     let builder = ContainerBuilder { runtime, id, dirs, groups };
-    match builder.build(spec) {
+    let built = builder.build(spec);
+    runtime.spares.delay_refill();
+    match built {
         Ok(container) => {
             runtime.registry.put(Arc::clone(&container));
             watch::watch_shim(runtime, &container);
@@ -83,8 +86,9 @@ impl ContainerBuilder<'_> {
         // later. Until then, other processes in a shared pid namespace could read the machine's
         // `/proc/net` through the init process.
         let network = network.filter(|_| record.spec.namespaces.pid == NamespaceMode::Own);
-        let netns = network.and_then(|_| self.runtime.spares.take_namespace());
-        let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, netns.as_ref());
+        let netns = network.and_then(|_| self.runtime.spares.take_namespace(&self.groups));
+        let prepared = netns.as_ref().map(|spare| spare.descriptors(&shim_config.options().root)).unwrap_or_default();
+        let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, &prepared);
         spawned.map_err(|source| self.spawn_failed(source))?;
         drop(shim_end);
         match self.make_container((&connection, netns), &shim_config, &record, &device_access) {
@@ -190,7 +194,7 @@ impl ContainerBuilder<'_> {
     /// already exists.
     fn make_container(
         &self,
-        (connection, netns): (&ShimConnection, Option<OwnedFd>),
+        (connection, netns): (&ShimConnection, Option<SpareNamespace>),
         shim_config: &ShimConfig,
         record: &ContainerRecord,
         device_access: &DeviceAccess,
@@ -237,16 +241,16 @@ impl ContainerBuilder<'_> {
         &self,
         connection: &ShimConnection,
         record: &ContainerRecord,
-        netns: Option<OwnedFd>,
+        spare: Option<SpareNamespace>,
     ) -> Result<(), RuntimeError> {
-        let attach = |netns: OwnedFd, is_spare| {
-            endpoints::attach(self.runtime, (self.id, &record.spec), &netns, is_spare, &record.connections)
+        let attach = |netns: &OwnedFd, sockets| {
+            endpoints::attach(self.runtime, (self.id, &record.spec), netns, sockets, &record.connections)
         };
-        let mut attached = netns.map(|netns| attach(netns, true));
+        let mut attached = spare.map(|spare| attach(&spare.netns, Some(spare.sockets)));
         loop {
             match connection.receive().map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })? {
                 ShimReply::Cloned(pid) if attached.is_none() && !record.connections.endpoints.is_empty() => {
-                    attached = Some(endpoints::open_namespace(pid).and_then(|netns| attach(netns, false)));
+                    attached = Some(endpoints::open_namespace(pid).and_then(|netns| attach(&netns, None)));
                 }
                 ShimReply::Created => return attached.unwrap_or(Ok(())),
                 ShimReply::Failed(failure) => {

@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::create::{file_error, is_alive, save_ports};
 use super::registry::Container;
 use super::runtime::Runtime;
+use super::spares::SpareSockets;
 use super::{host_setup, name_files};
 use crate::container::{ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, RuntimeError, files};
-use crate::dns::NameServer;
+use crate::dns::{DnsSockets, NameServer};
 use crate::network::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Network, NetworkDriver, needs_gateway, port_address,
 };
@@ -236,7 +237,7 @@ impl EndpointChange<'_> {
     /// Updates the DNS names and the network services after the endpoints have changed.
     fn announce(&self) -> Result<(), RuntimeError> {
         let (container, connections) = (self.container, self.container.connections());
-        start_network_services(self.runtime, (&container.id, &container.record.spec), self.netns, &connections)?;
+        start_network_services(self.runtime, (&container.id, &container.record.spec), self.netns, None, &connections)?;
         if container.status() == ContainerStatus::Running {
             self.runtime.container_names.publish(&container.id, &connections.endpoints);
         }
@@ -279,19 +280,22 @@ pub(crate) fn lease(runtime: &Runtime, id: &ContainerId, spec: &ContainerSpec) -
     Ok(connections)
 }
 
-/// Creates the interfaces of a new container in its network namespace. `is_spare` says whether the
+/// Creates the interfaces of a new container in its network namespace. `sockets` is set if the
 /// namespace was created in advance.
 pub(crate) fn attach(
     runtime: &Runtime,
     (id, spec): (&ContainerId, &ContainerSpec),
     netns: &OwnedFd,
-    is_spare: bool,
+    sockets: Option<SpareSockets>,
     connections: &Connections,
 ) -> Result<(), RuntimeError> {
     let Some(network) = runtime.backend.network() else { return Ok(()) };
-    let attach = if is_spare { Network::attach_to_spare } else { Network::attach_endpoints };
-    attach(network, id, netns.as_fd(), &connections.endpoints)?;
-    start_network_services(runtime, (id, spec), netns.as_fd(), connections)
+    let (routing, dns) = sockets.map(|sockets| (sockets.routing, sockets.dns)).unzip();
+    match routing {
+        Some(routing) => network.attach_to_spare(id, (netns.as_fd(), routing), &connections.endpoints)?,
+        None => network.attach_endpoints(id, netns.as_fd(), &connections.endpoints)?,
+    }
+    start_network_services(runtime, (id, spec), netns.as_fd(), dns, connections)
 }
 
 /// Starts or updates two services for a container: the DNS listener in its network namespace, and
@@ -300,6 +304,7 @@ fn start_network_services(
     runtime: &Runtime,
     (id, spec): (&ContainerId, &ContainerSpec),
     netns: BorrowedFd<'_>,
+    sockets: Option<DnsSockets>,
     connections: &Connections,
 ) -> Result<(), RuntimeError> {
     let mesh = runtime.backend.mesh();
@@ -308,7 +313,7 @@ fn start_network_services(
     if !connections.needs_listener() {
         return Ok(());
     }
-    let served = runtime.container_names.serve((id, spec), netns, &connections.endpoints, mesh);
+    let served = runtime.container_names.serve((id, spec), (netns, sockets), &connections.endpoints, mesh);
     served.map_err(|source| RuntimeError::NameServer { id: id.clone(), source })
 }
 

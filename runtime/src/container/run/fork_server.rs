@@ -47,14 +47,14 @@ impl ForkServer {
     }
 
     /// Starts a shim for the container with this run directory. `control` is the shim's end of its
-    /// connection to the daemon. If `network` is set, the container uses this network namespace
-    /// instead of a new one.
+    /// connection to the daemon. `prepared` is empty, or contains the container's network namespace
+    /// and then its prepared filesystems.
     ///
     /// # Errors
     /// If the fork server cannot be started. Errors of the shim itself arrive on the `control`
     /// connection.
-    pub(crate) fn spawn_shim(&self, run_dir: &Path, control: &OwnedFd, network: Option<&OwnedFd>) -> io::Result<()> {
-        let descriptors: Vec<_> = [control].into_iter().chain(network).map(AsFd::as_fd).collect();
+    pub(crate) fn spawn_shim(&self, run_dir: &Path, control: &OwnedFd, prepared: &[&OwnedFd]) -> io::Result<()> {
+        let descriptors: Vec<_> = [&control].into_iter().chain(prepared).map(AsFd::as_fd).collect();
         let request = |process: &ForkServerProcess| {
             net::send(&process.requests, run_dir.as_os_str().as_bytes(), &descriptors, SendFlags::empty())
         };

@@ -12,7 +12,7 @@ use std::os::fd::BorrowedFd;
 use parking_lot::Mutex;
 
 use crate::container::{ContainerId, ContainerSpec};
-use crate::dns::{DnsError, DnsListener, DnsNetwork, DnsView, NameRecord, NameServer, Upstreams};
+use crate::dns::{DnsError, DnsListener, DnsNetwork, DnsSockets, DnsView, NameRecord, NameServer, Upstreams};
 use crate::network::Endpoint;
 use crate::network::mesh::Mesh;
 
@@ -53,7 +53,7 @@ impl ContainerNames {
     pub(crate) fn serve(
         &self,
         (id, spec): (&ContainerId, &ContainerSpec),
-        netns: BorrowedFd<'_>,
+        (netns, sockets): (BorrowedFd<'_>, Option<DnsSockets>),
         endpoints: &[Endpoint],
         mesh: Option<&Mesh>,
     ) -> Result<(), DnsError> {
@@ -62,7 +62,7 @@ impl ContainerNames {
             listener.set_view(view);
             return Ok(());
         }
-        let listener = self.server.serve(netns, view, mesh.map(|mesh| mesh.member(id)))?;
+        let listener = self.server.serve_on(netns, sockets, view, mesh.map(|mesh| mesh.member(id)))?;
         self.listeners.lock().insert(id.clone(), listener);
         Ok(())
     }

@@ -3,7 +3,8 @@
 //!
 //! Creating a network namespace is the slowest step of a container start, and all other network
 //! setup must wait for it. With a spare namespace, the daemon creates the interfaces while the shim
-//! is still creating the cgroups. Each spare is used only once, so no state leaks between
+//! is still creating the cgroups. A spare namespace comes with its sockets and with the
+//! filesystems of [`rootfs::prepared`]. Each spare is used only once, so no state leaks between
 //! containers.
 #![expect(clippy::disallowed_methods, reason = "driver: makes directories")]
 
@@ -15,27 +16,72 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{create, end, watch};
-use crate::{dns, network};
+use crate::cgroup::ControlGroup;
+use crate::dns::DnsSockets;
+use crate::network::{self, RoutingSocket};
+use crate::rootfs::{self, RootExtras};
 
 /// Number of spares in one pool. The namespaces together need a few megabytes of kernel memory.
 /// When the spares run out, each container creates its own namespace and directory.
 const SPARES_MAX: usize = 24;
 
-/// A pool is refilled only after no spare was requested for this long. On a busy node, requests
-/// arrive more often than that, so refilling does not compete with container starts.
+/// A pool is refilled only after no container was created for this long. On a busy node, containers
+/// are created more often than that, so refilling does not compete with container starts.
 const QUIET_TIME: Duration = Duration::from_millis(100);
 
 /// The spares of a runtime.
 #[derive(Debug, Default)]
 pub(crate) struct Spares {
-    namespaces: SparePool<OwnedFd>,
+    namespaces: SparePool<SpareNamespace>,
     directories: SparePool<PathBuf>,
 }
 
+/// An unused network namespace, and the objects that belong to it.
+#[derive(Debug)]
+pub(crate) struct SpareNamespace {
+    pub(crate) netns: OwnedFd,
+    pub(crate) sockets: SpareSockets,
+    /// Empty if the kernel has refused to create one of the filesystems. The init process then
+    /// creates all of them itself.
+    filesystems: Vec<OwnedFd>,
+}
+
+/// The daemon's sockets in an unused network namespace.
+#[derive(Debug)]
+pub(crate) struct SpareSockets {
+    pub(crate) routing: RoutingSocket,
+    pub(crate) dns: DnsSockets,
+}
+
+impl SpareNamespace {
+    fn create(groups: &[ControlGroup]) -> Option<Self> {
+        let more = || Ok((DnsSockets::open()?, rootfs::sys::prepare_filesystems(groups).unwrap_or_default()));
+        let (netns, routing, (dns, filesystems)) = network::create_namespace(more).ok()?;
+        Some(Self { netns, sockets: SpareSockets { routing, dns }, filesystems })
+    }
+
+    /// Returns the descriptors for the shim of a container with these options: the namespace, and
+    /// the filesystems if the container can use them.
+    pub(crate) fn descriptors(&self, extras: &RootExtras) -> Vec<&OwnedFd> {
+        let filesystems = self.filesystems.iter().filter(|_| rootfs::prepared::can_use_prepared(extras));
+        [&self.netns].into_iter().chain(filesystems).collect()
+    }
+}
+
 impl Spares {
-    /// Returns an unused network namespace, if there is one.
-    pub(crate) fn take_namespace(&self) -> Option<OwnedFd> {
-        self.namespaces.take(create_namespace)
+    /// Returns an unused network namespace, if there is one. `groups` are the cgroups of any
+    /// container, because only their hierarchies matter.
+    pub(crate) fn take_namespace(&self, groups: &[ControlGroup]) -> Option<SpareNamespace> {
+        self.namespaces.take(|| {
+            let groups = groups.to_vec();
+            move || SpareNamespace::create(&groups)
+        })
+    }
+
+    /// Restarts the [`QUIET_TIME`]. The caller has just created a container.
+    pub(crate) fn delay_refill(&self) {
+        self.namespaces.0.0.lock().was_busy = true;
+        self.directories.0.0.lock().was_busy = true;
     }
 
     /// Moves an unused directory with an empty writable layer to `target`. Returns `false` if there
@@ -44,7 +90,7 @@ impl Spares {
         // The timestamp prevents name conflicts with the directories of an earlier daemon.
         let (parent, mut names) = (spares_dir(data_dir), (0..).map(|count| format!("{}-{count}", watch::now_ms())));
         let create = move || Some(parent.join(names.next()?)).filter(|dir| create::make_data_dir(dir).is_ok());
-        let Some(dir) = self.directories.take(create) else { return false };
+        let Some(dir) = self.directories.take(|| create) else { return false };
         // For example, the move fails if the two directories are on different filesystems.
         std::fs::rename(&dir, target).inspect_err(|_| drop(end::remove_dir(&dir))).is_ok()
     }
@@ -61,10 +107,6 @@ pub(crate) fn spares_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("spares")
 }
 
-fn create_namespace() -> Option<OwnedFd> {
-    network::create_namespace(dns::prepare_namespace).ok()
-}
-
 /// A pool of unused objects. It stays empty until the first request, so it costs nothing on a
 /// machine without containers.
 #[derive(Debug)]
@@ -73,26 +115,28 @@ struct SparePool<T>(Arc<(Mutex<SpareList<T>>, Condvar)>);
 #[derive(Debug)]
 struct SpareList<T> {
     spares: Vec<T>,
-    /// Whether a spare was requested since the refill thread last checked.
-    was_requested: bool,
+    /// Whether a container was being created since the refill thread last checked.
+    was_busy: bool,
     is_wanted: bool,
     has_thread: bool,
 }
 
 impl<T> Default for SparePool<T> {
     fn default() -> Self {
-        let list = SpareList { spares: Vec::new(), was_requested: false, is_wanted: false, has_thread: false };
+        let list = SpareList { spares: Vec::new(), was_busy: false, is_wanted: false, has_thread: false };
         Self(Arc::new((Mutex::new(list), Condvar::new())))
     }
 }
 
 impl<T: Send + 'static> SparePool<T> {
-    /// Returns a spare if there is one, and creates new spares with `create` in the background.
-    fn take(&self, create: impl FnMut() -> Option<T> + Send + 'static) -> Option<T> {
+    /// Returns a spare if there is one, and creates new spares in the background. `factory` returns
+    /// the function that creates one spare.
+    fn take<F: FnMut() -> Option<T> + Send + 'static>(&self, factory: impl FnOnce() -> F) -> Option<T> {
         let mut list = self.0.0.lock();
-        (list.was_requested, list.is_wanted) = (true, true);
+        (list.was_busy, list.is_wanted) = (true, true);
         if !list.has_thread {
             let (shared, thread) = (Arc::clone(&self.0), std::thread::Builder::new().name("skep:spares".to_owned()));
+            let create = factory();
             // If the thread cannot start, the callers simply get no spares.
             list.has_thread = thread.spawn(move || refill(&shared, create)).is_ok();
         }
@@ -122,7 +166,7 @@ impl<T> Drop for SparePool<T> {
 fn refill<T>((list, changed): &(Mutex<SpareList<T>>, Condvar), mut create: impl FnMut() -> Option<T>) {
     let mut list = list.lock();
     while list.is_wanted && list.spares.len() < SPARES_MAX {
-        if std::mem::take(&mut list.was_requested) {
+        if std::mem::take(&mut list.was_busy) {
             changed.wait_for(&mut list, QUIET_TIME);
             continue;
         }
@@ -154,17 +198,20 @@ mod tests {
 
     #[test]
     fn each_spare_namespace_is_fresh_and_used_only_once() {
-        if create_namespace().is_none() {
+        if SpareNamespace::create(&[]).is_none() {
             assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot create a network namespace");
             return eprintln!("SKIP: cannot create a network namespace");
         }
         let spares = Spares::default();
-        assert!(spares.take_namespace().is_none(), "there is no spare before the first request");
+        assert!(spares.take_namespace(&[]).is_none(), "there is no spare before the first request");
         assert_eq!(count_when_settled(&spares.namespaces), SPARES_MAX);
-        let taken: Vec<OwnedFd> = (0..SPARES_MAX).map(|_| spares.take_namespace().unwrap()).collect();
-        let mut inodes: BTreeSet<u64> = taken.iter().map(|fd| rustix::fs::fstat(fd).unwrap().st_ino).collect();
+        let taken: Vec<_> = (0..SPARES_MAX).map(|_| spares.take_namespace(&[]).unwrap()).collect();
+        let mut inodes: BTreeSet<u64> = taken.iter().map(|it| rustix::fs::fstat(&it.netns).unwrap().st_ino).collect();
         inodes.insert(rustix::fs::stat("/proc/thread-self/ns/net").unwrap().st_ino);
         assert_eq!(inodes.len(), SPARES_MAX + 1);
+        let filesystems = taken.iter().flat_map(|spare| &spare.filesystems);
+        let devices: BTreeSet<_> = filesystems.map(|fd| rustix::fs::fstat(fd).unwrap().st_dev).collect();
+        assert_eq!(devices.len(), SPARES_MAX * 4, "each spare has its own /dev, /dev/pts, /dev/shm and /sys");
 
         spares.clear();
         assert_eq!(count_when_settled(&spares.namespaces), 0);

@@ -22,12 +22,19 @@ use crate::container::ContainerId;
 const ATTEMPTS: u32 = 200;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(25);
 
+/// A netlink socket that configures the interfaces and routes of a new network namespace.
+#[derive(Debug)]
+pub(crate) struct RoutingSocket(OwnedFd);
+
 /// Creates a network namespace, and prepares it for the interfaces of a container. Then runs `more`
 /// in the new namespace.
-pub(crate) fn create_namespace(more: impl FnOnce() -> io::Result<()>) -> io::Result<OwnedFd> {
-    let prepare = || disk::harden_namespace().map_err(io::Error::other).and_then(|()| switch_on_loopback());
-    let (namespace, prepared) = sys::new_namespace(|| prepare().and_then(|()| more()))?;
-    prepared.map(|()| namespace)
+pub(crate) fn create_namespace<T>(more: impl FnOnce() -> io::Result<T>) -> io::Result<(OwnedFd, RoutingSocket, T)> {
+    let (namespace, prepared) = sys::new_namespace(|| {
+        disk::harden_namespace().map_err(io::Error::other)?;
+        switch_on_loopback()?;
+        io::Result::Ok((sys::netlink(sys::Family::Route)?, more()?))
+    })?;
+    prepared.map(|(socket, more)| (namespace, RoutingSocket(socket), more))
 }
 
 /// The network namespace of a container.
@@ -35,15 +42,17 @@ pub(super) struct ContainerNetns<'a> {
     id: &'a ContainerId,
     netns: BorrowedFd<'a>,
     socket: Socket,
-    /// Name and index of the interface that was configured last.
-    configured: Option<(String, u32)>,
 }
 
 impl<'a> ContainerNetns<'a> {
     /// Opens a socket in the namespace.
     pub(super) fn enter(id: &'a ContainerId, netns: BorrowedFd<'a>) -> Result<Self, NetworkError> {
-        let socket = sys::in_namespace(netns, || Socket::open(sys::Family::Route));
-        Ok(Self { id, netns, socket: socket.map_err(failed("enter the network namespace", id))?, configured: None })
+        let socket = sys::in_namespace(netns, || sys::netlink(sys::Family::Route));
+        Ok(Self::new(id, netns, RoutingSocket(socket.map_err(failed("enter the network namespace", id))?)))
+    }
+
+    pub(super) fn new(id: &'a ContainerId, netns: BorrowedFd<'a>, socket: RoutingSocket) -> Self {
+        Self { id, netns, socket: Socket::from_fd(socket.0) }
     }
 
     /// Prepares the namespace for new interfaces, and enables its loopback interface.
@@ -57,18 +66,12 @@ impl<'a> ContainerNetns<'a> {
     }
 
     /// Configures the interface `name` for the endpoint: renames the interface, adds the addresses,
-    /// and brings the interface up. `index` is the index of the interface, if the caller knows it.
-    pub(super) fn configure(
-        &mut self,
-        endpoint: &Endpoint,
-        name: &str,
-        index: Option<u32>,
-    ) -> Result<(), NetworkError> {
-        let index = index.map_or_else(|| self.index(name), Ok)?;
+    /// and brings the interface up.
+    pub(super) fn configure(&mut self, endpoint: &Endpoint, name: &str) -> Result<(), NetworkError> {
+        let index = self.index(name)?;
         if name != endpoint.interface {
             self.request("rename the interface", &veth::rename(index, &endpoint.interface))?;
         }
-        self.configured = Some((endpoint.interface.clone(), index));
         if endpoint.ipv6.is_some() {
             self.change_settings(|| disk::enable_ipv6(&endpoint.interface))?;
         }
@@ -109,20 +112,14 @@ impl<'a> ContainerNetns<'a> {
 
     /// Removes an interface. Does nothing if it does not exist.
     pub(super) fn remove(&mut self, name: &str) -> Result<(), NetworkError> {
-        self.configured = None;
         match self.socket.request(&veth::delete(name)) {
             Err(error) if !super::super::net::is_missing(&error) => Err(failed("remove the interface", self.id)(error)),
             _ => Ok(()),
         }
     }
 
-    fn index(&mut self, name: &str) -> Result<u32, NetworkError> {
-        if let Some((_, index)) = self.configured.as_ref().filter(|(configured, _)| configured == name) {
-            return Ok(*index);
-        }
-        let found = self.socket.get(&link::get(name), link::parse);
-        let found = found.and_then(|link| link.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV)));
-        found.map(|link| link.index).map_err(failed("find the interface", self.id))
+    fn index(&self, name: &str) -> Result<u32, NetworkError> {
+        self.socket.interface_index(name).map_err(failed("find the interface", self.id))
     }
 
     fn request(&mut self, action: &'static str, message: &Message) -> Result<(), NetworkError> {

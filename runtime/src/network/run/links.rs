@@ -76,7 +76,7 @@ impl Links {
         std::mem::take(&mut self.has_lost_port)
     }
 
-    /// Creates the interface pair of an endpoint and returns the host end. The host
+    /// Creates the interface pair of an endpoint and returns the index of the host end. The host
     /// end is still down and not connected to the bridge.
     pub(super) fn make_pair(
         &mut self,
@@ -84,15 +84,15 @@ impl Links {
         netns: BorrowedFd<'_>,
         endpoint: &Endpoint,
         mtu: u32,
-    ) -> Result<Link, NetworkError> {
+    ) -> Result<u32, NetworkError> {
         let bridge = endpoint.network().bridge();
         let name = self.create(id, &bridge, |name| veth::create(name, netns, endpoint, mtu));
         let name = name.map_err(failed("create the interfaces", id))?;
-        let missing = || failed("create the interfaces", id)(io::Error::from_raw_os_error(libc::ENODEV));
-        let link = self.kernel.get(&name)?.ok_or_else(missing)?;
+        let index = self.kernel.socket().and_then(|socket| socket.interface_index(&name));
+        let index = index.map_err(failed("create the interfaces", id))?;
         self.ipv6_settings.disable(&name);
-        self.remember(id, &bridge, link.index);
-        Ok(link)
+        self.remember(id, &bridge, index);
+        Ok(index)
     }
 
     /// Stores the index of a host end. This is needed because [`Self::repair`] finds only host ends

@@ -30,5 +30,5 @@ mod reserved_ports;
 mod state;
 mod table;
 
-pub(crate) use inside::create_namespace;
+pub(crate) use inside::{RoutingSocket, create_namespace};
 pub use network::{Network, NetworkConfig};

@@ -11,7 +11,7 @@ use super::super::ports::Publication;
 use super::super::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Lease, NetworkError, NetworkSpec, Subnet, bridge,
 };
-use super::inside::ContainerNetns;
+use super::inside::{ContainerNetns, RoutingSocket};
 use super::machine_links::MachineLinks;
 use super::state::NetworkState;
 use crate::container::{ContainerId, PublishedPort};
@@ -228,10 +228,10 @@ impl Network {
     pub(crate) fn attach_to_spare(
         &self,
         id: &ContainerId,
-        netns: BorrowedFd<'_>,
+        (netns, socket): (BorrowedFd<'_>, RoutingSocket),
         new: &[Endpoint],
     ) -> Result<(), NetworkError> {
-        self.attach_inside((id, netns), ContainerNetns::enter(id, netns)?, new)
+        self.attach_inside((id, netns), ContainerNetns::new(id, netns, socket), new)
     }
 
     fn attach_inside(
@@ -245,9 +245,9 @@ impl Network {
         let old: Vec<Endpoint> = all.iter().filter(is_old).cloned().collect();
         let mut made = Vec::new();
         let attached = new.iter().try_for_each(|endpoint| {
-            let (name, index) = self.state.lock().make_interface(id, netns, endpoint)?;
+            let name = self.state.lock().make_interface(id, netns, endpoint)?;
             made.extend([name.clone(), endpoint.interface.clone()]);
-            inside.configure(endpoint, &name, index)
+            inside.configure(endpoint, &name)
         });
         let result = attached.and_then(|()| inside.move_routes(&old, &all));
         if result.is_err() {

@@ -24,8 +24,16 @@ pub(super) struct SpawnRequest {
     pub(super) dir: PathBuf,
     /// The shim's end of the connection to the daemon.
     pub(super) control: OwnedFd,
-    /// The network namespace of the container, if the daemon has created it in advance.
+    pub(super) prepared: PreparedParts,
+}
+
+/// The parts of a container that the daemon has created in advance, if any.
+#[derive(Default)]
+pub(super) struct PreparedParts {
+    /// The network namespace.
     pub(super) network: Option<OwnedFd>,
+    /// The filesystems that [`crate::rootfs::prepared`] describes.
+    pub(super) filesystems: Vec<OwnedFd>,
 }
 
 /// Values that are the same for all shims. They are computed only once, when the fork server
@@ -96,5 +104,7 @@ fn receive(requests: &OwnedFd) -> io::Result<Option<SpawnRequest>> {
     let mut path = [0; DATAGRAM_MAX];
     let (length, descriptors) = net::receive(requests, &mut path, RecvFlags::empty())?;
     let (dir, mut descriptors) = (PathBuf::from(OsStr::from_bytes(&path[..length])), descriptors.into_iter());
-    Ok(descriptors.next().map(|control| SpawnRequest { dir, control, network: descriptors.next() }))
+    let control = descriptors.next();
+    let prepared = PreparedParts { network: descriptors.next(), filesystems: descriptors.collect() };
+    Ok(control.map(|control| SpawnRequest { dir, control, prepared }))
 }

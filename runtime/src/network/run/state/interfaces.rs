@@ -7,38 +7,36 @@ use super::{NetworkState, port_addresses};
 use crate::container::ContainerId;
 use crate::network::conntrack::StaleConnections;
 use crate::network::fast_path::FastPort;
-use crate::network::link::Link;
 use crate::network::nftables::anti_spoofing::PortAddress;
 use crate::network::{Endpoint, NetworkDriver, NetworkError};
 
 impl NetworkState {
     /// Creates the interface of an endpoint in `netns`. Returns the current name of the interface in
-    /// that namespace, and its index if the index is known.
+    /// that namespace.
     pub(in crate::network::run) fn make_interface(
         &mut self,
         id: &ContainerId,
         netns: BorrowedFd<'_>,
         endpoint: &Endpoint,
-    ) -> Result<(String, Option<u32>), NetworkError> {
+    ) -> Result<String, NetworkError> {
         match &endpoint.network().driver {
             NetworkDriver::Macvlan { parent, .. } | NetworkDriver::Ipvlan { parent } => {
-                Ok((self.links.make_child(id, netns, endpoint, parent)?, None))
+                self.links.make_child(id, netns, endpoint, parent)
             }
             NetworkDriver::Bridge | NetworkDriver::Overlay => {
-                let index = self.make_pair(id, netns, endpoint)?;
+                self.make_pair(id, netns, endpoint)?;
                 self.fast_port(id, endpoint).into_iter().for_each(|port| self.fast_path.add(port));
-                Ok((endpoint.interface.clone(), Some(index)))
+                Ok(endpoint.interface.clone())
             }
         }
     }
 
     /// Creates an endpoint's veth pair. Adds the endpoint's addresses to the anti-spoofing table
-    /// before the pair is connected to the bridge, so that even the first frame is checked. Returns
-    /// the index of the container's end.
-    fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, endpoint: &Endpoint) -> Result<u32, NetworkError> {
+    /// before the pair is connected to the bridge, so that even the first frame is checked.
+    fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, endpoint: &Endpoint) -> Result<(), NetworkError> {
         let name = endpoint.network().bridge();
         let bridge = self.bridges.found(&name).map_or_else(|| self.find_again(&name), Ok)?;
-        let Link { index: port, peer, .. } = self.links.make_pair(id, netns, endpoint, bridge.mtu)?;
+        let port = self.links.make_pair(id, netns, endpoint, bridge.mtu)?;
         if !endpoint.network().isolates_containers {
             self.fast_path.prepare(port);
         }
@@ -53,7 +51,7 @@ impl NetworkState {
         if endpoint.network().driver == NetworkDriver::Overlay {
             self.links.announce(port, endpoint);
         }
-        Ok(peer)
+        Ok(())
     }
 
     /// Repairs all bridges, and returns the bridge called `name`.

@@ -1,0 +1,77 @@
+//! Runs the steps that [`crate::rootfs::prepared`] selects. This happens in the daemon.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+
+use rustix::fs::{AtFlags, FileType, Mode, chmodat, makedev, mkdirat, mknodat, symlinkat};
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen,
+};
+
+use super::{DEVICE_MODE, DIRECTORY_MODE, is_useless_link, set_parameter};
+use crate::cgroup::ControlGroup;
+use crate::rootfs::RootStep;
+use crate::rootfs::mounts::MountRestrictions;
+use crate::rootfs::prepared::{default_steps, is_prepared};
+
+/// Creates the filesystems for one container, and returns them as detached mounts. The calling
+/// thread must be in the network namespace of this container. `groups` has one cgroup for each
+/// hierarchy of the machine.
+pub(crate) fn prepare_filesystems(groups: &[ControlGroup]) -> io::Result<Vec<OwnedFd>> {
+    let steps = default_steps(groups);
+    let mut mounts: Vec<(&Path, OwnedFd)> = Vec::new();
+    for step in steps.iter().filter(|step| is_prepared(step)) {
+        match step {
+            RootStep::Mount { kind, at, options, restrict } => {
+                mounts.push((Path::new(at), create_filesystem(kind, options, *restrict)?));
+            }
+            RootStep::Parameter { at, value } => set_parameter(at, value)?,
+            step => create_file(step, &mounts)?,
+        }
+    }
+    Ok(mounts.into_iter().map(|(_, mount)| mount).collect())
+}
+
+fn create_filesystem(kind: &str, options: &str, restrict: MountRestrictions) -> io::Result<OwnedFd> {
+    let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&context, "source", kind)?;
+    for option in options.split_terminator(',').chain(restrict.read_only.then_some("ro")) {
+        match option.split_once('=') {
+            Some((key, value)) => fsconfig_set_string(&context, key, value)?,
+            None => fsconfig_set_flag(&context, option)?,
+        }
+    }
+    fsconfig_create(&context)?;
+    let mut attributes = MountAttrFlags::MOUNT_ATTR_NOSUID;
+    attributes.set(MountAttrFlags::MOUNT_ATTR_NOEXEC, restrict.no_exec);
+    attributes.set(MountAttrFlags::MOUNT_ATTR_NODEV, restrict.no_dev);
+    attributes.set(MountAttrFlags::MOUNT_ATTR_RDONLY, restrict.read_only);
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
+}
+
+/// Creates a directory, a device or a link in one of `mounts`. Sets the mode separately, because
+/// the daemon's umask can be anything.
+fn create_file(step: &RootStep, mounts: &[(&Path, OwnedFd)]) -> io::Result<()> {
+    match step {
+        RootStep::Directory { at } => {
+            let (mount, name) = locate(at, mounts)?;
+            mkdirat(mount, name, Mode::empty())?;
+            Ok(chmodat(mount, name, DIRECTORY_MODE, AtFlags::empty())?)
+        }
+        RootStep::Device { at, numbers: (major, minor) } => {
+            let (mount, name) = locate(at, mounts)?;
+            mknodat(mount, name, FileType::CharacterDevice, Mode::empty(), makedev(*major, *minor))?;
+            Ok(chmodat(mount, name, DEVICE_MODE, AtFlags::empty())?)
+        }
+        RootStep::Link { to, .. } if is_useless_link(to) => Ok(()),
+        RootStep::Link { at, to } => locate(at, mounts).and_then(|(mount, name)| Ok(symlinkat(to, mount, name)?)),
+        _ => Err(io::ErrorKind::Unsupported.into()),
+    }
+}
+
+/// Returns the innermost mount that contains a path, and the path relative to this mount.
+fn locate<'a>(at: &'a str, mounts: &'a [(&Path, OwnedFd)]) -> io::Result<(BorrowedFd<'a>, &'a Path)> {
+    let inside = |(root, mount): &'a (&Path, OwnedFd)| Some((mount.as_fd(), Path::new(at).strip_prefix(root).ok()?));
+    mounts.iter().rev().find_map(inside).ok_or_else(|| io::ErrorKind::NotFound.into())
+}
