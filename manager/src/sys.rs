@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use async_trait::async_trait;
 use rustix::time::{ClockId, clock_gettime};
 use skep_proto::model::moment::millis;
-use skep_proto::model::{Moment, Seed, SteadyTime};
+use skep_proto::model::{Moment, Seed};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -111,27 +111,6 @@ impl StepTimer {
 #[must_use]
 pub fn seed() -> Seed {
     Seed::new(uuid::Uuid::new_v4().as_u128())
-}
-
-/// The clock of a planning loop. It follows the wall clock, but never goes back. Otherwise, setting
-/// the wall clock back by an hour would delay all planned work by an hour.
-#[derive(Debug)]
-pub struct SteadyClock {
-    started: Instant,
-    time: SteadyTime,
-}
-
-impl SteadyClock {
-    /// Starts a clock at the current time of the wall clock.
-    #[must_use]
-    pub fn start() -> Self {
-        Self { started: Instant::now(), time: SteadyTime::new(Duration::ZERO, now()) }
-    }
-
-    /// Returns the current time.
-    pub fn now(&mut self) -> Moment {
-        self.time.now(self.started.elapsed(), now())
-    }
 }
 
 /// A monotonic clock for deadlines. It starts at the wall-clock time, but ignores later jumps of

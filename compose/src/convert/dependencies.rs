@@ -1,6 +1,6 @@
 //! Converts `depends_on`, `links` and `volumes_from` to the order in which new services start.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::stack::find_cycle;
 use skep_proto::pb;
@@ -9,7 +9,7 @@ use skep_proto::pb::service_spec::Mode;
 
 use super::field::Fields;
 use super::stack::Converter;
-use crate::remark::Result;
+use crate::remark::{Remarks, Result};
 
 impl Converter<'_> {
     pub(super) fn dependencies(&mut self, service: &Fields<'_>) -> Result<Vec<pb::Dependency>> {
@@ -69,20 +69,33 @@ impl Converter<'_> {
     }
 }
 
-/// Rejects the condition `service_healthy` if the dependency's health check is disabled.
-pub(super) fn check_health_conditions(fields: &[Fields<'_>], services: &[pb::StackService]) -> Result<()> {
-    let is_disabled = |service: &&pb::StackService| {
-        let check = service.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref()?.health.as_ref());
-        check.is_some_and(|check| check.test.first().is_some_and(|kind| kind == "NONE"))
-    };
-    let unchecked: BTreeSet<&str> = services.iter().filter(is_disabled).map(pb::StackService::name).collect();
+/// Rejects the condition `service_healthy` if the dependency's health check is disabled. Adds a
+/// notice if the file defines no health check for the dependency.
+pub(super) fn check_health_conditions(
+    fields: &[Fields<'_>],
+    services: &[pb::StackService],
+    remarks: &mut Remarks,
+) -> Result<()> {
+    fn test_kind(service: &pb::StackService) -> Option<&str> {
+        let container = service.spec.as_ref()?.task.as_ref()?.container.as_ref()?;
+        container.health.as_ref()?.test.first().map(String::as_str)
+    }
+    let kinds: BTreeMap<&str, _> = services.iter().map(|service| (service.name(), test_kind(service))).collect();
     for (service, fields) in services.iter().zip(fields) {
-        let mut awaited = service.dependencies.iter().filter(|other| other.condition() == Healthy);
-        if let Some(other) = awaited.find(|other| unchecked.contains(other.service.as_str())) {
-            return Err(fields.get("depends_on").error(format!(
-                "waits until {} is healthy, but its health check is disabled; enable the check, or write service_started",
-                other.service
-            )));
+        for other in service.dependencies.iter().filter(|other| other.condition() == Healthy) {
+            let (name, field) = (&other.service, fields.get("depends_on"));
+            match kinds.get(name.as_str()) {
+                Some(Some("NONE")) => {
+                    let advice = "enable the check, or write service_started";
+                    let message = format!("waits until {name} is healthy, but its health check is disabled; {advice}");
+                    return Err(field.error(message));
+                }
+                Some(None) => {
+                    let result = "unless its image has one, it counts as healthy as soon as it runs";
+                    remarks.notice(field.place, format!("{name} has no health check in this file; {result}"));
+                }
+                _ => {}
+            }
         }
     }
     Ok(())

@@ -55,7 +55,8 @@ impl Converter<'_> {
         match kind {
             Bind => self.bind(&settings, item, &mut mount)?,
             Tmpfs => {
-                let (size_bytes, mode) = (settings.get("size").bytes()?.unwrap_or(0), settings.get("mode").mode()?);
+                let (size_bytes, mode) =
+                    (settings.get("size").bytes()?.unwrap_or(0), self.permissions(settings.get("mode"))?);
                 mount.tmpfs =
                     unless_default(pb::TmpfsOptions { size_bytes, mode: mode.unwrap_or(0), options: Vec::new() });
             }
@@ -124,7 +125,7 @@ impl Converter<'_> {
                 target: target.or(source).text()?,
                 uid: fields.get("uid").text()?,
                 gid: fields.get("gid").text()?,
-                mode: fields.get("mode").mode()?.unwrap_or(FILE_MODE_DEFAULT),
+                mode: self.permissions(fields.get("mode"))?.unwrap_or(FILE_MODE_DEFAULT),
                 ..Default::default()
             };
             fields.finish()?;

@@ -101,7 +101,7 @@ impl<'a> Converter<'a> {
             fields.iter().map(|service| self.service(service)).collect::<Result<_>>()?;
         self.add_link_aliases(&fields, &mut services)?;
         dependencies::check_cycles(&fields, &services)?;
-        dependencies::check_health_conditions(&fields, &services)?;
+        dependencies::check_health_conditions(&fields, &services, &mut self.remarks)?;
         self.end_awaited_services(&fields, &mut services)?;
         self.add_volumes_from(&fields, &mut services)?;
         for (service, fields) in services.iter().zip(&fields) {
@@ -187,10 +187,26 @@ impl<'a> Converter<'a> {
     }
 
     /// Reads labels from `field`, and adds a label that contains the name of the stack.
-    pub(super) fn labels(&self, field: Field<'_>) -> Result<BTreeMap<String, String>> {
+    pub(super) fn labels(&mut self, field: Field<'_>) -> Result<BTreeMap<String, String>> {
         let mut labels = field.pairs()?;
-        labels.insert(NAMESPACE_LABEL.to_owned(), self.project.name.clone());
+        let name = &self.project.name;
+        if labels.insert(NAMESPACE_LABEL.to_owned(), name.clone()).is_some_and(|written| written != *name) {
+            let message = format!("the label {NAMESPACE_LABEL} has no effect: it is always the name of the stack");
+            self.remarks.notice(field.place, message);
+        }
         Ok(labels)
+    }
+
+    /// Reads file permissions. Adds a notice if they look like an octal number but are decimal.
+    pub(super) fn permissions(&mut self, field: Field<'_>) -> Result<Option<u32>> {
+        let (mode, text) = (field.mode()?, field.text()?);
+        if let (Some(mode), Ok(meant)) = (mode, u32::from_str_radix(&text, 8))
+            && mode != meant
+        {
+            let message = format!("the mode {text} is a decimal number and means 0{mode:o}; write 0{text} for octal");
+            self.remarks.notice(field.place, message);
+        }
+        Ok(mode)
     }
 
     /// Adds a "no effect" notice for the user if `field` is set in the Compose file.

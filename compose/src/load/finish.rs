@@ -17,16 +17,21 @@ impl Loader<'_> {
             active
                 .extend(variables.get("COMPOSE_PROFILES").into_iter().flat_map(|list| list.split(',')).map(str::trim));
         }
+        let place = document.place.clone();
         let Some(services) = document.get_mut("services").and_then(YamlNode::map_mut) else { return Ok(()) };
-        let mut inactive = Vec::new();
+        let (mut inactive, mut unknown) = (Vec::new(), active.clone());
         for (name, service) in services.iter_mut() {
             let Some(node) = service.remove("profiles") else { continue };
             let profiles = Field::new("profiles", &node).texts()?;
+            unknown.retain(|wanted| !profiles.iter().any(|profile| profile == wanted));
             let is_active = active.contains("*") || profiles.iter().any(|profile| active.contains(profile.as_str()));
             if let Some(first) = profiles.first().filter(|_| !is_active) {
                 self.remarks.notice(&node.place, format!("the service {name} is left out; --profile {first} adds it"));
                 inactive.push(name.clone());
             }
+        }
+        for profile in unknown.into_iter().filter(|profile| !["", "*"].contains(profile)) {
+            self.remarks.notice(&place, format!("the profile {profile} has no effect: no service has this profile"));
         }
         services.retain(|name, _| !inactive.contains(name));
         Ok(())

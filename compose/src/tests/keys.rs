@@ -97,6 +97,26 @@ fn secrets_and_configs_are_read_from_every_kind_of_source() {
 }
 
 #[test]
+fn likely_mistakes_are_reported_as_notices() {
+    let others = "  db: {image: d}\n  cache: {image: c, healthcheck: {test: 'true'}}\nsecrets: {a: {content: x}}\n";
+    for (keys, notice) in [
+        ("secrets: [{source: a, mode: 400}]", "the mode 400 is a decimal number and means 0620; write 0400"),
+        ("volumes: [{type: tmpfs, target: /t, tmpfs: {mode: 1777}}]\nsecrets: [a]", "write 01777 for octal"),
+        (
+            "secrets: [{source: a, mode: 0400}, {source: a, target: b, mode: 292}, {source: a, target: c, mode: '400'}]",
+            "",
+        ),
+        ("labels: {com.docker.stack.namespace: other}\nsecrets: [a]", "always the name of the stack"),
+        ("labels: {com.docker.stack.namespace: shop}\nsecrets: [a]", ""),
+        ("depends_on: {db: {condition: service_healthy}}\nsecrets: [a]", "shop_db has no health check"),
+        ("depends_on: {cache: {condition: service_healthy}}\nsecrets: [a]", ""),
+    ] {
+        let notices = stack(&(web(keys) + others)).notices().concat();
+        assert!(notices.contains(notice) && notices.is_empty() == notice.is_empty(), "{keys}: {notices}");
+    }
+}
+
+#[test]
 fn ignored_compose_keys_are_reported_as_notices() {
     let stack =
         stack(&(web("build: .\ndevelop: {}\nnetwork_mode: host\nports: [80]\nx-other: 1") + "networks: {unused: }"));

@@ -1,6 +1,9 @@
 //! The planner works in rounds. In each round, it selects services, collects their changes, and
 //! handles the results of the proposals. The loop in `run.rs` waits, reads the clock, and writes
 //! log messages.
+//!
+//! The planner uses the wall clock, because all stored timestamps come from that clock. If the
+//! clock is set back, the planner starts again, like a new leader after a leader with a fast clock.
 
 use std::time::Duration;
 
@@ -8,6 +11,7 @@ use skep_proto::model::{Moment, Seed, ServiceId};
 
 use super::plan::{PROPOSED_MAX, TaskPlan, plan};
 use super::reaper::plan_nodes;
+use super::view::CLOCK_TOLERANCE;
 use super::work_queue::WorkQueue;
 use crate::store::{Change, ChangedObjects, FULL_DISK_RETRY, Refusal, State, Transaction, TransactionResult};
 
@@ -22,6 +26,8 @@ pub struct Planner {
     queue: WorkQueue,
     /// Time at which this leader started its first planning round.
     led_since: Option<Moment>,
+    /// The latest time at which a round has started.
+    last_round_at: Moment,
     /// Whether this manager's disk may be full. With a full disk, a manager refuses proposals that
     /// add tasks, but accepts other changes. So while this flag is set, new tasks are proposed
     /// separately from other changes.
@@ -68,12 +74,20 @@ impl Planner {
     /// Returns the time when the next round is due if no change wakes the loop earlier.
     #[must_use]
     pub fn due(&self, now: Moment) -> Moment {
-        self.queue.due(now)
+        if self.is_clock_set_back(now) { now } else { self.queue.due(now) }
+    }
+
+    fn is_clock_set_back(&self, now: Moment) -> bool {
+        now + CLOCK_TOLERANCE < self.last_round_at
     }
 
     /// Begins a planning round. The round starts with the check for nodes that have been down too
     /// long, if that check is due.
     pub fn begin_round(&mut self, state: &State, now: Moment, seed: Seed) -> PlanningRound {
+        if self.is_clock_set_back(now) {
+            *self = Self::default();
+        }
+        self.last_round_at = self.last_round_at.max(now);
         self.led_since.get_or_insert(now);
         self.queue.add_due(state, now);
         let mut round = PlanningRound { separates_additional_tasks: self.is_disk_full, ..PlanningRound::default() };
@@ -195,10 +209,39 @@ fn weight(change: &Change) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use skep_proto::model::{Mode, ServiceName, ServiceSpec};
+    use skep_proto::model::{Mode, ServiceName, ServiceSpec, UpdateConfig, UpdateState};
 
     use super::*;
     use crate::fixture::{World, replicated};
+
+    /// Plans one round and applies it.
+    fn run_round(planner: &mut Planner, world: &mut World) {
+        let seeds = [(); 2].map(|()| world.seed());
+        let mut round = planner.begin_round(&world.state, world.now, seeds[0]);
+        while planner.plan_next(&world.state, world.now, seeds[1], &mut round).is_some() {}
+        round.into_batches().iter().for_each(|batch| world.commit(&batch.transactions));
+    }
+
+    #[test]
+    fn monitor_time_is_neither_skipped_nor_extended_if_the_clock_is_set_back() {
+        let (mut world, mut planner) = (World::new(1), Planner::default());
+        let (hour, update) = (Duration::from_secs(3600), UpdateConfig::default());
+        world.wait(2 * hour);
+        let service = world.create(ServiceSpec { update, ..replicated(1) });
+        run_round(&mut planner, &mut world);
+        while world.place() || world.run_agents() {}
+        planner.reset();
+        run_round(&mut planner, &mut world);
+
+        world.now = world.now - hour;
+        assert_eq!(planner.due(world.now), world.now);
+        run_round(&mut planner, &mut world);
+        assert_eq!(world.service(service).update_status, None, "the new task is still monitored");
+        assert_eq!(planner.due(world.now), world.now + update.monitor);
+        world.wait(update.monitor);
+        run_round(&mut planner, &mut world);
+        assert_eq!(world.service(service).update_status.as_ref().map(|it| it.state), Some(UpdateState::Completed));
+    }
 
     #[test]
     fn full_disk_blocks_task_creation_but_not_task_removal() {

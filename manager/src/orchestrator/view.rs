@@ -15,7 +15,7 @@ use super::drain::PLACEMENT_TIME_MAX;
 use crate::store::State;
 
 /// How far a stored timestamp may be ahead of the leader's clock and still count as correct.
-const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
+pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// Whether a task may stay on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -97,7 +97,8 @@ impl Default for NameServer {
 #[derive(Debug)]
 pub struct DnsListener {
     resolver: Arc<Resolver>,
-    _tasks: JoinSet<()>,
+    #[cfg_attr(not(test), expect(dead_code, reason = "the tasks end when this field is dropped"))]
+    tasks: JoinSet<()>,
 }
 
 /// Answers the queries of one container.
@@ -170,7 +171,7 @@ impl NameServer {
         let mut tasks = JoinSet::new();
         tasks.spawn(serve_udp(Arc::clone(&resolver), Arc::new(udp)));
         tasks.spawn(serve_tcp(Arc::clone(&resolver), tcp));
-        Ok(DnsListener { resolver, _tasks: tasks })
+        Ok(DnsListener { resolver, tasks })
     }
 }
 

@@ -109,7 +109,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
 
 /// Fails if the managers find problems in the stack.
 async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) -> anyhow::Result<()> {
-    refuse_problems(stack, daemon.control().get_stack_plan(request).await?.get_ref().problems.iter())
+    refuse_problems("deploy", stack, daemon.control().get_stack_plan(request).await?.get_ref().problems.iter())
 }
 
 pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
@@ -117,7 +117,7 @@ pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<E
     let mut request = flags.request.of(&stack);
     resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
     let mut planned = daemon.control().get_stack_plan(request).await?.into_inner();
-    refuse_problems(&stack, planned.problems.iter().filter(|problem| !problem.missing))?;
+    refuse_problems("plan", &stack, planned.problems.iter().filter(|problem| !problem.missing))?;
     plan::name_networks(&mut planned, &stack.spec, &network_names(daemon).await?);
     print(&plan::describe(&stack, &planned))?;
     Ok(Exit::Done)
@@ -135,8 +135,12 @@ impl RequestFlags {
     }
 }
 
-fn refuse_problems<'a>(stack: &Stack, problems: impl Iterator<Item = &'a pb::StackProblem>) -> anyhow::Result<()> {
-    error::all(problems.map(|problem| anyhow!(plan::problem_text(stack, problem))).collect())
+fn refuse_problems<'a>(
+    verb: &str,
+    stack: &Stack,
+    problems: impl Iterator<Item = &'a pb::StackProblem>,
+) -> anyhow::Result<()> {
+    error::all(problems.map(|problem| anyhow!(plan::problem_text(verb, stack, problem))).collect())
 }
 
 /// Prints the changes that the managers have made. Then waits until the deploy has succeeded or

@@ -136,9 +136,10 @@ fn place(stack: &Stack, problem: &pb::StackProblem) -> String {
     stack.place_of(problem).map_or_else(|| subject.clone(), |place| format!("{subject} ({place})"))
 }
 
-/// Describes a problem. The caller puts "failed to" in front of the returned text.
-pub(super) fn problem_text(stack: &Stack, problem: &pb::StackProblem) -> String {
-    format!("deploy {}: failed to {}", place(stack, problem), problem.message)
+/// Describes a problem. The caller puts "failed to" in front of the returned text. `verb`
+/// is the command, such as "plan".
+pub(super) fn problem_text(verb: &str, stack: &Stack, problem: &pb::StackProblem) -> String {
+    format!("{verb} {}: failed to {}", place(stack, problem), problem.message)
 }
 
 #[cfg(test)]

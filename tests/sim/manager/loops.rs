@@ -34,7 +34,7 @@ impl SimManager {
     }
 
     fn run_orchestrator(&mut self, ctx: &mut SimContext) {
-        let now = self.time(ctx);
+        let now = self.wall(ctx);
         let Some(daemon) = &mut self.daemon else { return };
         let Some(term) = &mut daemon.term else { return };
         let loop_state = &mut term.orchestrator;
@@ -64,7 +64,7 @@ impl SimManager {
     }
 
     fn propose_next_batch(&mut self, ctx: &mut SimContext) {
-        let now = self.time(ctx);
+        let now = self.wall(ctx);
         let Some(term) = self.daemon.as_mut().and_then(|daemon| daemon.term.as_mut()) else { return };
         let loop_state = &mut term.orchestrator;
         match loop_state.batches.pop_front() {
@@ -81,7 +81,7 @@ impl SimManager {
     }
 
     pub(super) fn handle_orchestrator_result(&mut self, ctx: &mut SimContext, result: ProposalResult) {
-        let now = self.time(ctx);
+        let now = self.wall(ctx);
         let Some(term) = self.daemon.as_mut().and_then(|daemon| daemon.term.as_mut()) else { return };
         let loop_state = &mut term.orchestrator;
         let Some(proposal) = loop_state.proposed.take() else { return };
@@ -113,7 +113,7 @@ impl SimManager {
     }
 
     fn run_scheduler(&mut self, ctx: &mut SimContext) {
-        let now = self.time(ctx);
+        let now = self.wall(ctx);
         let Some(daemon) = &mut self.daemon else { return };
         let Some(term) = &mut daemon.term else { return };
         let loop_state = &mut term.scheduler;
@@ -184,7 +184,7 @@ impl SimManager {
     }
 
     fn propose_next_allocation(&mut self, ctx: &mut SimContext) {
-        let now = self.time(ctx);
+        let now = self.wall(ctx);
         let Some(daemon) = &mut self.daemon else { return };
         let Some(term) = &mut daemon.term else { return };
         let loop_state = &mut term.allocator;

@@ -6,14 +6,14 @@ use skep_manager::feature::NEWEST;
 use skep_manager::group::{Group, Leadership, MemberChange};
 use skep_manager::raft::testing::{CrashPoint, MemoryDisk, RaftPacket};
 use skep_manager::store::{ChangedObjects, Store, Subscription, Transaction};
-use skep_proto::model::{FeatureLevel, Moment, NodeId, SteadyTime};
+use skep_proto::model::{FeatureLevel, Moment, NodeId};
 use skep_proto::pb;
 
 use super::super::context::SimContext;
 use super::super::queue::{ConnId, LeaderLoop, ProposalOwner, ProposalResult, Side, SimEvent};
 use super::super::raft_thread::{RaftInput, RaftRound, SimRaftThread};
 use super::super::stacks::STACK;
-use super::super::time::{BootClock, MS, Micros, SECOND, WallClock, monotonic};
+use super::super::time::{BootClock, MS, Micros, SECOND, WallClock};
 use super::super::{manager_index, raft_id};
 use super::term::{Term, TermId};
 
@@ -76,7 +76,6 @@ pub(crate) struct ManagerDaemon {
     pub(super) waiting_streams: BTreeMap<ConnId, (NodeId, pb::Hello)>,
     pub(super) started: (Micros, Moment),
     pub(super) clock_error: i64,
-    pub(super) time: SteadyTime,
 }
 
 impl SimManager {
@@ -124,7 +123,6 @@ impl SimManager {
             waiting_streams: BTreeMap::new(),
             started,
             clock_error: self.clock_error,
-            time: SteadyTime::new(monotonic(ctx.now), started.1),
         });
         true
     }
@@ -318,12 +316,6 @@ impl SimManager {
             term.wake_sessions(ctx, &changes.assignments);
         }
         changes
-    }
-
-    /// Returns the current time for planning. It never goes back.
-    pub(super) fn time(&mut self, ctx: &SimContext) -> Moment {
-        let wall = self.wall(ctx);
-        self.daemon.as_mut().map_or(wall, |daemon| daemon.time.now(monotonic(ctx.now), wall))
     }
 
     /// Returns the time of this machine's wall clock.

@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "a test: opens its network namespace")]
 
 use std::fs::File;
+use std::os::fd::AsFd;
 
 use nix::sched::{CloneFlags, unshare};
 use simple_dns::TYPE;
@@ -106,8 +107,11 @@ async fn flood_of_queries_from_one_container_does_not_block_other_containers() {
 async fn dns_query_to_a_stopped_daemon_is_dropped_or_refused_as_configured() {
     for (has_names, expected) in [(true, None), (false, Some(io::ErrorKind::ConnectionRefused))] {
         let namespace = new_namespace();
-        // Add the firewall rules without opening the sockets, to simulate a stopped daemon.
-        in_namespace(namespace.as_fd(), || open_sockets(has_names).map(drop)).unwrap();
+        let view =
+            DnsView { networks: Vec::from_iter(has_names.then(|| network("front"))), upstreams: Upstreams::None };
+        // Close the sockets but keep the firewall rules, to simulate a stopped daemon.
+        let mut listener = NameServer::new().serve(namespace.as_fd(), view, None).unwrap();
+        listener.tasks.shutdown().await;
         let client = in_namespace(namespace.as_fd(), || std::net::UdpSocket::bind("0.0.0.0:0")).unwrap();
         client.connect(SERVER).unwrap();
         client.send(&query("web", TYPE::A)).unwrap();
