@@ -185,6 +185,10 @@ pub(crate) fn timeout_message(name: &str, waited: &str, progress: Option<&pb::Se
         return format!("{begin}: the managers did not report its progress; {more}");
     };
     let mut parts = vec![format!("{} of {} tasks are running", progress.running, progress.desired)];
+    if let Some(rollback) = progress.rollback.as_ref().filter(|_| progress.rollback_cause.is_some()) {
+        let why = outcome::rollback_reason(progress, name);
+        parts.insert(0, format!("it is being rolled back to version {}, because {why}", rollback.to));
+    }
     if progress.leftover > 0 {
         parts.push(not_stopped("old task", progress.leftover));
     }
@@ -368,6 +372,13 @@ mod tests {
         let expected = "failed to bring service web to its desired state within 30s: 1 of 4 tasks are running; slot 3 and 1 more: \
                       no suitable node (1 node: memory); skep continues in the background: see `skep service ps web`";
         assert_eq!(text, expected);
+        let rollback = Some(pb::Rollback { from: 2, to: 1, cause: None });
+        let rollback_cause = Some(pb::SlotProgress { slot: 1, error: "exit code 1".into(), ..Default::default() });
+        let text = timeout_message("web", "30s", Some(&pb::ServiceProgress { rollback, rollback_cause, ..progress() }));
+        assert!(
+            text.contains("rolled back to version 1, because task web.1 did not keep running: exit code 1"),
+            "{text}"
+        );
         assert!(timeout_message("web", "30s", None).contains("did not report"));
     }
 

@@ -51,7 +51,7 @@ pub(crate) fn explain_missing_node(progress: &mut pb::ServiceProgress, reason: &
 /// service was removed, or if the update was rolled back, was paused, or ended with failures.
 pub(crate) fn error(progress: &pb::ServiceProgress, asked: &pb::Service) -> Option<anyhow::Error> {
     let name = service::name(asked);
-    if progress.removed {
+    if progress.removed || progress.removing {
         return Some(anyhow!("bring service {name} to its desired state: the service was removed meanwhile"));
     }
     if progress.spec_version < asked.spec_version {

@@ -137,3 +137,38 @@ fn docker_client_can_deploy_a_stack() {
         assert_eq!(docker(&machine, list).ok(), "", "{list}");
     }
 }
+
+#[test]
+fn docker_can_name_the_last_words_of_a_deleted_task() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.init();
+    machine.import_busybox("busybox");
+    let create = ["service", "create", "--name", "web", "--update-monitor", "1ms", "--stop-grace-period", "0s"];
+    machine.skep(&[&create[..], &["busybox", "sh", "-c", "echo hello; sleep 1000"]].concat()).ok();
+    let task = docker(&machine, "service ps -q --no-trunc web").ok();
+    wait_for("the output", SOON, || docker(&machine, "service logs web").out.contains("hello").then_some(()));
+    machine.skep(&["service", "rm", "web"]).ok();
+    // This is the request that `docker service logs` sends when it gets the first line of a task.
+    assert_eq!(
+        docker(&machine, &format!("inspect --type task -f {{{{.Slot}}}}{{{{.Status.Message}}}} {task}")).ok(),
+        "1deleted"
+    );
+}
+
+#[test]
+fn failed_global_job_does_not_look_complete() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.init();
+    machine.import_busybox("busybox");
+    let create = ["service", "create", "--name", "job", "--mode", "global-job", "--restart-condition", "none"];
+    machine.skep(&[&create[..], &["busybox", "sh", "-c", "exit 1"]].concat()).refused(1);
+    assert_eq!(docker(&machine, "service ls --format {{.Replicas}}").ok(), "0/1 (0/1 completed)");
+}

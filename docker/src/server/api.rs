@@ -14,6 +14,7 @@ use super::client::ClientStream;
 use super::connection;
 use super::machine::now_ns;
 use super::restricted::RestrictedClient;
+use crate::model::swarm::log_authors::LogAuthors;
 use crate::node::{DaemonSettings, NodeInfo};
 
 /// Maximum time that [`DockerApi::close`] waits for in-flight calls. It is longer than the default
@@ -53,14 +54,20 @@ pub(crate) struct ApiState {
     pub(crate) stop: CancellationToken,
     /// Tracks the tokio tasks of all connections, calls and streams.
     pub(crate) tasks: TaskTracker,
+    pub(crate) log_authors: LogAuthors,
 }
 
 impl DockerApi {
     /// Creates the API.
     #[must_use]
     pub fn new(config: ApiConfig) -> Self {
-        let state =
-            ApiState { config, started_ns: now_ns(), stop: CancellationToken::new(), tasks: TaskTracker::new() };
+        let state = ApiState {
+            config,
+            started_ns: now_ns(),
+            stop: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+            log_authors: LogAuthors::default(),
+        };
         Self { state: Arc::new(state) }
     }
 

@@ -55,7 +55,8 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
         return progress;
     }
     let builder = ServiceProgressBuilder::new(state, leader_state, service);
-    let mut progress = pb::ServiceProgress { spec_version: service.spec_version, ..Default::default() };
+    let mut progress =
+        pb::ServiceProgress { spec_version: service.spec_version, removing: service.removing, ..Default::default() };
     for (slot, tasks) in state.slots(id) {
         builder.add(slot, &tasks, &mut progress);
     }

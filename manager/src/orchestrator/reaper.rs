@@ -18,12 +18,25 @@ pub const ORPHANED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// Removes all tasks of a service that is being removed. The service object is deleted together
 /// with its last task.
+///
+/// Tasks on nodes that are down become orphaned at once. Otherwise, one broken machine would block
+/// the removal of the service and its networks for a day.
 pub(super) fn remove_service(view: &PlannerView<'_>, draft: &mut PlanDraft) {
+    let is_down = |node| view.state.node(node).is_some_and(|node| node.status.state == NodeState::Down);
+    let is_lost = |task: &&&Task| task.node.is_some_and(is_down) && can_orphan(view.state, task);
     for (slot, all) in view.state.slots(view.service.id) {
         if draft.changes_left() == 0 {
             return;
         }
-        slot::remove_tasks(&SlotTasks { slot, all }, draft);
+        let tasks = SlotTasks { slot, all };
+        if slot::remove_tasks(&tasks, draft) {
+            continue;
+        }
+        let lost = tasks.all.iter().filter(is_lost);
+        let verdicts: Vec<_> = lost.map(|task| verdict(task, view.now, "its node is down")).collect();
+        if !verdicts.is_empty() {
+            draft.add_atomic(vec![Change::Report(verdicts)], || format!("{slot:?} is removed while its node is down"));
+        }
     }
 }
 
@@ -96,14 +109,18 @@ pub fn plan_nodes(state: &State, now: Moment, seed: Seed) -> TaskPlan {
     draft.finish()
 }
 
-/// Marks the node's tasks as orphaned. Skips single-writer tasks, which the dispatcher handles. The
-/// dispatcher knows when the node was last connected, so it can tell when these tasks have
-/// certainly stopped.
+/// Returns whether the orchestrator may mark a task on a lost node as orphaned. The dispatcher
+/// handles single-writer tasks. It knows when the node was last connected, so it can tell when
+/// these tasks have certainly stopped.
+fn can_orphan(state: &State, task: &Task) -> bool {
+    task.holds_resources() && !state.service(task.service).is_some_and(|service| service.is_single_writer(task))
+}
+
+/// Marks the node's tasks as orphaned.
 fn orphan(state: &State, node: &Node, now: Moment, draft: &mut PlanDraft) {
-    let is_single = |task: &Task| state.service(task.service).is_some_and(|service| service.is_single_writer(task));
-    let lost = state.tasks_on(node.id).filter(|task| task.holds_resources() && !is_single(task));
-    let lost = lost.take(PROPOSED_MAX);
-    let verdicts: Vec<ObservedStatus> = lost.map(|task| verdict(task, now)).collect();
+    let lost = state.tasks_on(node.id).filter(|task| can_orphan(state, task)).take(PROPOSED_MAX);
+    let verdicts: Vec<_> =
+        lost.map(|task| verdict(task, now, "its node has been down for more than 24 hours")).collect();
     if verdicts.is_empty() {
         return;
     }
@@ -113,8 +130,8 @@ fn orphan(state: &State, node: &Node, now: Moment, draft: &mut PlanDraft) {
     draft.add_atomic(vec![Change::Report(verdicts)], || format!("node {} has been down for a day", node.id));
 }
 
-fn verdict(task: &Task, now: Moment) -> ObservedStatus {
+fn verdict(task: &Task, now: Moment, error: &str) -> ObservedStatus {
     let mut status = TaskStatus::new(TaskState::Orphaned, now, "node lost");
-    status.error = "its node has been down for more than 24 hours".into();
+    status.error = error.into();
     ObservedStatus { task: task.id, node: None, status }
 }

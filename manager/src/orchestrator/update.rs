@@ -282,11 +282,12 @@ impl<'a> Rollout<'a> {
     }
 
     /// Completes the update if every slot has a new task, and each new task has failed or has run
-    /// for the monitor time. A paused update completes only if no slot has failed.
+    /// for the monitor time. A paused update completes only if it has slots and none of them has
+    /// failed. So scaling to zero does not make a broken spec count as working.
     fn complete(&self, view: &PlannerView<'_>, draft: &mut PlanDraft) {
         let status = view.service.update_status.as_ref();
         let is_updating = status.is_none_or(|status| status.state == UpdateState::Updating);
-        if !self.is_proven(draft) || (self.failed > 0 && !is_updating) {
+        if !self.is_proven(draft) || (!is_updating && (self.failed > 0 || self.slots == 0)) {
             return;
         }
         let begun = status.cloned().unwrap_or_else(|| UpdateStatus::begun(false, 0, view.now));

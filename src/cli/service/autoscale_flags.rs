@@ -88,7 +88,8 @@ fn parse_metric(text: &str) -> Result<MetricArg, String> {
     let target = read().filter(|target| target.port > 0 && target.target_millis > 0);
     if target.is_none() && text != "none" {
         return Err(
-            "the value must be none or PORT/PATH=TARGET with a target above 0, such as 8080/queue=30".to_owned()
+            "the value must be none or PORT/PATH=TARGET with a target of at least 0.001, such as 8080/queue=30"
+                .to_owned(),
         );
     }
     Ok(MetricArg(target))

@@ -1,9 +1,11 @@
 //! API endpoints for tasks, and for service and task logs.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_proto::pb;
-use tonic::Streaming;
+use tonic::{Code, Streaming};
 
 use super::daemon::{DaemonConnection, list_reply, object_reply};
 use super::{network, service};
@@ -40,7 +42,15 @@ async fn list(call: Call) -> Answer {
 
 async fn inspect(call: Call) -> Answer {
     let daemon = DaemonConnection::to_manager(&call).await?;
-    let entry = get(&daemon, &call.name).await?;
+    let entry = match daemon.control().get_task(pb::RefRequest { r#ref: call.name.clone() }).await {
+        Ok(found) => found.into_inner(),
+        Err(status) => {
+            let deleted = call.api.log_authors.deleted_task(&call.name, now_ns());
+            deleted
+                .filter(|_| status.code() == Code::NotFound)
+                .ok_or_else(|| lookup_error("task", &call.name)(status))?
+        }
+    };
     object_reply(task_for_docker(&entry, &network::all(&daemon).await?))
 }
 
@@ -49,7 +59,7 @@ async fn service_logs(call: Call) -> Answer {
     let service = service::get(&daemon, &call.name).await?;
     let id = meta_id(service.meta.as_ref());
     let format = ServiceLogFormat::new(&call.query, id.clone(), service.spec.and_then(|spec| spec.task).as_ref())?;
-    logs(&call, &daemon, id, format).await
+    logs(&call, &daemon, (service.meta.unwrap_or_default().id, id), format).await
 }
 
 async fn task_logs(call: Call) -> Answer {
@@ -57,19 +67,26 @@ async fn task_logs(call: Call) -> Answer {
     let entry = get(&daemon, &call.name).await?;
     let task = entry.task.unwrap_or_default();
     let format = ServiceLogFormat::new(&call.query, id_text(&task.service_id), entry.spec.as_ref())?;
-    logs(&call, &daemon, meta_id(task.meta.as_ref()), format).await
+    logs(&call, &daemon, (task.service_id, meta_id(task.meta.as_ref())), format).await
 }
 
-/// Sends the logs of the service or task with this id.
-async fn logs(call: &Call, daemon: &DaemonConnection, id: String, mut format: ServiceLogFormat) -> Answer {
+/// Sends the logs of the service or task with this `id`.
+async fn logs(
+    call: &Call,
+    daemon: &DaemonConnection,
+    (service_id, id): (Vec<u8>, String),
+    mut format: ServiceLogFormat,
+) -> Answer {
     let time_left = format.until_ns.map(|until| Duration::from_nanos(until.saturating_sub(now_ns())));
     let options =
         pb::LogOptions { follow: format.options.follow && time_left != Some(Duration::ZERO), ..format.options };
     let time_limit = time_left.filter(|_| options.follow).unwrap_or(Duration::MAX);
     let request = pb::ServiceLogsRequest { refs: vec![id], options: Some(options) };
     let replies = daemon.control().service_logs(request).await?.into_inner();
+    let api = Arc::clone(&call.api);
     Ok(call.stream(stream_type(call.version, format.has_frames), move |sender| async move {
-        let outcome = tokio::time::timeout(time_limit, send_lines(replies, &mut format, &sender)).await;
+        let remember = |source| api.log_authors.add(service_id.clone(), source, now_ns());
+        let outcome = tokio::time::timeout(time_limit, send_lines(replies, &mut format, &sender, remember)).await;
         let mut rest = format.finish();
         if let Ok(Some(problem)) = outcome {
             rest.extend(format.error(&problem));
@@ -83,12 +100,14 @@ async fn logs(call: &Call, daemon: &DaemonConnection, id: String, mut format: Se
 
 /// Sends all log lines. If some lines are missing, returns a message that explains why. The caller
 /// must send this message last, because a Docker client stops reading after an error.
+/// Calls `remember` before the first line of each task.
 async fn send_lines(
     mut replies: Streaming<pb::ServiceLogsReply>,
     format: &mut ServiceLogFormat,
     sender: &StreamSender,
+    remember: impl Fn(pb::LogSource),
 ) -> Option<String> {
-    let mut problem = None;
+    let (mut problem, mut silent) = (None, BTreeMap::new());
     loop {
         let reply = match replies.message().await {
             Ok(Some(reply)) => reply,
@@ -98,6 +117,8 @@ async fn send_lines(
         if !reply.warning.is_empty() {
             problem.get_or_insert_with(|| format!("incomplete log stream: {}", reply.warning));
         }
+        silent.extend(reply.sources.into_iter().map(|source| (source.task.clone(), source)));
+        reply.lines.iter().filter_map(|line| silent.remove(&line.task)).for_each(&remember);
         let bytes = format.lines(&reply.lines);
         if !bytes.is_empty() {
             sender.send(bytes).await.ok()?;

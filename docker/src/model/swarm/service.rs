@@ -34,8 +34,17 @@ pub fn service(service: &pb::Service) -> Value {
 }
 
 /// Returns the value of `ServiceStatus`, which contains the numbers of tasks.
+///
+/// The `docker` command adds the desired and the completed tasks to get the total of a global job.
+/// So the unfinished tasks of a failed run count as desired. Otherwise, the run would look complete.
 pub(crate) fn service_status(entry: &pb::ServiceEntry) -> Value {
-    json!({"RunningTasks": entry.running, "DesiredTasks": entry.desired, "CompletedTasks": entry.completed})
+    let is_global = |service: &&pb::Service| {
+        matches!(service.spec.as_ref().and_then(|spec| spec.mode.as_ref()), Some(Mode::GlobalJob(_)))
+    };
+    let run = entry.service.as_ref().filter(is_global).and_then(|service| service.job_status.as_ref()?.runs.last());
+    let failed = run.filter(|run| run.state() == pb::RunState::Failed);
+    let desired = failed.map_or(entry.desired, |run| run.total.saturating_sub(run.completed));
+    json!({"RunningTasks": entry.running, "DesiredTasks": desired, "CompletedTasks": entry.completed})
 }
 
 /// Returns the value of `JobStatus`. The field is set even before the first run of a job, because

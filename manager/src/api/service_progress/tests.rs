@@ -199,7 +199,7 @@ fn service_that_does_not_exist_is_reported_as_removed() {
     let service = world.create(replicated(0));
     world.remove(service);
     let progress = progress_of(&world, service);
-    assert!(progress.removed || !progress.converged);
+    assert!(progress.removed || (progress.removing && !progress.converged));
     assert!(progress_of(&world, ServiceId::new(99)).removed);
 }
 

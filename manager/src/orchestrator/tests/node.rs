@@ -145,6 +145,17 @@ fn tasks_become_orphaned_after_their_node_is_down_for_a_day() {
     assert!(world.running(service).is_empty());
 }
 
+#[test]
+fn removal_of_a_service_does_not_wait_for_a_node_that_is_down() {
+    for (state, is_gone) in [(NodeState::Unknown, false), (NodeState::Down, true)] {
+        let (mut world, service) = World::up(1, never_restarted());
+        world.set_node_state(1, state);
+        world.remove(service);
+        world.plan_all(service);
+        assert_eq!(world.state.service(service).is_none(), is_gone, "{state:?}");
+    }
+}
+
 /// Swarm rules 3, 38 and 39.
 #[test]
 fn task_is_replaced_if_its_node_no_longer_satisfies_the_constraints() {
