@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use async_trait::async_trait;
 use rustix::time::{ClockId, clock_gettime};
 use skep_proto::model::moment::millis;
-use skep_proto::model::{Moment, Seed};
+use skep_proto::model::{Moment, Seed, SteadyTime};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -113,6 +113,42 @@ pub fn seed() -> Seed {
     Seed::new(uuid::Uuid::new_v4().as_u128())
 }
 
+/// The clock of a planning loop. It follows the wall clock in both directions, because the loops
+/// compare it with timestamps from that clock. In tests, it also advances with tokio's simulated
+/// time.
+#[derive(Debug)]
+pub struct PlanningClock {
+    started: Instant,
+    time: SteadyTime,
+    /// The same clock without simulated time. It shows whether the wall clock was set back.
+    real: (std::time::Instant, SteadyTime),
+}
+
+impl PlanningClock {
+    /// The clock ignores smaller backward steps of the wall clock. They can be errors of reading.
+    const STEP_MIN: Duration = Duration::from_millis(50);
+
+    /// Starts a clock at the current time of the wall clock.
+    #[must_use]
+    pub fn start() -> Self {
+        let time = SteadyTime::new(Duration::ZERO, now());
+        Self { started: Instant::now(), time, real: (std::time::Instant::now(), time) }
+    }
+
+    /// Returns the current time.
+    pub fn now(&mut self) -> Moment {
+        self.time_at(now())
+    }
+
+    fn time_at(&mut self, wall: Moment) -> Moment {
+        let (real_count, count) = (self.real.0.elapsed(), self.started.elapsed());
+        if self.real.1.now(real_count, wall) > wall + Self::STEP_MIN {
+            (self.real.1, self.time) = (SteadyTime::new(real_count, wall), SteadyTime::new(count, wall));
+        }
+        self.time.now(count, wall)
+    }
+}
+
 /// A monotonic clock for deadlines. It starts at the wall-clock time, but ignores later jumps of
 /// the wall clock. Otherwise, a forward jump of an hour would look as if no node had sent a
 /// heartbeat for an hour.
@@ -174,5 +210,11 @@ mod tests {
     fn random_ids_are_unique_across_batches() {
         let ids: std::collections::BTreeSet<u128> = (0..3 * IDS_PER_CALL).map(|_| random_id()).collect();
         assert_eq!(ids.len(), 3 * IDS_PER_CALL);
+    }
+
+    #[test]
+    fn planning_clock_follows_a_wall_clock_that_is_set_back() {
+        let (mut clock, earlier) = (PlanningClock::start(), now() - Duration::from_secs(3600));
+        assert_eq!(clock.time_at(earlier), earlier);
     }
 }

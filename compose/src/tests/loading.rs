@@ -135,7 +135,7 @@ fn service_is_skipped_unless_its_profile_is_active() {
     assert_eq!(stack(&text).notices(), ["compose.yaml:5: the service tool is left out; --profile debug adds it"]);
     let options = LoadOptions { profiles: ["debug", "debgu"].map(str::to_owned).into(), ..options(&files) };
     let notices = load(&options, &Files(&files)).unwrap().stack(&Files(&files)).unwrap().notices();
-    assert_eq!(notices, ["compose.yaml:1: the profile debgu has no effect: no service has this profile"]);
+    assert_eq!(notices, ["compose.yaml: the profile debgu has no effect: no service has this profile"]);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use tracing::{debug, info, warn};
 
 use super::planner::{Planner, RETRY_AFTER, TransactionBatch};
 use crate::store::{ProposeError, Store, Topics};
-use crate::sys::{self, StepTimer, seed};
+use crate::sys::{PlanningClock, StepTimer, seed};
 
 /// The kinds of changes that wake the loop.
 pub const TOPICS: Topics = Topics { services: true, nodes: true, cluster: true, ..Topics::NONE };
@@ -18,16 +18,17 @@ pub async fn run(store: Store, stop: CancellationToken) {
 async fn orchestrate(store: &Store) {
     let mut subscription = store.subscribe_to(TOPICS);
     let mut planner = Planner::default();
+    let mut clock = PlanningClock::start();
     info!("orchestrator started");
     loop {
-        let now = sys::now();
+        let now = clock.now();
         let wait = planner.due(now).since(now);
         tokio::select! {
             biased;
-            changes = subscription.changed() => planner.enqueue_changes(&store.read(), &changes, sys::now()),
+            changes = subscription.changed() => planner.enqueue_changes(&store.read(), &changes, clock.now()),
             () = tokio::time::sleep(wait) => {}
         }
-        match run_round(store, &mut planner).await {
+        match run_round(store, &mut planner, &mut clock).await {
             Ok(()) => {}
             Err(ProposeError::NotLeader) => return,
             Err(error) => {
@@ -40,14 +41,14 @@ async fn orchestrate(store: &Store) {
 }
 
 /// Plans the services that are due, until the round has enough changes. Then proposes the plans.
-async fn run_round(store: &Store, planner: &mut Planner) -> Result<(), ProposeError> {
-    for mut batch in plan_round(store, planner) {
+async fn run_round(store: &Store, planner: &mut Planner, clock: &mut PlanningClock) -> Result<(), ProposeError> {
+    for mut batch in plan_round(store, planner, clock) {
         let proposed = store.propose_all(std::mem::take(&mut batch.transactions)).await;
         let outcomes = match proposed {
-            Err(ProposeError::ReadOnly(_)) if planner.handle_full_disk(&batch, sys::now()) => continue,
+            Err(ProposeError::ReadOnly(_)) if planner.handle_full_disk(&batch, clock.now()) => continue,
             proposed => proposed?,
         };
-        for (service, refusal) in planner.handle_results(&batch, outcomes, sys::now()) {
+        for (service, refusal) in planner.handle_results(&batch, outcomes, clock.now()) {
             debug!(service.id = %service, %refusal, "plan refused");
         }
     }
@@ -56,12 +57,12 @@ async fn run_round(store: &Store, planner: &mut Planner) -> Result<(), ProposeEr
 
 /// Plans one round. Locks the state separately for each service, so that writers wait for at most
 /// one plan.
-fn plan_round(store: &Store, planner: &mut Planner) -> Vec<TransactionBatch> {
-    let mut round = planner.begin_round(&store.read(), sys::now(), seed());
+fn plan_round(store: &Store, planner: &mut Planner, clock: &mut PlanningClock) -> Vec<TransactionBatch> {
+    let mut round = planner.begin_round(&store.read(), clock.now(), seed());
     let mut timer = StepTimer::start();
     loop {
         // Read the clock after the state, so that no timestamp in the state is newer than `now`.
-        let (state, now) = (store.read(), sys::now());
+        let (state, now) = (store.read(), clock.now());
         let planned = planner.plan_next(&state, now, seed(), &mut round);
         drop(state);
         let Some(planned) = planned else { return round.into_batches() };

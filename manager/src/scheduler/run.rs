@@ -11,7 +11,7 @@ use tracing::{debug, info, warn};
 
 use super::plan::{RETRY_AFTER, SchedulePass, Scheduler};
 use crate::store::{ProposeError, Store, Topics};
-use crate::sys::{StepTimer, now, seed};
+use crate::sys::{PlanningClock, StepTimer, seed};
 
 /// The kinds of changes that wake the loop.
 pub const TOPICS: Topics = Topics { scheduling: true, nodes: true, ..Topics::NONE };
@@ -35,6 +35,7 @@ pub async fn run(store: Store, stop: CancellationToken) {
 async fn schedule(store: &Store) {
     let mut subscription = store.subscribe_to(TOPICS);
     let mut scheduler = Scheduler::default();
+    let mut clock = PlanningClock::start();
     let mut due = Instant::now();
     info!("scheduler started");
     loop {
@@ -43,7 +44,7 @@ async fn schedule(store: &Store) {
             changes = subscription.changed() => if !Scheduler::needs_pass(&changes) { continue },
             () = tokio::time::sleep_until(due) => {}
         }
-        let wait = match run_pass(store, &mut scheduler, now()).await {
+        let wait = match run_pass(store, &mut scheduler, clock.now()).await {
             Ok(wait) => wait,
             Err(ProposeError::NotLeader) => return,
             Err(error) => {
