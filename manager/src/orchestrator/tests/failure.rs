@@ -187,6 +187,21 @@ fn update_is_not_rolled_back_if_an_added_replica_cannot_be_scheduled() {
     assert_eq!(status.failure.unwrap().slot, Slot::Replica(3), "the wait of the user ends");
 }
 
+#[test]
+fn failed_update_stays_paused_while_the_service_has_no_replicas() {
+    let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Pause));
+    world.update(service, image("bad"));
+    world.run_for(service, 30, is_bad);
+    for replicas in [0, 3] {
+        let paused = world.service(service);
+        let spec = ServiceSpec { mode: Mode::Replicated { replicas }, ..paused.spec.clone() };
+        world.apply(vec![rollout::scale_in_pause(&world.state, paused, paused.meta.version, &spec).unwrap()]);
+        world.run_for(service, 30, is_bad);
+        assert_eq!(world.update_status(service).state, UpdateState::Paused, "{replicas} replicas");
+    }
+    assert_eq!(world.serving_image(service, "good"), 3);
+}
+
 /// Docker Swarm has no command to resume a paused update (weakness O3).
 #[test]
 fn paused_update_replaces_no_task_until_resumed() {

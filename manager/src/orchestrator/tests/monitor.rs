@@ -170,23 +170,6 @@ fn restarted_tasks_keep_their_old_spec_while_an_update_is_paused() {
 }
 
 #[test]
-fn failed_update_stays_paused_while_the_service_has_no_replicas() {
-    let (mut world, service) = up_for_a_minute(2, watched(3, false));
-    world.update(service, force);
-    world.settle(service);
-    world.report(newest(&world, service), TaskState::Failed);
-    world.settle(service);
-    for replicas in [0, 3] {
-        world.update(service, |spec| spec.mode = Mode::Replicated { replicas });
-        world.settle(service);
-        world.wait(60 * SECOND);
-        world.settle(service);
-        assert_eq!(status(&world, service).state, UpdateState::Paused, "{replicas} replicas");
-    }
-    assert_eq!(serving(&world, service, 1), 3);
-}
-
-#[test]
 fn new_update_can_replace_a_paused_update() {
     let (mut world, service) = up_for_a_minute(2, watched(3, false));
     world.update(service, force);
