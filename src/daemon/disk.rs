@@ -86,12 +86,25 @@ pub(crate) fn lock_run_dir(run_dir: &Path) -> anyhow::Result<Lock> {
     lock_dir(run_dir, "run directory")
 }
 
+/// Takes a lock, and waits up to two seconds for it. A daemon that was just killed holds its locks
+/// until the kernel has freed its namespaces and mounts.
+fn lock_soon(mut file: File) -> Result<Flock<File>, (File, nix::errno::Errno)> {
+    for _ in 0..100 {
+        match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+            Err((unlocked, nix::errno::Errno::EWOULDBLOCK)) => file = unlocked,
+            result => return result,
+        }
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    Flock::lock(file, FlockArg::LockExclusiveNonblock)
+}
+
 fn lock_dir(dir: &Path, what: &str) -> anyhow::Result<Lock> {
     private_dir(dir)?;
     let path = dir.join("lock");
     let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
     let file = file.with_context(|| format!("open {}", path.display()))?;
-    match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+    match lock_soon(file) {
         Ok(mut file) => {
             let pid = std::process::id();
             let written = file.set_len(0).and_then(|()| write!(file, "{pid}"));

@@ -73,7 +73,10 @@ fn prepared_filesystems_are_equal_to_new_ones() {
     let describe = || {
         let output = run(&machine, "run --rm box sh -c", &[script]);
         let (device, rest) = output.split_once('\n').unwrap();
-        (device.parse::<u64>().unwrap(), rest.to_owned())
+        // Newer kernels list mounts in the order of their creation.
+        let mut lines: Vec<&str> = rest.lines().collect();
+        lines.sort_unstable();
+        (device.parse::<u64>().unwrap(), lines.join("\n"))
     };
     let (_, first) = describe();
     assert!(first.contains("/dev/null crw-rw-rw-") && first.contains("sysfs /sys sysfs ro,"), "{first}");

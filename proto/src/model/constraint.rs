@@ -119,7 +119,6 @@ impl Constraint {
             Some(Attribute::Role) if any(|value| !["worker", "manager"].contains(&&*value.to_ascii_lowercase())) => {
                 Err("the role of a node is worker or manager")
             }
-            Some(Attribute::Os) if any(|value| !is_node_os(value)) => Err("the system of a node is linux or windows"),
             Some(Attribute::Ip) if any(|value| value.parse::<IpNet>().is_err() && value.parse::<IpAddr>().is_err()) => {
                 Err("give an IP address or a network, as in 10.0.0.0/24")
             }
@@ -278,13 +277,6 @@ fn role_name(role: NodeRole) -> &'static str {
         NodeRole::Worker => "worker",
         NodeRole::Manager => "manager",
     }
-}
-
-/// Returns whether a node of a swarm can have this operating system. Skep runs only on Linux. But
-/// Docker also runs on Windows, and many stacks have a service for each of these systems.
-#[must_use]
-pub fn is_node_os(name: &str) -> bool {
-    ["linux", "windows"].iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
 /// Returns the kernel's name of an architecture. For example, an image says `amd64`, but the kernel

@@ -1,6 +1,5 @@
 //! Checks the placement rules, the generic resources and the job settings of a spec.
 
-use skep_proto::model::constraint::is_node_os;
 use skep_proto::model::{
     ConcurrencyPolicy, Constraint, GenericResource, JobSettings, MinAvailable, Mode, NodeRole, Placement, ServiceName,
     ServiceSpec, Strategy,
@@ -29,10 +28,6 @@ fn rules(part: &Placement) -> Result<(), Invalid> {
                         values, write KEY in (A, B)";
             return Err(Invalid::Constraint { text: later.to_string(), rule });
         }
-    }
-    if !part.platforms.is_empty() && !part.platforms.iter().any(|it| it.os.is_empty() || is_node_os(&it.os)) {
-        let rule = "a system and an architecture, as in linux/amd64";
-        return Err(Invalid::Number { field: "the platform", value: part.platforms[0].to_string(), rule });
     }
     can_match(part)?;
     part.spread.iter().try_for_each(|key| spread(key))
@@ -191,7 +186,7 @@ mod tests {
 
     #[test]
     fn constraints_that_exclude_every_role_or_platform_are_refused() {
-        let table: [(&[&str], &[&str], &str); 11] = [
+        let table: [(&[&str], &[&str], &str); 8] = [
             (&["node.role not in (Manager, worker)"], &[], "both workers and managers"),
             (&["node.role!=manager", "node.role!=worker"], &[], "both workers and managers"),
             (&["node.role!=manager", "node.labels.a!=worker"], &[], ""),
@@ -200,9 +195,6 @@ mod tests {
             (&["node.platform.arch==aarch64"], &["linux/amd64", "linux/arm64"], ""),
             (&["node.platform.arch==arm64"], &["linux"], ""),
             (&["node.platform.os==windows"], &[], ""),
-            (&["node.platform.os==linx"], &[], "linux or windows"),
-            (&[], &["amd64"], "as in linux/amd64"),
-            (&[], &["unknown/unknown", "linux/amd64"], ""),
         ];
         for (constraints, platforms, words) in table {
             let text = refusal(replicated(1), |spec| {
