@@ -199,6 +199,8 @@ fn failed_update_stays_paused_while_the_service_has_no_replicas() {
         world.run_for(service, 30, is_bad);
         assert_eq!(world.update_status(service).state, UpdateState::Paused, "{replicas} replicas");
     }
+    world.apply(vec![rollout::abort(&world.state, world.service(service), world.now).unwrap()]);
+    world.run_for(service, 60, is_bad);
     assert_eq!(world.serving_image(service, "good"), 3);
 }
 
