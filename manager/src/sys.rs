@@ -125,7 +125,7 @@ pub struct PlanningClock {
 }
 
 impl PlanningClock {
-    /// The clock ignores smaller backward steps of the wall clock. They can be errors of reading.
+    /// The clock ignores smaller backward steps of the wall clock. They can be measurement errors.
     const STEP_MIN: Duration = Duration::from_millis(50);
 
     /// Starts a clock at the current time of the wall clock.

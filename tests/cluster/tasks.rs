@@ -88,6 +88,8 @@ fn prepared_filesystems_are_equal_to_new_ones() {
         assert_eq!(later, first);
         prepared.contains(&device).then_some(())
     });
+    let privileged = run(&machine, "run --rm --privileged box cat /proc/mounts", &[]);
+    assert!(privileged.contains("sysfs /sys sysfs rw,"), "{privileged}");
 }
 
 #[test]

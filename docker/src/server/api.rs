@@ -14,7 +14,7 @@ use super::client::ClientStream;
 use super::connection;
 use super::machine::now_ns;
 use super::restricted::RestrictedClient;
-use crate::model::swarm::log_authors::LogAuthors;
+use crate::model::swarm::log_sources::RecentLogSources;
 use crate::node::{DaemonSettings, NodeInfo};
 
 /// Maximum time that [`DockerApi::close`] waits for in-flight calls. It is longer than the default
@@ -54,7 +54,7 @@ pub(crate) struct ApiState {
     pub(crate) stop: CancellationToken,
     /// Tracks the tokio tasks of all connections, calls and streams.
     pub(crate) tasks: TaskTracker,
-    pub(crate) log_authors: LogAuthors,
+    pub(crate) log_sources: RecentLogSources,
 }
 
 impl DockerApi {
@@ -66,7 +66,7 @@ impl DockerApi {
             started_ns: now_ns(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
-            log_authors: LogAuthors::default(),
+            log_sources: RecentLogSources::default(),
         };
         Self { state: Arc::new(state) }
     }

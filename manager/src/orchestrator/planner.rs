@@ -3,7 +3,7 @@
 //! log messages.
 //!
 //! The planner uses the wall clock, because all stored timestamps come from that clock. If the
-//! clock is set back, the planner starts again, like a new leader after a leader with a fast clock.
+//! clock is set back, the planner resets its state, as after a leader change.
 
 use std::time::Duration;
 

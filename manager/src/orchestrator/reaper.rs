@@ -1,5 +1,5 @@
 //! Deletes tasks that are marked for removal, and old tasks above the history limit. If a node has
-//! been down for a day, marks its tasks as orphaned.
+//! been down for a day, marks its tasks as orphaned. Tasks of removed services do not wait that long.
 
 use std::time::Duration;
 

@@ -283,11 +283,12 @@ impl<'a> Rollout<'a> {
 
     /// Completes the update if every slot has a new task, and each new task has failed or has run
     /// for the monitor time. A paused update completes only if it has slots and none of them has
-    /// failed. So scaling to zero does not make a broken spec count as working.
+    /// failed. So scaling to zero does not end a pause.
     fn complete(&self, view: &PlannerView<'_>, draft: &mut PlanDraft) {
         let status = view.service.update_status.as_ref();
         let is_updating = status.is_none_or(|status| status.state == UpdateState::Updating);
-        if !self.is_proven(draft) || (!is_updating && (self.failed > 0 || self.slots == 0)) {
+        let is_untested = self.slots == 0 && view.is_paused();
+        if !self.is_proven(draft) || (self.failed > 0 && !is_updating) || is_untested {
             return;
         }
         let begun = status.cloned().unwrap_or_else(|| UpdateStatus::begun(false, 0, view.now));
@@ -330,7 +331,8 @@ fn delay_end(view: &PlannerView<'_>, task: &Task, since: Moment) -> Option<Momen
     let until = since + view.service.rollout().delay;
     // Skip the delay if the start time is in the future. Such a time was written by a leader with a
     // fast clock.
-    (task.meta.created_at >= status.started_at && !view.is_in_future(since) && until > view.now).then_some(until)
+    let is_new = task.meta.created_at >= status.started_at || view.is_in_future(status.started_at);
+    (is_new && !view.is_in_future(since) && until > view.now).then_some(until)
 }
 
 /// Returns the update status if an update is replacing tasks and is neither paused nor completed.

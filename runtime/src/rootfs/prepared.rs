@@ -17,9 +17,13 @@ pub(super) fn default_steps(groups: &[ControlGroup]) -> Vec<RootStep> {
 
 /// Returns whether the daemon runs this step in advance. The filesystems `proc`, `mqueue` and
 /// `cgroup2` cannot be created in advance, because they belong to namespaces of the init process.
+///
+/// `devpts` must not be created in advance. If it is created in the machine's mount namespace, it may
+/// use the terminals that the kernel reserves for the machine (`kernel.pty.reserve`). A container
+/// could then keep the operator from logging in.
 pub(super) fn is_prepared(step: &RootStep) -> bool {
     match step {
-        RootStep::Mount { kind, .. } => matches!(*kind, "tmpfs" | "devpts" | "sysfs"),
+        RootStep::Mount { kind, .. } => matches!(*kind, "tmpfs" | "sysfs"),
         RootStep::Directory { .. } | RootStep::Device { .. } | RootStep::Link { .. } => true,
         RootStep::Parameter { at, value } => PARAMETERS.contains(&(at, value)),
         _ => false,
@@ -77,6 +81,6 @@ mod tests {
             RootStep::Prepared { at, position } => Some(format!("{position} {at}")),
             _ => None,
         });
-        assert_eq!(attached.collect::<Vec<_>>(), ["0 /dev", "1 /dev/pts", "2 /dev/shm", "3 /sys"]);
+        assert_eq!(attached.collect::<Vec<_>>(), ["0 /dev", "1 /dev/shm", "2 /sys"]);
     }
 }

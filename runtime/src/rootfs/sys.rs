@@ -136,7 +136,7 @@ pub fn run_step(step: &RootStep, detached: &DetachedMounts) -> io::Result<()> {
         RootStep::Directory { at } => Ok(rustix::fs::mkdir(at, DIRECTORY_MODE)?),
         RootStep::Device { at, numbers } => make_device(at, *numbers),
         RootStep::Node(node) => devices::make_node(node),
-        RootStep::Link { to, .. } if is_useless_link(to) => Ok(()),
+        RootStep::Link { to, .. } if is_dangling_link(to) => Ok(()),
         RootStep::Link { at, to } => Ok(symlink(to, at)?),
         RootStep::Parameter { at, value } => set_parameter(at, value),
         RootStep::Sysctl { path, value } => fs::write(Path::new("/proc/sys").join(path), value),
@@ -157,9 +157,9 @@ pub fn make_root_readonly() -> io::Result<()> {
     Ok(mount_remount("/", MountFlags::BIND | MountFlags::RDONLY, "")?)
 }
 
-/// Returns whether a link would lead nowhere. Some kernels have no `/proc/kcore`. All other link
+/// Returns whether a link's target is missing. Some kernels have no `/proc/kcore`. All other link
 /// targets always exist.
-fn is_useless_link(to: &str) -> bool {
+fn is_dangling_link(to: &str) -> bool {
     to == "/proc/kcore" && !Path::new(to).exists()
 }
 
@@ -215,7 +215,7 @@ fn attach_file(at: &str, read_only: bool, files: &[OwnedFd]) -> io::Result<()> {
     if read_only { Ok(mount_remount(at, MountFlags::BIND | MountFlags::RDONLY, "")?) } else { Ok(()) }
 }
 
-/// Attaches a detached mount. The image must have no control over the path `at`.
+/// Attaches a detached mount. The caller must ensure that `at` contains no symlink.
 fn attach_mount(at: &str, tree: Option<&OwnedFd>) -> io::Result<()> {
     Ok(move_mount(tree.ok_or(Errno::NOENT)?, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }

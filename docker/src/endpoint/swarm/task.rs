@@ -45,7 +45,7 @@ async fn inspect(call: Call) -> Answer {
     let entry = match daemon.control().get_task(pb::RefRequest { r#ref: call.name.clone() }).await {
         Ok(found) => found.into_inner(),
         Err(status) => {
-            let deleted = call.api.log_authors.deleted_task(&call.name, now_ns());
+            let deleted = call.api.log_sources.deleted_task(&call.name, now_ns());
             deleted
                 .filter(|_| status.code() == Code::NotFound)
                 .ok_or_else(|| lookup_error("task", &call.name)(status))?
@@ -85,7 +85,7 @@ async fn logs(
     let replies = daemon.control().service_logs(request).await?.into_inner();
     let api = Arc::clone(&call.api);
     Ok(call.stream(stream_type(call.version, format.has_frames), move |sender| async move {
-        let remember = |source| api.log_authors.add(service_id.clone(), source, now_ns());
+        let remember = |source| api.log_sources.add(service_id.clone(), source, now_ns());
         let outcome = tokio::time::timeout(time_limit, send_lines(replies, &mut format, &sender, remember)).await;
         let mut rest = format.finish();
         if let Ok(Some(problem)) = outcome {

@@ -17,7 +17,7 @@ pub(crate) mod cluster;
 mod container;
 pub(crate) mod filter;
 pub(crate) mod log;
-pub(crate) mod log_authors;
+pub(crate) mod log_sources;
 pub(crate) mod network;
 pub mod node;
 pub mod object;

@@ -55,6 +55,7 @@ pub(super) fn remove_when_due(view: &PlannerView<'_>, status: &JobStatus, draft:
     if status.runs.iter().any(JobRun::is_active) {
         return;
     }
+    let ended_at = if view.is_in_future(ended_at) { view.led_since } else { ended_at };
     if ended_at + after > view.now {
         return draft.wake_at(ended_at + after);
     }

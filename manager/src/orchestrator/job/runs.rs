@@ -133,7 +133,7 @@ impl<'a> RunPlanner<'a> {
         }
         let changed = self.count_failures(draft).or_else(|| self.ended().map(|run| (run, Vec::new())));
         if changed.is_none() {
-            self.run.deadline.into_iter().for_each(|at| draft.wake_at(at));
+            self.deadline().into_iter().for_each(|at| draft.wake_at(at));
             if self.view.may_create() {
                 self.reconcile(draft);
                 self.fill(draft);
@@ -195,8 +195,19 @@ impl<'a> RunPlanner<'a> {
                 return Some(self.end(RunState::Complete, self.unfinished_nodes()));
             }
         }
-        let is_late = self.run.deadline.is_some_and(|deadline| deadline <= self.view.now);
+        let is_late = self.deadline().is_some_and(|deadline| deadline <= self.view.now);
         is_late.then(|| self.end(RunState::Failed, "it has not ended within its time limit".to_owned()))
+    }
+
+    /// Returns the end of the run's time limit. If the run has started in the future, the clock was
+    /// fast at that time. The limit then begins at this leader's election.
+    fn deadline(&self) -> Option<Moment> {
+        let (deadline, started_at) = (self.run.deadline?, self.run.started_at);
+        Some(if self.view.is_in_future(started_at) {
+            self.view.led_since + deadline.since(started_at)
+        } else {
+            deadline
+        })
     }
 
     fn end(&self, state: RunState, message: String) -> JobRun {

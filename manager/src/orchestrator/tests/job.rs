@@ -169,6 +169,24 @@ fn job_is_stopped_at_its_time_limit() {
 }
 
 #[test]
+fn time_limits_of_a_job_are_not_extended_if_the_clock_is_set_back() {
+    let mut spec = job(1, 1);
+    (spec.job.time_limit, spec.job.remove_after) = (Some(MINUTE), Some(MINUTE));
+    let mut world = World::new(1);
+    world.wait(300 * MINUTE);
+    let service = world.create(spec);
+    world.settle(service);
+    for _ in ["the time limit", "the removal"] {
+        assert!(world.state.service(service).is_some());
+        world.now = world.now - 60 * MINUTE;
+        world.led_since = world.now;
+        assert_eq!(world.settle(service).wake_at, Some(world.now + MINUTE));
+        world.pass_time(service, MINUTE);
+    }
+    assert!(world.state.service(service).is_none());
+}
+
+#[test]
 fn ended_job_is_removed_after_the_configured_time() {
     let mut spec = job(1, 1);
     spec.job.remove_after = Some(MINUTE);

@@ -69,8 +69,8 @@ impl SpareNamespace {
 }
 
 impl Spares {
-    /// Returns an unused network namespace, if there is one. `groups` are the cgroups of any
-    /// container, because only their hierarchies matter.
+    /// Returns an unused network namespace, if there is one. `groups` may belong to any container,
+    /// because only their hierarchies are used.
     pub(crate) fn take_namespace(&self, groups: &[ControlGroup]) -> Option<SpareNamespace> {
         self.namespaces.take(|| {
             let groups = groups.to_vec();
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(inodes.len(), SPARES_MAX + 1);
         let filesystems = taken.iter().flat_map(|spare| &spare.filesystems);
         let devices: BTreeSet<_> = filesystems.map(|fd| rustix::fs::fstat(fd).unwrap().st_dev).collect();
-        assert_eq!(devices.len(), SPARES_MAX * 4, "each spare has its own /dev, /dev/pts, /dev/shm and /sys");
+        assert_eq!(devices.len(), SPARES_MAX * 3, "each spare has its own /dev, /dev/shm and /sys");
 
         spares.clear();
         assert_eq!(count_when_settled(&spares.namespaces), 0);

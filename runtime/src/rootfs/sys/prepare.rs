@@ -5,11 +5,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use rustix::fs::{AtFlags, FileType, Mode, chmodat, makedev, mkdirat, mknodat, symlinkat};
-use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen,
-};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen};
 
-use super::{DEVICE_MODE, DIRECTORY_MODE, is_useless_link, set_parameter};
+use super::{DEVICE_MODE, DIRECTORY_MODE, is_dangling_link, set_parameter};
 use crate::cgroup::ControlGroup;
 use crate::rootfs::RootStep;
 use crate::rootfs::mounts::MountRestrictions;
@@ -33,14 +31,15 @@ pub(crate) fn prepare_filesystems(groups: &[ControlGroup]) -> io::Result<Vec<Own
     Ok(mounts.into_iter().map(|(_, mount)| mount).collect())
 }
 
+/// Creates a filesystem and its mount. Only the mount can be read-only. All mounts of `sysfs` in one
+/// network namespace share one filesystem, so a privileged container would otherwise get a
+/// read-only `/sys`.
 fn create_filesystem(kind: &str, options: &str, restrict: MountRestrictions) -> io::Result<OwnedFd> {
     let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", kind)?;
-    for option in options.split_terminator(',').chain(restrict.read_only.then_some("ro")) {
-        match option.split_once('=') {
-            Some((key, value)) => fsconfig_set_string(&context, key, value)?,
-            None => fsconfig_set_flag(&context, option)?,
-        }
+    for option in options.split_terminator(',') {
+        let (key, value) = option.split_once('=').ok_or(io::ErrorKind::InvalidInput)?;
+        fsconfig_set_string(&context, key, value)?;
     }
     fsconfig_create(&context)?;
     let mut attributes = MountAttrFlags::MOUNT_ATTR_NOSUID;
@@ -64,7 +63,7 @@ fn create_file(step: &RootStep, mounts: &[(&Path, OwnedFd)]) -> io::Result<()> {
             mknodat(mount, name, FileType::CharacterDevice, Mode::empty(), makedev(*major, *minor))?;
             Ok(chmodat(mount, name, DEVICE_MODE, AtFlags::empty())?)
         }
-        RootStep::Link { to, .. } if is_useless_link(to) => Ok(()),
+        RootStep::Link { to, .. } if is_dangling_link(to) => Ok(()),
         RootStep::Link { at, to } => locate(at, mounts).and_then(|(mount, name)| Ok(symlinkat(to, mount, name)?)),
         _ => Err(io::ErrorKind::Unsupported.into()),
     }

@@ -20,36 +20,36 @@ const TASKS_MAX: usize = 4_096;
 
 /// The remembered tasks with the times of their first lines, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct LogAuthors(Mutex<VecDeque<(u64, Author)>>);
+pub(crate) struct RecentLogSources(Mutex<VecDeque<(u64, RecentSource)>>);
 
 #[derive(Debug)]
-struct Author {
+struct RecentSource {
     id: String,
     service_id: Vec<u8>,
     source: pb::LogSource,
 }
 
-impl LogAuthors {
+impl RecentLogSources {
     /// Remembers a task. `now_ns` is in Unix nanoseconds.
     pub(crate) fn add(&self, service_id: Vec<u8>, source: pb::LogSource, now_ns: u64) {
-        let mut authors = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        while authors.len() >= TASKS_MAX || authors.front().is_some_and(|(at, _)| at + KEPT_NS < now_ns) {
-            authors.pop_front();
+        let mut sources = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        while sources.len() >= TASKS_MAX || sources.front().is_some_and(|(at, _)| at + KEPT_NS < now_ns) {
+            sources.pop_front();
         }
-        authors.push_back((now_ns, Author { id: id_text(&source.task), service_id, source }));
+        sources.push_back((now_ns, RecentSource { id: id_text(&source.task), service_id, source }));
     }
 
     /// Describes a remembered task that the managers have deleted. `id` must be the complete id.
     pub(crate) fn deleted_task(&self, id: &str, now_ns: u64) -> Option<pb::TaskEntry> {
-        let authors = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (_, author) = authors.iter().rfind(|(at, author)| author.id == id && now_ns <= at + KEPT_NS)?;
+        let sources = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (_, recent) = sources.iter().rfind(|(at, recent)| recent.id == id && now_ns <= at + KEPT_NS)?;
         let status =
             pb::TaskStatus { state: pb::TaskState::Shutdown.into(), message: "deleted".into(), ..Default::default() };
         let task = pb::Task {
-            meta: Some(pb::Meta { id: author.source.task.clone(), ..Default::default() }),
-            service_id: author.service_id.clone(),
-            slot: author.source.slot,
-            node_id: author.source.node.clone(),
+            meta: Some(pb::Meta { id: recent.source.task.clone(), ..Default::default() }),
+            service_id: recent.service_id.clone(),
+            slot: recent.source.slot,
+            node_id: recent.source.node.clone(),
             desired: pb::DesiredState::Remove.into(),
             status: Some(status),
             ..Default::default()
@@ -64,10 +64,11 @@ mod tests {
 
     #[test]
     fn number_and_age_of_remembered_tasks_are_limited() {
-        let (authors, id) = (LogAuthors::default(), |number: usize| u128::try_from(number).unwrap().to_be_bytes());
-        let slot = |number, now| Some(authors.deleted_task(&id_text(&id(number)), now)?.task?.slot);
+        let (sources, id) =
+            (RecentLogSources::default(), |number: usize| u128::try_from(number).unwrap().to_be_bytes());
+        let slot = |number, now| Some(sources.deleted_task(&id_text(&id(number)), now)?.task?.slot);
         for number in 1..=TASKS_MAX + 1 {
-            authors.add(Vec::new(), pb::LogSource { task: id(number).into(), slot: 7, ..Default::default() }, 0);
+            sources.add(Vec::new(), pb::LogSource { task: id(number).into(), slot: 7, ..Default::default() }, 0);
         }
         assert_eq!([slot(1, 0), slot(2, KEPT_NS), slot(2, KEPT_NS + 1)], [None, Some(7), None]);
     }
