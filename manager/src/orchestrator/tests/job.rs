@@ -173,6 +173,7 @@ fn time_limits_of_a_job_are_not_extended_if_the_clock_is_set_back() {
     let mut spec = job(1, 1);
     (spec.job.time_limit, spec.job.remove_after) = (Some(MINUTE), Some(MINUTE));
     let mut world = World::new(1);
+    world.create_cluster(0);
     world.wait(300 * MINUTE);
     let service = world.create(spec);
     world.settle(service);
