@@ -42,7 +42,7 @@ SECTIONS {
 *.skep_runtime.*(
  .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4f*
  .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
- .text._ZN103_$LT$alloc..vec..into_iter..IntoIter$LT$T$C$A$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
+ .text._ZN103*
  .text._ZN104_$LT$core..iter..adapters..cloned..Cloned$LT$I$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4f*
  .text._ZN104_$LT$core..iter..adapters..copied..Copied$LT$I$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4n*
  .text._ZN104_$LT$core..iter..adapters..copied..Copied$LT$I$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$9*
@@ -90,6 +90,7 @@ SECTIONS {
  .text._ZN12skep_runtime6rootfs3sys8r*
  .text._ZN12skep_runtime6rootfs3sys9*
  .text._ZN12skep_runtime6rootfs6m*
+ .text._ZN12skep_runtime6rootfs8*
  .text._ZN12skep_runtime8security10capability6*
  .text._ZN12skep_runtime8security3*
  .text._ZN12skep_runtime8security4user10*
@@ -121,7 +122,7 @@ SECTIONS {
  .text._ZN3std2io5W*
  .text._ZN3std2os4unix2fs7F*
  .text._ZN3std4p*
- .text._ZN4core3ops8function5*
+ .text._ZN4core3ops8function5impls7*
  .text._ZN4core3ptr104*
  .text._ZN4core3ptr111*
  .text._ZN4core3ptr112drop_in_place$LT$core..o*
@@ -143,6 +144,7 @@ SECTIONS {
  .text._ZN4core3ptr67drop_in_place$LT$skep_runtime..s*
  .text._ZN4core3ptr71drop_in_place$LT$a*
  .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..s*
+ .text._ZN4core3ptr72drop_in_place$LT$skep_runtime..s*
  .text._ZN4core3ptr84drop_in_place$LT$c*
  .text._ZN4core3ptr85*
  .text._ZN4core3ptr86drop_in_place$LT$c*
@@ -300,7 +302,6 @@ SECTIONS {
  .text._ZN2h26c*
  .text._ZN4core3ptr11*
  .text._ZN4core3ptr3*
- .text._ZN4core3ptr42*
  .text._ZN4core3ptr46drop_in_place$LT$h2..hpack..h*
  .text._ZN4core3ptr47*
  .text._ZN4core3ptr49*
@@ -360,17 +361,16 @@ SECTIONS {
  .text._ZN2*
  .text._ZN3*
  .text._ZN4core3ptr3*
- .text._ZN4core3ptr8*
  .text.unl*
 )
 *.skep.*(
- .text._ZN101_$LT$a*
- .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4f*
+ .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
  .text._ZN103_$LT$alloc..vec..into_iter..IntoIter$LT$T$C$A$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
  .text._ZN106_$LT$core..iter..adapters..f*
  .text._ZN115_$LT$core..iter..adapters..filter_map..FilterMap$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$9*
  .text._ZN12c*
  .text._ZN2h25codec12framed_write1*
+ .text._ZN2h25frame1*
  .text._ZN2h25frame4*
  .text._ZN2h25proto10connection22DynConnection$LT$B$GT$10*
  .text._ZN2h25proto7streams10prioritize10Prioritize11q*
@@ -378,6 +378,7 @@ SECTIONS {
  .text._ZN2h25proto7streams10prioritize10Prioritize9*
  .text._ZN2h25proto7streams4send4Send12*
  .text._ZN2h25proto7streams4send4Send2*
+ .text._ZN2h25proto7streams5store14Queue$LT$N$GT$3*
  .text._ZN2h25proto7streams5store14Queue$LT$N$GT$4*
  .text._ZN2h25proto7streams6b*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$10p*
@@ -386,23 +387,19 @@ SECTIONS {
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$9*
  .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$8*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$2*
- .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$33*
  .text._ZN2h25proto7streams7streams7Actions3*
  .text._ZN3std4sync4o*
  .text._ZN44*
- .text._ZN4core3ptr117drop_in_place$LT$a*
+ .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..Vec$LT$h*
+ .text._ZN4core3ptr117drop_in_place$LT$al*
  .text._ZN4core3ptr117drop_in_place$LT$core..option..Option$LT$t*
  .text._ZN4core3ptr168drop_in_place$LT$c*
- .text._ZN4core3ptr35d*
  .text._ZN4core3ptr42drop_in_place$LT$sk*
  .text._ZN4core3ptr46drop_in_place$LT$h2*
- .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr49drop_in_place$LT$h*
  .text._ZN4core3ptr51drop_in_place$LT$c*
- .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr52drop_in_place$LT$c*
  .text._ZN4core3ptr52drop_in_place$LT$hyper..b*
- .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr57drop_in_place$LT$t*
  .text._ZN4core3ptr59drop_in_place$LT$c*
  .text._ZN4core3ptr60drop_in_place$LT$c*
@@ -412,7 +409,6 @@ SECTIONS {
  .text._ZN4core3ptr83drop_in_place$LT$alloc..vec..Vec$LT$clap_builder..u*
  .text._ZN4core3ptr99drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3str21_$LT$impl$u20$str$GT$12*
- .text._ZN4core5error5Error5*
  .text._ZN4http10extensions10Extensions6r*
  .text._ZN4http6header3map15*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$11try_i*
@@ -436,32 +432,30 @@ SECTIONS {
  .text._ZN69_$LT$skep_proto..pb..R*
  .text._ZN70_$LT$alloc..v*
  .text._ZN71_$LT$skep.*
+ .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$15*
  .text._ZN73_$LT$skep.*
  .text._ZN74_$LT$skep..u*
- .text._ZN75_$LT$$*
  .text._ZN75_$LT$skep..cli..l*
  .text._ZN76_$LT$skep..cli..l*
  .text._ZN77_$LT$b*
- .text._ZN77_$LT$skep..cli..s*
+ .text._ZN77_$LT$skep.*
  .text._ZN79_$LT$a*
  .text._ZN79_$LT$skep..cli..v*
  .text._ZN7tracing4*
  .text._ZN80_$LT$skep.*
- .text._ZN81_$LT$skep..cli..a*
  .text._ZN82_$LT$skep..cli..i*
  .text._ZN83_$LT$skep..cli..a*
  .text._ZN83_$LT$skep..cli..c*
  .text._ZN83_$LT$skep..cli..i*
  .text._ZN83_$LT$tonic_prost..codec..ProstDecoder$LT$U$GT$$u20$as$u20$tonic..codec..Decoder$GT$1*
  .text._ZN84_$LT$skep..cli..c*
- .text._ZN84_$LT$skep..cli..o*
  .text._ZN84_$LT$skep..cli..sy*
  .text._ZN85_$LT$skep..cli..c*
  .text._ZN86_$LT$a*
  .text._ZN86_$LT$skep..cli..c*
  .text._ZN86_$LT$skep..cli..i*
+ .text._ZN87_$LT$skep..cli..b*
  .text._ZN87_$LT$skep..cli..c*
- .text._ZN87_$LT$tokio..i*
  .text._ZN89_$LT$t*
  .text._ZN90_$LT$skep..cli..c*
  .text._ZN90_$LT$skep..cli..image..c*
@@ -471,11 +465,13 @@ SECTIONS {
  .text._ZN92_$LT$skep..cli..c*
  .text._ZN93_$LT$ht*
  .text._ZN93_$LT$skep..cli..con*
+ .text._ZN93_$LT$skep..cli..o*
  .text._ZN94_$LT$alloc..collections..v*
  .text._ZN94_$LT$skep..cli..o*
+ .text._ZN97_$LT$a*
  .text._ZN98_$LT$a*
- .text._ZN99_$LT$a*
- .text._ZN99_$LT$skep..cli..c*
+ .text._ZN98_$LT$h2*
+ .text._ZN99*
  .text._ZN9hashbrown3map28HashMap$LT$K$C$V$C$S$C$A$GT$6i*
  .text.unlikely._ZN3s*
  .text.unlikely._ZN5a*
@@ -507,7 +503,6 @@ SECTIONS {
  .text._ZN3*
  .text._ZN4core3o*
  .text._ZN4core3ptr129*
- .text._ZN4core3ptr4*
  .text._ZN4core3ptr65drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core4*
@@ -557,10 +552,8 @@ SECTIONS {
  .text._ZN1*
  .text._ZN4core3ptr11*
  .text._ZN4core3ptr172*
- .text._ZN4core3ptr202*
  .text._ZN4core3ptr21*
  .text._ZN4core3ptr31*
- .text._ZN4core3ptr35*
  .text._ZN4core3ptr43*
  .text._ZN4core3ptr45*
  .text._ZN4core3ptr466*
@@ -600,7 +593,6 @@ SECTIONS {
 )
 *.asn1_rs.*(
  .text._ZN117*
- .text._ZN12*
  .text._ZN4*
  .text._ZN6*
  .text._ZN7asn1_rs10asn1_types11*
@@ -692,7 +684,6 @@ SECTIONS {
 *.mio.*(
  .text._ZN3mio3net3tcp6*
  .text._ZN3mio3net3uds8*
- .text._ZN4*
 )
 *.nix.*(
  .text._ZN3nix6unistd1*
@@ -707,9 +698,6 @@ SECTIONS {
 )
 *.once_cell.*(
  .text._ZN*
-)
-*.parking_lot.*(
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
 )
 *.pem.*(
  .text._ZN1*
@@ -731,8 +719,7 @@ SECTIONS {
 *.raft.*(
  .text._ZN1*
  .text._ZN4core3ptr4*
- .text._ZN4core3ptr53*
- .text._ZN4core3ptr65*
+ .text._ZN4core3ptr6*
  .text._ZN4raft10confchange7changer1*
  .text._ZN4raft10confchange7changer7Changer14*
  .text._ZN4raft10confchange7changer7Changer5*
@@ -744,7 +731,7 @@ SECTIONS {
  .text._ZN4raft6*
  .text._ZN4raft7tracker13*
  .text._ZN4raft7tracker15ProgressTracker1*
- .text._ZN5*
+ .text._ZN5a*
  .text._ZN9hashbrown3m*
  .text.unlikely._ZN5*
 )
@@ -784,14 +771,13 @@ SECTIONS {
  .text._ZN5rcgen8*
  .text._ZN5rcgen9*
  .text._ZN72*
- .text._ZN8*
  .text._ZN9*
  .text.unl*
 )
 *.ring.*(
  .text._ZN12*
  .text._ZN14*
- .text._ZN4core3o*
+ .text._ZN4c*
  .text._ZN4ring2ec10curve255196*
  .text._ZN4ring2ec10curve255197ed255197signing14Ed25519KeyPair2*
  .text._ZN4ring2ec7suite_b1*
@@ -854,20 +840,15 @@ SECTIONS {
  .text._ZN153_$LT$rustls..client..tls13*
  .text._ZN154*
  .text._ZN161_$LT$rustls..client..h*
- .text._ZN3s*
+ .text._ZN3*
  .text._ZN46*
  .text._ZN4core3o*
  .text._ZN4core3ptr12*
  .text._ZN4core3ptr41*
- .text._ZN4core3ptr51*
  .text._ZN4core3ptr58drop_in_place$LT$rustls..m*
  .text._ZN4core3ptr60drop_in_place$LT$rustls..cr*
  .text._ZN4core3ptr61drop_in_place$LT$rustls..t*
  .text._ZN4core3ptr62drop_in_place$LT$rustls..m*
- .text._ZN4core3ptr63drop_in_place$LT$rustls..c*
- .text._ZN4core3ptr69drop_in_place$LT$rustls..m*
- .text._ZN4core3ptr74drop_in_place$LT$rustls..m*
- .text._ZN4core3ptr88*
  .text._ZN4core3ptr90*
  .text._ZN4core3ptr94*
  .text._ZN4core4*
@@ -908,7 +889,7 @@ SECTIONS {
  .text._ZN6rustls6server5tls1312client_hello22*
  .text._ZN6rustls6server5tls1312client_hello25*
  .text._ZN6rustls6server5tls1312client_hello26*
- .text._ZN6rustls6server5tls1312client_hello27CompleteClientHelloHandling1*
+ .text._ZN6rustls6server5tls1312client_hello27*
  .text._ZN6rustls6server5tls1312client_hello29*
  .text._ZN6rustls6server7*
  .text._ZN6rustls6vecbuf14ChunkVecBuffer8*
@@ -973,19 +954,20 @@ SECTIONS {
 )
 *.skep.*(
  .text._ZN101_$LT$h*
- .text._ZN101_$LT$t*
- .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
- .text._ZN102_$LT$h*
+ .text._ZN101_$LT$tokio_rustls..s*
+ .text._ZN101_$LT$tow*
+ .text._ZN102_$LT$c*
+ .text._ZN102_$LT$hyper..proto..h2..s*
  .text._ZN102_$LT$t*
  .text._ZN103_$LT$a*
  .text._ZN103_$LT$t*
  .text._ZN105_$LT$skep_*
  .text._ZN108*
- .text._ZN10serde_core3ser12*
+ .text._ZN10serde_core3*
  .text._ZN10serde_json3*
  .text._ZN10skep_proto2pb12i*
  .text._ZN10skep_proto3*
- .text._ZN10tokio_util4u*
+ .text._ZN10tokio_util4util8poll_buf13*
  .text._ZN10tokio_util5*
  .text._ZN110_$LT$f*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$12c*
@@ -993,20 +975,22 @@ SECTIONS {
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$14*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$17*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$5ev*
- .text._ZN115_$LT$c*
+ .text._ZN115*
  .text._ZN117*
  .text._ZN119_$LT$tok*
  .text._ZN11skep_engine5*
  .text._ZN11skep_engine9container3run4*
  .text._ZN120*
- .text._ZN122*
+ .text._ZN122_$LT$f*
+ .text._ZN122_$LT$s*
  .text._ZN12futures_util6stream1*
- .text._ZN12skep_manager3net17*
+ .text._ZN12skep_manager3net1*
  .text._ZN12skep_manager3run7manager7Manager1*
  .text._ZN12skep_manager3run7manager7Manager5*
  .text._ZN12skep_manager5store3run5Store7*
  .text._ZN12skep_manager5store3run7*
  .text._ZN12skep_manager7forward7service16*
+ .text._ZN12skep_manager7forward7service5*
  .text._ZN12skep_manager7forward7service9*
  .text._ZN12skep_r*
  .text._ZN12t*
@@ -1016,18 +1000,28 @@ SECTIONS {
  .text._ZN137_$LT$futures_util..stream..futures_u*
  .text._ZN142*
  .text._ZN146*
- .text._ZN16*
+ .text._ZN166*
  .text._ZN18tracing_subscriber6*
  .text._ZN247_$LT$$LT$skep_*
  .text._ZN257_$LT$$LT$skep_proto..pb..local_server..LocalServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..SwarmI*
  .text._ZN264*
- .text._ZN2h*
+ .text._ZN2h25c*
+ .text._ZN2h25proto1*
+ .text._ZN2h25proto7g*
+ .text._ZN2h25proto7streams10prioritize10Prioritize13*
+ .text._ZN2h25proto7streams4r*
+ .text._ZN2h25proto7streams6*
+ .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$12*
+ .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$13*
+ .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$1*
+ .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$3*
+ .text._ZN2h26s*
  .text._ZN36*
- .text._ZN3std2o*
+ .text._ZN3std2io5Write9write_f*
  .text._ZN3std6*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$6*
  .text._ZN4core3o*
- .text._ZN4core3ptr100drop_in_place$LT$skep_*
+ .text._ZN4core3ptr100drop_in_place$LT$s*
  .text._ZN4core3ptr101drop_in_place$LT$skep_manager..ru*
  .text._ZN4core3ptr102drop_in_place$LT$c*
  .text._ZN4core3ptr107drop_in_place$LT$skep_e*
@@ -1035,11 +1029,11 @@ SECTIONS {
  .text._ZN4core3ptr110drop_in_place$LT$core..option..Option$LT$a*
  .text._ZN4core3ptr110drop_in_place$LT$skep_e*
  .text._ZN4core3ptr112drop_in_place$LT$skep_manager..net..r*
- .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..Vec$LT$h*
  .text._ZN4core3ptr115drop_in_place$LT$core..option..Option$LT$s*
  .text._ZN4core3ptr115drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr119drop_in_place$LT$h*
  .text._ZN4core3ptr126drop_in_place$LT$tokio..runtime..task..core..Stage$LT$skep..daemon..r*
+ .text._ZN4core3ptr130drop_in_place$LT$tokio..sync..mp*
  .text._ZN4core3ptr133drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr136drop_in_place$LT$h2..proto..streams..streams..Streams$LT$hyper..proto..h2..SendBuf$LT$bytes..bytes..Bytes$GT$$C$h2..s*
  .text._ZN4core3ptr138drop_in_place$LT$h2..proto..connection..ConnectionInner$LT$h2..s*
@@ -1047,15 +1041,15 @@ SECTIONS {
  .text._ZN4core3ptr143drop_in_place$LT$skep..daemon..membership..i*
  .text._ZN4core3ptr143drop_in_place$LT$tow*
  .text._ZN4core3ptr144drop_in_place$LT$s*
- .text._ZN4core3ptr145drop_in_place$LT$tow*
  .text._ZN4core3ptr146drop_in_place$LT$f*
  .text._ZN4core3ptr149drop_in_place$LT$t*
- .text._ZN4core3ptr150drop_in_place$LT$skep.*
+ .text._ZN4core3ptr150drop_in_place$LT$s*
  .text._ZN4core3ptr152drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr153drop_in_place$LT$$*
  .text._ZN4core3ptr154drop_in_place$LT$h*
  .text._ZN4core3ptr154drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr154drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr156drop_in_place$LT$alloc..collections..btree..map..BTreeMap$LT$u*
  .text._ZN4core3ptr159drop_in_place$LT$$*
  .text._ZN4core3ptr161drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$h*
@@ -1073,12 +1067,13 @@ SECTIONS {
  .text._ZN4core3ptr186drop_in_place$LT$t*
  .text._ZN4core3ptr188drop_in_place$LT$t*
  .text._ZN4core3ptr190drop_in_place$LT$tow*
+ .text._ZN4core3ptr192drop_in_place$LT$t*
  .text._ZN4core3ptr211drop_in_place$LT$f*
  .text._ZN4core3ptr211drop_in_place$LT$tokio_*
  .text._ZN4core3ptr212drop_in_place$LT$tokio..t*
  .text._ZN4core3ptr214drop_in_place$LT$t*
  .text._ZN4core3ptr218drop_in_place$LT$ton*
- .text._ZN4core3ptr219drop_in_place$LT$tokio..t*
+ .text._ZN4core3ptr219drop_in_place$LT$t*
  .text._ZN4core3ptr220drop_in_place$LT$tokio..runtime..task..core..Stage$LT$t*
  .text._ZN4core3ptr222drop_in_place$LT$h*
  .text._ZN4core3ptr222drop_in_place$LT$tokio.*
@@ -1088,23 +1083,22 @@ SECTIONS {
  .text._ZN4core3ptr231drop_in_place$LT$skep.*
  .text._ZN4core3ptr232drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$skep..d*
  .text._ZN4core3ptr232drop_in_place$LT$h*
- .text._ZN4core3ptr235drop_in_place$LT$s*
  .text._ZN4core3ptr236drop_in_place$LT$f*
  .text._ZN4core3ptr237*
  .text._ZN4core3ptr238drop_in_place$LT$ton*
  .text._ZN4core3ptr244drop_in_place$LT$$*
  .text._ZN4core3ptr248drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr252drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..I*
- .text._ZN4core3ptr261drop_in_place$LT$c*
+ .text._ZN4core3ptr261drop_in_place$LT$core..i*
  .text._ZN4core3ptr264drop_in_place$LT$a*
- .text._ZN4core3ptr266drop_in_place$LT$h*
+ .text._ZN4core3ptr266drop_in_place$LT$h2*
  .text._ZN4core3ptr272drop_in_place$LT$tokio..runtime..task..core..Stage$LT$tokio..runtime..blocking..task..BlockingTask$LT$skep.*
  .text._ZN4core3ptr276drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr286drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr293drop_in_place$LT$a*
  .text._ZN4core3ptr298drop_in_place$LT$$*
- .text._ZN4core3ptr299drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$t*
- .text._ZN4core3ptr300drop_in_place$LT$h*
+ .text._ZN4core3ptr299drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$tokio..runtime..blocking..task..BlockingTask$LT$skep_e*
+ .text._ZN4core3ptr300drop_in_place$LT$h2*
  .text._ZN4core3ptr303drop_in_place$LT$a*
  .text._ZN4core3ptr311drop_in_place$LT$a*
  .text._ZN4core3ptr312drop_in_place$LT$tok*
@@ -1116,37 +1110,39 @@ SECTIONS {
  .text._ZN4core3ptr353drop_in_place$LT$$*
  .text._ZN4core3ptr354drop_in_place$LT$h*
  .text._ZN4core3ptr355drop_in_place$LT$a*
- .text._ZN4core3ptr357drop_in_place$LT$t*
+ .text._ZN4core3ptr357drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr358*
+ .text._ZN4core3ptr35d*
  .text._ZN4core3ptr364drop_in_place$LT$ht*
  .text._ZN4core3ptr365drop_in_place$LT$a*
  .text._ZN4core3ptr368*
  .text._ZN4core3ptr388drop_in_place$LT$tow*
  .text._ZN4core3ptr400*
  .text._ZN4core3ptr404drop_in_place$LT$t*
- .text._ZN4core3ptr407*
+ .text._ZN4core3ptr407drop_in_place$LT$ton*
  .text._ZN4core3ptr41drop_in_place$LT$r*
  .text._ZN4core3ptr422drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr42drop_in_place$LT$h2*
- .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr42drop_in_place$LT$t*
  .text._ZN4core3ptr430*
  .text._ZN4core3ptr432*
  .text._ZN4core3ptr436drop_in_place$LT$a*
  .text._ZN4core3ptr45drop_in_place$LT$skep_proto..pb..P*
+ .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr497*
  .text._ZN4core3ptr50drop_in_place$LT$skep..d*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
+ .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr52drop_in_place$LT$skep_e*
  .text._ZN4core3ptr530*
+ .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr53drop_in_place$LT$tokio..runtime..b*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr55drop_in_place$LT$skep_manager..net..run..A*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
  .text._ZN4core3ptr56drop_in_place$LT$skep_manager..ra*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..c*
- .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr57drop_in_place$LT$h*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr59drop_in_place$LT$skep_m*
@@ -1162,7 +1158,7 @@ SECTIONS {
  .text._ZN4core3ptr71drop_in_place$LT$skep_engine..r*
  .text._ZN4core3ptr71drop_in_place$LT$skep_manager..raft..n*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
- .text._ZN4core3ptr74drop_in_place$LT$t*
+ .text._ZN4core3ptr74drop_in_place$LT$tr*
  .text._ZN4core3ptr750*
  .text._ZN4core3ptr80drop_in_place$LT$core..option..Option$LT$h*
  .text._ZN4core3ptr80drop_in_place$LT$h*
@@ -1178,7 +1174,7 @@ SECTIONS {
  .text._ZN4core3ptr91drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr92drop_in_place$LT$skep_m*
  .text._ZN4core3ptr93drop_in_place$LT$skep..d*
- .text._ZN4core3ptr94drop_in_place$LT$skep..daemon..m*
+ .text._ZN4core3ptr94drop_in_place$LT$skep..d*
  .text._ZN4core3ptr94drop_in_place$LT$skep_*
  .text._ZN4core3ptr96drop_in_place$LT$skep..d*
  .text._ZN4core3ptr96drop_in_place$LT$skep_*
@@ -1195,6 +1191,7 @@ SECTIONS {
  .text._ZN4skep6daemon10membership10Membership1*
  .text._ZN4skep6daemon10membership10Membership8*
  .text._ZN4skep6daemon10membership11agent_watch54_$LT$impl$u20$skep..daemon..membership..Membership$GT$11*
+ .text._ZN4skep6daemon10membership12pending_join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$1*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore4*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore6*
  .text._ZN4skep6daemon10membership4join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$16*
@@ -1227,7 +1224,6 @@ SECTIONS {
  .text._ZN4skep6daemon7service5swarm5*
  .text._ZN4skep6daemon7service5swarm9d*
  .text._ZN4skep6daemon7t*
- .text._ZN4skep6daemon8deadline13with_deadline1*
  .text._ZN4skep9*
  .text._ZN50_$LT$$R*
  .text._ZN50_$LT$T*
@@ -1241,20 +1237,21 @@ SECTIONS {
  .text._ZN5prost8encoding5bytes5*
  .text._ZN5prost8encoding7message5*
  .text._ZN5tokio3net3tcp8listener11TcpListener6*
- .text._ZN5tokio3net4unix8*
  .text._ZN5tokio4sync4mpsc4list11R*
  .text._ZN5tokio4sync4mpsc7*
  .text._ZN5tokio4sync5*
  .text._ZN5tokio4t*
- .text._ZN5tokio6*
+ .text._ZN5tokio4util17idle_notified_set24IdleNotifiedSet$LT$T$GT$1*
  .text._ZN5tokio7runtime2*
  .text._ZN5tokio7runtime4*
+ .text._ZN5tokio7runtime7runtime7Runtime5*
  .text._ZN5tokio7runtime8*
  .text._ZN5tokio7runtime9scheduler6*
  .text._ZN5tonic4*
  .text._ZN5tonic5codec6decode18Streaming$LT$T$GT$3*
  .text._ZN5tonic6s*
  .text._ZN5tonic8response17Response$LT$T$GT$9*
+ .text._ZN65_$LT$T*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$11e*
  .text._ZN66_$LT$alloc..b*
@@ -1277,26 +1274,26 @@ SECTIONS {
  .text._ZN82_$LT$t*
  .text._ZN83_$LT$h*
  .text._ZN83_$LT$skep..d*
- .text._ZN83_$LT$t*
+ .text._ZN83_$LT$tonic_prost..codec..ProstD*
+ .text._ZN84_$LT$E$u20$as$u20$hyper..rt..bounds..h2_s*
  .text._ZN84_$LT$skep_manager..r*
  .text._ZN84_$LT$tok*
- .text._ZN87_$LT$c*
- .text._ZN87_$LT$t*
+ .text._ZN87*
  .text._ZN88_$LT$tokio.*
  .text._ZN89_$LT$skep_e*
  .text._ZN89_$LT$skep_m*
  .text._ZN91_$LT$se*
- .text._ZN92_$LT$h*
  .text._ZN92_$LT$skep..d*
  .text._ZN93_$LT$skep..d*
  .text._ZN93_$LT$t*
- .text._ZN94_$LT$tokio_rustls..s*
  .text._ZN95_$LT$hyper..co*
+ .text._ZN95_$LT$skep..cli..d*
  .text._ZN96_$LT$t*
+ .text._ZN97_$LT$hyper..common..io..compat..Compat$LT$T$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10*
+ .text._ZN97_$LT$hyper..common..io..compat..Compat$LT$T$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$19*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$10swarm_i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$12i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$4*
- .text._ZN99_$LT$r*
  .text.unlikely._ZN78*
  .text.unlikely._ZN9*
 )
@@ -1326,7 +1323,6 @@ SECTIONS {
  .text._ZN10skep_agent4node1*
  .text._ZN10skep_agent5vault4disk1*
  .text._ZN10skep_agent5vault4disk5Vault1*
- .text._ZN10skep_agent5vault4disk5Vault2*
  .text._ZN10skep_agent5vault4disk5Vault6r*
  .text._ZN10skep_agent5vault4disk5Vault8*
  .text._ZN10skep_agent5vault4disk8*
@@ -1387,14 +1383,13 @@ SECTIONS {
  .text._ZN4core3ptr104drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr109drop_in_place$LT$a*
  .text._ZN4core3ptr109drop_in_place$LT$st*
- .text._ZN4core3ptr111drop_in_place$LT$a*
+ .text._ZN4core3ptr111*
  .text._ZN4core3ptr112drop_in_place$LT$c*
- .text._ZN4core3ptr113drop_in_place$LT$a*
  .text._ZN4core3ptr113drop_in_place$LT$t*
  .text._ZN4core3ptr117drop_in_place$LT$c*
  .text._ZN4core3ptr119drop_in_place$LT$h*
  .text._ZN4core3ptr120drop_in_place$LT$c*
- .text._ZN4core3ptr126drop_in_place$LT$tokio..n*
+ .text._ZN4core3ptr126drop_in_place$LT$t*
  .text._ZN4core3ptr136drop_in_place$LT$$*
  .text._ZN4core3ptr138drop_in_place$LT$hy*
  .text._ZN4core3ptr146drop_in_place$LT$$*
@@ -1402,29 +1397,24 @@ SECTIONS {
  .text._ZN4core3ptr159drop_in_place$LT$c*
  .text._ZN4core3ptr161drop_in_place$LT$c*
  .text._ZN4core3ptr163drop_in_place$LT$t*
- .text._ZN4core3ptr167*
  .text._ZN4core3ptr171*
  .text._ZN4core3ptr174*
  .text._ZN4core3ptr175drop_in_place$LT$h*
- .text._ZN4core3ptr177drop_in_place$LT$a*
  .text._ZN4core3ptr1809*
  .text._ZN4core3ptr194*
  .text._ZN4core3ptr195drop_in_place$LT$h*
- .text._ZN4core3ptr200drop_in_place$LT$t*
  .text._ZN4core3ptr202*
  .text._ZN4core3ptr215drop_in_place$LT$alloc..v*
- .text._ZN4core3ptr217*
  .text._ZN4core3ptr219*
  .text._ZN4core3ptr222*
  .text._ZN4core3ptr226*
  .text._ZN4core3ptr235*
  .text._ZN4core3ptr248*
  .text._ZN4core3ptr254*
- .text._ZN4core3ptr283drop_in_place$LT$s*
- .text._ZN4core3ptr286*
+ .text._ZN4core3ptr286drop_in_place$LT$t*
  .text._ZN4core3ptr291*
  .text._ZN4core3ptr297*
- .text._ZN4core3ptr300*
+ .text._ZN4core3ptr300drop_in_place$LT$ton*
  .text._ZN4core3ptr310drop_in_place$LT$c*
  .text._ZN4core3ptr316*
  .text._ZN4core3ptr321drop_in_place$LT$tonic..t*
@@ -1433,19 +1423,17 @@ SECTIONS {
  .text._ZN4core3ptr383drop_in_place$LT$c*
  .text._ZN4core3ptr385*
  .text._ZN4core3ptr394*
- .text._ZN4core3ptr405*
  .text._ZN4core3ptr408*
  .text._ZN4core3ptr416*
  .text._ZN4core3ptr418*
  .text._ZN4core3ptr41drop_in_place$LT$r*
- .text._ZN4core3ptr42drop_in_place$LT$s*
+ .text._ZN4core3ptr42drop_in_place$LT$sk*
  .text._ZN4core3ptr456*
  .text._ZN4core3ptr459*
  .text._ZN4core3ptr462*
  .text._ZN4core3ptr494*
  .text._ZN4core3ptr503*
- .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..No*
- .text._ZN4core3ptr53drop_in_place$LT$s*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr57drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr59drop_in_place$LT$skep_proto..pb..a*
@@ -1455,25 +1443,21 @@ SECTIONS {
  .text._ZN4core3ptr62drop_in_place$LT$t*
  .text._ZN4core3ptr63drop_in_place$LT$skep_a*
  .text._ZN4core3ptr66drop_in_place$LT$t*
- .text._ZN4core3ptr67drop_in_place$LT$$*
  .text._ZN4core3ptr69drop_in_place$LT$f*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr71drop_in_place$LT$f*
  .text._ZN4core3ptr72drop_in_place$LT$alloc..collections..btree..set..BTreeSet$LT$u3*
- .text._ZN4core3ptr73drop_in_place$LT$alloc..vec..Vec$LT$s*
+ .text._ZN4core3ptr73drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..N*
  .text._ZN4core3ptr76drop_in_place$LT$s*
  .text._ZN4core3ptr77drop_in_place$LT$s*
- .text._ZN4core3ptr79drop_in_place$LT$$*
  .text._ZN4core3ptr79drop_in_place$LT$h*
  .text._ZN4core3ptr80drop_in_place$LT$h*
- .text._ZN4core3ptr829*
  .text._ZN4core3ptr82drop_in_place$LT$s*
  .text._ZN4core3ptr83*
  .text._ZN4core3ptr87drop_in_place$LT$t*
- .text._ZN4core3ptr88drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3ptr89drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
  .text._ZN4core3ptr89drop_in_place$LT$alloc..vec..i*
- .text._ZN4core3ptr92drop_in_place$LT$a*
+ .text._ZN4core3ptr92drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3ptr96drop_in_place$LT$alloc..v*
  .text._ZN4core3str21_$LT$impl$u20$str$GT$12*
  .text._ZN4core4iter8adapters7*
@@ -1541,7 +1525,7 @@ SECTIONS {
  .text.unlikely._ZN5alloc7raw_vec2*
 )
 *.skep_common.*(
- .text._ZN11skep_common4*
+ .text._ZN11skep_common4d*
 )
 *.skep_docker.*(
  .text._ZN11skep_docker6server3*
@@ -1583,7 +1567,7 @@ SECTIONS {
  .text._ZN4core3ptr117drop_in_place$LT$a*
  .text._ZN4core3ptr195*
  .text._ZN4core3ptr355*
- .text._ZN4core3ptr38d*
+ .text._ZN4core3ptr38*
  .text._ZN4core3ptr409*
  .text._ZN4core3ptr434*
  .text._ZN4core3ptr54drop_in_place$LT$t*
@@ -1616,6 +1600,7 @@ SECTIONS {
  .text._ZN102*
  .text._ZN103_$LT$t*
  .text._ZN104_$LT$a*
+ .text._ZN104_$LT$core..iter..adapters..co*
  .text._ZN104_$LT$core..iter..s*
  .text._ZN105_$LT$s*
  .text._ZN106_$LT$core..iter..adapters..G*
@@ -1625,7 +1610,6 @@ SECTIONS {
  .text._ZN10skep_proto2pb15*
  .text._ZN10skep_proto3*
  .text._ZN10skep_proto5mo*
- .text._ZN110_$LT$a*
  .text._ZN111_$LT$a*
  .text._ZN111_$LT$skep_manager..access..service..AccessService$u20$as$u20$skep_proto..pb..task_access_server..TaskAccess$GT$18liste*
  .text._ZN111_$LT$skep_manager..d*
@@ -1663,7 +1647,7 @@ SECTIONS {
  .text._ZN12skep_manager10membership15former_managers12CallSchedule3*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule7*
  .text._ZN12skep_manager10membership3*
- .text._ZN12skep_manager10membership4plan4*
+ .text._ZN12skep_manager10membership4*
  .text._ZN12skep_manager10rate_limit18RateLimit$LT$K$GT$4*
  .text._ZN12skep_manager12orchestrator10work_queue9WorkQueue1*
  .text._ZN12skep_manager12orchestrator3r*
@@ -1685,6 +1669,7 @@ SECTIONS {
  .text._ZN12skep_manager3run14manager_client5*
  .text._ZN12skep_manager3run6server10log_reader1*
  .text._ZN12skep_manager3run7*
+ .text._ZN12skep_manager3sys1*
  .text._ZN12skep_manager3sys9S*
  .text._ZN12skep_manager4logs6broker9LogBroker3*
  .text._ZN12skep_manager4logs7service112_$LT$impl$u20$skep_proto..pb..log_broker_server..LogBroker$u20$for$u20$skep_manager..logs..broker..LogBroker$GT$6*
@@ -1708,14 +1693,13 @@ SECTIONS {
  .text._ZN12skep_manager4raft4disk8snapshot17*
  .text._ZN12skep_manager4raft4disk8sy*
  .text._ZN12skep_manager4raft4disk9new_epoch7*
- .text._ZN12skep_manager4raft4seal7*
+ .text._ZN12skep_manager4raft4s*
  .text._ZN12skep_manager4raft6*
  .text._ZN12skep_manager4raft7machine11RaftMachine2*
  .text._ZN12skep_manager4raft7machine11RaftMachine7*
  .text._ZN12skep_manager4raft7machine4*
  .text._ZN12skep_manager4raft7pending6*
  .text._ZN12skep_manager5store12*
- .text._ZN12skep_manager5store13network_index12NetworkIndex11ne*
  .text._ZN12skep_manager5store15*
  .text._ZN12skep_manager5store3run14trust_mismatch49_$LT$impl$u20$skep_manager..store..run..Store$GT$18h*
  .text._ZN12skep_manager5store3run14trust_mismatch49_$LT$impl$u20$skep_manager..store..run..Store$GT$2*
@@ -1772,9 +1756,7 @@ SECTIONS {
  .text._ZN44*
  .text._ZN4core3ptr100drop_in_place$LT$a*
  .text._ZN4core3ptr104drop_in_place$LT$alloc..collections..btree..map..BTreeMap$LT$skep_proto..model..id..NodeId$C$i*
- .text._ZN4core3ptr104drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr105drop_in_place$LT$skep_manager..d*
- .text._ZN4core3ptr107drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr108drop_in_place$LT$s*
  .text._ZN4core3ptr109drop_in_place$LT$a*
  .text._ZN4core3ptr1107*
@@ -1782,9 +1764,9 @@ SECTIONS {
  .text._ZN4core3ptr112drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr112drop_in_place$LT$c*
  .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..V*
- .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..i*
+ .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..into_iter..IntoIter$LT$a*
  .text._ZN4core3ptr120drop_in_place$LT$s*
- .text._ZN4core3ptr129drop_in_place$LT$a*
+ .text._ZN4core3ptr129drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr132drop_in_place$LT$tokio..sync..m*
  .text._ZN4core3ptr142drop_in_place$LT$$*
  .text._ZN4core3ptr145drop_in_place$LT$$*
@@ -1793,34 +1775,31 @@ SECTIONS {
  .text._ZN4core3ptr171*
  .text._ZN4core3ptr184*
  .text._ZN4core3ptr203*
- .text._ZN4core3ptr212*
+ .text._ZN4core3ptr212drop_in_place$LT$$*
  .text._ZN4core3ptr215drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..B*
  .text._ZN4core3ptr217drop_in_place$LT$$LP$s*
  .text._ZN4core3ptr217drop_in_place$LT$$u*
  .text._ZN4core3ptr222drop_in_place$LT$tok*
  .text._ZN4core3ptr227drop_in_place$LT$$*
- .text._ZN4core3ptr241drop_in_place$LT$c*
  .text._ZN4core3ptr248drop_in_place$LT$$*
  .text._ZN4core3ptr257drop_in_place$LT$$LT$skep_proto..pb..d*
  .text._ZN4core3ptr257drop_in_place$LT$$LT$skep_proto..pb..t*
- .text._ZN4core3ptr267drop_in_place$LT$$*
  .text._ZN4core3ptr276drop_in_place$LT$$LP$tokio..sync..mpsc..bounded..R*
  .text._ZN4core3ptr277*
  .text._ZN4core3ptr294drop_in_place$LT$s*
  .text._ZN4core3ptr295*
  .text._ZN4core3ptr310drop_in_place$LT$c*
- .text._ZN4core3ptr35d*
  .text._ZN4core3ptr361*
  .text._ZN4core3ptr364drop_in_place$LT$$*
  .text._ZN4core3ptr366*
  .text._ZN4core3ptr377*
- .text._ZN4core3ptr40drop_in_place$LT$r*
- .text._ZN4core3ptr42drop_in_place$LT$st*
+ .text._ZN4core3ptr40d*
+ .text._ZN4core3ptr42drop_in_place$LT$s*
  .text._ZN4core3ptr432drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..L*
- .text._ZN4core3ptr433*
+ .text._ZN4core3ptr433drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..F*
+ .text._ZN4core3ptr433drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..M*
  .text._ZN4core3ptr436*
  .text._ZN4core3ptr437*
- .text._ZN4core3ptr458*
  .text._ZN4core3ptr45drop_in_place$LT$r*
  .text._ZN4core3ptr46drop_in_place$LT$r*
  .text._ZN4core3ptr47drop_in_place$LT$r*
@@ -1828,10 +1807,10 @@ SECTIONS {
  .text._ZN4core3ptr48drop_in_place$LT$x*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..NetworkU*
- .text._ZN4core3ptr53drop_in_place$LT$p*
  .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..n*
- .text._ZN4core3ptr56drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..c*
  .text._ZN4core3ptr57drop_in_place$LT$r*
  .text._ZN4core3ptr57drop_in_place$LT$skep_manager..raft..e*
@@ -1854,27 +1833,21 @@ SECTIONS {
  .text._ZN4core3ptr71drop_in_place$LT$z*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr73drop_in_place$LT$t*
- .text._ZN4core3ptr74drop_in_place$LT$$*
- .text._ZN4core3ptr75drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..p*
- .text._ZN4core3ptr79drop_in_place$LT$alloc..vec..Vec$LT$s*
- .text._ZN4core3ptr80drop_in_place$LT$alloc..vec..Vec$LT$r*
+ .text._ZN4core3ptr75drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr80drop_in_place$LT$s*
  .text._ZN4core3ptr84drop_in_place$LT$$*
- .text._ZN4core3ptr87drop_in_place$LT$alloc..vec..i*
+ .text._ZN4core3ptr87drop_in_place$LT$alloc..vec..into_iter..IntoIter$LT$skep_proto..pb..T*
  .text._ZN4core3ptr87drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr88drop_in_place$LT$skep_manager..al*
  .text._ZN4core3ptr88drop_in_place$LT$skep_manager..au*
  .text._ZN4core3ptr88drop_in_place$LT$skep_manager..s*
- .text._ZN4core3ptr89drop_in_place$LT$alloc..vec..into_iter..IntoIter$LT$s*
  .text._ZN4core3ptr89drop_in_place$LT$c*
  .text._ZN4core3ptr90drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr90drop_in_place$LT$skep_manager..a*
- .text._ZN4core3ptr91drop_in_place$LT$alloc..vec..Vec$LT$skep_manager..r*
+ .text._ZN4core3ptr91drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr92drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr93drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr95drop_in_place$LT$a*
- .text._ZN4core3ptr96drop_in_place$LT$alloc..vec..i*
- .text._ZN4core3ptr98drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr99drop_in_place$LT$skep_manager..d*
  .text._ZN4core4h*
  .text._ZN4http6header3map15*
@@ -1914,7 +1887,7 @@ SECTIONS {
  .text._ZN5tokio7runtime4task3raw8sc*
  .text._ZN5tokio7runtime4task4l*
  .text._ZN5tonic5codec6d*
- .text._ZN5tonic6server4grpc13Grpc$LT$T$GT$1*
+ .text._ZN5tonic6server4grpc13Grpc$LT$T$GT$12*
  .text._ZN5y*
  .text._ZN64_$LT$skep_proto..pb..Node$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN64_$LT$skep_proto..pb..Node$u20$as$u20$prost..message..Message$GT$11e*
@@ -1955,10 +1928,10 @@ SECTIONS {
  .text._ZN106*
  .text._ZN108*
  .text._ZN10skep_proto11*
- .text._ZN10skep_proto3t*
+ .text._ZN10skep_proto3*
  .text._ZN10skep_proto4disk8*
+ .text._ZN10skep_proto5model10constraint9N*
  .text._ZN10skep_proto5model2id6*
- .text._ZN10skep_proto5model2id9*
  .text._ZN10skep_proto5model4no*
  .text._ZN10skep_proto5model4ti*
  .text._ZN10skep_proto5model5t*
@@ -1970,26 +1943,27 @@ SECTIONS {
  .text._ZN10skep_proto6reason6Reason6*
  .text._ZN10skep_proto7convert4n*
  .text._ZN10skep_proto7convert7c*
+ .text._ZN42*
  .text._ZN44*
  .text._ZN4core3ptr109*
  .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..C*
  .text._ZN4core3ptr48drop_in_place$LT$x*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..c*
- .text._ZN4core3ptr62drop_in_place$LT$x*
+ .text._ZN4core3ptr62*
  .text._ZN4core3ptr69*
  .text._ZN4core3ptr70drop_in_place$LT$x*
- .text._ZN4core3ptr82drop_in_place$LT$alloc..vec..Vec$LT$w*
  .text._ZN4core5e*
  .text._ZN4http6header3map15*
+ .text._ZN58*
  .text._ZN5alloc3v*
  .text._ZN5alloc4*
  .text._ZN6r*
  .text._ZN75_$LT$skep_proto..model..t*
  .text._ZN87*
+ .text._ZN94*
 )
 *.skep_runtime.*(
  .text._ZN102*
- .text._ZN103*
  .text._ZN104_$LT$core..iter..adapters..cl*
  .text._ZN104_$LT$core..iter..adapters..co*
  .text._ZN106_$LT$core..iter..adapters..G*
@@ -2097,6 +2071,7 @@ SECTIONS {
  .text._ZN12skep_runtime7network3run7network7Network9*
  .text._ZN12skep_runtime7network3run7network8*
  .text._ZN12skep_runtime7network3sys6*
+ .text._ZN12skep_runtime7network3sys7n*
  .text._ZN12skep_runtime7network4l*
  .text._ZN12skep_runtime7network4mesh13subscriptions13Subscriptions10*
  .text._ZN12skep_runtime7network4mesh3run3*
@@ -2112,7 +2087,6 @@ SECTIONS {
  .text._ZN12skep_runtime7network4mesh3run7*
  .text._ZN12skep_runtime7network4mesh3run8*
  .text._ZN12skep_runtime7network4mesh3run9balancers9Balancers11*
- .text._ZN12skep_runtime7network4mesh3run9balancers9Balancers8*
  .text._ZN12skep_runtime7network4mesh5m*
  .text._ZN12skep_runtime7network4mesh6c*
  .text._ZN12skep_runtime7network4mesh6tables5batch7TableId6r*
@@ -2152,7 +2126,8 @@ SECTIONS {
  .text._ZN12skep_runtime9container3run7backend1*
  .text._ZN12skep_runtime9container3run7backend7Backend4*
  .text._ZN12skep_runtime9container3run7devices11*
- .text._ZN12skep_runtime9container3run7runtime7*
+ .text._ZN12skep_runtime9container3run7runtime7Runtime4*
+ .text._ZN12skep_runtime9container3run7runtime7Runtime9*
  .text._ZN12skep_runtime9container3run8registry17ContainerRegistry3a*
  .text._ZN12skep_runtime9container3run9endpoints9r*
  .text._ZN12skep_runtime9container5files12*
@@ -2167,14 +2142,13 @@ SECTIONS {
  .text._ZN3std3*
  .text._ZN3std4sync4mpmc1*
  .text._ZN3std4sync4mpmc4list13*
- .text._ZN3std4sync4mpmc4list16Channel$LT$T$GT$1*
- .text._ZN3std4sync4mpmc4list16Channel$LT$T$GT$4*
+ .text._ZN3std4sync4mpmc4list16*
  .text._ZN3std4sync4mpmc7ch*
  .text._ZN3std4sync6*
  .text._ZN3std6thread7*
  .text._ZN3std6thread9*
  .text._ZN45*
- .text._ZN4core3o*
+ .text._ZN4core3ops8function6*
  .text._ZN4core3ptr100*
  .text._ZN4core3ptr103drop_in_place$LT$s*
  .text._ZN4core3ptr113drop_in_place$LT$a*
@@ -2198,12 +2172,12 @@ SECTIONS {
  .text._ZN4core3ptr186*
  .text._ZN4core3ptr225*
  .text._ZN4core3ptr234*
- .text._ZN4core3ptr258*
+ .text._ZN4core3ptr25*
  .text._ZN4core3ptr279*
  .text._ZN4core3ptr302*
  .text._ZN4core3ptr304*
  .text._ZN4core3ptr311*
- .text._ZN4core3ptr322*
+ .text._ZN4core3ptr32*
  .text._ZN4core3ptr36*
  .text._ZN4core3ptr44*
  .text._ZN4core3ptr49*
@@ -2212,7 +2186,7 @@ SECTIONS {
  .text._ZN4core3ptr55drop_in_place$LT$s*
  .text._ZN4core3ptr56drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr56drop_in_place$LT$t*
- .text._ZN4core3ptr57drop_in_place$LT$s*
+ .text._ZN4core3ptr57*
  .text._ZN4core3ptr58drop_in_place$LT$skep_runtime..i*
  .text._ZN4core3ptr59drop_in_place$LT$skep_runtime..i*
  .text._ZN4core3ptr60drop_in_place$LT$skep_runtime..i*
@@ -2253,7 +2227,7 @@ SECTIONS {
  .text._ZN4core3ptr88drop_in_place$LT$alloc..vec..Vec$LT$a*
  .text._ZN4core3ptr89drop_in_place$LT$a*
  .text._ZN4core3ptr89drop_in_place$LT$c*
- .text._ZN4core3ptr92d*
+ .text._ZN4core3ptr92*
  .text._ZN4core3ptr94*
  .text._ZN4core3ptr96drop_in_place$LT$a*
  .text._ZN4core3ptr98drop_in_place$LT$a*
@@ -2265,8 +2239,7 @@ SECTIONS {
  .text._ZN4core4u*
  .text._ZN5alloc11collections5btree3m*
  .text._ZN5alloc11collections5btree3set21BTreeSet$LT$T$C$A$GT$10*
- .text._ZN5alloc11collections5btree4node11*
- .text._ZN5alloc11collections5btree4node125*
+ .text._ZN5alloc11collections5btree4node1*
  .text._ZN5alloc11collections5btree6remove25*
  .text._ZN5alloc11collections5btree6remove269*
  .text._ZN5alloc11collections5btree6search91_$LT$impl$u20$alloc..collections..btree..node..NodeRef$LT$BorrowType$C$K$C$V$C$Type$GT$$GT$22find_l*
@@ -2387,7 +2360,7 @@ SECTIONS {
  .text._ZN12th*
  .text._ZN12tracing_core5field5*
  .text._ZN18tracing_subscriber6filter3env9EnvFilter17*
- .text._ZN18tracing_subscriber6filter3env9directive9Directive5*
+ .text._ZN18tracing_subscriber6filter3env9d*
  .text._ZN18tracing_subscriber6filter9directive7*
  .text._ZN42*
  .text._ZN4core3ptr72*
@@ -2510,7 +2483,7 @@ SECTIONS {
 *.hyper.*(
  .text._ZN4core3ptr17*
  .text._ZN4core3ptr46*
- .text._ZN4core3ptr6*
+ .text._ZN4core3ptr63*
  .text._ZN4core3ptr96*
  .text._ZN4core3s*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
@@ -2550,33 +2523,37 @@ SECTIONS {
  .text._ZN7*
 )
 *.serde_json.*(
- .text._ZN55_$LT$str$u20$as$u20$serde_json..value..index..Index$GT$10*
  .text._ZN70_$LT$serde_json..read..SliceRead$u20$as$u20$serde_json..read..Read$GT$10*
  .text.unlikely._ZN10serde_json4read9*
 )
 *.skep.*(
- .text._ZN100_$LT$$*
+ .text._ZN100_$LT$$RF$mut$u20$serde_json..ser..Serializer$LT$W$C$F$GT$$u20$as$u20$serde_core..ser..Serializer$GT$13*
  .text._ZN100_$LT$h*
  .text._ZN100_$LT$skep..cli..container..l*
- .text._ZN100_$LT$skep..cli..service..c*
- .text._ZN100_$LT$skep..cli..service..re*
- .text._ZN101_$LT$skep..cli..c*
- .text._ZN101_$LT$skep..cli..se*
+ .text._ZN100_$LT$skep..cli..s*
+ .text._ZN101*
+ .text._ZN102_$LT$h*
  .text._ZN102_$LT$skep..cli..c*
  .text._ZN102_$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN102_$LT$skep..cli..service..placement..PlacementL*
  .text._ZN102_$LT$skep..cli..service..s*
  .text._ZN103_$LT$h*
  .text._ZN103_$LT$skep..cli..container..c*
- .text._ZN103_$LT$skep..cli..service..c*
  .text._ZN104_$LT$c*
- .text._ZN104_$LT$hyper.*
- .text._ZN104_$LT$skep..cli..c*
+ .text._ZN104_$LT$skep..cli..container..cr*
  .text._ZN105_$LT$s*
  .text._ZN106*
+ .text._ZN107_$LT$skep.*
  .text._ZN109_$LT$a*
- .text._ZN10serde_c*
- .text._ZN10serde_json2*
+ .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10poll_f*
+ .text._ZN10serde_core2de5*
+ .text._ZN10serde_core2de9M*
+ .text._ZN10serde_json2de1*
+ .text._ZN10serde_json2de21Deserializer$LT$R$GT$12*
+ .text._ZN10serde_json2de21Deserializer$LT$R$GT$13*
+ .text._ZN10serde_json2de21Deserializer$LT$R$GT$7*
+ .text._ZN10serde_json5value2de8*
+ .text._ZN10serde_json5value8*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$10swarm_i*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$11*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$4*
@@ -2584,10 +2561,9 @@ SECTIONS {
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$11get_s*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$13*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$14c*
- .text._ZN10skep_proto5*
  .text._ZN10tokio_util4sync4mpsc19P*
- .text._ZN110_$LT$t*
- .text._ZN112_$LT$s*
+ .text._ZN10tokio_util4u*
+ .text._ZN112*
  .text._ZN121_$LT$h*
  .text._ZN12futures_util6future6future9*
  .text._ZN130*
@@ -2595,27 +2571,30 @@ SECTIONS {
  .text._ZN137_$LT$a*
  .text._ZN14*
  .text._ZN15*
- .text._ZN182*
- .text._ZN20*
+ .text._ZN24*
+ .text._ZN2h25proto7streams5*
+ .text._ZN2h25proto7streams7streams7*
+ .text._ZN2h26*
  .text._ZN3std2io19*
  .text._ZN3std2io5impls70*
+ .text._ZN3std2o*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$8*
  .text._ZN4core3ptr104drop_in_place$LT$h*
- .text._ZN4core3ptr104drop_in_place$LT$skep.*
  .text._ZN4core3ptr106drop_in_place$LT$core..o*
  .text._ZN4core3ptr107drop_in_place$LT$skep..c*
  .text._ZN4core3ptr109drop_in_place$LT$st*
  .text._ZN4core3ptr110drop_in_place$LT$skep..cli..l*
- .text._ZN4core3ptr114drop_in_place$LT$alloc..c*
- .text._ZN4core3ptr121drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr122drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr125drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..sync..m*
- .text._ZN4core3ptr127drop_in_place$LT$sk*
- .text._ZN4core3ptr127drop_in_place$LT$st*
+ .text._ZN4core3ptr127drop_in_place$LT$a*
+ .text._ZN4core3ptr127drop_in_place$LT$s*
  .text._ZN4core3ptr128drop_in_place$LT$c*
  .text._ZN4core3ptr134drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_p*
  .text._ZN4core3ptr136drop_in_place$LT$h*
+ .text._ZN4core3ptr137drop_in_place$LT$h*
  .text._ZN4core3ptr138drop_in_place$LT$h*
+ .text._ZN4core3ptr143drop_in_place$LT$skep..c*
  .text._ZN4core3ptr161drop_in_place$LT$c*
  .text._ZN4core3ptr166drop_in_place$LT$tow*
  .text._ZN4core3ptr170drop_in_place$LT$$*
@@ -2634,9 +2613,9 @@ SECTIONS {
  .text._ZN4core3ptr195drop_in_place$LT$h*
  .text._ZN4core3ptr195drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr197drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..c*
- .text._ZN4core3ptr199drop_in_place$LT$core..p*
  .text._ZN4core3ptr2029*
  .text._ZN4core3ptr219drop_in_place$LT$hyper..proto..h2..client..h*
+ .text._ZN4core3ptr224drop_in_place$LT$h*
  .text._ZN4core3ptr225drop_in_place$LT$$*
  .text._ZN4core3ptr234drop_in_place$LT$ht*
  .text._ZN4core3ptr235drop_in_place$LT$h*
@@ -2646,12 +2625,10 @@ SECTIONS {
  .text._ZN4core3ptr255*
  .text._ZN4core3ptr259drop_in_place$LT$h*
  .text._ZN4core3ptr261drop_in_place$LT$h*
+ .text._ZN4core3ptr275*
  .text._ZN4core3ptr283drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..I*
- .text._ZN4core3ptr292drop_in_place$LT$a*
- .text._ZN4core3ptr296drop_in_place$LT$t*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..co*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..t*
- .text._ZN4core3ptr301drop_in_place$LT$h*
  .text._ZN4core3ptr304drop_in_place$LT$ton*
  .text._ZN4core3ptr307drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..S*
  .text._ZN4core3ptr309drop_in_place$LT$tok*
@@ -2660,12 +2637,11 @@ SECTIONS {
  .text._ZN4core3ptr316drop_in_place$LT$ton*
  .text._ZN4core3ptr319drop_in_place$LT$$*
  .text._ZN4core3ptr322drop_in_place$LT$ton*
- .text._ZN4core3ptr324drop_in_place$LT$t*
+ .text._ZN4core3ptr324drop_in_place$LT$tonic..c*
  .text._ZN4core3ptr327drop_in_place$LT$c*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
- .text._ZN4core3ptr339drop_in_place$LT$h*
  .text._ZN4core3ptr342drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
  .text._ZN4core3ptr342drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..R*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..cl*
@@ -2675,6 +2651,7 @@ SECTIONS {
  .text._ZN4core3ptr34d*
  .text._ZN4core3ptr356drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..I*
  .text._ZN4core3ptr359drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..RefRequest$GT$$C$skep_proto..pb..RefRequest$C$skep_proto..pb..S*
+ .text._ZN4core3ptr369drop_in_place$LT$tok*
  .text._ZN4core3ptr375drop_in_place$LT$a*
  .text._ZN4core3ptr379drop_in_place$LT$tonic..t*
  .text._ZN4core3ptr381drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..SwarmI*
@@ -2688,6 +2665,7 @@ SECTIONS {
  .text._ZN4core3ptr418drop_in_place$LT$tow*
  .text._ZN4core3ptr41drop_in_place$LT$s*
  .text._ZN4core3ptr423*
+ .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr431drop_in_place$LT$h*
  .text._ZN4core3ptr440drop_in_place$LT$h*
  .text._ZN4core3ptr449drop_in_place$LT$h*
@@ -2699,25 +2677,24 @@ SECTIONS {
  .text._ZN4core3ptr462*
  .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..T*
  .text._ZN4core3ptr47drop_in_place$LT$skep..cli..l*
- .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..Ta*
- .text._ZN4core3ptr48drop_in_place$LT$h*
- .text._ZN4core3ptr48drop_in_place$LT$j*
- .text._ZN4core3ptr48drop_in_place$LT$skep..c*
- .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..Se*
+ .text._ZN4core3ptr48drop_in_place$LT$skep.*
+ .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..S*
+ .text._ZN4core3ptr48drop_in_place$LT$t*
  .text._ZN4core3ptr499*
  .text._ZN4core3ptr503*
  .text._ZN4core3ptr50drop_in_place$LT$h*
+ .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..C*
+ .text._ZN4core3ptr51drop_in_place$LT$skep..cli..a*
  .text._ZN4core3ptr524*
- .text._ZN4core3ptr52drop_in_place$LT$hyper..proto..h1..conn..W*
+ .text._ZN4core3ptr52drop_in_place$LT$$*
+ .text._ZN4core3ptr52drop_in_place$LT$h*
  .text._ZN4core3ptr52drop_in_place$LT$skep_proto..p*
- .text._ZN4core3ptr53drop_in_place$LT$skep..cli..system..e*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..L*
- .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..pb..I*
- .text._ZN4core3ptr55drop_in_place$LT$skep..c*
+ .text._ZN4core3ptr55drop_in_place$LT$skep..cli..f*
  .text._ZN4core3ptr55drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr56drop_in_place$LT$skep..cli..image..lo*
- .text._ZN4core3ptr57drop_in_place$LT$skep_i*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..pb..C*
  .text._ZN4core3ptr61drop_in_place$LT$skep..cli..se*
@@ -2726,14 +2703,13 @@ SECTIONS {
  .text._ZN4core3ptr64drop_in_place$LT$h*
  .text._ZN4core3ptr65drop_in_place$LT$alloc..vec..Vec$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$skep..cli..c*
- .text._ZN4core3ptr66drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..D*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..placement..PlacementL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..s*
  .text._ZN4core3ptr66drop_in_place$LT$t*
  .text._ZN4core3ptr67drop_in_place$LT$skep..cli..container..cr*
- .text._ZN4core3ptr68drop_in_place$LT$c*
+ .text._ZN4core3ptr67drop_in_place$LT$skep..cli..s*
  .text._ZN4core3ptr68drop_in_place$LT$skep..cli..container..cr*
  .text._ZN4core3ptr69drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr70drop_in_place$LT$skep..cli..c*
@@ -2741,34 +2717,31 @@ SECTIONS {
  .text._ZN4core3ptr71drop_in_place$LT$s*
  .text._ZN4core3ptr72drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr72drop_in_place$LT$t*
- .text._ZN4core3ptr73drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr73drop_in_place$LT$c*
  .text._ZN4core3ptr73drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..p*
- .text._ZN4core3ptr75drop_in_place$LT$c*
+ .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
+ .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..node..l*
- .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..Se*
  .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..U*
- .text._ZN4core3ptr77drop_in_place$LT$s*
+ .text._ZN4core3ptr77drop_in_place$LT$skep..cli..w*
  .text._ZN4core3ptr78drop_in_place$LT$c*
  .text._ZN4core3ptr78drop_in_place$LT$skep..cli..a*
  .text._ZN4core3ptr79drop_in_place$LT$c*
  .text._ZN4core3ptr79drop_in_place$LT$h*
  .text._ZN4core3ptr79drop_in_place$LT$skep..cli..node..c*
- .text._ZN4core3ptr80drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
+ .text._ZN4core3ptr80drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
  .text._ZN4core3ptr80drop_in_place$LT$skep..cli..image..command..r*
  .text._ZN4core3ptr80drop_in_place$LT$skep..cli..service..t*
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..container..l*
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..service..c*
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..w*
- .text._ZN4core3ptr81drop_in_place$LT$tonic..c*
- .text._ZN4core3ptr829*
  .text._ZN4core3ptr82drop_in_place$LT$skep..cli..se*
  .text._ZN4core3ptr83drop_in_place$LT$f*
  .text._ZN4core3ptr83drop_in_place$LT$h*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..service..l*
- .text._ZN4core3ptr83drop_in_place$LT$skep..cli..w*
  .text._ZN4core3ptr84drop_in_place$LT$h*
  .text._ZN4core3ptr84drop_in_place$LT$skep..cli..container..command..a*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..conn*
@@ -2776,7 +2749,7 @@ SECTIONS {
  .text._ZN4core3ptr86drop_in_place$LT$$*
  .text._ZN4core3ptr86drop_in_place$LT$skep..cli..container..ta*
  .text._ZN4core3ptr87drop_in_place$LT$skep..c*
- .text._ZN4core3ptr88drop_in_place$LT$skep..cli..d*
+ .text._ZN4core3ptr88drop_in_place$LT$skep..cli..do*
  .text._ZN4core3ptr89drop_in_place$LT$skep..cli..service..c*
  .text._ZN4core3ptr90drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr91drop_in_place$LT$skep..cli..c*
@@ -2785,14 +2758,14 @@ SECTIONS {
  .text._ZN4core3ptr95drop_in_place$LT$h*
  .text._ZN4core3ptr95drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr99drop_in_place$LT$skep..c*
+ .text._ZN4core4iter6traits8iterator8Iterator8*
  .text._ZN4core5array40_$LT$impl$u20$$u5b$T$u3b$$u20$N$u5d$$GT$3*
+ .text._ZN4core5e*
  .text._ZN4core5slice4sort6shared9smallsort2*
- .text._ZN4core6option15*
+ .text._ZN4core6*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
  .text._ZN4http7request7Builder8*
- .text._ZN4skep3cli11convergence15f*
  .text._ZN4skep3cli11convergence17*
- .text._ZN4skep3cli11convergence5*
  .text._ZN4skep3cli4a*
  .text._ZN4skep3cli4info3*
  .text._ZN4skep3cli4info4*
@@ -2802,14 +2775,13 @@ SECTIONS {
  .text._ZN4skep3cli4node4l*
  .text._ZN4skep3cli4node7*
  .text._ZN4skep3cli4w*
- .text._ZN4skep3cli5error1*
- .text._ZN4skep3cli5error3*
+ .text._ZN4skep3cli5e*
  .text._ZN4skep3cli5flags3*
  .text._ZN4skep3cli5flags6labels6*
- .text._ZN4skep3cli5image4list10*
- .text._ZN4skep3cli5image4load6*
+ .text._ZN4skep3cli5image4list1*
+ .text._ZN4skep3cli5image4load6i*
  .text._ZN4skep3cli5image6*
- .text._ZN4skep3cli5l*
+ .text._ZN4skep3cli5login1*
  .text._ZN4skep3cli5n*
  .text._ZN4skep3cli5swarm11*
  .text._ZN4skep3cli5swarm3*
@@ -2819,12 +2791,8 @@ SECTIONS {
  .text._ZN4skep3cli6docker6c*
  .text._ZN4skep3cli6docker6o*
  .text._ZN4skep3cli6docker7*
- .text._ZN4skep3cli6docker8terminal4*
  .text._ZN4skep3cli6format5table4*
- .text._ZN4skep3cli6format5table7listing4*
- .text._ZN4skep3cli6format5table7listing6*
- .text._ZN4skep3cli6format5table7listing7Listing5*
- .text._ZN4skep3cli6format5table7listing7Listing6*
+ .text._ZN4skep3cli6format5table7*
  .text._ZN4skep3cli6format5units4n*
  .text._ZN4skep3cli6format5units4size5*
  .text._ZN4skep3cli6format5units8duration14*
@@ -2837,9 +2805,11 @@ SECTIONS {
  .text._ZN4skep3cli6format8template8compiled3*
  .text._ZN4skep3cli6output5*
  .text._ZN4skep3cli7c*
+ .text._ZN4skep3cli7outcome20*
+ .text._ZN4skep3cli7outcome5*
  .text._ZN4skep3cli7service12option_lists11OptionL*
  .text._ZN4skep3cli7service12option_lists4*
- .text._ZN4skep3cli7service3job5*
+ .text._ZN4skep3cli7service13*
  .text._ZN4skep3cli7service4li*
  .text._ZN4skep3cli7service5*
  .text._ZN4skep3cli7service6c*
@@ -2852,7 +2822,7 @@ SECTIONS {
  .text._ZN4skep3cli7service9placement14PlacementL*
  .text._ZN4skep3cli7service9placement4*
  .text._ZN4skep3cli9container3run1*
- .text._ZN4skep3cli9container3run7exit_of28_$u7b$$u7b$closure$u7d$$u7d$17*
+ .text._ZN4skep3cli9container3run7e*
  .text._ZN4skep3cli9container4lis*
  .text._ZN4skep3cli9container5p*
  .text._ZN4skep3cli9container6create3run4b*
@@ -2860,7 +2830,8 @@ SECTIONS {
  .text._ZN4skep3cli9container6create4*
  .text._ZN4skep3cli9container6create5*
  .text._ZN4skep3cli9container6create6h*
- .text._ZN4skep3cli9container6create9*
+ .text._ZN4skep3cli9container6create9i*
+ .text._ZN4skep3cli9container6create9resources13*
  .text._ZN4skep3cli9container7*
  .text._ZN53_$LT$h*
  .text._ZN59_$LT$s*
@@ -2873,24 +2844,31 @@ SECTIONS {
  .text._ZN5hyper5proto2h14conn5*
  .text._ZN5hyper5proto2h16d*
  .text._ZN5hyper5proto2h16encode7Encoder14*
- .text._ZN5hyper5proto2h18*
+ .text._ZN5hyper5proto2h18dispatch32Dispatcher$LT$D$C$Bs$C$I$C$T$GT$10i*
+ .text._ZN5hyper5proto2h18dispatch32Dispatcher$LT$D$C$Bs$C$I$C$T$GT$10poll_w*
  .text._ZN5hyper5proto2h2*
  .text._ZN5hyper5proto4*
  .text._ZN5hyper6c*
  .text._ZN5p*
  .text._ZN5tokio2*
  .text._ZN5tokio3net4*
- .text._ZN5tokio4*
- .text._ZN5tokio7runtime9scheduler14current_thread6*
+ .text._ZN5tokio4s*
+ .text._ZN5tokio6*
  .text._ZN5ton*
  .text._ZN5tower6*
- .text._ZN61*
+ .text._ZN61_$LT$$*
  .text._ZN65_$LT$skep_proto..pb..I*
  .text._ZN65_$LT$skep_proto..pb..T*
  .text._ZN66_$LT$skep_proto..pb..S*
+ .text._ZN66_$LT$tonic..status..C*
  .text._ZN68_$LT$skep_proto..pb..T*
  .text._ZN69_$LT$skep_proto..pb..P*
- .text._ZN6anyhow7context112_$LT$impl$u20$anyhow..Context$LT$T$C$core..convert..Infallible$GT$$u20$for$u20$core..option..Option$LT$T$GT$$GT$7*
+ .text._ZN6anyhow5error10*
+ .text._ZN6anyhow5error11*
+ .text._ZN6anyhow5error15*
+ .text._ZN6anyhow5error22*
+ .text._ZN6anyhow7context10*
+ .text._ZN6anyhow7context89*
  .text._ZN70_$LT$skep_proto..pb..NodeD*
  .text._ZN71_$LT$skep_proto..pb..S*
  .text._ZN72_$LT$skep_proto..pb..Mi*
@@ -2899,34 +2877,42 @@ SECTIONS {
  .text._ZN73_$LT$skep_proto..pb..ContainerSpec$u20$as$u20$prost..message..Message$GT$11e*
  .text._ZN73_$LT$skep_proto..pb..R*
  .text._ZN74_$LT$b*
+ .text._ZN74_$LT$skep.*
+ .text._ZN75_$LT$$*
  .text._ZN75_$LT$F*
+ .text._ZN75_$LT$an*
  .text._ZN75_$LT$skep..cli..p*
  .text._ZN75_$LT$skep_proto..pb..S*
- .text._ZN77_$LT$h*
+ .text._ZN76_$LT$skep..cli..s*
  .text._ZN77_$LT$skep_proto..pb..I*
  .text._ZN78_$LT$skep..cli..p*
  .text._ZN79_$LT$h*
  .text._ZN79_$LT$skep..cli..n*
- .text._ZN80_$LT$h*
- .text._ZN80_$LT$s*
+ .text._ZN80_$LT$hyper_util..rt..tokio..TokioIo$LT$T$GT$$u20$as$u20$hyper..rt..io..Write$GT$10poll_w*
+ .text._ZN80_$LT$hyper_util..rt..tokio..TokioIo$LT$T$GT$$u20$as$u20$hyper..rt..io..Write$GT$17*
+ .text._ZN80_$LT$hyper_util..rt..tokio..TokioIo$LT$T$GT$$u20$as$u20$hyper..rt..io..Write$GT$19*
+ .text._ZN80_$LT$se*
  .text._ZN81_$LT$skep..cli..f*
- .text._ZN82_$LT$core..char..ToL*
  .text._ZN82_$LT$f*
  .text._ZN82_$LT$h*
  .text._ZN82_$LT$skep..cli..c*
- .text._ZN83*
+ .text._ZN82_$LT$skep..cli..sw*
+ .text._ZN83_$LT$bytes..buf..chain..Chain$LT$T$C$U$GT$$u20$as$u20$bytes..buf..buf_impl..Buf$GT$1*
+ .text._ZN83_$LT$skep.*
+ .text._ZN83_$LT$t*
  .text._ZN84_$LT$h*
  .text._ZN84_$LT$skep..cli..service..s*
  .text._ZN84_$LT$skep..cli..service..t*
  .text._ZN84_$LT$t*
  .text._ZN85_$LT$h*
+ .text._ZN85_$LT$skep..cli..sw*
+ .text._ZN85_$LT$st*
+ .text._ZN85_$LT$t*
  .text._ZN86_$LT$c*
  .text._ZN86_$LT$skep..cli..se*
- .text._ZN87*
  .text._ZN88_$LT$h2*
- .text._ZN88_$LT$ht*
  .text._ZN88_$LT$hyper..client..dispatch..C*
- .text._ZN89_$LT$f*
+ .text._ZN89_$LT$futures_channel..mpsc..B*
  .text._ZN89_$LT$skep..cli..se*
  .text._ZN90_$LT$skep.*
  .text._ZN91_$LT$h*
@@ -2943,27 +2929,23 @@ SECTIONS {
  .text._ZN93_$LT$h*
  .text._ZN93_$LT$skep..cli..no*
  .text._ZN93_$LT$skep..cli..service..c*
- .text._ZN94_$LT$skep..cli..n*
  .text._ZN94_$LT$skep..cli..service..t*
  .text._ZN94_$LT$tokio..i*
- .text._ZN94_$LT$tokio_s*
- .text._ZN95_$LT$a*
- .text._ZN95_$LT$h*
- .text._ZN95_$LT$skep..cli..c*
- .text._ZN95_$LT$skep..cli..service..h*
- .text._ZN95_$LT$skep..cli..service..network..ServiceNetworkF*
+ .text._ZN94_$LT$tokio_*
+ .text._ZN95*
  .text._ZN96_$LT$skep..cli..container..c*
  .text._ZN96_$LT$skep..cli..container..r*
  .text._ZN96_$LT$skep..cli..image..c*
  .text._ZN96_$LT$skep..cli..s*
  .text._ZN97_$LT$skep..cli..s*
- .text._ZN97_$LT$tow*
+ .text._ZN97_$LT$t*
  .text._ZN98_$LT$$*
  .text._ZN98_$LT$c*
+ .text._ZN98_$LT$h*
  .text._ZN98_$LT$skep..cli..c*
- .text._ZN98_$LT$tow*
- .text._ZN99_$LT$t*
  .text._ZN9hashbrown3r*
+ .text.unlikely._ZN6anyhow5error3*
+ .text.unlikely._ZN6anyhow9*
 )
 *.skep_docker.*(
  .text._ZN111*
@@ -3007,14 +2989,10 @@ SECTIONS {
  .text._ZN4core3ptr47*
  .text._ZN4core3ptr51*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..s*
- .text._ZN4core3ptr60drop_in_place$LT$skep_proto..model..c*
- .text._ZN4core3ptr60drop_in_place$LT$skep_proto..model..p*
+ .text._ZN4core3ptr60*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..c*
  .text._ZN4core3ptr64drop_in_place$LT$s*
  .text._ZN4core3ptr65*
- .text._ZN4core3ptr75drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..m*
- .text._ZN4core3ptr80*
- .text._ZN4core3ptr82drop_in_place$LT$a*
  .text._ZN4core3ptr89*
  .text._ZN5alloc1*
  .text._ZN5p*
@@ -3025,12 +3003,13 @@ SECTIONS {
 *.tokio.*(
  .text._ZN4core3ptr104*
  .text._ZN4core3ptr113*
- .text._ZN4core3ptr17*
+ .text._ZN4core3ptr173*
+ .text._ZN4core3ptr179*
  .text._ZN4core3ptr24*
  .text._ZN4core3ptr51*
  .text._ZN4core3ptr52*
  .text._ZN4core3ptr53*
- .text._ZN4core3ptr55drop_in_place$LT$tokio..runtime..s*
+ .text._ZN4core3ptr55drop_in_place$LT$t*
  .text._ZN4core3ptr58*
  .text._ZN4core3ptr65*
  .text._ZN4core3ptr67*
@@ -3048,7 +3027,7 @@ SECTIONS {
 *.tonic.*(
  .text._ZN4core3ptr16*
  .text._ZN4core3ptr27*
- .text._ZN4core3ptr42drop_in_place$LT$h*
+ .text._ZN4core3ptr42*
  .text._ZN4core3ptr52*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$6*
@@ -3089,7 +3068,8 @@ SECTIONS {
  .text._ZN3std3*
  .text._ZN4core3ptr42*
  .text._ZN4core3ptr49*
- .text._ZN4core3ptr8*
+ .text._ZN4core3ptr6*
+ .text._ZN4core3ptr85*
  .text._ZN5hyper5error5Error4*
  .text._ZN5hyper5error5Error6*
  .text._ZN72*
@@ -3116,7 +3096,7 @@ SECTIONS {
 *.parking_lot.*(
  .text._ZN1*
  .text._ZN3*
- .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock14*
+ .text.unlikely._ZN11parking_lot1*
  .text.unlikely._ZN11parking_lot9*
  .text.unlikely._ZN3*
 )
@@ -3149,7 +3129,6 @@ SECTIONS {
  .text._ZN4core3ptr74*
  .text._ZN4core3ptr75drop_in_place$LT$rustls..c*
  .text._ZN4core3ptr75drop_in_place$LT$rustls..s*
- .text._ZN4core3ptr82drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr93drop_in_place$LT$a*
  .text._ZN6rustls12common_state11CommonState1*
  .text._ZN78_$LT$rustls..e*
@@ -3169,9 +3148,8 @@ SECTIONS {
  .text.unlikely._ZN6*
 )
 *.skep.*(
- .text._ZN107_$LT$s*
- .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10*
- .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
+ .text._ZN107*
+ .text._ZN109_$LT$s*
  .text._ZN10skep_agent3*
  .text._ZN116*
  .text._ZN11skep_d*
@@ -3184,6 +3162,9 @@ SECTIONS {
  .text._ZN134*
  .text._ZN259*
  .text._ZN263*
+ .text._ZN2h25f*
+ .text._ZN2h25proto7streams1*
+ .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$17*
  .text._ZN3std3sys1*
  .text._ZN4core3ptr108drop_in_place$LT$rustls..conn..ConnectionCommon$LT$rustls..s*
  .text._ZN4core3ptr110drop_in_place$LT$skep_d*
@@ -3193,14 +3174,13 @@ SECTIONS {
  .text._ZN4core3ptr117drop_in_place$LT$c*
  .text._ZN4core3ptr118drop_in_place$LT$skep..daemon..r*
  .text._ZN4core3ptr120drop_in_place$LT$$*
- .text._ZN4core3ptr123drop_in_place$LT$tok*
+ .text._ZN4core3ptr123drop_in_place$LT$t*
  .text._ZN4core3ptr126drop_in_place$LT$tokio..runtime..task..core..Stage$LT$skep..d*
  .text._ZN4core3ptr127drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr129drop_in_place$LT$tokio..r*
+ .text._ZN4core3ptr132drop_in_place$LT$s*
  .text._ZN4core3ptr134drop_in_place$LT$s*
  .text._ZN4core3ptr135drop_in_place$LT$tokio..ta*
- .text._ZN4core3ptr135drop_in_place$LT$tokio_r*
- .text._ZN4core3ptr136drop_in_place$LT$skep_d*
  .text._ZN4core3ptr141drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr142drop_in_place$LT$s*
  .text._ZN4core3ptr143drop_in_place$LT$s*
@@ -3213,15 +3193,16 @@ SECTIONS {
  .text._ZN4core3ptr155drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr157drop_in_place$LT$skep..d*
  .text._ZN4core3ptr158drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr159drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr159drop_in_place$LT$s*
  .text._ZN4core3ptr159drop_in_place$LT$t*
- .text._ZN4core3ptr160drop_in_place$LT$$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$..s*
+ .text._ZN4core3ptr160drop_in_place$LT$$*
  .text._ZN4core3ptr160drop_in_place$LT$skep.*
  .text._ZN4core3ptr162drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$c*
+ .text._ZN4core3ptr169drop_in_place$LT$skep_e*
  .text._ZN4core3ptr171drop_in_place$LT$f*
  .text._ZN4core3ptr171drop_in_place$LT$s*
- .text._ZN4core3ptr178drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr179drop_in_place$LT$skep_m*
  .text._ZN4core3ptr180drop_in_place$LT$s*
@@ -3229,7 +3210,6 @@ SECTIONS {
  .text._ZN4core3ptr187drop_in_place$LT$skep_m*
  .text._ZN4core3ptr190drop_in_place$LT$t*
  .text._ZN4core3ptr197drop_in_place$LT$tokio_*
- .text._ZN4core3ptr199drop_in_place$LT$c*
  .text._ZN4core3ptr199drop_in_place$LT$t*
  .text._ZN4core3ptr224drop_in_place$LT$tokio_*
  .text._ZN4core3ptr229drop_in_place$LT$a*
@@ -3242,7 +3222,7 @@ SECTIONS {
  .text._ZN4core3ptr238drop_in_place$LT$t*
  .text._ZN4core3ptr250drop_in_place$LT$ton*
  .text._ZN4core3ptr254drop_in_place$LT$t*
- .text._ZN4core3ptr258drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$skep..daemon..d*
+ .text._ZN4core3ptr258drop_in_place$LT$a*
  .text._ZN4core3ptr264*
  .text._ZN4core3ptr265drop_in_place$LT$$*
  .text._ZN4core3ptr265drop_in_place$LT$a*
@@ -3254,7 +3234,6 @@ SECTIONS {
  .text._ZN4core3ptr295drop_in_place$LT$tokio_*
  .text._ZN4core3ptr296drop_in_place$LT$alloc..b*
  .text._ZN4core3ptr299drop_in_place$LT$tok*
- .text._ZN4core3ptr300drop_in_place$LT$tok*
  .text._ZN4core3ptr305drop_in_place$LT$alloc..b*
  .text._ZN4core3ptr306*
  .text._ZN4core3ptr317drop_in_place$LT$s*
@@ -3267,7 +3246,6 @@ SECTIONS {
  .text._ZN4core3ptr359drop_in_place$LT$$*
  .text._ZN4core3ptr360drop_in_place$LT$a*
  .text._ZN4core3ptr366drop_in_place$LT$h*
- .text._ZN4core3ptr367drop_in_place$LT$s*
  .text._ZN4core3ptr370drop_in_place$LT$a*
  .text._ZN4core3ptr370drop_in_place$LT$h*
  .text._ZN4core3ptr371drop_in_place$LT$a*
@@ -3276,14 +3254,11 @@ SECTIONS {
  .text._ZN4core3ptr380*
  .text._ZN4core3ptr391drop_in_place$LT$$*
  .text._ZN4core3ptr39d*
- .text._ZN4core3ptr40drop_in_place$LT$h*
  .text._ZN4core3ptr410*
  .text._ZN4core3ptr425*
  .text._ZN4core3ptr431drop_in_place$LT$ton*
  .text._ZN4core3ptr442*
  .text._ZN4core3ptr446*
- .text._ZN4core3ptr44drop_in_place$LT$skep_a*
- .text._ZN4core3ptr45drop_in_place$LT$skep..d*
  .text._ZN4core3ptr46drop_in_place$LT$hy*
  .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..n*
@@ -3297,14 +3272,16 @@ SECTIONS {
  .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr54drop_in_place$LT$r*
  .text._ZN4core3ptr54drop_in_place$LT$skep..d*
- .text._ZN4core3ptr55drop_in_place$LT$skep.*
+ .text._ZN4core3ptr55drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr55drop_in_place$LT$t*
  .text._ZN4core3ptr56drop_in_place$LT$skep..d*
  .text._ZN4core3ptr56drop_in_place$LT$skep_a*
  .text._ZN4core3ptr579*
- .text._ZN4core3ptr57drop_in_place$LT$skep..d*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..r*
+ .text._ZN4core3ptr59drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..l*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr61drop_in_place$LT$t*
  .text._ZN4core3ptr63drop_in_place$LT$skep..daemon..s*
  .text._ZN4core3ptr64drop_in_place$LT$skep_a*
  .text._ZN4core3ptr64drop_in_place$LT$skep_d*
@@ -3319,32 +3296,36 @@ SECTIONS {
  .text._ZN4core3ptr81drop_in_place$LT$skep_*
  .text._ZN4core3ptr82drop_in_place$LT$skep..d*
  .text._ZN4core3ptr84drop_in_place$LT$tok*
- .text._ZN4core3ptr85drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr85drop_in_place$LT$skep..daemon..s*
  .text._ZN4core3ptr85drop_in_place$LT$skep_m*
  .text._ZN4core3ptr86drop_in_place$LT$skep_d*
  .text._ZN4core3ptr87drop_in_place$LT$skep_*
  .text._ZN4core3ptr89drop_in_place$LT$skep_d*
  .text._ZN4core3ptr89drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr90drop_in_place$LT$skep..d*
- .text._ZN4core3ptr90drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr90drop_in_place$LT$skep_m*
  .text._ZN4core3ptr924*
  .text._ZN4core3ptr92drop_in_place$LT$skep..d*
  .text._ZN4core3ptr92drop_in_place$LT$skep_d*
+ .text._ZN4core3ptr94drop_in_place$LT$s*
  .text._ZN4core3ptr95drop_in_place$LT$al*
  .text._ZN4core3ptr95drop_in_place$LT$skep_*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..run..s*
  .text._ZN4skep6daemon3run13*
  .text._ZN4skep6daemon4*
  .text._ZN4skep6daemon6docker10*
- .text._ZN5hyper5error5Error1*
+ .text._ZN5hyper5error5Error14*
  .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$10*
  .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$8*
  .text._ZN5hyper5proto2h16encode7Encoder6*
+ .text._ZN5hyper5proto2h18*
  .text._ZN5hyper6*
- .text._ZN65_$LT$T*
+ .text._ZN5tokio4util17idle_notified_set24IdleNotifiedSet$LT$T$GT$5drain1*
+ .text._ZN5tokio4util17idle_notified_set29*
  .text._ZN75_$LT$a*
+ .text._ZN83_$LT$b*
  .text._ZN8a*
- .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
+ .text._ZN97_$LT$h*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$11s*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$13r*
  .text._ZN98_$LT$t*
@@ -3391,18 +3372,17 @@ SECTIONS {
  .text._ZN4core3ptr101drop_in_place$LT$s*
  .text._ZN4core3ptr102drop_in_place$LT$t*
  .text._ZN4core3ptr104drop_in_place$LT$h*
- .text._ZN4core3ptr105drop_in_place$LT$s*
+ .text._ZN4core3ptr105*
  .text._ZN4core3ptr106drop_in_place$LT$c*
  .text._ZN4core3ptr106drop_in_place$LT$skep_agent..e*
  .text._ZN4core3ptr106drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr107drop_in_place$LT$s*
  .text._ZN4core3ptr108drop_in_place$LT$r*
  .text._ZN4core3ptr108drop_in_place$LT$skep_agent..executor..supervisor..Supervisor..f*
- .text._ZN4core3ptr111*
+ .text._ZN4core3ptr113drop_in_place$LT$a*
  .text._ZN4core3ptr116drop_in_place$LT$s*
  .text._ZN4core3ptr119*
  .text._ZN4core3ptr123drop_in_place$LT$c*
- .text._ZN4core3ptr126drop_in_place$LT$t*
  .text._ZN4core3ptr132drop_in_place$LT$h*
  .text._ZN4core3ptr134drop_in_place$LT$a*
  .text._ZN4core3ptr136drop_in_place$LT$h*
@@ -3432,7 +3412,7 @@ SECTIONS {
  .text._ZN4core3ptr176*
  .text._ZN4core3ptr177drop_in_place$LT$sk*
  .text._ZN4core3ptr182*
- .text._ZN4core3ptr183drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr183drop_in_place$LT$s*
  .text._ZN4core3ptr188*
  .text._ZN4core3ptr193*
  .text._ZN4core3ptr195drop_in_place$LT$t*
@@ -3465,13 +3445,13 @@ SECTIONS {
  .text._ZN4core3ptr330drop_in_place$LT$t*
  .text._ZN4core3ptr349*
  .text._ZN4core3ptr369*
+ .text._ZN4core3ptr373*
  .text._ZN4core3ptr376drop_in_place$LT$ton*
  .text._ZN4core3ptr39d*
- .text._ZN4core3ptr4103*
+ .text._ZN4core3ptr410*
  .text._ZN4core3ptr423*
  .text._ZN4core3ptr435*
  .text._ZN4core3ptr437*
- .text._ZN4core3ptr44drop_in_place$LT$s*
  .text._ZN4core3ptr463*
  .text._ZN4core3ptr465*
  .text._ZN4core3ptr46drop_in_place$LT$h*
@@ -3496,36 +3476,32 @@ SECTIONS {
  .text._ZN4core3ptr57drop_in_place$LT$h*
  .text._ZN4core3ptr57drop_in_place$LT$t*
  .text._ZN4core3ptr588*
- .text._ZN4core3ptr59drop_in_place$LT$skep_agent..t*
  .text._ZN4core3ptr59drop_in_place$LT$skep_e*
  .text._ZN4core3ptr60drop_in_place$LT$skep_p*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..c*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..c*
- .text._ZN4core3ptr61drop_in_place$LT$skep_r*
+ .text._ZN4core3ptr61drop_in_place$LT$skep_runtime..i*
+ .text._ZN4core3ptr61drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr62drop_in_place$LT$s*
  .text._ZN4core3ptr646*
  .text._ZN4core3ptr64drop_in_place$LT$skep_p*
  .text._ZN4core3ptr64drop_in_place$LT$skep_r*
- .text._ZN4core3ptr65drop_in_place$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$s*
  .text._ZN4core3ptr66drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr67drop_in_place$LT$t*
  .text._ZN4core3ptr70drop_in_place$LT$s*
  .text._ZN4core3ptr71drop_in_place$LT$skep_e*
- .text._ZN4core3ptr72drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr73drop_in_place$LT$c*
  .text._ZN4core3ptr74drop_in_place$LT$c*
- .text._ZN4core3ptr75*
- .text._ZN4core3ptr77drop_in_place$LT$alloc..vec..Vec$LT$s*
+ .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
+ .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
  .text._ZN4core3ptr78drop_in_place$LT$c*
  .text._ZN4core3ptr78drop_in_place$LT$s*
  .text._ZN4core3ptr79drop_in_place$LT$c*
  .text._ZN4core3ptr79drop_in_place$LT$skep_agent..l*
- .text._ZN4core3ptr80drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
  .text._ZN4core3ptr82drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
  .text._ZN4core3ptr84drop_in_place$LT$$*
- .text._ZN4core3ptr84drop_in_place$LT$a*
- .text._ZN4core3ptr85drop_in_place$LT$alloc..vec..Vec$LT$s*
+ .text._ZN4core3ptr85drop_in_place$LT$a*
  .text._ZN4core3ptr85drop_in_place$LT$f*
  .text._ZN4core3ptr85drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr86drop_in_place$LT$f*
@@ -3538,7 +3514,8 @@ SECTIONS {
  .text._ZN4core3ptr96drop_in_place$LT$s*
  .text._ZN4core3ptr98drop_in_place$LT$skep_agent..executor..run..RuntimeExecutor..e*
  .text._ZN4core3ptr98drop_in_place$LT$skep_r*
- .text._ZN4core3ptr99drop_in_place$LT$s*
+ .text._ZN4core3ptr99drop_in_place$LT$skep_agent..e*
+ .text._ZN4core3ptr99drop_in_place$LT$skep_e*
  .text._ZN4core3str4*
  .text._ZN4core4iter6*
  .text._ZN4core6*
@@ -3602,10 +3579,7 @@ SECTIONS {
  .text._ZN11skep_docker5model9container11host_config1_110*
  .text._ZN11skep_docker5model9container11host_config1_111*
  .text._ZN11skep_docker5model9container11host_config1_114_$LT$impl$u20$serde_core..ser..Serialize$u20$for$u20$skep_docker..model..container..host_config..R*
- .text._ZN11skep_docker5model9container15endpoint_config1*
- .text._ZN11skep_docker5model9container15endpoint_config3*
- .text._ZN11skep_docker5model9container15endpoint_config6*
- .text._ZN11skep_docker5model9container15endpoint_config8m*
+ .text._ZN11skep_docker5model9container15*
  .text._ZN11skep_docker5model9container3l*
  .text._ZN11skep_docker5model9container4b*
  .text._ZN11skep_docker5model9container4port7*
@@ -3735,7 +3709,7 @@ SECTIONS {
  .text._ZN4core3ptr330drop_in_place$LT$tokio..runtime..task..core..Cell$LT$tokio_util..task..task_tracker..TrackedFuture$LT$skep_engine..container..run..c*
  .text._ZN4core3ptr332drop_in_place$LT$skep_d*
  .text._ZN4core3ptr353drop_in_place$LT$a*
- .text._ZN4core3ptr355drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$tokio_*
+ .text._ZN4core3ptr355drop_in_place$LT$a*
  .text._ZN4core3ptr373*
  .text._ZN4core3ptr399*
  .text._ZN4core3ptr433*
@@ -3931,8 +3905,7 @@ SECTIONS {
  .text._ZN4core3ptr177*
  .text._ZN4core3ptr178*
  .text._ZN4core3ptr179drop_in_place$LT$$*
- .text._ZN4core3ptr180drop_in_place$LT$s*
- .text._ZN4core3ptr180drop_in_place$LT$t*
+ .text._ZN4core3ptr180*
  .text._ZN4core3ptr181drop_in_place$LT$a*
  .text._ZN4core3ptr183drop_in_place$LT$$*
  .text._ZN4core3ptr188drop_in_place$LT$s*
@@ -3971,7 +3944,6 @@ SECTIONS {
  .text._ZN4core3ptr371*
  .text._ZN4core3ptr374*
  .text._ZN4core3ptr379drop_in_place$LT$a*
- .text._ZN4core3ptr38*
  .text._ZN4core3ptr395*
  .text._ZN4core3ptr402*
  .text._ZN4core3ptr46drop_in_place$LT$t*
@@ -4056,7 +4028,7 @@ SECTIONS {
  .text._ZN106_$LT$core..iter..adapters..chain..Chain$LT$A$C$B$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
  .text._ZN108_$LT$c*
  .text._ZN10tokio_util4sync1*
- .text._ZN110*
+ .text._ZN110_$LT$t*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$10l*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$11get_s*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$13l*
@@ -4070,7 +4042,7 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher1*
  .text._ZN12skep_manager10dispatcher5*
  .text._ZN12skep_manager10dispatcher6*
- .text._ZN12skep_manager10dispatcher7*
+ .text._ZN12skep_manager10dispatcher7session11NodeSession14*
  .text._ZN12skep_manager10dispatcher8registry13*
  .text._ZN12skep_manager10dispatcher8registry15SessionRegistry1*
  .text._ZN12skep_manager12orchestrator1*
@@ -4084,7 +4056,11 @@ SECTIONS {
  .text._ZN12skep_manager12orchestrator7monitor8*
  .text._ZN12skep_manager12orchestrator7p*
  .text._ZN12skep_manager3api13single_writer11*
- .text._ZN12skep_manager3api16*
+ .text._ZN12skep_manager3api16service_progress1*
+ .text._ZN12skep_manager3api16service_progress22ServiceProgressBuilder10*
+ .text._ZN12skep_manager3api16service_progress22ServiceProgressBuilder13*
+ .text._ZN12skep_manager3api16service_progress3job8*
+ .text._ZN12skep_manager3api16service_progress7*
  .text._ZN12skep_manager3api6lookup7*
  .text._ZN12skep_manager3api7changes12l*
  .text._ZN12skep_manager3api7rollout9*
@@ -4108,8 +4084,6 @@ SECTIONS {
  .text._ZN12skep_manager4raft7p*
  .text._ZN12skep_manager5store13network_index12NetworkIndex10set_t*
  .text._ZN12skep_manager5store13network_index12NetworkIndex11u*
- .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$14v*
- .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$19v*
  .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$9*
  .text._ZN12skep_manager5store3run5Store13*
  .text._ZN12skep_manager5store3run5Store15*
@@ -4133,9 +4107,10 @@ SECTIONS {
  .text._ZN12skep_manager7forward4*
  .text._ZN12skep_manager7forward6policy2*
  .text._ZN12skep_manager9a*
- .text._ZN12skep_manager9scheduler4*
+ .text._ZN12skep_manager9scheduler4plan11PassBuilder3*
  .text._ZN12skep_manager9scheduler6*
  .text._ZN12skep_manager9scheduler8node_set7NodeSet4t*
+ .text._ZN12skep_manager9scheduler8node_set7NodeSet5*
  .text._ZN136*
  .text._ZN256_$LT$$LT$skep_proto..pb..control_server..ControlServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..G*
  .text._ZN259_$LT$$LT$skep_proto..pb..control_server..ControlServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..Re*
@@ -4144,21 +4119,19 @@ SECTIONS {
  .text._ZN277*
  .text._ZN3std3sys1*
  .text._ZN4core3ops8function5*
- .text._ZN4core3ptr100drop_in_place$LT$s*
+ .text._ZN4core3ptr100drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr101drop_in_place$LT$s*
  .text._ZN4core3ptr101drop_in_place$LT$tokio..sync..mpsc..bounded..Receiver$LT$skep_manager..r*
  .text._ZN4core3ptr102drop_in_place$LT$a*
- .text._ZN4core3ptr103drop_in_place$LT$skep_manager..d*
+ .text._ZN4core3ptr103drop_in_place$LT$s*
  .text._ZN4core3ptr103drop_in_place$LT$t*
  .text._ZN4core3ptr104drop_in_place$LT$a*
  .text._ZN4core3ptr105drop_in_place$LT$s*
- .text._ZN4core3ptr106drop_in_place$LT$$*
  .text._ZN4core3ptr106drop_in_place$LT$a*
- .text._ZN4core3ptr106drop_in_place$LT$c*
- .text._ZN4core3ptr107*
+ .text._ZN4core3ptr106drop_in_place$LT$core..c*
+ .text._ZN4core3ptr107drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr108drop_in_place$LT$a*
  .text._ZN4core3ptr110drop_in_place$LT$t*
- .text._ZN4core3ptr111*
  .text._ZN4core3ptr113drop_in_place$LT$a*
  .text._ZN4core3ptr114drop_in_place$LT$a*
  .text._ZN4core3ptr115drop_in_place$LT$a*
@@ -4167,19 +4140,19 @@ SECTIONS {
  .text._ZN4core3ptr117drop_in_place$LT$s*
  .text._ZN4core3ptr117drop_in_place$LT$t*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..s*
- .text._ZN4core3ptr128drop_in_place$LT$core..option..Option$LT$s*
+ .text._ZN4core3ptr128drop_in_place$LT$core..o*
  .text._ZN4core3ptr129drop_in_place$LT$core..option..Option$LT$core..result..Result$LT$skep_proto..pb..S*
  .text._ZN4core3ptr131*
  .text._ZN4core3ptr135drop_in_place$LT$a*
- .text._ZN4core3ptr135drop_in_place$LT$c*
  .text._ZN4core3ptr136drop_in_place$LT$a*
- .text._ZN4core3ptr140drop_in_place$LT$a*
+ .text._ZN4core3ptr138drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr142drop_in_place$LT$s*
+ .text._ZN4core3ptr143drop_in_place$LT$alloc..collections..btree..s*
  .text._ZN4core3ptr144drop_in_place$LT$s*
  .text._ZN4core3ptr147drop_in_place$LT$tokio.*
  .text._ZN4core3ptr148drop_in_place$LT$s*
  .text._ZN4core3ptr148drop_in_place$LT$t*
- .text._ZN4core3ptr150drop_in_place$LT$a*
+ .text._ZN4core3ptr150drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr151drop_in_place$LT$t*
  .text._ZN4core3ptr152*
  .text._ZN4core3ptr154*
@@ -4188,7 +4161,6 @@ SECTIONS {
  .text._ZN4core3ptr159*
  .text._ZN4core3ptr163drop_in_place$LT$s*
  .text._ZN4core3ptr170drop_in_place$LT$$*
- .text._ZN4core3ptr170drop_in_place$LT$core..o*
  .text._ZN4core3ptr170drop_in_place$LT$s*
  .text._ZN4core3ptr172drop_in_place$LT$$*
  .text._ZN4core3ptr172drop_in_place$LT$s*
@@ -4196,11 +4168,11 @@ SECTIONS {
  .text._ZN4core3ptr176drop_in_place$LT$$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$..c*
  .text._ZN4core3ptr176drop_in_place$LT$$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$..r*
  .text._ZN4core3ptr177*
+ .text._ZN4core3ptr180drop_in_place$LT$a*
  .text._ZN4core3ptr180drop_in_place$LT$tokio..sync..m*
  .text._ZN4core3ptr181*
  .text._ZN4core3ptr185*
  .text._ZN4core3ptr187*
- .text._ZN4core3ptr195d*
  .text._ZN4core3ptr201d*
  .text._ZN4core3ptr202drop_in_place$LT$tokio_*
  .text._ZN4core3ptr204drop_in_place$LT$t*
@@ -4212,10 +4184,10 @@ SECTIONS {
  .text._ZN4core3ptr208drop_in_place$LT$t*
  .text._ZN4core3ptr211drop_in_place$LT$t*
  .text._ZN4core3ptr214*
- .text._ZN4core3ptr215drop_in_place$LT$ton*
+ .text._ZN4core3ptr215drop_in_place$LT$t*
  .text._ZN4core3ptr218drop_in_place$LT$t*
- .text._ZN4core3ptr221drop_in_place$LT$tokio..runtime..task..core..Cell$LT$skep_manager..membership..run..f*
- .text._ZN4core3ptr225drop_in_place$LT$t*
+ .text._ZN4core3ptr221drop_in_place$LT$tok*
+ .text._ZN4core3ptr225*
  .text._ZN4core3ptr227drop_in_place$LT$tok*
  .text._ZN4core3ptr230drop_in_place$LT$$*
  .text._ZN4core3ptr230drop_in_place$LT$tonic..c*
@@ -4225,13 +4197,12 @@ SECTIONS {
  .text._ZN4core3ptr244drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..S*
  .text._ZN4core3ptr256*
  .text._ZN4core3ptr257*
- .text._ZN4core3ptr260*
  .text._ZN4core3ptr264drop_in_place$LT$t*
  .text._ZN4core3ptr272drop_in_place$LT$t*
- .text._ZN4core3ptr274drop_in_place$LT$t*
- .text._ZN4core3ptr276drop_in_place$LT$t*
+ .text._ZN4core3ptr276drop_in_place$LT$tokio..runtime..task..core..Cell$LT$t*
+ .text._ZN4core3ptr276drop_in_place$LT$ton*
  .text._ZN4core3ptr278*
- .text._ZN4core3ptr282drop_in_place$LT$t*
+ .text._ZN4core3ptr282drop_in_place$LT$tokio_*
  .text._ZN4core3ptr290*
  .text._ZN4core3ptr294drop_in_place$LT$f*
  .text._ZN4core3ptr297*
@@ -4264,7 +4235,7 @@ SECTIONS {
  .text._ZN4core3ptr51drop_in_place$LT$ra*
  .text._ZN4core3ptr523*
  .text._ZN4core3ptr52drop_in_place$LT$skep_manager..s*
- .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..No*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr54drop_in_place$LT$skep_m*
@@ -4272,19 +4243,19 @@ SECTIONS {
  .text._ZN4core3ptr55drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr55drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr561*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_m*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..s*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr574*
- .text._ZN4core3ptr57drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..l*
- .text._ZN4core3ptr58drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr58drop_in_place$LT$skep_manager..raft..ru*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr58drop_in_place$LT$skep_p*
  .text._ZN4core3ptr58drop_in_place$LT$sl*
  .text._ZN4core3ptr59drop_in_place$LT$r*
  .text._ZN4core3ptr59drop_in_place$LT$skep_m*
- .text._ZN4core3ptr60drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..store..i*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..store..j*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..store..r*
@@ -4292,11 +4263,10 @@ SECTIONS {
  .text._ZN4core3ptr62drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr63drop_in_place$LT$skep_manager..a*
  .text._ZN4core3ptr63drop_in_place$LT$skep_manager..d*
- .text._ZN4core3ptr63drop_in_place$LT$skep_manager..sc*
+ .text._ZN4core3ptr63drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr63drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr64drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr64drop_in_place$LT$skep_manager..r*
- .text._ZN4core3ptr65drop_in_place$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$skep_manager..sc*
  .text._ZN4core3ptr65drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr66drop_in_place$LT$skep_m*
@@ -4312,7 +4282,6 @@ SECTIONS {
  .text._ZN4core3ptr70drop_in_place$LT$s*
  .text._ZN4core3ptr71drop_in_place$LT$skep_manager..n*
  .text._ZN4core3ptr71drop_in_place$LT$skep_manager..r*
- .text._ZN4core3ptr72drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..S*
  .text._ZN4core3ptr72drop_in_place$LT$s*
  .text._ZN4core3ptr72drop_in_place$LT$t*
  .text._ZN4core3ptr73drop_in_place$LT$core..option..Option$LT$skep_proto..pb..N*
@@ -4327,7 +4296,6 @@ SECTIONS {
  .text._ZN4core3ptr78drop_in_place$LT$a*
  .text._ZN4core3ptr79drop_in_place$LT$core..option..Option$LT$skep_proto..pb..C*
  .text._ZN4core3ptr79drop_in_place$LT$core..option..Option$LT$t*
- .text._ZN4core3ptr80drop_in_place$LT$c*
  .text._ZN4core3ptr80drop_in_place$LT$r*
  .text._ZN4core3ptr81drop_in_place$LT$alloc..vec..V*
  .text._ZN4core3ptr81drop_in_place$LT$s*
@@ -4336,15 +4304,11 @@ SECTIONS {
  .text._ZN4core3ptr83drop_in_place$LT$s*
  .text._ZN4core3ptr84drop_in_place$LT$a*
  .text._ZN4core3ptr84drop_in_place$LT$s*
- .text._ZN4core3ptr86drop_in_place$LT$$*
  .text._ZN4core3ptr86drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr86drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr87drop_in_place$LT$skep_manager..r*
- .text._ZN4core3ptr88drop_in_place$LT$alloc..v*
- .text._ZN4core3ptr89drop_in_place$LT$a*
  .text._ZN4core3ptr89drop_in_place$LT$s*
- .text._ZN4core3ptr90drop_in_place$LT$s*
- .text._ZN4core3ptr91drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr90drop_in_place$LT$skep_manager..m*
  .text._ZN4core3ptr92drop_in_place$LT$t*
  .text._ZN4core3ptr93drop_in_place$LT$a*
  .text._ZN4core3ptr93drop_in_place$LT$skep_manager..api..service..service..c*
@@ -4354,7 +4318,8 @@ SECTIONS {
  .text._ZN4core3ptr94drop_in_place$LT$sl*
  .text._ZN4core3ptr95drop_in_place$LT$skep_manager..a*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..d*
- .text._ZN4core3ptr98*
+ .text._ZN4core3ptr98drop_in_place$LT$alloc..c*
+ .text._ZN4core3ptr98drop_in_place$LT$s*
  .text._ZN4core3ptr99drop_in_place$LT$skep_manager..m*
  .text._ZN4core3ptr99drop_in_place$LT$tokio..sync..mpsc..bounded..R*
  .text._ZN4core4iter6traits8iterator8Iterator7*
@@ -4369,6 +4334,7 @@ SECTIONS {
  .text._ZN5tokio7runtime4task7*
  .text._ZN5tonic4*
  .text._ZN5tonic5*
+ .text._ZN5tonic6se*
  .text._ZN5tonic8*
  .text._ZN63*
  .text._ZN64_$LT$skep_proto..pb..T*
@@ -4414,9 +4380,6 @@ SECTIONS {
  .text._ZN10skep_proto7convert9c*
  .text._ZN10skep_proto7convert9placement125*
  .text._ZN10skep_proto7convert9placement138*
- .text._ZN4core3ptr26*
- .text._ZN4core3ptr31*
- .text._ZN4core3ptr375*
  .text._ZN4core3ptr53*
  .text._ZN4core3ptr55drop_in_place$LT$s*
  .text._ZN4core3str7*
@@ -4430,7 +4393,7 @@ SECTIONS {
  .text._ZN108*
  .text._ZN109_$LT$serde..private..de..content..ContentRefDeserializer$LT$E$GT$$u20$as$u20$serde_core..de..Deserializer$GT$15deserialize_s*
  .text._ZN12skep_runtime3b*
- .text._ZN12skep_runtime3dns3run10*
+ .text._ZN12skep_runtime3dns3run10D*
  .text._ZN12skep_runtime3dns3run9*
  .text._ZN12skep_runtime4d*
  .text._ZN12skep_runtime4logs6config1_94*
@@ -4482,7 +4445,8 @@ SECTIONS {
  .text._ZN12skep_runtime7network3run9fast_path8FastPath3*
  .text._ZN12skep_runtime7network3run9fast_path8FastPath6*
  .text._ZN12skep_runtime7network3run9fi*
- .text._ZN12skep_runtime7network3s*
+ .text._ZN12skep_runtime7network3sys12in_namespace1*
+ .text._ZN12skep_runtime7network3sys13*
  .text._ZN12skep_runtime7network4disk10f*
  .text._ZN12skep_runtime7network4disk11w*
  .text._ZN12skep_runtime7network4disk12*
@@ -4564,6 +4528,7 @@ SECTIONS {
  .text._ZN42*
  .text._ZN44*
  .text._ZN46*
+ .text._ZN4core3o*
  .text._ZN4core3ptr102*
  .text._ZN4core3ptr103*
  .text._ZN4core3ptr106*
@@ -4591,7 +4556,7 @@ SECTIONS {
  .text._ZN4core3ptr40*
  .text._ZN4core3ptr42*
  .text._ZN4core3ptr45*
- .text._ZN4core3ptr46*
+ .text._ZN4core3ptr46d*
  .text._ZN4core3ptr47*
  .text._ZN4core3ptr50drop_in_place$LT$t*
  .text._ZN4core3ptr52*
@@ -4603,20 +4568,20 @@ SECTIONS {
  .text._ZN4core3ptr593*
  .text._ZN4core3ptr59drop_in_place$LT$t*
  .text._ZN4core3ptr61*
- .text._ZN4core3ptr62*
+ .text._ZN4core3ptr62drop_in_place$LT$s*
  .text._ZN4core3ptr64*
- .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..e*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..o*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..s*
  .text._ZN4core3ptr67drop_in_place$LT$t*
  .text._ZN4core3ptr68*
  .text._ZN4core3ptr70drop_in_place$LT$c*
- .text._ZN4core3ptr70drop_in_place$LT$skep_runtime..c*
+ .text._ZN4core3ptr70drop_in_place$LT$s*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..c*
  .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..network..c*
- .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..network..r*
  .text._ZN4core3ptr75drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr76*
  .text._ZN4core3ptr81*
+ .text._ZN4core3ptr82drop_in_place$LT$a*
  .text._ZN4core3ptr83*
  .text._ZN4core3ptr84*
  .text._ZN4core3ptr86*
@@ -4624,7 +4589,7 @@ SECTIONS {
  .text._ZN4core3ptr95drop_in_place$LT$s*
  .text._ZN4core3ptr97drop_in_place$LT$s*
  .text._ZN4core3str2*
- .text._ZN4core6option15Option$LT$T$GT$3z*
+ .text._ZN4core6option15Option$LT$T$GT$3*
  .text._ZN4core6option15Option$LT$T$GT$8*
  .text._ZN5alloc11collections5btree1*
  .text._ZN5i*
@@ -4660,7 +4625,6 @@ SECTIONS {
 *.tokio.*(
  .text._ZN2*
  .text._ZN4core3ptr16*
- .text._ZN4core3ptr20*
  .text._ZN4core3ptr26*
  .text._ZN4core3ptr72*
  .text._ZN5tokio2io1*
