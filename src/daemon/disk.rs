@@ -94,6 +94,8 @@ fn lock_soon(mut file: File) -> Result<Flock<File>, (File, nix::errno::Errno)> {
             Err((unlocked, nix::errno::Errno::EWOULDBLOCK)) => file = unlocked,
             result => return result,
         }
+        // Poll, because a blocking `flock` has no time limit. It would wait for ever for a daemon
+        // that is still running.
         std::thread::sleep(std::time::Duration::from_millis(20));
     }
     Flock::lock(file, FlockArg::LockExclusiveNonblock)
