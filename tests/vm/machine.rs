@@ -116,17 +116,21 @@ fn listen(console: impl io::Read + Send + 'static, mut record: File) -> Transcri
             let _ = sender.send(line);
         }
     });
-    collect(&lines, STEP_TIME_MAX)
+    collect(&lines)
 }
 
-/// Collects all lines. Panics if the machine makes no progress for `step_time_max`.
-fn collect(lines: &Receiver<String>, step_time_max: Duration) -> Transcript {
-    let (mut transcript, mut deadline) = (Transcript(Vec::new()), Instant::now() + step_time_max);
+fn shows_progress(line: &str) -> bool {
+    line.starts_with(TEST_RESULT) || line.starts_with(STATUS_MESSAGE)
+}
+
+/// Collects all lines. Panics if the machine makes no progress for [`STEP_TIME_MAX`].
+fn collect(lines: &Receiver<String>) -> Transcript {
+    let (mut transcript, mut deadline) = (Transcript(Vec::new()), Instant::now() + STEP_TIME_MAX);
     while let Some(time_left) = deadline.checked_duration_since(Instant::now()) {
         match lines.recv_timeout(time_left) {
             Ok(line) => {
-                if line.starts_with(TEST_RESULT) || line.starts_with(STATUS_MESSAGE) {
-                    deadline = Instant::now() + step_time_max;
+                if shows_progress(&line) {
+                    deadline = Instant::now() + STEP_TIME_MAX;
                 }
                 transcript.0.push(line);
             }
@@ -134,7 +138,7 @@ fn collect(lines: &Receiver<String>, step_time_max: Duration) -> Transcript {
             Err(RecvTimeoutError::Timeout) => break,
         }
     }
-    panic!("the machine has finished no test for {step_time_max:?}: {transcript}")
+    panic!("the machine has finished no test for {STEP_TIME_MAX:?}: {transcript}")
 }
 
 impl Transcript {
@@ -161,11 +165,7 @@ impl std::fmt::Display for Transcript {
 }
 
 #[test]
-#[should_panic(expected = "the machine has finished no test")]
-fn repeated_kernel_warnings_do_not_extend_the_time_limit() {
-    let (sender, lines) = mpsc::sync_channel(0);
-    // The number of warnings is limited, so that the test also ends if the time limit is broken.
-    let mut warnings = std::iter::repeat_n("watchdog: BUG: soft lockup".to_owned(), 3_000_000);
-    thread::spawn(move || warnings.try_for_each(|line| sender.send(line)));
-    collect(&lines, Duration::from_millis(10));
+fn kernel_warnings_are_not_progress() {
+    let lines = ["test first ... ok", "vm: up after 7 s", "[ 48.09] watchdog: BUG: soft lockup - CPU#1 stuck"];
+    assert_eq!(lines.map(shows_progress), [true, true, false]);
 }
