@@ -90,7 +90,7 @@ impl<'a> NodeProgressBuilder<'a> {
     /// has a node, or if the scheduler has not tried yet.
     fn waiting(&self, task: &Task) -> Option<String> {
         let waits = task.node.is_none();
-        let reason = waits.then(|| self.leader_state.waiting(task.service, task.spec_version)).flatten()?;
+        let reason = waits.then(|| self.leader_state.waiting(self.state, task)).flatten()?;
         Some(placement_reason(self.state, task).unwrap_or_else(|| reason.to_owned()))
     }
 

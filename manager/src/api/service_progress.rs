@@ -89,11 +89,13 @@ pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     if !spec.mode.is_global() || state.nodes().any(|node| node.accepts_tasks() && spec.task.placement.allows(node)) {
         return Vec::new();
     }
-    let (name, nodes) = (&spec.name, state.nodes().filter(|node| node.accepts_tasks()).count());
-    let why = match nodes {
+    let available = || state.nodes().filter(|node| node.accepts_tasks());
+    let has_platform = available().any(|node| spec.task.placement.allows_platform(node));
+    let (name, rules) = (&spec.name, if has_platform { "constraints" } else { "list of platforms" });
+    let why = match available().count() {
         0 => "no node takes tasks at the moment".to_owned(),
-        1 => "the only node that takes tasks does not satisfy its constraints".to_owned(),
-        _ => format!("none of the {nodes} nodes that take tasks satisfies its constraints"),
+        1 => format!("the only node that takes tasks does not satisfy its {rules}"),
+        nodes => format!("none of the {nodes} nodes that take tasks satisfies its {rules}"),
     };
     vec![format!("no task of global service {name} runs anywhere: {why}; see `skep node ls`")]
 }
@@ -173,7 +175,7 @@ impl<'a> ServiceProgressBuilder<'a> {
         if !status.error.is_empty() || status.state >= TaskState::Running {
             return &status.error;
         }
-        let waiting = || self.leader_state.waiting(task.service, task.spec_version);
+        let waiting = || self.leader_state.waiting(self.state, task);
         let died = || slot_tasks.iter().rev().find(|t| t.status.state.is_terminal() && self.is_current(t));
         let waiting = if status.state == TaskState::Pending { waiting() } else { node_problem(self.state, task) };
         waiting.or_else(|| died().map(|t| &*t.status.error)).unwrap_or_default()

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use skep_proto::model::{DesiredState, MoveStatus, Task, TaskState};
+use skep_proto::model::{DesiredState, Moment, MoveStatus, Task, TaskState};
 
 use super::plan::{CHANGES_MAX, PlanDraft, stop_task};
 use super::view::{NodeFit, PlannerView, SlotTasks};
@@ -18,6 +18,10 @@ use crate::store::Change;
 /// A move is cancelled if its new task is not running after this time. The time is sufficient to
 /// pull a large image.
 const START_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Minimum time between two searches for possible moves, because a search reads all nodes and all
+/// tasks of the service.
+const SEARCH_INTERVAL_MIN: Duration = Duration::from_secs(5);
 
 /// Starts the next moves if the service has automatic rebalancing and no other change is pending.
 /// Tasks move only to nodes that have been ready for a full rebalancing interval, because other
@@ -38,6 +42,11 @@ pub(super) fn begin_when_due(view: &PlannerView<'_>, draft: &mut PlanDraft) {
         let moves = balance::moves(state, service, balance::moves_at_once(service), view.now - every);
         let changes = balance::begin(state, service, &moves, view.now, draft.seed()).map(|it| it.changes);
         draft.add_atomic(changes.unwrap_or_default(), || format!("{} tasks move to emptier nodes", moves.len()));
+        // A change of a node wakes only the services that have tasks on it. So search again after
+        // one interval, or when a new node has been ready for long enough.
+        let stable = state.nodes().filter(|node| node.accepts_tasks()).map(|node| node.status.since + every);
+        let next_search = view.now + every.max(SEARCH_INTERVAL_MIN);
+        draft.wake_at(stable.filter(|at| *at > view.now).fold(next_search, Moment::min));
     }
 }
 

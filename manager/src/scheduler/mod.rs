@@ -48,5 +48,5 @@ mod spread;
 #[cfg(test)]
 mod tests;
 
-pub use plan::{FULL_SCAN_EVERY, PLACED_MAX, RETRY_AFTER, SchedulePass, SchedulePlan, Scheduler, TaskGroup, plan};
+pub use plan::{FULL_SCAN_EVERY, PLACED_MAX, RETRY_AFTER, SchedulePass, SchedulePlan, Scheduler, plan};
 pub use run::{TOPICS, run};

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::{Moment, Seed, Service, ServiceId, Task};
+use skep_proto::model::{Moment, NodeId, Seed, Service, ServiceId, Task};
 
 use super::addresses::AddressBudget;
 use super::explain::explain;
@@ -13,16 +13,12 @@ use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
-use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction};
+use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction, WaitingGroup};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
 /// applying it blocks readers of the state for a few milliseconds. The next pass follows
 /// immediately and places the remaining tasks.
 pub const PLACED_MAX: usize = 4_096;
-
-/// A group of tasks that have the same service and the same spec version, and therefore the same
-/// requirements.
-pub type TaskGroup = (ServiceId, u64);
 
 /// The result of planning one pass.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -31,7 +27,7 @@ pub struct SchedulePlan {
     pub placed: Vec<TaskPlacement>,
     /// The groups in which some tasks got no node, and for each group the reason why these tasks
     /// wait.
-    pub waiting: Vec<(TaskGroup, String)>,
+    pub waiting: Vec<(WaitingGroup, String)>,
     /// Whether the pass has checked every task. Otherwise another pass must follow.
     pub complete: bool,
     /// The changes that stop low-priority tasks.
@@ -73,24 +69,28 @@ struct PassBuilder<'a> {
     plan: SchedulePlan,
 }
 
-/// The tasks of one group that could not be placed.
+/// Reasons why tasks wait.
+const REMOVED_NODE: &str = "no suitable node (the only possible node was removed)";
+const BUSY_VOLUMES: &str = "waits for a task of the removed service to release the volumes";
+const ROOM_SOON: &str = "waits for other tasks to stop and free their resources";
+
+/// The tasks of one group that could not be placed. The tasks of a group have the same service and
+/// the same spec version, and therefore the same requirements.
 #[derive(Debug, Default)]
 struct Unplaced {
     /// Number of tasks that may run on any node.
     free: usize,
     /// For each task that is bound to a specific node, the index of that node.
     bound: Vec<usize>,
-    /// Whether any task is bound to a node that was removed.
-    has_removed_node: bool,
-    /// Whether any task waits because a task of a removed service still uses its volumes.
-    has_busy_volumes: bool,
+    /// The nodes whose bound tasks wait although they may fit, each with the reason.
+    blocked: BTreeMap<NodeId, &'static str>,
 }
 
 impl<'a> PassBuilder<'a> {
     /// Places the waiting tasks of all services. Returns whether all waiting tasks were checked.
     fn run(&mut self) -> bool {
         let state = self.state;
-        let with_service = |(group, tasks): (TaskGroup, _)| Some((state.service(group.0)?, group, tasks));
+        let with_service = |(group, tasks): ((ServiceId, u64), _)| Some((state.service(group.0)?, group, tasks));
         let mut groups: Vec<_> = state.unassigned().filter_map(with_service).collect();
         groups.sort_by_key(|(service, ..)| {
             (Reverse(service.spec.task.placement.priority), !service.spec.mode.is_global())
@@ -104,12 +104,12 @@ impl<'a> PassBuilder<'a> {
             let room = self.addresses.room(state, revision);
             let left = self.place_group(service, &need, tasks.take(room));
             self.addresses.spend(revision, self.plan.placed.len() - placed_before);
-            let reason = self.handle_unplaced(&need, left);
-            let reason = reason.or_else(|| self.addresses.explain(state, revision).filter(|_| room < waiting));
-            if let Some(reason) = reason {
-                waits_for_neighbor |= need.neighbors.iter().any(|(rule, _)| !rule.is_anti);
-                self.plan.waiting.push((group, reason));
+            let mut reasons = self.handle_unplaced(&need, left);
+            if let Some(reason) = self.addresses.explain(state, revision).filter(|_| room < waiting) {
+                reasons.entry(None).or_insert(reason);
             }
+            waits_for_neighbor |= !reasons.is_empty() && need.neighbors.iter().any(|(rule, _)| !rule.is_anti);
+            self.plan.waiting.extend(reasons.into_iter().map(|(node, reason)| ((group.0, group.1, node), reason)));
             if self.remaining() == 0 {
                 return false;
             }
@@ -144,16 +144,17 @@ impl<'a> PassBuilder<'a> {
             if let Some(end) = binding.and_then(|binding| binding.ends_at) {
                 self.wake_at(end);
             }
-            match task.node.or(binding.map(|binding| binding.node)).map(|node| self.nodes.find(node)) {
-                None => free.push(task),
-                Some(Some(index)) if busy.contains(&(self.nodes.get(index).id, task.slot)) => {
-                    left.has_busy_volumes = true;
-                }
-                Some(Some(index)) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
+            let Some(node) = task.node.or(binding.map(|binding| binding.node)) else {
+                free.push(task);
+                continue;
+            };
+            match self.nodes.find(node) {
+                Some(_) if busy.contains(&(node, task.slot)) => drop(left.blocked.insert(node, BUSY_VOLUMES)),
+                Some(index) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
                 // A move for rebalancing is optional, so it must not preempt other tasks.
-                Some(Some(_)) if task.is_move => {}
-                Some(Some(index)) => left.bound.push(index),
-                Some(None) => left.has_removed_node = true,
+                Some(_) if task.is_move => {}
+                Some(index) => left.bound.push(index),
+                None => drop(left.blocked.insert(node, REMOVED_NODE)),
             }
         }
         free.truncate(self.remaining());
@@ -183,25 +184,24 @@ impl<'a> PassBuilder<'a> {
     }
 
     /// Handles the tasks that could not be placed. If their priority allows it, preempts other
-    /// tasks to free resources. Returns why the tasks wait, or `None` if all tasks were placed.
-    fn handle_unplaced(&mut self, need: &TaskRequirements<'_>, mut left: Unplaced) -> Option<String> {
-        if left.free == 0 && left.bound.is_empty() {
-            let busy =
-                left.has_busy_volumes.then_some("waits for a task of the removed service to release the volumes");
-            let removed = left.has_removed_node.then_some("no suitable node (the only possible node was removed)");
-            return busy.or(removed).map(str::to_owned);
-        }
+    /// tasks to free resources. Returns why the tasks wait: one reason for each node with bound
+    /// tasks, and one (with the key `None`) for the tasks that may run anywhere.
+    fn handle_unplaced(&mut self, need: &TaskRequirements<'_>, mut left: Unplaced) -> BTreeMap<Option<NodeId>, String> {
         let all = self.nodes.len();
-        // Create the explanation first, because the preemption below reserves resources and would
-        // distort it.
-        let bound = || explain(need, &self.nodes, left.bound.iter().copied().collect::<BTreeSet<_>>().into_iter());
-        let reason = match left.free {
-            0 if need.revision.task.has_slot_volumes() => bound() + "; a slot runs only on the node with its volumes",
-            0 => bound(),
-            _ => explain(need, &self.nodes, 0..all),
-        };
-        if need.priority == 0 {
-            return Some(reason);
+        // Create the explanations first, because the preemption below reserves resources and would
+        // distort them.
+        let mut reasons: BTreeMap<_, _> = left.blocked.iter().map(|(node, why)| (Some(*node), (*why).into())).collect();
+        let has_volumes = !left.bound.is_empty() && need.revision.task.has_slot_volumes();
+        let hint = if has_volumes { "; a slot runs only on the node with its volumes" } else { "" };
+        let bound: BTreeSet<usize> = left.bound.iter().copied().collect();
+        for index in &bound {
+            reasons.insert(Some(self.nodes.get(*index).id), explain(need, &self.nodes, [*index].into_iter()) + hint);
+        }
+        if left.free > 0 {
+            reasons.insert(None, explain(need, &self.nodes, 0..all));
+        }
+        if need.priority == 0 || (left.free == 0 && bound.is_empty()) {
+            return reasons;
         }
         self.preemption.begin_group();
         if !left.bound.is_empty() {
@@ -209,12 +209,16 @@ impl<'a> PassBuilder<'a> {
             left.bound.rotate_left(first);
         }
         left.bound.retain(|index| self.preemption.make_room(&mut self.nodes, need, 1, std::iter::once(*index)) == 0);
+        for index in bound.difference(&left.bound.into_iter().collect()) {
+            reasons.insert(Some(self.nodes.get(*index).id), ROOM_SOON.to_owned());
+        }
         if left.free > 0 {
             let first = self.random_index(all);
-            left.free -= self.preemption.make_room(&mut self.nodes, need, left.free, (first..all).chain(0..first));
+            if self.preemption.make_room(&mut self.nodes, need, left.free, (first..all).chain(0..first)) == left.free {
+                reasons.insert(None, ROOM_SOON.to_owned());
+            }
         }
-        let has_room_soon = left.free == 0 && left.bound.is_empty();
-        Some(if has_room_soon { "waits for other tasks to stop and free their resources".to_owned() } else { reason })
+        reasons
     }
 
     fn random_index(&mut self, length: usize) -> usize {
@@ -252,14 +256,14 @@ pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 #[derive(Debug, Default)]
 pub struct Scheduler {
     /// The reasons why tasks wait, from the last complete pass.
-    reasons: Vec<(TaskGroup, String)>,
+    reasons: Vec<(WaitingGroup, String)>,
 }
 
 /// The results of a pass, which the scheduler's loop must process.
 #[derive(Debug)]
 pub struct SchedulePass {
     /// The reasons why tasks wait, if they have changed.
-    pub reasons: Option<Vec<(TaskGroup, String)>>,
+    pub reasons: Option<Vec<(WaitingGroup, String)>>,
     /// The transaction to propose, if any task was placed or preempted.
     pub transaction: Option<Transaction>,
     /// Maximum time until the next pass if nothing changes.

@@ -87,10 +87,15 @@ mod tests {
         let running = RunningLoop::start(0, replicated(5), run).await;
         let tasks = (1..=5).map(|slot| pending(u128::from(slot), SERVICE, Slot::Replica(slot)));
         running.propose(tasks.map(|task| Change::CreateTask(Box::new(task))).collect()).await;
-        running.wait_for("tasks have an explanation", |store| store.leader_state().waiting(SERVICE, 1).is_some()).await;
+        let first = pending(1, SERVICE, Slot::Replica(1));
+        let is_explained = |store: &crate::store::Store| {
+            let state = store.read();
+            store.leader_state().waiting(&state, &first).is_some()
+        };
+        running.wait_for("tasks have an explanation", is_explained).await;
         running.propose(nodes(2)).await;
         running.wait_for("tasks are placed", |store| store.read().tasks().all(|task| task.node.is_some())).await;
-        running.wait_for("the explanation is gone", |store| store.leader_state().waiting(SERVICE, 1).is_none()).await;
+        running.wait_for("the explanation is gone", |store| !is_explained(store)).await;
         running.stop().await;
     }
 }

@@ -10,12 +10,16 @@ use skep_proto::model::{NodeId, ServiceId, Task, TaskId, TaskStatus};
 
 use super::state::State;
 
+/// Identifies tasks that wait for the same reason: their service, their spec version, and the only
+/// node on which they may run. The node is `None` for tasks that may run on any node.
+pub type WaitingGroup = (ServiceId, u64, Option<NodeId>);
+
 /// The leader's in-memory state, which is not in the Raft log. It holds at most one status for each
 /// task that is not yet RUNNING.
 #[derive(Debug, Default)]
 pub struct LeaderState {
     statuses: BTreeMap<TaskId, TaskStatus>,
-    waiting: BTreeMap<(ServiceId, u64), Box<str>>,
+    waiting: BTreeMap<WaitingGroup, Box<str>>,
     clocks: BTreeMap<NodeId, i64>,
     credentials: BTreeMap<NodeId, NodeCredentials>,
     renewals: BTreeSet<NodeId>,
@@ -31,10 +35,12 @@ impl LeaderState {
         self.statuses.get(&task.id).filter(|status| status.state > task.status.state).unwrap_or(&task.status)
     }
 
-    /// Returns the reason why tasks of this service and spec version do not have a node yet.
+    /// Returns the reason why the scheduler has not placed this task yet.
     #[must_use]
-    pub fn waiting(&self, service: ServiceId, spec_version: u64) -> Option<&str> {
-        self.waiting.get(&(service, spec_version)).map(AsRef::as_ref)
+    pub fn waiting(&self, state: &State, task: &Task) -> Option<&str> {
+        let reason = |node| self.waiting.get(&(task.service, task.spec_version, node)).map(AsRef::as_ref);
+        let node = task.node.or_else(|| Some(state.volume_binding(state.service(task.service)?, task)?.node));
+        node.and_then(|node| reason(Some(node))).or_else(|| reason(None))
     }
 
     /// Returns by how many milliseconds the node's clock is ahead of this manager's clock. A
@@ -112,12 +118,12 @@ impl LeaderState {
     }
 
     /// Replaces all reasons why tasks wait. Returns the services whose reasons changed.
-    pub(crate) fn set_waiting_reasons(&mut self, waiting: Vec<((ServiceId, u64), String)>) -> BTreeSet<ServiceId> {
+    pub(crate) fn set_waiting_reasons(&mut self, waiting: Vec<(WaitingGroup, String)>) -> BTreeSet<ServiceId> {
         let now: BTreeMap<_, Box<str>> = waiting.into_iter().map(|(group, why)| (group, why.into())).collect();
         let before = std::mem::replace(&mut self.waiting, now);
         let new = self.waiting.iter().filter(|(group, why)| before.get(group) != Some(*why));
         let gone = before.keys().filter(|group| !self.waiting.contains_key(group));
-        new.map(|(group, _)| group).chain(gone).map(|(service, _)| *service).collect()
+        new.map(|(group, _)| group).chain(gone).map(|(service, ..)| *service).collect()
     }
 }
 

@@ -96,7 +96,7 @@ pub use files::{FileError, ResolvedFiles};
 pub use fit::{ResolvedAffinity, VolumeBinding};
 pub use index::{NodeCapacity, NodeUsage};
 pub use job_index::JobIndex;
-pub use leader_state::{LeaderState, NodeCredentials, RotationProgress};
+pub use leader_state::{LeaderState, NodeCredentials, RotationProgress, WaitingGroup};
 pub use network_index::{NetworkIndex, NetworkMember, SharedSetting, is_ready};
 pub use read_guard::ReadGuard;
 pub use retired::RetiredReason;

@@ -23,7 +23,7 @@ use super::apply::Effects;
 use super::change::Transaction;
 use super::changed_objects::{ChangedObjects, Topics};
 use super::error::{ProposeError, Refusal};
-use super::leader_state::{LeaderState, NodeCredentials, RotationProgress};
+use super::leader_state::{LeaderState, NodeCredentials, RotationProgress, WaitingGroup};
 use super::read_guard::ReadGuard;
 use super::retired::RetiredReason;
 use super::state::State;
@@ -265,7 +265,7 @@ impl Store {
     }
 
     /// Sets the reasons why groups of unassigned tasks wait. Removes all earlier reasons.
-    pub fn set_waiting_reasons(&self, waiting: Vec<((ServiceId, u64), String)>) {
+    pub fn set_waiting_reasons(&self, waiting: Vec<(WaitingGroup, String)>) {
         let changed = self.inner.leader_state.write().set_waiting_reasons(waiting);
         self.inner.services.wake(&changed);
     }

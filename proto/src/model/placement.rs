@@ -162,7 +162,8 @@ fn is_slot_volume(mount: &Mount) -> bool {
     }
     let name = pieces(&mount.source).unwrap_or_default();
     let has = |placeholder| name.contains(&Piece::Value(placeholder));
-    has(Placeholder::TaskSlot) && !has(Placeholder::TaskId) && !has(Placeholder::TaskName)
+    let names_slot = has(Placeholder::TaskSlot) || has(Placeholder::TaskIndex);
+    names_slot && !has(Placeholder::TaskId) && !has(Placeholder::TaskName)
 }
 
 impl Platform {

@@ -100,8 +100,9 @@ pub(super) async fn run_for_services(daemon: &Daemon, flags: ServiceTasksFlags) 
             .control()
             .list_services(pb::ListServicesRequest { refs: flags.services, ..Default::default() })
             .await?;
-        let notes = collect(services.into_inner()).await?.into_iter().filter_map(|entry| scale_note(&entry, now()));
-        notes.into_iter().try_for_each(|note| crate::cli::output::print_to_stderr(&note))?;
+        let entries = collect(services.into_inner()).await?.into_iter();
+        let mut notes = entries.flat_map(|entry| scale_note(&entry, now()).into_iter().chain(entry.warnings));
+        notes.try_for_each(|note| crate::cli::output::print_to_stderr(&note))?;
     }
     Ok(exit)
 }

@@ -237,6 +237,7 @@ fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb:
         load: leader_state.usage.load(id).unwrap_or_default().to_owned(),
         running: count.running,
         desired: count.desired,
+        warnings: if service.removing { Vec::new() } else { warnings(state, &service.spec) },
         ..Default::default()
     })
 }

@@ -125,7 +125,7 @@ fn with_newest_status(state: &State, task: &Task, leader_state: &LeaderState) ->
     if on_its_way && status.error.is_empty() {
         let trouble =
             node.filter(|_| task.status.state > TaskState::Pending).map(|node| node.description.trouble.as_str());
-        let waiting = || leader_state.waiting(task.service, task.spec_version).unwrap_or_default();
+        let waiting = || leader_state.waiting(state, task).unwrap_or_default();
         status.error = trouble.unwrap_or_else(waiting).to_owned();
     }
     if status.error.is_empty() {

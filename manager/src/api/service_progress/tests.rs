@@ -66,6 +66,9 @@ fn global_service_without_a_suitable_node_causes_a_warning() {
     assert!(warnings(&world.state, &world.service(fits).spec).is_empty());
     let warning = warnings(&world.state, &world.service(idle).spec).concat();
     assert!(warning.contains("none of the 2 nodes that take tasks satisfies its constraints"), "{warning}");
+    let mut foreign = spec(Mode::Global);
+    foreign.task.placement.platforms = vec!["linux/riscv64".parse().unwrap()];
+    assert!(warnings(&world.state, &foreign).concat().contains("satisfies its list of platforms"));
 }
 
 #[test]

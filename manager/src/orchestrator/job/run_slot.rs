@@ -85,7 +85,8 @@ impl<'a> RunSlot<'a> {
     /// caller handles failures.
     pub(super) fn reconcile(&self, view: &PlannerView<'_>, head: &Task, draft: &mut PlanDraft) {
         let has_ended = head.status.state.is_terminal();
-        let must_leave = matches!(head.slot, Slot::Replica(_)) && view.node_fit(head) != NodeFit::Suitable;
+        let must_leave = matches!(head.slot, Slot::Replica(_))
+            && (view.node_fit(head) != NodeFit::Suitable || view.is_misplaced(head));
         let waits_with_old_spec = head.status.state == TaskState::Pending && view.is_outdated(head);
         if has_ended && !restart::was_moved(view, head) {
             slot::delay_end(view, head).into_iter().for_each(|due| draft.wake_at(due));

@@ -228,13 +228,18 @@ impl<'a> RunPlanner<'a> {
         to_u32(done.count()) + self.skipped.successes(self.run.iteration)
     }
 
-    /// Returns a message that lists the unavailable nodes where a global job has not completed. The
-    /// message is empty if there are no such nodes.
+    /// Returns a message that lists the unavailable nodes where a global job has not completed. A
+    /// drained node counts only if its task was interrupted. The message is empty if there are no
+    /// such nodes.
     fn unfinished_nodes(&self) -> String {
         let view = self.view;
         let is_done = |node| self.find(Slot::Node(node)).is_some_and(|slot| matches!(slot.state, RunSlotState::Done));
         let nodes = view.state.nodes().filter(|_| view.service.spec.mode.is_global());
-        let mut missing = nodes.filter(|node| eligibility(view, node) == Eligibility::Unavailable && !is_done(node.id));
+        let mut missing = nodes.filter(|node| !is_done(node.id)).filter(|node| match eligibility(view, node) {
+            Eligibility::Eligible => false,
+            Eligibility::Unavailable => true,
+            Eligibility::Ineligible => self.find(Slot::Node(node.id)).is_some(),
+        });
         let Some(first) = missing.next() else { return String::new() };
         let name = &first.description.hostname;
         match missing.count() {

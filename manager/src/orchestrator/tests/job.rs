@@ -249,6 +249,19 @@ fn job_concurrency_limit_includes_unneeded_replacement_tasks() {
 }
 
 #[test]
+fn job_task_leaves_a_node_that_no_longer_satisfies_the_constraints() {
+    let mut spec = job(1, 1);
+    spec.task.placement.constraints = vec![Constraint::new("node.labels.closed", false, "yes")];
+    let (mut world, service) = start(2, spec);
+    let before = world.head(service, 1).node.unwrap();
+    let number = u32::try_from(before.bits()).unwrap();
+    world.edit_node(number, |node| drop(node.spec.labels.insert("closed".into(), "yes".into())));
+    world.settle(service);
+    assert_eq!(world.head(service, 1).node, Some(node_id(3 - number)));
+    assert_eq!((world.running(service).len(), world.last_run(service).failures), (1, 0));
+}
+
+#[test]
 fn global_job_does_not_retry_on_a_removed_node() {
     for failure in [TaskState::Failed, TaskState::Rejected] {
         let (mut world, service) = start(2, spec(Mode::GlobalJob));
@@ -275,7 +288,7 @@ fn global_job_runs_once_on_every_node() {
     world.settle(service);
     let run = world.last_run(service);
     assert_eq!((run.state, run.completed, run.total), (RunState::Complete, 1, 1));
-    assert_eq!(run.message, "node n3 is not available and has not completed the job");
+    assert_eq!(run.message, "node n2 and 1 more are not available and have not completed the job");
     world.set_availability(2, Availability::Active);
     world.set_node_state(3, NodeState::Ready);
     world.settle(service);

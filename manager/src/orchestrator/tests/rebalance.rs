@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use skep_proto::model::{Availability, Moment, ServiceId, ServiceSpec, TaskState};
+use skep_proto::model::{Availability, Moment, NodeState, ServiceId, ServiceSpec, TaskState};
 
 use crate::balance;
 use crate::fixture::{World, node_id, replicated};
@@ -37,6 +37,18 @@ fn automatic_rebalancing_moves_one_task_per_interval() {
         assert_eq!(counts(&world), expected);
         world.wait(EVERY);
     }
+}
+
+#[test]
+fn automatic_rebalancing_wakes_when_a_new_node_has_become_stable() {
+    let (mut world, service) = uneven(2, replicated(2));
+    world.set_node_state(2, NodeState::Down);
+    assert_eq!(world.settle(service).wake_at, Some(world.now + EVERY));
+    world.wait(EVERY / 2);
+    world.set_node_state(2, NodeState::Ready);
+    let stable_at = world.now + EVERY;
+    world.wait(EVERY / 2);
+    assert_eq!((world.settle(service).wake_at, counts(&world)), (Some(stable_at), vec![2, 0]));
 }
 
 /// Swarm rule 34.

@@ -7,6 +7,7 @@ use skep_proto::model::{Availability, Mode, Mount, NodeId, NodeState, ServiceId,
 use crate::api::service_progress::placement_reason;
 use crate::fixture::{World, replicated};
 use crate::scheduler::Scheduler;
+use crate::store::LeaderState;
 
 /// Starts a service with a volume for each slot, in a cluster that keeps no task history.
 fn start(replicas: u32, move_after: Option<Duration>) -> (World, ServiceId) {
@@ -145,4 +146,36 @@ fn cancel_move_and_restart(history: i32) {
     world.report(world.head(service, 1).id, TaskState::Failed);
     world.settle_with_scheduler(service);
     assert_eq!(world.first_node(service), old);
+}
+
+#[test]
+fn each_waiting_slot_names_only_the_node_with_its_volumes() {
+    let (mut world, service) = start(3, None);
+    let nodes = world.nodes_of_slots(service);
+    world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 0 });
+    world.settle_with_scheduler(service);
+    (1..=3).for_each(|node| world.set_availability(node, Availability::Pause));
+    world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 3 });
+    world.plan_all(service);
+    let mut leader_state = LeaderState::default();
+    let seed = world.seed();
+    leader_state.set_waiting_reasons(crate::scheduler::plan(&world.state, world.now, seed).waiting);
+    for (slot, node) in (1..).zip(nodes) {
+        let reason = leader_state.waiting(&world.state, world.head(service, slot)).unwrap();
+        let expected = format!("(1 node not available for new tasks): n{} is paused;", node.unwrap().bits());
+        assert!(reason.contains(&expected), "slot {slot}: {reason}");
+    }
+}
+
+#[test]
+fn volume_with_the_task_index_in_its_name_binds_the_slot() {
+    let mut spec = replicated(1);
+    spec.task.container.mounts = vec![Mount { source: "data-{{.Task.Index}}".into(), ..Mount::default() }];
+    let mut world = World::new(2);
+    world.create_cluster(0);
+    let service = world.create(spec);
+    world.settle_with_scheduler(service);
+    world.set_availability(world.first_node(service), Availability::Drain);
+    world.settle_with_scheduler(service);
+    assert_eq!(world.nodes_of_slots(service), [None]);
 }

@@ -95,7 +95,7 @@ proptest! {
         for service in world.state.services().map(|service| service.id).collect::<Vec<_>>() {
             invariant_service_runs_only_on_allowed_nodes(&world, service);
         }
-        let left: Vec<_> = world.state.unassigned().map(|(group, _)| group).collect();
+        let left: Vec<_> = world.state.unassigned().map(|(group, _)| (group.0, group.1, None)).collect();
         prop_assert_eq!(plan.waiting.iter().map(|(group, _)| *group).collect::<Vec<_>>(), left);
         prop_assert!(plan.waiting.iter().all(|(_, why)| why.starts_with("no suitable node (")));
     }

@@ -101,12 +101,11 @@ fn service_watcher_is_notified_when_the_waiting_reason_changes() {
     let (store, _) = Store::new();
     let mut watch = store.watch_service(service_id(1));
     assert!(watch.changed().now_or_never().is_some(), "the first call returns immediately");
-    let why = |text: &str| vec![((service_id(1), 1), text.to_owned())];
+    let why = |text: &str| vec![((service_id(1), 1, None), text.to_owned())];
     for (waiting, wakes) in [(why("no node"), true), (why("no node"), false), (why("no room"), true), (vec![], true)] {
         store.set_waiting_reasons(waiting);
         assert_eq!(watch.changed().now_or_never().is_some(), wakes);
     }
-    assert_eq!(store.leader_state().waiting(service_id(1), 1), None);
 }
 
 #[tokio::test]
