@@ -107,14 +107,15 @@ impl StackContent {
         }
     }
 
-    /// Returns the content to send to clients. It omits the specs and the volume nodes that are
-    /// stored in each revision.
+    /// Returns the content to send to clients. It omits the specs, the volume nodes and the
+    /// dependencies that are stored in each revision.
     #[must_use]
     pub fn without_snapshots(&self) -> pb::StackContent {
         let mut content = pb::StackContent::from(self);
         for revision in &mut content.revisions {
             revision.snapshot.clear();
             revision.removed_volumes.clear();
+            revision.dependencies.clear();
         }
         content
     }

@@ -104,7 +104,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
         request.registry_logins.extend(login.map(|login| (service.name().to_owned(), login)));
     }
     let applied = daemon.control().deploy_stack(request).await?.into_inner();
-    follow(daemon, &flags.stack, &applied, &flags.wait).await
+    follow(daemon, ("deploy", &flags.stack), &applied, &flags.wait).await
 }
 
 /// Fails if the managers find problems in the stack.
@@ -126,7 +126,7 @@ pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<E
 pub(super) async fn rollback(daemon: &Daemon, flags: &StackRollbackFlags) -> anyhow::Result<Exit> {
     let request = pb::RollbackStackRequest { name: flags.stack.clone(), revision: flags.to.unwrap_or(0) };
     let applied = daemon.control().rollback_stack(request).await?.into_inner();
-    follow(daemon, &flags.stack, &applied, &flags.wait).await
+    follow(daemon, ("roll back", &flags.stack), &applied, &flags.wait).await
 }
 
 impl RequestFlags {
@@ -145,7 +145,12 @@ fn refuse_problems<'a>(
 
 /// Prints the changes that the managers have made. Then waits until the deploy has succeeded or
 /// failed.
-async fn follow(daemon: &Daemon, name: &str, applied: &pb::StackPlan, flags: &WaitFlags) -> anyhow::Result<Exit> {
+async fn follow(
+    daemon: &Daemon,
+    (verb, name): (&str, &str),
+    applied: &pb::StackPlan,
+    flags: &WaitFlags,
+) -> anyhow::Result<Exit> {
     if !flags.quiet {
         print(&plan::applied(name, applied))?;
     }
@@ -155,7 +160,7 @@ async fn follow(daemon: &Daemon, name: &str, applied: &pb::StackPlan, flags: &Wa
     for step in applied.steps.iter().filter(|step| !step.notice.is_empty()) {
         print_to_stderr(&format!("NOTICE: {}", step.notice))?;
     }
-    if flags.detach { Ok(Exit::Done) } else { wait::converge(daemon, name, applied, flags).await }
+    if flags.detach { Ok(Exit::Done) } else { wait::converge(daemon, (verb, name), applied, flags).await }
 }
 
 fn image(spec: Option<&pb::ServiceSpec>) -> &str {

@@ -15,10 +15,10 @@ use crate::cli::output::{print, progress_output};
 use crate::cli::wait::{WaitFlags, retry_after_delay};
 use crate::exit::Exit;
 
-/// Waits for the result of a deploy or a rollback.
+/// Waits for the result of a deploy or a rollback. `verb` names this action in error messages.
 pub(super) async fn converge(
     daemon: &Daemon,
-    name: &str,
+    (verb, name): (&str, &str),
     applied: &pb::StackPlan,
     flags: &WaitFlags,
 ) -> anyhow::Result<Exit> {
@@ -33,9 +33,9 @@ pub(super) async fn converge(
         match verdict(progress, applied.revision) {
             Verdict::Waiting => Ok(false),
             Verdict::Done => Ok(true),
-            Verdict::Failed(why) => bail!("deploy stack {name}: {why}; see `skep stack ps {name}`"),
+            Verdict::Failed(why) => bail!("{verb} stack {name}: {why}; see `skep stack ps {name}`"),
             Verdict::RolledBack(why) => {
-                Err(CommandError { exit: Exit::RolledBack, message: format!("failed to deploy stack {name}: {why}") }
+                Err(CommandError { exit: Exit::RolledBack, message: format!("failed to {verb} stack {name}: {why}") }
                     .into())
             }
         }

@@ -3,14 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use prost::Message;
 use skep_proto::model::stack::{StackContent, stack_of};
-use skep_proto::model::{FailureAction, Moment, Object, ObjectKind, Seed, Service, ServiceId};
+use skep_proto::model::{FailureAction, Moment, Object, ObjectKind, Seed, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, StackOrigin, StackState};
 
 use super::draft::{StackDraft, belongs_to, change_of, outcome, removal, services_of};
 use super::objects::{KINDS, NAME_LABEL};
 use super::pre_start::due_updates;
 use super::progress::{failure, is_satisfied, stored_progress};
+use super::revision::without_counters;
 use super::rollback::restore;
 use crate::store::{Change, State};
 
@@ -86,18 +88,42 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     }
     let is_waiting = !rollout.waiting.is_empty() || !rollout.deferred.is_empty();
     let has_converged = failed.is_none() && !is_waiting && watched.iter().all(|(_, progress)| progress.converged);
+    let Some(newest) = stack.revisions.last().filter(|_| has_converged) else { return StackAdvance::default() };
+    let draft = StackDraft::new(state, name, seed);
+    if is_deploying {
+        // Do not roll back after another command has interfered, because that would undo it.
+        let failure = interference(&draft, (newest, &stack.rollout));
+        return failure
+            .map_or_else(|| complete(state, object, stack), |why| StackAdvance::of(fail(object, stack, why)));
+    }
     // A failed revision is marked complete if its services converge later. This applies only while
     // the services still use the specs from that revision. If a user repaired the services with
     // `service update`, the specs differ, so the revision stays failed.
-    let has_own_specs = || {
-        let live = StackDraft::new(state, name, seed).live_revision(now);
-        stack.revisions.last().is_some_and(|newest| newest.snapshot == live.snapshot)
-    };
-    if has_converged && (is_deploying || has_own_specs()) {
-        complete(state, object, stack)
-    } else {
-        StackAdvance::default()
-    }
+    if draft.has_specs_of(newest) { complete(state, object, stack) } else { StackAdvance::default() }
+}
+
+/// Returns a message if one of the services that the revision has changed was removed in the
+/// meantime, or has got another task spec. A job that removes itself does not count.
+fn interference(
+    draft: &StackDraft<'_>,
+    (revision, rollout): (&pb::StackRevision, &pb::StackRollout),
+) -> Option<String> {
+    let watched: BTreeSet<ServiceId> = rollout.watched.iter().filter_map(|id| ServiceId::from_bytes(id).ok()).collect();
+    let has_lost_service = watched.iter().any(|id| draft.state.service(*id).is_none_or(|service| service.removing));
+    let specs = pb::StackSnapshot::decode(revision.snapshot.clone()).ok()?.services;
+    specs.into_iter().filter_map(|spec| ServiceSpec::try_from(spec).ok()).find_map(|spec| {
+        let what = match draft.live.get(&spec.name.folded()) {
+            None if has_lost_service && spec.job.remove_after.is_none() => "removed",
+            Some(live)
+                if (has_lost_service || watched.contains(&live.id))
+                    && without_counters(&live.spec.task) != without_counters(&spec.task) =>
+            {
+                "changed"
+            }
+            _ => return None,
+        };
+        Some(format!("service {} was {what} in the meantime", spec.name))
+    })
 }
 
 fn handle_failure(

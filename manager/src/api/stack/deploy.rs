@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
 use skep_proto::model::stack::{NAMESPACE_LABEL, PRE_START_LABEL, find_cycle, is_same_image_name, stack_of};
-use skep_proto::model::{Moment, Seed, ServiceId, ServiceName, ServiceSpec};
+use skep_proto::model::{Moment, Seed, ServiceName, ServiceSpec};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
@@ -53,7 +53,8 @@ pub fn deploy(
         }
     }
     draft.handle_other_services(request.prune);
-    Ok(draft.finish(pb::StackRevision { created_at: now.0, ..Default::default() }, None))
+    let dependencies = draft.dependencies(spec);
+    Ok(draft.finish(pb::StackRevision { created_at: now.0, dependencies, ..Default::default() }, None))
 }
 
 /// Validates a service spec without the cluster state, and returns the first problem that a deploy
@@ -82,6 +83,20 @@ fn check(spec: &pb::StackSpec) -> Result<(), String> {
     let mut dependencies = spec.services.iter().flat_map(|service| &service.dependencies);
     if let Some(unknown) = dependencies.find(|dependency| !names.contains(dependency.service.as_str())) {
         return Err(format!("a service depends on {}, which is not in the stack; add it", unknown.service));
+    }
+    let is_scheduled = |service: &&pb::StackService| {
+        service.spec.as_ref().and_then(|spec| spec.job.as_ref()).is_some_and(|job| job.schedule.is_some())
+    };
+    let scheduled: BTreeSet<&str> = spec.services.iter().filter(is_scheduled).map(pb::StackService::name).collect();
+    let mut awaited = spec.services.iter().flat_map(|service| &service.dependencies);
+    if let Some(job) = awaited
+        .find(|it| it.condition() == pb::DependencyCondition::Completed && scheduled.contains(it.service.as_str()))
+    {
+        return Err(format!(
+            "a service waits for the completion of {}, but a deploy starts no job that has a schedule; remove the \
+             dependency or the schedule",
+            job.service
+        ));
     }
     let Some(cycle) = find_cycle(&spec.services) else { return Ok(()) };
     let members: Vec<&str> = cycle.into_iter().map(|position| spec.services[position].name()).collect();
@@ -139,9 +154,19 @@ impl StackDraft<'_> {
         Ok(())
     }
 
-    fn hold(&mut self, id: ServiceId, dependencies: &[pb::Dependency]) {
-        self.rollout.watched.push(id.to_bytes());
-        self.rollout.waiting.push(pb::WaitingService { id: id.to_bytes(), dependencies: dependencies.to_vec() });
+    /// Returns the dependencies to store in the new revision. A service that stays although the
+    /// request omits it keeps its earlier dependencies.
+    fn dependencies(&self, request: &pb::StackSpec) -> Vec<pb::ServiceDependencies> {
+        let requested: BTreeSet<&str> = request.services.iter().map(pb::StackService::name).collect();
+        let newest = self.history().and_then(|stack| stack.revisions.last());
+        let kept = newest.into_iter().flat_map(|newest| &newest.dependencies).filter(|earlier| {
+            !requested.contains(earlier.service.as_str())
+                && self.wanted.contains_key(&earlier.service.to_ascii_lowercase())
+        });
+        let own = request.services.iter().filter(|service| !service.dependencies.is_empty()).map(|service| {
+            pb::ServiceDependencies { service: service.name().to_owned(), dependencies: service.dependencies.clone() }
+        });
+        own.chain(kept.cloned()).collect()
     }
 }
 

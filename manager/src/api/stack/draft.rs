@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::mem::discriminant;
 
-use prost::Message;
 use skep_proto::chain::chain;
 use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{Mode, Moment, Object, ObjectId, Protocol, PublishMode, Seed, Service, ServiceId, ServiceSpec};
-use skep_proto::pb::{self, StackAction, StackOrigin, StackState};
+use skep_proto::pb::{self, StackAction, StackState};
 
 use super::progress::pause_notice;
+use super::revision::with_specs;
 use crate::api::network::refused_port;
 use crate::api::service_progress::warnings;
 use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
@@ -308,21 +308,10 @@ impl<'a> StackDraft<'a> {
         }
     }
 
-    /// Returns a revision with the current service specs. It records changes that were made outside
-    /// a deploy, so that a rollback can return to them. Returns `None` if the history does not need
-    /// this revision, for example because the specs are unchanged.
-    pub(super) fn found(&self, now: Moment) -> Option<pb::StackRevision> {
-        let newest = self.history().and_then(|stack| stack.revisions.last());
-        let found = self.live_revision(now);
-        let is_news =
-            newest.is_none_or(|newest| newest.state() == StackState::Completed && newest.snapshot != found.snapshot);
-        (is_news && !self.live.is_empty()).then_some(found)
-    }
-
-    pub(super) fn live_revision(&self, now: Moment) -> pb::StackRevision {
-        let (origin, outcome) = (StackOrigin::Found.into(), outcome(StackState::Completed, ""));
-        let revision = pb::StackRevision { created_at: now.0, origin, outcome, ..Default::default() };
-        with_specs(revision, self.live.values().map(|service| &service.spec))
+    /// Lets a new service wait for its dependencies.
+    pub(super) fn hold(&mut self, id: ServiceId, dependencies: &[pb::Dependency]) {
+        self.rollout.watched.push(id.to_bytes());
+        self.rollout.waiting.push(pb::WaitingService { id: id.to_bytes(), dependencies: dependencies.to_vec() });
     }
 
     fn summary(&self) -> String {
@@ -355,22 +344,6 @@ pub(super) fn keep_scaled_replicas(live: Option<&Service>, spec: &mut ServiceSpe
 
 pub(super) fn removal(service: &Service) -> Change {
     Change::RemoveService { service: service.id, if_version: service.meta.version }
-}
-
-/// Adds these specs to the revision, together with the ids of the objects that the specs use.
-fn with_specs<'s>(revision: pb::StackRevision, specs: impl Iterator<Item = &'s ServiceSpec>) -> pb::StackRevision {
-    let (mut services, mut objects) = (Vec::new(), BTreeSet::new());
-    for spec in specs {
-        objects.extend(super::objects::used_by(spec).map(|(_, id)| id.to_bytes()));
-        let mut recorded = pb::ServiceSpec::from(spec);
-        // Record the minimum replica count, so that autoscaling does not count as a stack change.
-        if let Some(autoscale) = &spec.autoscale {
-            recorded.mode = Some(Mode::Replicated { replicas: autoscale.min_replicas }.into());
-        }
-        services.push(recorded);
-    }
-    let snapshot = pb::StackSnapshot { services }.encode_to_vec().into();
-    pb::StackRevision { snapshot, objects: objects.into_iter().collect(), ..revision }
 }
 
 /// Returns the ports that the spec wants to publish but that other services already use.

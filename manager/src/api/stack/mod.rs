@@ -23,7 +23,8 @@
 //!
 //! [`draft`] collects the changes, [`objects`] matches networks, secrets and configs, [`progress`]
 //! finds failed and waiting services, [`pre_start`] orders the pre-start jobs, [`volumes`] keeps
-//! slots with their volumes, and [`advance`] decides the loop's next step.
+//! slots with their volumes, [`revision`] stores the specs, and [`advance`] decides the loop's next
+//! step.
 
 pub mod advance;
 pub mod deploy;
@@ -31,6 +32,7 @@ mod draft;
 mod objects;
 mod pre_start;
 pub mod progress;
+mod revision;
 pub mod rollback;
 pub mod run;
 #[cfg(test)]

@@ -63,7 +63,9 @@ impl StackDraft<'_> {
             let advice = "it exists and does not belong to this stack; declare it with \"external: true\"";
             self.problem(name, format!("create network {name}: {advice}"), false);
         } else if !is_same_network(&existing.spec, &spec) {
-            let advice = "the settings of a network cannot change; give it a new name, or remove the stack first";
+            let is_used = self.live.values().flat_map(|live| used_by(&live.spec)).any(|(_, id)| id == existing.id);
+            let remove = if is_used { "remove the stack first" } else { "remove it with `skep network rm`" };
+            let advice = format!("the settings of a network cannot change; give it a new name, or {remove}");
             self.problem(name, format!("update network {name}: {advice}"), false);
         }
         self.keep(existing, spec.labels)

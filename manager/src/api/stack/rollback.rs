@@ -1,11 +1,14 @@
 //! Plans the rollback of a stack to an earlier revision.
 
+use std::collections::BTreeSet;
+
 use prost::Message;
-use skep_proto::model::{Moment, Seed, ServiceSpec};
+use skep_proto::model::{Moment, Seed, Service, ServiceSpec};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
 use super::objects::used_by;
+use super::revision::without_counters;
 use crate::api::ApiError;
 use crate::store::{Change, State};
 
@@ -23,10 +26,12 @@ pub fn rollback(
     let draft = StackDraft::new(state, &request.name, seed);
     let stack =
         draft.history().ok_or_else(|| refuse("it has no history; only `skep stack deploy` records one".to_owned()))?;
+    let was_changed_later =
+        |newest: &pb::StackRevision| newest.state() == pb::StackState::Completed && !draft.has_specs_of(newest);
     let target = match request.revision {
         // Undo only the changes made after the last deploy, for example by `skep service update`.
         // The newest revision holds the service specs from before those changes.
-        0 if draft.found(now).is_some() => stack.revisions.last(),
+        0 if stack.revisions.last().is_some_and(was_changed_later) => stack.revisions.last(),
         0 => stack.rollback_target(),
         number => stack.revisions.iter().find(|revision| revision.number == number),
     };
@@ -62,17 +67,49 @@ pub(super) fn restore(
         }
         let live = draft.live.get(&spec.name.folded()).copied();
         keep_scaled_replicas(live, &mut spec);
-        if let Some(live) = live.filter(|live| differs_only_by_force(&live.spec, &spec)) {
+        // An automatic rollback must not undo the rotation of a secret in a service that the failed
+        // deploy has not changed.
+        let is_unaffected = |live: &Service| {
+            ended.is_some() && draft.history().is_some_and(|stack| !stack.rollout.watched.contains(&live.id.to_bytes()))
+        };
+        let stays = |live: &&Service| {
+            differs_only_by_force(&live.spec, &spec)
+                || (is_unaffected(live) && differs_only_by_counters(&live.spec, &spec))
+        };
+        if let Some(live) = live.filter(stays) {
             spec = live.spec.clone();
         }
         draft.put_service(spec);
     }
+    hold_new_services(&mut draft, &target.dependencies);
     draft.handle_other_services(true);
-    let origin = pb::StackOrigin::Rollback.into();
-    let revision = pb::StackRevision { created_at: now.0, origin, restores: target.number, ..Default::default() };
+    let (origin, dependencies) = (pb::StackOrigin::Rollback.into(), target.dependencies.clone());
+    let revision =
+        pb::StackRevision { created_at: now.0, origin, restores: target.number, dependencies, ..Default::default() };
     let mut transaction = draft.finish(revision, ended);
     transaction.changes.iter_mut().for_each(|change| use_rollback_settings(state, change));
     transaction
+}
+
+/// Lets each service that the rollback creates wait for its dependencies. It waits only for services
+/// that the rollback creates or changes, so that an unrelated fault cannot block the rollback.
+fn hold_new_services(draft: &mut StackDraft<'_>, all: &[pb::ServiceDependencies]) {
+    let changed: BTreeSet<Vec<u8>> = draft.rollout.watched.iter().cloned().collect();
+    for own in all {
+        let id_of = |name: &str| draft.wanted.get(&name.to_ascii_lowercase()).map(|(id, _)| *id);
+        let is_changed =
+            |other: &&pb::Dependency| id_of(&other.service).is_some_and(|id| changed.contains(&id.to_bytes()));
+        let dependencies: Vec<_> = own.dependencies.iter().filter(is_changed).cloned().collect();
+        let new = id_of(&own.service).filter(|id| draft.state.service(*id).is_none());
+        if let Some(id) = new.filter(|_| !dependencies.is_empty()) {
+            draft.hold(id, &dependencies);
+        }
+    }
+}
+
+fn differs_only_by_counters(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {
+    let plain = |spec: &ServiceSpec| ServiceSpec { task: without_counters(&spec.task).into(), ..spec.clone() };
+    plain(live) == plain(wanted)
 }
 
 fn differs_only_by_force(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {

@@ -483,6 +483,93 @@ fn rollback_restores_services_that_were_created_outside_a_deploy() {
 }
 
 #[test]
+fn rollback_skips_a_failed_update_that_was_made_outside_a_deploy() {
+    let mut world = world();
+    let files = |image| request(vec![service("api", "v1"), service("db", "v1"), service("web", image)]);
+    world.deploy(&files("v1"));
+    world.update(world.named("api").id, |spec| spec.task.container.image = "bad".to_owned());
+    world.update(world.named("db").id, |spec| spec.task.container.image = "by-hand".to_owned());
+    world.run_stack(20);
+    world.deploy(&files("bad"));
+    assert_eq!(world.stack_states().last(), Some(&StackState::Completed));
+    assert_eq!(world.named("api").spec.task.container.image, "v1");
+    assert_eq!(world.running_images(), ["api=v1", "db=by-hand", "web=v1"]);
+}
+
+#[test]
+fn deploy_fails_if_another_command_removes_or_changes_its_service() {
+    type Command = fn(&mut World);
+    let table: [(Command, &str); 3] = [
+        (
+            |world| world.apply(vec![super::draft::removal(world.named("web"))]),
+            "service web was removed in the meantime",
+        ),
+        (
+            |world| world.update(world.named("web").id, |spec| spec.task.container.image = "other".to_owned()),
+            "service web was changed in the meantime",
+        ),
+        (|world| world.update(world.named("web").id, |spec| spec.mode = Mode::Replicated { replicas: 2 }), ""),
+    ];
+    for (command, message) in table {
+        let mut world = world();
+        world.deploy(&request(vec![service("db", "v1"), service("web", "v1")]));
+        world.begin_deploy(&request(vec![service("db", "v1"), service("web", "v2")]));
+        command(&mut world);
+        world.run_stack(40);
+        let newest = world.state.stack("shop").unwrap().1.revisions.last().unwrap();
+        let state = if message.is_empty() { StackState::Completed } else { StackState::Failed };
+        assert_eq!((newest.number, newest.state(), newest.message()), (2, state, message));
+    }
+}
+
+#[test]
+fn service_that_a_rollback_creates_again_waits_for_its_dependency() {
+    let mut world = world();
+    let dependencies = vec![pb::Dependency { service: "db".to_owned(), ..Default::default() }];
+    world.deploy(&request(vec![service("db", "v1"), pb::StackService { dependencies, ..service("web", "v1") }]));
+    world.deploy(&request(vec![service("other", "v1")]));
+    let (request, seed) = (pb::RollbackStackRequest { name: "shop".to_owned(), revision: 1 }, world.seed());
+    world.apply(rollback(&world.state, &request, world.now, seed).unwrap().changes);
+    assert_eq!(["db", "web"].map(|name| world.state.is_held_by_stack(world.named(name))), [false, true]);
+    world.run_stack(40);
+    assert_eq!(world.running_images(), ["db=v1", "web=v1"]);
+}
+
+#[test]
+fn service_cannot_wait_for_the_completion_of_a_scheduled_job() {
+    let mut job = crate::fixture::spec(Mode::ReplicatedJob { max_concurrent: 1, total_completions: 1 });
+    job.name = ServiceName::new("backup").unwrap();
+    let (zone, missed) = Default::default();
+    job.job.schedule = Some(skep_proto::model::Schedule { cron: "@daily".parse().unwrap(), zone, missed });
+    let condition = pb::DependencyCondition::Completed.into();
+    let dependencies = vec![pb::Dependency { service: "backup".to_owned(), condition, optional: false }];
+    let job = pb::StackService { spec: Some((&job).into()), dependencies: Vec::new() };
+    let (request, mut world) = (request(vec![job, pb::StackService { dependencies, ..service("web", "v1") }]), world());
+    let seed = world.seed();
+    let error = deploy(&world.state, &request, world.now, seed).unwrap_err().to_string();
+    assert!(error.contains("waits for the completion of backup"), "{error}");
+}
+
+#[test]
+fn automatic_rollback_keeps_the_rotated_secret_of_an_unchanged_service() {
+    let files = |image| {
+        let mut request = with_secret("one", "v1");
+        let services = &mut request.spec.as_mut().unwrap().services;
+        services[0].spec.as_mut().unwrap().task.as_mut().unwrap().container.as_mut().unwrap().secrets[0].roll = true;
+        services.push(service("api", image));
+        request
+    };
+    let mut world = world();
+    world.deploy(&files("v1"));
+    world.begin_deploy(&files("bad"));
+    let secret = world.state.object_by_name(ObjectKind::Secret, "key").unwrap();
+    world.apply(crate::api::changes::plan_version(&world.state, secret, b"two").unwrap().0);
+    world.run_stack(40);
+    assert_eq!(world.stack_states(), [StackState::Completed, StackState::RolledBack, StackState::Completed]);
+    assert_eq!(world.named("web").spec.task.container.secrets[0].version, Some(2));
+}
+
+#[test]
 fn rollback_restores_the_previous_secret() {
     let mut world = world();
     world.deploy(&with_secret("first password", "v1"));
