@@ -92,9 +92,8 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     let draft = StackDraft::new(state, name, seed);
     if is_deploying {
         // Do not roll back after another command has interfered, because that would undo it.
-        let failure = interference(&draft, (newest, &stack.rollout));
-        return failure
-            .map_or_else(|| complete(state, object, stack), |why| StackAdvance::of(fail(object, stack, why)));
+        let found = interference(&draft, (newest, &stack.rollout));
+        return found.map_or_else(|| complete(state, object, stack), |why| StackAdvance::of(fail(object, stack, why)));
     }
     // A failed revision is marked complete if its services converge later. This applies only while
     // the services still use the specs from that revision. If a user repaired the services with
@@ -118,6 +117,10 @@ fn interference(
                 if (has_lost_service || watched.contains(&live.id))
                     && without_counters(&live.spec.task) != without_counters(&spec.task) =>
             {
+                // The service may have failed and rolled itself back.
+                if let Some(why) = failure(&stored_progress(draft.state, live), false) {
+                    return Some(format!("service {} has failed: {why}", spec.name));
+                }
                 "changed"
             }
             _ => return None,

@@ -53,13 +53,13 @@ pub(super) fn with_specs<'s>(
     pb::StackRevision { snapshot, objects: objects.into_iter().collect(), ..revision }
 }
 
-/// Returns the spec of a service. If its update has failed, returns the last spec that has worked,
+/// Returns the spec of a service. If a failure has paused its update, returns the last spec that has worked,
 /// provided that the networks, secrets and configs of that spec still exist.
 fn working_spec<'s>(state: &State, service: &'s Service) -> Cow<'s, ServiceSpec> {
     let has_failed = service
         .update_status
         .as_ref()
-        .is_some_and(|update| update.replaces && update.failure.is_some() && update.state != UpdateState::Completed);
+        .is_some_and(|update| update.replaces && update.failure.is_some() && update.state == UpdateState::Paused);
     let good = has_failed.then(|| service.past_spec(service.last_good_version()?)).flatten();
     match good.filter(|good| used_by(good).all(|(kind, id)| state.object(kind, id).is_some())) {
         Some(good) => Cow::Owned(ServiceSpec { mode: service.spec.mode, ..ServiceSpec::clone(good) }),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
-use skep_proto::model::{Moment, Seed, Service, ServiceSpec};
+use skep_proto::model::{Moment, RestartCondition, Seed, Service, ServiceSpec};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
@@ -68,9 +68,12 @@ pub(super) fn restore(
         let live = draft.live.get(&spec.name.folded()).copied();
         keep_scaled_replicas(live, &mut spec);
         // An automatic rollback must not undo the rotation of a secret in a service that the failed
-        // deploy has not changed.
+        // deploy has not changed. A repetition of the last rollback must not do that either.
         let is_unaffected = |live: &Service| {
-            ended.is_some() && draft.history().is_some_and(|stack| !stack.rollout.watched.contains(&live.id.to_bytes()))
+            draft.history().is_some_and(|stack| match ended {
+                Some(_) => !stack.rollout.watched.contains(&live.id.to_bytes()),
+                None => stack.revisions.last().is_some_and(|newest| newest.restores == target.number),
+            })
         };
         let stays = |live: &&Service| {
             differs_only_by_force(&live.spec, &spec)
@@ -91,16 +94,22 @@ pub(super) fn restore(
     transaction
 }
 
-/// Lets each service that the rollback creates wait for its dependencies. It waits only for services
-/// that the rollback creates or changes, so that an unrelated fault cannot block the rollback.
+/// Lets each service that the rollback creates wait for its dependencies. A wait must not block the
+/// rollback. So a service waits only for services that the rollback creates or changes, and only
+/// until they fail. It does not wait for the completion of a service that always restarts.
 fn hold_new_services(draft: &mut StackDraft<'_>, all: &[pb::ServiceDependencies]) {
     let changed: BTreeSet<Vec<u8>> = draft.rollout.watched.iter().cloned().collect();
     for own in all {
-        let id_of = |name: &str| draft.wanted.get(&name.to_ascii_lowercase()).map(|(id, _)| *id);
-        let is_changed =
-            |other: &&pb::Dependency| id_of(&other.service).is_some_and(|id| changed.contains(&id.to_bytes()));
-        let dependencies: Vec<_> = own.dependencies.iter().filter(is_changed).cloned().collect();
-        let new = id_of(&own.service).filter(|id| draft.state.service(*id).is_none());
+        let find = |name: &str| draft.wanted.get(&name.to_ascii_lowercase());
+        let is_awaited = |other: &&pb::Dependency| {
+            find(&other.service).is_some_and(|(id, spec)| {
+                let can_end = spec.mode.is_job() || spec.task.restart.condition != RestartCondition::Any;
+                changed.contains(&id.to_bytes()) && (can_end || other.condition() != pb::DependencyCondition::Completed)
+            })
+        };
+        let awaited = own.dependencies.iter().filter(is_awaited);
+        let dependencies: Vec<_> = awaited.map(|other| pb::Dependency { optional: true, ..other.clone() }).collect();
+        let new = find(&own.service).map(|(id, _)| *id).filter(|id| draft.state.service(*id).is_none());
         if let Some(id) = new.filter(|_| !dependencies.is_empty()) {
             draft.hold(id, &dependencies);
         }

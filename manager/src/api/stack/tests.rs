@@ -567,6 +567,8 @@ fn automatic_rollback_keeps_the_rotated_secret_of_an_unchanged_service() {
     world.run_stack(40);
     assert_eq!(world.stack_states(), [StackState::Completed, StackState::RolledBack, StackState::Completed]);
     assert_eq!(world.named("web").spec.task.container.secrets[0].version, Some(2));
+    world.roll_stack_back(0);
+    assert_eq!(world.named("web").spec.task.container.secrets[0].version, Some(2));
 }
 
 #[test]

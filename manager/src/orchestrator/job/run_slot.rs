@@ -76,6 +76,11 @@ impl<'a> RunSlot<'a> {
         in_run(draft.new_task(view.service, self.tasks.slot, DesiredState::Ready, from), self.iteration)
     }
 
+    /// Returns whether this job run has created a task in the slot.
+    pub(super) fn has_begun(&self) -> bool {
+        self.own().next().is_some()
+    }
+
     /// Returns the changes that stop the slot's tasks. Tasks of other job runs are not affected.
     pub(super) fn stop_all(&self) -> impl Iterator<Item = Change> {
         self.own().filter_map(|task| stop_task(task, DesiredState::Shutdown))

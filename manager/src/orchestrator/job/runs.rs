@@ -238,7 +238,7 @@ impl<'a> RunPlanner<'a> {
         let mut missing = nodes.filter(|node| !is_done(node.id)).filter(|node| match eligibility(view, node) {
             Eligibility::Eligible => false,
             Eligibility::Unavailable => true,
-            Eligibility::Ineligible => self.find(Slot::Node(node.id)).is_some(),
+            Eligibility::Ineligible => self.find(Slot::Node(node.id)).is_some_and(RunSlot::has_begun),
         });
         let Some(first) = missing.next() else { return String::new() };
         let name = &first.description.hostname;

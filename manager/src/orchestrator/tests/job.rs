@@ -298,6 +298,18 @@ fn global_job_runs_once_on_every_node() {
 }
 
 #[test]
+fn global_job_does_not_report_a_node_that_was_drained_before_the_run() {
+    let (mut world, service) = start(2, spec(Mode::GlobalJob));
+    world.end_running(service, TaskState::Complete);
+    world.set_availability(2, Availability::Drain);
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.settle(service);
+    world.end_running(service, TaskState::Complete);
+    let run = world.last_run(service);
+    assert_eq!((run.iteration, run.state, run.message.as_str()), (2, RunState::Complete, ""));
+}
+
+#[test]
 fn global_job_accepts_a_late_success_from_a_recovered_node() {
     let (mut world, service) = start(2, spec(Mode::GlobalJob));
     let [first, second] = [1, 2].map(|node| world.state.tasks_on(node_id(node)).next().unwrap().id);

@@ -161,7 +161,7 @@ impl RunWait<'_> {
     fn timeout_message(&self, flags: &WaitFlags) -> String {
         let (name, waited) = (service::name(self.service), go_duration(flags.timeout.unwrap_or_default()));
         let count = self.run().map(|run| match run.total {
-            0 => "no node is suitable for its tasks".to_owned(),
+            0 if self.last.running == 0 => "no node is suitable for its tasks".to_owned(),
             total => format!("{} of {total} tasks have succeeded", run.completed),
         });
         let error = self.last.slots.iter().find(|slot| !slot.error.is_empty()).map(|slot| format!("; {}", slot.error));
