@@ -102,7 +102,9 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
         DependencyCondition::Healthy => progress.converged || (served > 0 && served >= progress.desired),
         DependencyCondition::Completed => progress.converged && progress.running == 0,
     };
-    is_met || (dependency.optional && failure(&progress, false).is_some())
+    let newest = stack.and_then(|(_, stack)| stack.revisions.last());
+    let is_rollback = newest.is_some_and(|newest| newest.origin() == pb::StackOrigin::Rollback);
+    is_met || (dependency.optional && failure(&progress, is_rollback).is_some())
 }
 
 /// Returns a notice for the user if the service's update has failed and is paused. The notice says
