@@ -192,17 +192,13 @@ fn invariant_deploy_completes_only_when_its_services_run(state: &State, stack: &
 }
 
 /// A service may start only when its dependencies are ready. With `service_started`, one task of
-/// the dependency must run. With `service_healthy`, all its tasks must run. An optional
-/// dependency may also have failed.
+/// the dependency must run. With `service_healthy`, all its tasks must run.
 fn invariant_service_is_released_only_when_its_dependencies_run(
     state: &State,
     waiting: &pb::WaitingService,
 ) -> Verdict {
     for dependency in &waiting.dependencies {
         let Some(other) = state.service_by_name(&dependency.service) else { continue };
-        if dependency.optional && other.update_status.as_ref().is_some_and(|update| update.failure.is_some()) {
-            continue;
-        }
         let (running, replicas) = running_slots(state, other);
         if running < if dependency.condition() == DependencyCondition::Started { 1 } else { replicas } {
             let details = format!("{running} tasks run for {dependency:?}");

@@ -94,9 +94,9 @@ pub(super) fn restore(
     transaction
 }
 
-/// Lets each service that the rollback creates wait for its dependencies. A wait must not block the
-/// rollback. So a service waits only for services that the rollback creates or changes, and only
-/// until they fail. It does not wait for the completion of a service that always restarts.
+/// Lets each service that the rollback creates wait for its dependencies, as in a deploy. It waits
+/// only for services that the rollback creates or changes, so that an unrelated fault cannot block
+/// the rollback. It does not wait for the completion of a service that always restarts.
 fn hold_new_services(draft: &mut StackDraft<'_>, all: &[pb::ServiceDependencies]) {
     let changed: BTreeSet<Vec<u8>> = draft.rollout.watched.iter().cloned().collect();
     for own in all {
@@ -107,8 +107,7 @@ fn hold_new_services(draft: &mut StackDraft<'_>, all: &[pb::ServiceDependencies]
                 changed.contains(&id.to_bytes()) && (can_end || other.condition() != pb::DependencyCondition::Completed)
             })
         };
-        let awaited = own.dependencies.iter().filter(is_awaited);
-        let dependencies: Vec<_> = awaited.map(|other| pb::Dependency { optional: true, ..other.clone() }).collect();
+        let dependencies: Vec<_> = own.dependencies.iter().filter(is_awaited).cloned().collect();
         let new = find(&own.service).map(|(id, _)| *id).filter(|id| draft.state.service(*id).is_none());
         if let Some(id) = new.filter(|_| !dependencies.is_empty()) {
             draft.hold(id, &dependencies);
