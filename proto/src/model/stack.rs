@@ -69,6 +69,12 @@ impl StackContent {
         self.revisions.last().map(pb::StackRevision::state)
     }
 
+    /// Returns whether the newest revision is a rollback.
+    #[must_use]
+    pub fn is_rollback(&self) -> bool {
+        self.revisions.last().is_some_and(|newest| newest.origin() == pb::StackOrigin::Rollback)
+    }
+
     /// Returns the newest revision if its state is "rolled back". This happens only if the stack's
     /// first deploy was rolled back, so the stack has no services. Rolling back a later deploy adds
     /// a new revision, which then becomes the newest one.

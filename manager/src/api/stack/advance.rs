@@ -6,7 +6,7 @@ use std::time::Duration;
 use prost::Message;
 use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{FailureAction, Moment, Object, ObjectKind, Seed, Service, ServiceId, ServiceSpec};
-use skep_proto::pb::{self, StackOrigin, StackState};
+use skep_proto::pb::{self, StackState};
 
 use super::draft::{StackDraft, belongs_to, change_of, outcome, removal, services_of};
 use super::objects::{KINDS, NAME_LABEL};
@@ -59,7 +59,7 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     let watched = ids.filter_map(|id| state.service(id)).filter(|service| !service.removing);
     let watched: Vec<(&Service, pb::ServiceProgress)> =
         watched.map(|service| (&**service, stored_progress(state, service))).collect();
-    let is_rollback = stack.revisions.last().is_some_and(|newest| newest.origin() == StackOrigin::Rollback);
+    let is_rollback = stack.is_rollback();
     let failed = watched.iter().find_map(|(service, progress)| {
         Some((service, format!("service {} has failed: {}", service.spec.name, failure(progress, is_rollback)?)))
     });
@@ -125,7 +125,7 @@ fn interference(
             }
             _ => return None,
         };
-        Some(format!("service {} was {what} in the meantime", spec.name))
+        Some(format!("service {} was {what} in the meantime; deploy the stack again to restore it", spec.name))
     })
 }
 

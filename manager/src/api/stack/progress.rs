@@ -102,8 +102,7 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
         DependencyCondition::Healthy => progress.converged || (served > 0 && served >= progress.desired),
         DependencyCondition::Completed => progress.converged && progress.running == 0,
     };
-    let newest = stack.and_then(|(_, stack)| stack.revisions.last());
-    let is_rollback = newest.is_some_and(|newest| newest.origin() == pb::StackOrigin::Rollback);
+    let is_rollback = stack.is_some_and(|(_, stack)| stack.is_rollback());
     is_met || (dependency.optional && failure(&progress, is_rollback).is_some())
 }
 

@@ -53,8 +53,8 @@ pub(super) fn with_specs<'s>(
     pb::StackRevision { snapshot, objects: objects.into_iter().collect(), ..revision }
 }
 
-/// Returns the spec of a service. If a failure has paused its update, returns the last spec that has worked,
-/// provided that the networks, secrets and configs of that spec still exist.
+/// Returns the spec of a service. If a failure has paused its update, returns the last spec that
+/// has worked, provided that the networks, secrets and configs of that spec still exist.
 fn working_spec<'s>(state: &State, service: &'s Service) -> Cow<'s, ServiceSpec> {
     let has_failed = service
         .update_status

@@ -502,11 +502,11 @@ fn deploy_fails_if_another_command_removes_or_changes_its_service() {
     let table: [(Command, &str); 3] = [
         (
             |world| world.apply(vec![super::draft::removal(world.named("web"))]),
-            "service web was removed in the meantime",
+            "service web was removed in the meantime; deploy the stack again to restore it",
         ),
         (
             |world| world.update(world.named("web").id, |spec| spec.task.container.image = "other".to_owned()),
-            "service web was changed in the meantime",
+            "service web was changed in the meantime; deploy the stack again to restore it",
         ),
         (|world| world.update(world.named("web").id, |spec| spec.mode = Mode::Replicated { replicas: 2 }), ""),
     ];
