@@ -9,37 +9,37 @@ use crate::container::WaitCondition;
 async fn daemon_continues_to_monitor_containers_after_it_is_restarted() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
-    run(&containers, "c1", config("exit 5 1000")).await;
-    run(&containers, "c2", removed_at_end("exit 0 1000")).await;
+    run(&containers, "x1", config("exit 5 1000")).await;
+    run(&containers, "x2", removed_at_end("exit 0 1000")).await;
     containers.close().await;
     let containers = bed.open().await;
-    let details = containers.get("c1").unwrap();
+    let details = containers.get("x1").unwrap();
     assert_eq!((details.state, details.pid), (ContainerState::Running, 7));
-    assert_eq!(containers.wait("c1", WaitCondition::NotRunning).unwrap().await.code, 5);
+    assert_eq!(containers.wait("x1", WaitCondition::NotRunning).unwrap().await.code, 5);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(containers.get("c2").is_err(), "it is removed at its end");
+    assert!(containers.get("x2").is_err(), "it is removed at its end");
 }
 
 #[tokio::test(start_paused = true)]
 async fn restarted_daemon_notices_that_a_container_has_exited() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
-    run(&containers, "c1", config("exit 5 1000")).await;
-    run(&containers, "c2", removed_at_end("exit 0 1000")).await;
-    run(&containers, "c3", with_policy("exit 0 1000", RestartPolicy::Always)).await;
-    run(&containers, "c4", with_policy("ignore", RestartPolicy::Always)).await;
-    drop(tokio::time::timeout(Duration::from_millis(500), containers.stop("c4", stop_after(1000))).await);
+    run(&containers, "x1", config("exit 5 1000")).await;
+    run(&containers, "x2", removed_at_end("exit 0 1000")).await;
+    run(&containers, "x3", with_policy("exit 0 1000", RestartPolicy::Always)).await;
+    run(&containers, "x4", with_policy("ignore", RestartPolicy::Always)).await;
+    drop(tokio::time::timeout(Duration::from_millis(500), containers.stop("x4", stop_after(1000))).await);
     bed.world.crash_daemon();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    bed.world.end(&skep_runtime::ContainerId::new(containers.get("c4").unwrap().id).unwrap(), 9);
+    bed.world.end(&skep_runtime::ContainerId::new(containers.get("x4").unwrap().id).unwrap(), 9);
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let details = containers.get("c1").unwrap();
+    let details = containers.get("x1").unwrap();
     assert_eq!((details.state, details.exit_code), (ContainerState::Exited, 5));
-    assert!(containers.get("c2").is_err());
-    assert_eq!(containers.get("c3").unwrap().state, ContainerState::Running);
-    assert_eq!(containers.get("c4").unwrap().state, ContainerState::Exited, "a user wanted to stop it");
+    assert!(containers.get("x2").is_err());
+    assert_eq!(containers.get("x3").unwrap().state, ContainerState::Running);
+    assert_eq!(containers.get("x4").unwrap().state, ContainerState::Exited, "a user wanted to stop it");
     assert_eq!(seen(&mut events).iter().filter(|event| event.starts_with("die")).count(), 4);
 }
 
@@ -95,18 +95,18 @@ async fn engine_manages_containers_from_an_older_daemon() {
 /// Creates, starts, restarts, stops and removes a container until the daemon crashes. Returns the
 /// number of calls that were completed.
 async fn calls_until_crash(containers: &Containers, config: ContainerConfig) -> u32 {
-    let request = NewContainer { name: "c1".into(), config, ..NewContainer::default() };
+    let request = NewContainer { name: "x1".into(), config, ..NewContainer::default() };
     let mut done = 0;
     let calls = async {
         containers.create(request).await.unwrap();
         done += 1;
-        containers.start("c1").await.unwrap();
+        containers.start("x1").await.unwrap();
         done += 1;
-        containers.restart("c1", StopRequest::default()).await.unwrap();
+        containers.restart("x1", StopRequest::default()).await.unwrap();
         done += 1;
-        containers.stop("c1", StopRequest::default()).await.unwrap();
+        containers.stop("x1", StopRequest::default()).await.unwrap();
         done += 1;
-        let _ = containers.remove("c1", FORCE).await;
+        let _ = containers.remove("x1", FORCE).await;
         done += 1;
     };
     let _ = tokio::time::timeout(Duration::from_secs(100), calls).await;
@@ -131,7 +131,7 @@ async fn crash_at_each_step(config: ContainerConfig, is_reboot: bool) {
             bed.open().await
         };
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let state = containers.get("c1").map(|details| details.state).ok();
+        let state = containers.get("x1").map(|details| details.state).ok();
         let case = format!("crash after {steps} steps and {done} calls: {state:?}");
         assert!(state.is_none() || done < 5, "{case}");
         if !auto_remove {
@@ -139,8 +139,8 @@ async fn crash_at_each_step(config: ContainerConfig, is_reboot: bool) {
             assert!(state != Some(ContainerState::Running) || done < 4, "a stopped container runs: {case}");
         }
         if state.is_some() {
-            containers.start("c1").await.unwrap_or_else(|error| panic!("{case}: {error}"));
-            containers.remove("c1", FORCE).await.unwrap_or_else(|error| panic!("{case}: {error}"));
+            containers.start("x1").await.unwrap_or_else(|error| panic!("{case}: {error}"));
+            containers.remove("x1", FORCE).await.unwrap_or_else(|error| panic!("{case}: {error}"));
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
         {
@@ -161,13 +161,13 @@ async fn exit_code_survives_a_daemon_crash_at_any_point() {
     for steps in 0..20 {
         let bed = TestBed::new(u64::from(steps));
         let containers = bed.open().await;
-        run(&containers, "c1", config("exit 5 100")).await;
+        run(&containers, "x1", config("exit 5 100")).await;
         bed.world.state.lock().steps_left = Some(steps);
         tokio::time::sleep(Duration::from_secs(1)).await;
         bed.world.crash_daemon();
         let containers = bed.open().await;
-        until(&containers, "c1", ContainerState::Exited).await;
-        assert_eq!(containers.get("c1").unwrap().exit_code, 5, "crash after {steps} steps");
+        until(&containers, "x1", ContainerState::Exited).await;
+        assert_eq!(containers.get("x1").unwrap().exit_code, 5, "crash after {steps} steps");
     }
 }
 
@@ -176,15 +176,15 @@ async fn half_removed_container_can_be_removed_after_a_daemon_crash() {
     for steps in 0..30 {
         let bed = TestBed::new(u64::from(steps));
         let containers = bed.open().await;
-        run(&containers, "c1", with_policy("sleep", RestartPolicy::Always)).await;
+        run(&containers, "x1", with_policy("sleep", RestartPolicy::Always)).await;
         bed.world.state.lock().steps_left = Some(steps);
-        let removed = tokio::time::timeout(Duration::from_secs(1), containers.remove("c1", FORCE)).await.is_ok();
+        let removed = tokio::time::timeout(Duration::from_secs(1), containers.remove("x1", FORCE)).await.is_ok();
         bed.world.crash_daemon();
         let containers = bed.open().await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(!removed || containers.list().is_empty(), "crash after {steps} steps");
         if !containers.list().is_empty() {
-            containers.remove("c1", FORCE).await.unwrap_or_else(|error| panic!("crash after {steps} steps: {error}"));
+            containers.remove("x1", FORCE).await.unwrap_or_else(|error| panic!("crash after {steps} steps: {error}"));
         }
         assert!(bed.files().is_empty() && bed.world.state.lock().runs.is_empty(), "crash after {steps} steps");
     }

@@ -10,7 +10,7 @@ use crate::event::Event;
 async fn begin(command: &str) -> (TestBed, Containers, EventSubscription) {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
-    run(&containers, "c1", config(command)).await;
+    run(&containers, "x1", config(command)).await;
     let events = bed.events.subscribe(None);
     (bed, containers, events)
 }
@@ -23,14 +23,14 @@ async fn container_publishes_all_lifecycle_events() {
     let bed = TestBed::new(1);
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;
-    run(&containers, "c1", config("exit 0")).await;
-    until(&containers, "c1", ContainerState::Exited).await;
+    run(&containers, "x1", config("exit 0")).await;
+    until(&containers, "x1", ContainerState::Exited).await;
     assert_eq!(seen(&mut events), [&["create"], &START[..], &END].concat());
-    containers.remove("c1", RemoveRequest::default()).await.unwrap();
+    containers.remove("x1", RemoveRequest::default()).await.unwrap();
     assert_eq!(seen(&mut events), ["destroy"]);
-    create(&containers, "c2", removed_at_end("exit 0")).await;
-    let removed = containers.wait("c2", WaitCondition::Removed).unwrap();
-    containers.start("c2").await.unwrap();
+    create(&containers, "x2", removed_at_end("exit 0")).await;
+    let removed = containers.wait("x2", WaitCondition::Removed).unwrap();
+    containers.start("x2").await.unwrap();
     assert_eq!(removed.await.error, "");
     assert_eq!(seen(&mut events), [&["create"], &START[..], &END, &["destroy"]].concat());
 }
@@ -38,46 +38,46 @@ async fn container_publishes_all_lifecycle_events() {
 #[tokio::test(start_paused = true)]
 async fn stop_event_comes_before_the_die_event() {
     let (_bed, containers, mut events) = begin("sleep").await;
-    assert!(containers.stop("c1", StopRequest::default()).await.unwrap());
+    assert!(containers.stop("x1", StopRequest::default()).await.unwrap());
     assert_eq!(seen(&mut events), ["kill (15)", "network disconnect", "stop", "die (exit 0)"]);
-    assert!(!containers.stop("c1", StopRequest::default()).await.unwrap());
-    assert!(containers.kill("c1", "").await.is_err());
+    assert!(!containers.stop("x1", StopRequest::default()).await.unwrap());
+    assert!(containers.kill("x1", "").await.is_err());
     assert_eq!(seen(&mut events), [""; 0]);
     let (_bed, containers, mut events) = begin("ignore").await;
-    containers.stop("c1", stop_after(1)).await.unwrap();
+    containers.stop("x1", stop_after(1)).await.unwrap();
     assert_eq!(seen(&mut events), ["kill (15)", "kill (9)", "network disconnect", "stop", "die (exit 137)"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn manual_restart_publishes_the_restart_event_last() {
     let (_bed, containers, mut events) = begin("sleep").await;
-    containers.restart("c1", StopRequest::default()).await.unwrap();
+    containers.restart("x1", StopRequest::default()).await.unwrap();
     let stop = ["kill (15)", "network disconnect", "stop", "die (exit 0)"];
     assert_eq!(seen(&mut events), [&stop[..], &START, &["restart"]].concat());
-    containers.stop("c1", StopRequest::default()).await.unwrap();
+    containers.stop("x1", StopRequest::default()).await.unwrap();
     seen(&mut events);
-    containers.restart("c1", StopRequest::default()).await.unwrap();
+    containers.restart("x1", StopRequest::default()).await.unwrap();
     assert_eq!(seen(&mut events), [&START[..], &["restart"]].concat());
 }
 
 #[tokio::test(start_paused = true)]
 async fn kill_event_contains_the_signal_number() {
     let (_bed, containers, mut events) = begin("sleep").await;
-    containers.kill("c1", "WINCH").await.unwrap();
+    containers.kill("x1", "WINCH").await.unwrap();
     assert_eq!(seen(&mut events), ["kill (28)"]);
-    containers.kill("c1", "").await.unwrap();
+    containers.kill("x1", "").await.unwrap();
     assert_eq!(seen(&mut events), ["kill (9)", "network disconnect", "die (exit 137)"]);
-    containers.start("c1").await.unwrap();
+    containers.start("x1").await.unwrap();
     seen(&mut events);
-    containers.kill("c1", "SIGTERM").await.unwrap();
-    until(&containers, "c1", ContainerState::Exited).await;
+    containers.kill("x1", "SIGTERM").await.unwrap();
+    until(&containers, "x1", ContainerState::Exited).await;
     assert_eq!(seen(&mut events), ["kill (15)", "network disconnect", "die (exit 0)"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn forced_removal_publishes_a_kill_event() {
     let (_bed, containers, mut events) = begin("sleep").await;
-    containers.remove("c1", FORCE).await.unwrap();
+    containers.remove("x1", FORCE).await.unwrap();
     assert_eq!(seen(&mut events), ["kill (9)", "network disconnect", "die (exit 137)", "destroy"]);
 }
 
@@ -86,21 +86,21 @@ async fn automatic_restart_publishes_no_restart_event() {
     let bed = TestBed::new(1);
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;
-    run(&containers, "c1", with_policy("exit 3", RestartPolicy::OnFailure { tries: 2 })).await;
-    until(&containers, "c1", ContainerState::Exited).await;
+    run(&containers, "x1", with_policy("exit 3", RestartPolicy::OnFailure { tries: 2 })).await;
+    until(&containers, "x1", ContainerState::Exited).await;
     let once = [&START[..], &["network disconnect", "die (exit 3)"]].concat();
     assert_eq!(seen(&mut events), [&["create"], &once[..], &once, &once].concat());
-    assert_eq!(containers.get("c1").unwrap().restarts, 2);
+    assert_eq!(containers.get("x1").unwrap().restarts, 2);
 
-    run(&containers, "c2", with_policy("exit 3", RestartPolicy::Always)).await;
-    until(&containers, "c2", ContainerState::Restarting).await;
+    run(&containers, "x2", with_policy("exit 3", RestartPolicy::Always)).await;
+    until(&containers, "x2", ContainerState::Restarting).await;
     seen(&mut events);
-    assert!(containers.stop("c2", StopRequest::default()).await.unwrap());
+    assert!(containers.stop("x2", StopRequest::default()).await.unwrap());
     assert_eq!(seen(&mut events), ["stop"]);
-    containers.start("c2").await.unwrap();
-    until(&containers, "c2", ContainerState::Restarting).await;
+    containers.start("x2").await.unwrap();
+    until(&containers, "x2", ContainerState::Restarting).await;
     seen(&mut events);
-    containers.remove("c2", FORCE).await.unwrap();
+    containers.remove("x2", FORCE).await.unwrap();
     tokio::time::sleep(Duration::from_secs(100)).await;
     assert_eq!(seen(&mut events), ["destroy"]);
 }
@@ -108,14 +108,14 @@ async fn automatic_restart_publishes_no_restart_event() {
 #[tokio::test(start_paused = true)]
 async fn each_change_to_a_running_container_publishes_one_event() {
     let (bed, containers, mut events) = begin("sleep").await;
-    containers.pause("c1").await.unwrap();
-    containers.unpause("c1").await.unwrap();
-    containers.rename("c1", "c2").await.unwrap();
-    containers.update("c2", UpdateRequest::default()).await.unwrap();
+    containers.pause("x1").await.unwrap();
+    containers.unpause("x1").await.unwrap();
+    containers.rename("x1", "x2").await.unwrap();
+    containers.update("x2", UpdateRequest::default()).await.unwrap();
     assert_eq!(seen(&mut events), ["pause", "unpause", "rename", "update"]);
     let mut rename = last_event(&bed, "rename");
-    assert_eq!(rename.attributes.remove("oldName").as_deref(), Some("/c1"));
-    assert_eq!(rename.attributes["name"], "c2");
+    assert_eq!(rename.attributes.remove("oldName").as_deref(), Some("/x1"));
+    assert_eq!(rename.attributes["name"], "x2");
 }
 
 /// Returns the last event with this action.
@@ -130,16 +130,16 @@ async fn container_failures_cause_the_same_events_as_in_docker() {
     let bed = TestBed::new(1);
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;
-    create(&containers, "c1", config("missing")).await;
-    assert!(containers.start("c1").await.is_err());
+    create(&containers, "x1", config("missing")).await;
+    assert!(containers.start("x1").await.is_err());
     assert_eq!(seen(&mut events), ["create", "network disconnect"]);
-    run(&containers, "c2", config("eat")).await;
-    until(&containers, "c2", ContainerState::Exited).await;
+    run(&containers, "x2", config("eat")).await;
+    until(&containers, "x2", ContainerState::Exited).await;
     assert_eq!(
         seen(&mut events),
         ["create", "network connect", "start", "oom", "network disconnect", "die (exit 137)"]
     );
-    assert!(containers.get("c2").unwrap().oom_killed);
+    assert!(containers.get("x2").unwrap().oom_killed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -148,8 +148,8 @@ async fn volume_mount_event_comes_before_the_network_connect_event() {
     let mut events = bed.events.subscribe(None);
     let containers = bed.open().await;
     let volume = VolumeMount { name: "data".into(), target: "/data".into(), ..VolumeMount::default() };
-    run(&containers, "c1", ContainerConfig { volumes: vec![volume], ..config("exit 0") }).await;
-    until(&containers, "c1", ContainerState::Exited).await;
+    run(&containers, "x1", ContainerConfig { volumes: vec![volume], ..config("exit 0") }).await;
+    until(&containers, "x1", ContainerState::Exited).await;
     let expected = [&["create", "volume mount"], &START[..], &["network disconnect", "volume unmount", "die (exit 0)"]];
     assert_eq!(seen(&mut events), expected.concat());
 }
@@ -161,12 +161,12 @@ async fn health_check_publishes_exec_events() {
     let containers = bed.open().await;
     let check = HealthCheck { test: HealthTest::Shell("true".to_owned()), ..HealthCheck::default() };
     bed.world.state.lock().exec_codes = vec![0, 0];
-    run(&containers, "c1", ContainerConfig { health: Some(check), ..config("sleep") }).await;
+    run(&containers, "x1", ContainerConfig { health: Some(check), ..config("sleep") }).await;
     tokio::time::sleep(Duration::from_secs(65)).await;
     let program = ["exec_create: /bin/sh -c true", "exec_start: /bin/sh -c true", "exec_die (exit 0)"];
     let expected = [&["create"], &START[..], &program, &["health_status: healthy"], &program].concat();
     assert_eq!(seen(&mut events), expected);
-    let health = containers.get("c1").unwrap().health.unwrap();
+    let health = containers.get("x1").unwrap().health.unwrap();
     assert_eq!((health.log.len(), health.log[0].output.as_str()), (2, "checked"));
     assert!(health.log[0].end_ns >= health.log[0].start_ns);
 }

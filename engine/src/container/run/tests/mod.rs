@@ -1,5 +1,8 @@
 //! Tests the container operations on a fake machine whose programs follow a script. The time is
 //! simulated, so a test that waits for an hour takes milliseconds.
+//!
+//! No name of a container is a hexadecimal number. After its removal, such a name could match the
+//! beginning of the random id of another container.
 #![expect(clippy::disallowed_methods, reason = "tests start tasks and touch files")]
 
 mod crashes;
