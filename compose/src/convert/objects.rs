@@ -147,8 +147,8 @@ impl Converter<'_> {
         }
         let content = match section {
             "networks" => Content::Network(self.network(&fields)?),
-            "secrets" => Content::Secret(self.file_content(&fields, SECRET_BYTES_MAX - 1)?),
-            _ => Content::Config(self.file_content(&fields, CONFIG_BYTES_MAX)?),
+            "secrets" => Content::Secret(self.file_content(&fields, "secrets", SECRET_BYTES_MAX - 1)?),
+            _ => Content::Config(self.file_content(&fields, "configs", CONFIG_BYTES_MAX)?),
         };
         fields.finish()?;
         Ok(pb::ObjectSpec { name, labels, content: Some(content) })
@@ -192,7 +192,12 @@ impl Converter<'_> {
 
     /// Returns the content of a secret or config. The data is empty if the source file or variable
     /// is missing.
-    fn file_content(&mut self, fields: &Fields<'_>, bytes_max: usize) -> Result<pb::FileContent> {
+    fn file_content(
+        &mut self,
+        fields: &Fields<'_>,
+        section: &'static str,
+        bytes_max: usize,
+    ) -> Result<pb::FileContent> {
         if let Some(driver) = ["driver", "driver_opts"].map(|key| fields.get(key)).iter().find(|field| field.is_set()) {
             return Err(driver
                 .error("is not possible, because Skep has no plugins for secrets; use \"file\" or \"environment\""));
@@ -210,13 +215,19 @@ impl Converter<'_> {
         let data = match source.key {
             "file" => self.file(&text, source),
             "content" => Some(text.into_bytes()),
-            _ => self.project.variables.get(&text).map(|value| value.clone().into_bytes()).or_else(|| {
-                self.remarks.miss(
-                    source.place,
-                    format!("the variable {text} needs a value: set it in the environment or in .env"),
-                );
-                None
-            }),
+            _ => self
+                .project
+                .variables
+                .of(section, fields.own.key)
+                .get(&text)
+                .map(|value| value.clone().into_bytes())
+                .or_else(|| {
+                    self.remarks.miss(
+                        source.place,
+                        format!("the variable {text} needs a value: set it in the environment or in .env"),
+                    );
+                    None
+                }),
         };
         match data.as_ref().map(Vec::len) {
             Some(0) => self.remarks.miss(source.place, format!("{:?} is empty, but it needs content", fields.own.key)),

@@ -6,9 +6,9 @@ use crate::yaml::MemoryBudget;
 
 /// Reads one file of variables.
 pub(super) struct EnvFileReader<'a> {
-    /// Variables from outside the file, which the values can refer to. These variables have
-    /// priority over variables from earlier lines of the file.
-    pub(super) outer: &'a Variables,
+    /// Variables from outside the file, which the values can refer to. The first match counts.
+    /// These variables have priority over variables from earlier lines of the file.
+    pub(super) outer: &'a [&'a Variables],
     /// Whether quotes, `#` and `$` in values are ordinary characters.
     pub(super) is_raw: bool,
     pub(super) remarks: &'a mut Remarks,
@@ -31,12 +31,12 @@ impl EnvFileReader<'_> {
                 return Err(place.error("this line is not a variable; write NAME=value, or begin a comment with #"));
             }
             let value = match value {
-                None => self.outer.get(name).cloned(),
+                None => self.outer.iter().find_map(|outer| outer.get(name)).cloned(),
                 Some(value) if self.is_raw => Some(value.to_owned()),
                 Some(value) => {
                     let template = template(value, &mut lines.by_ref().map(|(line, _)| line));
                     let template = template.ok_or_else(|| place.error("a quote is not closed; add the second one"))?;
-                    let variables = &[self.outer, &*found];
+                    let variables = &[self.outer, &[&*found]].concat();
                     Some(
                         Interpolator { variables, remarks: self.remarks, budget: self.budget }
                             .text(&template, &place)?,

@@ -49,7 +49,7 @@ impl Expander<'_> {
             }
         }
         names_to_map(service.get_mut("networks"), &[]);
-        names_to_map(service.get_mut("depends_on"), &[("condition", "service_started")]);
+        names_to_map(service.get_mut("depends_on"), &[("condition", "service_started"), ("required", "true")]);
         hosts_to_list(service.get_mut("extra_hosts"));
         self.items(service, "ports", port)?;
         self.items(service, "volumes", volume)?;

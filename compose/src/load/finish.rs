@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::env_file::EnvFileReader;
+use super::include::VariableScopes;
 use super::interpolate::Variables;
 use super::project::Loader;
 use crate::convert::Field;
@@ -40,41 +41,55 @@ impl Loader<'_> {
     /// Copies the content of env files and label files into the services. If a service lists a
     /// variable without a value, the value is taken from the project's variables. If the project
     /// has no value either, the variable is removed from the service.
-    pub(super) fn read_service_files(&mut self, document: &mut YamlNode, variables: &Variables) -> Result<()> {
+    pub(super) fn read_service_files(&mut self, document: &mut YamlNode, scopes: &VariableScopes) -> Result<()> {
         if self.options.keeps_variables {
             return Ok(());
         }
-        for service in document.get_mut("services").map(YamlNode::children_mut).unwrap_or_default() {
+        for (name, service) in document.get_mut("services").and_then(YamlNode::map_mut).into_iter().flatten() {
+            let variables = scopes.of("services", name);
+            let own = service.get("environment").and_then(YamlNode::map).into_iter().flatten();
+            let own: Variables = own.filter_map(|(name, node)| Some((name.clone(), node.text()?.to_owned()))).collect();
+            self.merge_files(service, ("env_file", "environment"), &[variables, &own])?;
+            self.merge_files(service, ("label_file", "labels"), &[variables])?;
             inherit_variables(service, variables);
             for key in ["pre_start", "post_start", "pre_stop"] {
                 for hook in service.get_mut(key).map(YamlNode::children_mut).unwrap_or_default() {
                     inherit_variables(hook, variables);
                 }
             }
-            for (files_key, key) in [("env_file", "environment"), ("label_file", "labels")] {
-                let Some(files) = service.remove(files_key) else { continue };
-                let (mut found, missing_before) = (Variables::new(), self.remarks.missing.len());
-                for file in Field::new(files_key, &files).items()? {
-                    self.read_variables(file, variables, &mut found)?;
-                }
-                let mut all: Map =
-                    found.into_iter().map(|(name, text)| (name, YamlNode::from_text(&files.place, text))).collect();
-                if let Some(mut own) = service.remove(key) {
-                    Field::new(key, &own).entries()?;
-                    all.append(own.map_mut().unwrap_or(&mut Map::new()));
-                }
-                service.insert(key, YamlNode::new(&files.place, Value::Map(all)));
-                // If a file is missing, put the `env_file` or `label_file` key back. The printed
-                // project then shows that the file was not merged.
-                if self.remarks.missing.len() > missing_before {
-                    service.insert(files_key, files);
-                }
-            }
         }
         Ok(())
     }
 
-    fn read_variables(&mut self, file: Field<'_>, outer: &Variables, found: &mut Variables) -> Result<()> {
+    /// Reads the files under `files_key`, and adds their values to the map under `key`. The values
+    /// that are already in this map have priority.
+    fn merge_files(
+        &mut self,
+        service: &mut YamlNode,
+        (files_key, key): (&str, &str),
+        outer: &[&Variables],
+    ) -> Result<()> {
+        let Some(files) = service.remove(files_key) else { return Ok(()) };
+        let (mut found, missing_before) = (Variables::new(), self.remarks.missing.len());
+        for file in Field::new(files_key, &files).items()? {
+            self.read_variables(file, outer, &mut found)?;
+        }
+        let mut all: Map =
+            found.into_iter().map(|(name, text)| (name, YamlNode::from_text(&files.place, text))).collect();
+        if let Some(mut own) = service.remove(key) {
+            Field::new(key, &own).entries()?;
+            all.append(own.map_mut().unwrap_or(&mut Map::new()));
+        }
+        service.insert(key, YamlNode::new(&files.place, Value::Map(all)));
+        // If a file is missing, put the `env_file` or `label_file` key back. The printed project
+        // then shows that the file was not merged.
+        if self.remarks.missing.len() > missing_before {
+            service.insert(files_key, files);
+        }
+        Ok(())
+    }
+
+    fn read_variables(&mut self, file: Field<'_>, outer: &[&Variables], found: &mut Variables) -> Result<()> {
         let (path, is_required, is_raw) = if file.is_text() {
             (file.text()?, true, false)
         } else {

@@ -39,12 +39,14 @@ fn has_other_driver(earlier: &YamlNode, later: &YamlNode) -> bool {
     !before.is_empty() && !after.is_empty() && before != after
 }
 
-/// Appends items to a list. An item replaces an earlier item with the same identity.
+/// Appends items to a list. An item replaces an earlier item with the same identity. Only the subnets
+/// of a network (`ipam.config`) are merged instead.
 fn append(items: &mut Vec<YamlNode>, more: Vec<YamlNode>, key: &str) {
     let positions: BTreeMap<String, usize> =
         items.iter().enumerate().filter_map(|(position, item)| Some((identity(item, key)?, position))).collect();
     for item in more {
         match identity(&item, key).and_then(|identity| positions.get(&identity)) {
+            Some(&position) if key == "config" => merge(&mut items[position], item, ""),
             Some(&position) => items[position] = item,
             None => items.push(item),
         }
@@ -57,7 +59,10 @@ fn identity(item: &YamlNode, key: &str) -> Option<String> {
     let or = |key, default| Some(item.text_of(key)).filter(|text| !text.is_empty()).unwrap_or(default);
     let target = or("target", item.text_of("source"));
     match (item.text(), key) {
+        (Some(text), "tmpfs") => text.split(':').next().map(str::to_owned),
         (Some(text), _) => Some(text.to_owned()),
+        (None, "env_file") => Some(item.text_of("path").to_owned()),
+        (None, "config") => item.get("subnet")?.text().map(str::to_owned),
         (None, "volumes" | "devices") => Some(target.to_owned()),
         // A relative target is relative to `/run/secrets/`. Strip this prefix, so that an absolute
         // and a relative path to the same file compare equal.

@@ -6,7 +6,7 @@
 //!    files that [`env_file`] reads.
 //! 2. [`expand`] replaces the short syntax by the long syntax, and makes paths absolute. So later
 //!    steps handle only one syntax, and do not need to know from which folder a value came.
-//! 3. `extends` is resolved, and included files are added.
+//! 3. `extends` is resolved, and [`include`] adds the included files.
 //! 4. [`merge`] merges the file into the earlier files.
 //!
 //! At the end, [`finish`] removes the services of inactive profiles. It also reads the env files
@@ -15,8 +15,10 @@
 mod env_file;
 mod expand;
 mod finish;
+mod include;
 mod interpolate;
 mod merge;
+mod name;
 mod path;
 mod project;
 

@@ -6,8 +6,10 @@ use std::rc::Rc;
 
 use super::env_file::EnvFileReader;
 use super::expand::Expander;
+use super::include::VariableScopes;
 use super::interpolate::{Interpolator, Variables};
 use super::merge::{merge, remove_resets};
+use super::name::NAME_VARIABLE;
 use super::path::{absolute, parent, shown};
 use crate::convert::Field;
 use crate::remark::{ComposeError, Place, Remarks, Result};
@@ -17,7 +19,7 @@ use crate::yaml::{self, Map, MemoryBudget, Value, YamlNode};
 pub const STANDARD_INPUT: &str = "-";
 
 /// Maximum length of a chain of `extends` or `include`. A longer chain is refused.
-const CHAIN_MAX: usize = 32;
+pub(super) const CHAIN_MAX: usize = 32;
 
 /// Each file read counts as at least this many bytes in the memory budget. This limits a project to
 /// a few thousand file reads, even if small files include each other many times.
@@ -41,8 +43,8 @@ pub trait ProjectFiles {
 /// The options for loading a project.
 #[derive(Clone, Debug, Default)]
 pub struct LoadOptions {
-    /// The name of the stack. The default is the value of the key `name`, or else the name of the
-    /// folder that contains the first file.
+    /// The name of the stack. The default is the variable `COMPOSE_PROJECT_NAME`, or else the key
+    /// `name`, or else the name of the folder that contains the first file.
     pub name: Option<String>,
     /// The Compose files. Later files override earlier ones.
     pub files: Vec<String>,
@@ -63,7 +65,7 @@ pub struct LoadOptions {
 pub struct Project {
     pub(crate) name: String,
     pub(crate) document: YamlNode,
-    pub(crate) variables: Variables,
+    pub(crate) variables: VariableScopes,
     /// The folder of the first file.
     pub(crate) folder: String,
     keeps_variables: bool,
@@ -90,6 +92,8 @@ pub fn load(options: &LoadOptions, machine: &dyn ProjectFiles) -> std::result::R
         remarks: Remarks::default(),
         budget: MemoryBudget::default(),
         including: Vec::new(),
+        scopes: VariableScopes::default(),
+        read_ahead: BTreeMap::new(),
     };
     loader.project().map_err(|error| loader.remarks.explain(error))
 }
@@ -100,7 +104,10 @@ pub(super) struct Loader<'a> {
     pub(super) remarks: Remarks,
     pub(super) budget: MemoryBudget,
     /// The stack of files whose `include` sections are being processed.
-    including: Vec<String>,
+    pub(super) including: Vec<String>,
+    pub(super) scopes: VariableScopes,
+    /// The files that were read to find the name of the project. A pipe can be read only once.
+    pub(super) read_ahead: BTreeMap<String, io::Result<String>>,
 }
 
 /// The services of a file, before their `extends` is resolved.
@@ -119,29 +126,32 @@ impl Loader<'_> {
         let folder = if first == STANDARD_INPUT { here.clone() } else { parent(first) };
         let env_files: Vec<String> = env_files.iter().map(located).collect();
         let mut variables = self.variables(&env_files, &folder, environment)?;
-        if let Some(name) = &self.options.name {
-            variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
-        }
+        let name = self.project_name(&paths, &folder, &variables)?;
+        variables.insert(NAME_VARIABLE.to_owned(), name.clone());
         let mut document = self.merged(&paths, &folder, &variables, None)?;
         self.select_profiles(&mut document, &variables)?;
-        self.read_service_files(&mut document, &variables)?;
-        let name = self.options.name.clone().unwrap_or_else(|| default_name(&document, &folder));
+        let mut scopes = std::mem::take(&mut self.scopes);
+        scopes.main = variables;
+        self.read_service_files(&mut document, &scopes)?;
         self.remarks.tidy();
         let (remarks, keeps_variables) = (self.remarks.clone(), self.options.keeps_variables);
-        Ok(Project { name, document, variables, folder, keeps_variables, remarks })
+        Ok(Project { name, document, variables: scopes, folder, keeps_variables, remarks })
     }
 
     /// Returns the variables from `env_files`. If this list is empty, reads `.env` in `folder`. The
     /// variables in `outer` override the variables from the files.
-    fn variables(&mut self, env_files: &[String], folder: &str, outer: &Variables) -> Result<Variables> {
+    pub(super) fn variables(&mut self, env_files: &[String], folder: &str, outer: &Variables) -> Result<Variables> {
         let (mut found, default) = (Variables::new(), [absolute(folder, ".env")]);
         for path in if env_files.is_empty() { &default } else { env_files } {
             let place = self.place(path);
             match self.text(path)? {
-                Ok(text) => {
-                    EnvFileReader { outer, is_raw: false, remarks: &mut self.remarks, budget: &mut self.budget }
-                        .read(&text, &place, &mut found)?
+                Ok(text) => EnvFileReader {
+                    outer: &[outer],
+                    is_raw: false,
+                    remarks: &mut self.remarks,
+                    budget: &mut self.budget,
                 }
+                .read(&text, &place, &mut found)?,
                 Err(error) if !env_files.is_empty() => {
                     self.remarks.miss(&place, format!("the file cannot be read: {error}"))
                 }
@@ -157,7 +167,7 @@ impl Loader<'_> {
 
     /// Reads several files and returns their merged tree. `named_at` is the line that refers to
     /// these files.
-    fn merged(
+    pub(super) fn merged(
         &mut self,
         paths: &[String],
         folder: &str,
@@ -213,6 +223,9 @@ impl Loader<'_> {
     /// Reads a text file, removes the byte order mark and replaces CRLF with LF. An error in the
     /// outer `Result` is fatal. The inner `Result` holds an I/O error, which the caller may ignore.
     pub(super) fn text(&mut self, path: &str) -> Result<io::Result<String>> {
+        if let Some(text) = self.read_ahead.remove(path) {
+            return Ok(text);
+        }
         let (place, bytes) = (self.place(path), self.machine.read(path));
         self.budget.spend(bytes.as_ref().map_or(0, Vec::len).max(FILE_BYTES_MIN), &place)?;
         let bytes = match bytes {
@@ -227,50 +240,6 @@ impl Loader<'_> {
     pub(super) fn place(&self, path: &str) -> Place {
         let file = if path == STANDARD_INPUT { "standard input" } else { shown(&self.options.working_directory, path) };
         Place { file: file.into(), line: 0 }
-    }
-
-    /// Adds the services and objects of the included projects to a document.
-    fn include(&mut self, document: &mut YamlNode, folder: &str, variables: &Variables) -> Result<()> {
-        let Some(include) = document.remove("include") else { return Ok(()) };
-        for item in Field::new("include", &include).items()? {
-            let mut project = self.included(item, folder, variables)?;
-            for section in ["services", "networks", "volumes", "secrets", "configs", "models"] {
-                if let Some(added) = project.remove(section) {
-                    import(document, section, added)?;
-                }
-            }
-            project.map_mut().into_iter().for_each(|rest| rest.retain(|key, _| key != "name" && key != "version"));
-            // Keep any other top-level keys, so that the conversion can reject them with their line
-            // numbers.
-            merge(document, project, "");
-        }
-        Ok(())
-    }
-
-    fn included(&mut self, item: Field<'_>, folder: &str, outer: &Variables) -> Result<YamlNode> {
-        let located = |field: Field<'_>| -> Result<Vec<String>> {
-            Ok(field.text_or_texts()?.iter().map(|path| absolute(folder, path)).collect())
-        };
-        let (paths, env_files, own_folder) = if item.is_text() {
-            (located(item)?, Vec::new(), None)
-        } else {
-            let fields = item.fields()?;
-            let [paths, env_files, folders] =
-                ["path", "env_file", "project_directory"].map(|key| located(fields.get(key)));
-            fields.finish()?;
-            (paths?, env_files?, folders?.pop())
-        };
-        let first = paths.first().ok_or_else(|| item.error("needs \"path\""))?;
-        if self.including.len() > CHAIN_MAX || paths.iter().any(|path| self.including.contains(path)) {
-            let chain: Vec<String> =
-                self.including.iter().chain([first]).map(|path| self.place(path).to_string()).collect();
-            return Err(item.error(format!("has a cycle or is too deep: {}; remove one of them", chain.join(" -> "))));
-        }
-        let folder = own_folder.unwrap_or_else(|| parent(first));
-        let variables = self.variables(&env_files, &folder, outer)?;
-        let mut project = self.merged(&paths, &folder, &variables, Some(item.place))?;
-        self.read_service_files(&mut project, &variables)?;
-        Ok(project)
     }
 
     fn extend_services(
@@ -344,28 +313,4 @@ fn extended_service(extends: Field<'_>) -> Result<(String, String)> {
     let (file, name) = (fields.get("file").text()?, fields.get("service"));
     fields.finish()?;
     Ok((file, name.required_text()?))
-}
-
-/// Copies one section of an included project into the document. Each name may be defined only once.
-fn import(document: &mut YamlNode, section: &str, added: YamlNode) -> Result<()> {
-    for (name, field) in Field::new(section, &added).entries()? {
-        let own = document.get(section).and_then(|own| own.get(name));
-        let is_same =
-            |own: &YamlNode| added.get(name).is_some_and(|new| yaml::write(own, false) == yaml::write(new, false));
-        if let Some(own) = own.filter(|own| !is_same(own)) {
-            return Err(own.place.error(format!("{name:?} is also defined in {}; rename one of them", field.place)));
-        }
-    }
-    let mut wrapper = YamlNode::from_pairs(&added.place, &[]);
-    wrapper.insert(section, added);
-    merge(document, wrapper, "");
-    Ok(())
-}
-
-/// Returns the default name of a project.
-fn default_name(document: &YamlNode, folder: &str) -> String {
-    let from_folder = folder.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
-    let from_folder = from_folder.replace(|letter: char| !letter.is_ascii_alphanumeric() && !"-_".contains(letter), "");
-    let names = [document.text_of("name"), from_folder.trim_matches(['-', '_'])];
-    names.into_iter().find(|name| !name.is_empty()).unwrap_or("default").to_owned()
 }

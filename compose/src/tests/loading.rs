@@ -124,6 +124,73 @@ fn included_file_resolves_paths_from_its_own_folder() {
 }
 
 #[test]
+fn file_that_is_included_twice_counts_once() {
+    let (include, shared) = ("include: [shared.yaml]", web("post_start: [{command: a}]"));
+    let files = [
+        ("compose.yaml", "include: [a.yaml, b.yaml]"),
+        ("a.yaml", include),
+        ("b.yaml", include),
+        ("shared.yaml", &shared),
+    ];
+    assert_eq!(try_stack(&files).unwrap().spec, stack(&shared).spec);
+}
+
+#[test]
+fn included_services_and_secrets_use_their_own_variables_after_all_files_are_merged() {
+    let included = web("env_file: old\nenvironment: [KEY]\nsecrets: [key]")
+        + "  tool: {image: t, profiles: [debug], env_file: missing}\nsecrets: {key: {environment: KEY}}\n";
+    let files = [
+        ("compose.yaml", "include: [web/web.yaml]"),
+        ("compose.prod.yaml", "services: {web: {env_file: new}}"),
+        ("web/web.yaml", &included),
+        ("web/.env", "KEY=inner"),
+        ("web/old", "A=old"),
+        ("new", "A=new"),
+    ];
+    let stack = try_stack(&files).unwrap();
+    assert_eq!(stack.container("web").env, ["A=new", "KEY=inner"]);
+    assert!(stack.remarks.missing.is_empty(), "{:?}", stack.remarks.missing);
+}
+
+#[test]
+fn environment_of_a_service_is_visible_to_its_env_file_and_overrides_it() {
+    let text = web("env_file: values\nenvironment: [OWN=1, UNSET]");
+    let stack = try_stack(&[("compose.yaml", &text), ("values", "COPY=$OWN\nUNSET=x")]).unwrap();
+    assert_eq!(stack.container("web").env, ["COPY=1", "OWN=1"]);
+}
+
+#[test]
+fn later_file_changes_a_tmpfs_a_subnet_and_a_dependency_instead_of_repeating_them() {
+    let file = |keys: &str, subnet: &str| {
+        web(keys)
+            + &format!(
+                "  db: {{image: db}}\nnetworks: {{default: {{ipam: {{config: [{{subnet: 10.5.0.0/24, {subnet}}}]}}}}}}\n"
+            )
+    };
+    let first = file("tmpfs: /x:size=1m\ndepends_on: {db: {required: false}}", "gateway: 10.5.0.9");
+    let second = file("tmpfs: /x:size=2m\ndepends_on: [db]", "ip_range: 10.5.0.0/25");
+    let merged = file("tmpfs: /x:size=2m\ndepends_on: [db]", "gateway: 10.5.0.9, ip_range: 10.5.0.0/25");
+    assert_eq!(
+        try_stack(&[("compose.yaml", &first), ("compose.prod.yaml", &second)]).unwrap().spec,
+        stack(&merged).spec
+    );
+}
+
+#[test]
+fn name_of_the_project_is_a_variable() {
+    let names = |key: &str, variables: &str| {
+        let text = format!("{key}\n{}", web("user: $COMPOSE_PROJECT_NAME"));
+        let files = [("compose.yaml", &*text), (".env", variables)];
+        let project = load(&LoadOptions { name: None, ..options(&files) }, &Files(&files)).unwrap();
+        let user = project.document.get("services").unwrap().get("web").unwrap().text_of("user");
+        format!("{} {user}", project.name)
+    };
+    assert_eq!(names("", ""), "app app");
+    assert_eq!(names("name: v$TAG", ""), "v2 v2");
+    assert_eq!(names("name: key", "COMPOSE_PROJECT_NAME=chosen"), "chosen chosen");
+}
+
+#[test]
 fn service_is_skipped_unless_its_profile_is_active() {
     let text = web("depends_on: {tool: {required: false}}") + "  tool: {image: t, profiles: [debug]}\n";
     let files = [("compose.yaml", &*text)];

@@ -65,7 +65,7 @@ pub(crate) struct DeployFlags {
 pub(crate) struct PlanFlags {
     #[command(flatten)]
     request: RequestFlags,
-    /// Name of the stack (default: the key "name", or the folder of the first file)
+    /// Name of the stack (default: COMPOSE_PROJECT_NAME, the key "name", or the folder of the first file)
     #[arg(value_name = "STACK")]
     stack: Option<String>,
 }

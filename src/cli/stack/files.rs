@@ -42,7 +42,7 @@ pub(crate) struct ConfigFlags {
     /// Only merge the files, and keep the variables
     #[arg(long)]
     skip_interpolation: bool,
-    /// Name of the stack (default: the key "name", or the folder of the first file)
+    /// Name of the stack (default: COMPOSE_PROJECT_NAME, the key "name", or the folder of the first file)
     #[arg(value_name = "STACK")]
     stack: Option<String>,
 }
