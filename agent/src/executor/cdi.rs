@@ -3,7 +3,6 @@
 //!
 //! *Source*: the CDI specification, version 1.0.0, of the CNCF.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use saphyr_parser::{Event, Parser};
@@ -21,8 +20,8 @@ pub struct CdiDevice {
     pub class: String,
     /// The full name, such as `nvidia.com/gpu=0`.
     pub name: String,
-    /// Whether the device is an alias for one or more other devices in the file.
-    pub is_alias: bool,
+    /// Paths of the device's nodes on the machine, without the nodes that the whole file shares.
+    pub own_paths: Vec<PathBuf>,
     /// Whether the CDI file defines hooks. Skep does not run CDI hooks.
     pub has_hooks: bool,
     env: Vec<String>,
@@ -39,21 +38,17 @@ pub fn read_devices(text: &str) -> Result<Vec<CdiDevice>, String> {
     let file: Value = serde_json::from_str(text).or_else(|_| read_yaml(text))?;
     let kind = word(&file["kind"]);
     let (_, class) = kind.split_once('/').ok_or("its kind must be VENDOR/CLASS")?;
-    let mut seen = BTreeSet::new();
-    let mut read = |device: &Value| {
+    let read = |device: &Value| {
         let (name, own) = (word(&device["name"]), &device["containerEdits"]);
         if name.is_empty() || name.contains(',') {
             return Err("each device needs a name without a comma".to_owned());
         }
         let both =
             |field: &'static str| [&file["containerEdits"], own].into_iter().flat_map(move |it| items(&it[field]));
-        let paths: Vec<PathBuf> = items(&own["deviceNodes"]).iter().map(|node| device_node(node).host_path).collect();
-        let is_alias = name == "all" || (!paths.is_empty() && paths.iter().all(|path| seen.contains(path)));
-        seen.extend(paths.into_iter().filter(|_| !is_alias));
         Ok(CdiDevice {
             class: class.to_owned(),
             name: format!("{kind}={name}"),
-            is_alias,
+            own_paths: items(&own["deviceNodes"]).iter().map(|node| device_node(node).host_path).collect(),
             has_hooks: both("hooks").next().is_some(),
             env: both("env").map(word).collect(),
             groups: both("additionalGids").map(word).collect(),
@@ -61,7 +56,7 @@ pub fn read_devices(text: &str) -> Result<Vec<CdiDevice>, String> {
             mounts: both("mounts").map(mount).collect::<Result<_, _>>()?,
         })
     };
-    items(&file["devices"]).iter().map(&mut read).collect()
+    items(&file["devices"]).iter().map(read).collect()
 }
 
 impl CdiDevice {
@@ -162,7 +157,7 @@ containerEdits:
     #[test]
     fn settings_shared_by_two_cdi_devices_are_added_once() {
         let (devices, mut spec) = (read_devices(TWO_CARDS).unwrap(), ContainerSpec::default());
-        assert_eq!(devices.iter().map(|device| device.is_alias).collect::<Vec<_>>(), [true, false, false, true]);
+        assert_eq!(devices.iter().map(|device| device.own_paths.len()).collect::<Vec<_>>(), [2, 1, 1, 1]);
         devices[1..3].iter().for_each(|device| device.add_to(&mut spec));
         let nodes: Vec<String> = spec.devices.iter().map(|node| format!("{} {}", node.path, node.access)).collect();
         assert_eq!(nodes, ["/dev/control rwm", "/dev/card0 rwm", "/dev/card1 rw"]);

@@ -33,6 +33,19 @@ pub enum SpecError {
 /// Prefix of the labels that Docker adds to the containers of tasks.
 const LABEL_PREFIX: &str = "com.docker.swarm.";
 
+/// The label that contains the named units of a container, as comma-separated `KIND=NAME` pairs.
+pub(super) const UNITS_LABEL: &str = "skep.units";
+
+/// The container label that contains a task's ingress ports, such as `8080:80/tcp,53:53/udp`. A
+/// service update can change the target ports, but old tasks still listen on the old ports. The
+/// label preserves the old ports across a daemon restart.
+pub(crate) const PORTS_LABEL: &str = "skep.ingress-ports";
+
+/// Label on the task's container that holds the number of pre-start steps. With this number, the
+/// executor can detect that a step's container is missing. It then fails the task instead of
+/// skipping the step.
+pub(super) const STEPS_LABEL: &str = "skep.pre-start-steps";
+
 /// Returns the id of a task's container. Checks the legacy format first: earlier Skep versions used
 /// the task id as the container id, and their containers keep running after an upgrade.
 ///
@@ -103,8 +116,10 @@ fn task_env(order: &TaskOrder, node_hostname: &str) -> [String; 4] {
 }
 
 /// Adds the labels that Docker's tools use to find the container of a task. These labels override
-/// user labels that have the same names.
+/// user labels that have the same names. Removes user labels that the agent would mistake for its
+/// own, because such a label could claim the GPUs or the ports of other tasks.
 fn labels(order: &TaskOrder, mut own: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    own.retain(|key, _| ![UNITS_LABEL, PORTS_LABEL, STEPS_LABEL].contains(&key.as_str()));
     let swarm = [
         ("node.id", order.node.to_string()),
         ("service.id", order.template.service.to_string()),
@@ -202,7 +217,7 @@ pub(crate) mod tests {
         let container = skep_proto::model::ContainerSpec {
             image: "skep/hello".into(),
             env: vec!["SLOT={{.Task.Slot}}".into()],
-            labels: [("mine".to_owned(), "yes".to_owned())].into(),
+            labels: ["mine", UNITS_LABEL, PORTS_LABEL].map(|key| (key.to_owned(), "yes".to_owned())).into(),
             hostname: "{{.Service.Name}}-{{.Task.Slot}}".into(),
             ..Default::default()
         };
@@ -281,7 +296,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn docker_labels_override_user_labels() {
+    fn user_cannot_set_the_labels_of_docker_or_of_the_agent() {
         let labels = spec(&order(), "host").unwrap().labels;
         let expected = [
             ("com.docker.swarm.node.id", NodeId::new(9).to_string()),

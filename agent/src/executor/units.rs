@@ -13,11 +13,9 @@ use skep_runtime::{ContainerInfo, ContainerSpec, ContainerStatus, Runtime};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::cdi::{CdiDevice, read_devices};
+use super::container::UNITS_LABEL;
 use crate::order::{FaultKind, TaskOrder};
 use crate::sys::ExecError;
-
-/// The label that contains the named units of a container, as comma-separated `KIND=NAME` pairs.
-const UNITS_LABEL: &str = "skep.units";
 
 /// The generic resources of this node.
 #[derive(Debug, Default)]
@@ -40,6 +38,9 @@ pub enum UnitError {
     /// An option of the daemon refers to an unknown CDI device.
     #[error("offer the device {0}: no CDI file describes it; check --cdi-spec-dir")]
     NoDevice(String),
+    /// Two options of the daemon refer to the same CDI device.
+    #[error("offer the device {0}: another --node-generic-resource already offers it; remove one of them")]
+    SharedDevice(String),
     /// Not enough units are free, because other containers are using them.
     #[error("this node has {free} free units of {kind}, and the task needs {wanted}")]
     Taken {
@@ -78,13 +79,22 @@ impl NodeUnits {
                 return Err(UnitError::Option(text.clone()));
             }
         }
-        let mut names = resources.iter().flat_map(|resource| &resource.names);
-        if let Some(name) = names.find(|name| name.contains('=') && !devices.iter().any(|it| it.name == **name)) {
-            return Err(UnitError::NoDevice(name.clone()));
+        // CDI files can give several names to one device. Offer only the first, so that no two tasks
+        // share the device.
+        let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
+        let mut is_new = |device: &CdiDevice| {
+            let new_paths = device.own_paths.iter().filter(|path| paths.insert((*path).clone())).count();
+            names.insert(device.name.clone()) && (new_paths > 0 || device.own_paths.is_empty())
+        };
+        for name in resources.iter().flat_map(|resource| &resource.names).filter(|name| name.contains('=')) {
+            let device = devices.iter().find(|it| it.name == *name).ok_or_else(|| UnitError::NoDevice(name.clone()))?;
+            if !is_new(device) {
+                return Err(UnitError::SharedDevice(name.clone()));
+            }
         }
         let configured = resources.len();
-        for device in devices.iter().filter(|device| !device.is_alias) {
-            if !resources[..configured].iter().any(|resource| resource.is_kind(&device.class)) {
+        for device in devices.iter().filter(|device| !device.name.ends_with("=all")) {
+            if !resources[..configured].iter().any(|resource| resource.is_kind(&device.class)) && is_new(device) {
                 add_units(&mut resources, &device.class, &device.name);
             }
         }
@@ -115,17 +125,22 @@ impl NodeUnits {
             kind: FaultKind::Node,
             source: Box::new(error),
         };
-        self.give(wanted, &used_units(runtime.list().into_iter()), spec).map_err(failed)?;
+        self.give(wanted, &used_units(runtime.list().into_iter()), Path::exists, spec).map_err(failed)?;
         Ok(Some(choice))
     }
 
-    /// Chooses units that are not in `used`, and adds them to the container.
+    /// Chooses units that are not in `used`, and adds them to the container. Devices with a missing
+    /// node come last, so that one failed device does not block the others.
     fn give(
         &self,
         wanted: &[GenericResource],
         used: &BTreeSet<String>,
+        exists: fn(&Path) -> bool,
         spec: &mut ContainerSpec,
     ) -> Result<(), UnitError> {
+        let is_missing = |name: &str| {
+            self.devices.iter().filter(|it| it.name == name).flat_map(|it| &it.own_paths).any(|path| !exists(path))
+        };
         let mut given = Vec::new();
         for need in wanted {
             let resource = self.resources.iter().find(|resource| resource.is_kind(&need.kind));
@@ -134,7 +149,9 @@ impl NodeUnits {
             if resource.is_none_or(|resource| !resource.names.is_empty()) {
                 let count = usize::try_from(need.count).unwrap_or(usize::MAX);
                 let names = resource.into_iter().flat_map(|resource| &resource.names).map(String::as_str);
-                let chosen: Vec<&str> = names.filter(|name| !used.contains(&key(name))).take(count).collect();
+                let mut chosen: Vec<&str> = names.filter(|name| !used.contains(&key(name))).collect();
+                chosen.sort_by_cached_key(|name| is_missing(name));
+                chosen.truncate(count);
                 if chosen.len() < count {
                     return Err(UnitError::Taken { kind: need.kind.clone(), free: chosen.len(), wanted: need.count });
                 }
@@ -227,16 +244,39 @@ mod tests {
         }
     }
 
+    #[test]
+    fn device_is_offered_only_once() {
+        let offered = |options: &[&str]| {
+            units(options).map(|it| it.resources.iter().flat_map(|it| it.names.clone()).collect::<Vec<_>>())
+        };
+        assert_eq!(
+            offered(&["card=example.com/gpu=serial-of-0"]).unwrap(),
+            ["example.com/gpu=serial-of-0", "example.com/gpu=1"]
+        );
+        let twice = offered(&["a=example.com/gpu=0", "b=example.com/gpu=serial-of-0"]);
+        assert_eq!(twice, Err(UnitError::SharedDevice("example.com/gpu=serial-of-0".to_owned())));
+        let files = [TWO_CARDS, &TWO_CARDS.replace("example.com", "example.org")];
+        let devices = files.into_iter().flat_map(|file| read_devices(file).unwrap()).collect();
+        assert_eq!(NodeUnits::new(&[], devices).unwrap().resources[0].count, 2);
+    }
+
+    #[test]
+    fn device_whose_node_is_missing_does_not_block_the_others() {
+        let (mut spec, wanted) = (ContainerSpec::default(), [GenericResource::counted("gpu", 1)]);
+        units(&[]).unwrap().give(&wanted, &BTreeSet::new(), |path| !path.ends_with("card0"), &mut spec).unwrap();
+        assert_eq!(spec.labels[UNITS_LABEL], "gpu=example.com/gpu=1");
+    }
+
     /// Docker Swarm has no device or GPU flags for services (weakness S10).
     #[test]
     fn task_gets_only_gpus_that_are_not_in_use() {
         let (units, mut spec) = (units(&["licence=4"]).unwrap(), ContainerSpec::default());
         let used = BTreeSet::from(["gpu=example.com/gpu=0".to_owned()]);
         let wanted = |gpus| [GenericResource::counted("GPU", gpus), GenericResource::counted("licence", 2)];
-        units.give(&wanted(1), &used, &mut spec).unwrap();
+        units.give(&wanted(1), &used, |_| true, &mut spec).unwrap();
         assert_eq!(spec.env, ["SECOND=1", "DOCKER_RESOURCE_GPU=example.com/gpu=1", "DOCKER_RESOURCE_LICENCE=2"]);
         assert_eq!(spec.labels[UNITS_LABEL], "gpu=example.com/gpu=1");
-        let refusal = units.give(&wanted(2), &used, &mut spec).unwrap_err();
+        let refusal = units.give(&wanted(2), &used, |_| true, &mut spec).unwrap_err();
         assert_eq!(refusal.to_string(), "this node has 1 free units of GPU, and the task needs 2");
     }
 }

@@ -21,16 +21,12 @@ use skep_runtime::{ContainerId, ContainerInfo, ContainerStatus};
 use tokio::sync::mpsc::Receiver;
 
 use super::{RuntimeExecutor, container_failed};
+use crate::executor::container::STEPS_LABEL;
 use crate::executor::container::container_id;
 use crate::executor::supervisor::with_output;
 use crate::executor::template::expand;
 use crate::order::{FaultKind, TaskOrder};
 use crate::sys::ExecError;
-
-/// Label on the task's container that holds the number of pre-start steps. With this number, the
-/// executor can detect that a step's container is missing. It then fails the task instead of
-/// skipping the step.
-const COUNT_LABEL: &str = "skep.pre-start-steps";
 
 /// Returns the container id of a pre-start step.
 fn step_id(task: TaskId, number: usize) -> ContainerId {
@@ -43,7 +39,7 @@ fn task_of_step(id: &ContainerId) -> Option<TaskId> {
 }
 
 fn step_count(info: &ContainerInfo) -> usize {
-    info.spec.labels.get(COUNT_LABEL).and_then(|text| text.parse().ok()).unwrap_or(0).min(PRE_START_STEPS_MAX)
+    info.spec.labels.get(STEPS_LABEL).and_then(|text| text.parse().ok()).unwrap_or(0).min(PRE_START_STEPS_MAX)
 }
 
 /// Returns one container for each pre-start step of a task. Also stores the number of steps in a
@@ -54,10 +50,10 @@ pub(super) fn containers(
     hostname: &str,
 ) -> Result<Vec<NewContainer>, TemplateError> {
     let steps = &order.template.spec.container.pre_start;
-    own.spec.labels.remove(COUNT_LABEL);
+    own.spec.labels.remove(STEPS_LABEL);
     let all = steps.iter().zip(1..).map(|step| container(order, own, step, hostname)).collect();
     if !steps.is_empty() {
-        own.spec.labels.insert(COUNT_LABEL.to_owned(), steps.len().to_string());
+        own.spec.labels.insert(STEPS_LABEL.to_owned(), steps.len().to_string());
     }
     all
 }

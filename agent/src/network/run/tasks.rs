@@ -14,15 +14,12 @@ use tokio::time::{Instant, sleep, timeout};
 use super::apply::{NodeNetworks, SharedNetworks};
 use super::listeners::Ipv6Listeners;
 use super::probe::SocketProbe;
+use crate::executor::container::PORTS_LABEL;
 use crate::executor::container::{container_id, host_port, published, runtime_protocol, service_id, task_id};
 use crate::network::drain::{OpenRequests, rest_of_grace};
 use crate::network::routes::LocalTask;
 use crate::order::TaskOrder;
 
-/// The container label that contains a task's ingress ports, such as `8080:80/tcp,53:53/udp`. A
-/// service update can change the target ports, but old tasks still listen on the old ports. The
-/// label preserves the old ports across a daemon restart.
-const PORTS_LABEL: &str = "skep.ingress-ports";
 /// Maximum time to wait until a new task listens on a published port. After this time, the task is
 /// considered to be running anyway. A program that needs longer should have a health check.
 const LISTEN_TIME_MAX: Duration = Duration::from_secs(5);
