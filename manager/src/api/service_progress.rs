@@ -83,11 +83,24 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
     progress
 }
 
-/// Returns a warning if a global service has no task because no node is suitable.
+/// Returns warnings about placement rules that probably do not work as the user expects.
 #[must_use]
 pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
+    let unknown = spec.task.placement.affinities.iter().filter(|rule| state.service_by_name(&rule.service).is_none());
+    let unknown = unknown.map(|rule| {
+        let kind = if rule.is_anti { "anti-affinity" } else { "affinity" };
+        format!(
+            "service {} has an {kind} to {}, but no service has this name; see `skep service ls`",
+            spec.name, rule.service
+        )
+    });
+    no_node_warning(state, spec).into_iter().chain(unknown).collect()
+}
+
+/// Returns a warning if a global service has no task because no node is suitable.
+pub(super) fn no_node_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
     if !spec.mode.is_global() || state.nodes().any(|node| node.accepts_tasks() && spec.task.placement.allows(node)) {
-        return Vec::new();
+        return None;
     }
     let available = || state.nodes().filter(|node| node.accepts_tasks());
     let has_platform = available().any(|node| spec.task.placement.allows_platform(node));
@@ -97,7 +110,7 @@ pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
         1 => format!("the only node that takes tasks does not satisfy its {rules}"),
         nodes => format!("none of the {nodes} nodes that take tasks satisfies its {rules}"),
     };
-    vec![format!("no task of global service {name} runs anywhere: {why}; see `skep node ls`")]
+    Some(format!("no task of global service {name} runs anywhere: {why}; see `skep node ls`"))
 }
 
 /// Returns the number of slots that should have a running task.

@@ -1,6 +1,7 @@
 //! Finds the secrets and configs that a service refers to. Also finds the services that use a given
 //! secret or config.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::model::file_template::{FileTemplateError, TemplateInputs, expand_file};
@@ -217,8 +218,7 @@ impl State {
     pub fn file_users(&self, id: ObjectId) -> Vec<(&Arc<Service>, &FileReference)> {
         let is_wanted = |(_, file): &(ObjectKind, &FileReference)| file.id == Some(id);
         let mut users = Vec::new();
-        let referring = self.files.range((id, ServiceId::new(0))..=(id, ServiceId::new(u128::MAX)));
-        for service in referring.filter_map(|(_, service)| self.service(*service)).filter(|service| !service.removing) {
+        for service in self.services_with_file(id) {
             let has_live_task = |version: u64| {
                 let mut tasks = self.tasks_of(service.id).filter(|task| task.spec_version == version);
                 tasks.any(|task| task.desired.is_live() && !task.status.state.is_terminal())
@@ -234,5 +234,17 @@ impl State {
             users.extend(files.map(|(_, file)| (service, file)));
         }
         users
+    }
+
+    /// Returns the versions of an object that services would need after a rollback.
+    pub(super) fn rollback_versions(&self, id: ObjectId) -> BTreeSet<u32> {
+        let previous = self.services_with_file(id).filter_map(|service| service.previous_spec.as_deref());
+        let files = previous.flat_map(|spec| spec.task.container.files());
+        files.filter(|(_, file)| file.id == Some(id)).filter_map(|(_, file)| file.version).collect()
+    }
+
+    fn services_with_file(&self, id: ObjectId) -> impl Iterator<Item = &Arc<Service>> {
+        let referring = self.files.range((id, ServiceId::new(0))..=(id, ServiceId::new(u128::MAX)));
+        referring.filter_map(|(_, service)| self.service(*service)).filter(|service| !service.removing)
     }
 }

@@ -97,8 +97,14 @@ fn older_task(task: pb::TaskSpec) -> pb::TaskSpec {
 }
 
 fn older_placement(placement: pb::Placement) -> pb::Placement {
-    let constraint =
-        |pb::Constraint { key, equal, value, .. }| pb::Constraint { key, equal, value, ..Default::default() };
+    // An older manager may drop the spelling, because it has no effect.
+    let constraint = |pb::Constraint { key, equal, value, spelling, .. }| pb::Constraint {
+        key,
+        equal,
+        value,
+        spelling,
+        ..Default::default()
+    };
     pb::Placement {
         constraints: placement.constraints.into_iter().map(constraint).collect(),
         spread: placement.spread,

@@ -64,13 +64,16 @@ impl From<pb::Constraint> for Constraint {
             values if values.is_empty() => Operand::Value(part.value),
             values => Operand::List(values),
         };
-        Self { key: part.key, equal: part.equal, operand }
+        let plain = Self::with_operand(part.key, part.equal, operand);
+        // Keep a spelling only if it means the same constraint.
+        part.spelling.parse().ok().filter(|spelled| *spelled == plain).unwrap_or(plain)
     }
 }
 
 impl From<&Constraint> for pb::Constraint {
     fn from(part: &Constraint) -> Self {
-        let common = Self { key: part.key.clone(), equal: part.equal, ..Self::default() };
+        let spelling = part.spelling().unwrap_or_default().to_owned();
+        let common = Self { key: part.key.clone(), equal: part.equal, spelling, ..Self::default() };
         match part.operand.clone() {
             Operand::Value(value) => Self { value, ..common },
             Operand::List(values) => Self { values, ..common },

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use super::node::{Node, NodeRole, Platform};
 
 /// A condition for one property of a node. Comparisons of values ignore case.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Eq)]
 pub struct Constraint {
     /// Property of the node, such as `node.labels.zone`, `node.hostname`, `node.role` or
     /// `node.platform.os`.
@@ -22,6 +22,16 @@ pub struct Constraint {
     pub equal: bool,
     /// The values with which the property is compared.
     pub operand: Operand,
+    /// The user's text, if its spaces differ from the standard form. `docker service update
+    /// --constraint-rm` finds a constraint only by this text.
+    spelling: Option<String>,
+}
+
+/// Ignores the spelling, so that a change of spaces does not change a service.
+impl PartialEq for Constraint {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.key, self.equal, &self.operand) == (&other.key, other.equal, &other.operand)
+    }
 }
 
 /// The right side of a constraint.
@@ -85,7 +95,17 @@ impl Constraint {
     /// Returns the constraint `key==value` or `key!=value`.
     #[must_use]
     pub fn new(key: &str, equal: bool, value: &str) -> Self {
-        Self { key: key.to_owned(), equal, operand: Operand::Value(value.to_owned()) }
+        Self::with_operand(key.to_owned(), equal, Operand::Value(value.to_owned()))
+    }
+
+    pub(crate) const fn with_operand(key: String, equal: bool, operand: Operand) -> Self {
+        Self { key, equal, operand, spelling: None }
+    }
+
+    /// Returns the user's text, or `None` if it has the standard form.
+    #[must_use]
+    pub fn spelling(&self) -> Option<&str> {
+        self.spelling.as_deref()
     }
 
     /// Returns the values with which the property is compared.
@@ -193,7 +213,8 @@ impl FromStr for Constraint {
         let (key, rest) = trimmed.split_at(end);
         let condition = read_condition(rest.trim_start()).filter(|_| !key.is_empty());
         let (equal, operand) = condition.ok_or_else(|| ConstraintError(text.to_owned()))?;
-        Ok(Self { key: key.to_owned(), equal, operand })
+        let plain = Self::with_operand(key.to_owned(), equal, operand);
+        Ok(Self { spelling: (plain.to_string() != text).then(|| text.to_owned()), ..plain })
     }
 }
 

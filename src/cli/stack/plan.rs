@@ -117,6 +117,11 @@ fn port_text(port: &PortConfig) -> String {
 /// Returns diff lines for the changed fields. Each field's old values come before its new values.
 fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
     let mut values = Vec::new();
+    // A global mode has no fields, so the comparison of fields would not show it.
+    if before.mode.name() != after.mode.name() {
+        let mode = |is_new, spec: &ServiceSpec| ("Mode".to_owned(), is_new, spec.mode.name().to_owned());
+        values.extend([mode(false, before), mode(true, after)]);
+    }
     for change in changes(before, after) {
         let path = change.field();
         let field = path.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.");
@@ -169,6 +174,9 @@ mod tests {
         };
         let step = pb::StackStep { before: spec("web:2", "B=1"), after: spec("web:1", "A=1"), ..Default::default() };
         assert_eq!(details(&step), ["- Env: B=1", "+ Env: A=1", "- Image: web:2", "+ Image: web:1"]);
+        let mode = Some(Mode::Replicated { replicas: 2 }.into());
+        let before = step.after.clone().map(|spec| pb::ServiceSpec { mode, ..spec });
+        assert_eq!(details(&pb::StackStep { before, ..step })[..2], ["- Mode: replicated", "+ Mode: global"]);
     }
 
     #[test]

@@ -138,7 +138,8 @@ fn placement(part: &pb::Placement) -> Value {
 }
 
 fn constraint(part: &pb::Constraint) -> Value {
-    Constraint::from(part.clone()).to_string().into()
+    let constraint = Constraint::from(part.clone());
+    constraint.spelling().map_or_else(|| constraint.to_string(), str::to_owned).into()
 }
 
 fn network(part: &pb::NetworkAttachment) -> Value {

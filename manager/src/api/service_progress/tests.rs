@@ -1,4 +1,4 @@
-use skep_proto::model::{Availability, Constraint, TaskId, TaskStatus, UpdateStatus};
+use skep_proto::model::{Affinity, Availability, Constraint, TaskId, TaskStatus, UpdateStatus};
 
 use super::*;
 use crate::fixture::{World, node_id, replicated, spec};
@@ -69,6 +69,17 @@ fn global_service_without_a_suitable_node_causes_a_warning() {
     let mut foreign = spec(Mode::Global);
     foreign.task.placement.platforms = vec!["linux/riscv64".parse().unwrap()];
     assert!(warnings(&world.state, &foreign).concat().contains("satisfies its list of platforms"));
+}
+
+#[test]
+fn affinity_to_an_unknown_service_causes_a_warning() {
+    let mut world = World::new(1);
+    let other = world.create(replicated(1));
+    let mut spec = replicated(1);
+    let rule = |service: String| Affinity { service, is_anti: true, is_soft: false };
+    spec.task.placement.affinities = vec![rule(world.service(other).spec.name.to_string()), rule("typo".to_owned())];
+    let found = warnings(&world.state, &spec);
+    assert!(matches!(&found[..], [only] if only.contains("anti-affinity to typo")), "{found:?}");
 }
 
 #[test]

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
 use skep_proto::model::stack::{NAMESPACE_LABEL, PRE_START_LABEL, find_cycle, is_same_image_name, stack_of};
-use skep_proto::model::{Moment, Seed, ServiceName, ServiceSpec};
+use skep_proto::model::{Moment, RunState, Seed, ServiceName, ServiceSpec};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
 use super::objects::{KINDS, ObjectNames};
+use super::pre_start::label_jobs;
 use crate::api::changes::login_change;
 use crate::api::network::check_attachment;
 use crate::api::{ApiError, validate};
@@ -43,7 +44,10 @@ pub fn deploy(
             Err(error) => draft.refuse(service.name(), &error),
         }
     }
-    draft.renew_pre_start_jobs(&mut specs);
+    label_jobs(&mut specs);
+    for spec in &mut specs {
+        draft.retry_failed_job(spec);
+    }
     let jobs = specs.iter().filter(|spec| spec.labels.contains_key(PRE_START_LABEL));
     let jobs: BTreeSet<&str> = jobs.map(|spec| spec.name.as_str()).collect();
     for (service, spec) in valid.into_iter().zip(&specs) {
@@ -125,11 +129,21 @@ impl StackDraft<'_> {
         if let Some(live) = live {
             keep_runtime_values(&live.spec, &mut spec);
         }
-        keep_scaled_replicas(live, &mut spec);
+        keep_scaled_replicas(live.map(|live| &live.spec), &mut spec);
         validate::service(&spec)?;
         self.resolve_objects(&mut spec, names)?;
         validate::hostnames(&spec, self.state.nodes().map(AsRef::as_ref))?;
         Ok(spec)
+    }
+
+    /// Makes an unchanged job run again if its last run has failed. Otherwise, no deploy of the same
+    /// files could succeed. A job with a schedule waits for its next time.
+    fn retry_failed_job(&self, spec: &mut ServiceSpec) {
+        let unchanged = self.live.get(&spec.name.folded()).filter(|live| live.spec == *spec);
+        let last_run = unchanged.and_then(|live| live.job_status.as_ref()?.runs.last());
+        if spec.job.schedule.is_none() && last_run.is_some_and(|run| run.state == RunState::Failed) {
+            spec.task.force_update = spec.task.force_update.wrapping_add(1);
+        }
     }
 
     /// Plans to create or update a service. `jobs` contains the names of all pre-start jobs.
@@ -174,6 +188,10 @@ impl StackDraft<'_> {
 /// current spec to the new spec. Otherwise each deploy would reset them.
 fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     spec.task.force_update = live.task.force_update;
+    // Equal constraints can differ in their spelling. The revision must match the stored spec.
+    if spec.task.placement == live.task.placement {
+        spec.task.placement.clone_from(&live.task.placement);
+    }
     let (before, container) = (&live.task.container, &mut spec.task.container);
     // Keep the current image name if the new name differs only by the default tag or the digest.
     // The `docker` command adds these to image names. A changed name would replace the tasks.

@@ -12,7 +12,7 @@ use skep_proto::pb::{self, StackAction, StackState};
 use super::progress::pause_notice;
 use super::revision::with_specs;
 use crate::api::network::refused_port;
-use crate::api::service_progress::warnings;
+use crate::api::service_progress::no_node_warning;
 use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
 
 /// Maximum number of changes that are listed in the summary of a revision.
@@ -138,7 +138,7 @@ impl<'a> StackDraft<'a> {
         self.step("service", &name, action);
         if let Some(step) = self.plan.steps.last_mut() {
             let paused = before.filter(|live| live.id == id).and_then(|live| pause_notice(live, &spec));
-            let warnings = warnings(self.state, &spec).into_iter().chain(spec.ineffective_warnings());
+            let warnings = no_node_warning(self.state, &spec).into_iter().chain(spec.ineffective_warnings());
             step.notice = paused.into_iter().chain(warnings).collect::<Vec<_>>().join("; ");
         }
         if let Some(step) = self.plan.steps.last_mut().filter(|_| action != StackAction::Keep) {
@@ -332,9 +332,9 @@ impl<'a> StackDraft<'a> {
     }
 }
 
-/// Keeps the number of replicas that the autoscaler has chosen, within the bounds of the new spec.
-pub(super) fn keep_scaled_replicas(live: Option<&Service>, spec: &mut ServiceSpec) {
-    let mode = live.map_or(spec.mode, |live| live.spec.mode);
+/// Keeps the number of replicas that `scaled` has, within the autoscaling bounds of the new spec.
+pub(super) fn keep_scaled_replicas(scaled: Option<&ServiceSpec>, spec: &mut ServiceSpec) {
+    let mode = scaled.map_or(spec.mode, |scaled| scaled.mode);
     if let (Some(autoscale), Mode::Replicated { replicas }, Mode::Replicated { .. }) =
         (&spec.autoscale, mode, spec.mode)
     {

@@ -8,9 +8,9 @@
 //!   and its description. `stack plan` shows this description, so the plan always matches the
 //!   deploy. The description also lists the changes that the store refused in a dry run.
 //! - **Invariants.** A deploy changes everything or nothing. Deploying an unchanged stack writes
-//!   nothing. A deploy never changes the content of a secret or config, but creates a new object
-//!   for the new content. The old object stays while the stack's history refers to it. The history
-//!   never contains the content of a secret.
+//!   nothing, unless it runs a failed job again. A deploy never changes the content of a secret or
+//!   config, but creates a new object for the new content. The old object stays while the stack's
+//!   history refers to it. The history never contains the content of a secret.
 //! - **Dependencies.** A deploy creates all services at once, to reserve their names and ports. A
 //!   new service gets no tasks while the stack object lists it as waiting for a dependency. An
 //!   existing service waits only for its pre-start jobs, and keeps its old spec until they succeed.

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use prost::Message;
 use ring::digest::{SHA256, digest};
 use skep_proto::model::stack::{PRE_START_LABEL, StackContent};
-use skep_proto::model::{Moment, RunState, Service, ServiceId, ServiceSpec};
+use skep_proto::model::{Moment, ServiceId, ServiceSpec};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, keep_scaled_replicas};
@@ -21,22 +21,17 @@ use crate::store::{Change, State};
 /// the label changes too, which makes the job run again.
 const HASH_LABEL: &str = "skep.stack.pre-start-hash";
 
-impl StackDraft<'_> {
-    /// Modifies the specs of pre-start jobs to make them run again. A job must run again if its
-    /// service gets new tasks, or if its last run has failed.
-    pub(super) fn renew_pre_start_jobs(&self, specs: &mut [ServiceSpec]) {
-        let positions: BTreeMap<String, usize> = specs.iter().map(|spec| spec.name.to_string()).zip(0..).collect();
-        for position in 0..specs.len() {
-            let owner = specs[position].labels.get(PRE_START_LABEL).and_then(|name| positions.get(name));
-            let Some(hash) = owner.map(|owner| task_hash(&specs[*owner])) else { continue };
-            let job = &mut specs[position];
-            job.labels.insert(HASH_LABEL.to_owned(), hash);
-            if self.live.get(&job.name.folded()).is_some_and(|live| live.spec == *job && has_failed(live)) {
-                job.task.force_update = job.task.force_update.wrapping_add(1);
-            }
-        }
+/// Labels the pre-start jobs, so that each job runs again if its service gets new tasks.
+pub(super) fn label_jobs(specs: &mut [ServiceSpec]) {
+    let positions: BTreeMap<String, usize> = specs.iter().map(|spec| spec.name.to_string()).zip(0..).collect();
+    for position in 0..specs.len() {
+        let owner = specs[position].labels.get(PRE_START_LABEL).and_then(|name| positions.get(name));
+        let Some(hash) = owner.map(|owner| task_hash(&specs[*owner])) else { continue };
+        specs[position].labels.insert(HASH_LABEL.to_owned(), hash);
     }
+}
 
+impl StackDraft<'_> {
     /// Defers the update of a service if some of its dependencies are pre-start jobs.
     pub(super) fn defer_update(&mut self, id: ServiceId, jobs: Vec<pb::Dependency>) {
         if jobs.is_empty() {
@@ -57,10 +52,6 @@ fn task_hash(spec: &ServiceSpec) -> String {
     task.force_update = 0;
     let hash = digest(&SHA256, &task.encode_to_vec());
     format!("{:016x}", hash.as_ref().iter().take(8).fold(0_u64, |all, byte| (all << 8) | u64::from(*byte)))
-}
-
-fn has_failed(job: &Service) -> bool {
-    job.job_status.as_ref().and_then(|status| status.runs.last()).is_some_and(|run| run.state == RunState::Failed)
 }
 
 /// Returns the deferred service updates whose pre-start jobs have succeeded, and removes them from
@@ -88,7 +79,7 @@ pub(super) fn due_updates(
     for spec in snapshot.map_err(|error| format!("its revision cannot be read: {error}"))?.services {
         let Some(live) = due.get(spec.name.as_str()).copied() else { continue };
         let mut spec = ServiceSpec::try_from(spec).map_err(|error| format!("an update has failed to {error}"))?;
-        keep_scaled_replicas(Some(live), &mut spec);
+        keep_scaled_replicas(Some(&live.spec), &mut spec);
         changes.push(Change::UpdateService { service: live.id, if_version: live.meta.version, spec: Box::new(spec) });
     }
     match state.dry_run(&changes, now).first() {

@@ -66,7 +66,7 @@ pub(super) fn restore(
             );
         }
         let live = draft.live.get(&spec.name.folded()).copied();
-        keep_scaled_replicas(live, &mut spec);
+        keep_scaled_replicas(live.map(last_autoscaled_spec), &mut spec);
         // An automatic rollback must not undo the rotation of a secret in a service that the failed
         // deploy has not changed. A repetition of the last rollback must not do that either.
         let is_unaffected = |live: &Service| {
@@ -113,6 +113,13 @@ fn hold_new_services(draft: &mut StackDraft<'_>, all: &[pb::ServiceDependencies]
             draft.hold(id, &dependencies);
         }
     }
+}
+
+/// Returns the previous spec if the last change has ended the autoscaling, and otherwise the current
+/// spec. A rollback must return to the number of replicas that the load has needed.
+fn last_autoscaled_spec(live: &Service) -> &ServiceSpec {
+    let previous = live.previous_spec.as_deref().filter(|previous| previous.autoscale.is_some());
+    previous.filter(|_| live.spec.autoscale.is_none()).unwrap_or(&live.spec)
 }
 
 fn differs_only_by_counters(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {

@@ -381,6 +381,33 @@ fn service_update_waits_for_its_pre_start_job() {
 }
 
 #[test]
+fn second_deploy_runs_a_failed_job_again() {
+    let mut files = with_pre_start_job("v1");
+    files.spec.as_mut().unwrap().services[1].spec.as_mut().unwrap().labels.clear();
+    let mut world = world();
+    for end in [TaskState::Failed, TaskState::Complete] {
+        world.deploy(&files);
+        assert_eq!(world.running_images(), ["step=tools"]);
+        world.report(world.running(world.named("step").id)[0].id, end);
+        world.run_stack(20);
+    }
+    assert_eq!(world.stack_states(), [StackState::Failed, StackState::Completed]);
+    assert!(!world.stack_plan(&files).plan.changes);
+}
+
+#[test]
+fn rollback_restores_the_number_of_replicas_that_the_autoscaler_had_chosen() {
+    let autoscale = pb::Autoscale { min_replicas: 1, max_replicas: 5, cpu_percent: 70, ..Default::default() };
+    let replicas = Some(Mode::Replicated { replicas: 3 }.into());
+    let mut world = world();
+    world.deploy(&request(vec![edited(service("web", "v1"), |it| {
+        (it.autoscale, it.mode) = (Some(autoscale), replicas)
+    })]));
+    world.deploy(&request(vec![service("web", "bad")]));
+    assert_eq!(world.running_images(), ["web=v1"; 3]);
+}
+
+#[test]
 fn plan_warns_about_settings_that_have_no_effect() {
     let mut spec = replicated(1);
     spec.task.container.image = "v1".to_owned();

@@ -32,6 +32,19 @@ pub enum Invalid {
         /// The reason.
         rule: &'static str,
     },
+    /// The number of replicas is outside the bounds of the autoscaler.
+    #[error(
+        "run {replicas} replicas: the service scales automatically between {min} and {max}; change these bounds with \
+         --replicas-min and --replicas-max"
+    )]
+    Replicas {
+        /// The requested number.
+        replicas: u32,
+        /// The lower bound.
+        min: u32,
+        /// The upper bound.
+        max: u32,
+    },
     /// A reservation exceeds the limit.
     #[error("reserve {reserved} with a limit of {limit}: a reservation cannot exceed the limit")]
     OverLimit {

@@ -32,7 +32,7 @@ fn autoscale(spec: &ServiceSpec, settings: &Autoscale) -> Result<(), Invalid> {
         return refuse("a task cannot reach --scale-memory, because --limit-memory is lower; lower the percentage");
     }
     if settings.bounded(replicas) != replicas {
-        return refuse("the number of replicas must be between --replicas-min and --replicas-max");
+        return Err(Invalid::Replicas { replicas, min: settings.min_replicas, max: settings.max_replicas });
     }
     Ok(())
 }
@@ -71,7 +71,10 @@ mod tests {
             (|spec, it| (spec.task.limits.memory_bytes, it.memory_percent) = (20 << 20, Some(150)), "cannot reach"),
             (|spec, it| (spec.task.limits.nano_cpus, it.cpu_percent) = (100_000_000, Some(200)), "cannot reach"),
             (|spec, it| (spec.task.reservations.nano_cpus, it.cpu_percent) = (100_000_000, Some(200)), ""),
-            (|_, settings| settings.min_replicas = 3, "between"),
+            (
+                |_, settings| settings.min_replicas = 3,
+                "run 2 replicas: the service scales automatically between 3 and 4",
+            ),
         ];
         for (mistake, words) in cases {
             let (cpu_percent, quiet) = (Some(70), Duration::ZERO);

@@ -95,7 +95,7 @@ impl ApplyContext<'_> {
         let users = self.state.file_users(id);
         let used: BTreeSet<u32> = users.iter().filter_map(|(_, file)| file.version).collect();
         let (kind, name) = (after.kind(), after.spec.name.clone());
-        if !drop_unused_versions(&mut after, &used) {
+        if !drop_unused_versions(&mut after, &used, &self.state.rollback_versions(id)) {
             return Err(FileError::VersionsFull { kind, name }.into());
         }
         if self.state.objects.bytes() - before.bytes() + after.bytes() > OBJECTS_BYTES_MAX {
@@ -117,12 +117,14 @@ fn without_versions(task: &TaskSpec) -> ContainerSpec {
     container
 }
 
-/// Removes the oldest unused versions until the remaining versions are within the limits. Returns
-/// `false` if the versions that are in use already exceed the limits.
-fn drop_unused_versions(object: &mut Object, used: &BTreeSet<u32>) -> bool {
+/// Removes the oldest unused versions until the remaining versions are within the limits. The
+/// `preferred` versions are removed last. Returns `false` if the versions that are in use already
+/// exceed the limits.
+fn drop_unused_versions(object: &mut Object, used: &BTreeSet<u32>, preferred: &BTreeSet<u32>) -> bool {
     let older = &mut object.versions.older;
     let bytes = |versions: &mut dyn Iterator<Item = &Zeroizing<Vec<u8>>>| versions.map(|it| it.len()).sum::<usize>();
     let mut unused: Vec<u32> = older.keys().rev().filter(|version| !used.contains(version)).copied().collect();
+    unused.sort_by_key(|version| !preferred.contains(version));
     while unused.len() > UNUSED_VERSIONS_MAX || bytes(&mut older.values()) > OLDER_BYTES_MAX {
         let Some(oldest) = unused.pop() else { return false };
         older.remove(&oldest);

@@ -112,10 +112,13 @@ impl ApplyContext<'_> {
 }
 
 /// Returns the spec that a service gets when it rolls back to `version`. An autoscaled service
-/// keeps its number of replicas, because the earlier number was chosen for an earlier load.
+/// keeps its number of replicas, because the earlier number was chosen for an earlier load. If the
+/// rollback restores the autoscaling itself, the earlier number is the best that is known.
 fn restored_spec(service: &Service, version: u64) -> Option<ServiceSpec> {
     let mut spec = service.past_spec(version)?.clone();
-    if let (Some(autoscale), Mode::Replicated { replicas }) = (&spec.autoscale, service.spec.mode) {
+    if let (Some(autoscale), Mode::Replicated { replicas }) = (&spec.autoscale, service.spec.mode)
+        && service.spec.autoscale.is_some()
+    {
         spec.mode = Mode::Replicated { replicas: autoscale.bounded(replicas) };
     }
     Some(spec)

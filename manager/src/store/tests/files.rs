@@ -111,6 +111,19 @@ fn each_service_reacts_to_a_secret_update_as_configured() {
 }
 
 #[test]
+fn version_that_a_rollback_needs_is_kept() {
+    let mut state = with_key();
+    let pinned = FileReference { version: Some(1), ..FileReference::named("key") };
+    apply(&mut state, vec![new_service(1, using("web", pinned))]).unwrap();
+    new_version(&mut state, "second").unwrap();
+    update(&mut state, 1, |spec| spec.task.container.secrets[0].version = Some(2)).unwrap();
+    (3..=9).for_each(|number| assert_eq!(new_version(&mut state, "later").unwrap().version, number));
+    assert_eq!(state.file_users(KEY).len(), 1, "the update has ended");
+    let kept: Vec<u32> = state.object(ObjectKind::Secret, KEY).unwrap().versions.older.keys().copied().collect();
+    assert_eq!(kept, [1, 2, 6, 7, 8]);
+}
+
+#[test]
 fn invalid_secret_template_is_refused_on_create_and_update() {
     let mut state = state();
     let mut template = super::objects::spec("key", ObjectKind::Secret);

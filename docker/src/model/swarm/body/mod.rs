@@ -17,6 +17,7 @@ mod fields;
 mod mount;
 mod network;
 mod object;
+mod port;
 mod service;
 #[cfg(test)]
 mod tests;

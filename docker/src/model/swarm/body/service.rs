@@ -8,6 +8,7 @@ use skep_proto::pb::service_spec::Mode;
 
 use super::container::ContainerSpecBody;
 use super::fields::{DriverBody, TextMap, choice, ms, ms_and_rest, refuse_if, replace_set, unless_default};
+use super::port::{PortBody, merge_ports};
 use crate::error::HttpError;
 
 /// The spec of a service.
@@ -152,16 +153,6 @@ struct EndpointBody {
     ports: Vec<PortBody>,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct PortBody {
-    name: String,
-    protocol: String,
-    target_port: u32,
-    published_port: u32,
-    publish_mode: String,
-}
-
 impl ServiceBody {
     /// Writes Docker's fields into the spec. If the body has no service name, the name in the spec
     /// stays unchanged.
@@ -177,7 +168,7 @@ impl ServiceBody {
             self.task_template.networks = self.networks;
         }
         self.task_template.apply(spec.task.get_or_insert_default())?;
-        spec.mode = Some(self.mode.apply(spec.mode.as_ref())?);
+        spec.mode = Some(self.mode.apply(spec.mode.as_ref(), spec.autoscale.is_some())?);
         apply_update(self.update_config, &mut spec.update)?;
         apply_update(self.rollback_config, &mut spec.rollback)?;
         // Docker accepts `rollback` as the failure action of a rollback, and treats it as `pause`.
@@ -186,9 +177,7 @@ impl ServiceBody {
         }
         let modes = [("vip", pb::EndpointMode::Vip), ("dnsrr", pb::EndpointMode::Dnsrr)];
         spec.set_endpoint_mode(choice("resolution mode", &self.endpoint_spec.mode, &modes)?);
-        let mut stored = spec.ports.clone();
-        let ports = self.endpoint_spec.ports.into_iter().map(|port| port.apply(&mut stored));
-        let ports = ports.collect::<Result<_, _>>()?;
+        let ports = merge_ports(self.endpoint_spec.ports, &spec.ports)?;
         replace_set(&mut spec.ports, ports);
         Ok(())
     }
@@ -265,10 +254,16 @@ fn constraint(text: &str) -> Result<pb::Constraint, HttpError> {
 }
 
 impl ModeBody {
-    fn apply(self, stored: Option<&Mode>) -> Result<Mode, HttpError> {
+    fn apply(self, stored: Option<&Mode>, is_autoscaled: bool) -> Result<Mode, HttpError> {
         Ok(match (self.replicated, self.global, self.replicated_job, self.global_job) {
             (counts, None, None, None) => {
-                Mode::Replicated(pb::Replicated { replicas: counts.and_then(|counts| counts.replicas).unwrap_or(1) })
+                let default = match stored {
+                    Some(Mode::Replicated(scaled)) if is_autoscaled => scaled.replicas,
+                    _ => 1,
+                };
+                Mode::Replicated(pb::Replicated {
+                    replicas: counts.and_then(|counts| counts.replicas).unwrap_or(default),
+                })
             }
             (None, Some(_), None, None) => Mode::Global(pb::Global {}),
             (None, None, Some(counts), None) => {
@@ -304,31 +299,4 @@ fn apply_update(body: Option<UpdateBody>, stored: &mut Option<pb::UpdateConfig>)
     (config.delay_ms, config.delay_rest_ns) = ms_and_rest(body.delay);
     config.monitor_ms = ms(body.monitor);
     Ok(())
-}
-
-impl PortBody {
-    /// Converts the port. Docker clients do not send Skep-specific fields, such as the bind
-    /// address. So these fields are copied from the entry in `stored` that has the same target
-    /// port, even if the published port has changed. A port with two bind addresses has two
-    /// entries. In that case, this function removes the copied entry from `stored`, so that the
-    /// next call copies the second entry.
-    fn apply(self, stored: &mut Vec<pb::PortConfig>) -> Result<pb::PortConfig, HttpError> {
-        refuse_if(!self.name.is_empty(), "the name of a port", "Skep does not store it")?;
-        let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];
-        let protocol = choice("protocol", &self.protocol, &protocols)?;
-        let modes = [("ingress", pb::PublishMode::Ingress), ("host", pb::PublishMode::Host)];
-        let mode = choice("publish mode", &self.publish_mode, &modes)?;
-        let similar = stored.iter().filter(|port| (port.protocol(), port.target) == (protocol, self.target_port));
-        let mut port = similar.min_by_key(|port| port.published != self.published_port).cloned().unwrap_or_default();
-        let has_same_number =
-            |other: &pb::PortConfig| (other.protocol, other.published) == (port.protocol, port.published);
-        if port.published != 0 && stored.iter().any(|other| has_same_number(other) && *other != port) {
-            stored.retain(|other| *other != port);
-        }
-        port.set_protocol(protocol);
-        port.set_mode(mode);
-        port.local_only &= mode == pb::PublishMode::Ingress;
-        (port.target, port.published) = (self.target_port, self.published_port);
-        Ok(port)
-    }
 }

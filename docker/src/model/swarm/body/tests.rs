@@ -114,6 +114,23 @@ fn every_field_of_a_spec_survives_a_round_trip() {
 }
 
 #[test]
+fn constraint_is_returned_as_the_client_has_written_it() {
+    let constraints = json!(["node.role == worker", "node.labels.a!=b"]);
+    let task = json!({"ContainerSpec": {"Image": "web"}, "Placement": {"Constraints": constraints}});
+    let stored = skep_proto::model::ServiceSpec::try_from(created(&json!({"Name": "web", "TaskTemplate": task})));
+    assert_eq!(shown(&(&stored.unwrap()).into())["TaskTemplate"]["Placement"]["Constraints"], constraints);
+}
+
+#[test]
+fn update_without_a_number_of_replicas_keeps_the_choice_of_the_autoscaler() {
+    let replicated = |replicas| Some(pb::service_spec::Mode::Replicated(pb::Replicated { replicas }));
+    for (autoscale, replicas) in [(None, 1), (Some(pb::Autoscale::default()), 3)] {
+        let stored = pb::ServiceSpec { mode: replicated(3), autoscale, ..Default::default() };
+        assert_eq!(applied(&json!({"Mode": {"Replicated": {}}}), &stored).unwrap().mode, replicated(replicas));
+    }
+}
+
+#[test]
 fn delays_keep_nanosecond_precision() {
     let restart = json!({"Condition": "any", "Delay": 5, "MaxAttempts": 5, "Window": 0});
     let task = json!({"ContainerSpec": {"Image": "web"}, "RestartPolicy": restart});

@@ -1,0 +1,127 @@
+//! The published ports of a service. Docker's clients do not know the bind address of a port, so an
+//! update must take it from the stored ports. A mistake here could make a private port public.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use skep_proto::pb;
+
+use super::fields::{choice, refuse_if};
+use crate::error::HttpError;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct PortBody {
+    name: String,
+    protocol: String,
+    target_port: u32,
+    published_port: u32,
+    publish_mode: String,
+}
+
+/// The fields of a port that Docker's clients know: protocol, target port, published port and mode.
+type PortKey = (i32, u32, u32, i32);
+
+const fn key(port: &pb::PortConfig) -> PortKey {
+    (port.protocol, port.target, port.published, port.mode)
+}
+
+impl PortBody {
+    fn convert(self) -> Result<pb::PortConfig, HttpError> {
+        refuse_if(!self.name.is_empty(), "the name of a port", "Skep does not store it")?;
+        let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];
+        let modes = [("ingress", pb::PublishMode::Ingress), ("host", pb::PublishMode::Host)];
+        Ok(pb::PortConfig {
+            protocol: choice("protocol", &self.protocol, &protocols)?.into(),
+            mode: choice("publish mode", &self.publish_mode, &modes)?.into(),
+            target: self.target_port,
+            published: self.published_port,
+            ..Default::default()
+        })
+    }
+}
+
+/// Returns the requested ports, with Skep's own settings from the stored ports. An unchanged port
+/// keeps its settings. A new port gets the settings of a removed port with the same target.
+///
+/// # Errors
+/// If a port is invalid, or if it could replace several ports with different bind addresses.
+pub(super) fn merge_ports(bodies: Vec<PortBody>, stored: &[pb::PortConfig]) -> Result<Vec<pb::PortConfig>, HttpError> {
+    let requested = bodies.into_iter().map(PortBody::convert).collect::<Result<Vec<_>, _>>()?;
+    // A port with several bind addresses has several entries, which look equal to a client.
+    let mut groups: BTreeMap<PortKey, Vec<&pb::PortConfig>> = BTreeMap::new();
+    stored.iter().for_each(|port| groups.entry(key(port)).or_default().push(port));
+    let mut counts: BTreeMap<PortKey, usize> = BTreeMap::new();
+    requested.iter().for_each(|port| *counts.entry(key(port)).or_default() += 1);
+    let removed: Vec<&[&pb::PortConfig]> =
+        groups.iter().filter(|(key, _)| !counts.contains_key(key)).map(|(_, group)| &group[..]).collect();
+    let mut ports = Vec::new();
+    for port in &requested {
+        let Some(count) = counts.remove(&key(port)) else { continue };
+        let sources = groups.get(&key(port)).map_or_else(|| replaced(port, &removed), |group| Ok(&group[..]))?;
+        // The `docker` command merges equal entries, so a missing entry does not remove an address.
+        let has_new_address = |at: usize| sources[..at].iter().all(|it| it.bind_address != sources[at].bind_address);
+        for at in (0..count.max(sources.len())).filter(|at| *at < count || has_new_address(*at)) {
+            let source = sources.get(at).or(sources.last()).copied().unwrap_or(port);
+            let local_only = source.local_only && port.mode() == pb::PublishMode::Ingress;
+            ports.push(pb::PortConfig { bind_address: source.bind_address.clone(), local_only, ..port.clone() });
+        }
+    }
+    Ok(ports)
+}
+
+/// Returns the entries of the removed port that a new port replaces. The list can be empty.
+fn replaced<'a>(
+    port: &pb::PortConfig,
+    removed: &[&'a [&'a pb::PortConfig]],
+) -> Result<&'a [&'a pb::PortConfig], HttpError> {
+    let is_similar = |group: &&[&pb::PortConfig]| (group[0].protocol, group[0].target) == (port.protocol, port.target);
+    let similar: Vec<_> = removed.iter().copied().filter(is_similar).collect();
+    if let Some(same_number) = similar.iter().find(|group| group[0].published == port.published) {
+        return Ok(same_number);
+    }
+    let addresses = |group: &'a [&'a pb::PortConfig]| group.iter().map(|port| &port.bind_address);
+    if similar.windows(2).any(|pair| !addresses(pair[0]).eq(addresses(pair[1]))) {
+        return Err(HttpError::invalid(format!(
+            "failed to publish port {}: it replaces ports with different bind addresses, and a Docker client cannot \
+             choose one; use `skep service update`",
+            port.target
+        )));
+    }
+    Ok(similar.first().copied().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Publishes these numbers for port 80. Returns `ADDRESS:NUMBER` for each resulting port.
+    fn merged(stored: &[(&str, u32)], numbers: &[u32]) -> Result<String, String> {
+        let port = |(address, published): &(&str, u32)| pb::PortConfig {
+            bind_address: (*address).to_owned(),
+            protocol: pb::Protocol::Tcp.into(),
+            mode: pb::PublishMode::Ingress.into(),
+            target: 80,
+            published: *published,
+            local_only: false,
+        };
+        let body = |number: &u32| PortBody { target_port: 80, published_port: *number, ..PortBody::default() };
+        let ports = merge_ports(numbers.iter().map(body).collect(), &stored.iter().map(port).collect::<Vec<_>>());
+        let text = |port: &pb::PortConfig| format!("{}:{}", port.bind_address, port.published);
+        Ok(ports.map_err(|error| error.message)?.iter().map(text).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn unchanged_port_keeps_all_its_bind_addresses() {
+        assert_eq!(merged(&[("", 0), ("a", 0)], &[0, 0]).unwrap(), ":0 a:0");
+        assert_eq!(merged(&[("a", 1), ("b", 1)], &[1]).unwrap(), "a:1 b:1");
+        assert_eq!(merged(&[("", 0), ("", 0)], &[0]).unwrap(), ":0");
+    }
+
+    #[test]
+    fn new_port_gets_only_the_bind_addresses_of_a_removed_port() {
+        assert_eq!(merged(&[("a", 1)], &[1, 2]).unwrap(), "a:1 :2");
+        assert_eq!(merged(&[("", 1), ("a", 2), ("b", 2)], &[1, 3]).unwrap(), ":1 a:3 b:3");
+        assert!(merged(&[("", 1), ("a", 2)], &[3, 4]).unwrap_err().contains("different bind addresses"));
+    }
+}
