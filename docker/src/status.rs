@@ -67,6 +67,7 @@ impl From<ContainerError> for HttpError {
             ContainerError::Removing { id, .. } => {
                 Self::conflict(format!("container {id} is marked for removal and cannot be used"))
             }
+            ContainerError::Task { .. } => other(StatusCode::CONFLICT, &error),
             ContainerError::NoExec { id } => Self::not_found(format!("No such exec instance: {id}")),
             ContainerError::ExecStarted { id } => Self::conflict(format!("Error: Exec command {id} has already run")),
             ContainerError::NoLog { .. } => Self::unsupported("configured logging driver does not support reading"),

@@ -56,6 +56,31 @@ fn secrets_are_readable_in_a_task_on_another_node() {
     run(manager, "secret rm key", &[]);
 }
 
+#[test]
+fn waiting_task_starts_with_the_newest_secret_and_cannot_be_restarted_by_hand() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.init();
+    machine.import_busybox("box");
+    machine.skep_with(&["secret", "create", "key", "-"], b"first").ok();
+    // The old task ignores the stop signal, so the new task waits until the test kills the old one.
+    run(&machine, "service create --name web --secret key --stop-grace-period 1h box sleep 1000", &[]);
+    let old = run(&machine, "ps -q", &[]).trim().to_owned();
+    assert!(machine.skep(&["restart", &old]).refused(1).contains("belongs to a task"));
+    run(&machine, "service update -d --force --stop-signal KILL web", &[]);
+    wait_for_state(&machine, "web", "Ready");
+    machine.skep_with(&["secret", "update", "key", "-"], b"second").ok();
+    run(&machine, "kill", &[&old]);
+    wait_for("the new task", SOON, || {
+        (machine.skep(&["exec", "web.1", "cat", "/run/secrets/key"]).out == "second").then_some(())
+    });
+    assert!(machine.skep(&["start", &old]).refused(1).contains("belongs to a task"));
+    run(&machine, "service rm web", &[]);
+}
+
 /// The first container of a daemon creates its own filesystems. Later containers get filesystems
 /// that the daemon has created in advance.
 #[test]

@@ -185,9 +185,7 @@ impl Executor for RuntimeExecutor {
             self.remove_containers(order.task).await?;
             self.create(order).await
         };
-        let created = creating.await;
-        self.supervisor.created(order.task, created.is_ok());
-        created
+        creating.await.inspect_err(|_| drop(self.supervisor.ended(order.task)))
     }
 
     async fn run_pre_start_steps(&self, task: TaskId) -> Result<(), ExecError> {
@@ -198,6 +196,7 @@ impl Executor for RuntimeExecutor {
         let id = container_id(&self.runtime, task);
         // After a restart of the daemon, the program may already have run. It must not run twice.
         if !self.runtime.inspect(&id).is_ok_and(|info| info.started_ms.is_some()) {
+            Box::pin(self.supervisor.before_start(task)).await;
             self.containers.start(id.as_str()).await.map_err(|error| container_failed("start the container", error))?;
         }
         let info = self.runtime.inspect(&id).map_err(|error| failed("start the container", error))?;

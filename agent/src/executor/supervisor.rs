@@ -17,7 +17,7 @@ use skep_proto::chain::chain;
 use skep_proto::model::{MountKind, OnChange, TaskId};
 use skep_proto::pb;
 use skep_runtime::container::{ExecSpec, STOP_GRACE_MAX, signal};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::container::container_id;
 use super::manager::{ManagerLink, ReceivedFile};
@@ -34,6 +34,9 @@ const OUTPUT_SHOWN: usize = 200;
 /// Maximum time to wait for a task to close a secret or config file that must be updated. After
 /// this time, the file is overwritten anyway, because some programs never close their files.
 const READERS_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Maximum time for which the start of a task waits for the newest secrets and configs.
+const REFRESH_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The parts of the daemon that tasks need in addition to the engine.
 #[derive(Clone, Debug)]
@@ -154,17 +157,38 @@ impl Supervisor {
         add_options(config, order, &node).map_err(|error| fault(action, FaultKind::Task, error))
     }
 
-    /// Unmounts a task's secrets and configs from the host. Call this after every attempt to create
-    /// the container, even a failed one. The files stay mounted if the container exists and the
-    /// task uses live file updates, because the executor must write the new versions.
-    pub(super) fn created(&self, task: TaskId, has_container: bool) {
-        if !has_container || !self.dir(task).notes().follows_files {
+    /// Writes the newest secrets and configs just before the start, because a prepared task can wait
+    /// for a long time. Without a quick answer from a manager, the task keeps the files that it has.
+    pub(super) async fn before_start(&self, task: TaskId) {
+        let dir = self.dir(task);
+        if !dir.file(0).exists() {
+            return;
+        }
+        let refreshing = async {
+            let Ok(Ok(files)) = timeout(REFRESH_WAIT_MAX, self.manager.files(task, false)).await else { return Ok(()) };
+            for ReceivedFile { position, data, .. } in &files {
+                if let Some(file) = dir.open_if_changed(*position as usize, data)? {
+                    overwrite(file, data, Duration::ZERO).await?;
+                }
+            }
+            io::Result::Ok(())
+        };
+        if let Err(error) = refreshing.await {
+            tracing::warn!(task.id = %task, %error, "a task cannot get the newest version of a secret or config");
+        }
+        self.detach_fixed_files(task);
+    }
+
+    /// Unmounts a task's secrets and configs from the host. The files stay mounted if the task uses
+    /// live file updates, because the executor must write the new versions.
+    fn detach_fixed_files(&self, task: TaskId) {
+        if !self.dir(task).notes().follows_files {
             self.dir(task).detach_files();
         }
     }
 
-    /// Frees the secrets and configs of a task whose program has ended. If the executor has stopped
-    /// the program because of a failure, returns the description of this failure.
+    /// Frees the secrets and configs of a task whose program has ended or cannot start. If the
+    /// executor has stopped the program because of a failure, returns the description of this failure.
     pub(super) fn ended(&self, task: TaskId) -> Option<String> {
         self.dir(task).detach_files();
         Some(self.dir(task).notes().failure).filter(|failure| !failure.is_empty())
@@ -180,7 +204,7 @@ impl Supervisor {
     pub(super) fn recover(&self) {
         for task in TaskDir::tasks(&self.settings.dir) {
             let result = if self.containers.get(container_id(self.containers.runtime(), task).as_str()).is_ok() {
-                self.created(task, true);
+                self.detach_fixed_files(task);
                 let images = self.containers.runtime().images();
                 let pinned =
                     self.dir(task).notes().images.iter().try_for_each(|id| images.pin(id, &mount_user(task)).map(drop));

@@ -3,8 +3,8 @@
 //! directory survives a restart of the daemon but not a reboot.
 //!
 //! Secrets and configs are stored in a separate tmpfs. The executor unmounts the tmpfs from the
-//! host as soon as the container has mounted the files. The container is then the only user of the
-//! tmpfs, so the kernel frees the memory when the container ends, even if the daemon is dead.
+//! host when the container starts. The container is then the only user of the tmpfs, so the kernel
+//! frees the memory when the container ends, even if the daemon is dead.
 //! Exception: if the task uses live file updates, the tmpfs stays mounted on the host.
 #![expect(clippy::disallowed_methods, reason = "driver: writes the files of a task and mounts their tmpfs")]
 

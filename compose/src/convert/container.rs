@@ -91,8 +91,13 @@ fn entrypoint(field: Field<'_>) -> Result<Vec<String>> {
     Ok(if words.is_empty() && !field.is_null() { vec![String::new()] } else { words })
 }
 
+/// Returns the variables in the same order as `docker stack deploy`. With another order, a change
+/// between the two commands would replace the tasks.
 fn environment(field: Field<'_>) -> Result<Vec<String>> {
-    Ok(field.pairs()?.into_iter().map(|(name, value)| format!("{name}={value}")).collect())
+    let mut variables: Vec<String> =
+        field.pairs()?.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
+    variables.sort();
+    Ok(variables)
 }
 
 /// Escapes each `{{` in a text that is not a valid swarm template, so that the program receives the

@@ -10,6 +10,8 @@ use crate::remark::Result;
 /// The built-in networks that are local to each node.
 pub(super) const NODE_NETWORKS: [&str; 3] = ["host", "none", "bridge"];
 
+const NO_NAMES: &str = "services have names only on overlay networks";
+
 /// Keys of a network attachment that have no effect, each with an explanation for the user.
 const WITHOUT_EFFECT: [(&str, &str); 7] = [
     ("ipv4_address", "each new task gets a new address; use the name of the service"),
@@ -34,6 +36,7 @@ impl Converter<'_> {
                 return Err(mode.error("contradicts \"networks\"; remove one of them"));
             }
             self.no_effect(container_name, "each task gets its own name");
+            self.no_effect(service.get("links"), NO_NAMES);
             return Ok(vec![pb::NetworkAttachment { network, ..Default::default() }]);
         }
         let mut attachments = Vec::new();
@@ -43,6 +46,9 @@ impl Converter<'_> {
                 pb::NetworkAttachment { network: self.use_object("networks", key, field)?, ..Default::default() };
             for alias in names.iter().cloned().chain(fields.get("aliases").texts()?) {
                 add_alias(&mut attachment, alias);
+            }
+            if is_node_network(&attachment.network) {
+                self.no_effect(fields.get("aliases"), NO_NAMES);
             }
             for (key, reason) in WITHOUT_EFFECT {
                 self.no_effect(fields.get(key), reason);

@@ -142,7 +142,11 @@ impl Converter<'_> {
         let fields = field.fields()?;
         let (name, is_external) = self.identity(&fields)?;
         let labels = self.labels(fields.get("labels"))?;
-        if is_external || (section == "networks" && NODE_NETWORKS.contains(&name.as_str())) {
+        let is_node_network = section == "networks" && NODE_NETWORKS.contains(&name.as_str());
+        if is_node_network && !is_external {
+            self.check_node_network(&fields)?;
+        }
+        if is_external || is_node_network {
             return Ok(pb::ObjectSpec { name, labels, content: None });
         }
         let content = match section {
@@ -152,6 +156,18 @@ impl Converter<'_> {
         };
         fields.finish()?;
         Ok(pb::ObjectSpec { name, labels, content: Some(content) })
+    }
+
+    /// Checks the keys of a network that exists on each node, such as `bridge`.
+    fn check_node_network(&mut self, fields: &Fields<'_>) -> Result<()> {
+        let internal = fields.get("internal");
+        if internal.flag()? {
+            return Err(internal.error("is not possible for a network of the node; give the network another name"));
+        }
+        for key in ["driver", "driver_opts", "attachable", "enable_ipv4", "enable_ipv6", "ipam", "labels"] {
+            self.no_effect(fields.get(key), "the stack does not create a network of the node");
+        }
+        fields.finish()
     }
 
     fn network(&mut self, fields: &Fields<'_>) -> Result<pb::NetworkContent> {

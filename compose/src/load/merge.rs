@@ -1,6 +1,6 @@
 //! Merges the YAML trees of two Compose files. `extends` uses the same merge rules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::yaml::{MergeTag, Value, YamlNode};
 
@@ -39,9 +39,13 @@ fn has_other_driver(earlier: &YamlNode, later: &YamlNode) -> bool {
     !before.is_empty() && !after.is_empty() && before != after
 }
 
-/// Appends items to a list. An item replaces an earlier item with the same identity. Only the subnets
-/// of a network (`ipam.config`) are merged instead.
+/// Appends items to a list. An item replaces an earlier item with the same identity. The subnets of a
+/// network (`ipam.config`) are different: only those of the later list remain, and are merged.
 fn append(items: &mut Vec<YamlNode>, more: Vec<YamlNode>, key: &str) {
+    if key == "config" && !more.is_empty() {
+        let later: BTreeSet<_> = more.iter().filter_map(|item| identity(item, key)).collect();
+        items.retain(|item| identity(item, key).is_some_and(|subnet| later.contains(&subnet)));
+    }
     let positions: BTreeMap<String, usize> =
         items.iter().enumerate().filter_map(|(position, item)| Some((identity(item, key)?, position))).collect();
     for item in more {

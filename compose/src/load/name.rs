@@ -21,7 +21,12 @@ impl Loader<'_> {
         for path in paths {
             let (place, text) = (self.place(path), self.text(path)?);
             let documents = text.as_ref().map_or(Ok(Vec::new()), |text| yaml::parse(text, &place, &mut budget))?;
-            if let Some(node) = documents.iter().rev().find_map(|document| document.get("name")) {
+            if let Some(node) = documents
+                .iter()
+                .rev()
+                .find(|document| !document.text_of("name").is_empty())
+                .and_then(|it| it.get("name"))
+            {
                 let mut interpolator =
                     Interpolator { variables: &[variables], remarks: &mut remarks, budget: &mut budget };
                 name = interpolator.text(node.text().unwrap_or_default(), &node.place).unwrap_or_default();

@@ -177,6 +177,31 @@ fn later_file_changes_a_tmpfs_a_subnet_and_a_dependency_instead_of_repeating_the
 }
 
 #[test]
+fn later_file_replaces_the_subnet_of_a_network() {
+    let file = |net: &str| web("") + &format!("networks: {{default: {{ipam: {{config: [{{subnet: {net}/24}}]}}}}}}\n");
+    let (first, second) = (file("10.5.0.0"), file("10.6.0.0"));
+    assert_eq!(
+        try_stack(&[("compose.yaml", &first), ("compose.prod.yaml", &second)]).unwrap().spec,
+        stack(&second).spec
+    );
+}
+
+#[test]
+fn variables_have_the_same_order_as_in_docker() {
+    assert_eq!(stack(&web("environment: {DB: 1, DB2: 2}")).container("web").env, ["DB2=2", "DB=1"]);
+}
+
+#[test]
+fn keys_of_a_network_of_the_node_are_not_silently_ignored() {
+    let file =
+        |keys: &str| web("networks: {own: {aliases: [a]}}") + &format!("networks: {{own: {{name: bridge, {keys}}}}}\n");
+    assert_eq!(stack(&file("attachable: true")).notices().len(), 2);
+    for keys in ["internal: true", "unknown: 1"] {
+        assert!(try_stack(&[("compose.yaml", &file(keys))]).is_err(), "{keys}");
+    }
+}
+
+#[test]
 fn name_of_the_project_is_a_variable() {
     let names = |key: &str, variables: &str| {
         let text = format!("{key}\n{}", web("user: $COMPOSE_PROJECT_NAME"));

@@ -7,7 +7,9 @@ use std::thread::available_parallelism;
 
 use http::StatusCode;
 use jiff::tz::TimeZone;
-use skep_engine::container::{ContainerError, RemoveRequest, RestartPolicy, StopRequest, UpdateRequest};
+use skep_engine::container::{
+    ContainerError, ContainerState, RemoveRequest, RestartPolicy, StopRequest, UpdateRequest,
+};
 use skep_runtime::container::TerminalSize;
 
 use super::{Answer, blocking};
@@ -39,13 +41,18 @@ fn changed(has_changed: bool) -> Answer {
 }
 
 async fn start(call: Call) -> Answer {
-    prepare(&call).await?;
+    if call.api.config.containers.get(&call.name)?.state == ContainerState::Running {
+        return changed(false);
+    }
+    prepare(&call, "start").await?;
     changed(call.api.config.containers.start(&call.name).await?)
 }
 
-/// Creates the missing source directories of a container's mounts, as Docker does before a start.
-async fn prepare(call: &Call) -> Result<(), HttpError> {
+/// Checks that a container may be started. Creates the missing source directories of its mounts, as
+/// Docker does.
+async fn prepare(call: &Call, action: &'static str) -> Result<(), HttpError> {
     let config = &call.api.config;
+    config.containers.check_is_no_task(&call.name, action)?;
     let host = StoredRequest::of(&config.containers.get(&call.name)?).host_config;
     let create = move || {
         created_sources(&host).into_iter().filter(|path| !path.exists()).try_for_each(|path| {
@@ -73,7 +80,7 @@ async fn stop(call: Call) -> Answer {
 
 async fn restart(call: Call) -> Answer {
     let request = stop_request(&call)?;
-    prepare(&call).await?;
+    prepare(&call, "restart").await?;
     call.api.config.containers.restart(&call.name, request).await?;
     changed(true)
 }

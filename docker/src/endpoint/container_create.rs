@@ -36,7 +36,13 @@ async fn create(mut call: Call) -> Answer {
         error => missing_is_invalid(error.into()),
     })?;
     let warnings = [port_warning, label_warning].map(|warning| warning(&call.api.config, &container.config));
-    let warnings = warnings.into_iter().flatten().collect();
+    let mut warnings: Vec<String> = warnings.into_iter().flatten().collect();
+    let resources = &container.config.spec.resources;
+    if *resources != skep_runtime::Resources::default() {
+        let unsupported = call.api.config.containers.runtime().unsupported_limits(resources.clone()).await;
+        let warning = |limit| format!("the kernel does not support the setting \"{limit}\", so it has no effect");
+        warnings.extend(unsupported.unwrap_or_default().into_iter().map(warning));
+    }
     Ok(Reply::json_with(StatusCode::CREATED, &ContainerCreated { id: container.id, warnings }))
 }
 

@@ -68,6 +68,17 @@ pub enum ContainerError {
         /// Docker's name for the state of the container.
         state: &'static str,
     },
+    /// Only the agent may start the container of a task.
+    #[error(
+        "{action} container {name}: it belongs to a task of the swarm, which runs only once; stop it and the swarm \
+         replaces it, or use `service update --force`"
+    )]
+    Task {
+        /// The operation.
+        action: &'static str,
+        /// Name of the container.
+        name: String,
+    },
     /// The container is being removed.
     #[error("{action} container {id}: it is being removed")]
     Removing {

@@ -25,7 +25,7 @@ use super::restart;
 use super::update::under_way;
 use super::view::{NodeFit, PlannerView, SlotTasks};
 
-/// A slot's task counts as failed once this many nodes have rejected it. Two would be too few,
+/// A slot's task counts as failed once it was rejected this many times. Two would be too few,
 /// because an image can be missing on two nodes and exist on a third.
 const REFUSALS_MAX: usize = 3;
 
@@ -129,10 +129,12 @@ fn another_node_may_accept(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: 
     let refused = tasks.all.iter().filter(|task| {
         task.status.state == TaskState::Rejected && task.spec_version == head.spec_version && task.node.is_some()
     });
+    // Count the attempts, not the nodes. A placement preference can choose the same node each time.
+    let attempts = refused.clone().count().max((head.failures.in_a_row as usize).saturating_add(1));
     let refused: BTreeSet<NodeId> = refused.filter_map(|task| task.node).collect();
     let placement = &view.service.current().task.placement;
     let mut others = view.state.nodes().filter(|node| node.accepts_tasks() && !refused.contains(&node.id));
-    refused.len() < REFUSALS_MAX && others.any(|node| placement.allows(node))
+    attempts < REFUSALS_MAX && others.any(|node| placement.allows(node))
 }
 
 fn reason(task: &Task) -> String {

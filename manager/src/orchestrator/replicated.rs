@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::{Mode, NodeId, Slot, Task, TaskState, TaskStatus};
+use skep_proto::model::{DesiredState, Mode, Mount, MountKind, NodeId, Revision, Slot, Task, TaskState, TaskStatus};
 
-use super::plan::PlanDraft;
+use super::plan::{PlanDraft, stop_task};
 use super::slot::{self, SlotPhase};
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{drain, failure, reaper, rebalance, update};
-use crate::store::{Change, ObservedStatus};
+use crate::store::{Change, ObservedStatus, State};
 
 /// Plans a replicated service. Returns `None` if the service is not replicated.
 pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) -> Option<()> {
@@ -67,22 +67,39 @@ fn reconcile_if_needed(phase: SlotPhase, tasks: &SlotTasks<'_>, view: &PlannerVi
 
 /// Marks tasks as REJECTED if their node's labels have changed and now violate the placement
 /// constraints. These tasks are then replaced like other ended tasks, and users see the reason.
-/// Single-writer tasks are not rejected, but moved as in a drain. A rejected task counts as ended
-/// while it may still run, so the slot could have two writers. Tasks are also not rejected if the
-/// user has changed the constraints, because the rolling update then replaces them.
+/// Tasks are not rejected if the user has changed the constraints, because the rolling update then
+/// replaces them.
+///
+/// A rejected task counts as ended while it may still run. So a task that must not overlap with
+/// others is stopped instead, and its successor waits for it. Single-writer tasks are moved as in a
+/// drain.
 fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     if !view.is_constrained {
         return false;
     }
-    let verdicts: Vec<ObservedStatus> =
-        tasks.wanted().filter(|task| is_misplaced(view, task)).map(|task| verdict(view, task)).collect();
-    if verdicts.is_empty() {
-        return false;
+    let mut changes = Vec::new();
+    for task in tasks.wanted().filter(|task| is_misplaced(view, task)) {
+        if !view.revision(task).is_some_and(must_not_overlap) {
+            changes.push(Change::Report(vec![verdict(view, task)]));
+            continue;
+        }
+        changes.extend(stop_task(task, DesiredState::Shutdown));
+        if tasks.head().is_some_and(|head| head.id == task.id) && view.may_create() {
+            let from = drain::successor_options(view, tasks, task);
+            changes.push(draft.new_task(view.service, tasks.slot, DesiredState::Ready, from));
+        }
     }
-    draft.add_atomic(vec![Change::Report(verdicts)], || {
-        format!("{:?} has a task on a node that no longer matches", tasks.slot)
-    });
-    true
+    let acts = !changes.is_empty();
+    draft.add_atomic(changes, || format!("{:?} has a task on a node that no longer matches", tasks.slot));
+    acts
+}
+
+/// Returns whether a task writes files of its node, or has a host port or a generic resource.
+fn must_not_overlap(revision: &Revision) -> bool {
+    let writes = |mount: &Mount| !mount.read_only && matches!(mount.kind, MountKind::Volume(_) | MountKind::Bind(_));
+    revision.task.container.mounts.iter().any(writes)
+        || !revision.task.generic_reservations.is_empty()
+        || !State::host_ports(&revision.ports).is_empty()
 }
 
 fn is_misplaced(view: &PlannerView<'_>, task: &Task) -> bool {

@@ -6,8 +6,9 @@
 //! falls back to `stop-first` for this slot, and records the fallback in the update status. If
 //! stopping the old task would not free enough resources, the old task continues to run.
 
-use skep_proto::model::{DesiredState, Node, Revision, Task, TaskState, UpdateStatus};
+use skep_proto::model::{DesiredState, Node, Revision, Service, Task, TaskState, UpdateStatus};
 
+use super::drain::PLACEMENT_TIME_MAX;
 use super::monitor::old_beside;
 use super::plan::{PlanDraft, stop_task};
 use super::view::{PlannerView, SlotTasks};
@@ -28,12 +29,31 @@ pub(super) fn make_room(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: &Tas
     if !makes_room || has_room(view, new) {
         return false;
     }
+    if waits_for_preemption(view, new) {
+        draft.wake_at(view.now + PLACEMENT_TIME_MAX);
+        return false;
+    }
     let record = if draft.changes_update_status() { None } else { record_stopped_first(view) };
     let changes: Vec<Change> = stop_task(old, DesiredState::Shutdown).into_iter().chain(record).collect();
     draft.add_atomic(changes, || {
         format!("{:?}: task {} stops first, because it is the only obstacle", tasks.slot, old.id)
     });
     true
+}
+
+/// Returns whether a preempted task with a lower priority is stopping on a node that this task may
+/// use. The task will probably get that room.
+fn waits_for_preemption(view: &PlannerView<'_>, new: &Task) -> bool {
+    let priority = |service: &Service| service.spec.task.placement.priority;
+    let is_victim = |task: &Task| {
+        task.is_preempted && view.state.service(task.service).is_some_and(|it| priority(it) < priority(view.service))
+    };
+    let only = view.state.only_node(view.service, new, view.now);
+    let may_use = |node: &Node| {
+        only.is_none_or(|only| only == node.id) && node.accepts_tasks() && view.service.spec.task.placement.allows(node)
+    };
+    priority(view.service) > 0
+        && view.state.nodes().any(|node| view.state.stopping_on(node.id).any(is_victim) && may_use(node))
 }
 
 /// Records in the update status that an old task was stopped before the new one started.

@@ -106,6 +106,7 @@ fn phase_without_wanted(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPh
         Some(task) if restart::is_finished(view, task) => {
             SlotPhase::Finished { outdated: view.is_outdated(task), failed: task.status.state.is_failure() }
         }
+        Some(task) if task.is_preempted => SlotPhase::Converging,
         _ => SlotPhase::Vacant,
     }
 }
@@ -114,7 +115,7 @@ fn phase_without_wanted(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> SlotPh
 /// task that is not needed. Only one step is planned, because later steps depend on the result.
 /// Returns whether the slot needs a step now.
 pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
-    let Some(head) = tasks.head() else { return false };
+    let Some(head) = tasks.head() else { return replace_preempted(view, tasks, draft) };
     if let Some(keeper) = tasks.wanted().find(|task| serves(view, task)) {
         if let Some(until) = monitor::old_task_stop_time(view, tasks, keeper) {
             draft.wake_at(until);
@@ -132,6 +133,17 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
         || unblock(view, tasks, head, draft)
         || relocate(view, tasks, head, draft)
         || start_prepared(view, tasks, head, draft)
+}
+
+/// Creates the successor of a task that the scheduler has stopped for a higher priority. As after a
+/// drain, the slot keeps its number, its count of restarts, and its spec during a paused update.
+fn replace_preempted(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
+    let Some(old) = tasks.newest().filter(|task| task.is_preempted && !restart::is_finished(view, task)) else {
+        return false;
+    };
+    let new = draft.new_task(view.service, tasks.slot, DesiredState::Ready, drain::successor_options(view, tasks, old));
+    draft.add_atomic(vec![new], || format!("{:?}: task {} was preempted and gets a successor", tasks.slot, old.id));
+    true
 }
 
 /// Stops all tasks of the slot except `keeper`. Older tasks stay in the history. Newer tasks are

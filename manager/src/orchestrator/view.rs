@@ -24,7 +24,7 @@ pub(super) enum NodeFit {
     Suitable,
     /// The task must leave its node. Either the node is drained, or the node reports a problem and
     /// the task is not running yet. A single-writer task must also leave a node that no longer
-    /// satisfies the task's constraints. (Other tasks are rejected in this case: see
+    /// satisfies the task's constraints. (For other tasks in this case, see
     /// `replicated.rs`.)
     Drained,
     /// The node is down or was removed. The managers do not know whether the task still runs.

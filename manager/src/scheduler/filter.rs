@@ -52,8 +52,7 @@ pub(super) enum Rejection<'a> {
 impl<'a> TaskRequirements<'a> {
     pub(super) fn new(state: &'a State, service: &Service, revision: &'a Revision, nodes: &NodeSet<'_>) -> Self {
         let (reserved, placement) = (&revision.task.reservations, &revision.task.placement);
-        let with_nodes =
-            |rule: ResolvedAffinity<'a>| (rule, rule.service.map(|id| nodes.new_nodes_of(id)).unwrap_or_default());
+        let with_nodes = |rule: ResolvedAffinity<'a>| (rule, nodes.new_nodes_of(&rule));
         Self {
             nano_cpus: reserved.nano_cpus,
             memory_bytes: reserved.memory_bytes,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_proto::model::{Constraint, GenericResource, Node, NodeClass, NodeId, Protocol, Revision, ServiceId};
 
 use super::filter::TaskRequirements;
-use crate::store::{NodeCapacity, NodeUsage, State};
+use crate::store::{NodeCapacity, NodeUsage, ResolvedAffinity, State};
 
 /// Maximum number of node classes that a pass remembers. A node of any other class represents
 /// itself. The limit keeps a pass fast in a cluster where each node has a unique label.
@@ -75,6 +75,8 @@ pub(super) struct NodeSet<'a> {
     taken: BTreeMap<(usize, Resource), u64>,
     /// The service and the node of each task that this pass has placed.
     placed: Vec<(Option<ServiceId>, usize)>,
+    /// The same for each task that waits for the room that a preemption makes.
+    reserved: Vec<(Option<ServiceId>, usize)>,
 }
 
 impl<'a> NodeSet<'a> {
@@ -89,7 +91,8 @@ impl<'a> NodeSet<'a> {
             candidates.push(Candidate::new(capacity, representative));
         }
         let service_tasks = vec![0; candidates.len()];
-        Self { state, candidates, service: None, service_tasks, taken: BTreeMap::new(), placed: Vec::new() }
+        let (taken, placed, reserved) = Default::default();
+        Self { state, candidates, service: None, service_tasks, taken, placed, reserved }
     }
 
     /// Selects the service to schedule next, and counts its live tasks on each node. The counts
@@ -135,9 +138,11 @@ impl<'a> NodeSet<'a> {
         self.service_tasks[index]
     }
 
-    /// Returns the nodes on which this pass has placed tasks of a service.
-    pub(super) fn new_nodes_of(&self, service: ServiceId) -> BTreeSet<usize> {
-        self.placed.iter().filter(|(of, _)| *of == Some(service)).map(|(_, index)| *index).collect()
+    /// Returns the nodes on which this pass has placed tasks of the other service of an affinity.
+    /// An anti-affinity also avoids the nodes that are reserved for that service.
+    pub(super) fn new_nodes_of(&self, rule: &ResolvedAffinity<'_>) -> BTreeSet<usize> {
+        let reserved = self.reserved.iter().filter(|_| rule.is_anti);
+        self.placed.iter().chain(reserved).filter(|(of, _)| *of == rule.service).map(|(_, index)| *index).collect()
     }
 
     /// Returns how much of a resource is free on the node.
@@ -166,8 +171,14 @@ impl<'a> NodeSet<'a> {
         }
     }
 
+    /// Keeps a place on the node for a waiting task of the selected service.
+    pub(super) fn reserve(&mut self, index: usize) {
+        self.count_task(index);
+        self.reserved.push((self.service, index));
+    }
+
     /// Increments the node's task count for the selected service.
-    pub(super) fn count_task(&mut self, index: usize) {
+    fn count_task(&mut self, index: usize) {
         self.candidates[index].active += 1;
         self.service_tasks[index] += 1;
     }

@@ -20,6 +20,9 @@ use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction, Wa
 /// immediately and places the remaining tasks.
 pub const PLACED_MAX: usize = 4_096;
 
+/// Maximum number of waiting tasks of one group whose predecessors decide the order of the groups.
+const PREDECESSORS_MAX: usize = 64;
+
 /// The result of planning one pass.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SchedulePlan {
@@ -47,7 +50,8 @@ impl SchedulePlan {
 
 /// Chooses nodes for the waiting tasks. Services with a higher priority come first. Among services
 /// with the same priority, global services come first, because each of their tasks can run on one
-/// particular node only.
+/// particular node only. Then come the services whose tasks have ended last, so that an update does
+/// not lose its room to a service that was already waiting.
 #[must_use]
 pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
     if state.unassigned().next().is_none() {
@@ -57,6 +61,19 @@ pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
     let mut pass = PassBuilder { state, now, seed, nodes, addresses, preemption, plan: SchedulePlan::default() };
     let complete = pass.run();
     SchedulePlan { complete, preempted: pass.preemption.into_changes(), ..pass.plan }
+}
+
+/// Returns, for each service, the latest time at which a predecessor of a waiting task has ended on
+/// a node. Reads only the first [`PREDECESSORS_MAX`] tasks of each group.
+fn last_vacated_at(state: &State) -> BTreeMap<ServiceId, Moment> {
+    let mut latest = BTreeMap::new();
+    let waiting = state.unassigned().flat_map(|(_, tasks)| tasks.take(PREDECESSORS_MAX));
+    let predecessors = waiting.filter_map(|task| state.task(task.replaces?));
+    for task in predecessors.filter(|task| task.node.is_some() && task.status.state.is_terminal()) {
+        let at = latest.entry(task.service).or_default();
+        *at = task.status.applied_at.max(*at);
+    }
+    latest
 }
 
 struct PassBuilder<'a> {
@@ -92,8 +109,12 @@ impl<'a> PassBuilder<'a> {
         let state = self.state;
         let with_service = |(group, tasks): ((ServiceId, u64), _)| Some((state.service(group.0)?, group, tasks));
         let mut groups: Vec<_> = state.unassigned().filter_map(with_service).collect();
-        groups.sort_by_key(|(service, ..)| {
-            (Reverse(service.spec.task.placement.priority), !service.spec.mode.is_global())
+        let vacated = last_vacated_at(state);
+        // The groups of one service must stay together, because `NodeSet` counts the placements of
+        // only one service at a time.
+        groups.sort_by_cached_key(|(service, ..)| {
+            let priority = service.spec.task.placement.priority;
+            (Reverse(priority), !service.spec.mode.is_global(), Reverse(vacated.get(&service.id)))
         });
         let mut waits_for_neighbor = false;
         for (service, group, tasks) in groups {

@@ -175,7 +175,10 @@ impl<'a> Preemption<'a> {
             && matches!(task.slot, Slot::Replica(_))
             && self.priority(task) < need.priority
             && !self.victims.contains(&task.id)
-            && !need.neighbors.iter().any(|(rule, _)| !rule.is_anti && rule.service == Some(task.service))
+            && !need
+                .neighbors
+                .iter()
+                .any(|(rule, _)| !rule.is_anti && !rule.is_soft && rule.service == Some(task.service))
     }
 
     fn priority(&self, task: &Task) -> u32 {
@@ -211,7 +214,7 @@ impl<'a> Preemption<'a> {
             nodes.take(index, &resource, wanted.saturating_sub(left));
             released.insert(resource, left.saturating_sub(wanted));
         }
-        nodes.count_task(index);
+        nodes.reserve(index);
     }
 }
 

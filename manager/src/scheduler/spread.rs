@@ -13,8 +13,9 @@
 //!
 //! The user's spread preferences take precedence over the rules above. Each preference names a
 //! label and groups the nodes by that label's value. Several preferences form a tree. At each level
-//! of the tree, the next task goes to the branch with the fewest tasks of the service. Each choice
-//! takes logarithmic time in the number of nodes.
+//! of the tree, the next task goes to the branch with the fewest tasks of the service. If several
+//! branches are equal, their best nodes decide. Each choice takes logarithmic time in the number of
+//! nodes.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::binary_heap::PeekMut;
@@ -78,9 +79,19 @@ pub(super) struct Spread {
 #[derive(Debug)]
 enum Branch {
     Leaf(BinaryHeap<Reverse<RankedNode>>),
-    /// An inner branch of the tree. The vector holds its children. The heap sorts the children by
-    /// task count, with one (task count, vector index) pair for each child.
-    Fork(BinaryHeap<Reverse<(u64, usize)>>, Vec<Branch>),
+    /// An inner branch of the tree. The vector holds its children. The heap has one entry for each
+    /// child on which a task fits.
+    Fork(BinaryHeap<Reverse<RankedBranch>>, Vec<Branch>),
+}
+
+/// A child of an inner branch. The smallest one gets the next task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RankedBranch {
+    /// Number of the service's tasks in the child.
+    tasks: u64,
+    /// Rank of the node that the child would choose.
+    best: u128,
+    index: usize,
 }
 
 impl Spread {
@@ -102,7 +113,7 @@ impl Spread {
             node: u32::try_from(index).expect("there are fewer nodes than that"),
             room: 0,
         };
-        Self { root: build_tree(nodes, &need.placement.spread, (0..nodes.len()).map(ranked_node).collect()) }
+        Self { root: build_tree(nodes, need, &need.placement.spread, (0..nodes.len()).map(ranked_node).collect()) }
     }
 
     /// Returns the node for the next task, or `None` if the task fits on no node.
@@ -119,7 +130,12 @@ fn tie(index: usize, salt: u128) -> u32 {
 
 /// Groups the nodes by the first spread preference, and then recursively by the remaining ones. A
 /// branch's task count also includes tasks on nodes that cannot accept more tasks.
-fn build_tree(nodes: &NodeSet<'_>, keys: &[String], ranked_nodes: Vec<RankedNode>) -> Branch {
+fn build_tree(
+    nodes: &NodeSet<'_>,
+    need: &TaskRequirements<'_>,
+    keys: &[String],
+    ranked_nodes: Vec<RankedNode>,
+) -> Branch {
     let Some((key, deeper)) = keys.split_first() else { return build_leaf(nodes, ranked_nodes) };
     let mut values: BTreeMap<&str, Vec<RankedNode>> = BTreeMap::new();
     for ranked_node in ranked_nodes {
@@ -127,9 +143,10 @@ fn build_tree(nodes: &NodeSet<'_>, keys: &[String], ranked_nodes: Vec<RankedNode
     }
     let (mut order, mut branches) = (Vec::new(), Vec::new());
     for ranked_nodes in values.into_values() {
-        let count = ranked_nodes.iter().map(|ranked_node| u64::from(nodes.service_tasks(ranked_node.index()))).sum();
-        order.push(Reverse((count, branches.len())));
-        branches.push(build_tree(nodes, deeper, ranked_nodes));
+        let tasks = ranked_nodes.iter().map(|ranked_node| u64::from(nodes.service_tasks(ranked_node.index()))).sum();
+        let mut branch = build_tree(nodes, need, deeper, ranked_nodes);
+        order.extend(branch.best(nodes, need).map(|best| Reverse(RankedBranch { tasks, best, index: branches.len() })));
+        branches.push(branch);
     }
     Branch::Fork(BinaryHeap::from(order), branches)
 }
@@ -172,50 +189,48 @@ impl RankedNode {
 }
 
 impl Branch {
-    fn take(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>) -> Option<usize> {
+    /// Returns the rank of the node for the next task, or `None` if the task fits on no node of this
+    /// branch. A leaf drops its best nodes until the task fits on one.
+    fn best(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>) -> Option<u128> {
         match self {
-            Self::Leaf(ranked_nodes) => take_best_node(ranked_nodes, nodes, need),
-            Self::Fork(order, branches) => take_branch(order, branches, nodes, need),
+            Self::Fork(order, _) => order.peek().map(|least| least.0.best),
+            Self::Leaf(ranked_nodes) => loop {
+                let mut best = ranked_nodes.peek_mut()?;
+                if best.0.room == 0 {
+                    best.0.room = need.room(nodes, best.0.index()).unwrap_or(0);
+                }
+                if best.0.room > 0 {
+                    return Some(best.0.rank());
+                }
+                PeekMut::pop(best);
+            },
         }
     }
-}
 
-/// Returns the best node for one task. Nodes that cannot take another task are removed from the
-/// heap.
-fn take_best_node(
-    ranked_nodes: &mut BinaryHeap<Reverse<RankedNode>>,
-    nodes: &NodeSet<'_>,
-    need: &TaskRequirements<'_>,
-) -> Option<usize> {
-    loop {
-        let mut best = ranked_nodes.peek_mut()?;
-        let index = best.0.index();
-        let left = if best.0.room == 0 { need.room(nodes, index).unwrap_or(0) } else { best.0.room };
-        if left > 1 {
-            best.0 = RankedNode { fill: Fill::of(nodes, need, index, 1), room: left - 1, ..best.0 };
-        } else {
-            PeekMut::pop(best);
-        }
-        if left > 0 {
-            return Some(index);
+    /// Returns the node for one task.
+    fn take(&mut self, nodes: &NodeSet<'_>, need: &TaskRequirements<'_>) -> Option<usize> {
+        self.best(nodes, need)?;
+        match self {
+            Self::Leaf(ranked_nodes) => {
+                let mut best = ranked_nodes.peek_mut()?;
+                let (index, room) = (best.0.index(), best.0.room - 1);
+                if room > 0 {
+                    best.0 = RankedNode { fill: Fill::of(nodes, need, index, 1), room, ..best.0 };
+                } else {
+                    PeekMut::pop(best);
+                }
+                Some(index)
+            }
+            Self::Fork(order, branches) => {
+                let mut least = order.peek_mut()?;
+                let branch = &mut branches[least.0.index];
+                let node = branch.take(nodes, need);
+                match branch.best(nodes, need) {
+                    Some(best) => least.0 = RankedBranch { tasks: least.0.tasks + 1, best, ..least.0 },
+                    None => drop(PeekMut::pop(least)),
+                }
+                node
+            }
         }
     }
-}
-
-/// Finds the branch with the fewest tasks, and returns its best node. If the task fits on no node
-/// of this branch, removes the branch and tries the next one.
-fn take_branch(
-    order: &mut BinaryHeap<Reverse<(u64, usize)>>,
-    branches: &mut [Branch],
-    nodes: &NodeSet<'_>,
-    need: &TaskRequirements<'_>,
-) -> Option<usize> {
-    while let Some(mut least) = order.peek_mut() {
-        if let Some(node) = branches[least.0.1].take(nodes, need) {
-            least.0.0 += 1;
-            return Some(node);
-        }
-        PeekMut::pop(least);
-    }
-    None
 }

@@ -59,7 +59,7 @@ pub enum FileError {
         source: FileTemplateError,
     },
     /// The object is still used by services.
-    #[error("remove {kind} {name}: these services use it: {users}; update or remove them first")]
+    #[error("remove {kind} {name}: these services use it: {users}; update or remove them, and wait for the result")]
     InUse {
         /// The kind of object.
         kind: ObjectKind,

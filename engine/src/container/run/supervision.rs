@@ -10,6 +10,17 @@ use super::containers::Containers;
 use crate::container::{ContainerError, HealthState, HealthStatus};
 
 impl Containers {
+    /// Checks that a user may start a container. A second run of a task would have no secrets, and
+    /// would share its volumes and devices with the task's replacement.
+    ///
+    /// # Errors
+    /// If there is no such container, or if it belongs to a task.
+    pub fn check_is_no_task(&self, reference: &str, action: &'static str) -> Result<(), ContainerError> {
+        let container = self.engine.find(reference)?;
+        let record = &container.current().record;
+        if record.has_early_run() { Err(ContainerError::Task { action, name: record.name.clone() }) } else { Ok(()) }
+    }
+
     /// Returns whether a container has a health check, from its configuration or from its image.
     #[must_use]
     pub fn has_health_check(&self, reference: &str) -> bool {

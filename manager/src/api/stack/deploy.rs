@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
 use skep_proto::model::stack::{NAMESPACE_LABEL, PRE_START_LABEL, find_cycle, is_same_image_name, stack_of};
-use skep_proto::model::{Moment, RunState, Seed, ServiceName, ServiceSpec};
+use skep_proto::model::{Moment, RestartCondition, RunState, Seed, ServiceName, ServiceSpec};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
@@ -188,6 +188,11 @@ impl StackDraft<'_> {
 /// current spec to the new spec. Otherwise each deploy would reset them.
 fn keep_runtime_values(live: &ServiceSpec, spec: &mut ServiceSpec) {
     spec.task.force_update = live.task.force_update;
+    // For a job, these two conditions mean the same. The `docker` command sends the first.
+    let conditions = (live.task.restart.condition, spec.task.restart.condition);
+    if live.mode.is_job() && spec.mode.is_job() && conditions == (RestartCondition::Any, RestartCondition::OnFailure) {
+        spec.task.restart.condition = RestartCondition::Any;
+    }
     // Equal constraints can differ in their spelling. The revision must match the stored spec.
     if spec.task.placement == live.task.placement {
         spec.task.placement.clone_from(&live.task.placement);

@@ -9,6 +9,7 @@ mod job;
 mod monitor;
 mod node;
 mod places;
+mod priority;
 mod property;
 mod rebalance;
 mod replicated;

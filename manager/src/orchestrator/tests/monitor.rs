@@ -250,6 +250,23 @@ fn update_tolerates_a_rejected_task_until_all_nodes_reject_it() {
     assert!(refuse(&mut world, 2), "no node accepts the task");
 }
 
+#[test]
+fn update_fails_if_the_same_node_rejects_its_task_again_and_again() {
+    let mut world = World::new(2);
+    let service = world.create(watched(1, false));
+    let failures = [(); 3].map(|()| {
+        world.plan_all(service);
+        world.set_availability(2, Availability::Pause);
+        world.place();
+        world.set_availability(2, Availability::Active);
+        world.report(world.head(service, 1).id, TaskState::Rejected);
+        world.wait(5 * SECOND);
+        world.plan_all(service);
+        world.service(service).update_status.as_ref().is_some_and(|status| status.failure.is_some())
+    });
+    assert_eq!(failures, [false, false, true]);
+}
+
 /// Assigns waiting tasks to empty nodes, at most one task to each node. Returns whether any task
 /// was assigned.
 fn place_one_on_each(world: &mut World, oldest_first: bool) -> bool {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skep_proto::model::{Availability, Mode, Mount, NodeId, NodeState, ServiceId, Slot, TaskState};
+use skep_proto::model::{Availability, DesiredState, Mode, Mount, NodeId, NodeState, ServiceId, Slot, TaskState};
 
 use crate::api::service_progress::placement_reason;
 use crate::fixture::{World, replicated};
@@ -27,14 +27,14 @@ fn start_with_history(limit: i32, replicas: u32, move_after: Option<Duration>) -
 
 impl World {
     /// Runs the scheduler once. Returns the time until its next pass.
-    fn schedule_once(&mut self) -> Duration {
+    pub(super) fn schedule_once(&mut self) -> Duration {
         let seed = self.seed();
         let pass = Scheduler::default().run_pass(&self.state, self.now, seed);
         self.commit(pass.transaction.as_slice());
         pass.wait
     }
 
-    fn settle_with_scheduler(&mut self, service: ServiceId) {
+    pub(super) fn settle_with_scheduler(&mut self, service: ServiceId) {
         for _ in 0..8 {
             self.plan_all(service);
             self.schedule_once();
@@ -60,6 +60,35 @@ fn slot_with_volumes_always_returns_to_the_same_node() {
         world.update(service, |spec| spec.mode = Mode::Replicated { replicas });
         world.settle_with_scheduler(service);
         assert_eq!(world.nodes_of_slots(service), before[..usize::try_from(replicas).unwrap()]);
+    }
+}
+
+#[test]
+fn short_drain_or_label_change_never_gives_a_volume_two_writers() {
+    let changes: [fn(&mut World, u32, bool); 2] = [
+        |world, node, leaves| {
+            world.set_availability(node, if leaves { Availability::Drain } else { Availability::Active })
+        },
+        |world, node, leaves| {
+            world.edit_node(node, |node| drop(node.spec.labels.insert("old".into(), leaves.to_string())))
+        },
+    ];
+    for change in changes {
+        let (mut world, service) = start(1, None);
+        world.update(service, |spec| spec.task.placement.constraints = vec!["node.labels.old!=true".parse().unwrap()]);
+        world.update(service, |spec| spec.task.force_update += 1);
+        world.settle_with_scheduler(service);
+        let (node, old) = (world.first_node(service), world.head(service, 1).id);
+        change(&mut world, node, true);
+        world.plan_all(service);
+        change(&mut world, node, false);
+        world.schedule_once();
+        world.wait(Duration::from_secs(6));
+        world.plan_all(service);
+        assert_eq!(world.state.task(old).unwrap().status.state, TaskState::Running, "only its agent knows its end");
+        assert_eq!(world.head(service, 1).desired, DesiredState::Ready);
+        world.settle_with_scheduler(service);
+        assert_eq!(world.running(service).len(), 1);
     }
 }
 

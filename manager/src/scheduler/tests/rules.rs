@@ -195,6 +195,33 @@ fn low_priority_task_cannot_take_resources_freed_by_preemption() {
 }
 
 #[test]
+fn avoided_service_cannot_take_the_node_of_a_preemption() {
+    let mut world = cluster(1);
+    world.add_on(1, "low", 1, sized(4, 0));
+    world.add("high", 1, |spec| {
+        sized(4, 1)(spec);
+        related("other", true, false)(spec);
+    });
+    world.add("other", 1, |_| {});
+    let plan = world.schedule();
+    assert_eq!((plan.placed.len(), plan.preempted.len()), (0, 1));
+}
+
+#[test]
+fn only_a_required_affinity_protects_its_service_from_preemption() {
+    for (is_soft, stopped) in [(false, 0), (true, 1)] {
+        let mut world = cluster(1);
+        let low = world.add_on(1, "low", 1, sized(4, 0));
+        world.add("high", 1, |spec| {
+            sized(4, 1)(spec);
+            related("low", false, is_soft)(spec);
+        });
+        world.schedule();
+        assert_eq!(world.preempted(low), stopped);
+    }
+}
+
+#[test]
 fn preemption_does_not_stop_protected_tasks() {
     for (priority, minimum, stopped) in [(1, 0, 0), (0, 3, 0), (0, 2, 2)] {
         let mut world = cluster(1);

@@ -154,3 +154,14 @@ fn number_of_tasks_per_scheduling_pass_is_limited() {
     assert_eq!((plan.placed.len(), plan.complete), (5_000 - PLACED_MAX, true));
     assert_eq!(world.tasks_per_node(service), BTreeMap::from([(1, 2_500), (2, 2_500)]));
 }
+
+#[test]
+fn best_node_decides_between_zones_with_the_same_number_of_tasks() {
+    let mut world = zones();
+    let mut spec = by_zone();
+    spec.task.placement.preferred = vec!["node.labels.zone==west".parse().unwrap()];
+    let service = world.create(spec);
+    world.add_tasks(service, 1);
+    world.schedule();
+    assert_eq!(world.tasks_per_node(service), BTreeMap::from([(3, 1)]));
+}

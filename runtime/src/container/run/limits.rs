@@ -36,6 +36,12 @@ pub(crate) fn limited_groups(
     resources: &Resources,
 ) -> Result<Vec<ControlGroup>, RuntimeError> {
     let devices = check(runtime, id, resources)?;
+    if *resources != Resources::default() {
+        let parents = cgroup::parents(&runtime.hierarchies, &runtime.config.cgroup_parent);
+        for limit in cgroup::unsupported_limits(&parents, resources) {
+            tracing::warn!(container.id = %id, limit, "the kernel does not support a limit; the container runs without it");
+        }
+    }
     let limits = Limits { resources, devices: &devices };
     let limited =
         |group: &ControlGroup| ControlGroup { settings: cgroup::limits::initial(group, limits), ..group.clone() };

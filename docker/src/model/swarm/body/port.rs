@@ -42,7 +42,8 @@ impl PortBody {
 }
 
 /// Returns the requested ports, with Skep's own settings from the stored ports. An unchanged port
-/// keeps its settings. A new port gets the settings of a removed port with the same target.
+/// keeps its settings. A new port gets the settings of a removed port with the same published
+/// number, or else with the same target.
 ///
 /// # Errors
 /// If a port is invalid, or if it could replace several ports with different bind addresses.
@@ -75,11 +76,12 @@ fn replaced<'a>(
     port: &pb::PortConfig,
     removed: &[&'a [&'a pb::PortConfig]],
 ) -> Result<&'a [&'a pb::PortConfig], HttpError> {
-    let is_similar = |group: &&[&pb::PortConfig]| (group[0].protocol, group[0].target) == (port.protocol, port.target);
-    let similar: Vec<_> = removed.iter().copied().filter(is_similar).collect();
-    if let Some(same_number) = similar.iter().find(|group| group[0].published == port.published) {
+    let same_protocol = || removed.iter().copied().filter(|group| group[0].protocol == port.protocol);
+    if let Some(same_number) = same_protocol().find(|group| port.published != 0 && group[0].published == port.published)
+    {
         return Ok(same_number);
     }
+    let similar: Vec<_> = same_protocol().filter(|group| group[0].target == port.target).collect();
     let addresses = |group: &'a [&'a pb::PortConfig]| group.iter().map(|port| &port.bind_address);
     if similar.windows(2).any(|pair| !addresses(pair[0]).eq(addresses(pair[1]))) {
         return Err(HttpError::invalid(format!(
@@ -116,6 +118,13 @@ mod tests {
         assert_eq!(merged(&[("", 0), ("a", 0)], &[0, 0]).unwrap(), ":0 a:0");
         assert_eq!(merged(&[("a", 1), ("b", 1)], &[1]).unwrap(), "a:1 b:1");
         assert_eq!(merged(&[("", 0), ("", 0)], &[0]).unwrap(), ":0");
+    }
+
+    #[test]
+    fn port_keeps_its_bind_address_if_its_target_changes() {
+        let body = |target_port| PortBody { target_port, published_port: 1, ..PortBody::default() };
+        let stored = pb::PortConfig { bind_address: "a".to_owned(), ..body(80).convert().unwrap() };
+        assert_eq!(merge_ports(vec![body(81)], &[stored]).unwrap()[0].bind_address, "a");
     }
 
     #[test]

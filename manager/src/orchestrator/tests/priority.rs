@@ -1,0 +1,70 @@
+//! Tests of services that compete for the same room. These tests use the real scheduler, and each
+//! task reserves a whole node.
+
+use std::time::Duration;
+
+use skep_proto::model::{ServiceId, ServiceName, ServiceSpec, TaskState};
+
+use crate::api::rollout;
+use crate::fixture::{World, replicated};
+
+fn cluster(nodes: u32) -> World {
+    let mut world = World::new(nodes);
+    world.create_cluster(5);
+    world
+}
+
+impl World {
+    fn start_large(&mut self, name: &str, priority: u32) -> ServiceId {
+        let mut spec = ServiceSpec { name: ServiceName::new(name).unwrap(), ..replicated(1) };
+        (spec.task.reservations.nano_cpus, spec.task.placement.priority) = (4_000_000_000, priority);
+        let service = self.create(spec);
+        self.settle_with_scheduler(service);
+        self.wait(Duration::from_secs(60));
+        self.plan_all(service);
+        service
+    }
+}
+
+#[test]
+fn preempted_slot_keeps_its_spec_during_a_paused_update() {
+    let mut world = cluster(1);
+    let low = world.start_large("low", 0);
+    let before = world.head(low, 1).spec_version;
+    world.update(low, |spec| spec.task.force_update += 1);
+    world.apply(vec![rollout::pause(&world.state, world.service(low), world.now).unwrap()]);
+    world.start_large("high", 1);
+    world.plan_all(low);
+    assert_eq!((world.head(low, 1).status.state, world.head(low, 1).spec_version), (TaskState::Pending, before));
+}
+
+#[test]
+fn update_does_not_lose_its_room_to_a_waiting_service() {
+    let mut world = cluster(1);
+    let mut services = ["a", "b"].map(|name| world.start_large(name, 0));
+    // Let each service run once, so that the order of the ids cannot decide.
+    for _ in 0..2 {
+        world.update(services[0], |spec| spec.task.force_update += 1);
+        world.settle_with_scheduler(services[0]);
+        assert_eq!(services.map(|service| world.running(service).len()), [1, 0]);
+        world.report(world.head(services[0], 1).id, TaskState::Failed);
+        world.settle_with_scheduler(services[1]);
+        world.plan_all(services[0]);
+        world.wait(Duration::from_secs(60));
+        services.reverse();
+    }
+}
+
+#[test]
+fn start_first_update_keeps_its_old_task_while_a_preemption_makes_room() {
+    let mut world = cluster(2);
+    let (low, high) = (world.start_large("low", 0), world.start_large("high", 1));
+    let old = world.head(high, 1).id;
+    world.update(high, |spec| (spec.task.force_update, spec.update.start_first) = (1, true));
+    world.plan_all(high);
+    world.schedule_once();
+    assert!(world.state.tasks_of(low).all(|task| task.is_preempted));
+    world.wait(Duration::from_secs(5));
+    world.plan_all(high);
+    assert!(world.state.task(old).unwrap().is_live());
+}
