@@ -184,7 +184,9 @@ pub(crate) fn timeout_message(name: &str, waited: &str, progress: Option<&pb::Se
     let Some(progress) = progress else {
         return format!("{begin}: the managers did not report its progress; {more}");
     };
-    let mut parts = vec![format!("{} of {} tasks are running", progress.running, progress.desired)];
+    // During an update, only the tasks with the new spec are counted.
+    let which = if progress.update() == pb::UpdateState::Updating && progress.leftover > 0 { "new " } else { "" };
+    let mut parts = vec![format!("{} of {} {which}tasks are running", progress.running, progress.desired)];
     if let Some(rollback) = progress.rollback.as_ref().filter(|_| progress.rollback_cause.is_some()) {
         let why = outcome::rollback_reason(progress, name);
         parts.insert(0, format!("it is being rolled back to version {}, because {why}", rollback.to));

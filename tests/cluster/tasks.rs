@@ -81,6 +81,25 @@ fn waiting_task_starts_with_the_newest_secret_and_cannot_be_restarted_by_hand() 
     run(&machine, "service rm web", &[]);
 }
 
+#[test]
+fn program_that_ends_during_its_post_start_hook_keeps_its_exit_code() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.init();
+    machine.import_busybox("box");
+    let (hook, program) = ("sh -c 'echo >/began; sleep 1000'", "until [ -e /began ]; do sleep 0.01; done");
+    run(
+        &machine,
+        "service create -d --name once --restart-condition none --post-start",
+        &[hook, "box", "sh", "-c", program],
+    );
+    wait_for_state(&machine, "once", "Complete");
+    run(&machine, "service rm once", &[]);
+}
+
 /// The first container of a daemon creates its own filesystems. Later containers get filesystems
 /// that the daemon has created in advance.
 #[test]

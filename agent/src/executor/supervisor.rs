@@ -12,7 +12,7 @@ use std::{fs, io};
 
 use crate::network::NodeNetworks;
 use parking_lot::Mutex;
-use skep_engine::container::{ContainerConfig, Containers, HealthState, HealthStatus};
+use skep_engine::container::{ContainerConfig, ContainerState, Containers, HealthState, HealthStatus};
 use skep_proto::chain::chain;
 use skep_proto::model::{MountKind, OnChange, TaskId};
 use skep_proto::pb;
@@ -37,6 +37,9 @@ const READERS_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum time for which the start of a task waits for the newest secrets and configs.
 const REFRESH_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// After a hook has failed, the maximum time to wait for the news that the program has ended.
+const EXIT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The parts of the daemon that tasks need in addition to the engine.
 #[derive(Clone, Debug)]
@@ -157,8 +160,9 @@ impl Supervisor {
         add_options(config, order, &node).map_err(|error| fault(action, FaultKind::Task, error))
     }
 
-    /// Writes the newest secrets and configs just before the start, because a prepared task can wait
-    /// for a long time. Without a quick answer from a manager, the task keeps the files that it has.
+    /// Writes the newest secrets and configs before the first program of a task starts, because a
+    /// prepared task can wait for a long time. Without a quick answer from a manager, the task keeps
+    /// the files that it has. A second call changes the files only if the task uses live file updates.
     pub(super) async fn before_start(&self, task: TaskId) {
         let dir = self.dir(task);
         if !dir.file(0).exists() {
@@ -203,8 +207,11 @@ impl Supervisor {
     /// and removes the directories of tasks that have no container.
     pub(super) fn recover(&self) {
         for task in TaskDir::tasks(&self.settings.dir) {
-            let result = if self.containers.get(container_id(self.containers.runtime(), task).as_str()).is_ok() {
-                self.detach_fixed_files(task);
+            let result = if let Ok(found) = self.containers.get(container_id(self.containers.runtime(), task).as_str())
+            {
+                if found.state != ContainerState::Created {
+                    self.detach_fixed_files(task);
+                }
                 let images = self.containers.runtime().images();
                 let pinned =
                     self.dir(task).notes().images.iter().try_for_each(|id| images.pin(id, &mount_user(task)).map(drop));
@@ -238,9 +245,12 @@ impl Supervisor {
             return Err(notes.failure);
         }
         for hook in notes.post_start {
-            self.run_hook(task, hook, STOP_GRACE_MAX)
-                .await
-                .map_err(|why| format!("a post-start hook failed: {why}"))?;
+            if let Err(why) = self.run_hook(task, hook, STOP_GRACE_MAX).await {
+                // The end of the program also kills the hook. The caller must then see that end.
+                let runtime = self.containers.runtime();
+                drop(timeout(EXIT_WAIT_MAX, runtime.wait(&container_id(runtime, task))).await);
+                return Err(format!("a post-start hook failed: {why}"));
+            }
             self.note(task, |notes| drop(notes.post_start.drain(..notes.post_start.len().min(1))));
         }
         let results = [HealthStatus::Healthy, HealthStatus::Unhealthy];

@@ -52,7 +52,7 @@ async fn start(call: Call) -> Answer {
 /// Docker does.
 async fn prepare(call: &Call, action: &'static str) -> Result<(), HttpError> {
     let config = &call.api.config;
-    config.containers.check_is_no_task(&call.name, action)?;
+    config.containers.check_is_not_a_task(&call.name, action)?;
     let host = StoredRequest::of(&config.containers.get(&call.name)?).host_config;
     let create = move || {
         created_sources(&host).into_iter().filter(|path| !path.exists()).try_for_each(|path| {

@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use skep_proto::model::{DesiredState, Mode, Moment, Service, ServiceSpec, Task, TaskState, UpdateState, UpdateStatus};
+use skep_proto::model::{
+    DesiredState, Mode, Moment, RestartCondition, Service, ServiceSpec, Task, TaskState, UpdateState, UpdateStatus,
+};
 use skep_proto::pb;
 
 use crate::store::{Change, State};
@@ -155,10 +157,16 @@ pub fn next_step(state: &State, task: &Task, now: Moment) -> Option<String> {
             failures => format!("starts in {seconds}s; failed {failures} times"),
         });
     }
-    if task.desired != DesiredState::Shutdown || !matches!(task.status.state, TaskState::Failed | TaskState::Rejected) {
+    if task.desired != DesiredState::Shutdown {
         return None;
     }
     let service = state.service(task.service).filter(|service| service.spec_version == task.spec_version)?;
+    let always_restarts = service.spec.task.restart.condition == RestartCondition::Any && !service.spec.mode.is_job();
+    match task.status.state {
+        TaskState::Failed | TaskState::Rejected => {}
+        TaskState::Complete if always_restarts => {}
+        _ => return None,
+    }
     let limit =
         service.spec.task.restart.max_attempts.filter(|limit| task.restarts.len() as u64 >= u64::from(*limit))?;
     let is_last = state.slot(task.service, task.slot).last().is_some_and(|last| last.id == task.id);

@@ -2,11 +2,10 @@
 //! old task stops. The service always keeps its minimum number of running tasks.
 //!
 //! **Start first.** The replacement is created immediately, and the old task continues until the
-//! replacement runs. In four cases, the old task stops before the replacement runs:
+//! replacement runs. In three cases, the old task stops before the replacement runs:
 //! - the replacement has found no node within [`PLACEMENT_TIME_MAX`], because every other node
 //!   lacks resources or ports;
 //! - an earlier replacement has failed;
-//! - the slot never leaves its volumes, so a replacement could only share them with the old task;
 //! - the service has single-writer tasks, so two tasks must never run at the same time in a slot.
 //!
 //! **Minimum running tasks.** An old task may stop before its replacement runs, but only if the
@@ -66,8 +65,7 @@ pub(super) fn relocate(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Tas
     if runs && single && !draft.may_stop() {
         return false;
     }
-    let stops_first = last_failed_replacement(tasks, head).is_some() || stays_with_volumes(view, head);
-    if runs && !single && !(stops_first && draft.may_stop()) {
+    if runs && !single && !(last_failed_replacement(tasks, head).is_some() && draft.may_stop()) {
         return start_first(view, tasks, head, draft);
     }
     if runs {
@@ -156,12 +154,6 @@ fn should_stop_old(
 /// is configured as a single writer.
 fn is_exclusive(view: &PlannerView<'_>, task: &Task) -> bool {
     view.service.is_single_writer(task) || view.service.current().task.is_single_writer()
-}
-
-/// Returns whether the replacement can run only on the node of this task, with the same volumes.
-fn stays_with_volumes(view: &PlannerView<'_>, task: &Task) -> bool {
-    let spec = &view.next_revision(task).task;
-    spec.has_slot_volumes() && spec.placement.volume_move_after.is_none()
 }
 
 /// Returns whether the task is still running on a drained node.

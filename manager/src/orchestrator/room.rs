@@ -48,12 +48,16 @@ fn waits_for_preemption(view: &PlannerView<'_>, new: &Task) -> bool {
     let is_victim = |task: &Task| {
         task.is_preempted && view.state.service(task.service).is_some_and(|it| priority(it) < priority(view.service))
     };
-    let only = view.state.only_node(view.service, new, view.now);
-    let may_use = |node: &Node| {
-        only.is_none_or(|only| only == node.id) && node.accepts_tasks() && view.service.spec.task.placement.allows(node)
+    let has_victim = |node: &Node| {
+        view.state.stopping_on(node.id).any(is_victim)
+            && node.accepts_tasks()
+            && view.service.spec.task.placement.allows(node)
     };
     priority(view.service) > 0
-        && view.state.nodes().any(|node| view.state.stopping_on(node.id).any(is_victim) && may_use(node))
+        && match view.state.only_node(view.service, new, view.now) {
+            Some(only) => view.state.node(only).is_some_and(|node| has_victim(node)),
+            None => *view.has_victims.get_or_init(|| view.state.nodes().any(|node| has_victim(node))),
+        }
 }
 
 /// Records in the update status that an old task was stopped before the new one started.

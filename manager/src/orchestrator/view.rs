@@ -1,7 +1,7 @@
 //! The planners' view of one service: the cluster state, plus values that are computed once for all
 //! of the service's tasks.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +46,8 @@ pub(super) struct PlannerView<'a> {
     /// many waiting tasks, and this lets [`super::room::has_room`] search the nodes only once per
     /// version.
     pub(super) rooms: RefCell<BTreeMap<u64, bool>>,
+    /// Caches whether a preempted task is stopping on any node that the service may use.
+    pub(super) has_victims: OnceCell<bool>,
     freshness: Freshness<'a>,
 }
 
@@ -90,7 +92,7 @@ impl<'a> PlannerView<'a> {
         let constrained = |revision: &Arc<Revision>| revision.task.placement.is_constrained();
         let is_constrained = service.revisions.values().any(constrained);
         let (rooms, freshness) = (RefCell::default(), service.freshness());
-        Self { state, service, now, led_since, is_constrained, rooms, freshness }
+        Self { state, service, now, led_since, is_constrained, rooms, has_victims: OnceCell::new(), freshness }
     }
 
     /// Returns whether a stored timestamp is so far ahead that it must come from an earlier leader

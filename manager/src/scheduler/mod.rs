@@ -11,9 +11,10 @@
 //! nodes. [`node_set`] records the resources that the pass has already used, so that two groups do
 //! not use the same resources. Some tasks can run on one node only: tasks of global services, tasks
 //! that move to a chosen node, and tasks whose slot has volumes. The scheduler only checks whether
-//! these tasks fit. If a task has no node, [`preempt`] may stop other tasks to free resources, and
-//! [`explain`] says why the task waits. Nodes with the same labels, role and platform form a class.
-//! The scheduler reads these properties from one node of each class, which saves cache misses.
+//! these tasks fit. [`volumes`] delays a task, or prefers a node for it, to protect its data.
+//! If a task has no node, [`preempt`] may stop other tasks to free resources, and [`explain`] says
+//! why the task waits. Nodes with the same labels, role and platform form a class. The scheduler
+//! reads these properties from one node of each class, which saves cache misses.
 //!
 //! **Invariants.**
 //! - No resource is reserved twice. Only the scheduler loop assigns nodes, and it proposes one pass
@@ -47,6 +48,7 @@ mod run;
 mod spread;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 pub use plan::{FULL_SCAN_EVERY, PLACED_MAX, RETRY_AFTER, SchedulePass, SchedulePlan, Scheduler, plan};
 pub use run::{TOPICS, run};

@@ -75,7 +75,7 @@ pub(super) struct NodeSet<'a> {
     taken: BTreeMap<(usize, Resource), u64>,
     /// The service and the node of each task that this pass has placed.
     placed: Vec<(Option<ServiceId>, usize)>,
-    /// The same for each task that waits for the room that a preemption makes.
+    /// The service and the node of each task that waits for a preemption.
     reserved: Vec<(Option<ServiceId>, usize)>,
 }
 

@@ -13,6 +13,7 @@ use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
+use super::volumes::{has_other_writer, last_writer, prefers_last_node, waits_for_removed_service};
 use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction, WaitingGroup};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
@@ -50,8 +51,8 @@ impl SchedulePlan {
 
 /// Chooses nodes for the waiting tasks. Services with a higher priority come first. Among services
 /// with the same priority, global services come first, because each of their tasks can run on one
-/// particular node only. Then come the services whose tasks have ended last, so that an update does
-/// not lose its room to a service that was already waiting.
+/// particular node only. Next, the scheduler prefers the service whose task ended most recently, so
+/// that an update does not lose its room to a service that was already waiting.
 #[must_use]
 pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
     if state.unassigned().next().is_none() {
@@ -76,6 +77,12 @@ fn last_vacated_at(state: &State) -> BTreeMap<ServiceId, Moment> {
     latest
 }
 
+/// Returns whether the predecessor of a task has been stopped or has ended. Such a task is more
+/// urgent than the replacement of a task that still runs.
+fn fills_gap(state: &State, task: &Task) -> bool {
+    task.replaces.and_then(|id| state.task(id)).is_some_and(|old| old.node.is_some() && !old.is_live())
+}
+
 struct PassBuilder<'a> {
     state: &'a State,
     now: Moment,
@@ -89,6 +96,7 @@ struct PassBuilder<'a> {
 /// Reasons why tasks wait.
 const REMOVED_NODE: &str = "no suitable node (the only possible node was removed)";
 const BUSY_VOLUMES: &str = "waits for a task of the removed service to release the volumes";
+const OTHER_WRITER: &str = "waits for the previous task of its slot to release the volumes";
 const ROOM_SOON: &str = "waits for other tasks to stop and free their resources";
 
 /// The tasks of one group that could not be placed. The tasks of a group have the same service and
@@ -99,25 +107,30 @@ struct Unplaced {
     free: usize,
     /// For each task that is bound to a specific node, the index of that node.
     bound: Vec<usize>,
-    /// The nodes whose bound tasks wait although they may fit, each with the reason.
-    blocked: BTreeMap<NodeId, &'static str>,
+    /// The nodes whose bound tasks wait although they may fit, each with the reason. The key `None`
+    /// stands for the tasks that are not bound.
+    blocked: BTreeMap<Option<NodeId>, &'static str>,
 }
 
 impl<'a> PassBuilder<'a> {
     /// Places the waiting tasks of all services. Returns whether all waiting tasks were checked.
     fn run(&mut self) -> bool {
         let state = self.state;
-        let with_service = |(group, tasks): ((ServiceId, u64), _)| Some((state.service(group.0)?, group, tasks));
-        let mut groups: Vec<_> = state.unassigned().filter_map(with_service).collect();
+        let has_gap =
+            state.unassigned().map(|(_, tasks)| tasks.take(PREDECESSORS_MAX).any(|task| fills_gap(state, task)));
+        let groups = state.unassigned().zip(has_gap);
+        let mut groups: Vec<_> = groups
+            .filter_map(|((group, tasks), has_gap)| Some((state.service(group.0)?, has_gap, group, tasks)))
+            .collect();
         let vacated = last_vacated_at(state);
         // The groups of one service must stay together, because `NodeSet` counts the placements of
         // only one service at a time.
-        groups.sort_by_cached_key(|(service, ..)| {
+        groups.sort_by_cached_key(|(service, has_gap, ..)| {
             let priority = service.spec.task.placement.priority;
-            (Reverse(priority), !service.spec.mode.is_global(), Reverse(vacated.get(&service.id)))
+            (Reverse(priority), !service.spec.mode.is_global(), Reverse(vacated.get(&service.id)), service.id, !has_gap)
         });
         let mut waits_for_neighbor = false;
-        for (service, group, tasks) in groups {
+        for (service, _, group, tasks) in groups {
             let Some(revision) = service.revisions.get(&group.1) else { continue };
             self.nodes.select_service(service.id);
             let need = TaskRequirements::new(state, service, revision, &self.nodes);
@@ -151,6 +164,10 @@ impl<'a> PassBuilder<'a> {
         tasks: impl Iterator<Item = &'a Task>,
     ) -> Unplaced {
         let (state, mut left, mut free) = (self.state, Unplaced::default(), Vec::new());
+        if waits_for_removed_service(state, service, need.revision) {
+            return Unplaced { blocked: [(None, BUSY_VOLUMES)].into(), ..left };
+        }
+        let prefers_last_node = prefers_last_node(service, need.revision);
         // A task with per-slot volumes must run on the node that has its volumes, so it is placed
         // before the tasks that can run anywhere. Searching for such tasks is cheap, because the
         // API limits the number of slots with volumes.
@@ -166,26 +183,46 @@ impl<'a> PassBuilder<'a> {
                 self.wake_at(end);
             }
             let Some(node) = task.node.or(binding.map(|binding| binding.node)) else {
-                free.push(task);
+                if !(prefers_last_node && self.return_to_last_node(need, task, &mut left)) {
+                    free.push(task);
+                }
                 continue;
             };
             match self.nodes.find(node) {
-                Some(_) if busy.contains(&(node, task.slot)) => drop(left.blocked.insert(node, BUSY_VOLUMES)),
+                Some(_) if busy.contains(&(node, task.slot)) => drop(left.blocked.insert(Some(node), BUSY_VOLUMES)),
+                Some(_) if has_volumes && has_other_writer(state, task, node) => {
+                    left.blocked.insert(Some(node), OTHER_WRITER);
+                }
                 Some(index) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
                 // A move for rebalancing is optional, so it must not preempt other tasks.
                 Some(_) if task.is_move => {}
                 Some(index) => left.bound.push(index),
-                None => drop(left.blocked.insert(node, REMOVED_NODE)),
+                None => drop(left.blocked.insert(Some(node), REMOVED_NODE)),
             }
         }
         free.truncate(self.remaining());
-        left.free = self.place_anywhere(need, &free);
+        left.free = self.place_anywhere(need, &mut free);
         left
+    }
+
+    /// Places a task on the node of its predecessor, or lets it wait while the predecessor still has
+    /// the room there. Returns `false` if the task needs another node.
+    fn return_to_last_node(&mut self, need: &TaskRequirements<'_>, task: &Task, left: &mut Unplaced) -> bool {
+        let Some(last) = last_writer(self.state, task) else { return false };
+        let Some(index) = last.node.and_then(|node| self.nodes.find(node)) else { return false };
+        if need.room(&self.nodes, index).is_ok() {
+            self.place(need, task, index);
+        } else if last.holds_resources() && need.lacks_only_resources(&self.nodes, index) {
+            left.blocked.insert(None, OTHER_WRITER);
+        } else {
+            return false;
+        }
+        true
     }
 
     /// Places tasks on the best suitable nodes. Returns the number of tasks that could not be
     /// placed.
-    fn place_anywhere(&mut self, need: &TaskRequirements<'_>, tasks: &[&Task]) -> usize {
+    fn place_anywhere(&mut self, need: &TaskRequirements<'_>, tasks: &mut [&Task]) -> usize {
         if tasks.is_empty() {
             return 0;
         }
@@ -200,6 +237,9 @@ impl<'a> PassBuilder<'a> {
         // Any task of the group can take any of these nodes. The tasks are sorted by id. If the
         // nodes are sorted too, the store updates its indexes in order, which is much faster.
         chosen.sort_unstable();
+        if (1..tasks.len()).contains(&chosen.len()) {
+            tasks.sort_by_cached_key(|task| !fills_gap(self.state, task));
+        }
         tasks.iter().zip(&chosen).for_each(|(task, index)| self.add_to_plan(task, *index));
         tasks.len() - chosen.len()
     }
@@ -211,7 +251,7 @@ impl<'a> PassBuilder<'a> {
         let all = self.nodes.len();
         // Create the explanations first, because the preemption below reserves resources and would
         // distort them.
-        let mut reasons: BTreeMap<_, _> = left.blocked.iter().map(|(node, why)| (Some(*node), (*why).into())).collect();
+        let mut reasons: BTreeMap<_, _> = left.blocked.iter().map(|(node, why)| (*node, (*why).into())).collect();
         let has_volumes = !left.bound.is_empty() && need.revision.task.has_slot_volumes();
         let hint = if has_volumes { "; a slot runs only on the node with its volumes" } else { "" };
         let bound: BTreeSet<usize> = left.bound.iter().copied().collect();

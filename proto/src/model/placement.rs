@@ -149,15 +149,27 @@ impl TaskSpec {
     pub fn has_slot_volumes(&self) -> bool {
         self.container.mounts.iter().any(is_slot_volume)
     }
+
+    /// Returns the names of the node-local volumes that every task of the service writes. Volumes
+    /// with a placeholder in their name do not count.
+    pub fn written_volumes(&self) -> impl Iterator<Item = &str> {
+        let is_named = |mount: &&Mount| !mount.source.is_empty() && !mount.source.contains("{{");
+        let written = self.container.mounts.iter().filter(|mount| !mount.read_only && is_local_volume(mount));
+        written.filter(is_named).map(|mount| mount.source.as_str())
+    }
+}
+
+/// Returns whether the mount is a volume with its data on the node. A volume on a file server does
+/// not count, because every node can mount it.
+fn is_local_volume(mount: &Mount) -> bool {
+    let MountKind::Volume(options) = &mount.kind else { return false };
+    !options.driver_options.get("type").is_some_and(|kind| REMOTE_FILESYSTEMS.contains(&kind.as_str()))
 }
 
 /// Returns whether the mount is a node-local volume that belongs to one slot and is reused by each
-/// new task of that slot. A volume on a file server does not count, because every node can mount
-/// it.
+/// new task of that slot.
 fn is_slot_volume(mount: &Mount) -> bool {
-    let MountKind::Volume(options) = &mount.kind else { return false };
-    let is_remote = options.driver_options.get("type").is_some_and(|kind| REMOTE_FILESYSTEMS.contains(&kind.as_str()));
-    if is_remote || !mount.source.contains("{{") {
+    if !is_local_volume(mount) || !mount.source.contains("{{") {
         return false;
     }
     let name = pieces(&mount.source).unwrap_or_default();

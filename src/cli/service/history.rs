@@ -143,7 +143,9 @@ fn diff(records: &[SpecRecord], flags: &ServiceDiffFlags) -> anyhow::Result<Stri
     };
     let to = find(flags.to.or(records.last().map(|last| last.spec_version)).unwrap_or_default())?;
     let before = records.iter().rfind(|record| record.spec_version < to.spec_version);
-    let from = flags.from.map_or_else(|| before.with_context(|| missing("earlier version".to_owned())), find)?;
+    let from = flags
+        .from
+        .map_or_else(|| before.with_context(|| missing(format!("version before version {}", to.spec_version))), find)?;
     let mut text = format!("--- version {}\n+++ version {}\n", from.spec_version, to.spec_version);
     for change in changes(&from.spec, &to.spec) {
         // `short_text` omits ids. If the old and the new value differ only in their ids, show both

@@ -122,7 +122,11 @@ impl RuntimeExecutor {
     pub(super) async fn run_steps(&self, task: TaskId) -> Result<(), ExecError> {
         let unstarted =
             self.runtime.inspect(&container_id(&self.runtime, task)).ok().filter(|info| info.started_ms.is_none());
-        for number in 1..=unstarted.as_ref().map_or(0, step_count) {
+        let count = unstarted.as_ref().map_or(0, step_count);
+        if count > 0 {
+            Box::pin(self.supervisor.before_start(task)).await;
+        }
+        for number in 1..=count {
             if let Err(why) = self.run_step(&step_id(task, number)).await {
                 let source = format!("pre-start step {number} failed: {why}").into();
                 return Err(ExecError { action: "run the pre-start steps", kind: FaultKind::Task, source });

@@ -15,7 +15,7 @@ impl Containers {
     ///
     /// # Errors
     /// If there is no such container, or if it belongs to a task.
-    pub fn check_is_no_task(&self, reference: &str, action: &'static str) -> Result<(), ContainerError> {
+    pub fn check_is_not_a_task(&self, reference: &str, action: &'static str) -> Result<(), ContainerError> {
         let container = self.engine.find(reference)?;
         let record = &container.current().record;
         if record.has_early_run() { Err(ContainerError::Task { action, name: record.name.clone() }) } else { Ok(()) }

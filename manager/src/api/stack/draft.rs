@@ -11,6 +11,7 @@ use skep_proto::pb::{self, StackAction, StackState};
 
 use super::progress::pause_notice;
 use super::revision::with_specs;
+use super::volumes::changed_volumes;
 use crate::api::network::refused_port;
 use crate::api::service_progress::no_node_warning;
 use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
@@ -139,7 +140,12 @@ impl<'a> StackDraft<'a> {
         if let Some(step) = self.plan.steps.last_mut() {
             let paused = before.filter(|live| live.id == id).and_then(|live| pause_notice(live, &spec));
             let warnings = no_node_warning(self.state, &spec).into_iter().chain(spec.ineffective_warnings());
-            step.notice = paused.into_iter().chain(warnings).collect::<Vec<_>>().join("; ");
+            let replaced = before
+                .filter(|live| live.id != id)
+                .map(|_| format!("service {name} is removed and created again, so all its tasks stop at once"));
+            let volumes = before.into_iter().flat_map(|live| changed_volumes(&live.spec, &spec));
+            step.notice =
+                paused.into_iter().chain(replaced).chain(volumes).chain(warnings).collect::<Vec<_>>().join("; ");
         }
         if let Some(step) = self.plan.steps.last_mut().filter(|_| action != StackAction::Keep) {
             (step.before, step.after) = (before.map(|live| (&live.spec).into()), Some((&spec).into()));

@@ -408,6 +408,36 @@ fn rollback_restores_the_number_of_replicas_that_the_autoscaler_had_chosen() {
 }
 
 #[test]
+fn plan_warns_about_a_changed_volume_and_a_changed_mode() {
+    let files = |size: &str, mode: Mode| {
+        let driver_options = (!size.is_empty()).then(|| ("o".to_owned(), size.to_owned())).into_iter().collect();
+        let volume = Some(pb::VolumeOptions { driver_options, ..Default::default() });
+        let (kind, source, target) = (pb::MountKind::Volume.into(), "data".to_owned(), "/data".to_owned());
+        let mount = pb::Mount { kind, source, target, volume, ..Default::default() };
+        request(vec![edited(service("db", "v1"), |spec| {
+            spec.task.as_mut().unwrap().container.as_mut().unwrap().mounts = vec![mount];
+            spec.mode = Some(mode.into());
+        })])
+    };
+    let (mut world, one) = (world(), Mode::Replicated { replicas: 1 });
+    world.deploy(&files("size=1m", one));
+    for (size, mode, words) in
+        [("size=2m", one, "rejects"), ("", one, "keeps its old"), ("size=1m", Mode::Global, "stop at once")]
+    {
+        let notice = world.stack_plan(&files(size, mode)).plan.steps.remove(0).notice;
+        assert!(notice.contains(words), "{notice}");
+    }
+}
+
+#[test]
+fn port_number_becomes_free_if_the_files_leave_it_out() {
+    let mut world = world();
+    world.deploy(&request(vec![with_port(service("web", "v1"), 8080)]));
+    world.begin_deploy(&request(vec![with_port(service("web", "v1"), 0), with_port(service("proxy", "v1"), 8080)]));
+    assert!(world.named("web").ports.is_empty(), "the allocator chooses a new number");
+}
+
+#[test]
 fn plan_warns_about_settings_that_have_no_effect() {
     let mut spec = replicated(1);
     spec.task.container.image = "v1".to_owned();

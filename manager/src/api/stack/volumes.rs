@@ -4,8 +4,13 @@
 //! A service knows which node has the volumes of each slot. A revision that removes the service
 //! stores these nodes. A later revision that creates the service copies them to the new service.
 //! That revision stores an empty list, because the nodes may change from then on.
+//!
+//! This module also warns if a deploy changes the definition of a volume.
 
-use skep_proto::model::{Service, Slot};
+use std::collections::BTreeMap;
+
+use skep_proto::model::mount::VolumeOptions;
+use skep_proto::model::{MountKind, Service, ServiceSpec, Slot};
 use skep_proto::pb;
 
 use super::draft::StackDraft;
@@ -34,6 +39,28 @@ impl StackDraft<'_> {
         let named = created.filter_map(|(_, spec)| known().find(|volumes| volumes.service == spec.name.as_str()));
         named.filter(|volumes| !volumes.nodes.is_empty()).cloned().collect()
     }
+}
+
+/// Returns a notice for each named volume whose definition differs between two specs of a service.
+pub(super) fn changed_volumes(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
+    let (before, after) = (named_volumes(before), named_volumes(after));
+    let changed = after.iter().filter_map(|(name, new)| {
+        let old = before.get(name)?;
+        let differs = (&old.driver_options, &old.labels) != (&new.driver_options, &new.labels);
+        let fails = !new.driver_options.is_empty() && old.driver_options != new.driver_options;
+        let effect = if fails { "rejects the new tasks" } else { "keeps its old options and labels" };
+        differs.then(|| format!("a node that already has the volume {name} {effect}; give the volume a new name"))
+    });
+    changed.collect()
+}
+
+fn named_volumes(spec: &ServiceSpec) -> BTreeMap<&str, &VolumeOptions> {
+    let named = spec.task.container.mounts.iter().filter(|mount| !mount.source.is_empty());
+    let volumes = named.filter_map(|mount| match &mount.kind {
+        MountKind::Volume(options) => Some((mount.source.as_str(), options)),
+        _ => None,
+    });
+    volumes.collect()
 }
 
 fn volumes_of(state: &State, service: &Service) -> Option<pb::ServiceVolumes> {

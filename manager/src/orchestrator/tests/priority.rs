@@ -1,9 +1,9 @@
-//! Tests of services that compete for the same room. These tests use the real scheduler, and each
-//! task reserves a whole node.
+//! Tests of services that compete for the same room. These tests use the real scheduler, and only
+//! one task fits on each node.
 
 use std::time::Duration;
 
-use skep_proto::model::{ServiceId, ServiceName, ServiceSpec, TaskState};
+use skep_proto::model::{Availability, MinAvailable, ServiceId, ServiceName, ServiceSpec, TaskState};
 
 use crate::api::rollout;
 use crate::fixture::{World, replicated};
@@ -67,4 +67,19 @@ fn start_first_update_keeps_its_old_task_while_a_preemption_makes_room() {
     world.wait(Duration::from_secs(5));
     world.plan_all(high);
     assert!(world.state.task(old).unwrap().is_live());
+}
+
+#[test]
+fn update_does_not_lose_its_room_to_the_replacement_for_a_drain() {
+    let mut world = cluster(2);
+    let mut spec = ServiceSpec { min_available: MinAvailable::Tasks(2), ..replicated(2) };
+    spec.task.placement.max_replicas_per_node = Some(1);
+    let service = world.create(spec);
+    world.settle_with_scheduler(service);
+    world.wait(Duration::from_secs(60));
+    world.set_availability(u32::try_from(world.head(service, 2).node.unwrap().bits()).unwrap(), Availability::Drain);
+    world.settle_with_scheduler(service);
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.settle_with_scheduler(service);
+    assert_eq!((world.head(service, 1).spec_version, world.head(service, 1).status.state), (2, TaskState::Running));
 }

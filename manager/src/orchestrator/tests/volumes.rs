@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use skep_proto::model::{Availability, DesiredState, Mode, Mount, NodeId, NodeState, ServiceId, Slot, TaskState};
+use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::model::{
+    Availability, DesiredState, Mode, Mount, NodeId, NodeState, ServiceId, ServiceName, ServiceSpec, Slot, Task,
+    TaskState,
+};
 
 use crate::api::service_progress::placement_reason;
 use crate::fixture::{World, replicated};
@@ -63,6 +67,59 @@ fn slot_with_volumes_always_returns_to_the_same_node() {
     }
 }
 
+fn database(name: &str) -> ServiceSpec {
+    let mut spec = ServiceSpec { name: ServiceName::new(name).unwrap(), ..replicated(1) };
+    spec.labels.insert(NAMESPACE_LABEL.to_owned(), "shop".to_owned());
+    spec.task.container.mounts = vec![Mount { source: "data".into(), ..Mount::default() }];
+    spec
+}
+
+#[test]
+fn single_replica_stays_with_its_named_volume_while_its_node_can_run_it() {
+    for nano_cpus in [0, 4_000_000_000] {
+        let (mut world, mut spec) = (World::new(3), database("db"));
+        world.create_cluster(5);
+        spec.task.reservations.nano_cpus = nano_cpus;
+        let service = world.create(spec);
+        world.settle_with_scheduler(service);
+        let home = world.first_node(service);
+        let next_node = |world: &mut World, end: Option<TaskState>| {
+            end.into_iter().for_each(|end| world.report(world.head(service, 1).id, end));
+            world.wait(Duration::from_secs(60));
+            world.plan_all(service);
+            world.schedule_once();
+            world.wait(Duration::from_secs(9));
+            world.settle_with_scheduler(service);
+            world.first_node(service)
+        };
+        for _ in 0..4 {
+            world.update(service, |spec| spec.task.force_update += 1);
+            assert_eq!(next_node(&mut world, None), home);
+        }
+        assert_eq!(next_node(&mut world, Some(TaskState::Failed)), home);
+        world.report(world.head(service, 1).id, TaskState::Failed);
+        world.plan_all(service);
+        world.schedule_once();
+        assert_ne!(next_node(&mut world, Some(TaskState::Rejected)), home);
+    }
+}
+
+#[test]
+fn renamed_service_waits_until_the_removed_one_has_released_their_volume() {
+    let mut world = World::new(2);
+    world.create_cluster(5);
+    let old = world.create(database("db"));
+    world.settle_with_scheduler(old);
+    world.remove(old);
+    let new = world.create(database("postgres"));
+    world.plan_all(new);
+    world.schedule_once();
+    assert_eq!(world.head(new, 1).node, None);
+    world.plan_all(old);
+    world.settle_with_scheduler(new);
+    assert_eq!(world.running(new).len(), 1);
+}
+
 #[test]
 fn short_drain_or_label_change_never_gives_a_volume_two_writers() {
     let changes: [fn(&mut World, u32, bool); 2] = [
@@ -73,20 +130,28 @@ fn short_drain_or_label_change_never_gives_a_volume_two_writers() {
             world.edit_node(node, |node| drop(node.spec.labels.insert("old".into(), leaves.to_string())))
         },
     ];
-    for change in changes {
-        let (mut world, service) = start(1, None);
+    let cases = [(None, 0), (None, 3), (Some(Duration::from_secs(600)), 3)];
+    for (change, (move_after, seconds_away)) in changes.into_iter().flat_map(|change| cases.map(|case| (change, case)))
+    {
+        let (mut world, service) = start(1, move_after);
         world.update(service, |spec| spec.task.placement.constraints = vec!["node.labels.old!=true".parse().unwrap()]);
         world.update(service, |spec| spec.task.force_update += 1);
         world.settle_with_scheduler(service);
         let (node, old) = (world.first_node(service), world.head(service, 1).id);
         change(&mut world, node, true);
         world.plan_all(service);
-        change(&mut world, node, false);
-        world.schedule_once();
-        world.wait(Duration::from_secs(6));
+        world.wait(Duration::from_secs(seconds_away));
         world.plan_all(service);
-        assert_eq!(world.state.task(old).unwrap().status.state, TaskState::Running, "only its agent knows its end");
-        assert_eq!(world.head(service, 1).desired, DesiredState::Ready);
+        change(&mut world, node, false);
+        // The old task still runs, because no agent has reported its end.
+        for _ in 0..2 {
+            world.schedule_once();
+            let starts =
+                |task: &Task| task.id != old && task.holds_resources() && task.desired == DesiredState::Running;
+            assert!(!world.state.tasks_of(service).any(starts));
+            world.wait(Duration::from_secs(6));
+            world.plan_all(service);
+        }
         world.settle_with_scheduler(service);
         assert_eq!(world.running(service).len(), 1);
     }

@@ -79,7 +79,9 @@ impl ApplyContext<'_> {
         // A change of the affinities may unblock waiting tasks of other services, so wake the
         // scheduler.
         self.freed |= before.spec.task.placement.affinities != spec.task.placement.affinities;
-        let ports = resolve_ports(&spec.ports, &before.ports);
+        // A number that the user has chosen and now leaves out becomes free.
+        let allocated: Vec<_> = before.ports.iter().filter(|port| !before.spec.ports.contains(port)).copied().collect();
+        let ports = resolve_ports(&spec.ports, &allocated);
         let spec_version = before.spec_version + 1;
         let revision = Revision { task: spec.task.clone(), ports: ports.clone() };
         let update_status = self.replaced_update(&before, &spec);
