@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skep_proto::model::{Moment, PortConfig, Protocol, Service, ServiceId};
 
-use super::port::{PortsExhausted, assign};
+use super::port::{DYNAMIC, PortsExhausted, assign};
 use crate::store::{Change, ChangedObjects, State, Transaction};
 
 /// Interval between full scans when nothing changes. A full scan checks all services, including
@@ -45,10 +45,10 @@ pub fn plan(state: &State, service: &Service, now: Moment) -> PortPlan {
 }
 
 /// Returns the ports that the tasks of the service use now. The ports of the newest revision come
-/// first.
+/// first. Leaves out the numbers that only a user can have chosen.
 fn previous(service: &Service) -> Vec<PortConfig> {
     let revisions = service.revisions.values().rev().flat_map(|revision| revision.ports.iter());
-    service.ports.iter().chain(revisions).copied().collect()
+    service.ports.iter().chain(revisions).filter(|port| DYNAMIC.contains(&port.published)).copied().collect()
 }
 
 fn transaction(service: &Service, ports: Vec<PortConfig>, now: Moment) -> Transaction {
@@ -128,6 +128,18 @@ mod tests {
         allocate(&mut world);
         assert_eq!(world.service(service).ports[1], port(81, 30_001, PublishMode::Ingress));
         assert!(world.service(service).ports_allocated());
+    }
+
+    #[test]
+    fn number_that_an_update_leaves_out_is_not_chosen_again() {
+        let mut world = World::new(1);
+        let mut spec = replicated(1);
+        spec.ports = vec![port(80, 8080, PublishMode::Ingress)];
+        let service = world.create(spec);
+        world.task(service, skep_proto::model::Slot::Replica(1));
+        world.update(service, |spec| spec.ports[0].published = 0);
+        allocate(&mut world);
+        assert_eq!(world.service(service).ports[0].published, 30_000);
     }
 
     #[test]

@@ -206,11 +206,11 @@ impl<'a> PassBuilder<'a> {
     }
 
     /// Places a task on the node of its predecessor, or lets it wait while the predecessor still has
-    /// the room there. Returns `false` if the task needs another node.
+    /// the room or the volumes there. Returns `false` if the task needs another node.
     fn return_to_last_node(&mut self, need: &TaskRequirements<'_>, task: &Task, left: &mut Unplaced) -> bool {
         let Some(last) = last_writer(self.state, task) else { return false };
         let Some(index) = last.node.and_then(|node| self.nodes.find(node)) else { return false };
-        if need.room(&self.nodes, index).is_ok() {
+        if need.room(&self.nodes, index).is_ok() && !has_other_writer(self.state, task, self.nodes.get(index).id) {
             self.place(need, task, index);
         } else if last.holds_resources() && need.lacks_only_resources(&self.nodes, index) {
             left.blocked.insert(None, OTHER_WRITER);

@@ -2,7 +2,7 @@
 //! while its predecessor still does.
 
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DesiredState, Mode, NodeId, Revision, Service, Task};
+use skep_proto::model::{DesiredState, Mode, NodeId, Revision, Service, Task, TaskState};
 
 use crate::store::State;
 
@@ -39,13 +39,14 @@ pub(super) fn prefers_last_node(service: &Service, revision: &Revision) -> bool 
 }
 
 /// Returns the last task that has run in the slot of a waiting task. Returns `None` if it is still
-/// meant to run, or if its node has since failed to start the spec of the waiting task.
+/// meant to run, or if its node has since rejected the spec of the waiting task. Other failures do
+/// not count, because the program may fail to start on its own data and work on an empty volume.
 pub(super) fn last_writer<'a>(state: &'a State, task: &Task) -> Option<&'a Task> {
     let slot = || state.slot(task.service, task.slot);
     let last = slot().filter(|other| other.status.running_since.is_some()).last()?;
     let mut later = slot().skip_while(|other| other.id != last.id).skip(1);
-    let has_failed = |other: &Task| {
-        other.node == last.node && other.spec_version == task.spec_version && other.status.state.is_failure()
+    let was_rejected = |other: &Task| {
+        other.node == last.node && other.spec_version == task.spec_version && other.status.state == TaskState::Rejected
     };
-    (!last.is_live() && !later.any(has_failed)).then_some(last)
+    (!last.is_live() && !later.any(was_rejected)).then_some(last)
 }

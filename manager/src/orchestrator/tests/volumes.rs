@@ -97,11 +97,33 @@ fn single_replica_stays_with_its_named_volume_while_its_node_can_run_it() {
             assert_eq!(next_node(&mut world, None), home);
         }
         assert_eq!(next_node(&mut world, Some(TaskState::Failed)), home);
-        world.report(world.head(service, 1).id, TaskState::Failed);
-        world.plan_all(service);
-        world.schedule_once();
-        assert_ne!(next_node(&mut world, Some(TaskState::Rejected)), home);
+        for (end, stays) in [(TaskState::Failed, true), (TaskState::Rejected, false)] {
+            world.report(world.head(service, 1).id, TaskState::Failed);
+            world.plan_all(service);
+            world.schedule_once();
+            next_node(&mut world, Some(end));
+            world.wait(Duration::from_secs(60));
+            assert_eq!(next_node(&mut world, None) == home, stays, "{end:?} before the start");
+        }
     }
+}
+
+#[test]
+fn single_replica_waits_for_its_stopping_task_after_a_short_drain() {
+    let mut world = World::new(1);
+    world.create_cluster(5);
+    let service = world.create(database("db"));
+    world.settle_with_scheduler(service);
+    world.set_availability(1, Availability::Drain);
+    for _ in 0..2 {
+        world.plan_all(service);
+        world.wait(Duration::from_secs(3));
+    }
+    world.set_availability(1, Availability::Active);
+    world.schedule_once();
+    assert_eq!(world.head(service, 1).node, None);
+    world.settle_with_scheduler(service);
+    assert_eq!(world.head(service, 1).status.state, TaskState::Running);
 }
 
 #[test]
