@@ -42,16 +42,15 @@ fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arriva
 }
 
 /// Returns whether this stopped task must stay in the history until the update is complete. The
-/// task must stay if it is the only record that the update moved the slot to another node. Without
-/// that record, the moved slot would look like a new slot, and the slot whose capacity it took
-/// would wrongly count as displaced.
+/// task must stay if it is the only record that the slot ran before the update. Without that
+/// record, the slot would look like a new slot, and the slot whose capacity it took would wrongly
+/// count as displaced.
 pub(super) fn needs(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     let status = view.service.update_status.as_ref();
     let is_open = status.is_some_and(|status| status.replaces && status.state != UpdateState::Completed);
-    let has_left = |newest: &Task| newest.node.is_some_and(|node| task.node != Some(node));
     is_open
         && task.desired != DesiredState::Remove
-        && tasks.newest().is_some_and(has_left)
+        && tasks.newest().is_some_and(|newest| newest.node.is_some())
         && monitor::fallback(view, tasks).is_some_and(|fallback| fallback.id == task.id)
 }
 

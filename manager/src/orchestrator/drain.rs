@@ -110,6 +110,29 @@ pub(super) fn successor_options(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, h
     }
 }
 
+/// Deletes a replacement that does not run yet, if the old task stays after all. This happens if the
+/// node of the old task has returned and both tasks have the same spec. It also happens if a
+/// single-writer task must keep running on its drained node, because of the minimum.
+pub(super) fn cancel_replacement(
+    view: &PlannerView<'_>,
+    tasks: &SlotTasks<'_>,
+    head: &Task,
+    draft: &mut PlanDraft,
+) -> bool {
+    let stays = |old: &Task| match view.node_fit(old) {
+        NodeFit::Suitable => old.spec_version == head.spec_version,
+        NodeFit::Drained => head.desired == DesiredState::Ready && is_exclusive(view, old) && !draft.may_stop(),
+        NodeFit::Lost => false,
+    };
+    let runs = |task: &Task| task.status.state == TaskState::Running;
+    if runs(head) || !tasks.wanted().any(|old| runs(old) && stays(old)) {
+        return false;
+    }
+    let changes: Vec<Change> = stop_task(head, DesiredState::Remove).into_iter().collect();
+    draft.add_atomic(changes, || format!("{:?}: task {} is not needed, the old task stays", tasks.slot, head.id));
+    true
+}
+
 /// Stops a task on a drained node before its replacement is running. This happens when the
 /// replacement has no node, or when an earlier replacement has failed.
 pub(super) fn stop_without_replacement(

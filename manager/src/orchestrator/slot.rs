@@ -128,6 +128,7 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
     }
     stop_superseded(view, tasks, head, draft)
         || (view.is_paused() && monitor::is_overdue(view, head) && roll_back(view, tasks, head, draft))
+        || drain::cancel_replacement(view, tasks, head, draft)
         || drain::stop_without_replacement(view, tasks, head, draft)
         || room::make_room(view, tasks, head, draft)
         || unblock(view, tasks, head, draft)

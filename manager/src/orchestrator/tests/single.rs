@@ -245,3 +245,15 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn replacement_is_deleted_if_the_minimum_keeps_a_returned_writer_on_its_drained_node() {
+    let (mut world, service) = World::up(2, ServiceSpec { min_available: MinAvailable::Tasks(1), ..single_writer(1) });
+    world.set_availability(1, Availability::Drain);
+    for (state, tasks) in [(NodeState::Down, 2), (NodeState::Ready, 1)] {
+        world.set_node_state(1, state);
+        world.settle(service);
+        assert_eq!(world.slot_states(service, 1).len(), tasks);
+    }
+    assert_eq!(world.slot_states(service, 1), [(Running, TaskState::Running)]);
+}

@@ -67,6 +67,19 @@ fn slot_with_volumes_always_returns_to_the_same_node() {
     }
 }
 
+#[test]
+fn returned_task_stays_during_a_paused_update() {
+    let (mut world, service) = start(1, None);
+    let (node, old) = (world.first_node(service), world.head(service, 1).id);
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.apply(vec![crate::api::rollout::pause(&world.state, world.service(service), world.now).unwrap()]);
+    for state in [NodeState::Down, NodeState::Ready] {
+        world.set_node_state(node, state);
+        world.plan_all(service);
+    }
+    assert_eq!(world.head(service, 1).id, old);
+}
+
 fn database(name: &str) -> ServiceSpec {
     let mut spec = ServiceSpec { name: ServiceName::new(name).unwrap(), ..replicated(1) };
     spec.labels.insert(NAMESPACE_LABEL.to_owned(), "shop".to_owned());
