@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_proto::model::{DesiredState, Moment, NodeId, Slot, Task, TaskState, UpdateState};
 
 use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{monitor, room};
+use super::{monitor, room, update};
 
 /// Returns the displaced slots among `unplaced`. Each slot in `unplaced` has a newest task that
 /// fits on no node. Such a slot is displaced if the update did not cause this lack of capacity.
@@ -39,6 +39,16 @@ fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arriva
     let Some(last) = last else { return head.replaces.is_none() };
     let is_lost = || last.desired.is_live() || was_moved(view, last) || room::fits_in_place_of(view, head, last);
     (lost_its_node(view, last) && is_lost()) || arrivals.has_taken_room_of(view, last)
+}
+
+/// Returns whether the current update has stopped the running task of a slot, and the new spec does
+/// not allow its node. Such a slot is down because of the update alone.
+pub(super) fn is_stranded(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> bool {
+    let Some((head, status)) = tasks.head().zip(update::under_way(view)) else { return false };
+    let Some(old) = head.replaces.and_then(|id| view.state.task(id)) else { return false };
+    let is_forbidden = view.node_of(old).is_some_and(|node| !view.service.current().task.placement.allows(node));
+    let has_run = old.status.running_since.is_some();
+    head.meta.created_at >= status.started_at && is_forbidden && has_run && was_stopped(view, old) && !old.is_preempted
 }
 
 /// Returns whether this stopped task must stay in the history until the update is complete. The

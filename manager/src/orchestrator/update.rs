@@ -55,6 +55,9 @@ pub(super) struct Rollout<'a> {
     /// Number of slots in `unplaced` that cannot run because the cluster lacks capacity, rather
     /// than because of the update ([`displaced`]).
     displaced: usize,
+    /// Number of slots in `unplaced` whose old node the new spec forbids. They count towards the
+    /// parallelism even if a displaced slot has come back in the meantime.
+    stranded: usize,
     /// The earliest time at which the update may be able to move on to the next slot.
     place_free_at: Option<Moment>,
     /// When the monitor time of the last new task ends.
@@ -172,7 +175,11 @@ impl<'a> Rollout<'a> {
         let before = self.unplaced.len();
         self.unplaced.retain(|tasks| !waits(tasks));
         self.starting += before - self.unplaced.len();
-        self.displaced += displaced::among(view, &self.unplaced).len();
+        let displaced = displaced::among(view, &self.unplaced);
+        self.displaced += displaced.len();
+        let is_stranded =
+            |tasks: &&&SlotTasks<'_>| !displaced.contains(&tasks.slot) && displaced::is_stranded(view, tasks);
+        self.stranded = self.unplaced.iter().filter(is_stranded).count();
     }
 
     fn wake_by(&mut self, at: Option<Moment>) {
@@ -245,7 +252,7 @@ impl<'a> Rollout<'a> {
             Ok(places) => places,
         };
         let missing = self.expected(view).saturating_sub(self.running);
-        places.saturating_sub(self.taken_places + missing.max(self.starting + self.idle.len()))
+        places.saturating_sub(self.taken_places + missing.max(self.starting + self.idle.len() + self.stranded))
     }
 
     /// Returns how many slots are expected to run. If fewer slots run, the difference counts

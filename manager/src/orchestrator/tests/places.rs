@@ -73,6 +73,20 @@ fn update_waits_if_another_service_takes_the_freed_capacity() {
 }
 
 #[test]
+fn returning_node_does_not_let_an_update_stop_more_tasks() {
+    let (mut world, service) = World::up_at_newest_level(5, one_on_each_node(1));
+    let lost = u32::try_from(world.head(service, 3).node.unwrap().bits()).unwrap();
+    world.set_node_state(lost, NodeState::Down);
+    world.update(service, |spec| spec.task.placement.constraints = vec!["node.labels.new exists".parse().unwrap()]);
+    run_without_scheduler(&mut world, service);
+    world.edit_node(lost, |node| drop(node.spec.labels.insert("new".into(), "yes".into())));
+    world.set_node_state(lost, NodeState::Ready);
+    run_without_scheduler(&mut world, service);
+    let stopped = world.state.tasks_of(service).filter(|task| task.status.state == TaskState::Shutdown);
+    assert_eq!(stopped.count(), 1);
+}
+
+#[test]
 fn update_waits_for_capacity_even_without_task_history() {
     let (mut world, service, free) = update_with_exchanged_nodes();
     world.create_cluster(0);
