@@ -195,4 +195,6 @@ fn create_command_warns_about_an_unschedulable_global_service() {
         let result = machine.skep(&[&["service", "create"], flags, &place[..]].concat());
         assert!(result.code == 0 && result.err.contains("WARNING: no task of global service"), "{result:?}");
     }
+    let result = machine.skep(&["service", "create", "-d", "--replicas", "0", "--anti-affinity", "typo", "skep/hello"]);
+    assert!(result.code == 0 && result.err.contains("anti-affinity to typo, but no service"), "{result:?}");
 }

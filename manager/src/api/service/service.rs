@@ -35,16 +35,17 @@ pub(super) async fn create(
     request: pb::CreateServiceRequest,
 ) -> Result<pb::CreateServiceReply, ApiError> {
     let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
-    let (is_global, idle) = (spec.mode.is_global(), spec.ineffective_warnings());
+    let needs_state = spec.mode.is_global() || !spec.task.placement.affinities.is_empty();
+    let idle = spec.ineffective_warnings();
     let service = ServiceId::new(sys::random_id());
     let at = sys::now();
     let login = login_change(service, &spec, request.registry_login)?;
     let changes = [Change::CreateService { service, spec }].into_iter().chain(login).collect();
     let version = store.propose(Transaction { changes, at }).await?;
     let meta = pb::Meta { id: service.to_bytes(), version, created_at: at.0, updated_at: at.0 };
-    // Only global services need the state to compute warnings. Avoid the lock for all other
-    // services.
-    let state = is_global.then(|| store.read());
+    // Only global services and affinities need the state to compute warnings. Avoid the lock for all
+    // other services.
+    let state = needs_state.then(|| store.read());
     let warnings = state.and_then(|state| Some(warnings(&state, &state.service(service)?.spec))).unwrap_or_default();
     Ok(pb::CreateServiceReply { meta: Some(meta), warnings: [idle, warnings].concat() })
 }
