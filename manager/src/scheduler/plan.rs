@@ -21,8 +21,9 @@ use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction, Wa
 /// immediately and places the remaining tasks.
 pub const PLACED_MAX: usize = 4_096;
 
-/// Maximum number of waiting tasks of one group whose predecessors decide the order of the groups.
-const PREDECESSORS_MAX: usize = 64;
+/// Number of waiting tasks whose predecessors decide the order of the groups. All groups share this
+/// number, but at least one task of each group is read.
+const PREDECESSORS_MAX: usize = 512;
 
 /// The result of planning one pass.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -65,10 +66,10 @@ pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
 }
 
 /// Returns, for each service, the latest time at which a predecessor of a waiting task has ended on
-/// a node. Reads only the first [`PREDECESSORS_MAX`] tasks of each group.
-fn last_vacated_at(state: &State) -> BTreeMap<ServiceId, Moment> {
+/// a node. Reads only the first `sample` tasks of each group.
+fn last_vacated_at(state: &State, sample: usize) -> BTreeMap<ServiceId, Moment> {
     let mut latest = BTreeMap::new();
-    let waiting = state.unassigned().flat_map(|(_, tasks)| tasks.take(PREDECESSORS_MAX));
+    let waiting = state.unassigned().flat_map(|(_, tasks)| tasks.take(sample));
     let predecessors = waiting.filter_map(|task| state.task(task.replaces?));
     for task in predecessors.filter(|task| task.node.is_some() && task.status.state.is_terminal()) {
         let at = latest.entry(task.service).or_default();
@@ -116,13 +117,13 @@ impl<'a> PassBuilder<'a> {
     /// Places the waiting tasks of all services. Returns whether all waiting tasks were checked.
     fn run(&mut self) -> bool {
         let state = self.state;
-        let has_gap =
-            state.unassigned().map(|(_, tasks)| tasks.take(PREDECESSORS_MAX).any(|task| fills_gap(state, task)));
+        let sample = PREDECESSORS_MAX.div_ceil(state.unassigned().count().max(1));
+        let has_gap = state.unassigned().map(|(_, tasks)| tasks.take(sample).any(|task| fills_gap(state, task)));
         let groups = state.unassigned().zip(has_gap);
         let mut groups: Vec<_> = groups
             .filter_map(|((group, tasks), has_gap)| Some((state.service(group.0)?, has_gap, group, tasks)))
             .collect();
-        let vacated = last_vacated_at(state);
+        let vacated = last_vacated_at(state, sample);
         // The groups of one service must stay together, because `NodeSet` counts the placements of
         // only one service at a time.
         groups.sort_by_cached_key(|(service, has_gap, ..)| {
