@@ -169,7 +169,9 @@ impl Supervisor {
             return;
         }
         let refreshing = async {
-            let Ok(Ok(files)) = timeout(REFRESH_WAIT_MAX, self.manager.files(task, false)).await else { return Ok(()) };
+            let answer = timeout(REFRESH_WAIT_MAX, self.manager.files(task, false)).await;
+            let answer = answer.map_err(|_| io::Error::other("no manager has answered in time"))?;
+            let files = answer.map_err(|status| io::Error::other(status.message()))?;
             for ReceivedFile { position, data, .. } in &files {
                 if let Some(file) = dir.open_if_changed(*position as usize, data)? {
                     overwrite(file, data, Duration::ZERO).await?;
@@ -178,7 +180,7 @@ impl Supervisor {
             io::Result::Ok(())
         };
         if let Err(error) = refreshing.await {
-            tracing::warn!(task.id = %task, %error, "a task cannot get the newest version of a secret or config");
+            tracing::warn!(task.id = %task, %error, "a task starts with its earlier secrets and configs, which may be outdated");
         }
         self.detach_fixed_files(task);
     }
