@@ -21,7 +21,7 @@ impl Place {
     }
 
     pub(crate) fn error(&self, message: impl Into<String>) -> ComposeError {
-        ComposeError { place: self.clone(), message: message.into() }
+        ComposeError { place: self.clone(), message: message.into(), is_unknown_key: false }
     }
 }
 
@@ -39,6 +39,8 @@ pub struct ComposeError {
     pub place: Place,
     /// The problem, and how to solve it.
     pub message: String,
+    /// Whether the problem is a key that the Compose Specification does not have.
+    pub(crate) is_unknown_key: bool,
 }
 
 /// A message for the user about one line of a file.

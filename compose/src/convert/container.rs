@@ -53,11 +53,30 @@ impl Converter<'_> {
             shm_bytes: service.get("shm_size").bytes()?.unwrap_or(0),
             privileges: self.privileges(service)?,
             cgroup: super::resources::cgroup(service)?,
-            log_driver: log_driver(service.get("logging"))?,
+            log_driver: self.log_driver(service.get("logging"))?,
             post_start: hooks(service.get("post_start"))?,
             pre_stop: hooks(service.get("pre_stop"))?,
             ..defaults
         })
+    }
+
+    fn log_driver(&mut self, field: Field<'_>) -> Result<Option<pb::LogDriver>> {
+        let fields = field.fields()?;
+        let options = fields.get("options");
+        let driver = pb::LogDriver { name: fields.get("driver").text()?, options: options.pairs()? };
+        fields.finish()?;
+        let writes_files = ["", "json-file", "local"].contains(&driver.name.as_str());
+        for (key, value) in &driver.options {
+            let reason = match (key.as_str(), value.as_str()) {
+                _ if driver.name == "none" => "the driver none keeps no logs",
+                ("mode", "blocking") | ("max-buffer-size", _) => "logging never blocks a program",
+                ("compress", "true") if writes_files => "log files are not compressed",
+                ("tag", _) if writes_files => "log files have no tags; `skep service logs` names the task of each line",
+                _ => continue,
+            };
+            self.remarks.notice(options.place, format!("the log option {key} has no effect: {reason}"));
+        }
+        Ok(unless_default(driver))
     }
 
     /// Returns the image name. If the service has `build` but no `image`, returns the name that
@@ -160,13 +179,6 @@ fn ulimit((name, field): (&str, Field<'_>)) -> Result<pb::Ulimit> {
     };
     let (soft, hard) = soft.zip(hard).ok_or_else(|| field.error("needs one number, or both \"soft\" and \"hard\""))?;
     Ok(pb::Ulimit { name: name.to_owned(), soft, hard })
-}
-
-fn log_driver(field: Field<'_>) -> Result<Option<pb::LogDriver>> {
-    let fields = field.fields()?;
-    let driver = pb::LogDriver { name: fields.get("driver").text()?, options: fields.get("options").pairs()? };
-    fields.finish()?;
-    Ok(unless_default(driver))
 }
 
 fn hooks(field: Field<'_>) -> Result<Vec<pb::Hook>> {

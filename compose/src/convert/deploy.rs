@@ -30,6 +30,14 @@ impl Converter<'_> {
         }
         task.restart = Some(restart);
         task.placement = Some(placement(deploy.get("placement"), service.get("platform"))?);
+        let platform = service.get("platform");
+        // Every arm64 node supports v8, and every amd64 node supports v1.
+        if let [_, architecture, variant] = platform.text()?.split('/').collect::<Vec<_>>()[..]
+            && !matches!((architecture, variant), ("arm64", "v8") | ("amd64", "v1"))
+        {
+            let message = format!("the variant {variant} has no effect: every {architecture} node can get the tasks");
+            self.remarks.notice(platform.place, message);
+        }
         Ok(())
     }
 

@@ -45,7 +45,8 @@ impl<'a> Fields<'a> {
             None if known.len() <= 12 => format!("the keys are {}", known.join(", ")),
             None => "check its indentation, or begin your own keys with \"x-\"".to_owned(),
         };
-        Err(node.place.error(format!("{:?} has no key {key:?}; {advice}", self.own.key)))
+        let error = node.place.error(format!("{:?} has no key {key:?}; {advice}", self.own.key));
+        Err(ComposeError { is_unknown_key: true, ..error })
     }
 }
 

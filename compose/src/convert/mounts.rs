@@ -57,8 +57,9 @@ impl Converter<'_> {
             Tmpfs => {
                 let (size_bytes, mode) =
                     (settings.get("size").bytes()?.unwrap_or(0), self.permissions(settings.get("mode"))?);
-                mount.tmpfs =
-                    unless_default(pb::TmpfsOptions { size_bytes, mode: mode.unwrap_or(0), options: Vec::new() });
+                let mut tmpfs = pb::TmpfsOptions { size_bytes, ..Default::default() };
+                mode.into_iter().for_each(|mode| set_mode(&mut tmpfs, mode));
+                mount.tmpfs = unless_default(tmpfs);
             }
             Image => mount.subpath = settings.get("subpath").text()?,
             _ => self.volume(&settings, item, &mut mount)?,
@@ -173,6 +174,13 @@ fn target(path: &str, item: Field<'_>) -> Result<String> {
     Ok(format!("/{}", path.trim_matches('/')))
 }
 
+/// Sets the permissions of a tmpfs. The mode 0 becomes a mount option, because 0 in the field `mode`
+/// selects the default permissions.
+fn set_mode(tmpfs: &mut pb::TmpfsOptions, mode: u32) {
+    tmpfs.mode = mode;
+    tmpfs.options.extend((mode == 0).then(|| "mode=0".to_owned()));
+}
+
 /// Converts `PATH[:OPTIONS]`.
 fn short_tmpfs(item: Field<'_>) -> Result<pb::Mount> {
     let line = item.required_text()?;
@@ -185,7 +193,7 @@ fn short_tmpfs(item: Field<'_>) -> Result<pb::Mount> {
             ("" | "rw", _) => {}
             ("ro", _) => mount.read_only = true,
             ("size", size) => tmpfs.size_bytes = text::bytes(size).ok_or_else(invalid)?,
-            ("mode", mode) => tmpfs.mode = u32::from_str_radix(mode, 8).map_err(|_| invalid())?,
+            ("mode", mode) => set_mode(&mut tmpfs, u32::from_str_radix(mode, 8).map_err(|_| invalid())?),
             _ => tmpfs.options.push(option.to_owned()),
         }
     }

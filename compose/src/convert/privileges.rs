@@ -12,6 +12,9 @@ impl Converter<'_> {
     pub(super) fn privileges(&mut self, service: &Fields<'_>) -> Result<Option<pb::Privileges>> {
         let (host_pid, pid_container) = shared_namespace(service.get("pid"))?;
         let (host_ipc, ipc_container) = shared_namespace(service.get("ipc"))?;
+        if host_ipc || !ipc_container.is_empty() {
+            self.no_effect(service.get("shm_size"), "the tasks use the shared memory that \"ipc\" names");
+        }
         let mut privileges = pb::Privileges {
             privileged: service.get("privileged").flag()?,
             devices: service.get("devices").items()?.into_iter().map(device).collect::<Result<_>>()?,

@@ -99,6 +99,7 @@ impl<'a> Converter<'a> {
         let fields: Vec<Fields<'a>> = entries.iter().map(|(_, field)| field.fields()).collect::<Result<_>>()?;
         let mut services: Vec<pb::StackService> =
             fields.iter().map(|service| self.service(service)).collect::<Result<_>>()?;
+        self.check_inactive_services(&root)?;
         self.add_link_aliases(&fields, &mut services)?;
         dependencies::check_cycles(&fields, &services)?;
         dependencies::check_health_conditions(&fields, &services, &mut self.remarks)?;
@@ -108,7 +109,7 @@ impl<'a> Converter<'a> {
             if let Some(Err(error)) = service.spec.clone().map(ServiceSpec::try_from) {
                 let found = project.locate(self.machine, fields.own.key, &error.to_string(), |_| None);
                 let refusal = fields.own.error(format!("is not valid: failed to {error}"));
-                return Err(ComposeError { place: found.unwrap_or(refusal.place), message: refusal.message });
+                return Err(ComposeError { place: found.unwrap_or_else(|| refusal.place.clone()), ..refusal });
             }
         }
         let mut jobs = Vec::new();
@@ -117,6 +118,25 @@ impl<'a> Converter<'a> {
         }
         services.extend(jobs);
         Ok(pb::StackSpec { name: project.name.clone(), services, objects: self.used_objects()? })
+    }
+
+    /// Refuses an unknown key in a service whose profile is not active. Other problems of such a
+    /// service are ignored, because it may be meant only for `docker compose`.
+    fn check_inactive_services(&self, root: &Fields<'a>) -> Result<()> {
+        let project: &'a Project = self.project;
+        if project.inactive.is_empty() {
+            return Ok(());
+        }
+        // A second converter keeps the notices and the objects of these services out of the stack.
+        let mut trial = Self::new(project, self.machine);
+        trial.service_keys =
+            self.service_keys.iter().copied().chain(project.inactive.keys().map(String::as_str)).collect();
+        trial.declare(root)?;
+        let mut errors = project
+            .inactive
+            .iter()
+            .filter_map(|(key, node)| Field::new(key, node).fields().and_then(|service| trial.service(&service)).err());
+        errors.find(|error| error.is_unknown_key).map_or(Ok(()), Err)
     }
 
     fn header(&mut self, root: &Fields<'a>) -> Result<()> {

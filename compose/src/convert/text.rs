@@ -70,21 +70,8 @@ pub(super) fn words(text: &str) -> Option<Vec<String>> {
 
 /// Returns the known word that is most similar to a misspelled word.
 pub(super) fn similar<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
-    let distances = known.iter().map(|candidate| (edit_distance(word, candidate), *candidate));
+    let distances = known.iter().map(|candidate| (strsim::osa_distance(word, candidate), *candidate));
     distances.filter(|(distance, _)| *distance <= (word.len() / 3).clamp(1, 3)).min().map(|(_, candidate)| candidate)
-}
-
-/// Returns the Levenshtein distance between two words.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (i, a) in from.bytes().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, b) in to.bytes().enumerate() {
-            let best = (diagonal + usize::from(a != b)).min(row[j] + 1).min(row[j + 1] + 1);
-            diagonal = std::mem::replace(&mut row[j + 1], best);
-        }
-    }
-    row[to.len()]
 }
 
 #[cfg(test)]

@@ -11,15 +11,15 @@ use crate::remark::Result;
 use crate::yaml::{Map, Value, YamlNode};
 
 impl Loader<'_> {
-    /// Removes the services whose profiles are not active.
-    pub(super) fn select_profiles(&mut self, document: &mut YamlNode, variables: &Variables) -> Result<()> {
+    /// Removes the services whose profiles are not active, and returns them.
+    pub(super) fn select_profiles(&mut self, document: &mut YamlNode, variables: &Variables) -> Result<Map> {
         let mut active: BTreeSet<&str> = self.options.profiles.iter().map(String::as_str).collect();
         if active.is_empty() {
             active
                 .extend(variables.get("COMPOSE_PROFILES").into_iter().flat_map(|list| list.split(',')).map(str::trim));
         }
         let place = document.place.clone();
-        let Some(services) = document.get_mut("services").and_then(YamlNode::map_mut) else { return Ok(()) };
+        let Some(services) = document.get_mut("services").and_then(YamlNode::map_mut) else { return Ok(Map::new()) };
         let (mut inactive, mut unknown) = (Vec::new(), active.clone());
         for (name, service) in services.iter_mut() {
             let Some(node) = service.remove("profiles") else { continue };
@@ -34,8 +34,7 @@ impl Loader<'_> {
         for profile in unknown.into_iter().filter(|profile| !["", "*"].contains(profile)) {
             self.remarks.notice(&place, format!("the profile {profile} has no effect: no service has this profile"));
         }
-        services.retain(|name, _| !inactive.contains(name));
-        Ok(())
+        Ok(inactive.iter().filter_map(|name| services.remove_entry(name)).collect())
     }
 
     /// Copies the content of env files and label files into the services. If a service lists a

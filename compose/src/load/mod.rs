@@ -12,6 +12,7 @@
 //! At the end, [`finish`] removes the services of inactive profiles. It also reads the env files
 //! and label files of the remaining services.
 
+mod default_files;
 mod env_file;
 mod expand;
 mod finish;

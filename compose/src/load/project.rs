@@ -46,7 +46,8 @@ pub struct LoadOptions {
     /// The name of the stack. The default is the variable `COMPOSE_PROJECT_NAME`, or else the key
     /// `name`, or else the name of the folder that contains the first file.
     pub name: Option<String>,
-    /// The Compose files. Later files override earlier ones.
+    /// The Compose files. Later files override earlier ones. If the list is empty, the variable
+    /// `COMPOSE_FILE` names the files, or else `compose.yaml` in the working directory is read.
     pub files: Vec<String>,
     /// The env files. If the list is empty, `.env` in the folder of the first Compose file is read.
     pub env_files: Vec<String>,
@@ -65,6 +66,8 @@ pub struct LoadOptions {
 pub struct Project {
     pub(crate) name: String,
     pub(crate) document: YamlNode,
+    /// The services whose profiles are not active.
+    pub(crate) inactive: Map,
     pub(crate) variables: VariableScopes,
     /// The folder of the first file.
     pub(crate) folder: String,
@@ -106,7 +109,8 @@ pub(super) struct Loader<'a> {
     /// The stack of files whose `include` sections are being processed.
     pub(super) including: Vec<String>,
     pub(super) scopes: VariableScopes,
-    /// The files that were read to find the name of the project. A pipe can be read only once.
+    /// The files that were read before their turn, for example to find the name. A pipe can be read
+    /// only once.
     pub(super) read_ahead: BTreeMap<String, io::Result<String>>,
 }
 
@@ -121,21 +125,29 @@ impl Loader<'_> {
     fn project(&mut self) -> Result<Project> {
         let LoadOptions { files, env_files, working_directory: here, environment, .. } = self.options;
         let located = |path: &String| if path == STANDARD_INPUT { path.clone() } else { absolute(here, path) };
-        let paths: Vec<String> = files.iter().map(located).collect();
+        let env_files: Vec<String> = env_files.iter().map(located).collect();
+        // The env files of the working directory can name the Compose files.
+        let local = files.is_empty().then(|| self.variables(&env_files, here, environment)).transpose()?;
+        let paths = match &local {
+            Some(variables) => self.default_files(variables)?,
+            None => files.iter().map(located).collect(),
+        };
         let first = paths.first().map_or(STANDARD_INPUT, String::as_str);
         let folder = if first == STANDARD_INPUT { here.clone() } else { parent(first) };
-        let env_files: Vec<String> = env_files.iter().map(located).collect();
-        let mut variables = self.variables(&env_files, &folder, environment)?;
+        let mut variables = match local {
+            Some(local) if folder == *here || !env_files.is_empty() => local,
+            local => self.variables(&env_files, &folder, local.as_ref().unwrap_or(environment))?,
+        };
         let name = self.project_name(&paths, &folder, &variables)?;
         variables.insert(NAME_VARIABLE.to_owned(), name.clone());
         let mut document = self.merged(&paths, &folder, &variables, None)?;
-        self.select_profiles(&mut document, &variables)?;
+        let inactive = self.select_profiles(&mut document, &variables)?;
         let mut scopes = std::mem::take(&mut self.scopes);
         scopes.main = variables;
         self.read_service_files(&mut document, &scopes)?;
         self.remarks.tidy();
         let (remarks, keeps_variables) = (self.remarks.clone(), self.options.keeps_variables);
-        Ok(Project { name, document, variables: scopes, folder, keeps_variables, remarks })
+        Ok(Project { name, document, inactive, variables: scopes, folder, keeps_variables, remarks })
     }
 
     /// Returns the variables from `env_files`. If this list is empty, reads `.env` in `folder`. The

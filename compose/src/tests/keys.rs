@@ -110,9 +110,22 @@ fn likely_mistakes_are_reported_as_notices() {
         ("labels: {com.docker.stack.namespace: shop}\nsecrets: [a]", ""),
         ("depends_on: {db: {condition: service_healthy}}\nsecrets: [a]", "shop_db has no health check"),
         ("depends_on: {cache: {condition: service_healthy}}\nsecrets: [a]", ""),
+        ("ipc: host\nshm_size: 1g\nsecrets: [a]", "\"shm_size\" has no effect"),
+        ("platform: linux/arm/v7\nsecrets: [a]", "the variant v7 has no effect"),
+        ("platform: linux/arm64/v8\nsecrets: [a]", ""),
+        ("logging: {options: {tag: x}}\nsecrets: [a]", "the log option tag has no effect"),
+        ("logging: {options: {compress: true}}\nsecrets: [a]", "log files are not compressed"),
+        ("logging: {driver: syslog, options: {tag: x, mode: non-blocking}}\nsecrets: [a]", ""),
     ] {
         let notices = stack(&(web(keys) + others)).notices().concat();
         assert!(notices.contains(notice) && notices.is_empty() == notice.is_empty(), "{keys}: {notices}");
+    }
+}
+
+#[test]
+fn tmpfs_can_have_no_permissions() {
+    for keys in ["tmpfs: ['/t:mode=0']", "volumes: [{type: tmpfs, target: /t, tmpfs: {mode: 0}}]"] {
+        assert_eq!(stack(&web(keys)).container("web").mounts[0].tmpfs.as_ref().unwrap().options, ["mode=0"]);
     }
 }
 

@@ -231,6 +231,34 @@ fn service_is_skipped_unless_its_profile_is_active() {
 }
 
 #[test]
+fn inactive_service_is_refused_only_for_an_unknown_key() {
+    let read = |keys: &str| {
+        let text = web("") + &format!("  tool: {{image: t, profiles: [debug], {keys}}}\n");
+        try_stack(&[("compose.yaml", &text)]).map(|stack| stack.notices().len()).map_err(|error| error.to_string())
+    };
+    assert_eq!(read("provider: {type: x}"), Ok(1));
+    assert_eq!(read("build: ., env_file: missing.env, depends_on: [web]"), Ok(1));
+    let error = read("prots: [80]").unwrap_err();
+    assert!(error.starts_with("read compose.yaml:4: \"tool\" has no key \"prots\"; write \"ports\""), "{error}");
+}
+
+#[test]
+fn files_are_found_if_the_user_names_none() {
+    let read = |files: &[(&str, &str)]| {
+        let project = load(&LoadOptions { files: Vec::new(), ..options(files) }, &Files(files))?;
+        project.stack(&Files(files)).map(|stack| (stack.container("web").user.clone(), stack.notices()))
+    };
+    let (base, other) = (web("user: base"), web("user: $WHO$WHERE"));
+    let (user, notices) = read(&[("docker-compose.yml", &base), ("docker-compose.override.yml", &other)]).unwrap();
+    assert_eq!(user, "base");
+    assert!(notices.concat().starts_with("docker-compose.override.yml: the file is not read"), "{notices:?}");
+    let variables = "COMPOSE_FILE=a/base.yaml:b.yaml\nWHO=me";
+    let files = [(".env", variables), ("a/.env", "WHO=you\nWHERE=@a"), ("a/base.yaml", &base), ("b.yaml", &other)];
+    assert_eq!(read(&files).unwrap(), ("me@a".to_owned(), Vec::new()));
+    assert!(read(&[]).unwrap_err().message.contains("name a file with -c FILE"));
+}
+
+#[test]
 fn project_survives_a_round_trip_through_yaml() {
     let text = web(
         "command: echo $$HOME \"a b\"\nports: ['127.0.0.1:80:80/udp']\nenvironment: {A: 'no', B: 007, C: '', D: \"a\\nb\"}\n\

@@ -3,19 +3,15 @@
 use std::env;
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
 
 use anyhow::Context;
 use clap::Args;
 use skep_compose::{LoadOptions, Project, ProjectFiles, Remark, STANDARD_INPUT, Stack};
 use skep_manager::api::stack::deploy::service_problem;
 
-use crate::cli::error::{self, usage};
+use crate::cli::error;
 use crate::cli::output::{print, print_to_stderr};
 use crate::exit::Exit;
-
-/// The file names to try if the user gives none. *Source:* the Compose Specification.
-const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
 
 /// Maximum size of a file in bytes. The limit protects against endless input.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -23,7 +19,7 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Flags that choose the files of a stack.
 #[derive(Args, Clone, Debug)]
 pub(super) struct FileFlags {
-    /// Compose file, or - for standard input; later files override earlier ones (default: compose.yaml)
+    /// Compose file, or - for standard input; later files override earlier ones (default: COMPOSE_FILE, or compose.yaml)
     #[arg(short = 'c', long = "compose-file", value_name = "FILE|-", value_delimiter = ',')]
     files: Vec<String>,
     /// File with the values of variables (default: .env beside the first Compose file)
@@ -67,15 +63,11 @@ impl ProjectFiles for ThisMachine {
 
 impl FileFlags {
     fn project(&self, name: Option<&str>, keeps_variables: bool) -> anyhow::Result<Project> {
-        let default =
-            || DEFAULT_FILES.into_iter().find(|file| Path::new(file).exists()).map(|file| vec![file.to_owned()]);
-        let files = Some(self.files.clone()).filter(|files| !files.is_empty()).or_else(default);
         let variables =
             env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         let options = LoadOptions {
             name: name.map(str::to_owned),
-            files: files
-                .ok_or_else(|| usage("failed to find compose.yaml in this folder; name a file with -c FILE"))?,
+            files: self.files.clone(),
             env_files: self.env_files.clone(),
             profiles: self.profiles.clone(),
             working_directory: env::current_dir().context("find the working directory")?.to_string_lossy().into_owned(),
