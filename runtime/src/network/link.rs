@@ -71,9 +71,10 @@ pub(crate) fn get(name: &str) -> Message {
     Message::new(RTM_GETLINK, 0, &header(0, false), &attributes)
 }
 
-/// Creates a request that reads the interface whose index is `index`.
+/// Creates a request that reads the interface whose index is `index`. The reply omits the packet
+/// counters.
 pub(crate) fn get_index(index: u32) -> Message {
-    Message::new(RTM_GETLINK, 0, &header(index, false), &Attributes::new())
+    Message::new(RTM_GETLINK, 0, &header(index, false), &Attributes::new().u32(IFLA_EXT_MASK, RTEXT_FILTER_SKIP_STATS))
 }
 
 /// Creates a request that lists all interfaces of the namespace. The reply omits the packet

@@ -130,14 +130,14 @@ pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str, 
     Message::new(RTM_NEWLINK, 0, &link::header(index, false), &attributes)
 }
 
-/// Returns the request that enables hairpin mode, which lets a frame leave the bridge through the
-/// port where it arrived. A container needs this to reach its own published port if the firewall
-/// rewrites bridged frames (`bridge-nf-call-iptables`). The interface must already be a port of the
-/// bridge.
-pub(crate) fn enable_hairpin(index: u32) -> Message {
+/// Returns the request that enables hairpin mode and then brings the host end up. Hairpin mode lets a
+/// frame leave the bridge through the port where it arrived. A container needs this to reach its own
+/// published port if the firewall rewrites bridged frames (`bridge-nf-call-iptables`). The interface
+/// must already be a port of the bridge.
+pub(crate) fn start_port(index: u32) -> Message {
     let data = Attributes::new().u8(IFLA_BRPORT_MODE, 1);
     let info = Attributes::new().text(IFLA_INFO_SLAVE_KIND, "bridge").nest(IFLA_INFO_SLAVE_DATA, &data);
-    Message::new(RTM_NEWLINK, 0, &link::header(index, false), &Attributes::new().nest(IFLA_LINKINFO, &info))
+    Message::new(RTM_NEWLINK, 0, &link::header(index, true), &Attributes::new().nest(IFLA_LINKINFO, &info))
 }
 
 /// Returns the request that tells the bridge which port leads to a hardware address.

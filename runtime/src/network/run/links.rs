@@ -150,8 +150,7 @@ impl Links {
                 }
                 other => other?,
             }
-            socket.request(&veth::enable_hairpin(index))?;
-            socket.request(&link::set_link_up(index))
+            socket.request(&veth::start_port(index))
         });
         joined.map_err(failed("connect the interface", id))
     }
