@@ -111,6 +111,10 @@ pub struct MoveStatus {
     pub error: String,
 }
 
+/// The names that can stand alone as a platform. *Source:* the OCI image specification, and `uname`.
+const SYSTEMS: &str = "linux windows freebsd";
+const ARCHITECTURES: &str = "amd64 x86_64 arm64 aarch64 arm 386 ppc64le riscv64 s390x loong64 mips64le";
+
 /// The text is not a platform.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("use {0:?} as a platform: write OS/ARCHITECTURE, as in linux/amd64")]
@@ -189,14 +193,16 @@ impl Platform {
 impl FromStr for Platform {
     type Err = PlatformError;
 
-    /// Parses `OS`, `OS/ARCHITECTURE` or `OS/ARCHITECTURE/VARIANT`. The variant is dropped, because
-    /// nodes do not report a variant.
+    /// Parses `OS`, `ARCHITECTURE`, `OS/ARCHITECTURE` or `OS/ARCHITECTURE/VARIANT`. The variant is
+    /// dropped, because nodes do not report a variant. A single word must be a known name.
     fn from_str(text: &str) -> Result<Self, PlatformError> {
         let parts: Vec<&str> = text.split('/').collect();
         let is_word = |part: &&str| !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+        let is_in = |names: &str, word| names.split(' ').any(|name| name.eq_ignore_ascii_case(word));
         match parts[..] {
             _ if !parts.iter().all(is_word) => Err(PlatformError(text.to_owned())),
-            [os] => Ok(Self { os: os.to_owned(), architecture: String::new() }),
+            [os] if is_in(SYSTEMS, os) => Ok(Self { os: os.to_owned(), architecture: String::new() }),
+            [name] if is_in(ARCHITECTURES, name) => Ok(Self { os: "linux".to_owned(), architecture: name.to_owned() }),
             [os, name] | [os, name, _] => Ok(Self { os: os.to_owned(), architecture: name.to_owned() }),
             _ => Err(PlatformError(text.to_owned())),
         }
@@ -248,6 +254,8 @@ mod tests {
             ("linux/amd64", true),
             ("Linux/X86_64", true),
             ("linux/amd64/v3", true),
+            ("amd64", true),
+            ("arm64", false),
             ("linux/arm64", false),
             ("windows/amd64", false),
             ("unknown/unknown", false),
@@ -255,7 +263,7 @@ mod tests {
         for (text, expected) in table {
             assert_eq!(text.parse::<Platform>().unwrap().includes(&node), expected, "{text}");
         }
-        for bad in ["", "/amd64", "linux/", "a/b/c/d", "linux amd64"] {
+        for bad in ["", "foo", "/amd64", "linux/", "a/b/c/d", "linux amd64"] {
             assert!(bad.parse::<Platform>().is_err(), "{bad}");
         }
     }
