@@ -8,6 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use skep_compose::Stack;
 use skep_proto::model::stack::is_same_image_name;
 use skep_proto::pb;
+use tonic::{Code, Status};
 
 use super::files::{FileFlags, refuse_remarks};
 use super::{list, plan, wait};
@@ -86,25 +87,40 @@ pub(crate) struct StackRollbackFlags {
 pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Result<Exit> {
     let stack = flags.request.files.stack(Some(&flags.stack))?;
     refuse_remarks(&stack.remarks.missing)?;
-    let mut request = pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(&stack) };
-    // Request the plan first, so that the user sees all problems with their line numbers before any
-    // registry is contacted.
-    let checked = check(daemon, &stack, request.clone());
-    let resolved = resolve_images(daemon, &mut request, flags.request.resolve_image);
-    if flags.request.resolve_image == ResolveImage::Never {
-        let (checked, resolved) = tokio::join!(checked, resolved);
-        checked.and(resolved)?;
-    } else {
-        checked.await?;
-        resolved.await?;
+    let request = || pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(&stack) };
+    // The plan has all problems, with their line numbers. The user must see them before any registry
+    // is contacted. Without a registry, the plan is needed only to explain a refusal.
+    let asks_registry = flags.request.resolve_image != ResolveImage::Never;
+    if asks_registry {
+        check(daemon, &stack, request()).await?;
     }
+    let applied = send(daemon, flags, &stack, request()).await;
+    if !asks_registry && applied.as_ref().is_err_and(is_refusal) {
+        check(daemon, &stack, request()).await?;
+    }
+    follow(daemon, ("deploy", &flags.stack), &applied?, &flags.wait).await
+}
+
+/// Adds the image digests and the registry logins to the request, and sends it to the managers.
+async fn send(
+    daemon: &Daemon,
+    flags: &DeployFlags,
+    stack: &Stack,
+    mut request: pb::DeployStackRequest,
+) -> anyhow::Result<pb::StackPlan> {
+    resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
     let registry = RegistryFlags { with_registry_auth: flags.with_registry_auth, no_resolve_image: false };
     for service in &stack.spec.services {
         let login = registry.login(image(service.spec.as_ref()))?;
         request.registry_logins.extend(login.map(|login| (service.name().to_owned(), login)));
     }
-    let applied = daemon.control().deploy_stack(request).await?.into_inner();
-    follow(daemon, ("deploy", &flags.stack), &applied, &flags.wait).await
+    Ok(daemon.control().deploy_stack(request).await?.into_inner())
+}
+
+/// Returns whether the error comes from the content of the request, and not from the connection.
+fn is_refusal(error: &anyhow::Error) -> bool {
+    let code = error.downcast_ref::<Status>().map(Status::code);
+    !matches!(code, Some(Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown))
 }
 
 /// Fails if the managers find problems in the stack.
