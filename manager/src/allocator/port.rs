@@ -29,12 +29,18 @@ pub fn assign(
 ) -> Result<Vec<PortConfig>, PortsExhausted> {
     let mut given: Vec<PortConfig> = wanted.iter().copied().filter(|port| !is_dynamic(port)).collect();
     let mut all = wanted.to_vec();
+    let is_free =
+        |given: &[PortConfig], protocol, number| !is_taken(protocol, number) && !clashes(given, protocol, number);
     for port in all.iter_mut().filter(|port| is_dynamic(port)) {
-        let free = |number: u16| !is_taken(port.protocol, number) && !clashes(&given, port.protocol, number);
-        let before = previous.iter().find(|before| is_same(before, port)).map(|before| before.published);
-        let number = before
-            .filter(|&number| number != 0 && free(number))
-            .or_else(|| DYNAMIC.into_iter().find(|&number| free(number)));
+        let mut numbers = previous.iter().filter(|before| is_same(before, port)).map(|before| before.published);
+        if let Some(number) = numbers.find(|&number| number != 0 && is_free(&given, port.protocol, number)) {
+            port.published = number;
+            given.push(*port);
+        }
+    }
+    // New ports come last, so that they cannot take the number of an existing port.
+    for port in all.iter_mut().filter(|port| is_dynamic(port)) {
+        let number = DYNAMIC.into_iter().find(|&number| is_free(&given, port.protocol, number));
         port.published = number.ok_or(PortsExhausted { protocol: port.protocol })?;
         given.push(*port);
     }
@@ -96,5 +102,12 @@ mod tests {
     #[test]
     fn exhausted_port_range_returns_an_error() {
         assert_eq!(assign(&[ingress(80, 0)], &[], |_, _| true), Err(PortsExhausted { protocol: Protocol::Tcp }));
+    }
+
+    #[test]
+    fn new_port_does_not_take_the_number_of_an_existing_port() {
+        let before = [ingress(81, 30_000), ingress(81, 30_002)];
+        let given = assign(&[ingress(82, 0), ingress(81, 0), ingress(81, 0)], &before, |_, _| false).unwrap();
+        assert_eq!(given, [ingress(82, 30_001), before[0], before[1]]);
     }
 }
