@@ -135,6 +135,7 @@ impl From<ApiError> for Status {
             | ApiError::LiveSingleWriters { .. }
             | ApiError::RemoveManager { .. }
             | ApiError::RemoveVoter { .. }
+            | ApiError::Replaced { .. }
             | ApiError::Demote { .. } => Code::FailedPrecondition,
             ApiError::Write(error) => propose_code(error),
         };

@@ -8,6 +8,7 @@ use skep_proto::model::{FileContent, Object, ObjectContent, ObjectKind, ObjectSp
 use skep_proto::pb;
 
 use super::ApiError;
+use super::stack::objects::successor;
 use super::validate::Invalid;
 use crate::limits::LOGIN_BYTES_MAX;
 use crate::store::{Change, State};
@@ -38,12 +39,16 @@ pub fn login_change(
 /// `OnChange::Roll`.
 ///
 /// # Errors
-/// If the data is empty or too large.
+/// If the data is empty or too large, or if a deploy has replaced the object and no service uses it.
 pub fn plan_version(
     state: &State,
     object: &Object,
     data: &[u8],
 ) -> Result<(Vec<Change>, pb::AddObjectVersionReply), ApiError> {
+    if let Some(newer) = successor(state, object).filter(|_| state.file_users(object.id).is_empty()) {
+        let (name, newer) = (object.spec.name.clone(), newer.spec.name.clone());
+        return Err(ApiError::Replaced { kind: object.kind().word(), name, newer });
+    }
     let content = FileContent { data: data.to_vec().into(), is_template: false };
     let kind = if object.kind() == ObjectKind::Secret { ObjectContent::Secret } else { ObjectContent::Config };
     ObjectSpec { content: kind(content.clone()), ..object.spec.clone() }.check()?;

@@ -22,6 +22,16 @@ pub enum ApiError {
         /// Why the operation is not possible, and what the user can do.
         problem: String,
     },
+    /// A deploy has replaced a secret or config, so a new version of it would reach no task.
+    #[error("update {kind} {name}: no service uses it, because its stack now uses {newer}; update {newer} instead")]
+    Replaced {
+        /// The word "secret" or "config".
+        kind: &'static str,
+        /// Name of the old object.
+        name: String,
+        /// Name of the object that has replaced it.
+        newer: String,
+    },
     /// The caller has no permission.
     #[error(transparent)]
     Caller(#[from] CallerError),

@@ -4,6 +4,7 @@
 mod job;
 mod paused;
 
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
     Availability, DesiredState, Freshness, Mode, Node, NodeState, Service, ServiceId, ServiceSpec, Slot, Task,
     TaskFailure, TaskState, UpdateState,
@@ -51,13 +52,33 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
     let Some(service) = state.service(id) else {
         return pb::ServiceProgress { removed: true, converged: true, ..Default::default() };
     };
-    if let Some(progress) = job::progress(state, leader_state, service) {
-        return progress;
+    let mut progress =
+        job::progress(state, leader_state, service).unwrap_or_else(|| task_progress(state, leader_state, service));
+    if let Some(error) = hold_reason(state, service).filter(|_| progress.slots.is_empty()) {
+        progress.slots.push(pb::SlotProgress {
+            slot: 1,
+            state: pb::TaskState::New.into(),
+            error,
+            ..Default::default()
+        });
     }
+    progress
+}
+
+/// Returns a message if a new service of a stack has no tasks because of its `depends_on`.
+fn hold_reason(state: &State, service: &Service) -> Option<String> {
+    let name = stack_of(&service.spec.labels).filter(|_| !service.removing)?;
+    let dependencies = state.stack(name)?.1.dependencies_of(service.id)?;
+    let others: Vec<&str> = dependencies.iter().map(|other| other.service.as_str()).collect();
+    Some(format!("stack {name} starts this service after {}; `skep stack deploy` can change that", others.join(", ")))
+}
+
+/// Returns the progress of a service that is not a job.
+fn task_progress(state: &State, leader_state: &LeaderState, service: &Service) -> pb::ServiceProgress {
     let builder = ServiceProgressBuilder::new(state, leader_state, service);
     let mut progress =
         pb::ServiceProgress { spec_version: service.spec_version, removing: service.removing, ..Default::default() };
-    for (slot, tasks) in state.slots(id) {
+    for (slot, tasks) in state.slots(service.id) {
         builder.add(slot, &tasks, &mut progress);
     }
     if !service.removing {

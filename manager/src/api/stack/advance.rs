@@ -11,7 +11,7 @@ use skep_proto::pb::{self, StackState};
 use super::draft::{StackDraft, belongs_to, change_of, outcome, removal, services_of};
 use super::objects::{KINDS, NAME_LABEL};
 use super::pre_start::due_updates;
-use super::progress::{failure, is_satisfied, stored_progress};
+use super::progress::{failure, is_satisfied, require_completion, stored_progress};
 use super::revision::without_counters;
 use super::rollback::restore;
 use crate::store::{Change, State};
@@ -57,8 +57,9 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     let ids = stack.rollout.watched.iter().filter_map(|id| ServiceId::from_bytes(id).ok());
     let ids = ids.filter(|id| stack.jobs_before_update_of(*id).is_none());
     let watched = ids.filter_map(|id| state.service(id)).filter(|service| !service.removing);
-    let watched: Vec<(&Service, pb::ServiceProgress)> =
+    let mut watched: Vec<(&Service, pb::ServiceProgress)> =
         watched.map(|service| (&**service, stored_progress(state, service))).collect();
+    watched.iter_mut().for_each(|(service, progress)| require_completion(state, stack, service, progress));
     let is_rollback = stack.is_rollback();
     let failed = watched.iter().find_map(|(service, progress)| {
         Some((service, format!("service {} has failed: {}", service.spec.name, failure(progress, is_rollback)?)))

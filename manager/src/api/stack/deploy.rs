@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
 use skep_proto::model::stack::{NAMESPACE_LABEL, PRE_START_LABEL, find_cycle, is_same_image_name, stack_of};
-use skep_proto::model::{Moment, RestartCondition, RunState, Seed, ServiceName, ServiceSpec};
+use skep_proto::model::{Moment, RestartCondition, RunState, Seed, Service, ServiceName, ServiceSpec};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
 use super::objects::{KINDS, ObjectNames};
 use super::pre_start::label_jobs;
+use super::progress::stored_progress;
 use crate::api::changes::login_change;
 use crate::api::network::check_attachment;
 use crate::api::{ApiError, validate};
@@ -137,11 +138,18 @@ impl StackDraft<'_> {
     }
 
     /// Makes an unchanged job run again if its last run has failed. Otherwise, no deploy of the same
-    /// files could succeed. A job with a schedule waits for its next time.
+    /// files could succeed. A job with a schedule waits for its next time. The same applies to a
+    /// service that is meant to run once, if all its tasks have ended and one of them has failed.
     fn retry_failed_job(&self, spec: &mut ServiceSpec) {
         let unchanged = self.live.get(&spec.name.folded()).filter(|live| live.spec == *spec);
         let last_run = unchanged.and_then(|live| live.job_status.as_ref()?.runs.last());
-        if spec.job.schedule.is_none() && last_run.is_some_and(|run| run.state == RunState::Failed) {
+        let is_failed_job = spec.job.schedule.is_none() && last_run.is_some_and(|run| run.state == RunState::Failed);
+        let runs_once = !spec.mode.is_job() && spec.task.restart.condition != RestartCondition::Any;
+        let has_failed = |live: &&Service| {
+            let progress = stored_progress(self.state, live);
+            progress.ended > progress.done && progress.ended >= progress.desired && progress.leftover == 0
+        };
+        if is_failed_job || (runs_once && unchanged.is_some_and(has_failed)) {
             spec.task.force_update = spec.task.force_update.wrapping_add(1);
         }
     }

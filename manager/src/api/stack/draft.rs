@@ -104,6 +104,17 @@ impl<'a> StackDraft<'a> {
         self.plan.steps.push(pb::StackStep { kind, name, action: action.into(), ..Default::default() });
     }
 
+    pub(super) fn has_step(&self, kind: &str, name: &str) -> bool {
+        self.plan.steps.iter().any(|step| step.kind == kind && step.name.eq_ignore_ascii_case(name))
+    }
+
+    /// Adds a notice for the user to the last step.
+    pub(super) fn notice(&mut self, text: String) {
+        if let Some(step) = self.plan.steps.last_mut() {
+            step.notice = if step.notice.is_empty() { text } else { format!("{}; {text}", step.notice) };
+        }
+    }
+
     /// Records a problem. `message` is shown after the words "failed to".
     pub(super) fn problem(&mut self, subject: &str, message: String, missing: bool) {
         self.plan.problems.push(pb::StackProblem {

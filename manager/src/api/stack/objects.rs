@@ -1,15 +1,16 @@
 //! Finds or creates the networks, secrets and configs of a stack.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::model::object::OBJECT_NAME_LEN_MAX;
+use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::model::{Object, ObjectError, ObjectId, ObjectKind, ObjectSpec, OnChange, ServiceSpec};
 use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackAction};
 
-use super::draft::{StackDraft, Stage, belongs_to};
+use super::draft::{StackDraft, Stage, belongs_to, services_of};
 use crate::api::{ApiError, network};
-use crate::store::Change;
+use crate::store::{Change, State};
 
 /// Label that stores the name that an object has in the Compose file. When a secret's content
 /// changes, the secret gets a new name in the cluster, but this label stays the same.
@@ -89,16 +90,30 @@ impl StackDraft<'_> {
         // Always increase the version number in the object name, so that newer content has a higher
         // number.
         let own = state.objects(kind).filter(|object| is_own(object) && has_name(object));
-        let number = |object: &Object| object.spec.name.strip_prefix(&wanted)?.strip_prefix(".v")?.parse::<u32>().ok();
-        if let Some(newest) = own.map(|object| number(object).unwrap_or(1)).max() {
-            let mut names = (u64::from(newest) + 1..).map(|number| format!("{wanted}.v{number}"));
-            spec.name = names.find(|name| state.object_by_name(kind, name).is_none()).unwrap_or_default();
+        let number = |object: &Object| {
+            let suffix = object.spec.name.rsplit_once(".v").filter(|_| object.spec.name != wanted);
+            suffix.and_then(|(_, number)| number.parse::<u32>().ok()).unwrap_or(1)
+        };
+        let taken = state.object_by_name(kind, &wanted).filter(|existing| is_own(existing));
+        if let Some(newest) = own.map(|object| number(object)).max().or(taken.map(|_| 1)) {
+            let mut names = (u64::from(newest) + 1..).map(|number| numbered_name(&wanted, number));
+            spec.name = names.find(|name| self.is_unused_name(kind, name)).unwrap_or_default();
         }
         if let Err(error) = spec.check() {
             self.refuse(&wanted, &error);
         }
-        spec.labels.insert(NAME_LABEL.to_owned(), wanted);
-        self.create(spec)
+        spec.labels.insert(NAME_LABEL.to_owned(), wanted.clone());
+        let (id, name) = self.create(spec);
+        let users = taken.filter(|old| has_name(old)).into_iter().flat_map(|old| state.file_users(old.id));
+        if let Some((user, file)) = users.into_iter().find(|(user, _)| !belongs_to(&user.spec.labels, stack)) {
+            let (user, old) = (&user.spec.name, &file.name);
+            self.notice(format!("service {user} is not in this stack, and keeps the old content of {kind} {old}; the new content is in {name}"));
+        }
+        (id, name)
+    }
+
+    fn is_unused_name(&self, kind: ObjectKind, name: &str) -> bool {
+        self.state.object_by_name(kind, name).is_none() && !self.has_step(kind.word(), name)
     }
 
     /// Returns whether the running tasks of the stack have the newest version of a secret or config.
@@ -154,16 +169,60 @@ impl StackDraft<'_> {
     }
 
     fn resolve(&mut self, kind: ObjectKind, name: &str, (service, names): (&str, &ObjectNames)) -> (ObjectId, String) {
-        let external = || self.state.object_by_name(kind, name).map(|object| (object.id, object.spec.name.clone()));
-        names.get(&(kind, name.to_owned())).cloned().or_else(external).unwrap_or_else(|| {
-            self.problem(
-                service,
-                format!("find the external {kind} {name}; create it with `skep {kind} create`"),
-                true,
-            );
-            (ObjectId::new(self.seed.draw()), name.to_owned())
-        })
+        if let Some(own) = names.get(&(kind, name.to_owned())) {
+            return own.clone();
+        }
+        let Some(external) = self.state.object_by_name(kind, name) else {
+            let message = format!("find the external {kind} {name}; create it with `skep {kind} create`");
+            self.problem(service, message, true);
+            return (ObjectId::new(self.seed.draw()), name.to_owned());
+        };
+        self.use_external(external);
+        (external.id, external.spec.name.clone())
     }
+
+    /// Warns if an external object has outdated content. If the object belongs to this stack, removes
+    /// it from the stack, so that `stack rm` does not delete it.
+    fn use_external(&mut self, object: &Object) {
+        let (kind, name) = (object.kind(), &object.spec.name);
+        let Some(owner) = stack_of(&object.spec.labels).filter(|_| !self.has_step(kind.word(), name)) else { return };
+        if belongs_to(&object.spec.labels, self.name) {
+            let mut labels = object.spec.labels.clone();
+            labels.retain(|key, _| key != NAMESPACE_LABEL && key != NAME_LABEL);
+            self.add(
+                Stage::Objects,
+                Change::SetObjectLabels { id: object.id, if_version: object.meta.version, labels },
+            );
+            self.step(kind.word(), name, StackAction::Update);
+            self.notice(format!("{kind} {name} is now external, so it no longer belongs to the stack"));
+        }
+        if let Some(newer) = successor(self.state, object) {
+            if !self.has_step(kind.word(), name) {
+                self.step(kind.word(), name, StackAction::Keep);
+            }
+            self.notice(format!("{kind} {name} has old content, because stack {owner} now uses {}", newer.spec.name));
+        }
+    }
+}
+
+/// Returns the secret or config that the stack of `object` now uses in its place, if the stack no
+/// longer uses `object` itself.
+pub(in crate::api) fn successor<'s>(state: &'s State, object: &Object) -> Option<&'s Object> {
+    let stack = stack_of(&object.spec.labels)?;
+    let name_in_file = |object: &Object| object.spec.labels.get(NAME_LABEL).unwrap_or(&object.spec.name).clone();
+    let used = services_of(state, stack).filter(|service| !service.removing).flat_map(|service| used_by(&service.spec));
+    let used: BTreeSet<ObjectId> = used.filter(|(kind, _)| *kind == object.kind()).map(|(_, id)| id).collect();
+    if used.contains(&object.id) {
+        return None;
+    }
+    let mut others = used.into_iter().filter_map(|id| Some(&**state.object(object.kind(), id)?));
+    others.find(|other| belongs_to(&other.spec.labels, stack) && name_in_file(other) == name_in_file(object))
+}
+
+/// Returns `NAME.vNUMBER`. Shortens the name if the result would be too long.
+fn numbered_name(name: &str, number: u64) -> String {
+    let suffix = format!(".v{number}");
+    name.chars().take(OBJECT_NAME_LEN_MAX - suffix.len()).chain(suffix.chars()).collect()
 }
 
 /// Compares two networks. Ignores the values that the managers have chosen: the VXLAN id (VNI), and

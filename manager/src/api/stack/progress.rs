@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use skep_proto::model::stack::stack_of;
-use skep_proto::model::{self, Service, ServiceSpec};
-use skep_proto::pb::{self, DependencyCondition, UpdateState};
+use skep_proto::model::stack::{StackContent, stack_of};
+use skep_proto::model::{self, RestartCondition, Service, ServiceSpec, Task, TaskState};
+use skep_proto::pb::{self, DependencyCondition, StackState, UpdateState};
 
 use super::draft::services_of;
 use crate::api::service_progress::service_progress;
@@ -35,6 +35,7 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
         let mut progress = service_progress(state, leader_state, service.id);
         progress.slots.retain(|slot| !slot.error.is_empty());
         progress.slots.truncate(1);
+        stack.into_iter().for_each(|stack| require_completion(state, stack, service, &mut progress));
         let jobs = stack.and_then(|stack| stack.jobs_before_update_of(service.id));
         // A service with a deferred update still runs its old spec, so it has not converged yet.
         progress.converged &= jobs.is_none();
@@ -57,16 +58,53 @@ pub(super) fn stored_progress(state: &State, service: &Service) -> pb::ServicePr
     service_progress(state, &LeaderState::default(), service.id)
 }
 
+/// Corrects the progress of a one-shot service, such as a migration, that the unfinished revision has
+/// changed. A service is one-shot if another service waits for its completion. It converges only when
+/// all its tasks have succeeded, and a crash is a failure even after the monitor time.
+pub(super) fn require_completion(
+    state: &State,
+    stack: &StackContent,
+    service: &Service,
+    progress: &mut pb::ServiceProgress,
+) {
+    let can_end = !service.spec.mode.is_job() && service.spec.task.restart.condition != RestartCondition::Any;
+    let is_open = |newest: &&pb::StackRevision| matches!(newest.state(), StackState::Deploying | StackState::Failed);
+    let newest = stack.revisions.last().filter(is_open);
+    let Some(newest) = newest.filter(|_| can_end && progress.done < progress.desired) else { return };
+    let awaits = |other: &pb::Dependency| {
+        other.condition() == DependencyCondition::Completed && other.service == service.spec.name.as_str()
+    };
+    let is_awaited = newest.dependencies.iter().flat_map(|own| &own.dependencies).any(awaits);
+    if !is_awaited || !stack.rollout.watched.contains(&service.id.to_bytes()) {
+        return;
+    }
+    progress.converged = false;
+    let has_crashed = |task: &&Task| {
+        let is_new = task.spec_version == service.spec_version && task.meta.created_at.0 >= newest.created_at;
+        is_new && task.status.state == TaskState::Failed && task.status.exit_code.is_some()
+    };
+    let crashed = state.slots(service.id).flat_map(|(_, tasks)| tasks).find(has_crashed);
+    if let Some(task) = crashed.filter(|_| progress.failure.is_none()) {
+        let node = task.node.and_then(|node| state.node(node));
+        let node_name = node.map(|node| node.description.hostname.clone()).unwrap_or_default();
+        progress.failure =
+            Some(pb::SlotProgress { error: task.status.error.to_string(), node_name, ..Default::default() });
+    }
+}
+
 /// Returns why a service has failed to converge. A rollback of the service counts as a failure,
 /// unless the caller expects a rollback.
 pub(super) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) -> Option<String> {
-    let reason =
-        progress.failure.as_ref().or(progress.rollback_cause.as_ref()).map(|task| match task.node_name.as_str() {
-            "" => task.error.clone(),
-            node => format!("a task failed on {node}: {}", task.error),
-        });
+    let describe = |task: &pb::SlotProgress| match task.node_name.as_str() {
+        "" => task.error.clone(),
+        node => format!("a task failed on {node}: {}", task.error),
+    };
+    let reason = progress.failure.as_ref().or(progress.rollback_cause.as_ref()).map(describe);
     match progress.update() {
-        UpdateState::RollbackStarted | UpdateState::RollbackCompleted if expects_rollback => None,
+        UpdateState::RollbackStarted if expects_rollback => None,
+        UpdateState::RollbackCompleted if expects_rollback => {
+            progress.failure.as_ref().map(describe).or_else(|| late_failure(progress)).filter(|_| !progress.converged)
+        }
         UpdateState::RollbackStarted | UpdateState::RollbackCompleted => {
             reason.or_else(|| Some("it was rolled back".to_owned()))
         }

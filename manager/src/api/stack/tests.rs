@@ -8,7 +8,7 @@ use prost::Message;
 use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL, PRE_START_LABEL, REVISIONS_MAX};
 use skep_proto::model::{
     DesiredState, FileContent, Mode, Mount, MountKind, ObjectContent, ObjectId, ObjectKind, Protocol, PublishMode,
-    Service, ServiceName, TaskState,
+    Service, ServiceName, TaskState, TaskStatus,
 };
 use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackState};
@@ -17,9 +17,11 @@ use super::advance::{abandoned, advance};
 use super::deploy::{deploy, remove, service_problem};
 use super::objects::NAME_LABEL;
 use super::rollback::rollback;
+use crate::api::changes::plan_version;
+use crate::api::service_progress::service_progress;
 use crate::fixture::network::create_network;
 use crate::fixture::{World, port, replicated};
-use crate::store::{Change, Refusal, Transaction};
+use crate::store::{Change, LeaderState, Refusal, Transaction};
 use crate::{orchestrator, scheduler};
 
 fn world() -> World {
@@ -396,6 +398,114 @@ fn second_deploy_runs_a_failed_job_again() {
 }
 
 #[test]
+fn second_deploy_runs_a_failed_one_shot_service_again() {
+    let once = edited(service("step", "v1"), |spec| {
+        spec.task.as_mut().unwrap().restart.as_mut().unwrap().set_condition(pb::RestartCondition::None);
+    });
+    let files = pb::DeployStackRequest { no_rollback: true, ..request(vec![once]) };
+    let mut world = world();
+    for end in [TaskState::Failed, TaskState::Complete] {
+        world.begin_deploy(&files);
+        world.run_stack(3);
+        assert_eq!(world.running_images(), ["step=v1"]);
+        assert!(!world.stack_plan(&files).plan.changes);
+        world.report(world.running(world.named("step").id)[0].id, end);
+        world.run_stack(20);
+    }
+    assert_eq!(world.stack_states(), [StackState::Failed, StackState::Completed]);
+    assert!(!world.stack_plan(&files).plan.changes);
+}
+
+#[test]
+fn deploy_waits_for_a_changed_migration_that_outlasts_the_monitor_time() {
+    for condition in [pb::RestartCondition::None, pb::RestartCondition::OnFailure] {
+        let files = |image: &str| {
+            let step = edited(service("step", image), |spec| {
+                spec.task.as_mut().unwrap().restart.as_mut().unwrap().set_condition(condition);
+            });
+            let condition = pb::DependencyCondition::Completed.into();
+            let dependencies = vec![pb::Dependency { service: "step".to_owned(), condition, optional: false }];
+            request(vec![step, pb::StackService { dependencies, ..service("web", "v1") }])
+        };
+        let end_step = |world: &mut World, state, code| {
+            let mut status = TaskStatus::new(state, world.now, "");
+            status.exit_code = Some(code);
+            world.report_status(world.running(world.named("step").id)[0].id, status);
+            world.run_stack(40);
+        };
+        let mut world = world();
+        world.deploy(&files("v1"));
+        let held = service_progress(&world.state, &LeaderState::default(), world.named("web").id);
+        assert!(held.slots[0].error.contains("starts this service after step"), "{held:?}");
+        end_step(&mut world, TaskState::Complete, 0);
+        world.deploy(&files("v2"));
+        assert_eq!(world.stack_states(), [StackState::Completed, StackState::Deploying]);
+        end_step(&mut world, TaskState::Failed, 1);
+        assert_eq!(world.stack_states()[1..], [StackState::RolledBack, StackState::Deploying]);
+        end_step(&mut world, TaskState::Failed, 1);
+        assert_eq!(world.stack_states()[2], StackState::Failed);
+    }
+}
+
+#[test]
+fn replaced_secret_cannot_be_updated_and_is_reported_to_other_users() {
+    let mut world = world();
+    world.deploy(&with_secret("one", "v1"));
+    let update = |world: &World, name| {
+        let secret = world.state.object_by_name(ObjectKind::Secret, name).unwrap();
+        plan_version(&world.state, secret, b"three").map(drop).map_err(|error| error.to_string())
+    };
+    assert_eq!(update(&world, "key"), Ok(()));
+    world.deploy(&with_secret("two", "v1"));
+    assert!(update(&world, "key").unwrap_err().ends_with("update key.v2 instead"));
+    assert_eq!(update(&world, "key.v2"), Ok(()));
+    let mut other = with_secret("", "v1");
+    let spec = other.spec.as_mut().unwrap();
+    (spec.name, spec.objects) = ("other".to_owned(), Vec::new());
+    spec.services[0].spec.as_mut().unwrap().name = "api".to_owned();
+    let notices = |plan: pb::StackPlan| plan.steps.into_iter().map(|step| step.notice).collect::<String>();
+    assert_eq!(notices(world.begin_deploy(&other)), "secret key has old content, because stack shop now uses key.v2");
+    assert!(notices(world.stack_plan(&with_secret("four", "v1")).plan).starts_with("service api is not in this stack"));
+}
+
+#[test]
+fn object_that_has_become_external_outlives_the_stack() {
+    let (mut world, mut files) = (world(), with_secret("one", "v1"));
+    world.deploy(&files);
+    files.spec.as_mut().unwrap().objects.clear();
+    world.deploy(&files);
+    assert!(!world.stack_plan(&files).plan.changes);
+    let seed = world.seed();
+    world.apply(remove(&world.state, "shop", seed).unwrap());
+    world.run_stack(10);
+    assert!(world.state.stack("shop").is_none());
+    assert!(world.state.object_by_name(ObjectKind::Secret, "key").is_some());
+    assert!(world.state.object_by_name(ObjectKind::Network, "net").is_some());
+}
+
+#[test]
+fn changed_secret_gets_a_valid_and_free_name() {
+    let files = |name: &str, data: &str| {
+        let mut files = with_secret(data, "v1");
+        let spec = files.spec.as_mut().unwrap();
+        name.clone_into(&mut spec.objects[0].name);
+        let container = spec.services[0].spec.as_mut().and_then(|it| it.task.as_mut()?.container.as_mut()).unwrap();
+        name.clone_into(&mut container.secrets[0].name);
+        files
+    };
+    let (mut world, long) = (world(), "k".repeat(64));
+    let short = format!("{}.v3", &long[..61]);
+    for (name, data) in [(long.as_str(), "a"), (&long, "b"), (&long, "c")] {
+        world.deploy(&files(name, data));
+    }
+    assert_eq!(world.secret_of_web(), (short.as_str(), &b"c"[..]));
+    for (name, data) in [("key", "a"), ("key", "b"), ("key.v2", "c")] {
+        world.deploy(&files(name, data));
+    }
+    assert_eq!(world.secret_of_web(), ("key.v2.v2", &b"c"[..]));
+}
+
+#[test]
 fn rollback_restores_the_number_of_replicas_that_the_autoscaler_had_chosen() {
     let autoscale = pb::Autoscale { min_replicas: 1, max_replicas: 5, cpu_percent: 70, ..Default::default() };
     let replicas = Some(Mode::Replicated { replicas: 3 }.into());
@@ -620,7 +730,7 @@ fn automatic_rollback_keeps_the_rotated_secret_of_an_unchanged_service() {
     world.deploy(&files("v1"));
     world.begin_deploy(&files("bad"));
     let secret = world.state.object_by_name(ObjectKind::Secret, "key").unwrap();
-    world.apply(crate::api::changes::plan_version(&world.state, secret, b"two").unwrap().0);
+    world.apply(plan_version(&world.state, secret, b"two").unwrap().0);
     world.run_stack(40);
     assert_eq!(world.stack_states(), [StackState::Completed, StackState::RolledBack, StackState::Completed]);
     assert_eq!(world.named("web").spec.task.container.secrets[0].version, Some(2));
