@@ -182,7 +182,8 @@ fn template(service: &Service, spec_version: u64) -> Option<pb::TaskTemplate> {
     let mut spec = pb::TaskSpec::from(&revision.task);
     // Insert the job's environment variables first, so that the user's variables override them.
     if let (Mode::ReplicatedJob { total_completions, .. }, Some(container)) = (service.spec.mode, &mut spec.container) {
-        let own = ["SKEP_JOB_INDEX={{.Task.Index}}".to_owned(), format!("SKEP_JOB_COMPLETIONS={total_completions}")];
+        let total = service.completions(spec_version).unwrap_or(total_completions);
+        let own = ["SKEP_JOB_INDEX={{.Task.Index}}".to_owned(), format!("SKEP_JOB_COMPLETIONS={total}")];
         container.env.splice(..0, own);
     }
     Some(pb::TaskTemplate {

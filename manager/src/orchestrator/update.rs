@@ -142,14 +142,19 @@ impl<'a> Rollout<'a> {
     }
 
     /// Adds a slot whose newest task is not running yet. The slot counts towards the update's
-    /// parallelism if its old task is still running, or if its new task is about to start.
+    /// parallelism if its old task is still running, or if its new task is about to start. It also
+    /// counts if it moves to another node before its update delay is over.
     fn add_open(&mut self, view: &PlannerView<'_>, tasks: &'a SlotTasks<'a>) {
         self.open += 1;
         let head = tasks.head();
         self.recheck_by(head.and_then(|head| monitor::deadline(view, head)));
         if drain::is_available(view, tasks) {
             self.running += 1;
-            self.taken_places += usize::from(head.is_some_and(|head| monitor::old_beside(view, tasks, head).is_some()));
+            let has_old = head.is_some_and(|head| monitor::old_beside(view, tasks, head).is_some());
+            let updated = tasks.wanted().filter(|task| !view.is_outdated(task));
+            let until = updated.filter_map(|task| delay_end(view, task, task.status.running_since?)).max();
+            self.taken_places += usize::from(has_old || until.is_some());
+            self.wake_by(until);
         } else if let Some(head) = head {
             let waits = head.status.state == TaskState::Pending;
             let placement_due = view.placement_due(head).filter(|_| waits);

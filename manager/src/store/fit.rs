@@ -143,7 +143,10 @@ impl State {
         let away_since = match self.node(id) {
             Some(node) if node.status.state == NodeState::Down => Some(node.status.since.max(task.meta.created_at)),
             Some(node) if node.spec.availability != Availability::Drain && spec.placement.allows(node) => None,
-            Some(_) | None => Some(task.meta.created_at),
+            // The time of a drain is not stored. The node's last change is never earlier, so the
+            // task never gives up its volumes too soon.
+            Some(node) => Some(node.meta.updated_at.max(task.meta.created_at)),
+            None => Some(task.meta.created_at),
         };
         let ends_at = away_since.zip(spec.placement.volume_move_after).map(|(since, after)| since + after);
         Some(VolumeBinding { node: id, ends_at })

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::moment::Moment;
 use super::schedule::{Schedule, ScheduleError};
+use super::service::Service;
 use super::spec::{Mode, ServiceSpec};
 
 /// Default number of runs that a job keeps.
@@ -136,6 +137,23 @@ impl Mode {
             Self::ReplicatedJob { .. } => "replicated-job",
             Self::GlobalJob => "global-job",
         }
+    }
+}
+
+impl Service {
+    /// Returns how many tasks must succeed under one version of the spec. Returns `None` if the
+    /// service is not a replicated job, or if the version is no longer known.
+    #[must_use]
+    pub fn completions(&self, spec_version: u64) -> Option<u32> {
+        let Mode::ReplicatedJob { total_completions, .. } = self.spec.mode else { return None };
+        if spec_version == self.spec_version {
+            return Some(total_completions);
+        }
+        if let Some(Mode::ReplicatedJob { total_completions, .. }) = self.past_spec(spec_version).map(|spec| spec.mode)
+        {
+            return Some(total_completions);
+        }
+        self.job_status.as_ref()?.runs.iter().find(|run| run.spec_version == spec_version).map(|run| run.total)
     }
 }
 

@@ -107,17 +107,23 @@ fn state_word(records: &[SpecRecord], place: usize) -> &'static str {
     }
 }
 
+/// Returns the differences between two versions. The autoscaler changes the replicas of a version
+/// after its creation. So for an autoscaled service, they count only if nothing else differs.
+fn user_changes(from: &SpecRecord, to: &SpecRecord) -> Vec<FieldChange> {
+    let mut changed = changes(&from.spec, &to.spec);
+    if changed.len() > 1 && to.spec.autoscale.is_some() {
+        changed.retain(|change| change.name() != "Replicas");
+    }
+    changed
+}
+
 fn row(records: &[SpecRecord], place: usize, now: Moment) -> Row {
     let record = &records[place];
     let summary = match (record.restores, place.checked_sub(1)) {
         (Some(version), _) => format!("rollback to version {version}"),
         (None, Some(before)) => {
-            let changed = changes(&records[before].spec, &record.spec);
-            let mut names: BTreeSet<&str> = changed.iter().map(FieldChange::name).collect();
-            // The autoscaler changes the replicas of the current version, without a new version.
-            if names.len() > 1 && record.spec.autoscale.is_some() {
-                names.remove("Replicas");
-            }
+            let changed = user_changes(&records[before], record);
+            let names: BTreeSet<&str> = changed.iter().map(FieldChange::name).collect();
             names.into_iter().collect::<Vec<_>>().join(", ")
         }
         (None, None) if record.spec_version == 1 => "created".to_owned(),
@@ -147,7 +153,7 @@ fn diff(records: &[SpecRecord], flags: &ServiceDiffFlags) -> anyhow::Result<Stri
         .from
         .map_or_else(|| before.with_context(|| missing(format!("version before version {}", to.spec_version))), find)?;
     let mut text = format!("--- version {}\n+++ version {}\n", from.spec_version, to.spec_version);
-    for change in changes(&from.spec, &to.spec) {
+    for change in user_changes(from, to) {
         // `short_text` omits ids. If the old and the new value differ only in their ids, show both
         // values in full.
         let needs_ids = change.old.as_ref().map(short_text) == change.new.as_ref().map(short_text);

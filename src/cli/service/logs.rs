@@ -141,7 +141,11 @@ impl LogPrinter {
                 self.show(piece.at, sink(piece.stderr), &self.prefixes.for_line(piece), &data)?;
             }
         }
-        if reply.caught_up { self.release() } else { Ok(()) }
+        if reply.caught_up {
+            self.printed.caught_up();
+            self.release()?;
+        }
+        Ok(())
     }
 
     fn show(&mut self, at: u64, sink: Sink, prefix: &str, data: &[u8]) -> anyhow::Result<()> {

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Args;
+use skep_proto::model::ServiceSpec;
 use skep_proto::pb;
 use tokio::time::{sleep, sleep_until};
 
 use crate::cli::connect::Daemon;
 use crate::cli::error::timed_out;
 use crate::cli::format::units::parse_duration;
-use crate::cli::output::print;
+use crate::cli::output::{print, print_to_stderr};
 use crate::cli::service;
 use crate::cli::wait::{WaitFlags, retry_after_delay};
 use crate::exit::Exit;
@@ -40,6 +41,9 @@ pub(crate) struct RebalanceFlags {
 pub(super) async fn run(daemon: &Daemon, flags: &RebalanceFlags) -> anyhow::Result<Exit> {
     let found = service::get(daemon, &flags.service).await?;
     let name = service::name(&found);
+    if let Some(warning) = found.spec.clone().and_then(|spec| volume_warning(&spec.try_into().ok()?)) {
+        print_to_stderr(&warning)?;
+    }
     if flags.dry_run {
         return print(&describe(name, &ask(daemon, &found, true).await?)).map(|()| Exit::Done);
     }
@@ -50,6 +54,12 @@ pub(super) async fn run(daemon: &Daemon, flags: &RebalanceFlags) -> anyhow::Resu
             "failed to rebalance service {name} in time: the begun moves continue; repeat the command for the others"
         ))),
     }
+}
+
+/// Returns a warning if the tasks write to a volume that does not move with them.
+fn volume_warning(spec: &ServiceSpec) -> Option<String> {
+    let volume = spec.task.written_volumes().next()?;
+    Some(format!("WARNING: the data in volume {volume} does not move; a moved task uses the volume of its new node"))
 }
 
 async fn move_all(daemon: &Daemon, found: &pb::Service) -> anyhow::Result<()> {

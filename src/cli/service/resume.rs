@@ -35,6 +35,8 @@ pub(super) struct PrintedLines {
     /// use `--tail`. A line is dropped if it is older than the start time and no line of its task
     /// has been printed yet.
     started_at: u64,
+    /// Whether all lines that existed at the start have arrived.
+    is_caught_up: bool,
     newest: u64,
     positions: BTreeMap<SourceKey, Position>,
 }
@@ -42,17 +44,25 @@ pub(super) struct PrintedLines {
 impl PrintedLines {
     /// Creates the initial state, in which no line has been printed.
     pub(super) fn new(options: pb::LogOptions, started_at: u64) -> Self {
-        Self { options, started_at, newest: 0, positions: BTreeMap::new() }
+        Self { options, started_at, is_caught_up: false, newest: 0, positions: BTreeMap::new() }
     }
 
     /// Returns the options for the request after an interruption.
     pub(super) fn resume(&mut self) -> pb::LogOptions {
         if self.newest == 0 {
-            return self.options;
+            // `--tail` must not hide the lines that were written during the interruption.
+            let only_new = self.options.tail == 0 || (self.options.tail > 0 && self.is_caught_up);
+            let since = self.started_at.max(self.options.since);
+            return if only_new { pb::LogOptions { tail: -1, since, ..self.options } } else { self.options };
         }
         self.positions.values_mut().for_each(|position| position.repeated = 0);
         let since = self.newest.saturating_sub(OVERLAP_MS).max(self.options.since);
         pb::LogOptions { tail: -1, since, ..self.options }
+    }
+
+    /// Records that all lines that existed at the start have arrived.
+    pub(super) fn caught_up(&mut self) {
+        self.is_caught_up = true;
     }
 
     /// Records a line that arrived before the first interruption.
@@ -131,5 +141,15 @@ mod tests {
         let mut shown = shown(-1, &[line(1, 60_000)]);
         shown.resume();
         assert_eq!(new(&mut shown, &[line(1, 60_000), line(1, 30_000)]), [false, true]);
+    }
+
+    #[test]
+    fn tail_option_hides_no_line_that_was_written_during_an_interruption() {
+        for tail in [0, 3] {
+            let mut shown = shown(tail, &[]);
+            shown.caught_up();
+            let options = shown.resume();
+            assert_eq!((options.tail, options.since), (-1, 50_000));
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Reconciles one slot's tasks for one job run.
 
-use skep_proto::model::{DesiredState, Slot, Task, TaskState};
+use skep_proto::model::{DesiredState, JobRun, Slot, Task, TaskState};
 
 use super::super::plan::{PlanDraft, SuccessorOptions, stop_task};
 use super::super::restart::{self, RestartDecision};
@@ -15,7 +15,34 @@ pub(super) struct RunSlot<'a> {
     /// earlier runs have stopped.
     pub(super) tasks: &'a SlotTasks<'a>,
     pub(super) state: RunSlotState<'a>,
+    run: RunVersion,
+}
+
+/// Identifies a job run, and the spec that its new tasks get.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RunVersion {
     iteration: u64,
+    spec_version: u64,
+}
+
+impl RunVersion {
+    /// New tasks normally get the newest spec. But all tasks of a run must agree on the number of
+    /// completions, because they use it to divide the work. If an update has changed this number,
+    /// the run continues with the last spec that has the old number.
+    pub(super) fn of(view: &PlannerView<'_>, run: &JobRun) -> Self {
+        let service = view.service;
+        let mut versions = service.revisions.keys().copied();
+        let version = versions.rfind(|version| service.completions(*version) == Some(run.total));
+        Self { iteration: run.iteration, spec_version: version.unwrap_or(service.spec_version) }
+    }
+
+    /// Makes the task that `change` creates a part of this run.
+    pub(super) fn apply(self, mut change: Change) -> Change {
+        if let Change::CreateTask(task) = &mut change {
+            (task.job_iteration, task.spec_version) = (self.iteration, self.spec_version);
+        }
+        change
+    }
 }
 
 /// The state of a slot in a run.
@@ -34,8 +61,8 @@ pub(super) enum RunSlotState<'a> {
 }
 
 impl<'a> RunSlot<'a> {
-    pub(super) fn new(view: &PlannerView<'_>, tasks: &'a SlotTasks<'a>, iteration: u64) -> Self {
-        let own = || tasks.all.iter().copied().filter(|task| task.job_iteration == iteration);
+    pub(super) fn new(view: &PlannerView<'_>, tasks: &'a SlotTasks<'a>, run: RunVersion) -> Self {
+        let own = || tasks.all.iter().copied().filter(|task| task.job_iteration == run.iteration);
         let state = match (own().rfind(|task| task.desired.is_live()), own().next_back()) {
             _ if own().any(|task| task.status.state == TaskState::Complete) => RunSlotState::Done,
             (Some(head), _) => RunSlotState::Active(head),
@@ -43,11 +70,11 @@ impl<'a> RunSlot<'a> {
             _ if own().any(|task| may_run(view, task)) => RunSlotState::Stopping,
             _ => RunSlotState::Vacant,
         };
-        Self { tasks, state, iteration }
+        Self { tasks, state, run }
     }
 
     fn own(&self) -> impl Iterator<Item = &'a Task> {
-        self.tasks.all.iter().copied().filter(|task| task.job_iteration == self.iteration)
+        self.tasks.all.iter().copied().filter(|task| task.job_iteration == self.run.iteration)
     }
 
     /// Returns whether the slot counts towards the limit of concurrent tasks. It counts while any
@@ -73,7 +100,7 @@ impl<'a> RunSlot<'a> {
     }
 
     fn new_task(&self, view: &PlannerView<'_>, from: SuccessorOptions, draft: &mut PlanDraft) -> Change {
-        in_run(draft.new_task(view.service, self.tasks.slot, DesiredState::Ready, from), self.iteration)
+        self.run.apply(draft.new_task(view.service, self.tasks.slot, DesiredState::Ready, from))
     }
 
     /// Returns whether this job run has created a task in the slot.
@@ -92,7 +119,9 @@ impl<'a> RunSlot<'a> {
         let has_ended = head.status.state.is_terminal();
         let must_leave = matches!(head.slot, Slot::Replica(_))
             && (view.node_fit(head) != NodeFit::Suitable || view.is_misplaced(head));
-        let waits_with_old_spec = head.status.state == TaskState::Pending && view.is_outdated(head);
+        let waits_with_old_spec = head.status.state == TaskState::Pending
+            && head.spec_version != self.run.spec_version
+            && view.is_outdated(head);
         if has_ended && !restart::was_moved(view, head) {
             slot::delay_end(view, head).into_iter().for_each(|due| draft.wake_at(due));
         } else if has_ended || must_leave || waits_with_old_spec {
@@ -108,12 +137,4 @@ impl<'a> RunSlot<'a> {
 /// Returns whether the task has not ended, and its node is still able to report when the task ends.
 fn may_run(view: &PlannerView<'_>, task: &Task) -> bool {
     task.holds_resources() && view.node_fit(task) != NodeFit::Lost
-}
-
-/// Sets the run number of the task that `change` creates.
-pub(super) fn in_run(mut change: Change, iteration: u64) -> Change {
-    if let Change::CreateTask(task) = &mut change {
-        task.job_iteration = iteration;
-    }
-    change
 }

@@ -12,7 +12,7 @@ use super::super::plan::PlanDraft;
 use super::super::slot;
 use super::super::view::{PlannerView, SlotTasks};
 use super::history;
-use super::run_slot::{RunSlot, RunSlotState, in_run};
+use super::run_slot::{RunSlot, RunSlotState, RunVersion};
 use crate::store::{Change, JobIndex};
 
 /// Maximum number of failures that are counted in one plan. These failures are written in one
@@ -26,6 +26,9 @@ const SMALL_RUN_MAX: u32 = 64;
 /// A scheduled start counts as missed if no leader has handled it within this time. An election
 /// takes much less time.
 const MISSED_AFTER: Duration = Duration::from_secs(60);
+
+/// Time in which the agents can tell a new leader about tasks that have ended during the election.
+const REPORT_GRACE: Duration = Duration::from_secs(5);
 
 /// Largest expected clock skew between two leaders. The stored time of the next run can be later
 /// than the schedule says. That time is recomputed only if the difference exceeds this limit. A
@@ -112,6 +115,7 @@ fn set_status(view: &PlannerView<'_>, status: JobStatus) -> Change {
 struct RunPlanner<'a> {
     view: &'a PlannerView<'a>,
     run: &'a JobRun,
+    version: RunVersion,
     /// The slots that the plan has read, in order.
     slots: Vec<RunSlot<'a>>,
     /// Describes the slots that the plan has skipped.
@@ -120,8 +124,9 @@ struct RunPlanner<'a> {
 
 impl<'a> RunPlanner<'a> {
     fn new(view: &'a PlannerView<'a>, run: &'a JobRun, slots: &'a [SlotTasks<'a>], skipped: &'a JobIndex) -> Self {
-        let slots = slots.iter().map(|tasks| RunSlot::new(view, tasks, run.iteration)).collect();
-        Self { view, run, slots, skipped }
+        let version = RunVersion::of(view, run);
+        let slots = slots.iter().map(|tasks| RunSlot::new(view, tasks, version)).collect();
+        Self { view, run, version, slots, skipped }
     }
 
     /// Plans the next step of a job run. If the run's status changes, returns the updated run,
@@ -200,11 +205,14 @@ impl<'a> RunPlanner<'a> {
     }
 
     /// Returns the end of the run's time limit. If the run has started in the future, the clock was
-    /// fast at that time. The limit then begins at this leader's election.
+    /// fast at that time. The limit then begins at this leader's election. A run of an earlier leader
+    /// may have succeeded in time, so it does not fail before the agents could report.
     fn deadline(&self) -> Option<Moment> {
         let (deadline, started_at) = (self.run.deadline?, self.run.started_at);
         Some(if self.view.is_in_future(started_at) {
             self.view.led_since + deadline.since(started_at)
+        } else if started_at < self.view.led_since {
+            deadline.max(self.view.led_since + REPORT_GRACE)
         } else {
             deadline
         })
@@ -325,7 +333,7 @@ impl<'a> RunPlanner<'a> {
         // left, so that it schedules another plan.
         let count = free.min(draft.changes_left() + 1);
         let new = |vacant| slot::fill(self.view, vacant, Some(&read_slot(self.view, vacant)), draft);
-        let changes = self.vacant().take(count).map(new).map(|change| in_run(change, self.run.iteration)).collect();
+        let changes = self.vacant().take(count).map(new).map(|change| self.version.apply(change)).collect();
         draft.add_independent(changes, || format!("run {} needs more tasks", self.run.iteration));
     }
 }

@@ -230,6 +230,7 @@ fn manually_paused_update_stays_paused_after_scaling() {
     world.apply(vec![rollout::pause(&world.state, world.service(service), world.now).unwrap()]);
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 4 });
     world.update(service, |spec| spec.labels = [("team".to_owned(), "a".to_owned())].into());
+    world.update(service, |spec| spec.task.placement.volume_move_after = Some(Duration::ZERO));
     world.run_for(service, 30, is_bad);
     assert_eq!((world.serving_image(service, "new"), world.serving_image(service, "good")), (2, 2));
     assert_eq!(world.update_status(service).state, UpdateState::Paused);

@@ -445,3 +445,41 @@ proptest! {
         prop_assert!(run.failures == failures || (is_global && run.failures < failures));
     }
 }
+
+#[test]
+fn new_leader_waits_for_reports_before_it_enforces_the_time_limit() {
+    for (has_succeeded, end) in [(true, RunState::Complete), (false, RunState::Failed)] {
+        let mut spec = job(1, 1);
+        spec.job.time_limit = Some(MINUTE);
+        let (mut world, service) = start(1, spec);
+        world.wait(2 * MINUTE);
+        world.led_since = world.now;
+        let due = world.settle(service).wake_at.unwrap();
+        if has_succeeded {
+            world.end_running(service, TaskState::Complete);
+        }
+        world.pass_time(service, due.since(world.now));
+        assert_eq!(world.last_run(service).state, end);
+    }
+}
+
+#[test]
+fn tasks_of_a_run_agree_on_the_number_of_completions() {
+    let mode = |total_completions| Mode::ReplicatedJob { max_concurrent: 1, total_completions };
+    let spec = ServiceSpec { mode: mode(3), ..scheduled(ConcurrencyPolicy::Forbid, MissedRuns::Skip) };
+    let (mut world, service) = start(1, spec);
+    let current = |world: &World| {
+        let version = world.running(service)[0].spec_version;
+        (version, world.service(service).completions(version))
+    };
+    world.reach_next_run(service);
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.end_running(service, TaskState::Complete);
+    assert_eq!(current(&world), (2, Some(3)));
+    world.update(service, |spec| spec.mode = mode(8));
+    world.end_running(service, TaskState::Complete);
+    assert_eq!(current(&world), (2, Some(3)));
+    world.end_running(service, TaskState::Complete);
+    world.reach_next_run(service);
+    assert_eq!(current(&world), (3, Some(8)));
+}

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use skep_proto::model::{
-    Constraint, DesiredState, Mode, RestartCondition, ServiceId, ServiceSpec, TaskState, UpdateConfig, UpdateState,
+    Availability, Constraint, DesiredState, MinAvailable, Mode, RestartCondition, ServiceId, ServiceSpec, TaskState,
+    UpdateConfig, UpdateState,
 };
 
 use crate::fixture::{World, replicated, update_without_monitoring};
@@ -251,4 +252,19 @@ fn start_first_update_completes_if_the_new_task_exits_successfully() {
     world.settle(service);
     assert!(world.running(service).is_empty());
     assert_eq!(world.update_status(service).state, UpdateState::Completed);
+}
+
+#[test]
+fn drain_of_an_updated_slot_does_not_skip_the_update_delay() {
+    let mut spec = rolling(2, UpdateConfig { delay: Duration::from_secs(30), ..update_without_monitoring() });
+    spec.min_available = MinAvailable::Tasks(2);
+    let (mut world, service) = World::up(3, spec);
+    world.update(service, force);
+    world.settle(service);
+    let (updated, waiting) = (world.head(service, 1).node.unwrap(), world.head(service, 2).id);
+    world.set_availability(u32::try_from(updated.bits()).unwrap(), Availability::Drain);
+    for _ in 0..3 {
+        world.plan_all(service);
+    }
+    assert_eq!(world.head(service, 2).id, waiting);
 }

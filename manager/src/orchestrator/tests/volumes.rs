@@ -308,3 +308,20 @@ fn volume_with_the_task_index_in_its_name_binds_the_slot() {
     world.settle_with_scheduler(service);
     assert_eq!(world.nodes_of_slots(service), [None]);
 }
+
+#[test]
+fn time_on_a_paused_node_does_not_count_towards_the_move_of_a_volume() {
+    let after = Duration::from_secs(60);
+    let (mut world, service) = start(1, Some(after));
+    let home = world.first_node(service);
+    world.set_availability(home, Availability::Pause);
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.settle_with_scheduler(service);
+    world.wait(2 * after);
+    world.set_availability(home, Availability::Drain);
+    world.settle_with_scheduler(service);
+    assert_eq!(world.nodes_of_slots(service), [None]);
+    world.wait(after);
+    world.settle_with_scheduler(service);
+    assert_ne!(world.first_node(service), home);
+}

@@ -116,13 +116,16 @@ impl ApplyContext<'_> {
     /// series could then stop one more running task.
     ///
     /// If a user has paused the old update, the new one starts paused too, provided that the task
-    /// spec and the ports are unchanged.
+    /// spec and the ports are unchanged. A change of `--volume-move` does not count, because it
+    /// replaces no task.
     fn replaced_update(&self, service: &Service, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let before = service.update_status.as_ref().filter(|it| it.replaces && it.state != UpdateState::Completed)?;
         let begun = UpdateStatus::begun(true, before.running, self.at);
+        let mut task = spec.task.clone();
+        task.placement.volume_move_after = service.spec.task.placement.volume_move_after;
         let stays_paused = before.state == UpdateState::Paused
             && before.failure.is_none()
-            && (&service.spec.task, &service.spec.ports) == (&spec.task, &spec.ports)
+            && (&service.spec.task, &service.spec.ports) == (&task, &spec.ports)
             && self.state.feature_level() >= crate::feature::WORKLOADS;
         Some(if stays_paused {
             UpdateStatus { state: before.state, message: before.message.clone(), ..begun }
