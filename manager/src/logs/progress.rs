@@ -7,6 +7,10 @@ use skep_proto::pb;
 
 use crate::store::State;
 
+/// Maximum number of agent errors that are remembered for one reader. The limit keeps an agent from
+/// filling the manager's memory.
+const AGENT_ERRORS_MAX: usize = 1024;
+
 /// Stores which logs one reader wants, and which lines the reader has already received.
 #[derive(Clone, Debug, Default)]
 pub struct ReadProgress {
@@ -24,6 +28,8 @@ pub struct ReadProgress {
     positions: BTreeMap<TaskId, ReadPosition>,
     /// Tasks whose names were sent to the reader.
     announced: BTreeSet<TaskId>,
+    /// Errors of agents that were sent to the reader.
+    agent_errors: BTreeSet<String>,
     /// Tasks that existed when the reader started. Any later task's log is read from its beginning.
     /// `None` before the first call of [`ReadProgress::next`].
     initial_tasks: Option<BTreeSet<TaskId>>,
@@ -91,6 +97,15 @@ impl ReadProgress {
     #[must_use]
     pub fn is_over(&self, state: &State) -> bool {
         self.services.iter().all(|&id| state.service(id).is_none()) && unfinished(state, self.tasks.clone()).is_empty()
+    }
+
+    /// Records an error of an agent, and returns whether the reader has not seen it yet. A failed
+    /// subscription is retried, so the same error can arrive many times.
+    pub fn is_new_error(&mut self, error: &str) -> bool {
+        if self.agent_errors.len() >= AGENT_ERRORS_MAX {
+            self.agent_errors.clear();
+        }
+        self.agent_errors.insert(error.to_owned())
     }
 
     /// Returns whether some log lines are temporarily unavailable. Their node may send them later.
@@ -365,5 +380,11 @@ mod tests {
         world.set_node_state(1, NodeState::Ready);
         let next = progress.next(&world.state);
         assert_eq!(next.subscriptions.iter().map(|subscription| subscription.node).collect::<Vec<_>>(), [node_id(1)]);
+    }
+
+    #[test]
+    fn repeated_error_of_an_agent_is_shown_once() {
+        let mut progress = ReadProgress::default();
+        assert_eq!(["a", "b", "a"].map(|error| progress.is_new_error(error)), [true, true, false]);
     }
 }

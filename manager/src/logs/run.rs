@@ -259,7 +259,8 @@ impl Reader {
             }
             Some(LogEvent::Started) => self.handle_start(id).await?,
             Some(LogEvent::CaughtUp) => self.merge.caught_up(id),
-            Some(LogEvent::Warning(warning)) => self.warn(warning).await?,
+            Some(LogEvent::Warning(error)) if self.progress.is_new_error(&error) => self.warn(error).await?,
+            Some(LogEvent::Warning(_)) => {}
             Some(LogEvent::Ended(true)) => {
                 self.finish(id);
                 return Ok(());
