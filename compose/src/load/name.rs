@@ -33,10 +33,15 @@ impl Loader<'_> {
             }
             self.read_ahead.insert(path.clone(), text);
         }
-        let from_folder = folder.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
-        let from_folder =
-            from_folder.replace(|letter: char| !letter.is_ascii_alphanumeric() && !"-_".contains(letter), "");
-        let names = [&name, from_folder.trim_matches(['-', '_'])];
-        Ok(names.into_iter().find(|name| !name.is_empty()).unwrap_or("default").to_owned())
+        let names = [&name, folder.rsplit('/').next().unwrap_or_default()].map(normalized);
+        Ok(names.into_iter().find(|name| !name.is_empty()).unwrap_or_else(|| "default".to_owned()))
     }
+}
+
+/// Converts a name to lower case and drops the characters that a name cannot have. Compose does the
+/// same, so a project keeps the names of its volumes when it moves to Skep.
+fn normalized(name: &str) -> String {
+    let name =
+        name.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric() && !"-_".contains(letter), "");
+    name.trim_matches(['-', '_']).to_owned()
 }

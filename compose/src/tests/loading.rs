@@ -211,6 +211,7 @@ fn name_of_the_project_is_a_variable() {
         format!("{} {user}", project.name)
     };
     assert_eq!(names("", ""), "app app");
+    assert_eq!(names("name: My.Shop", ""), "myshop myshop");
     assert_eq!(names("name: v$TAG", ""), "v2 v2");
     assert_eq!(names("name: key", "COMPOSE_PROJECT_NAME=chosen"), "chosen chosen");
 }
