@@ -69,7 +69,9 @@ pub fn plan_version(
         if rolls {
             changes.push(Change::UpdateService { service: service.id, if_version: service.meta.version, spec });
             reply.rolled.push(name.to_owned());
-        } else if is_signalled {
+        } else if is_signalled
+            || state.files_of(&spec.task.container).is_ok_and(|it| it.has_signalled_template_with(&spec, id))
+        {
             reply.signalled.push(name.to_owned());
         } else if follows {
             reply.unchanged.push(name.to_owned());

@@ -143,7 +143,7 @@ impl<'a> NodeProgressBuilder<'a> {
     fn add_global_tasks(&mut self) {
         let wanted = |service: &&std::sync::Arc<Service>| {
             let wants = service.spec.mode == Mode::Global && !service.removing && service.ports_allocated();
-            wants && service.spec.task.placement.allows(self.node)
+            wants && self.state.needs_global_task(service, self.node)
         };
         let services: Vec<_> =
             self.state.global_services().filter_map(|id| self.state.service(id)).filter(wanted).cloned().collect();

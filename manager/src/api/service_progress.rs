@@ -3,15 +3,18 @@
 
 mod job;
 mod paused;
+mod warnings;
 
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    Availability, DesiredState, Freshness, Mode, Node, NodeState, Service, ServiceId, ServiceSpec, Slot, Task,
-    TaskFailure, TaskState, UpdateState,
+    Availability, DesiredState, Freshness, Mode, Node, NodeState, Service, ServiceId, Slot, Task, TaskFailure,
+    TaskState, UpdateState,
 };
 use skep_proto::pb;
 
 pub use job::JobCount;
+pub(super) use warnings::spec_warnings;
+pub use warnings::warnings;
 
 use super::single_writer::wait_reason;
 use crate::store::{LeaderState, State};
@@ -104,44 +107,13 @@ fn task_progress(state: &State, leader_state: &LeaderState, service: &Service) -
     progress
 }
 
-/// Returns warnings about placement rules that probably do not work as the user expects.
-#[must_use]
-pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
-    let unknown = spec.task.placement.affinities.iter().filter(|rule| state.service_by_name(&rule.service).is_none());
-    let unknown = unknown.map(|rule| {
-        let kind = if rule.is_anti { "anti-affinity" } else { "affinity" };
-        format!(
-            "service {} has an {kind} to {}, but no service has this name; see `skep service ls`",
-            spec.name, rule.service
-        )
-    });
-    no_node_warning(state, spec).into_iter().chain(unknown).collect()
-}
-
-/// Returns a warning if a global service has no task because no node is suitable.
-pub(super) fn no_node_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
-    if !spec.mode.is_global() || state.nodes().any(|node| node.accepts_tasks() && spec.task.placement.allows(node)) {
-        return None;
-    }
-    let available = || state.nodes().filter(|node| node.accepts_tasks());
-    let has_platform = available().any(|node| spec.task.placement.allows_platform(node));
-    let (name, rules) = (&spec.name, if has_platform { "constraints" } else { "list of platforms" });
-    let why = match available().count() {
-        0 => "no node takes tasks at the moment".to_owned(),
-        1 => format!("the only node that takes tasks does not satisfy its {rules}"),
-        nodes => format!("none of the {nodes} nodes that take tasks satisfies its {rules}"),
-    };
-    Some(format!("no task of global service {name} runs anywhere: {why}; see `skep node ls`"))
-}
-
 /// Returns the number of slots that should have a running task.
 fn desired(state: &State, service: &Service) -> u32 {
     match (service.removing, service.spec.mode) {
         (true, _) => 0,
         (false, Mode::Replicated { replicas } | Mode::ReplicatedJob { total_completions: replicas, .. }) => replicas,
         (false, Mode::Global | Mode::GlobalJob) => {
-            let placement = &service.spec.task.placement;
-            to_u32(state.nodes().filter(|node| node.accepts_tasks() && placement.allows(node)).count())
+            to_u32(state.nodes().filter(|node| node.accepts_tasks() && state.needs_global_task(service, node)).count())
         }
     }
 }

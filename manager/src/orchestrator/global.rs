@@ -18,7 +18,8 @@ pub(super) enum Eligibility {
     /// The node is paused, down or not connected yet. Its task is left unchanged: a global task
     /// cannot move to another node, so there is no reason to stop it.
     Unavailable,
-    /// The node is drained or does not match the constraints. The service must have no task there.
+    /// The node is drained, or violates a constraint or an affinity. The service must have no task
+    /// there.
     Ineligible,
 }
 
@@ -43,7 +44,7 @@ pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) {
 }
 
 pub(super) fn eligibility(view: &PlannerView<'_>, node: &Node) -> Eligibility {
-    if node.spec.availability == Availability::Drain || !view.service.current().task.placement.allows(node) {
+    if node.spec.availability == Availability::Drain || !view.state.needs_global_task(view.service, node) {
         return Eligibility::Ineligible;
     }
     if node.accepts_tasks() { Eligibility::Eligible } else { Eligibility::Unavailable }

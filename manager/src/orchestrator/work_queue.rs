@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skep_proto::model::{ClusterSpec, FeatureLevel, Moment, ServiceId};
 
-use crate::store::{ChangedObjects, State};
+use crate::store::{ChangedObjects, ResolvedAffinity, State};
 
 /// Interval between full scans, which plan all services even if nothing has changed. A full scan
 /// takes milliseconds. It is a safety net in case a bug loses a change notification.
@@ -46,7 +46,8 @@ pub(super) struct WorkQueue {
 
 impl WorkQueue {
     /// Adds the services that are affected by these changes. A new or changed node affects all
-    /// global services, because they may need a task on this node.
+    /// global services, because they may need a task on this node. So does a change of a service to
+    /// which they have an affinity.
     pub(super) fn add_changes(&mut self, state: &State, touched: &ChangedObjects, now: Moment) {
         // Most changes to the cluster object, such as using a join token, affect no service.
         if touched.all || (touched.cluster && self.settings != settings(state)) {
@@ -57,7 +58,17 @@ impl WorkQueue {
         }
         if !touched.nodes.is_empty() {
             self.nodes_at = Some(now);
-            state.global_services().for_each(|service| self.add_service(service, now));
+        }
+        let has_removal = || touched.services.iter().any(|id| state.service(*id).is_none_or(|it| it.removing));
+        for service in state.global_services().filter_map(|id| state.service(id)) {
+            let is_touched = |rule: &ResolvedAffinity<'_>| {
+                !rule.is_soft && rule.service.map_or_else(has_removal, |other| touched.services.contains(&other))
+            };
+            if !touched.nodes.is_empty()
+                || state.neighbors(service, &service.spec.task.placement).iter().any(is_touched)
+            {
+                self.add_service(service.id, now);
+            }
         }
     }
 

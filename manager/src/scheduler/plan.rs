@@ -13,8 +13,8 @@ use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
-use super::volumes::{has_other_writer, last_writer, prefers_last_node, waits_for_removed_service};
-use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction, WaitingGroup};
+use super::volumes::{has_other_writer, last_node, waits_for_removed_service};
+use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction, WaitingGroup, prefers_last_node};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
 /// applying it blocks readers of the state for a few milliseconds. The next pass follows
@@ -184,7 +184,7 @@ impl<'a> PassBuilder<'a> {
                 self.wake_at(end);
             }
             let Some(node) = task.node.or(binding.map(|binding| binding.node)) else {
-                if !(prefers_last_node && self.return_to_last_node(need, task, &mut left)) {
+                if !(prefers_last_node && self.return_to_last_node(service, need, task, &mut left)) {
                     free.push(task);
                 }
                 continue;
@@ -208,12 +208,18 @@ impl<'a> PassBuilder<'a> {
 
     /// Places a task on the node of its predecessor, or lets it wait while the predecessor still has
     /// the room or the volumes there. Returns `false` if the task needs another node.
-    fn return_to_last_node(&mut self, need: &TaskRequirements<'_>, task: &Task, left: &mut Unplaced) -> bool {
-        let Some(last) = last_writer(self.state, task) else { return false };
-        let Some(index) = last.node.and_then(|node| self.nodes.find(node)) else { return false };
-        if need.room(&self.nodes, index).is_ok() && !has_other_writer(self.state, task, self.nodes.get(index).id) {
+    fn return_to_last_node(
+        &mut self,
+        service: &Service,
+        need: &TaskRequirements<'_>,
+        task: &Task,
+        left: &mut Unplaced,
+    ) -> bool {
+        let Some((node, is_stopping)) = last_node(self.state, service, task) else { return false };
+        let Some(index) = self.nodes.find(node) else { return false };
+        if need.room(&self.nodes, index).is_ok() && !has_other_writer(self.state, task, node) {
             self.place(need, task, index);
-        } else if last.holds_resources() && need.lacks_only_resources(&self.nodes, index) {
+        } else if is_stopping && need.lacks_only_resources(&self.nodes, index) {
             left.blocked.insert(None, OTHER_WRITER);
         } else {
             return false;

@@ -2,7 +2,7 @@
 //! while its predecessor still does.
 
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DesiredState, Mode, NodeId, Revision, Service, Task, TaskState};
+use skep_proto::model::{DesiredState, NodeId, Revision, Service, Task, TaskState};
 
 use crate::store::State;
 
@@ -32,21 +32,20 @@ pub(super) fn waits_for_removed_service(state: &State, service: &Service, revisi
     }) && !state.tasks_of(service.id).any(Task::holds_resources)
 }
 
-/// Returns whether the tasks of a revision prefer the node on which their predecessor has run. This
-/// is true for a single replica with a named volume, such as a database.
-pub(super) fn prefers_last_node(service: &Service, revision: &Revision) -> bool {
-    service.spec.mode == (Mode::Replicated { replicas: 1 }) && revision.task.written_volumes().next().is_some()
-}
-
-/// Returns the last task that has run in the slot of a waiting task. Returns `None` if it is still
-/// meant to run, or if its node has since rejected the spec of the waiting task. Other failures do
-/// not count, because the program may fail to start on its own data and work on an empty volume.
-pub(super) fn last_writer<'a>(state: &'a State, task: &Task) -> Option<&'a Task> {
+/// Returns the node on which the slot of a waiting task has last run, and whether the earlier task is
+/// still stopping there. Returns `None` if that task is still meant to run, or if the node has since
+/// rejected the spec of the waiting task. Other failures do not count, because the program may fail
+/// to start on its own data and work on an empty volume.
+pub(super) fn last_node(state: &State, service: &Service, task: &Task) -> Option<(NodeId, bool)> {
     let slot = || state.slot(task.service, task.slot);
-    let last = slot().filter(|other| other.status.running_since.is_some()).last()?;
-    let mut later = slot().skip_while(|other| other.id != last.id).skip(1);
+    let last = slot().filter(|other| other.status.running_since.is_some()).last();
+    // After scaling to 0, the slot has no earlier task.
+    let node = last.map_or(service.placement_status.last_node, |last| last.node)?;
+    let mut later =
+        slot().skip_while(|other| last.is_some_and(|last| other.id != last.id)).skip(usize::from(last.is_some()));
     let was_rejected = |other: &Task| {
-        other.node == last.node && other.spec_version == task.spec_version && other.status.state == TaskState::Rejected
+        other.node == Some(node) && other.spec_version == task.spec_version && other.status.state == TaskState::Rejected
     };
-    (!last.is_live() && !later.any(was_rejected)).then_some(last)
+    (!last.is_some_and(Task::is_live) && !later.any(was_rejected))
+        .then_some((node, last.is_some_and(Task::holds_resources)))
 }

@@ -16,6 +16,7 @@ use skep_proto::model::{
 use super::change::{Change, Transaction};
 use super::changed_objects::{ChangedObjects, unite};
 use super::error::Refusal;
+use super::index::Footprint;
 use super::state::State;
 use super::task_table::Handle;
 
@@ -220,6 +221,10 @@ impl<'a> ApplyContext<'a> {
     /// Writes a service, or removes it if `service` is `None`.
     pub(super) fn write_service(&mut self, id: ServiceId, service: Option<Service>) {
         let before = self.state.set_service(id, service.map(Arc::new));
+        // If an anti-affinity ends, a global service may need more tasks.
+        let avoided = before.iter().flat_map(|before| before.spec.task.placement.avoided_services());
+        let avoided = avoided.filter_map(|name| self.state.service_by_name(name));
+        self.effects.changed.services.extend(avoided.filter(|other| other.spec.mode.is_global()).map(|other| other.id));
         self.push_undo(UndoEntry::Service(id, before));
         self.mark_service_changed(id);
     }
@@ -274,7 +279,7 @@ impl<'a> ApplyContext<'a> {
 
     /// Removes a task and returns its service.
     pub(super) fn delete_task(&mut self, handle: Handle) -> ServiceId {
-        let held = self.state.tasks.get(handle).holds_resources();
+        let held = Footprint::of(self.state.tasks.get(handle)).holds;
         let task = self.state.remove_task(handle);
         let service = task.service;
         self.freed |= held;

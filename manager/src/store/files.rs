@@ -1,6 +1,7 @@
 //! Finds the secrets and configs that a service refers to. Also finds the services that use a given
 //! secret or config.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -112,6 +113,28 @@ impl ResolvedFiles {
     /// # Panics
     /// If there is no file at this position.
     pub fn content(&self, position: usize, values: &TaskValues<'_>) -> Result<Zeroizing<Vec<u8>>, FileError> {
+        self.expand(position, values, |_| {})
+    }
+
+    /// Returns whether the tasks of a service get a signal for a new version of an object, because a
+    /// template with a signal includes the object.
+    #[must_use]
+    pub fn has_signalled_template_with(&self, spec: &ServiceSpec, id: ObjectId) -> bool {
+        let is_included = Cell::new(false);
+        let note =
+            |file: &FileReference| is_included.set(is_included.get() || (file.id, file.version) == (Some(id), None));
+        let signalled = self.references().enumerate().filter(|(_, file)| matches!(file.on_change, OnChange::Signal(_)));
+        signalled.for_each(|(position, _)| drop(self.expand(position, &example_values(spec), note)));
+        is_included.get()
+    }
+
+    /// Does the same as [`Self::content`], and calls `on_include` for each file that a template includes.
+    fn expand(
+        &self,
+        position: usize,
+        values: &TaskValues<'_>,
+        on_include: impl Fn(&FileReference),
+    ) -> Result<Zeroizing<Vec<u8>>, FileError> {
         let (reference, object) = &self.files[position];
         let data = object.data_of(reference.version).unwrap_or_default();
         if !is_template(object) {
@@ -119,7 +142,7 @@ impl ResolvedFiles {
         }
         let file = |kind: ObjectKind, target: &str| {
             let found = self.files.iter().find(|(file, object)| object.kind() == kind && file.target == target);
-            found.and_then(|(file, object)| object.data_of(file.version))
+            found.inspect(|(file, _)| on_include(file)).and_then(|(file, object)| object.data_of(file.version))
         };
         expand_file(data, &TemplateInputs { values, env: &self.env, file: &file })
             .map_err(|source| FileError::Template { kind: object.kind(), name: reference.name.clone(), source })
@@ -127,18 +150,23 @@ impl ResolvedFiles {
 
     /// Checks that all templates can be expanded for the tasks of a service.
     fn check_templates(&self, spec: &ServiceSpec) -> Result<(), FileError> {
-        let values = TaskValues {
-            service: ServiceId::new(0),
-            service_name: spec.name.as_str(),
-            service_labels: &spec.labels,
-            node: NodeId::new(0),
-            hostname: "",
-            architecture: "",
-            task: TaskId::new(0),
-            slot: 0,
-        };
+        let values = example_values(spec);
         let mut templates = self.files.iter().enumerate().filter(|(_, (_, object))| is_template(object));
         templates.try_for_each(|(position, _)| self.content(position, &values).map(drop))
+    }
+}
+
+/// Returns values for the placeholders of a template, for checks that have no task.
+fn example_values(spec: &ServiceSpec) -> TaskValues<'_> {
+    TaskValues {
+        service: ServiceId::new(0),
+        service_name: spec.name.as_str(),
+        service_labels: &spec.labels,
+        node: NodeId::new(0),
+        hostname: "",
+        architecture: "",
+        task: TaskId::new(0),
+        slot: 0,
     }
 }
 

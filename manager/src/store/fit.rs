@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    Availability, DesiredState, Moment, Node, NodeId, NodeState, Placement, Revision, Service, ServiceId, Slot, Task,
-    TaskId, TaskState,
+    Availability, DesiredState, Mode, Moment, Node, NodeId, NodeState, Placement, Revision, Service, ServiceId, Slot,
+    Task, TaskId, TaskState,
 };
 
 use super::state::State;
@@ -40,6 +40,13 @@ impl VolumeBinding {
     pub fn holds(self, now: Moment) -> bool {
         self.ends_at.is_none_or(|end| end > now)
     }
+}
+
+/// Returns whether the tasks of a revision prefer the node on which their predecessor has run. This
+/// is true for a single replica with a named volume, such as a database.
+#[must_use]
+pub fn prefers_last_node(service: &Service, revision: &Revision) -> bool {
+    service.spec.mode == (Mode::Replicated { replicas: 1 }) && revision.task.written_volumes().next().is_some()
 }
 
 impl State {
@@ -78,6 +85,21 @@ impl State {
     pub fn has_right_neighbors(&self, node: NodeId, service: &Service, revision: &Revision) -> bool {
         let neighbors = self.neighbors(service, &revision.task.placement);
         neighbors.iter().all(|neighbor| neighbor.is_soft || self.satisfies(node, neighbor))
+    }
+
+    /// Returns whether a global service should have a task on a node, if the node is available. A task
+    /// may stay if other tasks come or go, because affinities apply only when a task is placed.
+    #[must_use]
+    pub fn needs_global_task(&self, service: &Service, node: &Node) -> bool {
+        let placement = &service.current().task.placement;
+        let stays = |task: &Task| {
+            let has_same_rules =
+                service.revision_of(task).is_some_and(|it| it.task.placement.affinities == placement.affinities);
+            task.is_live() && task.holds_resources() && has_same_rules
+        };
+        placement.allows(node)
+            && (self.has_right_neighbors(node.id, service, service.current())
+                || self.slot(service.id, Slot::Node(node.id)).any(stays))
     }
 
     /// Returns how many more tasks of the `wanted` revision fit into a node's generic resources,

@@ -5,14 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::model::{
-    Node, NodeClass, NodeId, PortConfig, Protocol, PublishMode, Resources, Revision, Service, ServiceId, Slot, Task,
+    DesiredState, Node, NodeClass, NodeId, PortConfig, Protocol, PublishMode, Resources, Revision, Service, ServiceId,
+    Slot, Task, TaskState,
 };
 
 use super::job_index::JobIndex;
 use super::task_table::{Handle, TaskTable};
 
 /// The resources that tasks use on one node. These numbers are updated whenever a task changes, so
-/// the scheduler does not have to add them up.
+/// the scheduler does not have to add them up. A task that has crashed counts as not ended until the
+/// orchestrator has replaced it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeUsage {
     /// CPU reserved by assigned tasks that have not ended.
@@ -113,15 +115,24 @@ impl Footprint {
 
     /// Extracts the properties of a task that affect the indexes.
     pub(super) fn of(task: &Task) -> Self {
-        let holds = task.holds_resources();
-        Self { node: task.node, waits: waits(task), holds, active: holds && task.desired.is_live() }
+        let holds = task.holds_resources() || awaits_restart(task);
+        Self { node: task.node, waits: waits(task), holds, active: holds && task.is_live() }
     }
+}
+
+/// Returns whether a task has crashed, and the orchestrator has not reacted yet. The task keeps its
+/// resources for its successor. Otherwise, any waiting task could take them first. Jobs are left
+/// out, because a run that has ended does not react to failures.
+fn awaits_restart(task: &Task) -> bool {
+    (task.desired, task.status.state) == (DesiredState::Running, TaskState::Failed)
+        && task.status.running_since.is_some()
+        && task.job_iteration == 0
 }
 
 /// Returns whether the task waits for the scheduler. This includes tasks that are bound to one node
 /// and wait for free resources there.
 pub(super) fn waits(task: &Task) -> bool {
-    task.status.state == skep_proto::model::TaskState::Pending && task.desired.is_live()
+    task.status.state == TaskState::Pending && task.desired.is_live()
 }
 
 /// Returns the host-mode ports that have a fixed number. Two tasks with the same host-mode port

@@ -93,7 +93,7 @@ pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
 pub use files::{FileError, ResolvedFiles};
-pub use fit::{ResolvedAffinity, VolumeBinding};
+pub use fit::{ResolvedAffinity, VolumeBinding, prefers_last_node};
 pub use index::{NodeCapacity, NodeUsage};
 pub use job_index::JobIndex;
 pub use leader_state::{LeaderState, NodeCredentials, RotationProgress, WaitingGroup};

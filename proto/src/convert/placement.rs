@@ -103,7 +103,8 @@ impl TryFrom<pb::PlacementStatus> for PlacementStatus {
             Ok((it.slot, VolumeNode { node, first_task }))
         };
         let volume_nodes = part.volume_nodes.iter().map(entry).collect::<Result<_, _>>()?;
-        Ok(Self { volume_nodes, last_move: part.last_move.map(Into::into) })
+        let last_node = (!part.last_node.is_empty()).then(|| NodeId::from_bytes(&part.last_node)).transpose()?;
+        Ok(Self { volume_nodes, last_move: part.last_move.map(Into::into), last_node })
     }
 }
 
@@ -115,7 +116,8 @@ impl From<&PlacementStatus> for pb::PlacementStatus {
             first_task: it.first_task.to_bytes(),
         };
         let last_move = part.last_move.as_ref().map(Into::into);
-        Self { volume_nodes: part.volume_nodes.iter().map(entry).collect(), last_move }
+        let last_node = part.last_node.map(NodeId::to_bytes).unwrap_or_default();
+        Self { volume_nodes: part.volume_nodes.iter().map(entry).collect(), last_move, last_node }
     }
 }
 
@@ -156,6 +158,7 @@ mod tests {
         let status = PlacementStatus {
             volume_nodes: [(3, VolumeNode { node: NodeId::new(1), first_task: TaskId::new(2) })].into(),
             last_move: Some(MoveStatus { at: Moment(4), error: "why".into() }),
+            last_node: Some(NodeId::new(5)),
         };
         assert_eq!(PlacementStatus::try_from(pb::PlacementStatus::from(&status)), Ok(status));
     }

@@ -90,6 +90,8 @@ pub struct PlacementStatus {
     pub volume_nodes: BTreeMap<u32, VolumeNode>,
     /// The most recent rebalancing move.
     pub last_move: Option<MoveStatus>,
+    /// The node on which the only replica of the service has last used its named volumes.
+    pub last_node: Option<NodeId>,
 }
 
 /// The node that has the volumes of a slot.

@@ -95,7 +95,9 @@ fn invariant_services_match_their_specs(state: &State) -> Verdict {
             }
             Mode::Global => {
                 let allowed = |node: &Node| service.current().task.placement.allows(node);
-                let wanted = state.nodes().filter(|node| node.accepts_tasks() && allowed(node));
+                let wanted = state
+                    .nodes()
+                    .filter(|node| node.accepts_tasks() && placement::allows_global_task(state, service, node));
                 if let Some(node) = wanted.map(|node| node.id).find(|node| !is_filled(Slot::Node(*node))) {
                     return violated(NAME, format!("node {node} has no task of {}", service.id));
                 }

@@ -137,8 +137,9 @@ pub(super) fn invariant_jobs_make_progress(state: &State, service: &Service, sta
                 live == 0 || (live < max_concurrent && (1..=run.total).map(Slot::Replica).any(|slot| is_empty(&slot)))
             }
             _ => {
-                let nodes =
-                    state.nodes().filter(|node| node.accepts_tasks() && service.spec.task.placement.allows(node));
+                let nodes = state
+                    .nodes()
+                    .filter(|node| node.accepts_tasks() && super::placement::allows_global_task(state, service, node));
                 nodes.map(|node| Slot::Node(node.id)).any(|slot| is_empty(&slot))
             }
         };

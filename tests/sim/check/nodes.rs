@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_manager::store::{ChangedObjects, State};
-use skep_proto::model::{NodeId, Protocol, PublishMode, Revision, Task};
+use skep_proto::model::{DesiredState, NodeId, Protocol, PublishMode, Revision, Task, TaskState};
 
 use super::{Verdict, violated};
 
@@ -59,9 +59,16 @@ pub(super) fn invariant_node_usage_matches_its_tasks(state: &State, node: NodeId
     }
     let usage = state.usage(node);
     let (mut memory, mut active, mut ports) = (0, 0, BTreeMap::<_, u32>::new());
-    for (task, revision) in running_revisions(state, node) {
+    // A task that has crashed keeps its resources until the orchestrator has reacted.
+    let crashed = state.tasks_on(node).filter(|task| {
+        let has_failed = task.status.state == TaskState::Failed && task.status.running_since.is_some();
+        has_failed && task.desired == DesiredState::Running && task.job_iteration == 0
+    });
+    let crashed =
+        crashed.filter_map(|task| Some((task, &**state.service(task.service)?.revisions.get(&task.spec_version)?)));
+    for (task, revision) in running_revisions(state, node).chain(crashed) {
         memory += revision.task.reservations.memory_bytes;
-        active += u32::from(task.desired.is_live());
+        active += u32::from(task.is_live());
         host_ports(revision).for_each(|port| *ports.entry(port).or_default() += 1);
     }
     if (memory, active, &ports) != (usage.memory_bytes, usage.active, &usage.host_ports) {

@@ -49,6 +49,14 @@ pub(super) fn services_on(state: &State, node: NodeId) -> Vec<ServiceId> {
     state.tasks_on(node).filter(|task| task.holds_resources() && task.is_live()).map(|task| task.service).collect()
 }
 
+/// Returns whether the constraints and the anti-affinities allow a new task of a global service on a
+/// node.
+pub(super) fn allows_global_task(state: &State, service: &Service, node: &Node) -> bool {
+    let mut others = services_on(state, node.id);
+    others.retain(|other| *other != service.id);
+    service.current().task.placement.allows(node) && accepts_neighbors(state, (service, service.current()), &others)
+}
+
 /// Returns whether a task may share a node with tasks of the services in `others`. Checks the
 /// replica limit per node. Also checks the anti-affinity rules, both of the task's own service and
 /// of the other services.

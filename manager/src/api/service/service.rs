@@ -46,7 +46,7 @@ pub(super) async fn create(
     // Only global services and affinities need the state to compute warnings. Avoid the lock for all
     // other services.
     let state = needs_state.then(|| store.read());
-    let warnings = state.and_then(|state| Some(warnings(&state, &state.service(service)?.spec))).unwrap_or_default();
+    let warnings = state.and_then(|state| Some(warnings(&state, state.service(service)?))).unwrap_or_default();
     Ok(pb::CreateServiceReply { meta: Some(meta), warnings: [idle, warnings].concat() })
 }
 
@@ -70,7 +70,7 @@ pub(super) async fn update(store: &Store, request: pb::UpdateServiceRequest) -> 
     store.propose(Transaction { changes: [change].into_iter().chain(login).collect(), at: sys::now() }).await?;
     let reply = reply(store, service)?;
     let state = store.read();
-    let warnings = state.service(service).map(|service| warnings(&state, &service.spec)).unwrap_or_default();
+    let warnings = state.service(service).map(|service| warnings(&state, service)).unwrap_or_default();
     Ok(pb::ServiceReply { warnings: [idle, warnings].concat(), ..reply })
 }
 
@@ -238,7 +238,7 @@ fn entry(state: &State, leader_state: &LeaderState, id: ServiceId) -> Option<pb:
         load: leader_state.usage.load(id).unwrap_or_default().to_owned(),
         running: count.running,
         desired: count.desired,
-        warnings: if service.removing { Vec::new() } else { warnings(state, &service.spec) },
+        warnings: if service.removing { Vec::new() } else { warnings(state, service) },
         ..Default::default()
     })
 }

@@ -35,8 +35,7 @@ impl JobCount {
             let closed = state.job_index(service.id).map_or(0, |index| index.successes(iteration));
             run.completed = closed + to_u32(done.count());
             if service.spec.mode.is_global() {
-                let nodes =
-                    state.nodes().filter(|node| node.accepts_tasks() && service.spec.task.placement.allows(node));
+                let nodes = state.nodes().filter(|node| node.accepts_tasks() && state.needs_global_task(service, node));
                 let open = nodes.filter(|node| !state.slot(service.id, Slot::Node(node.id)).any(has_succeeded));
                 run.total = run.completed + to_u32(open.count());
             }

@@ -1,4 +1,4 @@
-use skep_proto::model::{Affinity, Availability, Constraint, TaskId, TaskStatus, UpdateStatus};
+use skep_proto::model::{Affinity, Availability, Constraint, Mount, TaskId, TaskStatus, UpdateStatus};
 
 use super::*;
 use crate::fixture::{World, node_id, replicated, spec};
@@ -63,12 +63,21 @@ fn global_service_without_a_suitable_node_causes_a_warning() {
     let key = "node.platform.os".to_owned();
     global.task.placement.constraints = vec![Constraint::new(&key, true, "notreal")];
     let idle = world.create(global);
-    assert!(warnings(&world.state, &world.service(fits).spec).is_empty());
-    let warning = warnings(&world.state, &world.service(idle).spec).concat();
+    assert!(warnings(&world.state, world.service(fits)).is_empty());
+    let warning = warnings(&world.state, world.service(idle)).concat();
     assert!(warning.contains("none of the 2 nodes that take tasks satisfies its constraints"), "{warning}");
     let mut foreign = spec(Mode::Global);
     foreign.task.placement.platforms = vec!["linux/riscv64".parse().unwrap()];
-    assert!(warnings(&world.state, &foreign).concat().contains("satisfies its list of platforms"));
+    assert!(spec_warnings(&world.state, &foreign).any(|it| it.contains("satisfies its list of platforms")));
+}
+
+#[test]
+fn automatic_rebalancing_with_a_named_volume_causes_a_warning() {
+    let (world, mut spec) = (World::new(1), replicated(2));
+    spec.task.container.mounts = vec![Mount { source: "data".into(), ..Mount::default() }];
+    assert_eq!(spec_warnings(&world.state, &spec).count(), 0);
+    spec.task.placement.rebalance_every = Some(std::time::Duration::from_secs(60));
+    assert!(spec_warnings(&world.state, &spec).any(|it| it.contains("volume data does not move")));
 }
 
 #[test]
@@ -78,7 +87,9 @@ fn affinity_to_an_unknown_service_causes_a_warning() {
     let mut spec = replicated(1);
     let rule = |service: String| Affinity { service, is_anti: true, is_soft: false };
     spec.task.placement.affinities = vec![rule(world.service(other).spec.name.to_string()), rule("typo".to_owned())];
-    let found = warnings(&world.state, &spec);
+    spec.name = skep_proto::model::ServiceName::new("avoids").unwrap();
+    let service = world.create(spec);
+    let found = warnings(&world.state, world.service(service));
     assert!(matches!(&found[..], [only] if only.contains("anti-affinity to typo")), "{found:?}");
 }
 

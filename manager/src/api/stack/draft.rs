@@ -13,7 +13,7 @@ use super::progress::pause_notice;
 use super::revision::with_specs;
 use super::volumes::changed_volumes;
 use crate::api::network::refused_port;
-use crate::api::service_progress::no_node_warning;
+use crate::api::service_progress::spec_warnings;
 use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
 
 /// Maximum number of changes that are listed in the summary of a revision.
@@ -150,7 +150,7 @@ impl<'a> StackDraft<'a> {
         self.step("service", &name, action);
         if let Some(step) = self.plan.steps.last_mut() {
             let paused = before.filter(|live| live.id == id).and_then(|live| pause_notice(live, &spec));
-            let warnings = no_node_warning(self.state, &spec).into_iter().chain(spec.ineffective_warnings());
+            let warnings = spec_warnings(self.state, &spec).chain(spec.ineffective_warnings());
             let replaced = before
                 .filter(|live| live.id != id)
                 .map(|_| format!("service {name} is removed and created again, so all its tasks stop at once"));
@@ -248,7 +248,26 @@ impl<'a> StackDraft<'a> {
             let refusal = |(protocol, port, by)| (spec.name.to_string(), Refusal::PortTaken { port, protocol, by });
             refusals.extend(taken.into_iter().map(refusal));
         }
-        refusals.iter().for_each(|(name, refusal)| self.refuse(name, refusal));
+        refusals.iter().for_each(|(name, refusal)| self.refuse_port(name, refusal));
+    }
+
+    /// Records a port conflict. If one of the two services is no longer in the files, as after a
+    /// rename, reports the conflict for the other one, and suggests `--prune`.
+    fn refuse_port(&mut self, name: &str, refusal: &Refusal) {
+        let Refusal::PortTaken { port, protocol, by } = refusal else { return };
+        let is_orphan =
+            |name: &str| self.plan.steps.iter().any(|it| it.name == name && it.action() == StackAction::Orphan);
+        let Some((subject, orphan)) = [(name, &**by), (by, name)].into_iter().find(|(_, other)| is_orphan(other))
+        else {
+            return self.refuse(name, refusal);
+        };
+        let advice = "deploy with --prune to remove it, or use another port";
+        let why = format!("service {orphan} still publishes it, but is no longer in the files");
+        let message = format!("publish port {port}/{protocol}: {why}; {advice}");
+        let (subject, port) = (subject.to_owned(), (*port).into());
+        let mut problem = pb::StackProblem { subject, message, port, ..Default::default() };
+        problem.set_protocol((*protocol).into());
+        self.plan.problems.push(problem);
     }
 
     /// Returns the transaction that stores `revision` as the stack's newest revision. The optional

@@ -1,8 +1,13 @@
 //! Tests of global services.
 
-use skep_proto::model::{Availability, Constraint, Mode, NodeId, NodeState, ServiceId, TaskState};
+use skep_proto::model::{
+    Affinity, Availability, Constraint, Mode, Moment, NodeId, NodeState, ServiceId, ServiceName, ServiceSpec, TaskState,
+};
 
-use crate::fixture::{World, node_id, spec};
+use super::super::work_queue::WorkQueue;
+use crate::api::service_progress::{service_progress, warnings};
+use crate::fixture::{World, node_id, replicated, spec};
+use crate::store::LeaderState;
 
 fn nodes(world: &World, service: ServiceId) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = world.running(service).iter().filter_map(|task| task.node).collect();
@@ -99,4 +104,69 @@ fn second_update_waits_for_a_node_that_disconnected_mid_update() {
     world.set_node_state(1, NodeState::Down);
     world.plan_all(service);
     assert_eq!(stopping(&world).len(), 2);
+}
+
+/// Starts a replicated service `web` with one task on three nodes, and a global service with a rule
+/// for `web`.
+fn beside_web(is_anti: bool) -> (World, ServiceId, ServiceId) {
+    let (mut world, web) =
+        World::up_at_newest_level(3, ServiceSpec { name: ServiceName::new("web").unwrap(), ..replicated(1) });
+    let mut spec = ServiceSpec { name: ServiceName::new("helper").unwrap(), ..spec(Mode::Global) };
+    spec.task.placement.affinities = vec![Affinity { service: "web".to_owned(), is_anti, is_soft: false }];
+    let helper = world.create(spec);
+    world.settle_with_scheduler(helper);
+    (world, web, helper)
+}
+
+fn converges(world: &mut World, service: ServiceId) -> bool {
+    for _ in 0..8 {
+        world.wait(std::time::Duration::from_secs(60));
+        world.settle_with_scheduler(service);
+    }
+    service_progress(&world.state, &LeaderState::default(), service).converged
+}
+
+#[test]
+fn global_service_runs_only_on_nodes_that_satisfy_its_affinities() {
+    for (is_anti, count) in [(false, 1), (true, 2)] {
+        let (mut world, web, helper) = beside_web(is_anti);
+        assert!(converges(&mut world, helper));
+        assert_eq!(world.state.tasks_of(helper).count(), count);
+        assert_eq!(nodes(&world, helper).contains(&nodes(&world, web)[0]), !is_anti);
+    }
+}
+
+#[test]
+fn global_service_follows_the_service_to_which_it_has_an_affinity() {
+    let (mut world, web, helper) = beside_web(false);
+    world.changed = Default::default();
+    world.update(web, |spec| spec.mode = Mode::Replicated { replicas: 3 });
+    world.settle_with_scheduler(web);
+    let mut queue = WorkQueue::default();
+    queue.add_changes(&world.state, &world.changed, Moment(0));
+    assert!(std::iter::from_fn(|| queue.pop()).any(|service| service == helper));
+    assert!(converges(&mut world, helper));
+    assert_eq!(nodes(&world, helper).len(), 3);
+
+    world.update(web, |spec| spec.mode = Mode::Replicated { replicas: 0 });
+    world.settle_with_scheduler(web);
+    assert!(converges(&mut world, helper));
+    assert_eq!(nodes(&world, helper).len(), 3, "running tasks stay");
+    world.update(helper, |spec| spec.task.force_update += 1);
+    assert!(converges(&mut world, helper));
+    assert_eq!(nodes(&world, helper), []);
+    let warning = warnings(&world.state, world.service(helper)).concat();
+    assert!(warning.contains("for example node n1, which has no task of web"), "{warning}");
+}
+
+#[test]
+fn global_service_is_planned_when_another_service_stops_avoiding_it() {
+    let (mut world, helper) = World::up_at_newest_level(1, spec(Mode::Global));
+    let mut other = ServiceSpec { name: ServiceName::new("other").unwrap(), ..replicated(1) };
+    let service = world.service(helper).spec.name.to_string();
+    other.task.placement.affinities = vec![Affinity { service, is_anti: true, is_soft: false }];
+    let other = world.create(other);
+    world.changed = Default::default();
+    world.remove(other);
+    assert!(world.changed.services.contains(&helper));
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use skep_proto::model::{Availability, MinAvailable, ServiceId, ServiceName, ServiceSpec, TaskState};
+use skep_proto::model::{Availability, MinAvailable, RestartCondition, ServiceId, ServiceName, ServiceSpec, TaskState};
 
 use crate::api::rollout;
 use crate::fixture::{World, replicated};
@@ -47,7 +47,7 @@ fn update_does_not_lose_its_room_to_a_waiting_service() {
         world.update(services[0], |spec| spec.task.force_update += 1);
         world.settle_with_scheduler(services[0]);
         assert_eq!(services.map(|service| world.running(service).len()), [1, 0]);
-        world.report(world.head(services[0], 1).id, TaskState::Failed);
+        world.report(world.head(services[0], 1).id, TaskState::Complete);
         world.settle_with_scheduler(services[1]);
         world.plan_all(services[0]);
         world.wait(Duration::from_secs(60));
@@ -82,4 +82,28 @@ fn update_does_not_lose_its_room_to_the_replacement_for_a_drain() {
     world.update(service, |spec| spec.task.force_update += 1);
     world.settle_with_scheduler(service);
     assert_eq!((world.head(service, 1).spec_version, world.head(service, 1).status.state), (2, TaskState::Running));
+}
+
+#[test]
+fn crashed_task_keeps_its_room_for_its_successor() {
+    let mut world = cluster(1);
+    let (low, high) = (world.start_large("low", 0), world.start_large("high", 1));
+    world.plan_all(low);
+    let waiting = world.head(low, 1).id;
+    world.report(world.head(high, 1).id, TaskState::Failed);
+    world.schedule_once();
+    world.settle_with_scheduler(high);
+    assert!(world.head(high, 1).holds_resources());
+    assert_eq!((world.head(low, 1).id, world.head(low, 1).status.state), (waiting, TaskState::Pending));
+}
+
+#[test]
+fn crashed_task_without_a_successor_frees_its_room() {
+    let mut world = cluster(1);
+    let [first, second] = ["a", "b"].map(|name| world.start_large(name, 0));
+    world.update(first, |spec| spec.task.restart.condition = RestartCondition::None);
+    world.settle_with_scheduler(first);
+    world.report(world.head(first, 1).id, TaskState::Failed);
+    world.settle_with_scheduler(first);
+    assert_eq!(world.running(second).len(), 1);
 }

@@ -122,6 +122,29 @@ fn single_replica_stays_with_its_named_volume_while_its_node_can_run_it() {
 }
 
 #[test]
+fn single_replica_returns_to_its_named_volume_after_scaling_to_zero() {
+    let mut world = World::new(3);
+    world.create_cluster(0);
+    let service = world.create(database("db"));
+    world.settle_with_scheduler(service);
+    let restart = |world: &mut World| {
+        for replicas in [0, 1] {
+            world.update(service, |spec| spec.mode = Mode::Replicated { replicas });
+            world.settle_with_scheduler(service);
+            assert_eq!(world.state.tasks_of(service).count(), replicas as usize);
+        }
+        world.first_node(service)
+    };
+    let home = world.first_node(service);
+    assert_eq!([(); 8].map(|()| restart(&mut world)), [home; 8]);
+    world.set_availability(home, Availability::Pause);
+    let other = restart(&mut world);
+    assert_ne!(other, home);
+    world.set_availability(home, Availability::Active);
+    assert_eq!([(); 8].map(|()| restart(&mut world)), [other; 8]);
+}
+
+#[test]
 fn single_replica_waits_for_its_stopping_task_after_a_short_drain() {
     let mut world = World::new(1);
     world.create_cluster(5);

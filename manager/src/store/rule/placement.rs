@@ -7,6 +7,7 @@ use skep_proto::model::{DesiredState, JobStatus, MoveStatus, Service, ServiceId,
 
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
+use super::super::fit::prefers_last_node;
 use super::super::task_table::Handle;
 use crate::feature;
 
@@ -52,6 +53,22 @@ impl ApplyContext<'_> {
             self.notify_node(handle);
         }
         Ok(())
+    }
+
+    /// Records the node of a task that has begun to run, if later tasks should prefer this node. The
+    /// service version does not change.
+    pub(super) fn record_last_node(&mut self, started: Handle) {
+        let task = self.state.tasks.get(started);
+        let Some(service) = self.state.service(task.service) else { return };
+        let is_new = task.desired.is_live() && service.placement_status.last_node != task.node;
+        if is_new
+            && service.revision_of(task).is_some_and(|revision| prefers_last_node(service, revision))
+            && self.state.feature_level() >= feature::WORKLOADS
+        {
+            let mut after = Service::clone(service);
+            after.placement_status.last_node = task.node;
+            self.write_service(after.id, Some(after));
+        }
     }
 
     /// For each newly assigned task with per-slot volumes, records which node has the volumes. The

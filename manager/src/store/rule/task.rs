@@ -125,6 +125,9 @@ impl ApplyContext<'_> {
             let status = TaskStatus { applied_at: self.at, running_since, ..item.status };
             self.edit_task(handle, |task| task.status = status);
             self.effects.advanced.push(item.task);
+            if has_started {
+                self.record_last_node(handle);
+            }
         }
     }
 }

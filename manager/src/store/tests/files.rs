@@ -138,6 +138,23 @@ fn invalid_secret_template_is_refused_on_create_and_update() {
 }
 
 #[test]
+fn service_counts_as_signalled_if_its_template_includes_the_changed_secret() {
+    let mut state = with_key();
+    for (id, name, text) in [(2, "with", "{{secret \"key\"}}"), (3, "without", "{{.Task.Slot}}")] {
+        let mut template = super::objects::spec(name, ObjectKind::Secret);
+        let ObjectContent::Secret(file) = &mut template.content else { unreachable!() };
+        (file.is_template, file.data) = (true, text.as_bytes().to_vec().into());
+        let mut spec = using(name, FileReference::named("key"));
+        let on_change = OnChange::Signal("SIGHUP".to_owned());
+        spec.task.container.secrets.push(FileReference { on_change, ..FileReference::named(name) });
+        apply(&mut state, vec![Change::CreateObject { id: ObjectId::new(id), spec: template }, new_service(id, spec)])
+            .unwrap();
+    }
+    let reply = new_version(&mut state, "second").unwrap();
+    assert_eq!((reply.signalled, reply.unchanged), (vec!["with".to_owned()], vec!["without".to_owned()]));
+}
+
+#[test]
 fn stored_credentials_are_hidden_from_clients() {
     let mut state = with_key();
     let (id, mut spec) = (ServiceId::new(1), spec("web", Mode::Global));

@@ -1,0 +1,69 @@
+//! Warns about placement rules that probably do not work as the user expects.
+
+use skep_proto::model::{Service, ServiceSpec};
+
+use crate::store::State;
+
+/// Returns all warnings for an existing service.
+#[must_use]
+pub fn warnings(state: &State, service: &Service) -> Vec<String> {
+    let spec = &service.spec;
+    let unknown = spec.task.placement.affinities.iter().filter(|rule| state.service_by_name(&rule.service).is_none());
+    let unknown = unknown.map(|rule| {
+        let kind = if rule.is_anti { "anti-affinity" } else { "affinity" };
+        format!(
+            "service {} has an {kind} to {}, but no service has this name; see `skep service ls`",
+            spec.name, rule.service
+        )
+    });
+    spec_warnings(state, spec).chain(unknown).chain(no_neighbor_warning(state, service)).collect()
+}
+
+/// Returns the warnings that do not depend on other services. A deploy shows only these, because it
+/// may create the other services at the same time.
+pub(in crate::api) fn spec_warnings(state: &State, spec: &ServiceSpec) -> impl Iterator<Item = String> + use<> {
+    no_node_warning(state, spec).into_iter().chain(moved_volume_warning(spec))
+}
+
+/// Returns a warning if a global service has no task, and only affinities are the reason.
+fn no_neighbor_warning(state: &State, service: &Service) -> Option<String> {
+    let (name, placement) = (&service.spec.name, &service.spec.task.placement);
+    let allowed = || state.nodes().filter(|node| node.accepts_tasks() && placement.allows(node));
+    if !service.spec.mode.is_global() || allowed().any(|node| state.needs_global_task(service, node)) {
+        return None;
+    }
+    let node = allowed().next()?;
+    let mut rules = state.neighbors(service, placement).into_iter();
+    let rule = rules.find(|rule| !rule.is_soft && !state.satisfies(node.id, rule))?;
+    let (host, count, other) = (&node.description.hostname, if rule.is_anti { "a" } else { "no" }, rule.name);
+    Some(format!(
+        "no task of global service {name} runs anywhere: every suitable node violates an affinity, for example node \
+         {host}, which has {count} task of {other}; see `skep service ps {other}`"
+    ))
+}
+
+/// Returns a warning if automatic rebalancing can move a task away from its data.
+fn moved_volume_warning(spec: &ServiceSpec) -> Option<String> {
+    let volume = spec.task.placement.rebalance_every.and(spec.task.written_volumes().next())?;
+    Some(format!(
+        "service {} is rebalanced automatically, but the data in volume {volume} does not move; a moved task uses the \
+         volume of its new node",
+        spec.name
+    ))
+}
+
+/// Returns a warning if a global service has no task because no node is suitable.
+fn no_node_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
+    if !spec.mode.is_global() || state.nodes().any(|node| node.accepts_tasks() && spec.task.placement.allows(node)) {
+        return None;
+    }
+    let available = || state.nodes().filter(|node| node.accepts_tasks());
+    let has_platform = available().any(|node| spec.task.placement.allows_platform(node));
+    let (name, rules) = (&spec.name, if has_platform { "constraints" } else { "list of platforms" });
+    let why = match available().count() {
+        0 => "no node takes tasks at the moment".to_owned(),
+        1 => format!("the only node that takes tasks does not satisfy its {rules}"),
+        nodes => format!("none of the {nodes} nodes that take tasks satisfies its {rules}"),
+    };
+    Some(format!("no task of global service {name} runs anywhere: {why}; see `skep node ls`"))
+}

@@ -1,0 +1,64 @@
+//! Tests of slots that keep their volumes when a stack creates their service again.
+
+use super::*;
+
+fn with_slot_volumes(name: &str, mode: Mode) -> pb::StackService {
+    let mut spec = replicated(1);
+    (spec.name, spec.mode, spec.task.container.image) = (ServiceName::new(name).unwrap(), mode, "v1".to_owned());
+    spec.task.container.mounts = vec![Mount {
+        kind: MountKind::Volume(Default::default()),
+        source: "data-{{.Task.Slot}}".to_owned(),
+        target: "/data".to_owned(),
+        read_only: false,
+        subpath: Default::default(),
+    }];
+    pb::StackService { spec: Some((&spec).into()), dependencies: Vec::new() }
+}
+
+#[test]
+fn slots_return_to_their_volumes_when_a_rollback_creates_the_service_again() {
+    let (db, web) = (with_slot_volumes("db", Mode::Replicated { replicas: 12 }), service("web", "v1"));
+    let nodes = |world: &World| world.named("db").placement_status.volume_nodes.clone();
+    for failing in [vec![service("web", "bad")], vec![with_slot_volumes("db", Mode::Global), service("web", "bad")]] {
+        let mut world = world();
+        world.deploy(&request(vec![db.clone(), web.clone()]));
+        let (first, before) = (world.named("db").id, nodes(&world));
+        world.begin_deploy(&request(failing));
+        for _ in 0..40 {
+            if world.stack_states().contains(&StackState::RolledBack) {
+                break;
+            }
+            world.run_stack(1);
+        }
+        assert_ne!(world.named("db").id, first);
+        assert_eq!((before.len(), nodes(&world)), (12, before));
+    }
+}
+
+#[test]
+fn slot_waits_until_the_task_of_the_removed_service_has_ended() {
+    let (mut world, db) = (world(), with_slot_volumes("db", Mode::Replicated { replicas: 2 }));
+    let (whole, pruned) = (request(vec![db, service("web", "v1")]), request(vec![service("web", "v1")]));
+    world.deploy(&whole);
+    let old: Vec<_> = world.state.tasks_of(world.named("db").id).map(|task| (task.id, task.node)).collect();
+    world.begin_deploy(&pruned);
+    world.begin_deploy(&whole);
+    let (new, seed) = (world.named("db").id, world.seed());
+    world.commit(&orchestrator::plan(&world.state, new, (world.now, world.led_since), seed).transactions);
+    let schedule = |world: &World| scheduler::plan(&world.state, world.now, world.seed);
+    assert!(schedule(&world).placed.is_empty() && schedule(&world).waiting[0].1.contains("release the volumes"));
+    world.report(old[0].0, TaskState::Shutdown);
+    assert_eq!(schedule(&world).placed.iter().map(|placed| Some(placed.node)).collect::<Vec<_>>(), [old[0].1]);
+}
+
+#[test]
+fn stored_volume_nodes_are_restored_only_once() {
+    let (mut world, db) = (world(), with_slot_volumes("db", Mode::Replicated { replicas: 2 }));
+    let (whole, pruned) = (request(vec![db, service("web", "v1")]), request(vec![service("web", "v1")]));
+    for request in [&whole, &pruned, &whole] {
+        world.deploy(request);
+    }
+    world.apply(vec![removal(world.named("db"))]);
+    world.begin_deploy(&whole);
+    assert!(world.named("db").placement_status.volume_nodes.is_empty());
+}
