@@ -38,8 +38,7 @@ impl Loader<'_> {
     }
 }
 
-/// Converts a name to lower case and drops the characters that a name cannot have. Compose does the
-/// same, so a project keeps the names of its volumes when it moves to Skep.
+/// Converts a name to lower case and drops invalid characters, as Compose does.
 fn normalized(name: &str) -> String {
     let name =
         name.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric() && !"-_".contains(letter), "");

@@ -1,6 +1,6 @@
 //! Warns about placement rules that probably do not work as the user expects.
 
-use skep_proto::model::{Service, ServiceSpec};
+use skep_proto::model::{Node, Service, ServiceSpec};
 
 use crate::store::State;
 
@@ -16,7 +16,7 @@ pub fn warnings(state: &State, service: &Service) -> Vec<String> {
             spec.name, rule.service
         )
     });
-    spec_warnings(state, spec).chain(unknown).chain(no_neighbor_warning(state, service)).collect()
+    spec_warnings(state, spec).chain(unknown).chain(affinity_warning(state, service)).collect()
 }
 
 /// Returns the warnings that do not depend on other services. A deploy shows only these, because it
@@ -25,21 +25,32 @@ pub(in crate::api) fn spec_warnings(state: &State, spec: &ServiceSpec) -> impl I
     no_node_warning(state, spec).into_iter().chain(moved_volume_warning(spec))
 }
 
-/// Returns a warning if a global service has no task, and only affinities are the reason.
-fn no_neighbor_warning(state: &State, service: &Service) -> Option<String> {
+/// Returns a warning if affinities leave a global service without tasks, or some of its tasks without
+/// a successor.
+fn affinity_warning(state: &State, service: &Service) -> Option<String> {
     let (name, placement) = (&service.spec.name, &service.spec.task.placement);
-    let allowed = || state.nodes().filter(|node| node.accepts_tasks() && placement.allows(node));
-    if !service.spec.mode.is_global() || allowed().any(|node| state.needs_global_task(service, node)) {
+    let mut rules = state.neighbors(service, placement);
+    rules.retain(|rule| !rule.is_soft);
+    if !service.spec.mode.is_global() || rules.is_empty() {
         return None;
     }
-    let node = allowed().next()?;
-    let mut rules = state.neighbors(service, placement).into_iter();
-    let rule = rules.find(|rule| !rule.is_soft && !state.satisfies(node.id, rule))?;
-    let (host, count, other) = (&node.description.hostname, if rule.is_anti { "a" } else { "no" }, rule.name);
-    Some(format!(
-        "no task of global service {name} runs anywhere: every suitable node violates an affinity, for example node \
-         {host}, which has {count} task of {other}; see `skep service ps {other}`"
-    ))
+    let violation = |node: &Node| {
+        let rule = rules.iter().find(|rule| !state.satisfies(node.id, rule))?;
+        let (host, count, other) = (&node.description.hostname, if rule.is_anti { "a" } else { "no" }, rule.name);
+        Some(format!("for example node {host}, which has {count} task of {other}; see `skep service ps {other}`"))
+    };
+    let mut allowed = state.nodes().filter(|node| node.accepts_tasks() && placement.allows(node));
+    let mut used =
+        state.nodes().filter(|node| node.accepts_tasks() && state.needs_global_task(service, node)).peekable();
+    Some(if used.peek().is_none() {
+        let example = violation(allowed.next()?)?;
+        format!("no task of global service {name} runs anywhere: every suitable node violates an affinity, {example}")
+    } else {
+        let example = used.find_map(|node| violation(node))?;
+        format!(
+            "an update or a crash leaves global service {name} without a task where an affinity is violated, {example}"
+        )
+    })
 }
 
 /// Returns a warning if automatic rebalancing can move a task away from its data.

@@ -146,13 +146,14 @@ fn global_service_follows_the_service_to_which_it_has_an_affinity() {
     queue.add_changes(&world.state, &world.changed, Moment(0));
     assert!(std::iter::from_fn(|| queue.pop()).any(|service| service == helper));
     assert!(converges(&mut world, helper));
-    assert_eq!(nodes(&world, helper).len(), 3);
+    assert_eq!((nodes(&world, helper).len(), warnings(&world.state, world.service(helper))), (3, Vec::new()));
 
     world.update(web, |spec| spec.mode = Mode::Replicated { replicas: 0 });
     world.settle_with_scheduler(web);
     assert!(converges(&mut world, helper));
     assert_eq!(nodes(&world, helper).len(), 3, "running tasks stay");
     world.update(helper, |spec| spec.task.force_update += 1);
+    assert!(warnings(&world.state, world.service(helper)).concat().starts_with("an update or a crash leaves"));
     assert!(converges(&mut world, helper));
     assert_eq!(nodes(&world, helper), []);
     let warning = warnings(&world.state, world.service(helper)).concat();
