@@ -13,8 +13,8 @@ use skep_proto::model::{
 use skep_proto::pb;
 
 pub use job::JobCount;
-pub(super) use warnings::spec_warnings;
 pub use warnings::warnings;
+pub(super) use warnings::{can_have_warnings, spec_warnings};
 
 use super::single_writer::wait_reason;
 use crate::store::{LeaderState, State};

@@ -1,10 +1,11 @@
 //! Plans the placements of one scheduling pass.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::{Moment, NodeId, Seed, Service, ServiceId, Task};
+use skep_proto::model::{Moment, NodeId, Seed, Service, ServiceId, Slot, Task};
 
 use super::addresses::AddressBudget;
 use super::explain::explain;
@@ -13,7 +14,7 @@ use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
-use super::volumes::{has_other_writer, last_node, waits_for_removed_service};
+use super::volumes::{has_other_writer, last_node, slot_without_data, waits_for_removed_service, was_rejected_by};
 use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction, WaitingGroup, prefers_last_node};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
@@ -173,7 +174,9 @@ impl<'a> PassBuilder<'a> {
         // before the tasks that can run anywhere. Searching for such tasks is cheap, because the
         // API limits the number of slots with volumes.
         let has_volumes = !service.placement_status.volume_nodes.is_empty() && need.revision.task.has_slot_volumes();
-        let busy = if has_volumes { state.slots_of_predecessors(service) } else { BTreeSet::new() };
+        let busy = LazyCell::new(|| state.slots_of_predecessors(service));
+        let kept = LazyCell::new(|| state.nodes_with_kept_volumes(service));
+        let may_find_data = prefers_last_node || need.revision.task.has_slot_volumes();
         for task in tasks {
             if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {
                 break;
@@ -184,13 +187,20 @@ impl<'a> PassBuilder<'a> {
                 self.wake_at(end);
             }
             let Some(node) = task.node.or(binding.map(|binding| binding.node)) else {
-                if !(prefers_last_node && self.return_to_last_node(service, need, task, &mut left)) {
+                let slot = may_find_data.then(|| slot_without_data(state, service, task)).flatten();
+                let is_handled = match slot.and_then(|slot| kept.get(&slot)) {
+                    Some(node) => self.place_at_kept_volumes(need, task, (*node, &*busy), &mut left),
+                    None => prefers_last_node && self.return_to_last_node(service, need, task, &mut left),
+                };
+                if !is_handled {
                     free.push(task);
                 }
                 continue;
             };
             match self.nodes.find(node) {
-                Some(_) if busy.contains(&(node, task.slot)) => drop(left.blocked.insert(Some(node), BUSY_VOLUMES)),
+                Some(_) if has_volumes && busy.contains(&(node, task.slot)) => {
+                    left.blocked.insert(Some(node), BUSY_VOLUMES);
+                }
                 Some(_) if has_volumes && has_other_writer(state, task, node) => {
                     left.blocked.insert(Some(node), OTHER_WRITER);
                 }
@@ -221,6 +231,29 @@ impl<'a> PassBuilder<'a> {
             self.place(need, task, index);
         } else if is_stopping && need.lacks_only_resources(&self.nodes, index) {
             left.blocked.insert(None, OTHER_WRITER);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Places a task on the node where a removed service has left its volumes, or lets it wait while
+    /// that service still uses them (`busy`). Returns `false` if the task needs another node.
+    fn place_at_kept_volumes(
+        &mut self,
+        need: &TaskRequirements<'_>,
+        task: &Task,
+        (node, busy): (NodeId, &BTreeSet<(NodeId, Slot)>),
+        left: &mut Unplaced,
+    ) -> bool {
+        let Some(index) = self.nodes.find(node).filter(|_| !was_rejected_by(self.state, task, node)) else {
+            return false;
+        };
+        let is_busy = busy.contains(&(node, task.slot)) || has_other_writer(self.state, task, node);
+        if is_busy && need.lacks_only_resources(&self.nodes, index) {
+            left.blocked.insert(None, BUSY_VOLUMES);
+        } else if need.room(&self.nodes, index).is_ok() {
+            self.place(need, task, index);
         } else {
             return false;
         }

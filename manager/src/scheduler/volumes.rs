@@ -1,8 +1,7 @@
 //! Protects the data in volumes. A task should find its data again, and should not write to a volume
 //! while its predecessor still does.
 
-use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DesiredState, NodeId, Revision, Service, Task, TaskState};
+use skep_proto::model::{DesiredState, NodeId, Revision, Service, Slot, Task, TaskState};
 
 use crate::store::State;
 
@@ -10,23 +9,24 @@ use crate::store::State;
 /// This can happen if a node returns during a drain. Only an update with `start-first` may do that.
 pub(super) fn has_other_writer(state: &State, task: &Task, node: NodeId) -> bool {
     let is_writer = |other: &Task| other.node == Some(node) && other.holds_resources();
-    let is_updated = |other: &Task| other.desired.is_live() && other.spec_version != task.spec_version;
+    // Scaling creates a spec version too, so compare the revisions.
+    let revision = |task: &Task| state.service(task.service).and_then(|service| service.revision_of(task));
+    let is_updated = |other: &Task| other.desired.is_live() && revision(other) != revision(task);
     task.desired == DesiredState::Running
         && state.slot(task.service, task.slot).any(|other| is_writer(other) && !is_updated(other))
 }
 
-/// Returns whether a service without tasks on nodes must wait, because a removed service of its
-/// stack still writes to one of its volumes. This happens if a deploy renames the service or changes
-/// its mode. A node without contact does not count, because its report may never come.
+/// Returns whether a service without tasks on nodes must wait, because a removed service still
+/// writes to one of its volumes. This happens if a service is created again right after its removal,
+/// or if a deploy renames it. A node without contact does not count, because its report may never
+/// come.
 pub(super) fn waits_for_removed_service(state: &State, service: &Service, revision: &Revision) -> bool {
-    let Some(stack) = stack_of(&service.spec.labels).filter(|_| revision.task.written_volumes().next().is_some())
-    else {
+    if revision.task.written_volumes().next().is_none() {
         return false;
-    };
+    }
     let is_shared = |name: &str| revision.task.written_volumes().any(|own| own == name);
     let has_contact = |task: &Task| task.node.and_then(|node| state.node(node)).is_some_and(|node| node.has_contact());
-    let mut removed = state.services_of_stack(stack).filter(|other| other.removing);
-    removed.any(|other| {
+    state.removed_services().any(|other| {
         other.spec.task.written_volumes().any(is_shared)
             && state.tasks_of(other.id).any(|task| task.holds_resources() && has_contact(task))
     }) && !state.tasks_of(service.id).any(Task::holds_resources)
@@ -43,9 +43,26 @@ pub(super) fn last_node(state: &State, service: &Service, task: &Task) -> Option
     let node = last.map_or(service.placement_status.last_node, |last| last.node)?;
     let mut later =
         slot().skip_while(|other| last.is_some_and(|last| other.id != last.id)).skip(usize::from(last.is_some()));
-    let was_rejected = |other: &Task| {
-        other.node == Some(node) && other.spec_version == task.spec_version && other.status.state == TaskState::Rejected
-    };
-    (!last.is_some_and(Task::is_live) && !later.any(was_rejected))
+    (!last.is_some_and(Task::is_live) && !later.any(|other| is_rejection(other, task, node)))
         .then_some((node, last.is_some_and(Task::holds_resources)))
+}
+
+/// Returns the number of a waiting task's slot, if the slot has not used its volumes on any node yet.
+pub(super) fn slot_without_data(state: &State, service: &Service, task: &Task) -> Option<u32> {
+    let (Slot::Replica(number), status) = (task.slot, &service.placement_status) else { return None };
+    let has_data = if service.spec.task.has_slot_volumes() {
+        status.volume_nodes.contains_key(&number)
+    } else {
+        status.last_node.is_some() || state.slot(service.id, task.slot).any(|it| it.status.running_since.is_some())
+    };
+    (!has_data).then_some(number)
+}
+
+/// Returns whether a node has rejected an earlier task with the slot and the spec of this task.
+pub(super) fn was_rejected_by(state: &State, task: &Task, node: NodeId) -> bool {
+    state.slot(task.service, task.slot).any(|other| is_rejection(other, task, node))
+}
+
+fn is_rejection(other: &Task, task: &Task, node: NodeId) -> bool {
+    other.node == Some(node) && other.spec_version == task.spec_version && other.status.state == TaskState::Rejected
 }

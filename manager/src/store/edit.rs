@@ -74,6 +74,7 @@ impl State {
             self.files.remove(&(file, service.id));
         }
         self.globals.remove(&service.id);
+        self.removing.remove(&service.id);
         if let Some(stack) = stack_of(&service.spec.labels) {
             self.stack_services.remove(&(stack.to_ascii_lowercase(), service.id));
         }
@@ -95,7 +96,9 @@ impl State {
         if service.spec.mode.is_global() {
             self.globals.insert(id);
         }
-        if !service.removing {
+        if service.removing {
+            self.removing.insert(id);
+        } else {
             self.names.insert(service.spec.name.folded(), id);
         }
         match before {

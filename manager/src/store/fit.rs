@@ -2,9 +2,6 @@
 //! scheduler, the orchestrator and the API must get the same results, so they share these
 //! functions.
 
-use std::collections::BTreeSet;
-
-use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
     Availability, DesiredState, Mode, Moment, Node, NodeId, NodeState, Placement, Revision, Service, ServiceId, Slot,
     Task, TaskId, TaskState,
@@ -163,25 +160,19 @@ impl State {
         let id = self.previous_volume_node(service, task).or_else(|| self.volume_node(service, task.slot))?;
         let spec = &service.revision_of(task).filter(|revision| revision.task.has_slot_volumes())?.task;
         let away_since = match self.node(id) {
-            Some(node) if node.status.state == NodeState::Down => Some(node.status.since.max(task.meta.created_at)),
+            Some(node) if node.status.state == NodeState::Down || node.status.drained_since.is_some() => {
+                let down_since = (node.status.state == NodeState::Down).then_some(node.status.since);
+                let since = down_since.into_iter().chain(node.status.drained_since).min();
+                since.max(Some(task.meta.created_at))
+            }
             Some(node) if node.spec.availability != Availability::Drain && spec.placement.allows(node) => None,
-            // The time of a drain is not stored. The node's last change is never earlier, so the
-            // task never gives up its volumes too soon.
+            // The time of a label change is not stored. The node's last change is never earlier, so
+            // the task never gives up its volumes too soon.
             Some(node) => Some(node.meta.updated_at.max(task.meta.created_at)),
             None => Some(task.meta.created_at),
         };
         let ends_at = away_since.zip(spec.placement.volume_move_after).map(|(since, after)| since + after);
         Some(VolumeBinding { node: id, ends_at })
-    }
-
-    /// Returns the node and the slot of each unfinished task of a removed service that had this
-    /// service's name and stack. Such a task may still write to the volumes of its slot.
-    #[must_use]
-    pub fn slots_of_predecessors(&self, service: &Service) -> BTreeSet<(NodeId, Slot)> {
-        let others = stack_of(&service.spec.labels).into_iter().flat_map(|stack| self.services_of_stack(stack));
-        let removed = others.filter(|other| other.removing && other.spec.name == service.spec.name);
-        let tasks = removed.flat_map(|other| self.tasks_of(other.id)).filter(|task| task.holds_resources());
-        tasks.filter_map(|task| Some((task.node?, task.slot))).collect()
     }
 
     /// Returns the only node on which a waiting task may run, or `None` if the task is not bound to

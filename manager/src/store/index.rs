@@ -13,8 +13,8 @@ use super::job_index::JobIndex;
 use super::task_table::{Handle, TaskTable};
 
 /// The resources that tasks use on one node. These numbers are updated whenever a task changes, so
-/// the scheduler does not have to add them up. A task that has crashed counts as not ended until the
-/// orchestrator has replaced it.
+/// the scheduler does not have to add them up. A task whose program has exited counts as not ended
+/// until the orchestrator has reacted.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeUsage {
     /// CPU reserved by assigned tasks that have not ended.
@@ -120,11 +120,12 @@ impl Footprint {
     }
 }
 
-/// Returns whether a task has crashed, and the orchestrator has not reacted yet. The task keeps its
-/// resources for its successor. Otherwise, any waiting task could take them first. Jobs are left
-/// out, because a run that has ended does not react to failures.
+/// Returns whether a task's program has exited, and the orchestrator has not reacted yet. The task
+/// keeps its resources for its successor. Otherwise, any waiting task could take them first. Jobs
+/// are left out, because a run that has ended does not react to failures.
 fn awaits_restart(task: &Task) -> bool {
-    (task.desired, task.status.state) == (DesiredState::Running, TaskState::Failed)
+    task.desired == DesiredState::Running
+        && matches!(task.status.state, TaskState::Failed | TaskState::Complete)
         && task.status.running_since.is_some()
         && task.job_iteration == 0
 }

@@ -71,6 +71,7 @@ mod freeze;
 mod index;
 mod job_index;
 mod journal;
+mod kept_volumes;
 pub mod leader_state;
 mod level;
 mod network_entry;

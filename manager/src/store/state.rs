@@ -42,6 +42,8 @@ pub struct State {
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// Global services. They are marked as changed whenever a node is added or changes.
     pub(super) globals: BTreeSet<ServiceId>,
+    /// The services that are being removed.
+    pub(super) removing: BTreeSet<ServiceId>,
     /// The nodes that are managers.
     pub(super) managers: BTreeSet<NodeId>,
     /// The nodes that accept no tasks, including removed nodes that still have tasks.

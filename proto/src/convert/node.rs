@@ -4,8 +4,8 @@ use super::error::ConvertError;
 use super::fields::{meta, meta_out, required, unknown};
 use super::network::optional_text;
 use crate::model::{
-    Availability, KeyFingerprint, ManagerStatus, Moment, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState,
-    NodeStatus, Platform,
+    Availability, KeptVolumes, KeyFingerprint, ManagerStatus, Moment, Node, NodeDescription, NodeId, NodeRole,
+    NodeSpec, NodeState, NodeStatus, Platform,
 };
 use crate::pb;
 
@@ -84,6 +84,8 @@ impl TryFrom<pb::NodeStatus> for NodeStatus {
             since: Moment(status.since),
             number,
             containers,
+            kept_volumes: status.kept_volumes.into_iter().map(Into::into).collect(),
+            drained_since: (status.drained_since != 0).then_some(Moment(status.drained_since)),
         })
     }
 }
@@ -104,7 +106,21 @@ impl From<&NodeStatus> for pb::NodeStatus {
             since: status.since.0,
             number: status.number.into(),
             containers: status.containers.iter().map(Into::into).collect(),
+            kept_volumes: status.kept_volumes.iter().cloned().map(Into::into).collect(),
+            drained_since: status.drained_since.map_or(0, |since| since.0),
         }
+    }
+}
+
+impl From<pb::KeptVolumes> for KeptVolumes {
+    fn from(pb::KeptVolumes { service, names, slots, version }: pb::KeptVolumes) -> Self {
+        Self { service, names, slots, version }
+    }
+}
+
+impl From<KeptVolumes> for pb::KeptVolumes {
+    fn from(KeptVolumes { service, names, slots, version }: KeptVolumes) -> Self {
+        Self { service, names, slots, version }
     }
 }
 
@@ -222,7 +238,17 @@ mod tests {
                 ipv6_addresses: vec!["2001:db8::1".parse().unwrap()],
                 ..NodeDescription::default()
             },
-            status: NodeStatus { since: Moment(9), ..NodeStatus::new(NodeState::Down, "gone", "10.0.0.1") },
+            status: NodeStatus {
+                since: Moment(9),
+                drained_since: Some(Moment(8)),
+                kept_volumes: vec![KeptVolumes {
+                    service: "db".into(),
+                    names: vec!["data".into()],
+                    slots: vec![1],
+                    version: 7,
+                }],
+                ..NodeStatus::new(NodeState::Down, "gone", "10.0.0.1")
+            },
             role: NodeRole::Manager,
             manager: Some(ManagerStatus { raft_id: 1, address: "10.0.0.1:2377".into() }),
             certificate: "PEM".into(),

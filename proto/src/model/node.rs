@@ -186,6 +186,11 @@ pub struct NodeStatus {
     /// The node's standalone containers that are connected to overlay networks. A status update
     /// does not change this list.
     pub containers: Vec<AttachedContainer>,
+    /// The volumes that removed services have left on the node, oldest first. The store sets this
+    /// field.
+    pub kept_volumes: Vec<KeptVolumes>,
+    /// Time when the node was drained, or `None` if it is not drained. The store sets this field.
+    pub drained_since: Option<Moment>,
 }
 
 impl NodeStatus {
@@ -200,8 +205,23 @@ impl NodeStatus {
             since: Moment(0),
             number: 0,
             containers: Vec::new(),
+            kept_volumes: Vec::new(),
+            drained_since: None,
         }
     }
+}
+
+/// Volumes that a removed service has left on a node. A user may have deleted them since.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeptVolumes {
+    /// Name of the service, in lower case.
+    pub service: String,
+    /// Names of the volumes. They are templates if each slot has its own volumes.
+    pub names: Vec<String>,
+    /// The slots whose data is on this node. A single replica has the slot 1.
+    pub slots: Vec<u32>,
+    /// Raft index of the removal.
+    pub version: u64,
 }
 
 /// Raft membership of a manager.

@@ -153,7 +153,12 @@ impl TaskSpec {
     /// local to a node.
     #[must_use]
     pub fn has_slot_volumes(&self) -> bool {
-        self.container.mounts.iter().any(is_slot_volume)
+        self.slot_volumes().next().is_some()
+    }
+
+    /// Returns the name templates of the volumes that each slot has for itself.
+    pub fn slot_volumes(&self) -> impl Iterator<Item = &str> {
+        self.container.mounts.iter().filter(|mount| is_slot_volume(mount)).map(|mount| mount.source.as_str())
     }
 
     /// Returns the names of the node-local volumes that every task of the service writes. Volumes

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::control::{ReplyStream, propose, propose_newest, stream_entries};
 use crate::api::changes::login_change;
 use crate::api::rollout::{self, RolloutError};
-use crate::api::service_progress::{JobCount, count_tasks, service_progress, warnings};
+use crate::api::service_progress::{JobCount, can_have_warnings, count_tasks, service_progress, warnings};
 use crate::api::{ApiError, lookup, network, validate};
 use crate::balance::{self, Move};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
@@ -35,7 +35,7 @@ pub(super) async fn create(
     request: pb::CreateServiceRequest,
 ) -> Result<pb::CreateServiceReply, ApiError> {
     let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
-    let needs_state = spec.mode.is_global() || !spec.task.placement.affinities.is_empty();
+    let needs_state = can_have_warnings(&spec);
     let idle = spec.ineffective_warnings();
     let service = ServiceId::new(sys::random_id());
     let at = sys::now();
@@ -43,8 +43,7 @@ pub(super) async fn create(
     let changes = [Change::CreateService { service, spec }].into_iter().chain(login).collect();
     let version = store.propose(Transaction { changes, at }).await?;
     let meta = pb::Meta { id: service.to_bytes(), version, created_at: at.0, updated_at: at.0 };
-    // Only global services and affinities need the state to compute warnings. Avoid the lock for all
-    // other services.
+    // Most services have no warnings, so avoid the lock for them.
     let state = needs_state.then(|| store.read());
     let warnings = state.and_then(|state| Some(warnings(&state, state.service(service)?))).unwrap_or_default();
     Ok(pb::CreateServiceReply { meta: Some(meta), warnings: [idle, warnings].concat() })

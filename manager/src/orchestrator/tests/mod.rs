@@ -6,6 +6,7 @@ mod drain;
 mod failure;
 mod global;
 mod job;
+mod kept_volumes;
 mod monitor;
 mod node;
 mod places;

@@ -47,7 +47,7 @@ fn update_does_not_lose_its_room_to_a_waiting_service() {
         world.update(services[0], |spec| spec.task.force_update += 1);
         world.settle_with_scheduler(services[0]);
         assert_eq!(services.map(|service| world.running(service).len()), [1, 0]);
-        world.report(world.head(services[0], 1).id, TaskState::Complete);
+        world.report(world.head(services[0], 1).id, TaskState::Shutdown);
         world.settle_with_scheduler(services[1]);
         world.plan_all(services[0]);
         world.wait(Duration::from_secs(60));
@@ -85,12 +85,16 @@ fn update_does_not_lose_its_room_to_the_replacement_for_a_drain() {
 }
 
 #[test]
-fn crashed_task_keeps_its_room_for_its_successor() {
+fn task_whose_program_has_exited_keeps_its_room_for_its_successor() {
+    [TaskState::Failed, TaskState::Complete].into_iter().for_each(check_room_is_kept);
+}
+
+fn check_room_is_kept(end: TaskState) {
     let mut world = cluster(1);
     let (low, high) = (world.start_large("low", 0), world.start_large("high", 1));
     world.plan_all(low);
     let waiting = world.head(low, 1).id;
-    world.report(world.head(high, 1).id, TaskState::Failed);
+    world.report(world.head(high, 1).id, end);
     world.schedule_once();
     world.settle_with_scheduler(high);
     assert!(world.head(high, 1).holds_resources());

@@ -46,11 +46,11 @@ impl World {
         }
     }
 
-    fn nodes_of_slots(&self, service: ServiceId) -> Vec<Option<NodeId>> {
+    pub(super) fn nodes_of_slots(&self, service: ServiceId) -> Vec<Option<NodeId>> {
         self.live_slots(service).into_iter().map(|slot| self.head(service, slot).node).collect()
     }
 
-    fn first_node(&self, service: ServiceId) -> u32 {
+    pub(super) fn first_node(&self, service: ServiceId) -> u32 {
         u32::try_from(self.head(service, 1).node.unwrap().bits()).unwrap()
     }
 }
@@ -189,12 +189,17 @@ fn short_drain_or_label_change_never_gives_a_volume_two_writers() {
         },
     ];
     let cases = [(None, 0), (None, 3), (Some(Duration::from_secs(600)), 3)];
-    for (change, (move_after, seconds_away)) in changes.into_iter().flat_map(|change| cases.map(|case| (change, case)))
+    let cases = changes.into_iter().flat_map(|change| cases.map(|case| (change, case)));
+    for ((change, (move_after, seconds_away)), has_new_version) in cases.flat_map(|case| [(case, false), (case, true)])
     {
         let (mut world, service) = start(1, move_after);
         world.update(service, |spec| spec.task.placement.constraints = vec!["node.labels.old!=true".parse().unwrap()]);
         world.update(service, |spec| spec.task.force_update += 1);
         world.settle_with_scheduler(service);
+        if has_new_version {
+            world.update(service, |spec| drop(spec.labels.insert("team".into(), "shop".into())));
+            world.settle_with_scheduler(service);
+        }
         let (node, old) = (world.first_node(service), world.head(service, 1).id);
         change(&mut world, node, true);
         world.plan_all(service);
@@ -345,6 +350,22 @@ fn time_on_a_paused_node_does_not_count_towards_the_move_of_a_volume() {
     world.settle_with_scheduler(service);
     assert_eq!(world.nodes_of_slots(service), [None]);
     world.wait(after);
+    world.settle_with_scheduler(service);
+    assert_ne!(world.first_node(service), home);
+}
+
+#[test]
+fn changes_of_a_drained_node_do_not_delay_the_move_of_a_volume() {
+    let (mut world, service) = start(1, Some(Duration::from_secs(60)));
+    let home = world.first_node(service);
+    world.set_availability(home, Availability::Drain);
+    world.plan_all(service);
+    for state in [NodeState::Disconnected, NodeState::Ready, NodeState::Down] {
+        world.settle_with_scheduler(service);
+        assert_eq!(world.nodes_of_slots(service), [None]);
+        world.wait(Duration::from_secs(21));
+        world.set_node_state(home, state);
+    }
     world.settle_with_scheduler(service);
     assert_ne!(world.first_node(service), home);
 }

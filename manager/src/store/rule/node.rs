@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use skep_proto::model::token::is_same_secret;
 use skep_proto::model::{
-    Cluster, FeatureLevel, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeStatus, ServiceId, TaskState,
-    TaskStatus,
+    Availability, Cluster, FeatureLevel, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeStatus,
+    ServiceId, TaskState, TaskStatus,
 };
 
 use super::super::apply::ApplyContext;
@@ -152,7 +152,12 @@ impl ApplyContext<'_> {
         let since = before.map(|before| &before.status).filter(|was| was.state == after.status.state);
         let since = since.map_or(self.at, |was| was.since);
         let containers = before.map(|before| before.status.containers.clone()).unwrap_or_default();
-        let status = NodeStatus { since, number: self.node_number(id), containers, ..after.status };
+        let kept_volumes = before.map(|before| before.status.kept_volumes.clone()).unwrap_or_default();
+        let is_drained =
+            after.spec.availability == Availability::Drain && self.state.feature_level() >= crate::feature::WORKLOADS;
+        let drained_since = is_drained.then(|| before.and_then(|it| it.status.drained_since).unwrap_or(self.at));
+        let number = self.node_number(id);
+        let status = NodeStatus { since, number, containers, kept_volumes, drained_since, ..after.status };
         self.write_node(id, Some(Node { meta, status, ..after }));
         if affects_decisions {
             self.mark_services_changed(id);

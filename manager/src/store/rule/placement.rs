@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_proto::model::{DesiredState, JobStatus, MoveStatus, Service, ServiceId, Slot, TaskId, VolumeNode};
+use skep_proto::model::{DesiredState, JobStatus, MoveStatus, Node, Service, ServiceId, Slot, TaskId, VolumeNode};
 
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
 use super::super::fit::prefers_last_node;
 use super::super::task_table::Handle;
 use crate::feature;
+
+/// Maximum number of removed services whose volumes a node remembers. It forgets the oldest first.
+const KEPT_VOLUMES_MAX: usize = 128;
 
 impl ApplyContext<'_> {
     pub(in super::super) fn set_job_status(
@@ -68,6 +71,23 @@ impl ApplyContext<'_> {
             let mut after = Service::clone(service);
             after.placement_status.last_node = task.node;
             self.write_service(after.id, Some(after));
+        }
+    }
+
+    /// Lets the nodes remember the volumes of a service that is removed. Their versions do not change.
+    pub(super) fn record_kept_volumes(&mut self, removed: &Service) {
+        if self.state.feature_level() < feature::WORKLOADS {
+            return;
+        }
+        for (id, record) in self.state.volumes_to_keep(removed) {
+            let Some(mut node) = self.state.node(id).map(|node| Node::clone(node)) else { continue };
+            let kept = &mut node.status.kept_volumes;
+            kept.retain(|old| {
+                (&old.service, &old.names, &old.slots) != (&record.service, &record.names, &record.slots)
+            });
+            kept.push(record);
+            kept.drain(..kept.len().saturating_sub(KEPT_VOLUMES_MAX));
+            self.write_node(id, Some(node));
         }
     }
 

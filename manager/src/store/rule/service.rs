@@ -138,6 +138,7 @@ impl ApplyContext<'_> {
         let before = self.service(id, was)?;
         let after = Service { meta: self.new_meta(Some(&before.meta)), removing: true, ..Service::clone(&before) };
         self.freed |= !before.virtual_addresses.is_empty();
+        self.record_kept_volumes(&before);
         self.write_without_unused(after);
         Ok(())
     }
