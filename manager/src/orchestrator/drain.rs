@@ -120,7 +120,7 @@ pub(super) fn cancel_replacement(
     draft: &mut PlanDraft,
 ) -> bool {
     let stays = |old: &Task| match view.node_fit(old) {
-        NodeFit::Suitable => old.spec_version == head.spec_version,
+        NodeFit::Suitable => old.spec_version == head.spec_version || would_share_volumes(view, head),
         NodeFit::Drained => head.desired == DesiredState::Ready && is_exclusive(view, old) && !draft.may_stop(),
         NodeFit::Lost => false,
     };
@@ -131,6 +131,14 @@ pub(super) fn cancel_replacement(
     let changes: Vec<Change> = stop_task(head, DesiredState::Remove).into_iter().collect();
     draft.add_atomic(changes, || format!("{:?}: task {} is not needed, the old task stays", tasks.slot, head.id));
     true
+}
+
+/// Returns whether a waiting task would start beside its predecessor on the same volumes, although the
+/// update order forbids that. Without this task, the update replaces the predecessor in its turn.
+fn would_share_volumes(view: &PlannerView<'_>, head: &Task) -> bool {
+    (head.desired, head.status.state) == (DesiredState::Running, TaskState::Pending)
+        && !view.service.rollout().start_first
+        && view.revision(head).is_some_and(|revision| crate::store::is_tied_to_data(view.service, revision))
 }
 
 /// Stops a task on a drained node before its replacement is running. This happens when the

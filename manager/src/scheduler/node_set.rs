@@ -186,11 +186,21 @@ impl<'a> NodeSet<'a> {
     /// Places a task on the node, and subtracts the task's reservations from the node's free
     /// resources.
     pub(super) fn place(&mut self, index: usize, need: &TaskRequirements<'_>) {
+        self.take_all(index, need);
+        self.count_task(index);
+        self.placed.push((self.service, index));
+    }
+
+    /// Keeps a place and the resources on the node for a task that must still wait.
+    pub(super) fn hold(&mut self, index: usize, need: &TaskRequirements<'_>) {
+        self.take_all(index, need);
+        self.reserve(index);
+    }
+
+    fn take_all(&mut self, index: usize, need: &TaskRequirements<'_>) {
         self.take(index, &Resource::Cpus, need.nano_cpus);
         self.take(index, &Resource::Memory, need.memory_bytes);
         need.others.iter().for_each(|(resource, amount)| self.take(index, resource, *amount));
-        self.count_task(index);
-        self.placed.push((self.service, index));
     }
 }
 

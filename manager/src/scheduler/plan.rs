@@ -1,11 +1,12 @@
 //! Plans the placements of one scheduling pass.
 
-use std::cell::LazyCell;
+mod data_node;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::{Moment, NodeId, Seed, Service, ServiceId, Slot, Task};
+use skep_proto::model::{Moment, NodeId, Seed, Service, ServiceId, Task};
 
 use super::addresses::AddressBudget;
 use super::explain::explain;
@@ -14,8 +15,10 @@ use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
-use super::volumes::{has_other_writer, last_node, slot_without_data, waits_for_removed_service, was_rejected_by};
-use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction, WaitingGroup, prefers_last_node};
+use super::volumes::{has_other_writer, waits_for_removed_service};
+use crate::store::{
+    Change, ChangedObjects, KeptVolumeIndex, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data,
+};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
 /// applying it blocks readers of the state for a few milliseconds. The next pass follows
@@ -54,14 +57,16 @@ impl SchedulePlan {
 /// Chooses nodes for the waiting tasks. Services with a higher priority come first. Among services
 /// with the same priority, global services come first, because each of their tasks can run on one
 /// particular node only. Next, the scheduler prefers the service whose task ended most recently, so
-/// that an update does not lose its room to a service that was already waiting.
+/// that an update does not lose its room to a service that was already waiting. Then follow
+/// the services that need the nodes with their volumes.
 #[must_use]
 pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
     if state.unassigned().next().is_none() {
         return SchedulePlan { complete: true, ..SchedulePlan::default() };
     }
     let (nodes, addresses, preemption) = (NodeSet::new(state), AddressBudget::default(), Preemption::new(state));
-    let mut pass = PassBuilder { state, now, seed, nodes, addresses, preemption, plan: SchedulePlan::default() };
+    let mut pass =
+        PassBuilder { state, now, seed, nodes, addresses, preemption, kept: None, plan: SchedulePlan::default() };
     let complete = pass.run();
     SchedulePlan { complete, preempted: pass.preemption.into_changes(), ..pass.plan }
 }
@@ -92,6 +97,8 @@ struct PassBuilder<'a> {
     nodes: NodeSet<'a>,
     addresses: AddressBudget,
     preemption: Preemption<'a>,
+    /// Built when the first task needs it.
+    kept: Option<KeptVolumeIndex<'a>>,
     plan: SchedulePlan,
 }
 
@@ -129,7 +136,8 @@ impl<'a> PassBuilder<'a> {
         // only one service at a time.
         groups.sort_by_cached_key(|(service, has_gap, ..)| {
             let priority = service.spec.task.placement.priority;
-            (Reverse(priority), !service.spec.mode.is_global(), Reverse(vacated.get(&service.id)), service.id, !has_gap)
+            let (is_global, is_tied) = (service.spec.mode.is_global(), is_tied_to_data(service, service.current()));
+            (Reverse(priority), !is_global, Reverse(vacated.get(&service.id)), !is_tied, service.id, !has_gap)
         });
         let mut waits_for_neighbor = false;
         for (service, _, group, tasks) in groups {
@@ -167,16 +175,16 @@ impl<'a> PassBuilder<'a> {
     ) -> Unplaced {
         let (state, mut left, mut free) = (self.state, Unplaced::default(), Vec::new());
         if waits_for_removed_service(state, service, need.revision) {
+            tasks.take(1).for_each(|task| self.hold_room_at_kept_volumes(service, need, task));
             return Unplaced { blocked: [(None, BUSY_VOLUMES)].into(), ..left };
         }
-        let prefers_last_node = prefers_last_node(service, need.revision);
         // A task with per-slot volumes must run on the node that has its volumes, so it is placed
         // before the tasks that can run anywhere. Searching for such tasks is cheap, because the
         // API limits the number of slots with volumes.
-        let has_volumes = !service.placement_status.volume_nodes.is_empty() && need.revision.task.has_slot_volumes();
-        let busy = LazyCell::new(|| state.slots_of_predecessors(service));
-        let kept = LazyCell::new(|| state.nodes_with_kept_volumes(service));
-        let may_find_data = prefers_last_node || need.revision.task.has_slot_volumes();
+        let has_slot_volumes = need.revision.task.has_slot_volumes();
+        let has_volumes = !service.placement_status.volume_nodes.is_empty() && has_slot_volumes;
+        let busy = if has_slot_volumes { state.slots_of_predecessors(service) } else { BTreeSet::new() };
+        let may_find_data = is_tied_to_data(service, need.revision);
         for task in tasks {
             if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {
                 break;
@@ -187,18 +195,13 @@ impl<'a> PassBuilder<'a> {
                 self.wake_at(end);
             }
             let Some(node) = task.node.or(binding.map(|binding| binding.node)) else {
-                let slot = may_find_data.then(|| slot_without_data(state, service, task)).flatten();
-                let is_handled = match slot.and_then(|slot| kept.get(&slot)) {
-                    Some(node) => self.place_at_kept_volumes(need, task, (*node, &*busy), &mut left),
-                    None => prefers_last_node && self.return_to_last_node(service, need, task, &mut left),
-                };
-                if !is_handled {
+                if !(may_find_data && self.place_at_data((service, need), task, &busy, &mut left)) {
                     free.push(task);
                 }
                 continue;
             };
             match self.nodes.find(node) {
-                Some(_) if has_volumes && busy.contains(&(node, task.slot)) => {
+                Some(_) if busy.contains(&(node, task.slot)) => {
                     left.blocked.insert(Some(node), BUSY_VOLUMES);
                 }
                 Some(_) if has_volumes && has_other_writer(state, task, node) => {
@@ -214,50 +217,6 @@ impl<'a> PassBuilder<'a> {
         free.truncate(self.remaining());
         left.free = self.place_anywhere(need, &mut free);
         left
-    }
-
-    /// Places a task on the node of its predecessor, or lets it wait while the predecessor still has
-    /// the room or the volumes there. Returns `false` if the task needs another node.
-    fn return_to_last_node(
-        &mut self,
-        service: &Service,
-        need: &TaskRequirements<'_>,
-        task: &Task,
-        left: &mut Unplaced,
-    ) -> bool {
-        let Some((node, is_stopping)) = last_node(self.state, service, task) else { return false };
-        let Some(index) = self.nodes.find(node) else { return false };
-        if need.room(&self.nodes, index).is_ok() && !has_other_writer(self.state, task, node) {
-            self.place(need, task, index);
-        } else if is_stopping && need.lacks_only_resources(&self.nodes, index) {
-            left.blocked.insert(None, OTHER_WRITER);
-        } else {
-            return false;
-        }
-        true
-    }
-
-    /// Places a task on the node where a removed service has left its volumes, or lets it wait while
-    /// that service still uses them (`busy`). Returns `false` if the task needs another node.
-    fn place_at_kept_volumes(
-        &mut self,
-        need: &TaskRequirements<'_>,
-        task: &Task,
-        (node, busy): (NodeId, &BTreeSet<(NodeId, Slot)>),
-        left: &mut Unplaced,
-    ) -> bool {
-        let Some(index) = self.nodes.find(node).filter(|_| !was_rejected_by(self.state, task, node)) else {
-            return false;
-        };
-        let is_busy = busy.contains(&(node, task.slot)) || has_other_writer(self.state, task, node);
-        if is_busy && need.lacks_only_resources(&self.nodes, index) {
-            left.blocked.insert(None, BUSY_VOLUMES);
-        } else if need.room(&self.nodes, index).is_ok() {
-            self.place(need, task, index);
-        } else {
-            return false;
-        }
-        true
     }
 
     /// Places tasks on the best suitable nodes. Returns the number of tasks that could not be

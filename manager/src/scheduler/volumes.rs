@@ -10,8 +10,14 @@ use crate::store::State;
 pub(super) fn has_other_writer(state: &State, task: &Task, node: NodeId) -> bool {
     let is_writer = |other: &Task| other.node == Some(node) && other.holds_resources();
     // Scaling creates a spec version too, so compare the revisions.
-    let revision = |task: &Task| state.service(task.service).and_then(|service| service.revision_of(task));
-    let is_updated = |other: &Task| other.desired.is_live() && revision(other) != revision(task);
+    let is_updated = |other: &Task| {
+        let service =
+            state.service(task.service).filter(|service| service.rollout().start_first && other.desired.is_live());
+        service.is_some_and(|service| {
+            service.revision_of(other) != service.revision_of(task)
+                && !service.freshness().is_current(other, || state.node(node).map(AsRef::as_ref))
+        })
+    };
     task.desired == DesiredState::Running
         && state.slot(task.service, task.slot).any(|other| is_writer(other) && !is_updated(other))
 }
@@ -26,9 +32,11 @@ pub(super) fn waits_for_removed_service(state: &State, service: &Service, revisi
     }
     let is_shared = |name: &str| revision.task.written_volumes().any(|own| own == name);
     let has_contact = |task: &Task| task.node.and_then(|node| state.node(node)).is_some_and(|node| node.has_contact());
+    // A volume with the same name on another node is a different volume.
+    let is_near = |task: &Task| service.placement_status.last_node.is_none_or(|node| task.node == Some(node));
     state.removed_services().any(|other| {
         other.spec.task.written_volumes().any(is_shared)
-            && state.tasks_of(other.id).any(|task| task.holds_resources() && has_contact(task))
+            && state.tasks_of(other.id).any(|task| task.holds_resources() && has_contact(task) && is_near(task))
     }) && !state.tasks_of(service.id).any(Task::holds_resources)
 }
 

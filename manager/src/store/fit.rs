@@ -46,6 +46,12 @@ pub fn prefers_last_node(service: &Service, revision: &Revision) -> bool {
     service.spec.mode == (Mode::Replicated { replicas: 1 }) && revision.task.written_volumes().next().is_some()
 }
 
+/// Returns whether the tasks of a revision require or prefer the nodes that have their volumes.
+#[must_use]
+pub fn is_tied_to_data(service: &Service, revision: &Revision) -> bool {
+    revision.task.has_slot_volumes() || prefers_last_node(service, revision)
+}
+
 impl State {
     /// Returns the affinities of a service. An anti-affinity applies in both directions, so the
     /// result also includes other services' anti-affinities against this service.
@@ -119,6 +125,19 @@ impl State {
     #[must_use]
     pub fn volume_node(&self, service: &Service, slot: Slot) -> Option<NodeId> {
         self.volume_node_without(service, slot, None)
+    }
+
+    /// Returns the node on which a slot has last used its volumes. It differs from
+    /// [`State::volume_node`] if a move of the slot was cancelled, or has only just begun.
+    #[must_use]
+    pub fn data_node(&self, service: &Service, slot: Slot) -> Option<NodeId> {
+        let has_data = |task: &&Task| {
+            task.status.running_since.is_some()
+                && task.desired != DesiredState::Remove
+                && service.revision_of(task).is_some_and(|revision| revision.task.has_slot_volumes())
+        };
+        let last = self.slot(service.id, slot).filter(has_data).last();
+        last.and_then(|task| task.node).or_else(|| self.volume_node(service, slot))
     }
 
     /// Does the same as [`State::volume_node`], but ignores one task.

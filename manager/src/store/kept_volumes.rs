@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::{KeptVolumes, NodeId, Service, Slot, Task, TaskState};
+use skep_proto::model::{KeptVolumes, NodeId, Service, ServiceId, Slot, Task, TaskState};
 
 use super::fit::prefers_last_node;
 use super::state::State;
@@ -23,12 +23,61 @@ fn is_same_in_all_services(name: &str) -> bool {
     !name.contains(".Service.")
 }
 
+/// The kept volumes of all nodes, for fast lookups in one state.
+#[derive(Debug)]
+pub struct KeptVolumeIndex<'a> {
+    state: &'a State,
+    by_name: BTreeMap<&'a str, Vec<(&'a KeptVolumes, NodeId)>>,
+    /// The results for the services that were looked up, by slot number.
+    found: BTreeMap<ServiceId, BTreeMap<u32, NodeId>>,
+}
+
+impl<'a> KeptVolumeIndex<'a> {
+    /// Reads the records of all nodes.
+    #[must_use]
+    pub fn new(state: &'a State) -> Self {
+        let mut by_name: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        for node in state.nodes() {
+            for kept in &node.status.kept_volumes {
+                kept.names.iter().for_each(|name| by_name.entry(name).or_default().push((kept, node.id)));
+            }
+        }
+        Self { state, by_name, found: BTreeMap::new() }
+    }
+
+    /// Returns the node on which a removed service has left the volumes for a slot of this service.
+    pub fn node_of(&mut self, service: &Service, slot: u32) -> Option<NodeId> {
+        if !self.found.contains_key(&service.id) {
+            self.found.insert(service.id, self.search(service));
+        }
+        self.found.get(&service.id)?.get(&slot).copied()
+    }
+
+    /// Prefers a removed service with the same name. Another name counts only if no other service uses
+    /// the volumes now, because two services should not both start on the same data.
+    fn search(&self, service: &Service) -> BTreeMap<u32, NodeId> {
+        let (own_name, names) = (service.spec.name.folded(), volume_names(service));
+        let mut found = Vec::new();
+        for name in &names {
+            let records = self.by_name.get(name).into_iter().flatten();
+            found.extend(records.filter(|(kept, _)| kept.service == own_name || is_same_in_all_services(name)));
+        }
+        found.sort_by_key(|(kept, _): &(&KeptVolumes, NodeId)| (kept.service == own_name, kept.version));
+        let is_rival = |other: &Service| other.id != service.id && !other.removing && shares_volumes(other, &names);
+        let owner = found.last().map(|(kept, _)| &kept.service);
+        let owner = owner.filter(|owner| **owner == own_name || !self.state.services().any(|other| is_rival(other)));
+        // A newer record for a slot replaces an older one.
+        let records = found.iter().filter(|(kept, _)| Some(&kept.service) == owner);
+        records.flat_map(|(kept, node)| kept.slots.iter().map(|slot| (*slot, *node))).collect()
+    }
+}
+
 impl State {
     /// Returns the record that each node must keep when this service is removed.
     pub(super) fn volumes_to_keep(&self, service: &Service) -> BTreeMap<NodeId, KeptVolumes> {
         let status = &service.placement_status;
         let slots: Vec<(u32, NodeId)> = if service.spec.task.has_slot_volumes() {
-            let node = |slot: &u32| Some((*slot, self.volume_node(service, Slot::Replica(*slot))?));
+            let node = |slot: &u32| Some((*slot, self.data_node(service, Slot::Replica(*slot))?));
             status.volume_nodes.keys().filter_map(node).collect()
         } else {
             // A service that was scaled down to one replica has not stored its node yet.
@@ -49,30 +98,6 @@ impl State {
             record.slots.push(slot);
         }
         records
-    }
-
-    /// Returns the nodes on which a removed service has left the volumes of this service, by slot
-    /// number. A removed service with the same name comes first. Another name counts only if no other
-    /// service uses the volumes now, because two services should not be drawn to the same data.
-    #[must_use]
-    pub fn nodes_with_kept_volumes(&self, service: &Service) -> BTreeMap<u32, NodeId> {
-        if !service.spec.task.has_slot_volumes() && !prefers_last_node(service, service.current()) {
-            return BTreeMap::new();
-        }
-        let (own_name, names) = (service.spec.name.folded(), volume_names(service));
-        let matches = |kept: &KeptVolumes| {
-            let is_same = |name: &String| kept.service == own_name || is_same_in_all_services(name);
-            kept.names.iter().any(|name| names.contains(&name.as_str()) && is_same(name))
-        };
-        let all = self.nodes().flat_map(|node| node.status.kept_volumes.iter().map(|kept| (kept, node.id)));
-        let mut found: Vec<(&KeptVolumes, NodeId)> = all.filter(|(kept, _)| matches(kept)).collect();
-        found.sort_by_key(|(kept, _)| (kept.service == own_name, kept.version));
-        let is_rival = |other: &Service| other.id != service.id && !other.removing && shares_volumes(other, &names);
-        let owner = found.last().map(|(kept, _)| &kept.service);
-        let owner = owner.filter(|owner| **owner == own_name || !self.services().any(|other| is_rival(other)));
-        // A newer record for a slot replaces an older one.
-        let records = found.iter().filter(|(kept, _)| Some(&kept.service) == owner);
-        records.flat_map(|(kept, node)| kept.slots.iter().map(|slot| (*slot, *node))).collect()
     }
 
     /// Returns the node and the slot of each unfinished task of a removed service that had this

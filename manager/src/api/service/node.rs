@@ -107,8 +107,11 @@ fn check_majority_without(peers: &PeerStatus, node: &Node) -> Result<(), ApiErro
 fn node_entry(peers: &PeerStatus, node: &Node, leader_state: &LeaderState, connected: NodeId) -> pb::NodeEntry {
     let leader = *peers.leader.borrow();
     let raft_id = node.manager.as_ref().map(|manager| manager.raft_id);
+    let mut described = pb::Node::from(node);
+    // Only the scheduler needs this list, and it can be long.
+    described.status.iter_mut().for_each(|status| status.kept_volumes.clear());
     pb::NodeEntry {
-        node: Some(node.into()),
+        node: Some(described),
         leader: raft_id.is_some() && raft_id == leader,
         reachable: raft_id.is_some_and(|id| peers.reachable.borrow().contains(&id)),
         self_: node.id == connected,

@@ -65,6 +65,9 @@ fn named_volumes(spec: &ServiceSpec) -> BTreeMap<&str, &VolumeOptions> {
 
 fn volumes_of(state: &State, service: &Service) -> Option<pb::ServiceVolumes> {
     let mut nodes = pb::PlacementStatus::from(&service.placement_status).volume_nodes;
-    nodes.retain(|found| state.volume_node(service, Slot::Replica(found.slot)).is_some());
+    nodes.retain_mut(|found| {
+        let node = state.data_node(service, Slot::Replica(found.slot));
+        node.inspect(|node| found.node = node.to_bytes()).is_some()
+    });
     (!nodes.is_empty()).then(|| pb::ServiceVolumes { service: service.spec.name.to_string(), nodes })
 }

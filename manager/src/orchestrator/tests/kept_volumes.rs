@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use skep_proto::model::{Availability, Mount, NodeId, ServiceId, ServiceName, ServiceSpec, TaskState};
+use skep_proto::model::{Availability, Mount, NodeId, NodeState, ServiceId, ServiceName, ServiceSpec, TaskState};
 
 use crate::fixture::{World, replicated};
+use crate::store::KeptVolumeIndex;
 
 const PER_SLOT: &str = "data-{{.Task.Slot}}";
 
@@ -104,7 +105,7 @@ fn services_with_the_same_volume_name_return_to_their_own_nodes() {
     first.iter().for_each(|(service, _)| remove(&mut world, *service));
     assert_eq!(names.map(|name| start(&mut world, with_volume(name, 1, "data")).1), first.map(|(_, nodes)| nodes));
     let fourth = world.create(with_volume("d", 1, "data"));
-    assert!(world.state.nodes_with_kept_volumes(world.service(fourth)).is_empty());
+    assert_eq!(KeptVolumeIndex::new(&world.state).node_of(world.service(fourth), 1), None);
 }
 
 #[test]
@@ -112,9 +113,9 @@ fn volume_with_the_service_name_in_its_name_does_not_match_another_service() {
     let (mut world, volume) = (cluster(), "{{.Service.Name}}-{{.Task.Slot}}");
     let (service, _) = start(&mut world, with_volume("db", 2, volume));
     remove(&mut world, service);
-    for (name, slots) in [("cache", 0), ("db", 2)] {
+    for (name, is_found) in [("cache", false), ("db", true)] {
         let service = world.create(with_volume(name, 2, volume));
-        assert_eq!(world.state.nodes_with_kept_volumes(world.service(service)).len(), slots);
+        assert_eq!(KeptVolumeIndex::new(&world.state).node_of(world.service(service), 2).is_some(), is_found);
     }
 }
 
@@ -128,4 +129,76 @@ fn node_remembers_only_the_newest_removed_services() {
     }
     let kept = &world.state.nodes().next().unwrap().status.kept_volumes;
     assert_eq!((kept.len(), kept[0].service.as_str()), (128, "s2"));
+}
+
+#[test]
+fn service_waits_for_a_disconnected_node_with_its_volumes_until_the_node_is_down() {
+    for (volume, end) in [("data", NodeState::Ready), (PER_SLOT, NodeState::Ready), ("data", NodeState::Down)] {
+        let mut world = cluster();
+        let (service, homes) = start(&mut world, with_volume("db", 1, volume));
+        let home = world.first_node(service);
+        remove(&mut world, service);
+        world.set_node_state(home, NodeState::Disconnected);
+        let (service, nodes) = start(&mut world, with_volume("db", 1, volume));
+        assert_eq!(nodes, [None]);
+        world.set_node_state(home, end);
+        world.settle_with_scheduler(service);
+        assert_eq!(
+            (world.running(service).len(), world.nodes_of_slots(service) == homes),
+            (1, end == NodeState::Ready)
+        );
+    }
+}
+
+#[test]
+fn other_services_do_not_take_the_room_on_the_node_with_the_volumes() {
+    let large = |mut spec: ServiceSpec| {
+        spec.task.reservations.nano_cpus = 2_000_000_000;
+        spec
+    };
+    for (volume, has_ended) in [("data", true), ("data", false), (PER_SLOT, true), (PER_SLOT, false)] {
+        let mut world = World::new(1);
+        world.create_cluster(5);
+        let (old, homes) = start(&mut world, large(with_volume("db", 1, volume)));
+        if has_ended {
+            remove(&mut world, old)
+        } else {
+            world.remove(old)
+        }
+        let (web, db) = (world.create(large(replicated(2))), world.create(large(with_volume("db", 1, volume))));
+        [web, db].into_iter().for_each(|service| drop(world.plan_all(service)));
+        world.schedule_once();
+        assert_eq!(world.nodes_of_slots(web).into_iter().flatten().count(), usize::from(has_ended));
+        world.plan_all(old);
+        world.settle_with_scheduler(db);
+        assert_eq!(world.nodes_of_slots(db), homes);
+    }
+}
+
+#[test]
+fn restart_does_not_wait_for_a_removed_service_with_the_same_volume_name_on_another_node() {
+    let mut world = cluster();
+    let [(stays, _), (goes, _)] = ["a", "b"].map(|name| start(&mut world, with_volume(name, 1, "data")));
+    assert_ne!(world.first_node(stays), world.first_node(goes));
+    world.remove(goes);
+    world.report(world.head(stays, 1).id, TaskState::Failed);
+    world.settle_with_scheduler(stays);
+    assert!(world.head(stays, 1).node.is_some());
+}
+
+#[test]
+fn service_that_is_removed_after_a_cancelled_move_leaves_its_data_on_the_old_node() {
+    let (mut world, mut spec) = (cluster(), with_volume("db", 1, PER_SLOT));
+    spec.task.placement.volume_move_after = Some(Duration::ZERO);
+    let (service, homes) = start(&mut world, spec.clone());
+    let home = world.first_node(service);
+    world.set_node_state(home, NodeState::Down);
+    world.plan_all(service);
+    world.wait(Duration::from_secs(1));
+    world.schedule_once();
+    assert_ne!(world.nodes_of_slots(service), homes);
+    world.set_node_state(home, NodeState::Ready);
+    world.plan_all(service);
+    remove(&mut world, service);
+    assert_eq!(start(&mut world, spec).1, homes);
 }

@@ -369,3 +369,22 @@ fn changes_of_a_drained_node_do_not_delay_the_move_of_a_volume() {
     world.settle_with_scheduler(service);
     assert_ne!(world.first_node(service), home);
 }
+
+#[test]
+fn short_drain_during_a_stop_first_update_never_gives_a_volume_two_writers() {
+    let (mut world, service) = start(1, None);
+    let (home, old) = (world.first_node(service), world.head(service, 1).id);
+    world.set_availability(home, Availability::Drain);
+    world.update(service, |spec| spec.task.force_update += 1);
+    world.plan_all(service);
+    world.set_availability(home, Availability::Active);
+    for _ in 0..2 {
+        world.schedule_once();
+        let starts = |task: &Task| task.id != old && task.holds_resources() && task.desired == DesiredState::Running;
+        assert!(!world.state.tasks_of(service).any(starts));
+        world.plan_all(service);
+    }
+    world.settle_with_scheduler(service);
+    let head = world.head(service, 1);
+    assert!(head.id != old && head.status.state == TaskState::Running && world.running(service).len() == 1);
+}
