@@ -59,14 +59,15 @@ pub(super) fn invariant_node_usage_matches_its_tasks(state: &State, node: NodeId
     }
     let usage = state.usage(node);
     let (mut memory, mut active, mut ports) = (0, 0, BTreeMap::<_, u32>::new());
-    // A task that has crashed keeps its resources until the orchestrator has reacted.
-    let crashed = state.tasks_on(node).filter(|task| {
-        let has_failed = task.status.state == TaskState::Failed && task.status.running_since.is_some();
-        has_failed && task.desired == DesiredState::Running && task.job_iteration == 0
+    // A task whose program has exited keeps its resources until the orchestrator has reacted.
+    let exited = state.tasks_on(node).filter(|task| {
+        let has_exited =
+            matches!(task.status.state, TaskState::Failed | TaskState::Complete) && task.status.running_since.is_some();
+        has_exited && task.desired == DesiredState::Running && task.job_iteration == 0
     });
-    let crashed =
-        crashed.filter_map(|task| Some((task, &**state.service(task.service)?.revisions.get(&task.spec_version)?)));
-    for (task, revision) in running_revisions(state, node).chain(crashed) {
+    let exited =
+        exited.filter_map(|task| Some((task, &**state.service(task.service)?.revisions.get(&task.spec_version)?)));
+    for (task, revision) in running_revisions(state, node).chain(exited) {
         memory += revision.task.reservations.memory_bytes;
         active += u32::from(task.is_live());
         host_ports(revision).for_each(|port| *ports.entry(port).or_default() += 1);
