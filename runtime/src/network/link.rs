@@ -2,8 +2,9 @@
 //! interfaces.
 
 use super::netlink::wire::{
-    IFF_UP, IFLA_ADDRESS, IFLA_EXT_MASK, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME, IFLA_INFO_KIND, IFLA_LINKINFO,
-    IFLA_MASTER, IFLA_MTU, RTEXT_FILTER_SKIP_STATS, RTM_GETLINK, RTM_NEWLINK,
+    IFF_UP, IFLA_ADDRESS, IFLA_BRPORT_GROUP_FWD_MASK, IFLA_EXT_MASK, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME,
+    IFLA_INFO_KIND, IFLA_INFO_SLAVE_DATA, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, RTEXT_FILTER_SKIP_STATS, RTM_GETLINK,
+    RTM_NEWLINK,
 };
 use super::netlink::{Attributes, Message, attribute, attributes, number, text};
 
@@ -23,6 +24,8 @@ pub(crate) struct Link {
     pub(crate) group: u32,
     /// Index of the bridge to which the interface belongs, or 0.
     pub(crate) master: u32,
+    /// For a bridge port, the link-local addresses that it forwards (`group_fwd_mask`).
+    pub(crate) forward_mask: u16,
     /// Maximum length of a packet in bytes.
     pub(crate) mtu: u32,
     /// Hardware address of the interface.
@@ -47,10 +50,18 @@ fn apply_attribute(mut link: Link, (kind, payload): (u16, &[u8])) -> Link {
         IFLA_MASTER => link.master = number(payload).unwrap_or_default(),
         IFLA_MTU => link.mtu = number(payload).unwrap_or_default(),
         IFLA_ADDRESS => payload.clone_into(&mut link.hardware),
-        IFLA_LINKINFO => text(attribute(payload, IFLA_INFO_KIND).unwrap_or_default()).clone_into(&mut link.kind),
+        IFLA_LINKINFO => {
+            text(attribute(payload, IFLA_INFO_KIND).unwrap_or_default()).clone_into(&mut link.kind);
+            link.forward_mask = forward_mask(payload).unwrap_or_default();
+        }
         _ => {}
     }
     link
+}
+
+fn forward_mask(link_info: &[u8]) -> Option<u16> {
+    let mask = attribute(attribute(link_info, IFLA_INFO_SLAVE_DATA)?, IFLA_BRPORT_GROUP_FWD_MASK)?;
+    mask.try_into().ok().map(u16::from_ne_bytes)
 }
 
 /// Returns the fixed part of a link message (`struct ifinfomsg`). If `index` is 0, the interface is

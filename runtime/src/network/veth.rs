@@ -8,11 +8,11 @@ use super::bridge::{FAMILY_IPV6, octets};
 use super::link::{self, Link};
 use super::mesh::entry::{self, EntryKey, EntryValue};
 use super::netlink::wire::{
-    AF_INET, AF_INET6, IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_BRPORT_MODE, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME,
-    IFLA_INET6_ADDR_GEN_MODE, IFLA_INFO_DATA, IFLA_INFO_KIND, IFLA_INFO_SLAVE_DATA, IFLA_INFO_SLAVE_KIND, IFLA_LINK,
-    IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_NET_NS_FD, IFLA_NUM_RX_QUEUES, IFLA_NUM_TX_QUEUES,
-    IN6_ADDR_GEN_MODE_NONE, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, RT_TABLE_MAIN, RTA_GATEWAY, RTA_OIF, RTM_DELLINK,
-    RTM_NEWLINK, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT, VETH_INFO_PEER,
+    AF_INET, AF_INET6, IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_BRPORT_GROUP_FWD_MASK, IFLA_BRPORT_MODE, IFLA_GROUP,
+    IFLA_IFALIAS, IFLA_IFNAME, IFLA_INET6_ADDR_GEN_MODE, IFLA_INFO_DATA, IFLA_INFO_KIND, IFLA_INFO_SLAVE_DATA,
+    IFLA_INFO_SLAVE_KIND, IFLA_LINK, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_NET_NS_FD, IFLA_NUM_RX_QUEUES,
+    IFLA_NUM_TX_QUEUES, IN6_ADDR_GEN_MODE_NONE, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, RT_TABLE_MAIN, RTA_GATEWAY,
+    RTA_OIF, RTM_DELLINK, RTM_NEWLINK, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT, VETH_INFO_PEER,
 };
 use super::netlink::{Attributes, Message};
 use super::{Endpoint, MacvlanMode, NetworkDriver};
@@ -32,6 +32,11 @@ pub(crate) const NAME_ATTEMPTS: u8 = 8;
 /// are removed as a group because this is faster: the kernel needs 15 ms for a whole group, and
 /// also 15 ms for a single interface.
 pub(crate) const REMOVAL_GROUP: u32 = 0x736b;
+
+/// Makes a bridge port treat link-local frames like other frames. By default, they skip the bridge
+/// and its firewall, and go directly to the machine. Bit N stands for the address
+/// `01:80:c2:00:00:0N`. Bit 1 cannot be set, because the kernel always drops those frames.
+pub(crate) const FORWARD_MASK: u16 = 0xfffd;
 
 /// Returns a name for the host end: `sk` followed by a hash of the container id, the network and
 /// the attempt number. The name has 13 bytes, and the kernel allows at most 15.
@@ -133,9 +138,9 @@ pub(crate) fn join_bridge(index: u32, (bridge, group): (u32, u32), alias: &str, 
 /// Returns the request that enables hairpin mode and then brings the host end up. Hairpin mode lets a
 /// frame leave the bridge through the port where it arrived. A container needs this to reach its own
 /// published port if the firewall rewrites bridged frames (`bridge-nf-call-iptables`). The interface
-/// must already be a port of the bridge.
+/// must already be a port of the bridge. The request also sets [`FORWARD_MASK`].
 pub(crate) fn start_port(index: u32) -> Message {
-    let data = Attributes::new().u8(IFLA_BRPORT_MODE, 1);
+    let data = Attributes::new().u8(IFLA_BRPORT_MODE, 1).bytes(IFLA_BRPORT_GROUP_FWD_MASK, &FORWARD_MASK.to_ne_bytes());
     let info = Attributes::new().text(IFLA_INFO_SLAVE_KIND, "bridge").nest(IFLA_INFO_SLAVE_DATA, &data);
     Message::new(RTM_NEWLINK, 0, &link::header(index, true), &Attributes::new().nest(IFLA_LINKINFO, &info))
 }

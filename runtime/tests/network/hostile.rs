@@ -2,6 +2,8 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 
+use skep_runtime::network::hardware_address;
+
 use crate::support::{
     Container, Netns, REPLY_TIMEOUT, call_tcp, enter_test_machine, network, run, send_frame, serve, tcp, wait_for,
 };
@@ -146,6 +148,62 @@ fn container_cannot_use_the_address_of_another_container() {
     network.release(&b.id).unwrap();
     assert_eq!(run("nft list set bridge sktest own").matches("10.99.0.").count(), 1);
     network.remove_all().unwrap();
+}
+
+/// Checks that the bridge drops a forged datagram, although `disguise` has changed its frame.
+fn assert_disguise_fails(disguise: impl Fn(&[u8]) -> Vec<u8>) {
+    run("echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter");
+    let network = network();
+    let a = Container::start(&network, "a");
+    let (hardware, victim) = (hardware_address(a.lease.address), Ipv4Addr::new(10, 99, 0, 77));
+    let forged = disguise(&datagram(hardware, victim));
+    let service = UdpSocket::bind("0.0.0.0:81").unwrap();
+    service.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
+    assert_eq!(call_tcp(a.lease.address, 80).as_deref(), Some("a"));
+    let first_sender = || {
+        a.netns.inside(|| [&forged, &datagram(hardware, a.lease.address)].map(|frame| send_frame(frame)));
+        service.recv_from(&mut [0; 8]).unwrap().1.ip()
+    };
+    assert_eq!(first_sender(), a.lease.address, "{forged:02x?}");
+    run("nft flush chain bridge sktest guard");
+    assert_eq!(first_sender(), victim, "without the rules, the datagram arrives: {forged:02x?}");
+    network.remove_all().unwrap();
+}
+
+#[test]
+fn link_local_frames_do_not_reach_the_machine() {
+    if !enter_test_machine() {
+        return;
+    }
+    for last in [0x00, 0x02, 0x03, 0x0e, 0x0f] {
+        assert_disguise_fails(|frame| [&[0x01, 0x80, 0xc2, 0, 0, last], &frame[6..]].concat());
+    }
+}
+
+#[test]
+fn port_that_lets_link_local_frames_pass_is_repaired() {
+    if !enter_test_machine() {
+        return;
+    }
+    let network = network();
+    let _container = Container::start(&network, "a");
+    let port = "$(basename /proc/sys/net/ipv4/conf/sk???????????)";
+    let is_protected = || run(&format!("ip -d link show {port}")).contains("group_fwd_mask 0xfffd");
+    run(&format!("ip link set {port} type bridge_slave group_fwd_mask 0"));
+    assert!(!is_protected());
+    wait_for("a repaired port", || network.reconcile().is_ok() && is_protected());
+    network.remove_all().unwrap();
+}
+
+#[test]
+fn vlan_tags_do_not_hide_a_forged_address() {
+    if !enter_test_machine() {
+        return;
+    }
+    let (inner, outer) = ([0x81, 0, 0, 0], [0x88, 0xa8, 0, 0]);
+    for tags in [&[inner][..], &[outer], &[inner, inner], &[outer, inner], &[inner, outer], &[inner; 3]] {
+        assert_disguise_fails(|frame| [&frame[..12], tags.as_flattened(), &frame[12..]].concat());
+    }
 }
 
 /// The kernel deletes a container's veth pair when the container ends. This test simulates a

@@ -15,6 +15,10 @@
 //! }
 //! ```
 //!
+//! No port may send frames with nested VLAN tags. The tags hide the packet from the rules, but the
+//! receiver removes all tags of VLAN 0 and accepts the packet. Link-local frames are dropped too.
+//! They reach the chain because of [`super::super::veth::FORWARD_MASK`].
+//!
 //! The first rules accept normal traffic early. So the cost per packet does not grow with the
 //! number of networks.
 //!
@@ -49,6 +53,9 @@ pub(crate) const BRIDGE_FAMILY: u8 = 7;
 /// family.
 const FIRST: i32 = -300;
 
+/// The first five bytes of the hardware addresses that bridges do not forward. *Source:* IEEE 802.1Q.
+const LINK_LOCAL: [u8; 5] = [0x01, 0x80, 0xc2, 0, 0];
+
 /// Maximum number of elements in one message. Each element has at most 32 bytes, so all elements
 /// together are far below the limit of 64 KiB for an attribute.
 const ELEMENTS_MAX: usize = 1000;
@@ -69,6 +76,7 @@ const FOR_OTHER: [u8; 1] = [3];
 const IPV4: [u8; 2] = [0x08, 0x00];
 const ARP: [u8; 2] = [0x08, 0x06];
 const IPV6: [u8; 2] = [0x86, 0xdd];
+const VLAN_TAGS: [[u8; 2]; 2] = [[0x81, 0x00], [0x88, 0xa8]];
 /// The protocol number of ICMP in IPv6, and its message type for neighbour advertisements.
 const ICMPV6: [u8; 1] = [58];
 const ADVERTISEMENT: [u8; 1] = [136];
@@ -162,7 +170,8 @@ impl AllowedFrame {
 /// Describes the frames that the ports in one interface group must not send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PortRule {
-    group: u32,
+    /// `None` means all groups. An earlier rule must then accept [`AllowedFrame::ForeignPort`].
+    group: Option<u32>,
     frame: ForbiddenFrame,
 }
 
@@ -183,12 +192,17 @@ enum ForbiddenFrame {
     Broadcast,
     /// An IPv6 multicast packet, except the packets that are needed to find the gateway.
     Multicast,
+    /// The destination is a link-local hardware address.
+    LinkLocal,
+    /// The frame has a second VLAN tag of this protocol. The kernel has already removed the first tag.
+    NestedTag([u8; 2]),
 }
 
 impl PortRule {
     /// Returns the expressions that match the forbidden frames.
     pub(super) fn condition(self) -> Expressions {
-        let port = Expressions::new().meta(META_IIFGROUP).compare(EQUAL, &self.group.to_ne_bytes());
+        let in_group = |group: u32| Expressions::new().meta(META_IIFGROUP).compare(EQUAL, &group.to_ne_bytes());
+        let port = self.group.map_or_else(Expressions::new, in_group);
         let of = |port: Expressions, protocol: [u8; 2]| port.meta(META_PROTOCOL).compare(EQUAL, &protocol);
         let foreign = |program: Expressions, base, offset, subnet: IpNet| {
             let set = if subnet.addr().is_ipv4() { OwnSet::Ipv4 } else { OwnSet::Ipv6 };
@@ -209,6 +223,8 @@ impl PortRule {
                 let several = of(port, IPV6).meta(META_PKTTYPE).compare(DIFFERENT, &FOR_MACHINE);
                 several.meta(META_L4PROTO).compare(DIFFERENT, &ICMPV6)
             }
+            ForbiddenFrame::LinkLocal => port.payload(REGISTER, 0, 0, 5).compare(EQUAL, &LINK_LOCAL),
+            ForbiddenFrame::NestedTag(protocol) => of(port, protocol),
         }
     }
 }
@@ -223,13 +239,15 @@ pub(crate) fn group(bridge: &str) -> u32 {
 
 /// Returns the chains of the table.
 pub(crate) fn chains(bridges: &[Bridge]) -> BTreeMap<String, Chain> {
-    let rule = |bridge: &Bridge, frame| Rule::Port(PortRule { group: group(&bridge.name), frame });
+    let rule = |bridge: &Bridge, frame| Rule::Port(PortRule { group: Some(group(&bridge.name)), frame });
+    let for_all = |frame| Rule::Port(PortRule { group: None, frame });
     let mut rules = vec![Rule::AcceptFrame(AllowedFrame::ForeignPort), Rule::AcceptFrame(AllowedFrame::OwnForMachine)];
     for bridge in bridges.iter().filter(|bridge| bridge.isolates_containers) {
         let frames = [ForbiddenFrame::ForContainer, ForbiddenFrame::Broadcast, ForbiddenFrame::Multicast];
         rules.extend(frames.map(|frame| rule(bridge, frame)));
     }
-    rules.push(Rule::AcceptFrame(AllowedFrame::Own));
+    rules.extend([for_all(ForbiddenFrame::LinkLocal), Rule::AcceptFrame(AllowedFrame::Own)]);
+    rules.extend(VLAN_TAGS.map(ForbiddenFrame::NestedTag).map(for_all));
     for bridge in bridges {
         rules.push(rule(bridge, ForbiddenFrame::Hardware));
         for subnet in bridge.subnets.iter().map(IpNet::trunc) {

@@ -131,9 +131,8 @@ impl Links {
         })
     }
 
-    /// Connects a host end to its bridge and brings the host end up. The IP settings of the host
-    /// end do not matter, because a bridge port passes every frame to the bridge. The host end is
-    /// brought up last, because each change of an active interface notifies all parts of the kernel.
+    /// Connects a host end to its bridge and brings the host end up. The host end is brought up
+    /// last, because each change of an active interface notifies all parts of the kernel.
     pub(super) fn connect(
         &mut self,
         id: &ContainerId,
@@ -211,7 +210,8 @@ impl Links {
 }
 
 fn is_connected(link: &Link, (name, bridge): (&str, FoundBridge)) -> bool {
-    link.master == bridge.index && link.up && link.group == anti_spoofing::group(name)
+    let is_filtered = link.group == anti_spoofing::group(name) && link.forward_mask == veth::FORWARD_MASK;
+    link.master == bridge.index && link.up && is_filtered
 }
 
 /// Returns a function that converts a kernel error to a [`NetworkError`] about the interfaces of a
