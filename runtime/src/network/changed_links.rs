@@ -33,7 +33,7 @@ impl ChangedLinks {
     pub(super) fn add(&mut self, kind: u16, body: &[u8]) {
         let index_in = |header: usize, kind| number(attribute(body.get(header..)?, kind)?);
         let found = match kind {
-            RTM_NEWLINK | RTM_DELLINK => link::parse(body).map(|link| (link.index, link.up && kind == RTM_NEWLINK)),
+            RTM_NEWLINK | RTM_DELLINK => link::parse_header(body).map(|(index, up)| (index, up && kind == RTM_NEWLINK)),
             RTM_NEWROUTE | RTM_DELROUTE => index_in(12, RTA_OIF).map(|index| (index, false)),
             RTM_NEWNETCONF | RTM_DELNETCONF => index_in(4, NETCONFA_IFINDEX).map(|index| (index, false)),
             _ => None,

@@ -36,10 +36,19 @@ pub(crate) struct Link {
 
 /// Parses the body of a link message.
 pub(crate) fn parse(body: &[u8]) -> Option<Link> {
-    let (header, list) = body.split_at_checked(16)?;
-    let up = number(&header[8..])? & IFF_UP != 0;
-    let link = Link { index: number(&header[4..])?, up, ..Link::default() };
-    Some(attributes(list).fold(link, apply_attribute))
+    let (index, up) = parse_header(body)?;
+    Some(attributes(body.get(16..)?).fold(Link { index, up, ..Link::default() }, apply_attribute))
+}
+
+/// Returns the index of the interface in a link message, and whether the interface is up.
+pub(crate) fn parse_header(body: &[u8]) -> Option<(u32, bool)> {
+    let header = body.get(..16)?;
+    Some((number(&header[4..])?, number(&header[8..])? & IFF_UP != 0))
+}
+
+/// Returns the name of the interface in a link message.
+pub(crate) fn parse_name(body: &[u8]) -> Option<&str> {
+    attribute(body.get(16..)?, IFLA_IFNAME).map(text)
 }
 
 fn apply_attribute(mut link: Link, (kind, payload): (u16, &[u8])) -> Link {

@@ -40,7 +40,7 @@ impl Notifications {
 
     fn add(&mut self, kind: u16, body: &[u8]) {
         match kind {
-            RTM_NEWLINK | RTM_DELLINK => self.links.extend(link::parse(body).map(|link| link.name)),
+            RTM_NEWLINK | RTM_DELLINK => self.links.extend(link::parse_name(body).map(str::to_owned)),
             RTM_NEWNEIGH | RTM_DELNEIGH => {
                 let Some(entry) = entry::parse(body) else { return };
                 let value = entry.value.filter(|_| kind == RTM_NEWNEIGH);
