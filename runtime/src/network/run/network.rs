@@ -240,19 +240,21 @@ impl Network {
         mut inside: ContainerNetns<'_>,
         new: &[Endpoint],
     ) -> Result<(), NetworkError> {
-        let all = self.state.lock().endpoints.of(id).to_vec();
+        // Lock only once. Otherwise, the container would wait behind all other new containers for
+        // each of its interfaces.
+        let mut state = self.state.lock();
+        let all = state.endpoints.of(id).to_vec();
+        let mut made = Vec::new();
+        let created =
+            new.iter().try_for_each(|it| state.make_interface(id, netns, it).map(|name| made.push((it, name))));
+        drop(state);
         let is_old = |endpoint: &&Endpoint| new.iter().all(|new| new.interface != endpoint.interface);
         let old: Vec<Endpoint> = all.iter().filter(is_old).cloned().collect();
-        let mut made = Vec::new();
-        let attached = new.iter().try_for_each(|endpoint| {
-            let name = self.state.lock().make_interface(id, netns, endpoint)?;
-            made.extend([name.clone(), endpoint.interface.clone()]);
-            inside.configure(endpoint, &name)
-        });
+        let attached = created.and_then(|()| made.iter().try_for_each(|(it, name)| inside.configure(it, name)));
         let result = attached.and_then(|()| inside.move_routes(&old, &all));
         if result.is_err() {
             // Return the original error, even if the cleanup fails, too.
-            made.iter().for_each(|name| drop(inside.remove(name)));
+            made.iter().flat_map(|(it, name)| [name, &it.interface]).for_each(|name| drop(inside.remove(name)));
             new.iter().for_each(|endpoint| drop(self.state.lock().release_interface(id, endpoint)));
             let _ = inside.move_routes(&all, &old);
         }
