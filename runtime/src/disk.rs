@@ -10,6 +10,7 @@ use std::sync::mpsc::{self, Sender};
 use std::thread;
 
 mod remove;
+pub(crate) mod sysctl;
 
 pub use remove::remove_tree;
 pub(crate) use remove::remove_tree_at;

@@ -2,18 +2,16 @@
 #![expect(clippy::disallowed_methods, reason = "driver: owns the settings files")]
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use rustix::fs::{Mode, OFlags, openat};
-use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
-
 use super::NetworkError;
 use super::bridge::Bridge;
 use super::firewall::{is_legacy_active, legacy_rules};
+use crate::disk::sysctl::{open_proc, write_below};
 
 /// With these settings, an interface ignores the routes and addresses that are announced by
 /// containers. Otherwise a malicious container could redirect the machine's traffic to itself.
@@ -39,12 +37,8 @@ const NAMESPACE_SETTINGS: [(&str, &str, &str, &str); 3] = [
 
 /// Configures the network namespace of this thread. New interfaces then ignore the routes and
 /// addresses that are announced by other machines or containers.
-///
-/// Uses a temporary mount of `proc` if possible. The machine's `/proc` caches the directories of
-/// all namespaces under the same names, so a lookup there gets slower with every container.
 pub(super) fn harden_namespace() -> Result<(), NetworkError> {
-    let proc = mount_proc().or_else(|_| File::open("/proc").map(OwnedFd::from));
-    let proc = proc.map_err(|source| NetworkError::Setting { path: "/proc".into(), source })?;
+    let proc = open_proc().map_err(|source| NetworkError::Setting { path: "/proc".into(), source })?;
     NAMESPACE_SETTINGS.iter().try_for_each(|(family, interface, name, value)| {
         let written = write_below(&proc, &format!("sys/net/{family}/conf/{interface}/{name}"), value);
         ignore_missing(
@@ -53,28 +47,36 @@ pub(super) fn harden_namespace() -> Result<(), NetworkError> {
     })
 }
 
-/// Returns a new mount of `proc`, which has no mount point.
-fn mount_proc() -> io::Result<OwnedFd> {
-    let context = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_create(&context)?;
-    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
-}
-
-fn write_below(directory: &OwnedFd, path: &str, value: &str) -> io::Result<()> {
-    File::from(openat(directory, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?).write_all(value.as_bytes())
-}
-
-/// The directory with the IPv6 settings of the machine's interfaces. It stays open, because opening
-/// it is slow on a machine with many containers.
+/// Disables IPv6 on new bridge ports. Each port would otherwise keep a route, and the kernel reads
+/// all IPv6 routes whenever an interface changes.
+///
+/// The setting is written after the container has started. The write does not sleep while another
+/// thread changes an interface, but retries in a busy loop, which would slow down other starts. The
+/// delay is safe, because a port passes every frame to its bridge.
 #[derive(Debug, Default)]
-pub(super) struct Ipv6Settings(Option<OwnedFd>);
+pub(super) struct Ipv6Settings {
+    /// The directory with the settings. It stays open, because opening it is slow on a machine with
+    /// many containers.
+    directory: Option<OwnedFd>,
+    /// The names of the ports that were added since the last [`Self::advance`].
+    new: Vec<String>,
+    /// The names of the ports that the next [`Self::advance`] changes.
+    due: Vec<String>,
+}
 
 impl Ipv6Settings {
-    /// Disables IPv6 on a new bridge port. The port would otherwise get routes, and the kernel reads
-    /// all IPv6 routes whenever an interface changes. Ignores errors, because this only saves time.
-    pub(super) fn disable(&mut self, interface: &str) {
-        self.0 = self.0.take().or_else(|| File::open("/proc/sys/net/ipv6/conf").map(OwnedFd::from).ok());
-        let _ = self.0.as_ref().map(|directory| write_below(directory, &format!("{interface}/disable_ipv6"), "1"));
+    /// Adds a port. The second [`Self::advance`] from now disables IPv6 on it.
+    pub(super) fn add(&mut self, interface: String) {
+        self.new.push(interface);
+    }
+
+    /// Disables IPv6 on the ports that are due. Ignores errors, because a port may be gone.
+    pub(super) fn advance(&mut self) {
+        for interface in std::mem::replace(&mut self.due, std::mem::take(&mut self.new)) {
+            let open = || File::open("/proc/sys/net/ipv6/conf").map(OwnedFd::from).ok();
+            self.directory = self.directory.take().or_else(open);
+            let _ = self.directory.as_ref().map(|dir| write_below(dir, &format!("{interface}/disable_ipv6"), "1"));
+        }
     }
 }
 

@@ -88,6 +88,25 @@ fn router_advertisements_of_containers_are_ignored() {
 }
 
 #[test]
+fn new_bridge_port_ignores_router_advertisements_and_later_loses_ipv6() {
+    if !enter_test_machine() {
+        return;
+    }
+    run("echo 2 > /proc/sys/net/ipv6/conf/default/accept_ra");
+    let network = network();
+    let a = Container::start(&network, "a");
+    assert_eq!(call_tcp(a.lease.address, 80).as_deref(), Some("a"));
+    a.netns.inside(|| send_frame(&[&[0x01, 0x80, 0xc2, 0, 0, 0x0e], &router_advertisement()[6..]].concat()));
+    assert_eq!(call_tcp(a.lease.address, 80).as_deref(), Some("a"));
+    assert_eq!(run("ip -6 route show default"), "");
+    wait_for("a port without IPv6", || {
+        network.reconcile().unwrap();
+        run("cat /proc/sys/net/ipv6/conf/sk???????????/disable_ipv6") == "1\n"
+    });
+    network.remove_all().unwrap();
+}
+
+#[test]
 fn containers_cannot_forge_their_source_address() {
     if !enter_test_machine() {
         return;

@@ -24,7 +24,7 @@ pub(super) struct Links {
     missing_mtus: BTreeMap<u32, u32>,
     has_lost_port: bool,
     remover: LinkRemover,
-    ipv6_settings: Ipv6Settings,
+    pub(super) ipv6_settings: Ipv6Settings,
 }
 
 impl Links {
@@ -90,7 +90,7 @@ impl Links {
         let name = name.map_err(failed("create the interfaces", id))?;
         let index = self.kernel.socket().and_then(|socket| socket.interface_index(&name));
         let index = index.map_err(failed("create the interfaces", id))?;
-        self.ipv6_settings.disable(&name);
+        self.ipv6_settings.add(name);
         self.remember(id, &bridge, index);
         Ok(index)
     }

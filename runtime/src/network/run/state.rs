@@ -179,6 +179,7 @@ impl NetworkState {
         if !self.is_active {
             return Ok(());
         }
+        self.links.ipv6_settings.advance();
         self.repair()?;
         self.advance_fast_path();
         self.bridges.take_failure(None)

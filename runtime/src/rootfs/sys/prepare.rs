@@ -7,8 +7,9 @@ use std::path::Path;
 use rustix::fs::{AtFlags, FileType, Mode, chmodat, makedev, mkdirat, mknodat, symlinkat};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen};
 
-use super::{DEVICE_MODE, DIRECTORY_MODE, is_dangling_link, set_parameter};
+use super::{DEVICE_MODE, DIRECTORY_MODE, is_dangling_link};
 use crate::cgroup::ControlGroup;
+use crate::disk::sysctl::{open_proc, write_below};
 use crate::rootfs::RootStep;
 use crate::rootfs::mounts::MountRestrictions;
 use crate::rootfs::prepared::{default_steps, is_prepared};
@@ -17,14 +18,17 @@ use crate::rootfs::prepared::{default_steps, is_prepared};
 /// thread must be in the network namespace of this container. `groups` has one cgroup for each
 /// hierarchy of the machine.
 pub(crate) fn prepare_filesystems(groups: &[ControlGroup]) -> io::Result<Vec<OwnedFd>> {
-    let steps = default_steps(groups);
+    let (steps, proc) = (default_steps(groups), open_proc()?);
     let mut mounts: Vec<(&Path, OwnedFd)> = Vec::new();
     for step in steps.iter().filter(|step| is_prepared(step)) {
         match step {
             RootStep::Mount { kind, at, options, restrict } => {
                 mounts.push((Path::new(at), create_filesystem(kind, options, *restrict)?));
             }
-            RootStep::Parameter { at, value } => set_parameter(at, value)?,
+            RootStep::Parameter { at, value } => match write_below(&proc, at.trim_start_matches("/proc/"), value) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                written => written?,
+            },
             step => create_file(step, &mounts)?,
         }
     }
