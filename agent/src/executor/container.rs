@@ -238,7 +238,7 @@ pub(crate) mod tests {
     fn info(id: ContainerId, spec: ContainerSpec) -> ContainerInfo {
         ContainerInfo {
             id,
-            spec,
+            spec: spec.into(),
             image_id: String::new(),
             command: Vec::new(),
             status: ContainerStatus::Created,

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
@@ -348,7 +349,7 @@ pub struct ContainerInfo {
     /// Id of the container.
     pub id: ContainerId,
     /// The spec from the caller.
-    pub spec: ContainerSpec,
+    pub spec: Arc<ContainerSpec>,
     /// Digest of the image's configuration, `sha256:…`.
     pub image_id: String,
     /// The program and its arguments, including the image's defaults.

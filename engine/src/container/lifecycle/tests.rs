@@ -18,7 +18,7 @@ fn exit(code: i32) -> ContainerExit {
 fn run(status: ContainerStatus, paused: bool) -> ContainerInfo {
     ContainerInfo {
         id: ContainerId::new("a").unwrap(),
-        spec: ContainerSpec::default(),
+        spec: ContainerSpec::default().into(),
         image_id: String::new(),
         command: Vec::new(),
         status,

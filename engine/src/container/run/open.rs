@@ -225,7 +225,7 @@ fn transient_lifecycle(run: Option<&ContainerInfo>, auto_remove: bool) -> Lifecy
 /// Returns a new record for a run that has no stored record.
 fn record_of(run: &ContainerInfo) -> Record {
     let id = run.id.to_string();
-    let config = ContainerConfig { spec: run.spec.clone(), ..ContainerConfig::default() };
+    let config = ContainerConfig { spec: run.spec.as_ref().clone(), ..ContainerConfig::default() };
     Record {
         version: RECORD_VERSION,
         name: if run.spec.name.is_empty() { id.clone() } else { run.spec.name.clone() },

@@ -184,7 +184,7 @@ impl ContainerBuilder<'_> {
             connections,
             confinement: shim_config.options().confinement(),
             created_ms: watch::now_ms(),
-            spec,
+            spec: Arc::new(spec),
         })
     }
 

@@ -89,7 +89,7 @@ fn replace(container: &Container, resources: &Resources, devices: &[(u32, u32)])
 /// Saves the limits in the container's record file, so that they survive a daemon restart.
 fn save(container: &Container, resources: &Resources) -> Result<(), RuntimeError> {
     let mut record = ContainerRecord::clone(&container.record);
-    record.spec.resources.clone_from(resources);
+    Arc::make_mut(&mut record.spec).resources.clone_from(resources);
     let text = serde_json::to_vec(&record).expect("a container record can be written as JSON");
     let path = container.dirs.run.join(file::RECORD);
     disk::replace(&path, &text).map_err(file_error("write", &path))

@@ -27,7 +27,7 @@ pub(crate) struct ContainerRecord {
     /// Boot id of the machine at the time when the container was created. After a reboot, the
     /// container cannot be adopted, because its process ids now belong to other processes.
     pub(crate) boot_id: String,
-    pub(crate) spec: ContainerSpec,
+    pub(crate) spec: Arc<ContainerSpec>,
     pub(crate) image_id: String,
     pub(crate) command: Vec<String>,
     pub(crate) stop_signal: i32,
@@ -173,9 +173,9 @@ impl Container {
         let (status, exit) = (self.status(), self.exit.borrow().clone());
         let live_state = self.live_state.lock();
         let alive = status != ContainerStatus::Exited;
-        let mut spec = self.record.spec.clone();
+        let mut spec = Arc::clone(&self.record.spec);
         if let Some(resources) = &live_state.resources {
-            spec.resources.clone_from(resources);
+            Arc::make_mut(&mut spec).resources.clone_from(resources);
         }
         // Report published ports only if the container has an address. Exception: always report the
         // ports in a test runtime (`Runtime::open_bare`), whose containers never have an address.

@@ -223,7 +223,7 @@ impl MachineAccess for FakeMachine {
             id: id.clone(),
             image_id: spec.image.clone(),
             command: spec.args.clone(),
-            spec,
+            spec: spec.into(),
             status: ContainerStatus::Created,
             paused: false,
             pid: Some(7),
@@ -348,7 +348,7 @@ impl MachineAccess for FakeMachine {
 
     async fn update(&self, id: &ContainerId, resources: Resources) -> Result<(), RuntimeError> {
         self.change_run("update", id, |run| {
-            run.info.spec.resources = resources;
+            Arc::make_mut(&mut run.info.spec).resources = resources;
             Ok(())
         })
         .await
