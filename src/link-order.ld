@@ -49,7 +49,7 @@ SECTIONS {
  .text._ZN106_$LT$core..iter..adapters..GenericShunt$LT$I$C$R$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
  .text._ZN106_$LT$core..iter..adapters..chain..Chain$LT$A$C$B$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4f*
  .text._ZN106_$LT$core..iter..adapters..chain..Chain$LT$A$C$B$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
- .text._ZN10serde_core2*
+ .text._ZN10serde_core2de5*
  .text._ZN10serde_core3ser12*
  .text._ZN10serde_json2de1*
  .text._ZN10serde_json2de21Deserializer$LT$R$GT$11*
@@ -180,7 +180,7 @@ SECTIONS {
  .text._ZN5alloc6*
  .text._ZN5alloc7*
  .text._ZN61_$LT$$*
- .text._ZN66*
+ .text._ZN66_$LT$T*
  .text._ZN67*
  .text._ZN6rustix2fs7*
  .text._ZN6rustix4*
@@ -285,7 +285,8 @@ SECTIONS {
  .text._ZN2h25f*
  .text._ZN2h25h*
  .text._ZN2h25proto4*
- .text._ZN2h25proto7streams1*
+ .text._ZN2h25proto7streams10prioritize10Prioritize1*
+ .text._ZN2h25proto7streams12*
  .text._ZN2h25proto7streams4recv4Recv12*
  .text._ZN2h25proto7streams4recv4Recv16*
  .text._ZN2h25proto7streams4recv4Recv20*
@@ -302,6 +303,7 @@ SECTIONS {
  .text._ZN2h26c*
  .text._ZN4core3ptr11*
  .text._ZN4core3ptr3*
+ .text._ZN4core3ptr42*
  .text._ZN4core3ptr46drop_in_place$LT$h2..hpack..h*
  .text._ZN4core3ptr47*
  .text._ZN4core3ptr49*
@@ -348,6 +350,7 @@ SECTIONS {
 *.jiff.*(
  .text._ZN4jiff3fmt6buffer14BorrowedBuffer16*
  .text._ZN68_$LT$jiff..f*
+ .text._ZN86*
 )
 *.mio.*(
  .text._ZN3mio3s*
@@ -361,9 +364,11 @@ SECTIONS {
  .text._ZN2*
  .text._ZN3*
  .text._ZN4core3ptr3*
+ .text._ZN4core3ptr8*
  .text.unl*
 )
 *.skep.*(
+ .text._ZN101_$LT$a*
  .text._ZN102_$LT$core..iter..adapters..map..Map$LT$I$C$F$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4*
  .text._ZN103_$LT$alloc..vec..into_iter..IntoIter$LT$T$C$A$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
  .text._ZN106_$LT$core..iter..adapters..f*
@@ -390,25 +395,31 @@ SECTIONS {
  .text._ZN2h25proto7streams7streams7Actions3*
  .text._ZN3std4sync4o*
  .text._ZN44*
- .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..Vec$LT$h*
- .text._ZN4core3ptr117drop_in_place$LT$al*
+ .text._ZN4core3ptr106drop_in_place$LT$alloc..vec..Vec$LT$a*
+ .text._ZN4core3ptr117drop_in_place$LT$a*
  .text._ZN4core3ptr117drop_in_place$LT$core..option..Option$LT$t*
  .text._ZN4core3ptr168drop_in_place$LT$c*
+ .text._ZN4core3ptr35d*
  .text._ZN4core3ptr42drop_in_place$LT$sk*
+ .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr46drop_in_place$LT$h2*
- .text._ZN4core3ptr49drop_in_place$LT$h*
+ .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr49drop_in_place$LT$http..h*
  .text._ZN4core3ptr51drop_in_place$LT$c*
  .text._ZN4core3ptr52drop_in_place$LT$c*
- .text._ZN4core3ptr52drop_in_place$LT$hyper..b*
+ .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr57drop_in_place$LT$t*
  .text._ZN4core3ptr59drop_in_place$LT$c*
  .text._ZN4core3ptr60drop_in_place$LT$c*
  .text._ZN4core3ptr634*
  .text._ZN4core3ptr67drop_in_place$LT$tokio..r*
- .text._ZN4core3ptr75drop_in_place$LT$cl*
+ .text._ZN4core3ptr70drop_in_place$LT$core..option..Option$LT$t*
+ .text._ZN4core3ptr75drop_in_place$LT$clap_builder..parser..matches..a*
  .text._ZN4core3ptr83drop_in_place$LT$alloc..vec..Vec$LT$clap_builder..u*
- .text._ZN4core3ptr99drop_in_place$LT$alloc..vec..i*
+ .text._ZN4core3ptr86drop_in_place$LT$alloc..vec..Vec$LT$c*
+ .text._ZN4core3ptr93drop_in_place$LT$alloc..vec..Vec$LT$a*
  .text._ZN4core3str21_$LT$impl$u20$str$GT$12*
+ .text._ZN4core5error5Error5*
  .text._ZN4http10extensions10Extensions6r*
  .text._ZN4http6header3map15*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$11try_i*
@@ -417,12 +428,11 @@ SECTIONS {
  .text._ZN4skep3cli4m*
  .text._ZN4skep3cli8*
  .text._ZN4sl*
- .text._ZN5alloc11collections5btree3map25BTreeMap$LT$K$C$V$C$A$GT$6i*
+ .text._ZN5alloc11collections5btree3map25BTreeMap$LT$K$C$V$C$A$GT$6*
  .text._ZN5alloc11collections5btree3map25I*
  .text._ZN5alloc3str2*
- .text._ZN5alloc3vec16i*
+ .text._ZN5alloc3vec16in_place_collect10*
  .text._ZN5bytes5*
- .text._ZN5prost7message7Message6d*
  .text._ZN5prost8encoding6*
  .text._ZN5prost8encoding9btree_map1*
  .text._ZN5prost8encoding9btree_map6*
@@ -432,9 +442,9 @@ SECTIONS {
  .text._ZN69_$LT$skep_proto..pb..R*
  .text._ZN70_$LT$alloc..v*
  .text._ZN71_$LT$skep.*
- .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$15*
  .text._ZN73_$LT$skep.*
  .text._ZN74_$LT$skep..u*
+ .text._ZN75_$LT$$*
  .text._ZN75_$LT$skep..cli..l*
  .text._ZN76_$LT$skep..cli..l*
  .text._ZN77_$LT$b*
@@ -443,11 +453,12 @@ SECTIONS {
  .text._ZN79_$LT$skep..cli..v*
  .text._ZN7tracing4*
  .text._ZN80_$LT$skep.*
+ .text._ZN81_$LT$skep..cli..a*
  .text._ZN82_$LT$skep..cli..i*
  .text._ZN83_$LT$skep..cli..a*
  .text._ZN83_$LT$skep..cli..c*
  .text._ZN83_$LT$skep..cli..i*
- .text._ZN83_$LT$tonic_prost..codec..ProstDecoder$LT$U$GT$$u20$as$u20$tonic..codec..Decoder$GT$1*
+ .text._ZN83_$LT$tonic_prost..codec..ProstD*
  .text._ZN84_$LT$skep..cli..c*
  .text._ZN84_$LT$skep..cli..sy*
  .text._ZN85_$LT$skep..cli..c*
@@ -465,16 +476,17 @@ SECTIONS {
  .text._ZN92_$LT$skep..cli..c*
  .text._ZN93_$LT$ht*
  .text._ZN93_$LT$skep..cli..con*
- .text._ZN93_$LT$skep..cli..o*
  .text._ZN94_$LT$alloc..collections..v*
  .text._ZN94_$LT$skep..cli..o*
  .text._ZN97_$LT$a*
  .text._ZN98_$LT$a*
- .text._ZN98_$LT$h2*
  .text._ZN99*
  .text._ZN9hashbrown3map28HashMap$LT$K$C$V$C$S$C$A$GT$6i*
  .text.unlikely._ZN3s*
  .text.unlikely._ZN5a*
+)
+*.skep_agent.*(
+ .text.unlikely._ZN5alloc7raw_vec2*
 )
 *.skep_engine.*(
  .text._ZN4core3ptr120*
@@ -489,11 +501,15 @@ SECTIONS {
  .text._ZN4*
 )
 *.skep_manager.*(
+ .text._ZN5alloc11collections5btree3map25I*
+ .text._ZN5prost8encoding9btree_map1*
  .text.unlikely._ZN5alloc7raw_vec2*
 )
 *.skep_proto.*(
  .text._ZN10skep_proto5model2id7*
  .text._ZN111*
+ .text._ZN4core3ptr61drop_in_place$LT$skep_proto..c*
+ .text._ZN5alloc3v*
  .text._ZN67_$LT$a*
 )
 *.skep_runtime.*(
@@ -503,6 +519,7 @@ SECTIONS {
  .text._ZN3*
  .text._ZN4core3o*
  .text._ZN4core3ptr129*
+ .text._ZN4core3ptr4*
  .text._ZN4core3ptr65drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core4*
@@ -518,7 +535,6 @@ SECTIONS {
  .text._ZN5tokio7process3imp1*
  .text._ZN5tokio7runtime2*
  .text._ZN5tokio7runtime4park1*
- .text._ZN5tokio7runtime4park4*
  .text._ZN5tokio7runtime4park5Inner4*
  .text._ZN5tokio7runtime4park5Inner6*
  .text._ZN5tokio7runtime4park5c*
@@ -552,8 +568,10 @@ SECTIONS {
  .text._ZN1*
  .text._ZN4core3ptr11*
  .text._ZN4core3ptr172*
+ .text._ZN4core3ptr202*
  .text._ZN4core3ptr21*
  .text._ZN4core3ptr31*
+ .text._ZN4core3ptr35*
  .text._ZN4core3ptr43*
  .text._ZN4core3ptr45*
  .text._ZN4core3ptr466*
@@ -593,6 +611,7 @@ SECTIONS {
 )
 *.asn1_rs.*(
  .text._ZN117*
+ .text._ZN12*
  .text._ZN4*
  .text._ZN6*
  .text._ZN7asn1_rs10asn1_types11*
@@ -613,7 +632,8 @@ SECTIONS {
  .text._ZN129*
 )
 *.crc32fast.*(
- .text._ZN9crc32fast1*
+ .text._ZN9crc32fast11specialized9pclmulqdq14*
+ .text._ZN9crc32fast11specialized9pclmulqdq9*
 )
 *.curve25519_dalek.*(
  .text._ZN10*
@@ -669,7 +689,6 @@ SECTIONS {
  .text._ZN4jiff3fmt5Write10a*
  .text._ZN4jiff3fmt6buffer14BorrowedB*
  .text._ZN4jiff3fmt8temporal7printer15DateTimePrinter1*
- .text._ZN86*
 )
 *.lzma_rust2.*(
  .text.unlikely._ZN5*
@@ -684,6 +703,7 @@ SECTIONS {
 *.mio.*(
  .text._ZN3mio3net3tcp6*
  .text._ZN3mio3net3uds8*
+ .text._ZN4*
 )
 *.nix.*(
  .text._ZN3nix6unistd1*
@@ -698,6 +718,15 @@ SECTIONS {
 )
 *.once_cell.*(
  .text._ZN*
+)
+*.parking_lot.*(
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock14*
+ .text.unlikely._ZN11parking_lot10raw_rwlock9RawRwLock16*
+ .text.unlikely._ZN3*
+)
+*.parking_lot_core.*(
+ .text._ZN*
+ .text.unlikely._ZN16parking_lot_core1*
 )
 *.pem.*(
  .text._ZN1*
@@ -719,7 +748,8 @@ SECTIONS {
 *.raft.*(
  .text._ZN1*
  .text._ZN4core3ptr4*
- .text._ZN4core3ptr6*
+ .text._ZN4core3ptr53*
+ .text._ZN4core3ptr65*
  .text._ZN4raft10confchange7changer1*
  .text._ZN4raft10confchange7changer7Changer14*
  .text._ZN4raft10confchange7changer7Changer5*
@@ -731,7 +761,7 @@ SECTIONS {
  .text._ZN4raft6*
  .text._ZN4raft7tracker13*
  .text._ZN4raft7tracker15ProgressTracker1*
- .text._ZN5a*
+ .text._ZN5*
  .text._ZN9hashbrown3m*
  .text.unlikely._ZN5*
 )
@@ -771,13 +801,14 @@ SECTIONS {
  .text._ZN5rcgen8*
  .text._ZN5rcgen9*
  .text._ZN72*
+ .text._ZN8*
  .text._ZN9*
  .text.unl*
 )
 *.ring.*(
  .text._ZN12*
  .text._ZN14*
- .text._ZN4c*
+ .text._ZN4core3o*
  .text._ZN4ring2ec10curve255196*
  .text._ZN4ring2ec10curve255197ed255197signing14Ed25519KeyPair2*
  .text._ZN4ring2ec7suite_b1*
@@ -840,15 +871,20 @@ SECTIONS {
  .text._ZN153_$LT$rustls..client..tls13*
  .text._ZN154*
  .text._ZN161_$LT$rustls..client..h*
- .text._ZN3*
+ .text._ZN3s*
  .text._ZN46*
  .text._ZN4core3o*
  .text._ZN4core3ptr12*
  .text._ZN4core3ptr41*
+ .text._ZN4core3ptr51*
  .text._ZN4core3ptr58drop_in_place$LT$rustls..m*
  .text._ZN4core3ptr60drop_in_place$LT$rustls..cr*
  .text._ZN4core3ptr61drop_in_place$LT$rustls..t*
  .text._ZN4core3ptr62drop_in_place$LT$rustls..m*
+ .text._ZN4core3ptr63drop_in_place$LT$rustls..c*
+ .text._ZN4core3ptr69drop_in_place$LT$rustls..m*
+ .text._ZN4core3ptr74drop_in_place$LT$rustls..m*
+ .text._ZN4core3ptr88*
  .text._ZN4core3ptr90*
  .text._ZN4core3ptr94*
  .text._ZN4core4*
@@ -889,7 +925,7 @@ SECTIONS {
  .text._ZN6rustls6server5tls1312client_hello22*
  .text._ZN6rustls6server5tls1312client_hello25*
  .text._ZN6rustls6server5tls1312client_hello26*
- .text._ZN6rustls6server5tls1312client_hello27*
+ .text._ZN6rustls6server5tls1312client_hello27CompleteClientHelloHandling1*
  .text._ZN6rustls6server5tls1312client_hello29*
  .text._ZN6rustls6server7*
  .text._ZN6rustls6vecbuf14ChunkVecBuffer8*
@@ -954,20 +990,21 @@ SECTIONS {
 )
 *.skep.*(
  .text._ZN101_$LT$h*
- .text._ZN101_$LT$tokio_rustls..s*
- .text._ZN101_$LT$tow*
  .text._ZN102_$LT$c*
- .text._ZN102_$LT$hyper..proto..h2..s*
+ .text._ZN102_$LT$h*
  .text._ZN102_$LT$t*
  .text._ZN103_$LT$a*
  .text._ZN103_$LT$t*
+ .text._ZN104_$LT$hyper..s*
+ .text._ZN104_$LT$t*
  .text._ZN105_$LT$skep_*
  .text._ZN108*
- .text._ZN10serde_core3*
+ .text._ZN109_$LT$f*
+ .text._ZN10serde_core3ser12*
  .text._ZN10serde_json3*
  .text._ZN10skep_proto2pb12i*
  .text._ZN10skep_proto3*
- .text._ZN10tokio_util4util8poll_buf13*
+ .text._ZN10tokio_util4u*
  .text._ZN10tokio_util5*
  .text._ZN110_$LT$f*
  .text._ZN113_$LT$tracing_subscriber..fmt..Subscriber$LT$N$C$E$C$F$C$W$GT$$u20$as$u20$tracing_core..subscriber..Subscriber$GT$12c*
@@ -980,20 +1017,19 @@ SECTIONS {
  .text._ZN119_$LT$tok*
  .text._ZN11skep_engine5*
  .text._ZN11skep_engine9container3run4*
- .text._ZN120*
- .text._ZN122_$LT$f*
- .text._ZN122_$LT$s*
+ .text._ZN122*
  .text._ZN12futures_util6stream1*
  .text._ZN12skep_manager3net1*
  .text._ZN12skep_manager3run7manager7Manager1*
  .text._ZN12skep_manager3run7manager7Manager5*
- .text._ZN12skep_manager5store3run5Store7*
- .text._ZN12skep_manager5store3run7*
+ .text._ZN12skep_manager4raft3run4Raft5*
+ .text._ZN12skep_manager5*
  .text._ZN12skep_manager7forward7service16*
- .text._ZN12skep_manager7forward7service5*
- .text._ZN12skep_manager7forward7service9*
  .text._ZN12skep_r*
- .text._ZN12t*
+ .text._ZN12tokio_rustls6co*
+ .text._ZN12tracing_core10s*
+ .text._ZN12tracing_core5field5Visit10*
+ .text._ZN12tracing_core5field5Visit11*
  .text._ZN132_$LT$s*
  .text._ZN135*
  .text._ZN136*
@@ -1001,49 +1037,46 @@ SECTIONS {
  .text._ZN142*
  .text._ZN146*
  .text._ZN166*
+ .text._ZN18tracing_subscriber3fmt3*
  .text._ZN18tracing_subscriber6*
- .text._ZN247_$LT$$LT$skep_*
+ .text._ZN24*
  .text._ZN257_$LT$$LT$skep_proto..pb..local_server..LocalServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..SwarmI*
  .text._ZN264*
  .text._ZN2h25c*
  .text._ZN2h25proto1*
  .text._ZN2h25proto7g*
- .text._ZN2h25proto7streams10prioritize10Prioritize13*
- .text._ZN2h25proto7streams4r*
- .text._ZN2h25proto7streams6*
+ .text._ZN2h25proto7streams10prioritize10Prioritize1*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$12*
  .text._ZN2h25proto7streams7streams18StreamRef$LT$B$GT$13*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$1*
  .text._ZN2h25proto7streams7streams20Streams$LT$B$C$P$GT$3*
  .text._ZN2h26s*
  .text._ZN36*
- .text._ZN3std2io5Write9write_f*
  .text._ZN3std6*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$6*
  .text._ZN4core3o*
- .text._ZN4core3ptr100drop_in_place$LT$s*
  .text._ZN4core3ptr101drop_in_place$LT$skep_manager..ru*
- .text._ZN4core3ptr102drop_in_place$LT$c*
  .text._ZN4core3ptr107drop_in_place$LT$skep_e*
  .text._ZN4core3ptr109drop_in_place$LT$skep_m*
- .text._ZN4core3ptr110drop_in_place$LT$core..option..Option$LT$a*
  .text._ZN4core3ptr110drop_in_place$LT$skep_e*
  .text._ZN4core3ptr112drop_in_place$LT$skep_manager..net..r*
  .text._ZN4core3ptr115drop_in_place$LT$core..option..Option$LT$s*
  .text._ZN4core3ptr115drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr119drop_in_place$LT$h*
  .text._ZN4core3ptr126drop_in_place$LT$tokio..runtime..task..core..Stage$LT$skep..daemon..r*
- .text._ZN4core3ptr130drop_in_place$LT$tokio..sync..mp*
- .text._ZN4core3ptr133drop_in_place$LT$tokio..s*
+ .text._ZN4core3ptr132drop_in_place$LT$tokio_*
  .text._ZN4core3ptr136drop_in_place$LT$h2..proto..streams..streams..Streams$LT$hyper..proto..h2..SendBuf$LT$bytes..bytes..Bytes$GT$$C$h2..s*
  .text._ZN4core3ptr138drop_in_place$LT$h2..proto..connection..ConnectionInner$LT$h2..s*
+ .text._ZN4core3ptr139drop_in_place$LT$tok*
  .text._ZN4core3ptr141drop_in_place$LT$skep..daemon..membership..i*
  .text._ZN4core3ptr143drop_in_place$LT$skep..daemon..membership..i*
+ .text._ZN4core3ptr143drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_a*
  .text._ZN4core3ptr143drop_in_place$LT$tow*
  .text._ZN4core3ptr144drop_in_place$LT$s*
+ .text._ZN4core3ptr145drop_in_place$LT$tow*
  .text._ZN4core3ptr146drop_in_place$LT$f*
  .text._ZN4core3ptr149drop_in_place$LT$t*
- .text._ZN4core3ptr150drop_in_place$LT$s*
+ .text._ZN4core3ptr150drop_in_place$LT$skep.*
  .text._ZN4core3ptr152drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr153drop_in_place$LT$$*
  .text._ZN4core3ptr154drop_in_place$LT$h*
@@ -1063,65 +1096,67 @@ SECTIONS {
  .text._ZN4core3ptr180drop_in_place$LT$skep_manager..net..run..L*
  .text._ZN4core3ptr181drop_in_place$LT$skep.*
  .text._ZN4core3ptr183drop_in_place$LT$skep.*
- .text._ZN4core3ptr184drop_in_place$LT$c*
  .text._ZN4core3ptr186drop_in_place$LT$t*
  .text._ZN4core3ptr188drop_in_place$LT$t*
  .text._ZN4core3ptr190drop_in_place$LT$tow*
- .text._ZN4core3ptr192drop_in_place$LT$t*
  .text._ZN4core3ptr211drop_in_place$LT$f*
  .text._ZN4core3ptr211drop_in_place$LT$tokio_*
- .text._ZN4core3ptr212drop_in_place$LT$tokio..t*
+ .text._ZN4core3ptr212drop_in_place$LT$t*
  .text._ZN4core3ptr214drop_in_place$LT$t*
  .text._ZN4core3ptr218drop_in_place$LT$ton*
- .text._ZN4core3ptr219drop_in_place$LT$t*
+ .text._ZN4core3ptr219drop_in_place$LT$tokio..t*
  .text._ZN4core3ptr220drop_in_place$LT$tokio..runtime..task..core..Stage$LT$t*
+ .text._ZN4core3ptr221drop_in_place$LT$h*
  .text._ZN4core3ptr222drop_in_place$LT$h*
- .text._ZN4core3ptr222drop_in_place$LT$tokio.*
  .text._ZN4core3ptr224drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr228drop_in_place$LT$$LT$f*
  .text._ZN4core3ptr230drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
- .text._ZN4core3ptr231drop_in_place$LT$skep.*
+ .text._ZN4core3ptr231drop_in_place$LT$s*
  .text._ZN4core3ptr232drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$skep..d*
  .text._ZN4core3ptr232drop_in_place$LT$h*
+ .text._ZN4core3ptr235drop_in_place$LT$s*
  .text._ZN4core3ptr236drop_in_place$LT$f*
  .text._ZN4core3ptr237*
  .text._ZN4core3ptr238drop_in_place$LT$ton*
  .text._ZN4core3ptr244drop_in_place$LT$$*
  .text._ZN4core3ptr248drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr252drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..I*
- .text._ZN4core3ptr261drop_in_place$LT$core..i*
+ .text._ZN4core3ptr260drop_in_place$LT$s*
+ .text._ZN4core3ptr261drop_in_place$LT$c*
  .text._ZN4core3ptr264drop_in_place$LT$a*
- .text._ZN4core3ptr266drop_in_place$LT$h2*
  .text._ZN4core3ptr272drop_in_place$LT$tokio..runtime..task..core..Stage$LT$tokio..runtime..blocking..task..BlockingTask$LT$skep.*
  .text._ZN4core3ptr276drop_in_place$LT$tokio..runtime..task..core..S*
+ .text._ZN4core3ptr286drop_in_place$LT$h2*
  .text._ZN4core3ptr286drop_in_place$LT$tokio..runtime..task..core..S*
  .text._ZN4core3ptr293drop_in_place$LT$a*
  .text._ZN4core3ptr298drop_in_place$LT$$*
- .text._ZN4core3ptr299drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$tokio..runtime..blocking..task..BlockingTask$LT$skep_e*
+ .text._ZN4core3ptr299drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$t*
  .text._ZN4core3ptr300drop_in_place$LT$h2*
  .text._ZN4core3ptr303drop_in_place$LT$a*
  .text._ZN4core3ptr311drop_in_place$LT$a*
  .text._ZN4core3ptr312drop_in_place$LT$tok*
  .text._ZN4core3ptr325*
  .text._ZN4core3ptr329drop_in_place$LT$$*
+ .text._ZN4core3ptr332drop_in_place$LT$s*
  .text._ZN4core3ptr343drop_in_place$LT$$*
+ .text._ZN4core3ptr346drop_in_place$LT$s*
  .text._ZN4core3ptr349drop_in_place$LT$h*
  .text._ZN4core3ptr351drop_in_place$LT$a*
  .text._ZN4core3ptr353drop_in_place$LT$$*
  .text._ZN4core3ptr354drop_in_place$LT$h*
  .text._ZN4core3ptr355drop_in_place$LT$a*
- .text._ZN4core3ptr357drop_in_place$LT$tokio..runtime..task..core..S*
+ .text._ZN4core3ptr357drop_in_place$LT$t*
  .text._ZN4core3ptr358*
- .text._ZN4core3ptr35d*
  .text._ZN4core3ptr364drop_in_place$LT$ht*
  .text._ZN4core3ptr365drop_in_place$LT$a*
  .text._ZN4core3ptr368*
  .text._ZN4core3ptr388drop_in_place$LT$tow*
+ .text._ZN4core3ptr391drop_in_place$LT$s*
  .text._ZN4core3ptr400*
  .text._ZN4core3ptr404drop_in_place$LT$t*
- .text._ZN4core3ptr407drop_in_place$LT$ton*
+ .text._ZN4core3ptr407*
  .text._ZN4core3ptr41drop_in_place$LT$r*
- .text._ZN4core3ptr422drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..SwarmI*
+ .text._ZN4core3ptr422*
  .text._ZN4core3ptr42drop_in_place$LT$h2*
  .text._ZN4core3ptr42drop_in_place$LT$t*
  .text._ZN4core3ptr430*
@@ -1129,20 +1164,19 @@ SECTIONS {
  .text._ZN4core3ptr436drop_in_place$LT$a*
  .text._ZN4core3ptr45drop_in_place$LT$skep_proto..pb..P*
  .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..I*
- .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr497*
  .text._ZN4core3ptr50drop_in_place$LT$skep..d*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
+ .text._ZN4core3ptr512*
  .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..S*
+ .text._ZN4core3ptr52drop_in_place$LT$hyper..b*
  .text._ZN4core3ptr52drop_in_place$LT$skep_e*
  .text._ZN4core3ptr530*
- .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
- .text._ZN4core3ptr53drop_in_place$LT$tokio..runtime..b*
- .text._ZN4core3ptr54drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr55drop_in_place$LT$skep_manager..net..run..A*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
  .text._ZN4core3ptr56drop_in_place$LT$skep_manager..ra*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..c*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr57drop_in_place$LT$h*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr59drop_in_place$LT$skep_m*
@@ -1152,10 +1186,11 @@ SECTIONS {
  .text._ZN4core3ptr62drop_in_place$LT$skep..d*
  .text._ZN4core3ptr63drop_in_place$LT$skep..daemon..service..i*
  .text._ZN4core3ptr63drop_in_place$LT$skep_agent..e*
+ .text._ZN4core3ptr65drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..I*
  .text._ZN4core3ptr67drop_in_place$LT$skep_a*
- .text._ZN4core3ptr70drop_in_place$LT$c*
+ .text._ZN4core3ptr70drop_in_place$LT$tracing_subscriber..filter..e*
  .text._ZN4core3ptr710*
- .text._ZN4core3ptr71drop_in_place$LT$skep_engine..r*
+ .text._ZN4core3ptr71drop_in_place$LT$skep_engine..registry..r*
  .text._ZN4core3ptr71drop_in_place$LT$skep_manager..raft..n*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr74drop_in_place$LT$tr*
@@ -1170,12 +1205,13 @@ SECTIONS {
  .text._ZN4core3ptr86drop_in_place$LT$skep..daemon..service..i*
  .text._ZN4core3ptr86drop_in_place$LT$skep_agent..run..agent..Agent..s*
  .text._ZN4core3ptr87drop_in_place$LT$skep_a*
+ .text._ZN4core3ptr89drop_in_place$LT$alloc..vec..Vec$LT$t*
  .text._ZN4core3ptr89drop_in_place$LT$skep..daemon..r*
+ .text._ZN4core3ptr89drop_in_place$LT$skep_manager..s*
+ .text._ZN4core3ptr90drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr91drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr92drop_in_place$LT$skep_m*
- .text._ZN4core3ptr93drop_in_place$LT$skep..d*
  .text._ZN4core3ptr94drop_in_place$LT$skep..d*
- .text._ZN4core3ptr94drop_in_place$LT$skep_*
  .text._ZN4core3ptr96drop_in_place$LT$skep..d*
  .text._ZN4core3ptr96drop_in_place$LT$skep_*
  .text._ZN4core3ptr98drop_in_place$LT$skep.*
@@ -1190,17 +1226,19 @@ SECTIONS {
  .text._ZN4http6header3map2*
  .text._ZN4skep6daemon10membership10Membership1*
  .text._ZN4skep6daemon10membership10Membership8*
- .text._ZN4skep6daemon10membership11agent_watch54_$LT$impl$u20$skep..daemon..membership..Membership$GT$11*
+ .text._ZN4skep6daemon10membership11*
  .text._ZN4skep6daemon10membership12pending_join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$1*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore4*
  .text._ZN4skep6daemon10membership12pending_join9JoinStore6*
  .text._ZN4skep6daemon10membership4join54_$LT$impl$u20$skep..daemon..membership..Membership$GT$16*
- .text._ZN4skep6daemon10membership5*
+ .text._ZN4skep6daemon10membership5leave1*
+ .text._ZN4skep6daemon10membership5leave54_$LT$impl$u20$skep..daemon..membership..Membership$GT$1*
  .text._ZN4skep6daemon10membership6s*
  .text._ZN4skep6daemon10membership7manager13*
  .text._ZN4skep6daemon10membership7manager17*
  .text._ZN4skep6daemon10membership8autolock54_$LT$impl$u20$skep..daemon..membership..Membership$GT$19*
  .text._ZN4skep6daemon12*
+ .text._ZN4skep6daemon3run13*
  .text._ZN4skep6daemon3run14LocalResources3*
  .text._ZN4skep6daemon3run14LocalResources4open28_$u7b$$u7b$closure$u7d$$u7d$2*
  .text._ZN4skep6daemon3run14r*
@@ -1209,10 +1247,8 @@ SECTIONS {
  .text._ZN4skep6daemon3run2*
  .text._ZN4skep6daemon3run3*
  .text._ZN4skep6daemon3run6*
- .text._ZN4skep6daemon4d*
- .text._ZN4skep6daemon4gate4Gate3*
+ .text._ZN4skep6daemon4*
  .text._ZN4skep6daemon6docker10serve_unix28_$u7b$$u7b$closure$u7d$$u7d$1*
- .text._ZN4skep6daemon6docker13DockerOptions6*
  .text._ZN4skep6daemon6docker15D*
  .text._ZN4skep6daemon6docker16*
  .text._ZN4skep6daemon6docker9guest_api1*
@@ -1224,19 +1260,18 @@ SECTIONS {
  .text._ZN4skep6daemon7service5swarm5*
  .text._ZN4skep6daemon7service5swarm9d*
  .text._ZN4skep6daemon7t*
- .text._ZN4skep9*
+ .text._ZN4skep6daemon8deadline13with_deadline1*
  .text._ZN50_$LT$$R*
  .text._ZN50_$LT$T*
  .text._ZN5alloc11collections5btree3*
  .text._ZN5alloc11collections5btree6*
- .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$16*
  .text._ZN5alloc4*
  .text._ZN5hyper5proto2h26s*
- .text._ZN5prost7*
  .text._ZN5prost8encoding1*
  .text._ZN5prost8encoding5bytes5*
  .text._ZN5prost8encoding7message5*
  .text._ZN5tokio3net3tcp8listener11TcpListener6*
+ .text._ZN5tokio4sync4mpsc4chan7*
  .text._ZN5tokio4sync4mpsc4list11R*
  .text._ZN5tokio4sync4mpsc7*
  .text._ZN5tokio4sync5*
@@ -1244,53 +1279,52 @@ SECTIONS {
  .text._ZN5tokio4util17idle_notified_set24IdleNotifiedSet$LT$T$GT$1*
  .text._ZN5tokio7runtime2*
  .text._ZN5tokio7runtime4*
- .text._ZN5tokio7runtime7runtime7Runtime5*
- .text._ZN5tokio7runtime8*
- .text._ZN5tokio7runtime9scheduler6*
+ .text._ZN5tokio7runtime9scheduler12*
  .text._ZN5tonic4*
  .text._ZN5tonic5codec6decode18Streaming$LT$T$GT$3*
  .text._ZN5tonic6s*
+ .text._ZN5tonic7request16Request$LT$T$GT$1*
  .text._ZN5tonic8response17Response$LT$T$GT$9*
- .text._ZN65_$LT$T*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN65_$LT$skep_proto..pb..Image$u20$as$u20$prost..message..Message$GT$11e*
- .text._ZN66_$LT$alloc..b*
+ .text._ZN66_$LT$alloc..borrow..Cow$LT$B$GT$$u20$as$u20$core..f*
  .text._ZN68_$LT$skep.*
  .text._ZN68_$LT$skep_proto..pb..P*
- .text._ZN6rustls4conn1*
- .text._ZN6rustls4conn26ConnectionCore$LT$Data$GT$1*
+ .text._ZN6r*
  .text._ZN72_$LT$c*
  .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$1*
  .text._ZN73_$LT$P$u20$as$u20$clap_builder..builder..value_parser..AnyValueParser$GT$7*
  .text._ZN76_$LT$skep..d*
  .text._ZN76_$LT$tr*
+ .text._ZN78_$LT$tokio..s*
  .text._ZN79_$LT$skep_runtime..i*
  .text._ZN79_$LT$tr*
  .text._ZN7t*
  .text._ZN80_$LT$tokio_*
- .text._ZN81_$LT$std..i*
+ .text._ZN81_$LT$st*
  .text._ZN81_$LT$t*
  .text._ZN82_$LT$skep..d*
  .text._ZN82_$LT$t*
  .text._ZN83_$LT$h*
  .text._ZN83_$LT$skep..d*
- .text._ZN83_$LT$tonic_prost..codec..ProstD*
- .text._ZN84_$LT$E$u20$as$u20$hyper..rt..bounds..h2_s*
+ .text._ZN83_$LT$t*
  .text._ZN84_$LT$skep_manager..r*
  .text._ZN84_$LT$tok*
+ .text._ZN85_$LT$h2*
  .text._ZN87*
- .text._ZN88_$LT$tokio.*
+ .text._ZN88_$LT$t*
  .text._ZN89_$LT$skep_e*
  .text._ZN89_$LT$skep_m*
  .text._ZN91_$LT$se*
+ .text._ZN91_$LT$tr*
+ .text._ZN92_$LT$h2*
  .text._ZN92_$LT$skep..d*
  .text._ZN93_$LT$skep..d*
  .text._ZN93_$LT$t*
+ .text._ZN94_$LT$tokio_rustls..s*
  .text._ZN95_$LT$hyper..co*
- .text._ZN95_$LT$skep..cli..d*
+ .text._ZN95_$LT$skep_m*
  .text._ZN96_$LT$t*
- .text._ZN97_$LT$hyper..common..io..compat..Compat$LT$T$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10*
- .text._ZN97_$LT$hyper..common..io..compat..Compat$LT$T$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$19*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$10swarm_i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$12i*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$4*
@@ -1323,6 +1357,7 @@ SECTIONS {
  .text._ZN10skep_agent4node1*
  .text._ZN10skep_agent5vault4disk1*
  .text._ZN10skep_agent5vault4disk5Vault1*
+ .text._ZN10skep_agent5vault4disk5Vault2*
  .text._ZN10skep_agent5vault4disk5Vault6r*
  .text._ZN10skep_agent5vault4disk5Vault8*
  .text._ZN10skep_agent5vault4disk8*
@@ -1383,13 +1418,14 @@ SECTIONS {
  .text._ZN4core3ptr104drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr109drop_in_place$LT$a*
  .text._ZN4core3ptr109drop_in_place$LT$st*
- .text._ZN4core3ptr111*
+ .text._ZN4core3ptr111drop_in_place$LT$a*
  .text._ZN4core3ptr112drop_in_place$LT$c*
+ .text._ZN4core3ptr113drop_in_place$LT$a*
  .text._ZN4core3ptr113drop_in_place$LT$t*
  .text._ZN4core3ptr117drop_in_place$LT$c*
  .text._ZN4core3ptr119drop_in_place$LT$h*
  .text._ZN4core3ptr120drop_in_place$LT$c*
- .text._ZN4core3ptr126drop_in_place$LT$t*
+ .text._ZN4core3ptr126drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr136drop_in_place$LT$$*
  .text._ZN4core3ptr138drop_in_place$LT$hy*
  .text._ZN4core3ptr146drop_in_place$LT$$*
@@ -1397,24 +1433,29 @@ SECTIONS {
  .text._ZN4core3ptr159drop_in_place$LT$c*
  .text._ZN4core3ptr161drop_in_place$LT$c*
  .text._ZN4core3ptr163drop_in_place$LT$t*
+ .text._ZN4core3ptr167*
  .text._ZN4core3ptr171*
  .text._ZN4core3ptr174*
  .text._ZN4core3ptr175drop_in_place$LT$h*
+ .text._ZN4core3ptr177drop_in_place$LT$a*
  .text._ZN4core3ptr1809*
  .text._ZN4core3ptr194*
  .text._ZN4core3ptr195drop_in_place$LT$h*
+ .text._ZN4core3ptr200drop_in_place$LT$t*
  .text._ZN4core3ptr202*
  .text._ZN4core3ptr215drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr217*
  .text._ZN4core3ptr219*
  .text._ZN4core3ptr222*
  .text._ZN4core3ptr226*
  .text._ZN4core3ptr235*
  .text._ZN4core3ptr248*
  .text._ZN4core3ptr254*
- .text._ZN4core3ptr286drop_in_place$LT$t*
+ .text._ZN4core3ptr283drop_in_place$LT$s*
+ .text._ZN4core3ptr286*
  .text._ZN4core3ptr291*
  .text._ZN4core3ptr297*
- .text._ZN4core3ptr300drop_in_place$LT$ton*
+ .text._ZN4core3ptr300*
  .text._ZN4core3ptr310drop_in_place$LT$c*
  .text._ZN4core3ptr316*
  .text._ZN4core3ptr321drop_in_place$LT$tonic..t*
@@ -1423,17 +1464,19 @@ SECTIONS {
  .text._ZN4core3ptr383drop_in_place$LT$c*
  .text._ZN4core3ptr385*
  .text._ZN4core3ptr394*
+ .text._ZN4core3ptr405*
  .text._ZN4core3ptr408*
  .text._ZN4core3ptr416*
  .text._ZN4core3ptr418*
  .text._ZN4core3ptr41drop_in_place$LT$r*
- .text._ZN4core3ptr42drop_in_place$LT$sk*
+ .text._ZN4core3ptr42drop_in_place$LT$s*
  .text._ZN4core3ptr456*
  .text._ZN4core3ptr459*
  .text._ZN4core3ptr462*
  .text._ZN4core3ptr494*
  .text._ZN4core3ptr503*
- .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..No*
+ .text._ZN4core3ptr53drop_in_place$LT$s*
  .text._ZN4core3ptr57drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr59drop_in_place$LT$skep_proto..pb..a*
@@ -1443,21 +1486,25 @@ SECTIONS {
  .text._ZN4core3ptr62drop_in_place$LT$t*
  .text._ZN4core3ptr63drop_in_place$LT$skep_a*
  .text._ZN4core3ptr66drop_in_place$LT$t*
+ .text._ZN4core3ptr67drop_in_place$LT$$*
  .text._ZN4core3ptr69drop_in_place$LT$f*
  .text._ZN4core3ptr70drop_in_place$LT$c*
  .text._ZN4core3ptr71drop_in_place$LT$f*
  .text._ZN4core3ptr72drop_in_place$LT$alloc..collections..btree..set..BTreeSet$LT$u3*
- .text._ZN4core3ptr73drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr73drop_in_place$LT$alloc..vec..Vec$LT$s*
  .text._ZN4core3ptr76drop_in_place$LT$s*
  .text._ZN4core3ptr77drop_in_place$LT$s*
+ .text._ZN4core3ptr79drop_in_place$LT$$*
  .text._ZN4core3ptr79drop_in_place$LT$h*
  .text._ZN4core3ptr80drop_in_place$LT$h*
+ .text._ZN4core3ptr829*
  .text._ZN4core3ptr82drop_in_place$LT$s*
  .text._ZN4core3ptr83*
  .text._ZN4core3ptr87drop_in_place$LT$t*
+ .text._ZN4core3ptr88drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3ptr89drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
  .text._ZN4core3ptr89drop_in_place$LT$alloc..vec..i*
- .text._ZN4core3ptr92drop_in_place$LT$alloc..vec..i*
+ .text._ZN4core3ptr92drop_in_place$LT$a*
  .text._ZN4core3ptr96drop_in_place$LT$alloc..v*
  .text._ZN4core3str21_$LT$impl$u20$str$GT$12*
  .text._ZN4core4iter8adapters7*
@@ -1522,7 +1569,6 @@ SECTIONS {
  .text._ZN9h*
  .text.unlikely._ZN10serde_json2de21Deserializer$LT$R$GT$10*
  .text.unlikely._ZN3*
- .text.unlikely._ZN5alloc7raw_vec2*
 )
 *.skep_common.*(
  .text._ZN11skep_common4d*
@@ -1567,7 +1613,7 @@ SECTIONS {
  .text._ZN4core3ptr117drop_in_place$LT$a*
  .text._ZN4core3ptr195*
  .text._ZN4core3ptr355*
- .text._ZN4core3ptr38*
+ .text._ZN4core3ptr38d*
  .text._ZN4core3ptr409*
  .text._ZN4core3ptr434*
  .text._ZN4core3ptr54drop_in_place$LT$t*
@@ -1643,11 +1689,10 @@ SECTIONS {
  .text._ZN12skep_manager10dispatcher8s*
  .text._ZN12skep_manager10dispatcher9*
  .text._ZN12skep_manager10membership11*
- .text._ZN12skep_manager10membership13*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule3*
  .text._ZN12skep_manager10membership15former_managers12CallSchedule7*
  .text._ZN12skep_manager10membership3*
- .text._ZN12skep_manager10membership4*
+ .text._ZN12skep_manager10membership4plan4*
  .text._ZN12skep_manager10rate_limit18RateLimit$LT$K$GT$4*
  .text._ZN12skep_manager12orchestrator10work_queue9WorkQueue1*
  .text._ZN12skep_manager12orchestrator3r*
@@ -1693,13 +1738,13 @@ SECTIONS {
  .text._ZN12skep_manager4raft4disk8snapshot17*
  .text._ZN12skep_manager4raft4disk8sy*
  .text._ZN12skep_manager4raft4disk9new_epoch7*
- .text._ZN12skep_manager4raft4s*
+ .text._ZN12skep_manager4raft4seal7*
  .text._ZN12skep_manager4raft6*
  .text._ZN12skep_manager4raft7machine11RaftMachine2*
  .text._ZN12skep_manager4raft7machine11RaftMachine7*
  .text._ZN12skep_manager4raft7machine4*
  .text._ZN12skep_manager4raft7pending6*
- .text._ZN12skep_manager5store12*
+ .text._ZN12skep_manager5store12o*
  .text._ZN12skep_manager5store15*
  .text._ZN12skep_manager5store3run14trust_mismatch49_$LT$impl$u20$skep_manager..store..run..Store$GT$18h*
  .text._ZN12skep_manager5store3run14trust_mismatch49_$LT$impl$u20$skep_manager..store..run..Store$GT$2*
@@ -1740,7 +1785,7 @@ SECTIONS {
  .text._ZN12skep_manager9allocator4plan1*
  .text._ZN12skep_manager9scheduler3*
  .text._ZN12skep_manager9scheduler4plan4*
- .text._ZN12skep_manager9scheduler4plan9*
+ .text._ZN12skep_manager9scheduler4plan9S*
  .text._ZN12tokio_s*
  .text._ZN135*
  .text._ZN141*
@@ -1756,7 +1801,9 @@ SECTIONS {
  .text._ZN44*
  .text._ZN4core3ptr100drop_in_place$LT$a*
  .text._ZN4core3ptr104drop_in_place$LT$alloc..collections..btree..map..BTreeMap$LT$skep_proto..model..id..NodeId$C$i*
+ .text._ZN4core3ptr104drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr105drop_in_place$LT$skep_manager..d*
+ .text._ZN4core3ptr107drop_in_place$LT$a*
  .text._ZN4core3ptr108drop_in_place$LT$s*
  .text._ZN4core3ptr109drop_in_place$LT$a*
  .text._ZN4core3ptr1107*
@@ -1764,9 +1811,9 @@ SECTIONS {
  .text._ZN4core3ptr112drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr112drop_in_place$LT$c*
  .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..V*
- .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..into_iter..IntoIter$LT$a*
+ .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3ptr120drop_in_place$LT$s*
- .text._ZN4core3ptr129drop_in_place$LT$alloc..c*
+ .text._ZN4core3ptr129drop_in_place$LT$a*
  .text._ZN4core3ptr132drop_in_place$LT$tokio..sync..m*
  .text._ZN4core3ptr142drop_in_place$LT$$*
  .text._ZN4core3ptr145drop_in_place$LT$$*
@@ -1775,31 +1822,33 @@ SECTIONS {
  .text._ZN4core3ptr171*
  .text._ZN4core3ptr184*
  .text._ZN4core3ptr203*
- .text._ZN4core3ptr212drop_in_place$LT$$*
+ .text._ZN4core3ptr212*
  .text._ZN4core3ptr215drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..B*
- .text._ZN4core3ptr217drop_in_place$LT$$LP$s*
  .text._ZN4core3ptr217drop_in_place$LT$$u*
  .text._ZN4core3ptr222drop_in_place$LT$tok*
  .text._ZN4core3ptr227drop_in_place$LT$$*
+ .text._ZN4core3ptr241drop_in_place$LT$c*
  .text._ZN4core3ptr248drop_in_place$LT$$*
  .text._ZN4core3ptr257drop_in_place$LT$$LT$skep_proto..pb..d*
  .text._ZN4core3ptr257drop_in_place$LT$$LT$skep_proto..pb..t*
+ .text._ZN4core3ptr267drop_in_place$LT$$*
  .text._ZN4core3ptr276drop_in_place$LT$$LP$tokio..sync..mpsc..bounded..R*
  .text._ZN4core3ptr277*
- .text._ZN4core3ptr294drop_in_place$LT$s*
+ .text._ZN4core3ptr294*
  .text._ZN4core3ptr295*
  .text._ZN4core3ptr310drop_in_place$LT$c*
+ .text._ZN4core3ptr35d*
  .text._ZN4core3ptr361*
  .text._ZN4core3ptr364drop_in_place$LT$$*
- .text._ZN4core3ptr366*
+ .text._ZN4core3ptr366drop_in_place$LT$$*
  .text._ZN4core3ptr377*
- .text._ZN4core3ptr40d*
- .text._ZN4core3ptr42drop_in_place$LT$s*
+ .text._ZN4core3ptr40drop_in_place$LT$r*
+ .text._ZN4core3ptr42drop_in_place$LT$st*
  .text._ZN4core3ptr432drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..L*
- .text._ZN4core3ptr433drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..F*
- .text._ZN4core3ptr433drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..M*
+ .text._ZN4core3ptr433*
  .text._ZN4core3ptr436*
  .text._ZN4core3ptr437*
+ .text._ZN4core3ptr458*
  .text._ZN4core3ptr45drop_in_place$LT$r*
  .text._ZN4core3ptr46drop_in_place$LT$r*
  .text._ZN4core3ptr47drop_in_place$LT$r*
@@ -1807,11 +1856,12 @@ SECTIONS {
  .text._ZN4core3ptr48drop_in_place$LT$x*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..NetworkU*
+ .text._ZN4core3ptr53drop_in_place$LT$p*
  .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..n*
- .text._ZN4core3ptr56drop_in_place$LT$skep_manager..r*
- .text._ZN4core3ptr56drop_in_place$LT$skep_manager..s*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_m*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..c*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..n*
  .text._ZN4core3ptr57drop_in_place$LT$r*
  .text._ZN4core3ptr57drop_in_place$LT$skep_manager..raft..e*
  .text._ZN4core3ptr57drop_in_place$LT$t*
@@ -1833,21 +1883,27 @@ SECTIONS {
  .text._ZN4core3ptr71drop_in_place$LT$z*
  .text._ZN4core3ptr73drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr73drop_in_place$LT$t*
- .text._ZN4core3ptr75drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr74drop_in_place$LT$$*
+ .text._ZN4core3ptr75drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..p*
+ .text._ZN4core3ptr79drop_in_place$LT$alloc..vec..Vec$LT$s*
+ .text._ZN4core3ptr80drop_in_place$LT$alloc..vec..Vec$LT$r*
  .text._ZN4core3ptr80drop_in_place$LT$s*
  .text._ZN4core3ptr84drop_in_place$LT$$*
- .text._ZN4core3ptr87drop_in_place$LT$alloc..vec..into_iter..IntoIter$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr87drop_in_place$LT$alloc..vec..i*
  .text._ZN4core3ptr87drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr88drop_in_place$LT$skep_manager..al*
  .text._ZN4core3ptr88drop_in_place$LT$skep_manager..au*
  .text._ZN4core3ptr88drop_in_place$LT$skep_manager..s*
+ .text._ZN4core3ptr89drop_in_place$LT$alloc..vec..into_iter..IntoIter$LT$s*
  .text._ZN4core3ptr89drop_in_place$LT$c*
  .text._ZN4core3ptr90drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr90drop_in_place$LT$skep_manager..a*
- .text._ZN4core3ptr91drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr91drop_in_place$LT$alloc..vec..Vec$LT$skep_manager..r*
  .text._ZN4core3ptr92drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr93drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr95drop_in_place$LT$a*
+ .text._ZN4core3ptr96drop_in_place$LT$alloc..vec..i*
+ .text._ZN4core3ptr98drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr99drop_in_place$LT$skep_manager..d*
  .text._ZN4core4h*
  .text._ZN4http6header3map15*
@@ -1871,7 +1927,6 @@ SECTIONS {
  .text._ZN5prost8encoding7message5*
  .text._ZN5prost8encoding7message6*
  .text._ZN5prost8encoding93*
- .text._ZN5prost8encoding9btree_map1*
  .text._ZN5prost8encoding9btree_map6*
  .text._ZN5rcgen11certificate17CertificateParams1*
  .text._ZN5rcgen11certificate17CertificateParams2*
@@ -1887,7 +1942,7 @@ SECTIONS {
  .text._ZN5tokio7runtime4task3raw8sc*
  .text._ZN5tokio7runtime4task4l*
  .text._ZN5tonic5codec6d*
- .text._ZN5tonic6server4grpc13Grpc$LT$T$GT$12*
+ .text._ZN5tonic6server4grpc13Grpc$LT$T$GT$1*
  .text._ZN5y*
  .text._ZN64_$LT$skep_proto..pb..Node$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN64_$LT$skep_proto..pb..Node$u20$as$u20$prost..message..Message$GT$11e*
@@ -1902,9 +1957,11 @@ SECTIONS {
  .text._ZN71_$LT$skep_proto..pb..A*
  .text._ZN71_$LT$skep_proto..pb..C*
  .text._ZN74_$LT$skep_proto..model..c*
+ .text._ZN74_$LT$skep_proto..model..n*
  .text._ZN75_$LT$skep_proto..pb..No*
  .text._ZN76_$LT$skep_manager..n*
  .text._ZN76_$LT$skep_manager..store..s*
+ .text._ZN76_$LT$skep_proto..model..n*
  .text._ZN77_$LT$r*
  .text._ZN78_$LT$t*
  .text._ZN79_$LT$r*
@@ -1928,7 +1985,7 @@ SECTIONS {
  .text._ZN106*
  .text._ZN108*
  .text._ZN10skep_proto11*
- .text._ZN10skep_proto3*
+ .text._ZN10skep_proto3t*
  .text._ZN10skep_proto4disk8*
  .text._ZN10skep_proto5model10constraint9N*
  .text._ZN10skep_proto5model2id6*
@@ -1948,14 +2005,13 @@ SECTIONS {
  .text._ZN4core3ptr109*
  .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..C*
  .text._ZN4core3ptr48drop_in_place$LT$x*
- .text._ZN4core3ptr61drop_in_place$LT$skep_proto..c*
- .text._ZN4core3ptr62*
+ .text._ZN4core3ptr62drop_in_place$LT$x*
  .text._ZN4core3ptr69*
  .text._ZN4core3ptr70drop_in_place$LT$x*
+ .text._ZN4core3ptr82drop_in_place$LT$alloc..vec..Vec$LT$w*
  .text._ZN4core5e*
  .text._ZN4http6header3map15*
  .text._ZN58*
- .text._ZN5alloc3v*
  .text._ZN5alloc4*
  .text._ZN6r*
  .text._ZN75_$LT$skep_proto..model..t*
@@ -1970,7 +2026,7 @@ SECTIONS {
  .text._ZN106_$LT$core..iter..adapters..f*
  .text._ZN108_$LT$a*
  .text._ZN109_$LT$a*
- .text._ZN10serde_c*
+ .text._ZN10serde_core3*
  .text._ZN11*
  .text._ZN120*
  .text._ZN123*
@@ -2142,7 +2198,8 @@ SECTIONS {
  .text._ZN3std3*
  .text._ZN3std4sync4mpmc1*
  .text._ZN3std4sync4mpmc4list13*
- .text._ZN3std4sync4mpmc4list16*
+ .text._ZN3std4sync4mpmc4list16Channel$LT$T$GT$1*
+ .text._ZN3std4sync4mpmc4list16Channel$LT$T$GT$4*
  .text._ZN3std4sync4mpmc7ch*
  .text._ZN3std4sync6*
  .text._ZN3std6thread7*
@@ -2152,7 +2209,9 @@ SECTIONS {
  .text._ZN4core3ptr100*
  .text._ZN4core3ptr103drop_in_place$LT$s*
  .text._ZN4core3ptr113drop_in_place$LT$a*
- .text._ZN4core3ptr117*
+ .text._ZN4core3ptr117drop_in_place$LT$$*
+ .text._ZN4core3ptr117drop_in_place$LT$a*
+ .text._ZN4core3ptr117drop_in_place$LT$f*
  .text._ZN4core3ptr120drop_in_place$LT$$*
  .text._ZN4core3ptr123*
  .text._ZN4core3ptr130*
@@ -2172,12 +2231,12 @@ SECTIONS {
  .text._ZN4core3ptr186*
  .text._ZN4core3ptr225*
  .text._ZN4core3ptr234*
- .text._ZN4core3ptr25*
+ .text._ZN4core3ptr258*
  .text._ZN4core3ptr279*
  .text._ZN4core3ptr302*
  .text._ZN4core3ptr304*
  .text._ZN4core3ptr311*
- .text._ZN4core3ptr32*
+ .text._ZN4core3ptr322*
  .text._ZN4core3ptr36*
  .text._ZN4core3ptr44*
  .text._ZN4core3ptr49*
@@ -2186,7 +2245,7 @@ SECTIONS {
  .text._ZN4core3ptr55drop_in_place$LT$s*
  .text._ZN4core3ptr56drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr56drop_in_place$LT$t*
- .text._ZN4core3ptr57*
+ .text._ZN4core3ptr57drop_in_place$LT$s*
  .text._ZN4core3ptr58drop_in_place$LT$skep_runtime..i*
  .text._ZN4core3ptr59drop_in_place$LT$skep_runtime..i*
  .text._ZN4core3ptr60drop_in_place$LT$skep_runtime..i*
@@ -2194,6 +2253,7 @@ SECTIONS {
  .text._ZN4core3ptr61drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr624*
  .text._ZN4core3ptr62drop_in_place$LT$skep_runtime..i*
+ .text._ZN4core3ptr62drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..c*
  .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr64drop_in_place$LT$skep_runtime..i*
@@ -2227,7 +2287,7 @@ SECTIONS {
  .text._ZN4core3ptr88drop_in_place$LT$alloc..vec..Vec$LT$a*
  .text._ZN4core3ptr89drop_in_place$LT$a*
  .text._ZN4core3ptr89drop_in_place$LT$c*
- .text._ZN4core3ptr92*
+ .text._ZN4core3ptr92d*
  .text._ZN4core3ptr94*
  .text._ZN4core3ptr96drop_in_place$LT$a*
  .text._ZN4core3ptr98drop_in_place$LT$a*
@@ -2239,14 +2299,16 @@ SECTIONS {
  .text._ZN4core4u*
  .text._ZN5alloc11collections5btree3m*
  .text._ZN5alloc11collections5btree3set21BTreeSet$LT$T$C$A$GT$10*
- .text._ZN5alloc11collections5btree4node1*
+ .text._ZN5alloc11collections5btree4node11*
+ .text._ZN5alloc11collections5btree4node125*
  .text._ZN5alloc11collections5btree6remove25*
  .text._ZN5alloc11collections5btree6remove269*
  .text._ZN5alloc11collections5btree6search91_$LT$impl$u20$alloc..collections..btree..node..NodeRef$LT$BorrowType$C$K$C$V$C$Type$GT$$GT$22find_l*
  .text._ZN5alloc11collections5btree8navigate142_$LT$impl$u20$alloc..collections..btree..node..NodeRef$LT$BorrowType$C$K$C$V$C$alloc..collections..btree..node..marker..LeafOrInternal$GT$$GT$1*
  .text._ZN5alloc11collections9vec_deque21VecDeque$LT$T$C$A$GT$8*
  .text._ZN5alloc2*
- .text._ZN5alloc4*
+ .text._ZN5alloc4sync16Arc$LT$T$C$A$GT$9*
+ .text._ZN5alloc4sync17*
  .text._ZN5tokio4ta*
  .text._ZN5tokio4util11*
  .text._ZN5tokio4util12*
@@ -2360,7 +2422,7 @@ SECTIONS {
  .text._ZN12th*
  .text._ZN12tracing_core5field5*
  .text._ZN18tracing_subscriber6filter3env9EnvFilter17*
- .text._ZN18tracing_subscriber6filter3env9d*
+ .text._ZN18tracing_subscriber6filter3env9directive9Directive5*
  .text._ZN18tracing_subscriber6filter9directive7*
  .text._ZN42*
  .text._ZN4core3ptr72*
@@ -2420,7 +2482,9 @@ SECTIONS {
  .text._ZN4core3ptr68*
  .text._ZN4core3ptr7*
  .text._ZN4core4*
- .text._ZN5*
+ .text._ZN52*
+ .text._ZN55*
+ .text._ZN5alloc3*
  .text._ZN6*
  .text._ZN70*
  .text._ZN7asn1_rs10asn1_types6tagged8o*
@@ -2453,6 +2517,10 @@ SECTIONS {
  .text._ZN7zlib_rs7deflate9algorithm5*
 )
 /* command */
+*.axum.*(
+ .text._ZN*
+ .text.unl*
+)
 *.clap_builder.*(
  .text._ZN102*
  .text._ZN12clap_builder4util5*
@@ -2466,7 +2534,10 @@ SECTIONS {
  .text._ZN8*
 )
 *.h2.*(
+ .text._ZN2h25proto7streams10prioritize10Prioritize25*
  .text._ZN2h25proto7streams4recv4Recv13*
+ .text._ZN2h25proto7streams4recv4Recv2*
+ .text._ZN2h25proto7streams4recv4Recv8*
  .text._ZN4core3ptr5*
 )
 *.http.*(
@@ -2483,7 +2554,7 @@ SECTIONS {
 *.hyper.*(
  .text._ZN4core3ptr17*
  .text._ZN4core3ptr46*
- .text._ZN4core3ptr63*
+ .text._ZN4core3ptr6*
  .text._ZN4core3ptr96*
  .text._ZN4core3s*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
@@ -2513,6 +2584,7 @@ SECTIONS {
  .text._ZN4jiff3fmt7strtime7printer18Formatter$LT$L$GT$8*
  .text._ZN4jiff3fmt7strtime7printer18Formatter$LT$L$GT$9*
  .text._ZN4jiff3fmt7strtime7printer4*
+ .text._ZN5alloc3*
  .text._ZN66*
  .text._ZN92*
 )
@@ -2522,48 +2594,60 @@ SECTIONS {
 *.percent_encoding.*(
  .text._ZN7*
 )
+*.saphyr_parser.*(
+ .text._ZN1*
+ .text._ZN5alloc11collections5btree3*
+ .text._ZN83_$LT$saphyr_parser..input..str..StrInput$u20$as$u20$saphyr_parser..input..Input$GT$1*
+ .text._ZN9*
+)
 *.serde_json.*(
  .text._ZN70_$LT$serde_json..read..SliceRead$u20$as$u20$serde_json..read..Read$GT$10*
  .text.unlikely._ZN10serde_json4read9*
 )
 *.skep.*(
- .text._ZN100_$LT$$RF$mut$u20$serde_json..ser..Serializer$LT$W$C$F$GT$$u20$as$u20$serde_core..ser..Serializer$GT$13*
- .text._ZN100_$LT$h*
+ .text._ZN100_$LT$$RF$mut$u20$serde_json..ser..Serializer$LT$W$C$F$GT$$u20$as$u20$serde_core..ser..Serializer$GT$13serialize_s*
+ .text._ZN100_$LT$hyper..p*
  .text._ZN100_$LT$skep..cli..container..l*
- .text._ZN100_$LT$skep..cli..s*
+ .text._ZN100_$LT$skep..cli..service..c*
+ .text._ZN100_$LT$skep..cli..service..re*
  .text._ZN101*
- .text._ZN102_$LT$h*
  .text._ZN102_$LT$skep..cli..c*
  .text._ZN102_$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN102_$LT$skep..cli..service..placement..PlacementL*
  .text._ZN102_$LT$skep..cli..service..s*
  .text._ZN103_$LT$h*
  .text._ZN103_$LT$skep..cli..container..c*
+ .text._ZN103_$LT$skep..cli..service..c*
  .text._ZN104_$LT$c*
- .text._ZN104_$LT$skep..cli..container..cr*
- .text._ZN105_$LT$s*
+ .text._ZN104_$LT$hyper.*
+ .text._ZN104_$LT$s*
+ .text._ZN105*
  .text._ZN106*
- .text._ZN107_$LT$skep.*
  .text._ZN109_$LT$a*
- .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10poll_f*
- .text._ZN10serde_core2de5*
+ .text._ZN10serde_core2de5impls8*
  .text._ZN10serde_core2de9M*
+ .text._ZN10serde_core3ser10Serializer11collect_m*
  .text._ZN10serde_json2de1*
  .text._ZN10serde_json2de21Deserializer$LT$R$GT$12*
  .text._ZN10serde_json2de21Deserializer$LT$R$GT$13*
  .text._ZN10serde_json2de21Deserializer$LT$R$GT$7*
- .text._ZN10serde_json5value2de8*
- .text._ZN10serde_json5value8*
+ .text._ZN10serde_json5value2*
+ .text._ZN10skep_proto2pb11o*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$10swarm_i*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$11*
  .text._ZN10skep_proto2pb12local_client20LocalClient$LT$T$GT$4*
+ .text._ZN10skep_proto2pb12s*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$10l*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$11get_s*
+ .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$11w*
+ .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$12*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$13*
  .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$14c*
+ .text._ZN10skep_proto2pb14control_client22ControlClient$LT$T$GT$14get_s*
+ .text._ZN10skep_proto5*
  .text._ZN10tokio_util4sync4mpsc19P*
- .text._ZN10tokio_util4u*
- .text._ZN112*
+ .text._ZN112_$LT$s*
+ .text._ZN120*
  .text._ZN121_$LT$h*
  .text._ZN12futures_util6future6future9*
  .text._ZN130*
@@ -2571,52 +2655,62 @@ SECTIONS {
  .text._ZN137_$LT$a*
  .text._ZN14*
  .text._ZN15*
- .text._ZN24*
+ .text._ZN175*
+ .text._ZN205*
+ .text._ZN2h25f*
  .text._ZN2h25proto7streams5*
  .text._ZN2h25proto7streams7streams7*
  .text._ZN2h26*
- .text._ZN3std2io19*
- .text._ZN3std2io5impls70*
+ .text._ZN3std2io19default_read_to_end16*
  .text._ZN3std2o*
  .text._ZN48_$LT$T$u20$as$u20$http..extensions..AnyClone$GT$8*
  .text._ZN4core3ptr104drop_in_place$LT$h*
+ .text._ZN4core3ptr104drop_in_place$LT$skep.*
  .text._ZN4core3ptr106drop_in_place$LT$core..o*
  .text._ZN4core3ptr107drop_in_place$LT$skep..c*
- .text._ZN4core3ptr109drop_in_place$LT$st*
+ .text._ZN4core3ptr109drop_in_place$LT$skep.*
  .text._ZN4core3ptr110drop_in_place$LT$skep..cli..l*
+ .text._ZN4core3ptr121drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr122drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..sync..m*
- .text._ZN4core3ptr127drop_in_place$LT$a*
+ .text._ZN4core3ptr127drop_in_place$LT$core..r*
  .text._ZN4core3ptr127drop_in_place$LT$s*
- .text._ZN4core3ptr128drop_in_place$LT$c*
  .text._ZN4core3ptr134drop_in_place$LT$tokio..sync..mpsc..bounded..Sender$LT$skep_p*
  .text._ZN4core3ptr136drop_in_place$LT$h*
  .text._ZN4core3ptr137drop_in_place$LT$h*
  .text._ZN4core3ptr138drop_in_place$LT$h*
- .text._ZN4core3ptr143drop_in_place$LT$skep..c*
- .text._ZN4core3ptr161drop_in_place$LT$c*
  .text._ZN4core3ptr166drop_in_place$LT$tow*
  .text._ZN4core3ptr170drop_in_place$LT$$*
- .text._ZN4core3ptr172drop_in_place$LT$t*
- .text._ZN4core3ptr174drop_in_place$LT$s*
+ .text._ZN4core3ptr1746*
+ .text._ZN4core3ptr174drop_in_place$LT$skep.*
  .text._ZN4core3ptr175drop_in_place$LT$h*
  .text._ZN4core3ptr1779*
  .text._ZN4core3ptr1809*
  .text._ZN4core3ptr180drop_in_place$LT$skep_p*
+ .text._ZN4core3ptr183drop_in_place$LT$skep_proto..pb..c*
  .text._ZN4core3ptr184drop_in_place$LT$skep_*
+ .text._ZN4core3ptr185drop_in_place$LT$skep_proto..pb..c*
  .text._ZN4core3ptr185drop_in_place$LT$skep_proto..pb..local_client..LocalClient$LT$tonic..transport..channel..Channel$GT$..swarm_i*
  .text._ZN4core3ptr186drop_in_place$LT$h*
  .text._ZN4core3ptr189drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..list_n*
  .text._ZN4core3ptr191drop_in_place$LT$skep_proto..pb..l*
  .text._ZN4core3ptr193drop_in_place$LT$h*
+ .text._ZN4core3ptr193drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..d*
+ .text._ZN4core3ptr193drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..l*
  .text._ZN4core3ptr195drop_in_place$LT$h*
  .text._ZN4core3ptr195drop_in_place$LT$skep..cli..d*
+ .text._ZN4core3ptr195drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..w*
  .text._ZN4core3ptr197drop_in_place$LT$skep_proto..pb..control_client..ControlClient$LT$tonic..transport..channel..Channel$GT$..c*
+ .text._ZN4core3ptr199drop_in_place$LT$core..p*
  .text._ZN4core3ptr2029*
- .text._ZN4core3ptr219drop_in_place$LT$hyper..proto..h2..client..h*
- .text._ZN4core3ptr224drop_in_place$LT$h*
+ .text._ZN4core3ptr205drop_in_place$LT$c*
+ .text._ZN4core3ptr207drop_in_place$LT$f*
+ .text._ZN4core3ptr214*
+ .text._ZN4core3ptr219drop_in_place$LT$h*
  .text._ZN4core3ptr225drop_in_place$LT$$*
+ .text._ZN4core3ptr230drop_in_place$LT$a*
+ .text._ZN4core3ptr232drop_in_place$LT$f*
  .text._ZN4core3ptr234drop_in_place$LT$ht*
  .text._ZN4core3ptr235drop_in_place$LT$h*
  .text._ZN4core3ptr240drop_in_place$LT$s*
@@ -2625,34 +2719,48 @@ SECTIONS {
  .text._ZN4core3ptr255*
  .text._ZN4core3ptr259drop_in_place$LT$h*
  .text._ZN4core3ptr261drop_in_place$LT$h*
+ .text._ZN4core3ptr273drop_in_place$LT$s*
  .text._ZN4core3ptr275*
  .text._ZN4core3ptr283drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..I*
+ .text._ZN4core3ptr289drop_in_place$LT$$*
+ .text._ZN4core3ptr292drop_in_place$LT$a*
+ .text._ZN4core3ptr296drop_in_place$LT$t*
+ .text._ZN4core3ptr298drop_in_place$LT$tonic..c*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..co*
  .text._ZN4core3ptr300drop_in_place$LT$tonic..t*
- .text._ZN4core3ptr304drop_in_place$LT$ton*
+ .text._ZN4core3ptr301drop_in_place$LT$h*
+ .text._ZN4core3ptr304drop_in_place$LT$t*
  .text._ZN4core3ptr307drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..unary$LT$skep_proto..pb..S*
  .text._ZN4core3ptr309drop_in_place$LT$tok*
+ .text._ZN4core3ptr312drop_in_place$LT$t*
  .text._ZN4core3ptr313drop_in_place$LT$tokio..runtime..task..core..Co*
  .text._ZN4core3ptr315drop_in_place$LT$t*
  .text._ZN4core3ptr316drop_in_place$LT$ton*
  .text._ZN4core3ptr319drop_in_place$LT$$*
  .text._ZN4core3ptr322drop_in_place$LT$ton*
- .text._ZN4core3ptr324drop_in_place$LT$tonic..c*
+ .text._ZN4core3ptr324drop_in_place$LT$ton*
  .text._ZN4core3ptr327drop_in_place$LT$c*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
+ .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..Re*
  .text._ZN4core3ptr333drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..SwarmI*
+ .text._ZN4core3ptr339drop_in_place$LT$h*
+ .text._ZN4core3ptr339drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..D*
+ .text._ZN4core3ptr339drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
  .text._ZN4core3ptr342drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..L*
  .text._ZN4core3ptr342drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..R*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr345drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..C*
  .text._ZN4core3ptr346drop_in_place$LT$tonic..co*
+ .text._ZN4core3ptr348drop_in_place$LT$$LT$t*
  .text._ZN4core3ptr348drop_in_place$LT$tonic..cl*
  .text._ZN4core3ptr34d*
+ .text._ZN4core3ptr353drop_in_place$LT$a*
  .text._ZN4core3ptr356drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..I*
  .text._ZN4core3ptr359drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..RefRequest$GT$$C$skep_proto..pb..RefRequest$C$skep_proto..pb..S*
- .text._ZN4core3ptr369drop_in_place$LT$tok*
- .text._ZN4core3ptr375drop_in_place$LT$a*
+ .text._ZN4core3ptr370drop_in_place$LT$$*
+ .text._ZN4core3ptr375*
+ .text._ZN4core3ptr377*
  .text._ZN4core3ptr379drop_in_place$LT$tonic..t*
  .text._ZN4core3ptr381drop_in_place$LT$tonic..client..grpc..Grpc$LT$tonic..transport..channel..Channel$GT$..client_streaming$LT$tokio_stream..once..Once$LT$skep_proto..pb..SwarmI*
  .text._ZN4core3ptr394drop_in_place$LT$$*
@@ -2665,93 +2773,126 @@ SECTIONS {
  .text._ZN4core3ptr418drop_in_place$LT$tow*
  .text._ZN4core3ptr41drop_in_place$LT$s*
  .text._ZN4core3ptr423*
- .text._ZN4core3ptr42drop_in_place$LT$std..i*
  .text._ZN4core3ptr431drop_in_place$LT$h*
- .text._ZN4core3ptr440drop_in_place$LT$h*
  .text._ZN4core3ptr449drop_in_place$LT$h*
  .text._ZN4core3ptr44drop_in_place$LT$skep_proto..pb..S*
+ .text._ZN4core3ptr455*
  .text._ZN4core3ptr456*
  .text._ZN4core3ptr458*
  .text._ZN4core3ptr45drop_in_place$LT$serde_json..v*
  .text._ZN4core3ptr461drop_in_place$LT$h*
  .text._ZN4core3ptr462*
+ .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..T*
  .text._ZN4core3ptr47drop_in_place$LT$skep..cli..l*
+ .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..O*
+ .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..Ta*
+ .text._ZN4core3ptr48drop_in_place$LT$j*
  .text._ZN4core3ptr48drop_in_place$LT$skep.*
  .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr48drop_in_place$LT$t*
  .text._ZN4core3ptr499*
+ .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..ServiceE*
+ .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..StackR*
+ .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
  .text._ZN4core3ptr503*
+ .text._ZN4core3ptr509*
  .text._ZN4core3ptr50drop_in_place$LT$h*
+ .text._ZN4core3ptr50drop_in_place$LT$skep_c*
  .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..C*
+ .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr51drop_in_place$LT$skep..cli..a*
+ .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr524*
- .text._ZN4core3ptr52drop_in_place$LT$$*
- .text._ZN4core3ptr52drop_in_place$LT$h*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_c*
  .text._ZN4core3ptr52drop_in_place$LT$skep_proto..p*
+ .text._ZN4core3ptr53drop_in_place$LT$skep..cli..system..e*
+ .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..I*
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..L*
+ .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..SwarmI*
+ .text._ZN4core3ptr54drop_in_place$LT$h*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..pb..I*
- .text._ZN4core3ptr55drop_in_place$LT$skep..cli..f*
+ .text._ZN4core3ptr54drop_in_place$LT$skep_proto..pb..N*
+ .text._ZN4core3ptr55drop_in_place$LT$skep..c*
+ .text._ZN4core3ptr55drop_in_place$LT$skep_c*
  .text._ZN4core3ptr55drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr56drop_in_place$LT$skep..cli..image..lo*
- .text._ZN4core3ptr56drop_in_place$LT$skep_proto..pb..L*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_c*
+ .text._ZN4core3ptr56drop_in_place$LT$skep_proto..pb..R*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_c*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_i*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..m*
  .text._ZN4core3ptr57drop_in_place$LT$skep_proto..pb..C*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr61drop_in_place$LT$skep..cli..se*
+ .text._ZN4core3ptr61drop_in_place$LT$skep_c*
  .text._ZN4core3ptr62drop_in_place$LT$t*
- .text._ZN4core3ptr63drop_in_place$LT$skep..cli..se*
+ .text._ZN4core3ptr63drop_in_place$LT$skep..cli..s*
  .text._ZN4core3ptr64drop_in_place$LT$h*
- .text._ZN4core3ptr65drop_in_place$LT$alloc..vec..Vec$LT$a*
+ .text._ZN4core3ptr65drop_in_place$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$skep..cli..c*
+ .text._ZN4core3ptr66drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..S*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..c*
- .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..placement..PlacementL*
  .text._ZN4core3ptr66drop_in_place$LT$skep..cli..service..s*
  .text._ZN4core3ptr66drop_in_place$LT$t*
  .text._ZN4core3ptr67drop_in_place$LT$skep..cli..container..cr*
- .text._ZN4core3ptr67drop_in_place$LT$skep..cli..s*
  .text._ZN4core3ptr68drop_in_place$LT$skep..cli..container..cr*
  .text._ZN4core3ptr69drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr70drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr70drop_in_place$LT$skep..cli..i*
- .text._ZN4core3ptr71drop_in_place$LT$s*
- .text._ZN4core3ptr72drop_in_place$LT$skep..cli..c*
+ .text._ZN4core3ptr71drop_in_place$LT$skep.*
+ .text._ZN4core3ptr72drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..Sl*
+ .text._ZN4core3ptr72drop_in_place$LT$skep..cli..container..create..n*
  .text._ZN4core3ptr72drop_in_place$LT$t*
- .text._ZN4core3ptr73drop_in_place$LT$c*
+ .text._ZN4core3ptr73drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..S*
+ .text._ZN4core3ptr73drop_in_place$LT$co*
  .text._ZN4core3ptr73drop_in_place$LT$skep..cli..c*
- .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..p*
- .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
- .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..pb..L*
+ .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
+ .text._ZN4core3ptr75drop_in_place$LT$co*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr76drop_in_place$LT$skep..cli..node..l*
+ .text._ZN4core3ptr77drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
+ .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..Se*
  .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..U*
- .text._ZN4core3ptr77drop_in_place$LT$skep..cli..w*
+ .text._ZN4core3ptr77drop_in_place$LT$sk*
  .text._ZN4core3ptr78drop_in_place$LT$c*
  .text._ZN4core3ptr78drop_in_place$LT$skep..cli..a*
  .text._ZN4core3ptr79drop_in_place$LT$c*
- .text._ZN4core3ptr79drop_in_place$LT$h*
+ .text._ZN4core3ptr79drop_in_place$LT$hyper..proto..h*
  .text._ZN4core3ptr79drop_in_place$LT$skep..cli..node..c*
+ .text._ZN4core3ptr79drop_in_place$LT$skep..cli..stack..r*
+ .text._ZN4core3ptr79drop_in_place$LT$tonic..response..Response$LT$skep_proto..pb..S*
  .text._ZN4core3ptr80drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
+ .text._ZN4core3ptr80drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
  .text._ZN4core3ptr80drop_in_place$LT$skep..cli..image..command..r*
  .text._ZN4core3ptr80drop_in_place$LT$skep..cli..service..t*
+ .text._ZN4core3ptr80drop_in_place$LT$skep..cli..stack..c*
+ .text._ZN4core3ptr80drop_in_place$LT$skep..cli..stack..deploy..s*
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..container..l*
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..service..c*
+ .text._ZN4core3ptr81drop_in_place$LT$skep..cli..stack..d*
  .text._ZN4core3ptr81drop_in_place$LT$skep..cli..w*
- .text._ZN4core3ptr82drop_in_place$LT$skep..cli..se*
+ .text._ZN4core3ptr81drop_in_place$LT$tonic..c*
+ .text._ZN4core3ptr829*
+ .text._ZN4core3ptr82drop_in_place$LT$skep..cli..s*
  .text._ZN4core3ptr83drop_in_place$LT$f*
  .text._ZN4core3ptr83drop_in_place$LT$h*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr83drop_in_place$LT$skep..cli..service..l*
+ .text._ZN4core3ptr83drop_in_place$LT$skep..cli..w*
  .text._ZN4core3ptr84drop_in_place$LT$h*
  .text._ZN4core3ptr84drop_in_place$LT$skep..cli..container..command..a*
+ .text._ZN4core3ptr85drop_in_place$LT$c*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..conn*
  .text._ZN4core3ptr85drop_in_place$LT$skep..cli..s*
  .text._ZN4core3ptr86drop_in_place$LT$$*
  .text._ZN4core3ptr86drop_in_place$LT$skep..cli..container..ta*
  .text._ZN4core3ptr87drop_in_place$LT$skep..c*
- .text._ZN4core3ptr88drop_in_place$LT$skep..cli..do*
+ .text._ZN4core3ptr88drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr89drop_in_place$LT$skep..cli..service..c*
- .text._ZN4core3ptr90drop_in_place$LT$skep..cli..c*
+ .text._ZN4core3ptr90drop_in_place$LT$skep..c*
  .text._ZN4core3ptr91drop_in_place$LT$skep..cli..c*
  .text._ZN4core3ptr93drop_in_place$LT$skep..cli..service..r*
  .text._ZN4core3ptr93drop_in_place$LT$skep..cli..service..t*
@@ -2759,9 +2900,7 @@ SECTIONS {
  .text._ZN4core3ptr95drop_in_place$LT$skep..cli..d*
  .text._ZN4core3ptr99drop_in_place$LT$skep..c*
  .text._ZN4core4iter6traits8iterator8Iterator8*
- .text._ZN4core5array40_$LT$impl$u20$$u5b$T$u3b$$u20$N$u5d$$GT$3*
- .text._ZN4core5e*
- .text._ZN4core5slice4sort6shared9smallsort2*
+ .text._ZN4core5*
  .text._ZN4core6*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
  .text._ZN4http7request7Builder8*
@@ -2773,16 +2912,17 @@ SECTIONS {
  .text._ZN4skep3cli4list7*
  .text._ZN4skep3cli4list9*
  .text._ZN4skep3cli4node4l*
- .text._ZN4skep3cli4node7*
+ .text._ZN4skep3cli4node7c*
  .text._ZN4skep3cli4w*
  .text._ZN4skep3cli5e*
  .text._ZN4skep3cli5flags3*
  .text._ZN4skep3cli5flags6labels6*
- .text._ZN4skep3cli5image4list1*
+ .text._ZN4skep3cli5image4list10*
  .text._ZN4skep3cli5image4load6i*
  .text._ZN4skep3cli5image6*
  .text._ZN4skep3cli5login1*
  .text._ZN4skep3cli5n*
+ .text._ZN4skep3cli5st*
  .text._ZN4skep3cli5swarm11*
  .text._ZN4skep3cli5swarm3*
  .text._ZN4skep3cli5swarm9I*
@@ -2791,6 +2931,7 @@ SECTIONS {
  .text._ZN4skep3cli6docker6c*
  .text._ZN4skep3cli6docker6o*
  .text._ZN4skep3cli6docker7*
+ .text._ZN4skep3cli6docker8terminal4*
  .text._ZN4skep3cli6format5table4*
  .text._ZN4skep3cli6format5table7*
  .text._ZN4skep3cli6format5units4n*
@@ -2805,11 +2946,8 @@ SECTIONS {
  .text._ZN4skep3cli6format8template8compiled3*
  .text._ZN4skep3cli6output5*
  .text._ZN4skep3cli7c*
- .text._ZN4skep3cli7outcome20*
- .text._ZN4skep3cli7outcome5*
  .text._ZN4skep3cli7service12option_lists11OptionL*
  .text._ZN4skep3cli7service12option_lists4*
- .text._ZN4skep3cli7service13*
  .text._ZN4skep3cli7service4li*
  .text._ZN4skep3cli7service5*
  .text._ZN4skep3cli7service6c*
@@ -2824,45 +2962,41 @@ SECTIONS {
  .text._ZN4skep3cli9container3run1*
  .text._ZN4skep3cli9container3run7e*
  .text._ZN4skep3cli9container4lis*
- .text._ZN4skep3cli9container5p*
  .text._ZN4skep3cli9container6create3run4b*
  .text._ZN4skep3cli9container6create3run6*
  .text._ZN4skep3cli9container6create4*
  .text._ZN4skep3cli9container6create5*
  .text._ZN4skep3cli9container6create6h*
- .text._ZN4skep3cli9container6create9i*
- .text._ZN4skep3cli9container6create9resources13*
+ .text._ZN4skep3cli9container6create9*
  .text._ZN4skep3cli9container7*
+ .text._ZN53_$LT$S*
  .text._ZN53_$LT$h*
  .text._ZN59_$LT$s*
- .text._ZN5alloc3*
+ .text._ZN5alloc3s*
+ .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$14*
+ .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$6*
+ .text._ZN5alloc3vec16Vec$LT$T$C$A$GT$8*
  .text._ZN5alloc5boxed1*
  .text._ZN5alloc5s*
- .text._ZN5hyper5proto2h12*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$12*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$14poll_read_b*
- .text._ZN5hyper5proto2h14conn5*
- .text._ZN5hyper5proto2h16d*
- .text._ZN5hyper5proto2h16encode7Encoder14*
- .text._ZN5hyper5proto2h18dispatch32Dispatcher$LT$D$C$Bs$C$I$C$T$GT$10i*
- .text._ZN5hyper5proto2h18dispatch32Dispatcher$LT$D$C$Bs$C$I$C$T$GT$10poll_w*
- .text._ZN5hyper5proto2h2*
- .text._ZN5hyper5proto4*
+ .text._ZN5hyper5p*
  .text._ZN5hyper6c*
  .text._ZN5p*
  .text._ZN5tokio2*
  .text._ZN5tokio3net4*
  .text._ZN5tokio4s*
  .text._ZN5tokio6*
+ .text._ZN5tokio7runtime9scheduler14current_thread6*
  .text._ZN5ton*
  .text._ZN5tower6*
- .text._ZN61_$LT$$*
+ .text._ZN61*
+ .text._ZN63_$LT$s*
  .text._ZN65_$LT$skep_proto..pb..I*
  .text._ZN65_$LT$skep_proto..pb..T*
  .text._ZN66_$LT$skep_proto..pb..S*
  .text._ZN66_$LT$tonic..status..C*
  .text._ZN68_$LT$skep_proto..pb..T*
  .text._ZN69_$LT$skep_proto..pb..P*
+ .text._ZN69_$LT$skep_proto..pb..S*
  .text._ZN6anyhow5error10*
  .text._ZN6anyhow5error11*
  .text._ZN6anyhow5error15*
@@ -2870,89 +3004,213 @@ SECTIONS {
  .text._ZN6anyhow7context10*
  .text._ZN6anyhow7context89*
  .text._ZN70_$LT$skep_proto..pb..NodeD*
+ .text._ZN70_$LT$skep_proto..pb..O*
  .text._ZN71_$LT$skep_proto..pb..S*
  .text._ZN72_$LT$skep_proto..pb..Mi*
+ .text._ZN72_$LT$skep_proto..pb..StackS*
  .text._ZN72_$LT$skep_proto..pb..UpdateC*
  .text._ZN73_$LT$skep_proto..pb..ContainerSpec$u20$as$u20$prost..message..Message$GT$10*
  .text._ZN73_$LT$skep_proto..pb..ContainerSpec$u20$as$u20$prost..message..Message$GT$11e*
  .text._ZN73_$LT$skep_proto..pb..R*
  .text._ZN74_$LT$b*
- .text._ZN74_$LT$skep.*
- .text._ZN75_$LT$$*
+ .text._ZN74_$LT$skep_proto..pb..N*
  .text._ZN75_$LT$F*
- .text._ZN75_$LT$an*
+ .text._ZN75_$LT$a*
  .text._ZN75_$LT$skep..cli..p*
  .text._ZN75_$LT$skep_proto..pb..S*
- .text._ZN76_$LT$skep..cli..s*
+ .text._ZN77_$LT$h*
  .text._ZN77_$LT$skep_proto..pb..I*
+ .text._ZN77_$LT$skep_proto..pb..N*
  .text._ZN78_$LT$skep..cli..p*
- .text._ZN79_$LT$h*
+ .text._ZN79_$LT$hy*
  .text._ZN79_$LT$skep..cli..n*
- .text._ZN80_$LT$hyper_util..rt..tokio..TokioIo$LT$T$GT$$u20$as$u20$hyper..rt..io..Write$GT$10poll_w*
- .text._ZN80_$LT$hyper_util..rt..tokio..TokioIo$LT$T$GT$$u20$as$u20$hyper..rt..io..Write$GT$17*
- .text._ZN80_$LT$hyper_util..rt..tokio..TokioIo$LT$T$GT$$u20$as$u20$hyper..rt..io..Write$GT$19*
+ .text._ZN80_$LT$h*
  .text._ZN80_$LT$se*
  .text._ZN81_$LT$skep..cli..f*
+ .text._ZN81_$LT$skep..cli..s*
  .text._ZN82_$LT$f*
  .text._ZN82_$LT$h*
- .text._ZN82_$LT$skep..cli..c*
- .text._ZN82_$LT$skep..cli..sw*
- .text._ZN83_$LT$bytes..buf..chain..Chain$LT$T$C$U$GT$$u20$as$u20$bytes..buf..buf_impl..Buf$GT$1*
- .text._ZN83_$LT$skep.*
- .text._ZN83_$LT$t*
+ .text._ZN82_$LT$skep.*
+ .text._ZN83*
  .text._ZN84_$LT$h*
- .text._ZN84_$LT$skep..cli..service..s*
  .text._ZN84_$LT$skep..cli..service..t*
+ .text._ZN84_$LT$skep..cli..st*
  .text._ZN84_$LT$t*
  .text._ZN85_$LT$h*
+ .text._ZN85_$LT$skep..cli..st*
  .text._ZN85_$LT$skep..cli..sw*
- .text._ZN85_$LT$st*
- .text._ZN85_$LT$t*
- .text._ZN86_$LT$c*
- .text._ZN86_$LT$skep..cli..se*
+ .text._ZN86_$LT$skep..cli..s*
  .text._ZN88_$LT$h2*
  .text._ZN88_$LT$hyper..client..dispatch..C*
- .text._ZN89_$LT$futures_channel..mpsc..B*
- .text._ZN89_$LT$skep..cli..se*
+ .text._ZN88_$LT$se*
+ .text._ZN88_$LT$skep.*
+ .text._ZN89_$LT$f*
+ .text._ZN89_$LT$skep..cli..s*
  .text._ZN90_$LT$skep.*
  .text._ZN91_$LT$h*
- .text._ZN91_$LT$skep..cli..f*
- .text._ZN91_$LT$skep..cli..se*
+ .text._ZN91_$LT$s*
  .text._ZN92_$LT$skep..cli..image..c*
  .text._ZN92_$LT$skep..cli..image..lo*
- .text._ZN92_$LT$skep..cli..service..h*
  .text._ZN92_$LT$skep..cli..service..n*
  .text._ZN92_$LT$skep..cli..service..option_lists..OptionL*
  .text._ZN92_$LT$skep..cli..service..placement..PlacementL*
- .text._ZN92_$LT$skep..cli..service..r*
  .text._ZN92_$LT$skep..cli..service..s*
+ .text._ZN92_$LT$skep..cli..st*
  .text._ZN93_$LT$h*
  .text._ZN93_$LT$skep..cli..no*
  .text._ZN93_$LT$skep..cli..service..c*
+ .text._ZN94_$LT$skep..cli..n*
  .text._ZN94_$LT$skep..cli..service..t*
+ .text._ZN94_$LT$skep..cli..st*
  .text._ZN94_$LT$tokio..i*
- .text._ZN94_$LT$tokio_*
  .text._ZN95*
+ .text._ZN96_$LT$a*
  .text._ZN96_$LT$skep..cli..container..c*
  .text._ZN96_$LT$skep..cli..container..r*
  .text._ZN96_$LT$skep..cli..image..c*
  .text._ZN96_$LT$skep..cli..s*
  .text._ZN97_$LT$skep..cli..s*
- .text._ZN97_$LT$t*
+ .text._ZN97_$LT$tow*
  .text._ZN98_$LT$$*
  .text._ZN98_$LT$c*
- .text._ZN98_$LT$h*
  .text._ZN98_$LT$skep..cli..c*
+ .text._ZN98_$LT$skep..cli..stack..files..ThisMachine$u20$as$u20$skep_compose..load..project..ProjectFiles$GT$4*
+ .text._ZN98_$LT$tow*
  .text._ZN9hashbrown3r*
  .text.unlikely._ZN6anyhow5error3*
  .text.unlikely._ZN6anyhow9*
+)
+*.skep_agent.*(
+ .text.unlikely._ZN5a*
+)
+*.skep_compose.*(
+ .text._ZN10*
+ .text._ZN11*
+ .text._ZN120*
+ .text._ZN12skep_compose4load11interpolate12Interpolator4*
+ .text._ZN12skep_compose4load4*
+ .text._ZN12skep_compose4load5merge1*
+ .text._ZN12skep_compose4load5merge5*
+ .text._ZN12skep_compose4load6expand1*
+ .text._ZN12skep_compose4load6expand8Expander5*
+ .text._ZN12skep_compose4load6expand8c*
+ .text._ZN12skep_compose4load6f*
+ .text._ZN12skep_compose4load7*
+ .text._ZN12skep_compose4yaml4tree1*
+ .text._ZN12skep_compose4yaml4tree8YamlNode1*
+ .text._ZN12skep_compose4yaml5p*
+ .text._ZN12skep_compose6remark7Remarks4*
+ .text._ZN12skep_compose7*
+ .text._ZN136*
+ .text._ZN137*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$10*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$12*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$13*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$14*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$15*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$16*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$17*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$18*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$19b*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$25p*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$5*
+ .text._ZN13saphyr_parser6parser15Parser$LT$T$GT$9*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$10n*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$11f*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$11r*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$12*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$13*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$14sk*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$15sa*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$16f*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$16scan_f*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$17fetch_f*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$17fetch_m*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$17r*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$17scan_p*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$17st*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$18*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$19i*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$19r*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$20e*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$24u*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$25f*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$27*
+ .text._ZN13saphyr_parser7scanner16Scanner$LT$T$GT$4*
+ .text._ZN14*
+ .text._ZN44*
+ .text._ZN4core3o*
+ .text._ZN4core3ptr10*
+ .text._ZN4core3ptr11*
+ .text._ZN4core3ptr12*
+ .text._ZN4core3ptr19*
+ .text._ZN4core3ptr23*
+ .text._ZN4core3ptr42*
+ .text._ZN4core3ptr46*
+ .text._ZN4core3ptr47*
+ .text._ZN4core3ptr49*
+ .text._ZN4core3ptr50drop_in_place$LT$skep_c*
+ .text._ZN4core3ptr51*
+ .text._ZN4core3ptr52drop_in_place$LT$$*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_c*
+ .text._ZN4core3ptr54*
+ .text._ZN4core3ptr55*
+ .text._ZN4core3ptr56*
+ .text._ZN4core3ptr57*
+ .text._ZN4core3ptr59*
+ .text._ZN4core3ptr60*
+ .text._ZN4core3ptr61*
+ .text._ZN4core3ptr62*
+ .text._ZN4core3ptr63*
+ .text._ZN4core3ptr64*
+ .text._ZN4core3ptr65*
+ .text._ZN4core3ptr66*
+ .text._ZN4core3ptr68*
+ .text._ZN4core3ptr70*
+ .text._ZN4core3ptr72*
+ .text._ZN4core3ptr73*
+ .text._ZN4core3ptr75*
+ .text._ZN4core3ptr77*
+ .text._ZN4core3ptr78*
+ .text._ZN4core3ptr79*
+ .text._ZN4core3ptr80*
+ .text._ZN4core3ptr82*
+ .text._ZN4core3ptr84*
+ .text._ZN4core3ptr86*
+ .text._ZN4core3ptr87*
+ .text._ZN4core3ptr9*
+ .text._ZN4core3str21_$LT$impl$u20$str$GT$16*
+ .text._ZN4core3str21_$LT$impl$u20$str$GT$18*
+ .text._ZN4core3str7*
+ .text._ZN4core4*
+ .text._ZN53*
+ .text._ZN5alloc11collections5btree3*
+ .text._ZN5alloc11collections5btree4node1*
+ .text._ZN5alloc11collections5btree4node20*
+ .text._ZN5alloc11collections5btree4node210*
+ .text._ZN5alloc11collections5btree4node214*
+ .text._ZN5alloc11collections5btree6a*
+ .text._ZN5alloc11collections5btree6s*
+ .text._ZN5alloc11collections5btree8*
+ .text._ZN5alloc11collections9*
+ .text._ZN5alloc2*
+ .text._ZN5alloc3*
+ .text._ZN5alloc4*
+ .text._ZN5alloc5b*
+ .text._ZN5alloc5slice2*
+ .text._ZN5alloc6*
+ .text._ZN5alloc7*
+ .text._ZN6*
+ .text._ZN7*
+ .text._ZN83*
+ .text._ZN86*
+ .text._ZN9*
 )
 *.skep_docker.*(
  .text._ZN111*
  .text._ZN11skep_docker5model5swarm4node1*
  .text._ZN11skep_docker5model5swarm4task10*
  .text._ZN11skep_docker5model5swarm4task15d*
- .text._ZN11skep_docker5model5swarm5parts7*
  .text._ZN4core3ptr70drop_in_place$LT$a*
  .text._ZN5alloc7*
  .text._ZN65_$LT$skep_proto..pb..T*
@@ -2975,41 +3233,82 @@ SECTIONS {
  .text._ZN78_$LT$t*
  .text._ZN84_$LT$t*
 )
+*.skep_manager.*(
+ .text._ZN106_$LT$core..iter..adapters..chain..Chain$LT$A$C$B$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
+ .text._ZN12skep_manager3api5stack6deploy1*
+ .text._ZN12skep_manager3api7network16c*
+ .text._ZN12skep_manager3api8validate1*
+ .text._ZN12skep_manager3api8validate4s*
+ .text._ZN12skep_manager3api8validate6length4*
+ .text._ZN12skep_manager3api8validate6length7*
+ .text._ZN12skep_manager3api8validate7*
+ .text._ZN12skep_manager3api8validate9container4*
+ .text._ZN12skep_manager3api8validate9container9c*
+ .text._ZN12skep_manager3api8validate9resources9*
+ .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..C*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_proto..m*
+ .text._ZN4core3ptr65drop_in_place$LT$a*
+ .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..pb..L*
+ .text._ZN4core3ptr75drop_in_place$LT$c*
+ .text._ZN4core3ptr79drop_in_place$LT$core..option..Option$LT$skep_proto..pb..C*
+ .text._ZN4core4iter6traits8iterator8Iterator8*
+ .text._ZN5prost8encoding7message2*
+ .text._ZN73_$LT$skep_proto..pb..ContainerSpec$u20$as$u20$prost..message..Message$GT$11e*
+ .text._ZN75_$LT$skep_proto..model..s*
+ .text._ZN76_$LT$skep_proto..model..j*
+ .text._ZN96*
+)
 *.skep_proto.*(
  .text._ZN10skep_proto5model11*
- .text._ZN10skep_proto7convert4spec119*
- .text._ZN10skep_proto7convert4spec125*
+ .text._ZN10skep_proto5model5stack10*
+ .text._ZN10skep_proto5model8template6p*
+ .text._ZN10skep_proto7convert3job123_$LT$impl$u20$core..convert..T*
+ .text._ZN10skep_proto7convert4s*
  .text._ZN10skep_proto7convert4task120*
+ .text._ZN10skep_proto7convert6f*
  .text._ZN10skep_proto7convert7rollout126*
- .text._ZN10skep_proto7convert9container126*
- .text._ZN10skep_proto7convert9container134*
+ .text._ZN10skep_proto7convert7rollout127_$LT$impl$u20$core..convert..F*
+ .text._ZN10skep_proto7convert9c*
+ .text._ZN10skep_proto7convert9placement125_$LT$impl$u20$core..convert..T*
  .text._ZN10skep_proto7convert9placement126*
  .text._ZN120*
+ .text._ZN4core3ptr26*
+ .text._ZN4core3ptr31*
+ .text._ZN4core3ptr375*
  .text._ZN4core3ptr46*
  .text._ZN4core3ptr47*
  .text._ZN4core3ptr51*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..s*
- .text._ZN4core3ptr60*
+ .text._ZN4core3ptr55drop_in_place$LT$s*
+ .text._ZN4core3ptr60drop_in_place$LT$skep_proto..model..c*
+ .text._ZN4core3ptr60drop_in_place$LT$skep_proto..model..p*
  .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..c*
  .text._ZN4core3ptr64drop_in_place$LT$s*
  .text._ZN4core3ptr65*
+ .text._ZN4core3ptr66drop_in_place$LT$s*
+ .text._ZN4core3ptr75drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..m*
+ .text._ZN4core3ptr80*
+ .text._ZN4core3ptr82drop_in_place$LT$a*
+ .text._ZN4core3ptr84*
  .text._ZN4core3ptr89*
+ .text._ZN4core3str7*
  .text._ZN5alloc1*
  .text._ZN5p*
  .text._ZN79_$LT$skep_proto..model..c*
  .text._ZN83_$LT$skep_proto..model..c*
  .text._ZN86_$LT$skep_proto..model..s*
+ .text._ZN96*
+ .text.unlikely._ZN5*
 )
 *.tokio.*(
  .text._ZN4core3ptr104*
  .text._ZN4core3ptr113*
- .text._ZN4core3ptr173*
- .text._ZN4core3ptr179*
+ .text._ZN4core3ptr17*
  .text._ZN4core3ptr24*
  .text._ZN4core3ptr51*
  .text._ZN4core3ptr52*
  .text._ZN4core3ptr53*
- .text._ZN4core3ptr55drop_in_place$LT$t*
+ .text._ZN4core3ptr55drop_in_place$LT$tokio..runtime..s*
  .text._ZN4core3ptr58*
  .text._ZN4core3ptr65*
  .text._ZN4core3ptr67*
@@ -3017,6 +3316,7 @@ SECTIONS {
  .text._ZN4core3ptr74*
  .text._ZN4core3ptr76drop_in_place$LT$tokio..s*
  .text._ZN5tokio3net3tcp6st*
+ .text._ZN5tokio7runtime4park4*
  .text._ZN5tokio7runtime6*
  .text._ZN5tokio7runtime8blocking4*
  .text._ZN5tokio7runtime9*
@@ -3027,7 +3327,7 @@ SECTIONS {
 *.tonic.*(
  .text._ZN4core3ptr16*
  .text._ZN4core3ptr27*
- .text._ZN4core3ptr42*
+ .text._ZN4core3ptr42drop_in_place$LT$h*
  .text._ZN4core3ptr52*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$1*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$6*
@@ -3039,10 +3339,11 @@ SECTIONS {
 *.tracing_core.*(
  .text._ZN12tracing_core1*
 )
-/* busy daemon */
-*.axum.*(
- .text._ZN*
+*.x509_parser.*(
+ .text._ZN132*
+ .text._ZN44*
 )
+/* busy daemon */
 *.bytes.*(
  .text._ZN5bytes5bytes5*
  .text._ZN6*
@@ -3050,10 +3351,11 @@ SECTIONS {
 )
 *.h2.*(
  .text._ZN2h25proto7g*
+ .text._ZN2h25proto7streams10prioritize10Prioritize20*
  .text._ZN2h25proto7streams4recv4Recv10*
- .text._ZN2h25proto7streams4recv4Recv2*
- .text._ZN2h25proto7streams4recv4Recv8*
  .text._ZN2h25proto9*
+ .text._ZN3*
+ .text._ZN4core3ptr2*
 )
 *.http.*(
  .text._ZN1*
@@ -3068,8 +3370,7 @@ SECTIONS {
  .text._ZN3std3*
  .text._ZN4core3ptr42*
  .text._ZN4core3ptr49*
- .text._ZN4core3ptr6*
- .text._ZN4core3ptr85*
+ .text._ZN4core3ptr8*
  .text._ZN5hyper5error5Error4*
  .text._ZN5hyper5error5Error6*
  .text._ZN72*
@@ -3083,6 +3384,9 @@ SECTIONS {
  .text._ZN100*
  .text._ZN56*
  .text._ZN58*
+ .text._ZN5ipnet6parser6Parser13read_ipv4*
+ .text._ZN5ipnet6parser6Parser14*
+ .text._ZN93*
 )
 *.jiff.*(
  .text._ZN42*
@@ -3096,13 +3400,7 @@ SECTIONS {
 *.parking_lot.*(
  .text._ZN1*
  .text._ZN3*
- .text.unlikely._ZN11parking_lot1*
- .text.unlikely._ZN11parking_lot9*
- .text.unlikely._ZN3*
-)
-*.parking_lot_core.*(
- .text._ZN*
- .text.unlikely._ZN16parking_lot_core1*
+ .text.unl*
 )
 *.percent_encoding.*(
  .text._ZN16percent_encoding12*
@@ -3110,6 +3408,9 @@ SECTIONS {
 )
 *.rand.*(
  .text._ZN5*
+)
+*.regex_automata.*(
+ .text._ZN5alloc3vec9*
 )
 *.rustix.*(
  .text._ZN6rustix3*
@@ -3129,6 +3430,7 @@ SECTIONS {
  .text._ZN4core3ptr74*
  .text._ZN4core3ptr75drop_in_place$LT$rustls..c*
  .text._ZN4core3ptr75drop_in_place$LT$rustls..s*
+ .text._ZN4core3ptr82drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr93drop_in_place$LT$a*
  .text._ZN6rustls12common_state11CommonState1*
  .text._ZN78_$LT$rustls..e*
@@ -3148,61 +3450,64 @@ SECTIONS {
  .text.unlikely._ZN6*
 )
 *.skep.*(
- .text._ZN107*
- .text._ZN109_$LT$s*
+ .text._ZN100_$LT$h*
+ .text._ZN107_$LT$s*
+ .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$10*
+ .text._ZN109_$LT$skep_docker..server..raw_quotes..QuoteEncoder$LT$S$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
  .text._ZN10skep_agent3*
- .text._ZN116*
+ .text._ZN116_$LT$s*
  .text._ZN11skep_d*
  .text._ZN11skep_engine8registry3*
  .text._ZN12skep_manager3run7manager7Manager3*
  .text._ZN12skep_manager3run7manager7Manager8*
- .text._ZN12skep_manager4*
+ .text._ZN12skep_manager4raft3*
  .text._ZN12skep_manager7forward4*
  .text._ZN12skep_manager7forward7service10LeaderCall13*
  .text._ZN134*
  .text._ZN259*
  .text._ZN263*
- .text._ZN2h25f*
- .text._ZN2h25proto7streams1*
  .text._ZN2h25proto7streams7streams19DynStreams$LT$B$GT$17*
  .text._ZN3std3sys1*
- .text._ZN4core3ptr108drop_in_place$LT$rustls..conn..ConnectionCommon$LT$rustls..s*
+ .text._ZN3std4sync6*
  .text._ZN4core3ptr110drop_in_place$LT$skep_d*
  .text._ZN4core3ptr111drop_in_place$LT$skep.*
  .text._ZN4core3ptr111drop_in_place$LT$tok*
  .text._ZN4core3ptr112drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr113drop_in_place$LT$alloc..vec..Vec$LT$h*
  .text._ZN4core3ptr117drop_in_place$LT$c*
  .text._ZN4core3ptr118drop_in_place$LT$skep..daemon..r*
  .text._ZN4core3ptr120drop_in_place$LT$$*
  .text._ZN4core3ptr123drop_in_place$LT$t*
  .text._ZN4core3ptr126drop_in_place$LT$tokio..runtime..task..core..Stage$LT$skep..d*
- .text._ZN4core3ptr127drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr129drop_in_place$LT$tokio..r*
- .text._ZN4core3ptr132drop_in_place$LT$s*
+ .text._ZN4core3ptr130drop_in_place$LT$tokio..runtime..task..core..CoreStage$LT$skep..daemon..r*
  .text._ZN4core3ptr134drop_in_place$LT$s*
  .text._ZN4core3ptr135drop_in_place$LT$tokio..ta*
+ .text._ZN4core3ptr135drop_in_place$LT$tokio_*
+ .text._ZN4core3ptr136drop_in_place$LT$skep_d*
  .text._ZN4core3ptr141drop_in_place$LT$tokio..s*
- .text._ZN4core3ptr142drop_in_place$LT$s*
+ .text._ZN4core3ptr142drop_in_place$LT$sk*
  .text._ZN4core3ptr143drop_in_place$LT$s*
  .text._ZN4core3ptr143drop_in_place$LT$t*
+ .text._ZN4core3ptr148drop_in_place$LT$h*
  .text._ZN4core3ptr149drop_in_place$LT$skep..daemon..membership..l*
  .text._ZN4core3ptr149drop_in_place$LT$skep_p*
  .text._ZN4core3ptr152drop_in_place$LT$skep_*
  .text._ZN4core3ptr152drop_in_place$LT$t*
- .text._ZN4core3ptr154drop_in_place$LT$s*
+ .text._ZN4core3ptr154drop_in_place$LT$skep_*
  .text._ZN4core3ptr155drop_in_place$LT$skep..daemon..membership..a*
  .text._ZN4core3ptr157drop_in_place$LT$skep..d*
  .text._ZN4core3ptr158drop_in_place$LT$skep_m*
  .text._ZN4core3ptr159drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr159drop_in_place$LT$s*
  .text._ZN4core3ptr159drop_in_place$LT$t*
- .text._ZN4core3ptr160drop_in_place$LT$$*
+ .text._ZN4core3ptr160drop_in_place$LT$$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$..s*
  .text._ZN4core3ptr160drop_in_place$LT$skep.*
  .text._ZN4core3ptr162drop_in_place$LT$$*
  .text._ZN4core3ptr164drop_in_place$LT$c*
  .text._ZN4core3ptr169drop_in_place$LT$skep_e*
- .text._ZN4core3ptr171drop_in_place$LT$f*
- .text._ZN4core3ptr171drop_in_place$LT$s*
+ .text._ZN4core3ptr171*
+ .text._ZN4core3ptr178drop_in_place$LT$s*
  .text._ZN4core3ptr178drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr179drop_in_place$LT$skep_m*
  .text._ZN4core3ptr180drop_in_place$LT$s*
@@ -3210,6 +3515,7 @@ SECTIONS {
  .text._ZN4core3ptr187drop_in_place$LT$skep_m*
  .text._ZN4core3ptr190drop_in_place$LT$t*
  .text._ZN4core3ptr197drop_in_place$LT$tokio_*
+ .text._ZN4core3ptr199drop_in_place$LT$c*
  .text._ZN4core3ptr199drop_in_place$LT$t*
  .text._ZN4core3ptr224drop_in_place$LT$tokio_*
  .text._ZN4core3ptr229drop_in_place$LT$a*
@@ -3234,6 +3540,7 @@ SECTIONS {
  .text._ZN4core3ptr295drop_in_place$LT$tokio_*
  .text._ZN4core3ptr296drop_in_place$LT$alloc..b*
  .text._ZN4core3ptr299drop_in_place$LT$tok*
+ .text._ZN4core3ptr300drop_in_place$LT$tok*
  .text._ZN4core3ptr305drop_in_place$LT$alloc..b*
  .text._ZN4core3ptr306*
  .text._ZN4core3ptr317drop_in_place$LT$s*
@@ -3247,20 +3554,22 @@ SECTIONS {
  .text._ZN4core3ptr360drop_in_place$LT$a*
  .text._ZN4core3ptr366drop_in_place$LT$h*
  .text._ZN4core3ptr370drop_in_place$LT$a*
- .text._ZN4core3ptr370drop_in_place$LT$h*
+ .text._ZN4core3ptr370drop_in_place$LT$ht*
  .text._ZN4core3ptr371drop_in_place$LT$a*
  .text._ZN4core3ptr379drop_in_place$LT$a*
  .text._ZN4core3ptr37d*
  .text._ZN4core3ptr380*
  .text._ZN4core3ptr391drop_in_place$LT$$*
  .text._ZN4core3ptr39d*
+ .text._ZN4core3ptr40drop_in_place$LT$h*
  .text._ZN4core3ptr410*
  .text._ZN4core3ptr425*
- .text._ZN4core3ptr431drop_in_place$LT$ton*
+ .text._ZN4core3ptr431*
  .text._ZN4core3ptr442*
  .text._ZN4core3ptr446*
+ .text._ZN4core3ptr44drop_in_place$LT$skep_a*
  .text._ZN4core3ptr46drop_in_place$LT$hy*
- .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..U*
+ .text._ZN4core3ptr506*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr50drop_in_place$LT$skep_agent..run..s*
  .text._ZN4core3ptr51drop_in_place$LT$hy*
@@ -3269,69 +3578,60 @@ SECTIONS {
  .text._ZN4core3ptr52drop_in_place$LT$skep_a*
  .text._ZN4core3ptr52drop_in_place$LT$t*
  .text._ZN4core3ptr53drop_in_place$LT$skep_a*
- .text._ZN4core3ptr53drop_in_place$LT$t*
  .text._ZN4core3ptr54drop_in_place$LT$r*
  .text._ZN4core3ptr54drop_in_place$LT$skep..d*
- .text._ZN4core3ptr55drop_in_place$LT$skep..d*
- .text._ZN4core3ptr55drop_in_place$LT$t*
- .text._ZN4core3ptr56drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr55drop_in_place$LT$skep.*
  .text._ZN4core3ptr56drop_in_place$LT$skep_a*
  .text._ZN4core3ptr579*
+ .text._ZN4core3ptr57drop_in_place$LT$skep..d*
+ .text._ZN4core3ptr59drop_in_place$LT$skep..d*
  .text._ZN4core3ptr59drop_in_place$LT$skep_agent..r*
- .text._ZN4core3ptr59drop_in_place$LT$tokio..n*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..l*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..r*
- .text._ZN4core3ptr61drop_in_place$LT$t*
  .text._ZN4core3ptr63drop_in_place$LT$skep..daemon..s*
  .text._ZN4core3ptr64drop_in_place$LT$skep_a*
  .text._ZN4core3ptr64drop_in_place$LT$skep_d*
  .text._ZN4core3ptr654*
  .text._ZN4core3ptr658*
+ .text._ZN4core3ptr65drop_in_place$LT$tokio..runtime..blocking..p*
  .text._ZN4core3ptr66drop_in_place$LT$skep_m*
- .text._ZN4core3ptr67drop_in_place$LT$t*
+ .text._ZN4core3ptr67drop_in_place$LT$tokio..t*
  .text._ZN4core3ptr70drop_in_place$LT$r*
  .text._ZN4core3ptr72drop_in_place$LT$skep..d*
  .text._ZN4core3ptr74drop_in_place$LT$skep..d*
  .text._ZN4core3ptr760*
+ .text._ZN4core3ptr78drop_in_place$LT$rustls..s*
  .text._ZN4core3ptr81drop_in_place$LT$skep_*
  .text._ZN4core3ptr82drop_in_place$LT$skep..d*
- .text._ZN4core3ptr84drop_in_place$LT$tok*
- .text._ZN4core3ptr85drop_in_place$LT$skep..daemon..s*
+ .text._ZN4core3ptr85drop_in_place$LT$skep..d*
  .text._ZN4core3ptr85drop_in_place$LT$skep_m*
  .text._ZN4core3ptr86drop_in_place$LT$skep_d*
  .text._ZN4core3ptr87drop_in_place$LT$skep_*
  .text._ZN4core3ptr89drop_in_place$LT$skep_d*
  .text._ZN4core3ptr89drop_in_place$LT$skep_manager..r*
- .text._ZN4core3ptr90drop_in_place$LT$skep..d*
- .text._ZN4core3ptr90drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr90drop_in_place$LT$s*
  .text._ZN4core3ptr924*
  .text._ZN4core3ptr92drop_in_place$LT$skep..d*
  .text._ZN4core3ptr92drop_in_place$LT$skep_d*
- .text._ZN4core3ptr94drop_in_place$LT$s*
  .text._ZN4core3ptr95drop_in_place$LT$al*
  .text._ZN4core3ptr95drop_in_place$LT$skep_*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..run..s*
- .text._ZN4skep6daemon3run13*
- .text._ZN4skep6daemon4*
  .text._ZN4skep6daemon6docker10*
- .text._ZN5hyper5error5Error14*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$10*
- .text._ZN5hyper5proto2h14conn21Conn$LT$I$C$B$C$T$GT$8*
- .text._ZN5hyper5proto2h16encode7Encoder6*
- .text._ZN5hyper5proto2h18*
+ .text._ZN5hyper5error5Error1*
  .text._ZN5hyper6*
  .text._ZN5tokio4util17idle_notified_set24IdleNotifiedSet$LT$T$GT$5drain1*
  .text._ZN5tokio4util17idle_notified_set29*
- .text._ZN75_$LT$a*
- .text._ZN83_$LT$b*
+ .text._ZN65_$LT$T*
+ .text._ZN79_$LT$tokio..i*
  .text._ZN8a*
- .text._ZN97_$LT$h*
- .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$11s*
+ .text._ZN97_$LT$tokio_rustls..common..Stream$LT$IO$C$C$GT$$u20$as$u20$tokio..io..async_write..AsyncWrite$GT$13*
+ .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$11*
  .text._ZN98_$LT$skep..daemon..service..local..LocalService$u20$as$u20$skep_proto..pb..local_server..Local$GT$13r*
  .text._ZN98_$LT$t*
 )
 *.skep_agent.*(
  .text._ZN103*
+ .text._ZN108*
  .text._ZN10skep_agent1*
  .text._ZN10skep_agent3run5steps5*
  .text._ZN10skep_agent4d*
@@ -3341,14 +3641,16 @@ SECTIONS {
  .text._ZN10skep_agent5o*
  .text._ZN10skep_agent6record13e*
  .text._ZN10skep_agent6w*
+ .text._ZN10skep_agent7network3run5apply14*
  .text._ZN10skep_agent7network3run5tasks63_$LT$impl$u20$skep_agent..network..run..apply..NodeNetworks$GT$11*
  .text._ZN10skep_agent7network3run5tasks63_$LT$impl$u20$skep_agent..network..run..apply..NodeNetworks$GT$9*
+ .text._ZN10skep_agent7network3run5tasks65*
  .text._ZN10skep_agent7network3run5tasks7*
- .text._ZN10skep_agent7network4view11NetworkView8*
+ .text._ZN10skep_agent7network4*
+ .text._ZN10skep_agent7network6*
  .text._ZN10skep_agent8executor10supervisor10Supervisor1*
  .text._ZN10skep_agent8executor10supervisor10Supervisor5*
  .text._ZN10skep_agent8executor10supervisor10Supervisor6*
- .text._ZN10skep_agent8executor10supervisor10Supervisor7*
  .text._ZN10skep_agent8executor10supervisor10Supervisor9*
  .text._ZN10skep_agent8executor3run1*
  .text._ZN10skep_agent8executor3run6images1*
@@ -3359,8 +3661,10 @@ SECTIONS {
  .text._ZN10skep_agent8executor7o*
  .text._ZN10skep_agent8executor8task_dir7TaskDir12*
  .text._ZN10skep_agent8executor8task_dir7TaskDir3*
+ .text._ZN10skep_agent8executor8task_dir7TaskDir4*
  .text._ZN10skep_agent8executor8task_dir7TaskDir5*
  .text._ZN10skep_agent8executor9*
+ .text._ZN10skep_p*
  .text._ZN11*
  .text._ZN121*
  .text._ZN12skep_runtime9*
@@ -3372,18 +3676,20 @@ SECTIONS {
  .text._ZN4core3ptr101drop_in_place$LT$s*
  .text._ZN4core3ptr102drop_in_place$LT$t*
  .text._ZN4core3ptr104drop_in_place$LT$h*
- .text._ZN4core3ptr105*
+ .text._ZN4core3ptr105drop_in_place$LT$s*
  .text._ZN4core3ptr106drop_in_place$LT$c*
  .text._ZN4core3ptr106drop_in_place$LT$skep_agent..e*
  .text._ZN4core3ptr106drop_in_place$LT$skep_agent..n*
  .text._ZN4core3ptr107drop_in_place$LT$s*
  .text._ZN4core3ptr108drop_in_place$LT$r*
  .text._ZN4core3ptr108drop_in_place$LT$skep_agent..executor..supervisor..Supervisor..f*
- .text._ZN4core3ptr113drop_in_place$LT$a*
+ .text._ZN4core3ptr111*
  .text._ZN4core3ptr116drop_in_place$LT$s*
  .text._ZN4core3ptr119*
  .text._ZN4core3ptr123drop_in_place$LT$c*
+ .text._ZN4core3ptr126drop_in_place$LT$t*
  .text._ZN4core3ptr132drop_in_place$LT$h*
+ .text._ZN4core3ptr133drop_in_place$LT$alloc..collections..btree..map..BTreeMap$LT$s*
  .text._ZN4core3ptr134drop_in_place$LT$a*
  .text._ZN4core3ptr136drop_in_place$LT$h*
  .text._ZN4core3ptr138drop_in_place$LT$h*
@@ -3412,7 +3718,7 @@ SECTIONS {
  .text._ZN4core3ptr176*
  .text._ZN4core3ptr177drop_in_place$LT$sk*
  .text._ZN4core3ptr182*
- .text._ZN4core3ptr183drop_in_place$LT$s*
+ .text._ZN4core3ptr183drop_in_place$LT$skep_e*
  .text._ZN4core3ptr188*
  .text._ZN4core3ptr193*
  .text._ZN4core3ptr195drop_in_place$LT$t*
@@ -3423,6 +3729,7 @@ SECTIONS {
  .text._ZN4core3ptr204drop_in_place$LT$t*
  .text._ZN4core3ptr206*
  .text._ZN4core3ptr208*
+ .text._ZN4core3ptr215*
  .text._ZN4core3ptr218drop_in_place$LT$t*
  .text._ZN4core3ptr224drop_in_place$LT$h*
  .text._ZN4core3ptr228drop_in_place$LT$t*
@@ -3445,13 +3752,15 @@ SECTIONS {
  .text._ZN4core3ptr330drop_in_place$LT$t*
  .text._ZN4core3ptr349*
  .text._ZN4core3ptr369*
- .text._ZN4core3ptr373*
  .text._ZN4core3ptr376drop_in_place$LT$ton*
  .text._ZN4core3ptr39d*
- .text._ZN4core3ptr410*
+ .text._ZN4core3ptr4103*
+ .text._ZN4core3ptr422*
  .text._ZN4core3ptr423*
  .text._ZN4core3ptr435*
  .text._ZN4core3ptr437*
+ .text._ZN4core3ptr43d*
+ .text._ZN4core3ptr44drop_in_place$LT$s*
  .text._ZN4core3ptr463*
  .text._ZN4core3ptr465*
  .text._ZN4core3ptr46drop_in_place$LT$h*
@@ -3459,6 +3768,7 @@ SECTIONS {
  .text._ZN4core3ptr477*
  .text._ZN4core3ptr48drop_in_place$LT$h*
  .text._ZN4core3ptr48drop_in_place$LT$skep_a*
+ .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr499*
  .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..T*
  .text._ZN4core3ptr507*
@@ -3466,42 +3776,51 @@ SECTIONS {
  .text._ZN4core3ptr518*
  .text._ZN4core3ptr51drop_in_place$LT$h*
  .text._ZN4core3ptr51drop_in_place$LT$rustls..v*
+ .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr52drop_in_place$LT$skep_agent..re*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_proto..p*
  .text._ZN4core3ptr53*
  .text._ZN4core3ptr54drop_in_place$LT$r*
  .text._ZN4core3ptr54drop_in_place$LT$skep_a*
- .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..s*
+ .text._ZN4core3ptr54drop_in_place$LT$skep_proto..m*
+ .text._ZN4core3ptr54drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr557*
  .text._ZN4core3ptr55drop_in_place$LT$skep_r*
  .text._ZN4core3ptr57drop_in_place$LT$h*
  .text._ZN4core3ptr57drop_in_place$LT$t*
  .text._ZN4core3ptr588*
+ .text._ZN4core3ptr598*
+ .text._ZN4core3ptr59drop_in_place$LT$skep_agent..t*
  .text._ZN4core3ptr59drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr59drop_in_place$LT$skep_p*
  .text._ZN4core3ptr60drop_in_place$LT$skep_p*
- .text._ZN4core3ptr61drop_in_place$LT$skep_proto..c*
- .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..c*
- .text._ZN4core3ptr61drop_in_place$LT$skep_runtime..i*
- .text._ZN4core3ptr61drop_in_place$LT$skep_runtime..n*
+ .text._ZN4core3ptr61drop_in_place$LT$s*
  .text._ZN4core3ptr62drop_in_place$LT$s*
  .text._ZN4core3ptr646*
  .text._ZN4core3ptr64drop_in_place$LT$skep_p*
  .text._ZN4core3ptr64drop_in_place$LT$skep_r*
+ .text._ZN4core3ptr65drop_in_place$LT$a*
  .text._ZN4core3ptr65drop_in_place$LT$s*
+ .text._ZN4core3ptr66drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..S*
  .text._ZN4core3ptr66drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr67drop_in_place$LT$t*
  .text._ZN4core3ptr70drop_in_place$LT$s*
  .text._ZN4core3ptr71drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr72drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr73drop_in_place$LT$c*
  .text._ZN4core3ptr74drop_in_place$LT$c*
- .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
- .text._ZN4core3ptr75drop_in_place$LT$core..option..Option$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr75*
+ .text._ZN4core3ptr77drop_in_place$LT$alloc..vec..Vec$LT$s*
  .text._ZN4core3ptr78drop_in_place$LT$c*
  .text._ZN4core3ptr78drop_in_place$LT$s*
  .text._ZN4core3ptr79drop_in_place$LT$c*
  .text._ZN4core3ptr79drop_in_place$LT$skep_agent..l*
+ .text._ZN4core3ptr80drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
  .text._ZN4core3ptr82drop_in_place$LT$alloc..vec..Vec$LT$skep_p*
  .text._ZN4core3ptr84drop_in_place$LT$$*
- .text._ZN4core3ptr85drop_in_place$LT$a*
+ .text._ZN4core3ptr84drop_in_place$LT$a*
+ .text._ZN4core3ptr85drop_in_place$LT$alloc..vec..Vec$LT$s*
+ .text._ZN4core3ptr85drop_in_place$LT$c*
  .text._ZN4core3ptr85drop_in_place$LT$f*
  .text._ZN4core3ptr85drop_in_place$LT$skep_agent..r*
  .text._ZN4core3ptr86drop_in_place$LT$f*
@@ -3514,8 +3833,7 @@ SECTIONS {
  .text._ZN4core3ptr96drop_in_place$LT$s*
  .text._ZN4core3ptr98drop_in_place$LT$skep_agent..executor..run..RuntimeExecutor..e*
  .text._ZN4core3ptr98drop_in_place$LT$skep_r*
- .text._ZN4core3ptr99drop_in_place$LT$skep_agent..e*
- .text._ZN4core3ptr99drop_in_place$LT$skep_e*
+ .text._ZN4core3ptr99drop_in_place$LT$s*
  .text._ZN4core3str4*
  .text._ZN4core4iter6*
  .text._ZN4core6*
@@ -3524,18 +3842,21 @@ SECTIONS {
  .text._ZN5prost7message7Message1*
  .text._ZN5prost8encoding5bytes1*
  .text._ZN5prost8encoding7*
- .text._ZN5prost8encoding93*
- .text._ZN5prost8encoding9btree_map6*
+ .text._ZN5prost8encoding9*
  .text._ZN5tokio4sync5m*
  .text._ZN5tokio4t*
  .text._ZN5tokio4util4*
  .text._ZN61*
+ .text._ZN66_$LT$skep_p*
  .text._ZN68_$LT$skep_p*
- .text._ZN69_$LT$skep_proto..pb..P*
+ .text._ZN69*
+ .text._ZN70_$LT$skep_proto..pb..N*
+ .text._ZN70_$LT$skep_proto..pb..O*
  .text._ZN70_$LT$skep_proto..pb..T*
  .text._ZN72_$LT$skep_proto..pb..T*
  .text._ZN73*
  .text._ZN74_$LT$b*
+ .text._ZN74_$LT$skep_proto..pb..N*
  .text._ZN75_$LT$$*
  .text._ZN77_$LT$skep_a*
  .text._ZN77_$LT$skep_e*
@@ -3552,8 +3873,8 @@ SECTIONS {
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$6*
  .text._ZN88_$LT$skep_agent..executor..run..RuntimeExecutor$u20$as$u20$skep_agent..sys..Executor$GT$7p*
  .text._ZN94_$LT$t*
+ .text._ZN96*
  .text._ZN97*
- .text.unlikely._ZN5a*
 )
 *.skep_docker.*(
  .text._ZN100*
@@ -3579,7 +3900,10 @@ SECTIONS {
  .text._ZN11skep_docker5model9container11host_config1_110*
  .text._ZN11skep_docker5model9container11host_config1_111*
  .text._ZN11skep_docker5model9container11host_config1_114_$LT$impl$u20$serde_core..ser..Serialize$u20$for$u20$skep_docker..model..container..host_config..R*
- .text._ZN11skep_docker5model9container15*
+ .text._ZN11skep_docker5model9container15endpoint_config1*
+ .text._ZN11skep_docker5model9container15endpoint_config3*
+ .text._ZN11skep_docker5model9container15endpoint_config6*
+ .text._ZN11skep_docker5model9container15endpoint_config8m*
  .text._ZN11skep_docker5model9container3l*
  .text._ZN11skep_docker5model9container4b*
  .text._ZN11skep_docker5model9container4port7*
@@ -3623,7 +3947,7 @@ SECTIONS {
  .text._ZN11skep_docker8endpoint16container_stream10*
  .text._ZN11skep_docker8endpoint16container_stream19attach_to_c*
  .text._ZN11skep_docker8endpoint16container_stream4w*
- .text._ZN11skep_docker8endpoint9container5s*
+ .text._ZN11skep_docker8endpoint9container5*
  .text._ZN11skep_docker8endpoint9container7p*
  .text._ZN11skep_engine9container3run5start61_$LT$impl$u20$skep_engine..container..run..engine..Engine$GT$14*
  .text._ZN11skep_engine9container3run6engine6Engine4*
@@ -3709,7 +4033,7 @@ SECTIONS {
  .text._ZN4core3ptr330drop_in_place$LT$tokio..runtime..task..core..Cell$LT$tokio_util..task..task_tracker..TrackedFuture$LT$skep_engine..container..run..c*
  .text._ZN4core3ptr332drop_in_place$LT$skep_d*
  .text._ZN4core3ptr353drop_in_place$LT$a*
- .text._ZN4core3ptr355drop_in_place$LT$a*
+ .text._ZN4core3ptr355drop_in_place$LT$alloc..boxed..Box$LT$tokio..runtime..task..core..Cell$LT$tokio_*
  .text._ZN4core3ptr373*
  .text._ZN4core3ptr399*
  .text._ZN4core3ptr433*
@@ -3788,7 +4112,8 @@ SECTIONS {
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$4*
  .text._ZN4http6header3map18HeaderMap$LT$T$GT$6*
  .text._ZN4http6header4*
- .text._ZN5alloc11collections5btree3*
+ .text._ZN5alloc11collections5btree3fix178*
+ .text._ZN5alloc11collections5btree3m*
  .text._ZN5alloc11collections5btree4node115*
  .text._ZN5alloc11collections5btree4node210*
  .text._ZN5alloc11collections5btree6a*
@@ -3842,6 +4167,7 @@ SECTIONS {
  .text._ZN11skep_engine9container3run10containers10Containers4li*
  .text._ZN11skep_engine9container3run10containers10Containers4w*
  .text._ZN11skep_engine9container3run10containers10Containers6attach1*
+ .text._ZN11skep_engine9container3run11supervision69_$LT$impl$u20$skep_engine..container..run..containers..Containers$GT$19*
  .text._ZN11skep_engine9container3run4disk11RecordStore11e*
  .text._ZN11skep_engine9container3run4disk11RecordStore13*
  .text._ZN11skep_engine9container3run4disk11RecordStore14*
@@ -3905,7 +4231,8 @@ SECTIONS {
  .text._ZN4core3ptr177*
  .text._ZN4core3ptr178*
  .text._ZN4core3ptr179drop_in_place$LT$$*
- .text._ZN4core3ptr180*
+ .text._ZN4core3ptr180drop_in_place$LT$s*
+ .text._ZN4core3ptr180drop_in_place$LT$t*
  .text._ZN4core3ptr181drop_in_place$LT$a*
  .text._ZN4core3ptr183drop_in_place$LT$$*
  .text._ZN4core3ptr188drop_in_place$LT$s*
@@ -3944,6 +4271,7 @@ SECTIONS {
  .text._ZN4core3ptr371*
  .text._ZN4core3ptr374*
  .text._ZN4core3ptr379drop_in_place$LT$a*
+ .text._ZN4core3ptr38*
  .text._ZN4core3ptr395*
  .text._ZN4core3ptr402*
  .text._ZN4core3ptr46drop_in_place$LT$t*
@@ -3954,6 +4282,7 @@ SECTIONS {
  .text._ZN4core3ptr59drop_in_place$LT$skep_engine..c*
  .text._ZN4core3ptr61drop_in_place$LT$skep_runtime..c*
  .text._ZN4core3ptr62drop_in_place$LT$a*
+ .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..n*
  .text._ZN4core3ptr64drop_in_place$LT$skep_engine..container..run..c*
  .text._ZN4core3ptr64drop_in_place$LT$skep_r*
  .text._ZN4core3ptr65drop_in_place$LT$a*
@@ -4010,6 +4339,7 @@ SECTIONS {
  .text._ZN62_$LT$T*
  .text._ZN67*
  .text._ZN77_$LT$skep_e*
+ .text._ZN79_$LT$sk*
  .text._ZN80_$LT$serde_json..de..MapAccess$LT$R$GT$$u20$as$u20$serde_core..de..MapAccess$GT$13*
  .text._ZN81_$LT$tokio..s*
  .text._ZN83_$LT$skep_runtime..c*
@@ -4024,27 +4354,29 @@ SECTIONS {
 )
 *.skep_manager.*(
  .text._ZN103*
+ .text._ZN104_$LT$c*
  .text._ZN104_$LT$futures_util..stream..s*
- .text._ZN106_$LT$core..iter..adapters..chain..Chain$LT$A$C$B$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$8*
- .text._ZN108_$LT$c*
+ .text._ZN106_$LT$c*
+ .text._ZN108_$LT$core..iter..adapters..filter..Filter$LT$I$C$P$GT$$u20$as$u20$core..iter..traits..iterator..Iterator$GT$4n*
  .text._ZN10tokio_util4sync1*
  .text._ZN110_$LT$t*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$10l*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$11get_s*
+ .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$11w*
+ .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$12d*
+ .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$12l*
+ .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$12re*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$13l*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$13watch_s*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$14cr*
+ .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$14get_s*
  .text._ZN111_$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$14re*
+ .text._ZN115*
  .text._ZN116*
  .text._ZN120*
  .text._ZN124_$LT$arc_swap..strategy..hybrid..HybridStrategy$LT$Cfg$GT$$u20$as$u20$arc_swap..strategy..sealed..InnerStrategy$LT$T$GT$$GT$1*
  .text._ZN12futures_util6stream6*
- .text._ZN12skep_manager10dispatcher1*
- .text._ZN12skep_manager10dispatcher5*
- .text._ZN12skep_manager10dispatcher6*
- .text._ZN12skep_manager10dispatcher7session11NodeSession14*
- .text._ZN12skep_manager10dispatcher8registry13*
- .text._ZN12skep_manager10dispatcher8registry15SessionRegistry1*
+ .text._ZN12skep_manager10d*
  .text._ZN12skep_manager12orchestrator1*
  .text._ZN12skep_manager12orchestrator4p*
  .text._ZN12skep_manager12orchestrator4s*
@@ -4056,42 +4388,45 @@ SECTIONS {
  .text._ZN12skep_manager12orchestrator7monitor8*
  .text._ZN12skep_manager12orchestrator7p*
  .text._ZN12skep_manager3api13single_writer11*
- .text._ZN12skep_manager3api16service_progress1*
- .text._ZN12skep_manager3api16service_progress22ServiceProgressBuilder10*
- .text._ZN12skep_manager3api16service_progress22ServiceProgressBuilder13*
- .text._ZN12skep_manager3api16service_progress3job8*
- .text._ZN12skep_manager3api16service_progress7*
+ .text._ZN12skep_manager3api16*
+ .text._ZN12skep_manager3api5stack5*
+ .text._ZN12skep_manager3api5stack6*
+ .text._ZN12skep_manager3api5stack7advance12*
+ .text._ZN12skep_manager3api5stack7advance7*
+ .text._ZN12skep_manager3api5stack7advance8*
+ .text._ZN12skep_manager3api5stack7objects6*
+ .text._ZN12skep_manager3api5stack8p*
+ .text._ZN12skep_manager3api5stack8revision1*
  .text._ZN12skep_manager3api6lookup7*
  .text._ZN12skep_manager3api7changes12l*
  .text._ZN12skep_manager3api7rollout9*
  .text._ZN12skep_manager3api7service4node10*
  .text._ZN12skep_manager3api7service4task18*
  .text._ZN12skep_manager3api7service4task5*
+ .text._ZN12skep_manager3api7service6object5*
  .text._ZN12skep_manager3api7service7co*
  .text._ZN12skep_manager3api7service7service10*
  .text._ZN12skep_manager3api7service7service11*
  .text._ZN12skep_manager3api7service7service2*
  .text._ZN12skep_manager3api7service7service5*
- .text._ZN12skep_manager3api8validate1*
- .text._ZN12skep_manager3api8validate4s*
- .text._ZN12skep_manager3api8validate6length4*
- .text._ZN12skep_manager3api8validate6length7*
- .text._ZN12skep_manager3api8validate7*
- .text._ZN12skep_manager3api8validate9container4*
- .text._ZN12skep_manager3api8validate9container9c*
- .text._ZN12skep_manager3api8validate9resources9*
+ .text._ZN12skep_manager3api8validate6l*
  .text._ZN12skep_manager3s*
  .text._ZN12skep_manager4raft7p*
- .text._ZN12skep_manager5store13network_index12NetworkIndex10set_t*
- .text._ZN12skep_manager5store13network_index12NetworkIndex11u*
- .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$9*
+ .text._ZN12skep_manager5store12kept_volumes12*
+ .text._ZN12skep_manager5store12l*
+ .text._ZN12skep_manager5store13*
+ .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$14v*
+ .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$19v*
+ .text._ZN12skep_manager5store3fit51_$LT$impl$u20$skep_manager..store..state..State$GT$9n*
  .text._ZN12skep_manager5store3run5Store13*
  .text._ZN12skep_manager5store3run5Store15*
  .text._ZN12skep_manager5store3run5Store7p*
  .text._ZN12skep_manager5store4e*
  .text._ZN12skep_manager5store4p*
  .text._ZN12skep_manager5store4rule4t*
- .text._ZN12skep_manager5store4rule7network58_$LT$impl$u20$skep_manager..store..apply..ApplyContext$GT$1*
+ .text._ZN12skep_manager5store4rule5*
+ .text._ZN12skep_manager5store4rule6*
+ .text._ZN12skep_manager5store4rule7n*
  .text._ZN12skep_manager5store4rule7service58_$LT$impl$u20$skep_manager..store..apply..ApplyContext$GT$14c*
  .text._ZN12skep_manager5store4rule7service58_$LT$impl$u20$skep_manager..store..apply..ApplyContext$GT$14r*
  .text._ZN12skep_manager5store4rule7service58_$LT$impl$u20$skep_manager..store..apply..ApplyContext$GT$17set_u*
@@ -4099,38 +4434,45 @@ SECTIONS {
  .text._ZN12skep_manager5store4rule7service58_$LT$impl$u20$skep_manager..store..apply..ApplyContext$GT$7*
  .text._ZN12skep_manager5store4rule9container58_$LT$impl$u20$skep_manager..store..apply..ApplyContext$GT$15*
  .text._ZN12skep_manager5store5files13ResolvedFiles1*
- .text._ZN12skep_manager5store5files51_$LT$impl$u20$skep_manager..store..state..State$GT$13*
- .text._ZN12skep_manager5store5files51_$LT$impl$u20$skep_manager..store..state..State$GT$8*
+ .text._ZN12skep_manager5store5files5*
  .text._ZN12skep_manager5store5i*
+ .text._ZN12skep_manager5store5state5State14*
  .text._ZN12skep_manager5store5state5State15*
+ .text._ZN12skep_manager5store5state5State17*
  .text._ZN12skep_manager5store6f*
+ .text._ZN12skep_manager5store7*
  .text._ZN12skep_manager7forward4*
  .text._ZN12skep_manager7forward6policy2*
  .text._ZN12skep_manager9a*
- .text._ZN12skep_manager9scheduler4plan11PassBuilder3*
+ .text._ZN12skep_manager9scheduler4*
  .text._ZN12skep_manager9scheduler6*
  .text._ZN12skep_manager9scheduler8node_set7NodeSet4t*
  .text._ZN12skep_manager9scheduler8node_set7NodeSet5*
  .text._ZN136*
  .text._ZN256_$LT$$LT$skep_proto..pb..control_server..ControlServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..G*
+ .text._ZN257*
  .text._ZN259_$LT$$LT$skep_proto..pb..control_server..ControlServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..Re*
+ .text._ZN265_$LT$$LT$skep_proto..pb..control_server..ControlServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..D*
+ .text._ZN266_$LT$$LT$skep_proto..pb..c*
  .text._ZN269_$LT$$LT$skep_proto..pb..control_server..ControlServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..Cr*
  .text._ZN271*
+ .text._ZN275_$LT$$LT$skep_proto..pb..control_server..ControlServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..L*
  .text._ZN277*
  .text._ZN3std3sys1*
  .text._ZN4core3ops8function5*
- .text._ZN4core3ptr100drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr100drop_in_place$LT$s*
  .text._ZN4core3ptr101drop_in_place$LT$s*
  .text._ZN4core3ptr101drop_in_place$LT$tokio..sync..mpsc..bounded..Receiver$LT$skep_manager..r*
  .text._ZN4core3ptr102drop_in_place$LT$a*
- .text._ZN4core3ptr103drop_in_place$LT$s*
+ .text._ZN4core3ptr103drop_in_place$LT$skep_manager..d*
  .text._ZN4core3ptr103drop_in_place$LT$t*
  .text._ZN4core3ptr104drop_in_place$LT$a*
  .text._ZN4core3ptr105drop_in_place$LT$s*
+ .text._ZN4core3ptr106drop_in_place$LT$$*
  .text._ZN4core3ptr106drop_in_place$LT$a*
- .text._ZN4core3ptr106drop_in_place$LT$core..c*
- .text._ZN4core3ptr107drop_in_place$LT$alloc..c*
+ .text._ZN4core3ptr106drop_in_place$LT$c*
  .text._ZN4core3ptr108drop_in_place$LT$a*
+ .text._ZN4core3ptr110drop_in_place$LT$$*
  .text._ZN4core3ptr110drop_in_place$LT$t*
  .text._ZN4core3ptr113drop_in_place$LT$a*
  .text._ZN4core3ptr114drop_in_place$LT$a*
@@ -4139,20 +4481,28 @@ SECTIONS {
  .text._ZN4core3ptr117drop_in_place$LT$c*
  .text._ZN4core3ptr117drop_in_place$LT$s*
  .text._ZN4core3ptr117drop_in_place$LT$t*
+ .text._ZN4core3ptr122*
  .text._ZN4core3ptr125drop_in_place$LT$tokio..s*
- .text._ZN4core3ptr128drop_in_place$LT$core..o*
+ .text._ZN4core3ptr126drop_in_place$LT$core..option..Option$LT$skep_manager..api..service..s*
+ .text._ZN4core3ptr128drop_in_place$LT$a*
+ .text._ZN4core3ptr128drop_in_place$LT$core..option..Option$LT$s*
  .text._ZN4core3ptr129drop_in_place$LT$core..option..Option$LT$core..result..Result$LT$skep_proto..pb..S*
  .text._ZN4core3ptr131*
  .text._ZN4core3ptr135drop_in_place$LT$a*
+ .text._ZN4core3ptr135drop_in_place$LT$c*
  .text._ZN4core3ptr136drop_in_place$LT$a*
+ .text._ZN4core3ptr137drop_in_place$LT$a*
  .text._ZN4core3ptr138drop_in_place$LT$alloc..c*
  .text._ZN4core3ptr142drop_in_place$LT$s*
+ .text._ZN4core3ptr143drop_in_place$LT$alloc..collections..btree..map..BTreeMap$LT$c*
  .text._ZN4core3ptr143drop_in_place$LT$alloc..collections..btree..s*
+ .text._ZN4core3ptr143drop_in_place$LT$tokio..sync..mpsc..c*
+ .text._ZN4core3ptr143drop_in_place$LT$tokio..t*
  .text._ZN4core3ptr144drop_in_place$LT$s*
  .text._ZN4core3ptr147drop_in_place$LT$tokio.*
  .text._ZN4core3ptr148drop_in_place$LT$s*
  .text._ZN4core3ptr148drop_in_place$LT$t*
- .text._ZN4core3ptr150drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr150drop_in_place$LT$alloc..vec..Vec$LT$$*
  .text._ZN4core3ptr151drop_in_place$LT$t*
  .text._ZN4core3ptr152*
  .text._ZN4core3ptr154*
@@ -4160,12 +4510,17 @@ SECTIONS {
  .text._ZN4core3ptr157*
  .text._ZN4core3ptr159*
  .text._ZN4core3ptr163drop_in_place$LT$s*
+ .text._ZN4core3ptr168*
  .text._ZN4core3ptr170drop_in_place$LT$$*
+ .text._ZN4core3ptr170drop_in_place$LT$core..o*
  .text._ZN4core3ptr170drop_in_place$LT$s*
  .text._ZN4core3ptr172drop_in_place$LT$$*
+ .text._ZN4core3ptr172drop_in_place$LT$a*
  .text._ZN4core3ptr172drop_in_place$LT$s*
+ .text._ZN4core3ptr174drop_in_place$LT$$*
  .text._ZN4core3ptr175drop_in_place$LT$$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$..l*
  .text._ZN4core3ptr176drop_in_place$LT$$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$..c*
+ .text._ZN4core3ptr176drop_in_place$LT$$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$..g*
  .text._ZN4core3ptr176drop_in_place$LT$$LT$skep_manager..api..service..control..ControlService$u20$as$u20$skep_proto..pb..control_server..Control$GT$..r*
  .text._ZN4core3ptr177*
  .text._ZN4core3ptr180drop_in_place$LT$a*
@@ -4175,64 +4530,82 @@ SECTIONS {
  .text._ZN4core3ptr187*
  .text._ZN4core3ptr201d*
  .text._ZN4core3ptr202drop_in_place$LT$tokio_*
+ .text._ZN4core3ptr204drop_in_place$LT$s*
  .text._ZN4core3ptr204drop_in_place$LT$t*
  .text._ZN4core3ptr205drop_in_place$LT$c*
  .text._ZN4core3ptr205drop_in_place$LT$t*
  .text._ZN4core3ptr206*
  .text._ZN4core3ptr207drop_in_place$LT$$*
  .text._ZN4core3ptr207drop_in_place$LT$t*
+ .text._ZN4core3ptr208drop_in_place$LT$c*
  .text._ZN4core3ptr208drop_in_place$LT$t*
  .text._ZN4core3ptr211drop_in_place$LT$t*
  .text._ZN4core3ptr214*
- .text._ZN4core3ptr215drop_in_place$LT$t*
+ .text._ZN4core3ptr215drop_in_place$LT$ton*
  .text._ZN4core3ptr218drop_in_place$LT$t*
- .text._ZN4core3ptr221drop_in_place$LT$tok*
- .text._ZN4core3ptr225*
- .text._ZN4core3ptr227drop_in_place$LT$tok*
+ .text._ZN4core3ptr221drop_in_place$LT$tokio..runtime..task..core..Cell$LT$skep_manager..membership..run..f*
+ .text._ZN4core3ptr225drop_in_place$LT$t*
+ .text._ZN4core3ptr227drop_in_place$LT$t*
+ .text._ZN4core3ptr229*
  .text._ZN4core3ptr230drop_in_place$LT$$*
  .text._ZN4core3ptr230drop_in_place$LT$tonic..c*
  .text._ZN4core3ptr231drop_in_place$LT$t*
  .text._ZN4core3ptr238drop_in_place$LT$$*
+ .text._ZN4core3ptr238drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..S*
  .text._ZN4core3ptr238drop_in_place$LT$tonic..s*
  .text._ZN4core3ptr244drop_in_place$LT$tonic..codec..encode..EncodeBody$LT$tonic_prost..codec..ProstEncoder$LT$skep_proto..pb..S*
  .text._ZN4core3ptr256*
  .text._ZN4core3ptr257*
+ .text._ZN4core3ptr260*
  .text._ZN4core3ptr264drop_in_place$LT$t*
+ .text._ZN4core3ptr271*
  .text._ZN4core3ptr272drop_in_place$LT$t*
- .text._ZN4core3ptr276drop_in_place$LT$tokio..runtime..task..core..Cell$LT$t*
- .text._ZN4core3ptr276drop_in_place$LT$ton*
+ .text._ZN4core3ptr274drop_in_place$LT$t*
+ .text._ZN4core3ptr276drop_in_place$LT$t*
  .text._ZN4core3ptr278*
- .text._ZN4core3ptr282drop_in_place$LT$tokio_*
+ .text._ZN4core3ptr282drop_in_place$LT$t*
  .text._ZN4core3ptr290*
- .text._ZN4core3ptr294drop_in_place$LT$f*
  .text._ZN4core3ptr297*
  .text._ZN4core3ptr334*
  .text._ZN4core3ptr346*
+ .text._ZN4core3ptr354*
  .text._ZN4core3ptr355*
  .text._ZN4core3ptr357*
  .text._ZN4core3ptr360drop_in_place$LT$h*
  .text._ZN4core3ptr363*
+ .text._ZN4core3ptr369drop_in_place$LT$c*
+ .text._ZN4core3ptr370*
  .text._ZN4core3ptr372drop_in_place$LT$h*
  .text._ZN4core3ptr374drop_in_place$LT$$LT$$LT$skep_proto..pb..control_server..ControlServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..C*
  .text._ZN4core3ptr376drop_in_place$LT$$*
+ .text._ZN4core3ptr380drop_in_place$LT$$LT$$LT$skep_proto..pb..control_server..ControlServer$LT$T$GT$$u20$as$u20$tower_service..Service$LT$http..request..Request$LT$B$GT$$GT$$GT$..call..L*
  .text._ZN4core3ptr382*
  .text._ZN4core3ptr392*
+ .text._ZN4core3ptr400*
  .text._ZN4core3ptr41drop_in_place$LT$s*
  .text._ZN4core3ptr422drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..E*
  .text._ZN4core3ptr426drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..E*
+ .text._ZN4core3ptr434*
+ .text._ZN4core3ptr43drop_in_place$LT$s*
  .text._ZN4core3ptr441drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..N*
  .text._ZN4core3ptr441drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..T*
- .text._ZN4core3ptr447drop_in_place$LT$tonic..server..grpc..Grpc$LT$tonic_prost..codec..ProstCodec$LT$skep_proto..pb..C*
+ .text._ZN4core3ptr447d*
  .text._ZN4core3ptr44drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr450*
  .text._ZN4core3ptr45drop_in_place$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr46drop_in_place$LT$skep_proto..pb..T*
+ .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..O*
  .text._ZN4core3ptr47drop_in_place$LT$skep_proto..pb..Ta*
- .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..Se*
+ .text._ZN4core3ptr48drop_in_place$LT$skep_proto..pb..S*
  .text._ZN4core3ptr49drop_in_place$LT$r*
+ .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..M*
+ .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..ServiceE*
+ .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..StackC*
  .text._ZN4core3ptr49drop_in_place$LT$skep_proto..pb..T*
- .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..C*
+ .text._ZN4core3ptr50drop_in_place$LT$skep_proto..pb..St*
  .text._ZN4core3ptr51drop_in_place$LT$ra*
+ .text._ZN4core3ptr51drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr523*
  .text._ZN4core3ptr52drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..N*
@@ -4240,35 +4613,47 @@ SECTIONS {
  .text._ZN4core3ptr53drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr54drop_in_place$LT$skep_m*
  .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..o*
+ .text._ZN4core3ptr54drop_in_place$LT$skep_proto..model..s*
+ .text._ZN4core3ptr54drop_in_place$LT$skep_proto..pb..N*
  .text._ZN4core3ptr55drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr55drop_in_place$LT$tokio..r*
  .text._ZN4core3ptr561*
- .text._ZN4core3ptr56drop_in_place$LT$skep_m*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..model..s*
  .text._ZN4core3ptr56drop_in_place$LT$skep_proto..pb..L*
  .text._ZN4core3ptr574*
- .text._ZN4core3ptr57drop_in_place$LT$skep_manager..r*
- .text._ZN4core3ptr57drop_in_place$LT$skep_proto..m*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_proto..pb..S*
+ .text._ZN4core3ptr57drop_in_place$LT$skep_proto..pb..o*
+ .text._ZN4core3ptr584*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..l*
- .text._ZN4core3ptr58drop_in_place$LT$skep_manager..raft..ru*
+ .text._ZN4core3ptr58drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr58drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr58drop_in_place$LT$skep_p*
  .text._ZN4core3ptr58drop_in_place$LT$sl*
  .text._ZN4core3ptr59drop_in_place$LT$r*
  .text._ZN4core3ptr59drop_in_place$LT$skep_m*
+ .text._ZN4core3ptr60drop_in_place$LT$skep_manager..s*
+ .text._ZN4core3ptr60drop_in_place$LT$skep_proto..model..c*
+ .text._ZN4core3ptr60drop_in_place$LT$skep_proto..model..p*
+ .text._ZN4core3ptr61drop_in_place$LT$skep_manager..store..a*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..store..i*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..store..j*
  .text._ZN4core3ptr61drop_in_place$LT$skep_manager..store..r*
- .text._ZN4core3ptr61drop_in_place$LT$skep_proto..model..o*
+ .text._ZN4core3ptr61drop_in_place$LT$skep_p*
  .text._ZN4core3ptr62drop_in_place$LT$skep_manager..r*
  .text._ZN4core3ptr63drop_in_place$LT$skep_manager..a*
  .text._ZN4core3ptr63drop_in_place$LT$skep_manager..d*
  .text._ZN4core3ptr63drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr63drop_in_place$LT$skep_proto..model..n*
+ .text._ZN4core3ptr64drop_in_place$LT$skep_manager..a*
  .text._ZN4core3ptr64drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr64drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr64drop_in_place$LT$skep_p*
  .text._ZN4core3ptr65drop_in_place$LT$skep_manager..sc*
+ .text._ZN4core3ptr65drop_in_place$LT$skep_p*
  .text._ZN4core3ptr65drop_in_place$LT$tokio..r*
+ .text._ZN4core3ptr66drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..D*
+ .text._ZN4core3ptr66drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..S*
  .text._ZN4core3ptr66drop_in_place$LT$skep_m*
  .text._ZN4core3ptr67drop_in_place$LT$s*
  .text._ZN4core3ptr68drop_in_place$LT$a*
@@ -4277,38 +4662,51 @@ SECTIONS {
  .text._ZN4core3ptr69drop_in_place$LT$skep_manager..dispatcher..n*
  .text._ZN4core3ptr69drop_in_place$LT$skep_manager..f*
  .text._ZN4core3ptr69drop_in_place$LT$skep_manager..r*
- .text._ZN4core3ptr69drop_in_place$LT$skep_manager..store..network_i*
+ .text._ZN4core3ptr69drop_in_place$LT$skep_manager..s*
  .text._ZN4core3ptr707*
+ .text._ZN4core3ptr70drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..O*
  .text._ZN4core3ptr70drop_in_place$LT$s*
  .text._ZN4core3ptr71drop_in_place$LT$skep_manager..n*
  .text._ZN4core3ptr71drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr72drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..S*
  .text._ZN4core3ptr72drop_in_place$LT$s*
  .text._ZN4core3ptr72drop_in_place$LT$t*
+ .text._ZN4core3ptr738*
+ .text._ZN4core3ptr73drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..S*
  .text._ZN4core3ptr73drop_in_place$LT$core..option..Option$LT$skep_proto..pb..N*
  .text._ZN4core3ptr748*
- .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..pb..L*
- .text._ZN4core3ptr74drop_in_place$LT$core..option..Option$LT$skep_proto..pb..P*
+ .text._ZN4core3ptr74drop_in_place$LT$alloc..c*
+ .text._ZN4core3ptr74drop_in_place$LT$alloc..vec..Vec$LT$skep_proto..pb..W*
+ .text._ZN4core3ptr74drop_in_place$LT$c*
  .text._ZN4core3ptr74drop_in_place$LT$s*
- .text._ZN4core3ptr75drop_in_place$LT$c*
+ .text._ZN4core3ptr75drop_in_place$LT$a*
+ .text._ZN4core3ptr76drop_in_place$LT$a*
  .text._ZN4core3ptr77drop_in_place$LT$a*
  .text._ZN4core3ptr77drop_in_place$LT$core..option..Option$LT$skep_proto..pb..U*
  .text._ZN4core3ptr77drop_in_place$LT$r*
  .text._ZN4core3ptr78drop_in_place$LT$a*
- .text._ZN4core3ptr79drop_in_place$LT$core..option..Option$LT$skep_proto..pb..C*
  .text._ZN4core3ptr79drop_in_place$LT$core..option..Option$LT$t*
+ .text._ZN4core3ptr80drop_in_place$LT$c*
  .text._ZN4core3ptr80drop_in_place$LT$r*
- .text._ZN4core3ptr81drop_in_place$LT$alloc..vec..V*
+ .text._ZN4core3ptr81drop_in_place$LT$a*
  .text._ZN4core3ptr81drop_in_place$LT$s*
  .text._ZN4core3ptr824*
+ .text._ZN4core3ptr82drop_in_place$LT$alloc..vec..V*
  .text._ZN4core3ptr82drop_in_place$LT$s*
  .text._ZN4core3ptr83drop_in_place$LT$s*
  .text._ZN4core3ptr84drop_in_place$LT$a*
  .text._ZN4core3ptr84drop_in_place$LT$s*
+ .text._ZN4core3ptr85drop_in_place$LT$a*
+ .text._ZN4core3ptr86drop_in_place$LT$$*
  .text._ZN4core3ptr86drop_in_place$LT$skep_manager..c*
  .text._ZN4core3ptr86drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr87drop_in_place$LT$skep_manager..r*
+ .text._ZN4core3ptr88drop_in_place$LT$alloc..v*
+ .text._ZN4core3ptr88drop_in_place$LT$skep_manager..a*
+ .text._ZN4core3ptr89drop_in_place$LT$a*
  .text._ZN4core3ptr89drop_in_place$LT$s*
- .text._ZN4core3ptr90drop_in_place$LT$skep_manager..m*
+ .text._ZN4core3ptr90drop_in_place$LT$s*
+ .text._ZN4core3ptr91drop_in_place$LT$alloc..v*
  .text._ZN4core3ptr92drop_in_place$LT$t*
  .text._ZN4core3ptr93drop_in_place$LT$a*
  .text._ZN4core3ptr93drop_in_place$LT$skep_manager..api..service..service..c*
@@ -4316,75 +4714,92 @@ SECTIONS {
  .text._ZN4core3ptr94drop_in_place$LT$skep_manager..api..service..co*
  .text._ZN4core3ptr94drop_in_place$LT$skep_manager..o*
  .text._ZN4core3ptr94drop_in_place$LT$sl*
- .text._ZN4core3ptr95drop_in_place$LT$skep_manager..a*
+ .text._ZN4core3ptr95drop_in_place$LT$skep_manager..api..st*
  .text._ZN4core3ptr97drop_in_place$LT$skep_manager..d*
- .text._ZN4core3ptr98drop_in_place$LT$alloc..c*
- .text._ZN4core3ptr98drop_in_place$LT$s*
+ .text._ZN4core3ptr98*
+ .text._ZN4core3ptr99drop_in_place$LT$c*
  .text._ZN4core3ptr99drop_in_place$LT$skep_manager..m*
  .text._ZN4core3ptr99drop_in_place$LT$tokio..sync..mpsc..bounded..R*
  .text._ZN4core4iter6traits8iterator8Iterator7*
- .text._ZN4core4iter6traits8iterator8Iterator8*
  .text._ZN4core5slice4sort6shared9smallsort2*
- .text._ZN4core6option15Option$LT$T$GT$1*
+ .text._ZN4core6*
+ .text._ZN5alloc3*
  .text._ZN5alloc5*
- .text._ZN5prost8encoding7message2*
+ .text._ZN5prost8encoding5bytes15*
+ .text._ZN5prost8encoding9*
  .text._ZN5tokio7runtime4task3raw1*
  .text._ZN5tokio7runtime4task3raw2*
  .text._ZN5tokio7runtime4task4*
  .text._ZN5tokio7runtime4task7*
  .text._ZN5tonic4*
  .text._ZN5tonic5*
- .text._ZN5tonic6se*
  .text._ZN5tonic8*
  .text._ZN63*
  .text._ZN64_$LT$skep_proto..pb..T*
- .text._ZN66_$LT$skep_proto..m*
+ .text._ZN66*
  .text._ZN67_$LT$skep_proto..pb..S*
  .text._ZN68_$LT$skep_proto..p*
  .text._ZN69_$LT$skep_proto..pb..P*
+ .text._ZN69_$LT$skep_proto..pb..St*
  .text._ZN70_$LT$a*
+ .text._ZN70_$LT$skep_proto..pb..O*
  .text._ZN70_$LT$skep_proto..pb..S*
  .text._ZN70_$LT$skep_proto..pb..T*
  .text._ZN71_$LT$skep_p*
- .text._ZN72_$LT$skep_proto..pb..Se*
- .text._ZN72_$LT$skep_proto..pb..T*
- .text._ZN72_$LT$skep_proto..pb..U*
+ .text._ZN72_$LT$skep_proto..p*
  .text._ZN73_$LT$skep_proto..pb..C*
+ .text._ZN73_$LT$skep_proto..pb..St*
+ .text._ZN74_$LT$skep_manager..store..c*
  .text._ZN74_$LT$skep_proto..model..s*
- .text._ZN75_$LT$skep_proto..model..s*
- .text._ZN75_$LT$skep_proto..pb..S*
- .text._ZN76_$LT$skep_proto..model..j*
+ .text._ZN74_$LT$skep_proto..pb..N*
+ .text._ZN75_$LT$skep_proto..p*
+ .text._ZN76_$LT$skep_p*
+ .text._ZN77_$LT$skep_proto..model..st*
+ .text._ZN78_$LT$skep_proto..model..p*
  .text._ZN79_$LT$skep_p*
+ .text._ZN80_$LT$skep_proto..model..p*
+ .text._ZN81_$LT$skep_p*
+ .text._ZN82_$LT$skep_p*
  .text._ZN82_$LT$t*
+ .text._ZN84_$LT$skep_p*
+ .text._ZN85_$LT$skep_p*
  .text._ZN86_$LT$skep_manager..a*
  .text._ZN8a*
  .text._ZN94_$LT$t*
- .text._ZN96*
  .text.unlikely._ZN9*
 )
 *.skep_proto.*(
  .text._ZN102*
  .text._ZN10skep_proto4seal1*
+ .text._ZN10skep_proto5model4n*
  .text._ZN10skep_proto5model4t*
+ .text._ZN10skep_proto5model5s*
+ .text._ZN10skep_proto5model6o*
+ .text._ZN10skep_proto5model6s*
+ .text._ZN10skep_proto5model7network14*
+ .text._ZN10skep_proto5model7network17N*
  .text._ZN10skep_proto5model7s*
  .text._ZN10skep_proto5model8template10TaskValues6*
- .text._ZN10skep_proto5model8template6p*
- .text._ZN10skep_proto5model9placement5*
  .text._ZN10skep_proto5model9placement9P*
- .text._ZN10skep_proto7convert3job123_$LT$impl$u20$core..convert..T*
  .text._ZN10skep_proto7convert4*
- .text._ZN10skep_proto7convert6f*
+ .text._ZN10skep_proto7convert6*
+ .text._ZN10skep_proto7convert7network11*
+ .text._ZN10skep_proto7convert7network133_$LT$impl$u20$core..convert..TryFrom$LT$skep_proto..pb..NetworkC*
+ .text._ZN10skep_proto7convert7network134_$LT$impl$u20$core..convert..From$LT$$RF$skep_proto..model..network..NetworkC*
  .text._ZN10skep_proto7convert7service120*
  .text._ZN10skep_proto7convert7service129*
  .text._ZN10skep_proto7convert7service13*
- .text._ZN10skep_proto7convert9c*
- .text._ZN10skep_proto7convert9placement125*
  .text._ZN10skep_proto7convert9placement138*
+ .text._ZN4core3ptr37*
+ .text._ZN4core3ptr52drop_in_place$LT$skep_proto..pb..P*
  .text._ZN4core3ptr53*
- .text._ZN4core3ptr55drop_in_place$LT$s*
- .text._ZN4core3str7*
+ .text._ZN4core4*
+ .text._ZN5b*
  .text._ZN68_$LT$skep_proto..m*
- .text.unlikely._ZN5*
+ .text._ZN75_$LT$skep_proto..model..n*
+ .text._ZN78_$LT$skep_proto..model..p*
+ .text._ZN82*
+ .text._ZN84*
 )
 *.skep_runtime.*(
  .text._ZN100*
@@ -4392,9 +4807,11 @@ SECTIONS {
  .text._ZN107*
  .text._ZN108*
  .text._ZN109_$LT$serde..private..de..content..ContentRefDeserializer$LT$E$GT$$u20$as$u20$serde_core..de..Deserializer$GT$15deserialize_s*
+ .text._ZN10serde_c*
  .text._ZN12skep_runtime3b*
- .text._ZN12skep_runtime3dns3run10D*
+ .text._ZN12skep_runtime3dns3run10*
  .text._ZN12skep_runtime3dns3run9*
+ .text._ZN12skep_runtime3dns7records7Records3*
  .text._ZN12skep_runtime4d*
  .text._ZN12skep_runtime4logs6config1_94*
  .text._ZN12skep_runtime4shim7options11*
@@ -4438,7 +4855,10 @@ SECTIONS {
  .text._ZN12skep_runtime7network3run5table5Table7*
  .text._ZN12skep_runtime7network3run5table5Table9*
  .text._ZN12skep_runtime7network3run6*
+ .text._ZN12skep_runtime7network3run7network1*
+ .text._ZN12skep_runtime7network3run7network7Network11*
  .text._ZN12skep_runtime7network3run7network7Network13*
+ .text._ZN12skep_runtime7network3run7network7Network14r*
  .text._ZN12skep_runtime7network3run7network7Network15*
  .text._ZN12skep_runtime7network3run7network7Network16*
  .text._ZN12skep_runtime7network3run7network7Network7*
@@ -4448,30 +4868,37 @@ SECTIONS {
  .text._ZN12skep_runtime7network3sys12in_namespace1*
  .text._ZN12skep_runtime7network3sys13*
  .text._ZN12skep_runtime7network4disk10f*
- .text._ZN12skep_runtime7network4disk11w*
  .text._ZN12skep_runtime7network4disk12*
  .text._ZN12skep_runtime7network4disk13*
  .text._ZN12skep_runtime7network4disk14*
  .text._ZN12skep_runtime7network4disk16*
+ .text._ZN12skep_runtime7network4mesh13subscriptions13Subscriptions14*
+ .text._ZN12skep_runtime7network4mesh13subscriptions13Subscriptions6*
+ .text._ZN12skep_runtime7network4mesh3run4i*
+ .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh1*
  .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh6*
- .text._ZN12skep_runtime7network4mesh5entry5*
- .text._ZN12skep_runtime7network4spec11NetworkSpec9*
+ .text._ZN12skep_runtime7network4mesh3run4mesh4Mesh8set_pe*
+ .text._ZN12skep_runtime7network4mesh3run9balancers9Balancers1*
+ .text._ZN12skep_runtime7network4mesh3run9balancers9Balancers9s*
+ .text._ZN12skep_runtime7network4mesh3s*
+ .text._ZN12skep_runtime7network4mesh5en*
+ .text._ZN12skep_runtime7network4mesh6tables5guard8*
+ .text._ZN12skep_runtime7network4mesh6tables7c*
+ .text._ZN12skep_runtime7network4mesh6tables7i*
+ .text._ZN12skep_runtime7network4spec11*
  .text._ZN12skep_runtime7network4spec12*
  .text._ZN12skep_runtime7network4spec1_92*
  .text._ZN12skep_runtime7network4spec1_94*
  .text._ZN12skep_runtime7network4spec1_97*
  .text._ZN12skep_runtime7network4spec1_98_$LT$impl$u20$serde_core..s*
  .text._ZN12skep_runtime7network4spec1_99*
+ .text._ZN12skep_runtime7network4spec2*
  .text._ZN12skep_runtime7network4spec6*
  .text._ZN12skep_runtime7network4v*
  .text._ZN12skep_runtime7network5ports5Ports3*
  .text._ZN12skep_runtime7network6*
  .text._ZN12skep_runtime7network7*
- .text._ZN12skep_runtime7network8nftables1*
- .text._ZN12skep_runtime7network8nftables4*
- .text._ZN12skep_runtime7network8nftables6change10*
- .text._ZN12skep_runtime7network8nftables6change6*
- .text._ZN12skep_runtime7network8nftables6change7*
+ .text._ZN12skep_runtime7network8*
  .text._ZN12skep_runtime7network9*
  .text._ZN12skep_runtime8security1*
  .text._ZN12skep_runtime8security4disk1*
@@ -4496,6 +4923,7 @@ SECTIONS {
  .text._ZN12skep_runtime9container3run7streams6*
  .text._ZN12skep_runtime9container3run8*
  .text._ZN12skep_runtime9container3run9endpoints11*
+ .text._ZN12skep_runtime9container3run9endpoints12*
  .text._ZN12skep_runtime9container3run9endpoints14o*
  .text._ZN12skep_runtime9container3run9endpoints1_*
  .text._ZN12skep_runtime9container3run9endpoints2*
@@ -4504,10 +4932,7 @@ SECTIONS {
  .text._ZN12skep_runtime9container4spec1_101*
  .text._ZN12skep_runtime9container4spec1_97_$LT$impl$u20$serde_core..s*
  .text._ZN12skep_runtime9container4spec1_99*
- .text._ZN12skep_runtime9container5files1*
- .text._ZN12skep_runtime9container5files25*
- .text._ZN12skep_runtime9container5files5*
- .text._ZN12skep_runtime9container5files9*
+ .text._ZN12skep_runtime9container5*
  .text._ZN12skep_runtime9container6*
  .text._ZN12skep_runtime9container7c*
  .text._ZN12skep_runtime9container7options1_100*
@@ -4541,18 +4966,23 @@ SECTIONS {
  .text._ZN4core3ptr127*
  .text._ZN4core3ptr129drop_in_place$LT$tokio..s*
  .text._ZN4core3ptr147*
+ .text._ZN4core3ptr150*
  .text._ZN4core3ptr157*
  .text._ZN4core3ptr177*
  .text._ZN4core3ptr182*
+ .text._ZN4core3ptr194*
+ .text._ZN4core3ptr198*
  .text._ZN4core3ptr205*
+ .text._ZN4core3ptr212*
  .text._ZN4core3ptr219*
  .text._ZN4core3ptr226*
  .text._ZN4core3ptr230*
- .text._ZN4core3ptr236*
+ .text._ZN4core3ptr236drop_in_place$LT$a*
  .text._ZN4core3ptr241*
  .text._ZN4core3ptr244*
  .text._ZN4core3ptr264*
  .text._ZN4core3ptr288*
+ .text._ZN4core3ptr296*
  .text._ZN4core3ptr40*
  .text._ZN4core3ptr42*
  .text._ZN4core3ptr45*
@@ -4569,16 +4999,19 @@ SECTIONS {
  .text._ZN4core3ptr59drop_in_place$LT$t*
  .text._ZN4core3ptr61*
  .text._ZN4core3ptr62drop_in_place$LT$s*
+ .text._ZN4core3ptr63drop_in_place$LT$skep_runtime..d*
  .text._ZN4core3ptr64*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..o*
  .text._ZN4core3ptr65drop_in_place$LT$skep_runtime..container..s*
  .text._ZN4core3ptr67drop_in_place$LT$t*
  .text._ZN4core3ptr68*
+ .text._ZN4core3ptr69drop_in_place$LT$$*
+ .text._ZN4core3ptr69drop_in_place$LT$a*
  .text._ZN4core3ptr70drop_in_place$LT$c*
- .text._ZN4core3ptr70drop_in_place$LT$s*
+ .text._ZN4core3ptr70drop_in_place$LT$skep_runtime..c*
  .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..c*
  .text._ZN4core3ptr71drop_in_place$LT$skep_runtime..network..c*
- .text._ZN4core3ptr75drop_in_place$LT$skep_runtime..n*
+ .text._ZN4core3ptr75drop_in_place$LT$s*
  .text._ZN4core3ptr76*
  .text._ZN4core3ptr81*
  .text._ZN4core3ptr82drop_in_place$LT$a*
@@ -4589,9 +5022,13 @@ SECTIONS {
  .text._ZN4core3ptr95drop_in_place$LT$s*
  .text._ZN4core3ptr97drop_in_place$LT$s*
  .text._ZN4core3str2*
+ .text._ZN4core4*
  .text._ZN4core6option15Option$LT$T$GT$3*
  .text._ZN4core6option15Option$LT$T$GT$8*
  .text._ZN5alloc11collections5btree1*
+ .text._ZN5alloc11collections5btree3set21BTreeSet$LT$T$C$A$GT$5*
+ .text._ZN5alloc11collections5btree6s*
+ .text._ZN5alloc11collections5btree8*
  .text._ZN5i*
  .text._ZN5s*
  .text._ZN5tokio2io8*
@@ -4601,10 +5038,10 @@ SECTIONS {
  .text._ZN5tokio4util17idle_notified_set29*
  .text._ZN5tokio4util4*
  .text._ZN5tokio7runtime2*
+ .text._ZN66*
  .text._ZN72_$LT$s*
  .text._ZN79_$LT$t*
  .text._ZN81_$LT$t*
- .text._ZN83_$LT$skep_runtime..container..s*
  .text._ZN83_$LT$skep_runtime..n*
  .text._ZN87_$LT$T*
  .text._ZN87_$LT$se*
@@ -4625,6 +5062,7 @@ SECTIONS {
 *.tokio.*(
  .text._ZN2*
  .text._ZN4core3ptr16*
+ .text._ZN4core3ptr20*
  .text._ZN4core3ptr26*
  .text._ZN4core3ptr72*
  .text._ZN5tokio2io1*
