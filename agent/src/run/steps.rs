@@ -17,9 +17,8 @@ use crate::order::{Exited, Fault, FaultKind, Started, TaskOrder};
 use crate::sys::{ExecError, Executor};
 use crate::task::TaskInput;
 
-/// Maximum number of containers that are created concurrently. Eight concurrent creations keep two
-/// cores busy, although each creation waits for the kernel half of the time. A higher limit would
-/// only add contention on kernel locks.
+/// Maximum number of tasks that are prepared concurrently. A higher limit would only add contention
+/// on kernel locks. On a small machine, the runtime creates even fewer containers at the same time.
 const PREPARES_MAX: usize = 8;
 
 /// Result of a step.

@@ -2,7 +2,7 @@
 //!
 //! - `runtime.rs` contains the public functions. They run blocking work on separate threads.
 //! - `create.rs` creates containers. `end.rs` signals, stops and removes containers. `watch.rs`
-//!   waits for their exit.
+//!   waits for their exit. `throttle.rs` limits concurrent creations.
 //! - `environment.rs` computes the options for the shim. `devices.rs` finds the devices of a
 //!   container.
 //! - `adopt.rs` adopts the containers of the previous daemon, and cleans up partly created
@@ -47,6 +47,7 @@ pub(crate) mod spares;
 pub(crate) mod steps;
 pub(crate) mod streams;
 pub(crate) mod sys;
+pub(crate) mod throttle;
 pub(crate) mod usage;
 pub(crate) mod watch;
 

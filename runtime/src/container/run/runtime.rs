@@ -18,6 +18,7 @@ use super::fork_server::ForkServer;
 use super::names::ContainerNames;
 use super::registry::{Container, ContainerRegistry};
 use super::spares::{Spares, spares_dir};
+use super::throttle::Throttle;
 use super::{adopt, backend, create, end, host_setup, log_stream, sys};
 use crate::cgroup::{self, DeviceProgram, Hierarchy, Version};
 use crate::container::{
@@ -54,6 +55,7 @@ pub struct Runtime {
     /// Starts shims.
     pub(crate) fork_server: ForkServer,
     pub(crate) spares: Spares,
+    creations: Throttle,
     /// Counter that generates unique names for directories in the trash.
     pub(crate) discarded: AtomicU64,
     /// Removes the directories in the trash.
@@ -115,6 +117,7 @@ impl Runtime {
             security: SecurityModules::detect(Path::new("/")),
             fork_server,
             spares: Spares::default(),
+            creations: Throttle::per_processor(),
             discarded: AtomicU64::new(0),
             remover,
             warned_no_dns: AtomicBool::new(false),
@@ -234,11 +237,14 @@ impl Runtime {
     /// If a container with this id exists, the image is missing, the spec is invalid, or the kernel
     /// refuses an operation. A partly created container is removed.
     pub async fn create(self: &Arc<Self>, id: ContainerId, spec: ContainerSpec) -> Result<ContainerInfo, RuntimeError> {
-        self.registry.reserve(&id)?;
         let runtime = Arc::clone(self);
-        // The blocking task also registers the container, so the runtime knows the container even
-        // if the caller drops this future.
-        Self::blocking(move || runtime.set_up_and_create(&id, spec)).await
+        let creation = async {
+            self.registry.reserve(&id)?;
+            // The blocking task also registers the container, so the runtime knows the container
+            // even if the caller drops this future.
+            Self::blocking(move || runtime.set_up_and_create(&id, spec)).await
+        };
+        self.creations.run(Box::pin(creation)).await
     }
 
     /// Publishes the ports and starts the program.
