@@ -14,25 +14,31 @@ use super::{LogLine, LogQuery, Stream};
 pub struct LogWriter {
     dir: PathBuf,
     limits: FileLimits,
+    /// Number of the current file. It is 0 until the first write, because file numbers start at 1.
     number: u64,
     file: Option<File>,
     size: u64,
 }
 
 impl LogWriter {
-    /// Opens the log in `dir`, which must exist. The writer normally appends to the newest file.
-    /// But after a power failure, for example, that file can end with an incomplete record. The
-    /// writer then starts a new file, because readers cannot read past an incomplete record.
+    /// Opens the log in `dir`, which must exist. The directory is first read at the first write, so
+    /// that it does not delay the start of the container.
     #[must_use]
     pub fn open(dir: &Path, limits: FileLimits) -> Self {
-        let number = file_numbers(dir).last().copied().unwrap_or(1);
-        let file = File::open(dir.join(codec::file_name(number))).ok();
-        let (number, size) = match file.as_ref().map(complete_size) {
+        Self { dir: dir.to_owned(), limits, number: 0, file: None, size: 0 }
+    }
+
+    /// Finds the place for the first record. The writer normally appends to the newest file.
+    /// But after a power failure, for example, that file can end with an incomplete record. The
+    /// writer then starts a new file, because readers cannot read past an incomplete record.
+    fn find_end(&mut self) {
+        let number = file_numbers(&self.dir).last().copied().unwrap_or(1);
+        let file = File::open(self.dir.join(codec::file_name(number))).ok();
+        (self.number, self.size) = match file.as_ref().map(complete_size) {
             None => (number, 0),
             Some(Some(size)) => (number, size),
             Some(None) => (number + 1, 0),
         };
-        Self { dir: dir.to_owned(), limits, number, file: None, size }
     }
 
     /// Appends complete records with one write. If the write fails, removes the incomplete records,
@@ -43,6 +49,9 @@ impl LogWriter {
     pub fn append(&mut self, records: &[u8]) -> io::Result<()> {
         if records.is_empty() {
             return Ok(());
+        }
+        if self.number == 0 {
+            self.find_end();
         }
         if self.limits.is_file_full(self.size, records.len() as u64) {
             self.next_file();
