@@ -26,6 +26,7 @@ mod registry;
 mod returning_managers;
 mod rollbacks;
 mod services;
+mod spare_interfaces;
 mod stacks;
 mod survival;
 mod tasks;

@@ -70,13 +70,18 @@ impl Ipv6Settings {
         self.new.push(interface);
     }
 
-    /// Disables IPv6 on the ports that are due. Ignores errors, because a port may be gone.
+    /// Disables IPv6 on the ports that are due.
     pub(super) fn advance(&mut self) {
         for interface in std::mem::replace(&mut self.due, std::mem::take(&mut self.new)) {
-            let open = || File::open("/proc/sys/net/ipv6/conf").map(OwnedFd::from).ok();
-            self.directory = self.directory.take().or_else(open);
-            let _ = self.directory.as_ref().map(|dir| write_below(dir, &format!("{interface}/disable_ipv6"), "1"));
+            self.disable(&interface);
         }
+    }
+
+    /// Disables IPv6 on an interface now. Ignores errors, because the interface may be gone.
+    pub(super) fn disable(&mut self, interface: &str) {
+        let open = || File::open("/proc/sys/net/ipv6/conf").map(OwnedFd::from).ok();
+        self.directory = self.directory.take().or_else(open);
+        let _ = self.directory.as_ref().map(|dir| write_below(dir, &format!("{interface}/disable_ipv6"), "1"));
     }
 }
 

@@ -12,6 +12,7 @@
 //! the daemon:
 //! - one bridge for each network (except macvlan and ipvlan networks), and the veth pairs on each
 //!   bridge,
+//! - spare veth pairs for the next containers (see `run/spare_pairs.rs`),
 //! - an eBPF filter on each veth pair, which lets most packets bypass the bridge (see `fast_path`),
 //! - up to three nftables tables: one for IPv4, one for frames on bridges, and one for IPv6 if a
 //!   network uses IPv6,
@@ -127,7 +128,7 @@ pub use error::NetworkError;
 pub(crate) use net::{add_port_alias, switch_on_loopback};
 pub(crate) use port_alias::{AliasChain, PortAlias};
 pub use run::{Network, NetworkConfig};
-pub(crate) use run::{RoutingSocket, create_namespace};
+pub(crate) use run::{SpareNetwork, can_use_spare_pairs, create_namespace};
 pub(crate) use spec::needs_gateway;
 pub use spec::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, MacvlanMode, NameLink, NetworkDriver, NetworkSpec,

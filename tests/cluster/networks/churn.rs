@@ -72,8 +72,10 @@ pub(super) fn stack_can_be_deployed_and_removed_a_hundred_times(lab: &mut Lab) {
     });
 }
 
+/// Counts the interfaces, except for the limited number of spare pairs.
 fn count_interfaces(machine: &Machine) -> usize {
-    String::from_utf8_lossy(&machine.run(&["ip", "-br", "link"]).stdout).lines().count()
+    let links = machine.run(&["ip", "-o", "link"]).stdout;
+    String::from_utf8_lossy(&links).lines().filter(|line| !line.contains("skep-spare")).count()
 }
 
 /// Runs ten thousand tasks in one /24 subnet, in batches. In other orchestrators, some addresses

@@ -40,6 +40,7 @@ pub(crate) fn adopt_all(runtime: &Arc<Runtime>) -> Result<(), RuntimeError> {
             None => remove_leftovers(runtime, &name),
         }
     }
+    cgroup::SpareGroups::remove_leftovers(&devices::all_parents(runtime));
     let groups = cgroup::children(&devices::all_parents(runtime));
     for name in names(&containers_dir(&runtime.config.data_dir)).into_iter().chain(groups) {
         let known = ContainerId::new(name.as_str()).is_ok_and(|id| runtime.registry.get(&id).is_ok());

@@ -86,7 +86,8 @@ impl ContainerBuilder<'_> {
         // later. Until then, other processes in a shared pid namespace could read the machine's
         // `/proc/net` through the init process.
         let network = network.filter(|_| record.spec.namespaces.pid == NamespaceMode::Own);
-        let netns = network.and_then(|_| self.runtime.spares.take_namespace(&self.groups));
+        let endpoints = &record.connections.endpoints;
+        let netns = network.and_then(|network| self.runtime.spares.take_namespace(&self.groups, network, endpoints));
         let prepared = netns.as_ref().map(|spare| spare.descriptors(&shim_config.options().root)).unwrap_or_default();
         let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, &prepared);
         spawned.map_err(|source| self.spawn_failed(source))?;
@@ -200,6 +201,7 @@ impl ContainerBuilder<'_> {
         device_access: &DeviceAccess,
     ) -> Result<(LiveState, OwnedFd), RuntimeError> {
         fs::create_dir(&self.dirs.run).map_err(file_error("create", &self.dirs.run))?;
+        self.runtime.spares.take_groups(&self.groups);
         self.runtime.restrict_devices(&self.groups, device_access)?;
         let text = serde_json::to_vec(shim_config).expect("a shim configuration can be written as JSON");
         connection.send_config(&text).map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })?;
@@ -243,10 +245,10 @@ impl ContainerBuilder<'_> {
         record: &ContainerRecord,
         spare: Option<SpareNamespace>,
     ) -> Result<(), RuntimeError> {
-        let attach = |netns: &OwnedFd, sockets| {
-            endpoints::attach(self.runtime, (self.id, &record.spec), netns, sockets, &record.connections)
+        let attach = |netns: &OwnedFd, parts| {
+            endpoints::attach(self.runtime, (self.id, &record.spec), netns, parts, &record.connections)
         };
-        let mut attached = spare.map(|spare| attach(&spare.netns, Some(spare.sockets)));
+        let mut attached = spare.map(|spare| attach(&spare.netns, Some(spare.parts)));
         loop {
             match connection.receive().map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })? {
                 ShimReply::Cloned(pid) if attached.is_none() && !record.connections.endpoints.is_empty() => {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::create::{file_error, is_alive, save_ports};
 use super::registry::Container;
 use super::runtime::Runtime;
-use super::spares::SpareSockets;
+use super::spares::NamespaceParts;
 use super::{host_setup, name_files};
 use crate::container::{ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, RuntimeError, files};
 use crate::dns::{DnsSockets, NameServer};
@@ -280,19 +280,19 @@ pub(crate) fn lease(runtime: &Runtime, id: &ContainerId, spec: &ContainerSpec) -
     Ok(connections)
 }
 
-/// Creates the interfaces of a new container in its network namespace. `sockets` is set if the
+/// Creates the interfaces of a new container in its network namespace. `parts` is set if the
 /// namespace was created in advance.
 pub(crate) fn attach(
     runtime: &Runtime,
     (id, spec): (&ContainerId, &ContainerSpec),
     netns: &OwnedFd,
-    sockets: Option<SpareSockets>,
+    parts: Option<NamespaceParts>,
     connections: &Connections,
 ) -> Result<(), RuntimeError> {
     let Some(network) = runtime.backend.network() else { return Ok(()) };
-    let (routing, dns) = sockets.map(|sockets| (sockets.routing, sockets.dns)).unzip();
-    match routing {
-        Some(routing) => network.attach_to_spare(id, (netns.as_fd(), routing), &connections.endpoints)?,
+    let (spare, dns) = parts.map(|parts| (parts.network, parts.dns)).unzip();
+    match spare {
+        Some(spare) => network.attach_to_spare(id, (netns.as_fd(), spare), &connections.endpoints)?,
         None => network.attach_endpoints(id, netns.as_fd(), &connections.endpoints)?,
     }
     start_network_services(runtime, (id, spec), netns.as_fd(), dns, connections)

@@ -1,14 +1,14 @@
-//! Creates network namespaces and data directories for containers in advance. This work is done at
-//! times when no containers are being created.
+//! Creates network namespaces, cgroups and data directories for containers in advance. This work is
+//! done at times when no containers are being created.
 //!
 //! Creating a network namespace is the slowest step of a container start, and all other network
 //! setup must wait for it. With a spare namespace, the daemon creates the interfaces while the shim
 //! is still creating the cgroups. A spare namespace comes with its sockets and with the
-//! filesystems of [`rootfs::prepared`]. Each spare is used only once, so no state leaks between
-//! containers.
+//! filesystems of [`rootfs::prepared`]. For containers with several interfaces, it also comes with
+//! two veth pairs. Each spare is used only once, so no state leaks between containers.
 #![expect(clippy::disallowed_methods, reason = "driver: makes directories")]
 
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +16,13 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{create, end, watch};
-use crate::cgroup::ControlGroup;
+use crate::cgroup::{ControlGroup, SpareGroups, Version};
 use crate::dns::DnsSockets;
-use crate::network::{self, RoutingSocket};
+use crate::network::{self, Endpoint, Network, SpareNetwork};
 use crate::rootfs::{self, RootExtras};
 
 /// Number of spares in one pool. The namespaces together need a few megabytes of kernel memory.
-/// When the spares run out, each container creates its own namespace and directory.
+/// When the spares run out, each container creates its own objects.
 const SPARES_MAX: usize = 24;
 
 /// A pool is refilled only after no container was created for this long. On a busy node, containers
@@ -33,6 +33,8 @@ const QUIET_TIME: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(crate) struct Spares {
     namespaces: SparePool<SpareNamespace>,
+    namespaces_with_pairs: SparePool<SpareNamespace>,
+    groups: SparePool<SpareGroups>,
     directories: SparePool<PathBuf>,
 }
 
@@ -40,24 +42,24 @@ pub(crate) struct Spares {
 #[derive(Debug)]
 pub(crate) struct SpareNamespace {
     pub(crate) netns: OwnedFd,
-    pub(crate) sockets: SpareSockets,
+    pub(crate) parts: NamespaceParts,
     /// Empty if the kernel has refused to create one of the filesystems. The init process then
     /// creates all of them itself.
     filesystems: Vec<OwnedFd>,
 }
 
-/// The daemon's sockets in an unused network namespace.
+/// The daemon's sockets and the veth pairs in an unused network namespace.
 #[derive(Debug)]
-pub(crate) struct SpareSockets {
-    pub(crate) routing: RoutingSocket,
+pub(crate) struct NamespaceParts {
+    pub(crate) network: SpareNetwork,
     pub(crate) dns: DnsSockets,
 }
 
 impl SpareNamespace {
     fn create(groups: &[ControlGroup]) -> Option<Self> {
         let more = || Ok((DnsSockets::open()?, rootfs::sys::prepare_filesystems(groups).unwrap_or_default()));
-        let (netns, routing, (dns, filesystems)) = network::create_namespace(more).ok()?;
-        Some(Self { netns, sockets: SpareSockets { routing, dns }, filesystems })
+        let (netns, network, (dns, filesystems)) = network::create_namespace(more).ok()?;
+        Some(Self { netns, parts: NamespaceParts { network, dns }, filesystems })
     }
 
     /// Returns the descriptors for the shim of a container with these options: the namespace, and
@@ -69,26 +71,60 @@ impl SpareNamespace {
 }
 
 impl Spares {
-    /// Returns an unused network namespace, if there is one. `groups` may belong to any container,
-    /// because only their hierarchies are used.
-    pub(crate) fn take_namespace(&self, groups: &[ControlGroup]) -> Option<SpareNamespace> {
+    /// Returns an unused network namespace for a container with these endpoints, if there is one.
+    /// `groups` may belong to any container, because only their hierarchies are used.
+    pub(crate) fn take_namespace(
+        &self,
+        groups: &[ControlGroup],
+        network: &Arc<Network>,
+        endpoints: &[Endpoint],
+    ) -> Option<SpareNamespace> {
+        if !network::can_use_spare_pairs(endpoints) {
+            return self.take_empty_namespace(groups);
+        }
+        self.namespaces_with_pairs.take(|| {
+            let (groups, network, example) = (groups.to_vec(), Arc::clone(network), endpoints.to_vec());
+            move || {
+                let mut spare = SpareNamespace::create(&groups)?;
+                network.add_spare_pairs(spare.netns.as_fd(), &mut spare.parts.network, &example).ok()?;
+                Some(spare)
+            }
+        })
+    }
+
+    fn take_empty_namespace(&self, groups: &[ControlGroup]) -> Option<SpareNamespace> {
         self.namespaces.take(|| {
             let groups = groups.to_vec();
             move || SpareNamespace::create(&groups)
         })
     }
 
+    /// Renames unused cgroups to the v1 groups in `groups`. Does nothing if there are no spares.
+    pub(crate) fn take_groups(&self, groups: &[ControlGroup]) {
+        if groups.iter().all(|group| group.version == Version::V2) {
+            return;
+        }
+        let factory = || {
+            let (example, mut names) = (groups.to_vec(), unique_names());
+            move || SpareGroups::create(&example, &names.next()?)
+        };
+        if let Some(spare) = self.groups.take(factory) {
+            spare.rename_to(groups);
+        }
+    }
+
     /// Restarts the [`QUIET_TIME`]. The caller has just created a container.
     pub(crate) fn delay_refill(&self) {
-        self.namespaces.0.0.lock().was_busy = true;
-        self.directories.0.0.lock().was_busy = true;
+        self.namespaces.delay_refill();
+        self.namespaces_with_pairs.delay_refill();
+        self.groups.delay_refill();
+        self.directories.delay_refill();
     }
 
     /// Moves an unused directory with an empty writable layer to `target`. Returns `false` if there
     /// is no such directory. `data_dir` is the data directory of the runtime.
     pub(crate) fn take_directory(&self, data_dir: &Path, target: &Path) -> bool {
-        // The timestamp prevents name conflicts with the directories of an earlier daemon.
-        let (parent, mut names) = (spares_dir(data_dir), (0..).map(|count| format!("{}-{count}", watch::now_ms())));
+        let (parent, mut names) = (spares_dir(data_dir), unique_names());
         let create = move || Some(parent.join(names.next()?)).filter(|dir| create::make_data_dir(dir).is_ok());
         let Some(dir) = self.directories.take(|| create) else { return false };
         // For example, the move fails if the two directories are on different filesystems.
@@ -98,8 +134,15 @@ impl Spares {
     /// Forgets all spares. The caller must remove [`spares_dir`].
     pub(crate) fn clear(&self) {
         self.namespaces.clear();
+        self.namespaces_with_pairs.clear();
+        self.groups.clear();
         self.directories.clear();
     }
+}
+
+/// Returns names for spares. The timestamp prevents conflicts with the names of earlier calls.
+fn unique_names() -> impl Iterator<Item = String> {
+    (0..).map(|count| format!("{}-{count}", watch::now_ms()))
 }
 
 /// Returns the directory that contains the spare directories.
@@ -145,6 +188,10 @@ impl<T: Send + 'static> SparePool<T> {
 }
 
 impl<T> SparePool<T> {
+    fn delay_refill(&self) {
+        self.0.0.lock().was_busy = true;
+    }
+
     /// Drops all spares, and waits for the refill thread. No new spares are created until the next
     /// [`Self::take`].
     fn clear(&self) {
@@ -203,9 +250,9 @@ mod tests {
             return eprintln!("SKIP: cannot create a network namespace");
         }
         let spares = Spares::default();
-        assert!(spares.take_namespace(&[]).is_none(), "there is no spare before the first request");
+        assert!(spares.take_empty_namespace(&[]).is_none(), "there is no spare before the first request");
         assert_eq!(count_when_settled(&spares.namespaces), SPARES_MAX);
-        let taken: Vec<_> = (0..SPARES_MAX).map(|_| spares.take_namespace(&[]).unwrap()).collect();
+        let taken: Vec<_> = (0..SPARES_MAX).map(|_| spares.take_empty_namespace(&[]).unwrap()).collect();
         let mut inodes: BTreeSet<u64> = taken.iter().map(|it| rustix::fs::fstat(&it.netns).unwrap().st_ino).collect();
         inodes.insert(rustix::fs::stat("/proc/thread-self/ns/net").unwrap().st_ino);
         assert_eq!(inodes.len(), SPARES_MAX + 1);

@@ -57,7 +57,7 @@ pub(super) struct FastPath {
 
 impl FastPath {
     /// Adds the queueing discipline that will hold the filter of an interface. The interface must
-    /// be down, because it would otherwise lose packets for a moment.
+    /// not be in use yet, because it would lose packets for a moment.
     pub(super) fn prepare(&mut self, index: u32) {
         if !self.is_off
             && let Err(error) = self.send(&requests::add_qdisc(index))

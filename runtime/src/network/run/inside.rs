@@ -13,6 +13,7 @@ use super::super::netlink::Message;
 use super::super::spec::gateway_endpoint;
 use super::super::{Endpoint, NetworkError, NetworkSpec, Subnet, bridge, disk, link, sys, veth};
 use super::links::failed;
+use super::spare_pairs::SparePair;
 use crate::container::ContainerId;
 
 /// Maximum number of attempts to set up a macvlan or ipvlan interface. Retries are needed because
@@ -22,19 +23,31 @@ use crate::container::ContainerId;
 const ATTEMPTS: u32 = 200;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(25);
 
-/// A netlink socket that configures the interfaces and routes of a new network namespace.
+/// The network objects of a namespace that no container uses yet.
 #[derive(Debug)]
-pub(crate) struct RoutingSocket(OwnedFd);
+pub(crate) struct SpareNetwork {
+    /// The netlink socket that configures the interfaces and routes.
+    pub(super) socket: OwnedFd,
+    pub(super) pairs: Vec<SparePair>,
+}
+
+/// An endpoint's interface that exists in the container's namespace, but is not configured yet.
+pub(super) struct NewInterface {
+    /// The current name, which can differ from the final name.
+    pub(super) name: String,
+    /// The MTU that the interface needs. `None` unless the interface comes from a spare pair.
+    pub(super) spare_mtu: Option<u32>,
+}
 
 /// Creates a network namespace, and prepares it for the interfaces of a container. Then runs `more`
 /// in the new namespace.
-pub(crate) fn create_namespace<T>(more: impl FnOnce() -> io::Result<T>) -> io::Result<(OwnedFd, RoutingSocket, T)> {
+pub(crate) fn create_namespace<T>(more: impl FnOnce() -> io::Result<T>) -> io::Result<(OwnedFd, SpareNetwork, T)> {
     let (namespace, prepared) = sys::new_namespace(|| {
         disk::harden_namespace().map_err(io::Error::other)?;
         switch_on_loopback()?;
         io::Result::Ok((sys::netlink(sys::Family::Route)?, more()?))
     })?;
-    prepared.map(|(socket, more)| (namespace, RoutingSocket(socket), more))
+    prepared.map(|(socket, more)| (namespace, SpareNetwork { socket, pairs: Vec::new() }, more))
 }
 
 /// The network namespace of a container.
@@ -48,11 +61,11 @@ impl<'a> ContainerNetns<'a> {
     /// Opens a socket in the namespace.
     pub(super) fn enter(id: &'a ContainerId, netns: BorrowedFd<'a>) -> Result<Self, NetworkError> {
         let socket = sys::in_namespace(netns, || sys::netlink(sys::Family::Route));
-        Ok(Self::new(id, netns, RoutingSocket(socket.map_err(failed("enter the network namespace", id))?)))
+        Ok(Self::new(id, netns, socket.map_err(failed("enter the network namespace", id))?))
     }
 
-    pub(super) fn new(id: &'a ContainerId, netns: BorrowedFd<'a>, socket: RoutingSocket) -> Self {
-        Self { id, netns, socket: Socket::from_fd(socket.0) }
+    pub(super) fn new(id: &'a ContainerId, netns: BorrowedFd<'a>, socket: OwnedFd) -> Self {
+        Self { id, netns, socket: Socket::from_fd(socket) }
     }
 
     /// Prepares the namespace for new interfaces, and enables its loopback interface.
@@ -65,11 +78,14 @@ impl<'a> ContainerNetns<'a> {
         sys::in_namespace(self.netns, || Ok(change())).map_err(failed("enter the network namespace", self.id))?
     }
 
-    /// Configures the interface `name` for the endpoint: renames the interface, adds the addresses,
+    /// Configures a new interface for the endpoint: renames the interface, adds the addresses,
     /// and brings the interface up.
-    pub(super) fn configure(&mut self, endpoint: &Endpoint, name: &str) -> Result<(), NetworkError> {
-        let index = self.index(name)?;
-        if name != endpoint.interface {
+    pub(super) fn configure(&mut self, endpoint: &Endpoint, new: &NewInterface) -> Result<(), NetworkError> {
+        let index = self.index(&new.name)?;
+        if let Some(mtu) = new.spare_mtu {
+            self.request("set the hardware address", &veth::adjust_spare(index, endpoint.mac, mtu))?;
+        }
+        if new.name != endpoint.interface {
             self.request("rename the interface", &veth::rename(index, &endpoint.interface))?;
         }
         if endpoint.ipv6.is_some() {
@@ -82,6 +98,10 @@ impl<'a> ContainerNetns<'a> {
         for address in &endpoint.spec.link_local {
             let net = IpNet::new(*address, if address.is_ipv4() { 16 } else { 64 }).unwrap_or((*address).into());
             self.request("add the link-local address", &bridge::add_any_address(index, net))?;
+        }
+        if new.spare_mtu.is_some() {
+            // A spare pair is already up.
+            return Ok(());
         }
         self.request("switch on the interface", &link::set_link_up(index))
     }

@@ -3,7 +3,8 @@
 //! - `network` contains the public calls. `state` decides the order of the changes.
 //! - `bridges` manages the bridges and forwarding. `links` manages the host ends of interface pairs,
 //!   and `link_remover` removes them in the background. Both use `machine_links`.
-//! - `inside` configures the network namespace of a container.
+//! - `inside` configures the network namespace of a container. `spare_pairs` creates interface
+//!   pairs in advance.
 //! - `table` manages the nftables tables, and the rules in tables of other programs. It uses
 //!   `firewalld` for the zones of that firewall.
 //! - `fast_path` manages the filters that move packets between containers without the bridge.
@@ -27,8 +28,10 @@ mod pair_repair;
 pub(super) mod relay;
 mod repair_log;
 mod reserved_ports;
+mod spare_pairs;
 mod state;
 mod table;
 
-pub(crate) use inside::{RoutingSocket, create_namespace};
+pub(crate) use inside::{SpareNetwork, create_namespace};
 pub use network::{Network, NetworkConfig};
+pub(crate) use spare_pairs::can_use_spare_pairs;

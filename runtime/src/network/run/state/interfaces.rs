@@ -1,42 +1,55 @@
 //! The methods of [`NetworkState`] that create the interfaces of endpoints, and find damaged ones.
 
+use std::io;
 use std::os::fd::BorrowedFd;
 
 use super::super::bridges::FoundBridge;
+use super::super::inside::NewInterface;
+use super::super::spare_pairs::SparePair;
 use super::{NetworkState, port_addresses};
 use crate::container::ContainerId;
+use crate::network::bridge::MTU_DEFAULT;
 use crate::network::conntrack::StaleConnections;
 use crate::network::fast_path::FastPort;
 use crate::network::nftables::anti_spoofing::PortAddress;
-use crate::network::{Endpoint, NetworkDriver, NetworkError};
+use crate::network::{Endpoint, NetworkDriver, NetworkError, NetworkSpec};
 
 impl NetworkState {
-    /// Creates the interface of an endpoint in `netns`. Returns the current name of the interface in
-    /// that namespace.
+    /// Creates the interface of an endpoint in `netns`. Uses one of the namespace's `spares` if it
+    /// has the right name.
     pub(in crate::network::run) fn make_interface(
         &mut self,
         id: &ContainerId,
         netns: BorrowedFd<'_>,
         endpoint: &Endpoint,
-    ) -> Result<String, NetworkError> {
+        spares: &[SparePair],
+    ) -> Result<NewInterface, NetworkError> {
         match &endpoint.network().driver {
             NetworkDriver::Macvlan { parent, .. } | NetworkDriver::Ipvlan { parent } => {
-                self.links.make_child(id, netns, endpoint, parent)
+                self.links.make_child(id, netns, endpoint, parent).map(|name| NewInterface { name, spare_mtu: None })
             }
             NetworkDriver::Bridge | NetworkDriver::Overlay => {
-                self.make_pair(id, netns, endpoint)?;
+                let spare = spares.iter().find(|spare| spare.interface == endpoint.interface);
+                let interface = self.make_pair(id, netns, endpoint, spare)?;
                 self.fast_port(id, endpoint).into_iter().for_each(|port| self.fast_path.add(port));
-                Ok(endpoint.interface.clone())
+                Ok(interface)
             }
         }
     }
 
     /// Creates an endpoint's veth pair. Adds the endpoint's addresses to the anti-spoofing table
     /// before the pair is connected to the bridge, so that even the first frame is checked.
-    fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, endpoint: &Endpoint) -> Result<(), NetworkError> {
+    fn make_pair(
+        &mut self,
+        id: &ContainerId,
+        netns: BorrowedFd<'_>,
+        endpoint: &Endpoint,
+        spare: Option<&SparePair>,
+    ) -> Result<NewInterface, NetworkError> {
         let name = endpoint.network().bridge();
         let bridge = self.bridges.found(&name).map_or_else(|| self.find_again(&name), Ok)?;
-        let port = self.links.make_pair(id, netns, endpoint, bridge.mtu)?;
+        let spare_port = spare.map_or(Ok(None), |spare| self.links.use_spare(id, spare, (&name, bridge)))?;
+        let port = spare_port.map_or_else(|| self.links.make_pair(id, netns, endpoint, bridge.mtu), Ok)?;
         if !endpoint.network().isolates_containers {
             self.fast_path.prepare(port);
         }
@@ -51,14 +64,29 @@ impl NetworkState {
         if endpoint.network().driver == NetworkDriver::Overlay {
             self.links.announce(port, endpoint);
         }
-        Ok(())
+        Ok(NewInterface { name: endpoint.interface.clone(), spare_mtu: spare_port.map(|_| bridge.mtu) })
+    }
+
+    /// Creates a spare pair with the settings for the network `example`, and brings its host end up.
+    pub(in crate::network::run) fn make_spare_pair(
+        &mut self,
+        netns: BorrowedFd<'_>,
+        interface: &'static str,
+        example: &NetworkSpec,
+    ) -> io::Result<SparePair> {
+        let mtu = self.bridges.found(&example.bridge()).map(|bridge| bridge.mtu).or(example.mtu);
+        let pair = self.links.make_spare(netns, interface, mtu.unwrap_or(MTU_DEFAULT))?;
+        if !example.isolates_containers {
+            self.fast_path.prepare(pair.host_index);
+        }
+        self.links.start_spare(&pair, &self.main.name).map(|()| pair)
     }
 
     /// Repairs all bridges, and returns the bridge called `name`.
     fn find_again(&mut self, name: &str) -> Result<FoundBridge, NetworkError> {
         self.read_links()?;
         self.bridges.take_failure(Some(name))?;
-        let source = std::io::ErrorKind::NotFound.into();
+        let source = io::ErrorKind::NotFound.into();
         self.bridges.found(name).ok_or(NetworkError::Bridge { action: "find", bridge: name.to_owned(), source })
     }
 
