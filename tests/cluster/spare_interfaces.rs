@@ -3,7 +3,7 @@
 use crate::support::{Machine, TestNetwork, can_run, wait_for_value};
 
 /// Number of spare pairs when the daemon has created all of them.
-const SPARE_PAIRS: usize = 48;
+pub(crate) const SPARE_PAIRS: usize = 48;
 
 fn skep(machine: &Machine, line: &str) -> String {
     machine.skep(&line.split(' ').collect::<Vec<_>>()).ok()

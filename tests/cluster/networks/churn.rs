@@ -15,6 +15,7 @@ use skep_proto::model::TaskId;
 
 use super::lab::{ALL, Lab, check_service, of_service};
 use super::probe::eventually;
+use crate::spare_interfaces::SPARE_PAIRS;
 use crate::support::{Machine, SKEP};
 
 /// Number of tasks that fill a /24 subnet. The service's virtual address takes one more address.
@@ -72,10 +73,11 @@ pub(super) fn stack_can_be_deployed_and_removed_a_hundred_times(lab: &mut Lab) {
     });
 }
 
-/// Counts the interfaces, except for the limited number of spare pairs.
+/// Counts the interfaces, except for up to [`SPARE_PAIRS`] spare pairs. More would be a leak.
 fn count_interfaces(machine: &Machine) -> usize {
     let links = machine.run(&["ip", "-o", "link"]).stdout;
-    String::from_utf8_lossy(&links).lines().filter(|line| !line.contains("skep-spare")).count()
+    let links = String::from_utf8_lossy(&links);
+    links.lines().count() - links.matches("skep-spare").count().min(SPARE_PAIRS)
 }
 
 /// Runs ten thousand tasks in one /24 subnet, in batches. In other orchestrators, some addresses
