@@ -25,7 +25,7 @@ use skep_proto::pb;
 pub const OLDEST: FeatureLevel = FeatureLevel(1);
 
 /// The newest level that this version supports.
-pub const NEWEST: FeatureLevel = WORKLOADS;
+pub const NEWEST: FeatureLevel = LOCAL_DATA;
 
 /// The first level that supports configs and secrets.
 pub const OBJECTS: FeatureLevel = FeatureLevel(2);
@@ -33,6 +33,10 @@ pub const OBJECTS: FeatureLevel = FeatureLevel(2);
 /// The first level that supports networks, stacks, jobs, rollbacks, and the full set of container
 /// options.
 pub const WORKLOADS: FeatureLevel = FeatureLevel(3);
+
+/// The first level at which local data binds its tasks, volumes can move, and tasks outlast the
+/// absence of their daemon.
+pub const LOCAL_DATA: FeatureLevel = FeatureLevel(4);
 
 /// The feature levels of one manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
