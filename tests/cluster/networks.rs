@@ -1,5 +1,5 @@
 //! Tests the networks of a swarm with five nodes, in the situations that have caused outages in
-//! other orchestrators. `docs/outages.md` lists these situations.
+//! other orchestrators.
 //!
 //! Starting five nodes is expensive, so all scenarios share one swarm ([`lab`]). The test prints
 //! the name and duration of each scenario. Two environment variables are available for manual runs:

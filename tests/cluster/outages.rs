@@ -1,6 +1,5 @@
 //! Tests outages that users of other orchestrators have reported. Each test reproduces one outage
-//! and shows that Skep survives it. `docs/outages.md` lists all outages, including those that are
-//! tested elsewhere.
+//! and shows that Skep survives it.
 
 mod disks;
 mod joins;
