@@ -249,6 +249,9 @@ impl NodeMachine {
             FromManager::LeadershipConfirmed(contact) => self.leader_confirmed(now, contact.seq),
             FromManager::Assignments(mut message) => {
                 let mut effects = message.networks.take().map(|page| self.receive_networks(page)).unwrap_or_default();
+                if message.watched_paths.as_ref().is_some_and(|watched| watched.describe_again) {
+                    effects.push(NodeEffect::Send(ToManager::Description(Box::new((&self.description).into()))));
+                }
                 effects.extend(self.receive_assignments(now, message));
                 effects
             }

@@ -32,6 +32,14 @@ pub trait Executor: Send + Sync + 'static {
     /// If the machine's data cannot be read.
     async fn describe(&self) -> Result<NodeDescription, ExecError>;
 
+    /// Sets the host paths on which [`Executor::describe`] reports. Must not block.
+    fn watch_paths(&self, _paths: Vec<String>) {}
+
+    /// Waits until the volumes or the watched paths differ from the last description.
+    async fn data_changed(&self) {
+        std::future::pending().await
+    }
+
     /// Makes sure that this node has the images, secrets and configs of a task. This can take
     /// minutes. The agent cancels the call if the task is no longer wanted.
     ///

@@ -18,7 +18,7 @@ use skep_proto::model::{
     TaskStatus, UpdateState, label_of,
 };
 
-use crate::store::{Change, ResolvedAffinity, State, Transaction};
+use crate::store::{Change, DataView, ResolvedAffinity, State, Transaction, is_tied_to_data};
 
 /// Maximum number of moves that one call returns, because finding each move scans all nodes. A
 /// later call returns the remaining moves.
@@ -57,7 +57,7 @@ pub fn obstacle(service: &Service) -> Option<&'static str> {
         (!matches!(service.spec.mode, Mode::Replicated { .. }), "only the tasks of a replicated service can move"),
         (task.placement.strategy == Strategy::Binpack, "its strategy is binpack, so its tasks should not be even"),
         (task.is_single_writer(), "its tasks must never run beside their replacements; drain a node instead"),
-        (task.has_slot_volumes(), "each of its tasks stays on the node that has its volumes"),
+        (is_tied_to_data(service, service.current()), "each of its tasks stays on the node that has its data"),
         (!is_settled, "its last change has not completed; see `skep service ps`"),
     ];
     table.into_iter().find(|(applies, _)| *applies).map(|(_, reason)| reason)
@@ -129,13 +129,15 @@ pub fn begin(state: &State, service: &Service, moves: &[Move<'_>], now: Moment, 
 fn shares<'a>(state: &'a State, service: &'a Service, ready_by: Moment) -> Vec<Share<'a>> {
     let placement = &service.spec.task.placement;
     let neighbors = state.neighbors(service, placement);
+    let data = DataView::of(state, service, service.current()).needs(None);
     let share = |node: &'a Node| {
+        let is_open = node.status.since <= ready_by && data.lacking(node).is_none();
         let soft = neighbors.iter().filter(|rule| rule.is_soft && !state.satisfies(node.id, rule));
         Share {
             node: node.id,
             path: placement.spread.iter().map(|key| label_of(key, node)).collect(),
             tasks: state.usage(node.id).by_service.get(&service.id).copied().unwrap_or(0).into(),
-            room: if node.status.since <= ready_by { room(state, service, node, &neighbors) } else { 0 },
+            room: if is_open { room(state, service, node, &neighbors) } else { 0 },
             misses: soft.count() + placement.preferred.iter().filter(|rule| !rule.holds(node)).count(),
             movable: Vec::new(),
         }

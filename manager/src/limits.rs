@@ -279,7 +279,7 @@ pub const TASK_PRICE: Duration = Duration::from_micros(100);
 
 /// Additional rate limit cost of a `Hello` message, a changed node description or changed
 /// credentials. The cost is high because the leader must write a Raft log entry or check all tasks
-/// of the node. An agent sends its description only once a minute, and when it has a problem.
+/// of the node. After a short burst, an agent sends its description at most once a second.
 pub const ENTRY_PRICE: Duration = Duration::from_millis(500);
 
 /// Additional rate limit cost of a message that the leader partly rejects, because each rejection

@@ -120,7 +120,7 @@ impl From<ApiError> for Status {
             ApiError::Lookup(LookupError::None { .. }) => Code::NotFound,
             ApiError::Lookup(LookupError::Ambiguous { .. } | LookupError::Empty { .. }) => Code::InvalidArgument,
             ApiError::NoCluster => Code::Unavailable,
-            ApiError::Stack { .. } => Code::InvalidArgument,
+            ApiError::Stack { .. } | ApiError::NoExternalVolume { .. } => Code::InvalidArgument,
             ApiError::Rollout(_) => Code::FailedPrecondition,
             ApiError::Token(_) => Code::Internal,
             ApiError::TokenLife | ApiError::TokenUses { .. } | ApiError::TokenUnlimited => Code::InvalidArgument,

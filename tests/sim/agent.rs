@@ -10,7 +10,7 @@ use skep_agent::task::TaskInput;
 use skep_agent::worker::TaskList;
 use skep_proto::convert::required;
 use skep_proto::model::{
-    Moment, NodeDescription, NodeId, Platform, Resources, SteadyTime, TaskId, TaskState, TaskStatus,
+    DataKind, Moment, NodeData, NodeDescription, NodeId, Platform, Resources, SteadyTime, TaskId, TaskState, TaskStatus,
 };
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as ToManager;
@@ -117,6 +117,11 @@ impl SimAgent {
             platform: Platform { os: "linux".into(), architecture: "x86_64".into() },
             resources: Resources { nano_cpus: CPUS, memory_bytes: MEMORY, pids: 0 },
             engine_labels: self.labels.clone(),
+            data: NodeData {
+                is_complete: true,
+                volumes: self.executor.volumes.iter().map(|name| (name.clone(), DataKind::Local)).collect(),
+                paths: BTreeMap::new(),
+            },
             ..NodeDescription::default()
         }
     }
@@ -317,6 +322,15 @@ impl SimAgent {
         if let Some(input) = input {
             ctx.log(format_args!("agent {}: task {task}: {}", self.index, describe_input(&input)));
             observations = self.run_machine(ctx, |machine, now| machine.step(now, task, input));
+        }
+        // As in the real agent, the report on a new volume follows the step.
+        if self
+            .daemon
+            .as_ref()
+            .is_some_and(|it| it.machine.description().data.volumes.len() < self.executor.volumes.len())
+        {
+            let description = self.description();
+            observations.extend(self.run_machine(ctx, |machine, _| machine.set_description(description)));
         }
         observations.extend((outcome == StepOutcome::Started).then_some(Observation::TaskStarted(task)));
         observations

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_agent::executor::template::expand;
 use skep_agent::order::{Exited, Fault, FaultKind, Recovered, Started, TaskOrder};
 use skep_agent::task::TaskInput;
 use skep_proto::model::disconnect::WATCHDOG_DELAY;
@@ -48,13 +49,23 @@ pub(crate) struct FakeContainer {
     /// Uptime at which the watchdog kills the container. Set after the watchdog has sent the stop
     /// signal.
     kill_at: Option<Duration>,
+    /// The service and the volumes of a task that no user has allowed to start without its data.
+    pub(crate) guarded: Vec<(ServiceId, String)>,
 }
 
 impl FakeContainer {
     /// Returns a running container with these secrets and configs, for the tests of the invariants.
     pub(crate) fn running_with(files: Vec<pb::TaskFile>) -> Self {
         let image = STEADY.to_owned();
-        Self { phase: Phase::Running, image, has_health_check: false, files, single: None, kill_at: None }
+        Self {
+            phase: Phase::Running,
+            image,
+            has_health_check: false,
+            files,
+            single: None,
+            kill_at: None,
+            guarded: Vec::new(),
+        }
     }
 }
 
@@ -89,6 +100,8 @@ pub(crate) struct FakeExecutor {
     /// Incarnation of the agent that uses this executor.
     pub(crate) incarnation: u32,
     pub(crate) containers: BTreeMap<TaskId, FakeContainer>,
+    /// The names of the volumes. They survive a power cut.
+    pub(crate) volumes: BTreeSet<String>,
     steps: BTreeMap<u64, (TaskId, ExecutorStep)>,
     steps_started: u64,
     awaited: BTreeSet<TaskId>,
@@ -109,6 +122,7 @@ impl FakeExecutor {
             agent,
             incarnation: 0,
             containers,
+            volumes: BTreeSet::new(),
             steps,
             steps_started: 0,
             awaited,
@@ -279,7 +293,12 @@ impl FakeExecutor {
             return Err(Fault { kind: FaultKind::Temporary, reason: "no manager has sent the files".into() });
         }
         let (files, has_health_check) = (files.unwrap_or_default(), spec.health.test != HealthTest::Inherit);
-        let container = FakeContainer { phase: Phase::Created, image, has_health_check, files, single, kill_at: None };
+        let volumes = spec.mounts.iter().map(|mount| expand(&mount.source, order, "").expect("the name is valid"));
+        self.volumes.extend(volumes.clone());
+        let is_guarded = order.template.spec.placement.volume_move_after.is_none();
+        let guarded = volumes.filter(|_| is_guarded).map(|volume| (order.template.service, volume)).collect();
+        let container =
+            FakeContainer { phase: Phase::Created, image, has_health_check, files, single, kill_at: None, guarded };
         self.containers.insert(order.task, container);
         Ok(())
     }

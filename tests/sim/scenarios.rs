@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 /// The situations that must occur in the default seeds.
-pub(crate) const REQUIRED: [&str; 31] = [
+pub(crate) const REQUIRED: [&str; 32] = [
     "autoscaler steps",
     "autoscaler steps down",
     "complete runs",
@@ -20,6 +20,7 @@ pub(crate) const REQUIRED: [&str; 31] = [
     "network changes sent",
     "placements with an anti-affinity",
     "preemptions",
+    "programs started on their data",
     "rebalancing moves",
     "restarts",
     "rollbacks",

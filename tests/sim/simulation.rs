@@ -209,7 +209,11 @@ impl Simulation {
                 Observation::TaskStarted(task) => self
                     .checker
                     .record_start(node, task)
-                    .and_then(|()| check::invariant_single_writer_never_runs_twice(&self.agents, task)),
+                    .and_then(|()| check::invariant_single_writer_never_runs_twice(&self.agents, task))
+                    .and_then(|()| {
+                        let container = self.agents[agent].executor.containers.get(&task);
+                        self.checker.record_data_use(node, container.map_or(&[], |it| &it.guarded))
+                    }),
                 Observation::ReportsAcknowledged(reports) => match self.newest_store() {
                     Some(store) => check::invariant_acknowledged_reports_are_stored(node, &store.read(), &reports),
                     None => Ok(()),

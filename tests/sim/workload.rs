@@ -23,7 +23,7 @@ pub(crate) enum Workload {
     Stacks,
     /// Services with secrets, configs and health checks.
     Secrets,
-    /// Priorities, anti-affinities, rebalancing, and a volume for each slot.
+    /// Priorities, anti-affinities, rebalancing, and volumes.
     Placement,
 }
 
@@ -91,7 +91,11 @@ fn add_placement_rules(rng: &mut SimRng, state: &State, spec: &mut ServiceSpec) 
         spec.task.placement.priority = rng.pick(&[0, 1, 2]).unwrap_or(0);
     }
     if spec.mode != Mode::Global && rng.chance(600) {
-        let (source, target) = ("data-{{.Task.Slot}}".to_owned(), "/data".to_owned());
+        let names = ["data-{{.Task.Slot}}", "data-{{.Task.Slot}}", "{{.Service.Name}}", "common"];
+        let (source, target) = (rng.pick(&names).unwrap_or_default().to_owned(), "/data".to_owned());
+        if !source.contains(".Task.") {
+            (spec.mode, spec.autoscale) = (Mode::Replicated { replicas: 1 }, None);
+        }
         spec.task.container.mounts = vec![Mount { source, target, ..Mount::default() }];
         spec.task.placement.volume_move_after = rng.chance(500).then(|| Duration::from_secs(rng.below(3)));
     }

@@ -16,6 +16,7 @@
 //!   copy. So a task that needs such data waits until the agent has a session. See `manager.rs`.
 //! - If the registry of an image is unavailable, the executor asks other nodes (`image_copy.rs`).
 //! - Each pre-start step of a task has a container of its own (`run/pre_start.rs`).
+//! - The description of the machine lists its volumes and host paths (`inventory.rs`).
 //! - A task can share namespaces with another container of its node (`run/namespaces.rs`).
 //! - A task is ready after its post-start hooks and its first successful health check. If a hook
 //!   fails or the task becomes unhealthy, the executor first stops the task and then reports the
@@ -30,6 +31,7 @@ pub mod cdi;
 pub mod container;
 pub mod describe;
 mod image_copy;
+mod inventory;
 mod manager;
 pub mod options;
 pub mod run;

@@ -26,6 +26,7 @@ use tonic::transport::Channel;
 use super::container::{container_id, exited, recovered, spec, started, task_id};
 use super::describe::{describe, machine_hostname, read_machine_facts};
 use super::image_copy::ImageReceiver;
+use super::inventory::Inventory;
 use super::supervisor::{Supervisor, TaskSettings};
 use super::units::is_unstarted_with_units;
 use crate::order::{Exited, FaultKind, Recovered, Started, TaskOrder};
@@ -47,6 +48,7 @@ pub struct RuntimeExecutor {
     hostname: Option<String>,
     supervisor: Supervisor,
     networks: NodeNetworks,
+    inventory: Inventory,
 }
 
 impl RuntimeExecutor {
@@ -62,7 +64,8 @@ impl RuntimeExecutor {
         let networks = settings.networks.clone();
         let supervisor = Supervisor::new(containers.clone(), settings);
         let receiver = ImageReceiver::new(runtime.images().clone());
-        Self { containers, runtime, registries, receiver, hostname, supervisor, networks }
+        let inventory = Inventory::new(containers.volumes().clone());
+        Self { containers, runtime, registries, receiver, hostname, supervisor, networks, inventory }
     }
 
     fn hostname(&self) -> String {
@@ -164,7 +167,16 @@ impl Executor for RuntimeExecutor {
     async fn describe(&self) -> Result<NodeDescription, ExecError> {
         let generic_resources = self.supervisor.settings.units.resources().to_vec();
         let (data_path_key, ipv6_addresses) = (self.networks.public_key().await, self.networks.ipv6_addresses().await);
-        Ok(NodeDescription { data_path_key, ipv6_addresses, generic_resources, ..machine()? })
+        let data = self.inventory.report().await;
+        Ok(NodeDescription { data_path_key, ipv6_addresses, generic_resources, data, ..machine()? })
+    }
+
+    fn watch_paths(&self, paths: Vec<String>) {
+        self.inventory.watch_paths(paths);
+    }
+
+    async fn data_changed(&self) {
+        self.inventory.changed().await;
     }
 
     async fn fetch_image(&self, order: &TaskOrder) -> Result<(), ExecError> {

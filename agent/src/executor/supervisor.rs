@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::error::Error;
+use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 
 use crate::network::NodeNetworks;
 use parking_lot::Mutex;
@@ -364,7 +364,9 @@ fn mount_user(task: TaskId) -> String {
 fn find_source(source: &str, may_create: bool) -> Result<(), String> {
     match Path::new(source).exists() {
         true => Ok(()),
-        false if may_create => fs::create_dir_all(source).map_err(|error| format!("create {source}: {error}")),
+        false if may_create => {
+            super::inventory::create_source(source).map_err(|error| format!("create {source}: {error}"))
+        }
         false => {
             Err(format!("bind source path does not exist: {source}; create it on this node, or add bind-create-src"))
         }

@@ -48,6 +48,8 @@ pub(crate) enum DriverEvent {
     Written(Written),
     /// The new description of the machine.
     Described(Result<NodeDescription, ExecError>),
+    /// The volumes or the watched paths have changed.
+    DataChanged,
     /// Result of a certificate renewal.
     Renewed(Result<Identity, IdentityError>),
     /// A timer has expired.
@@ -177,7 +179,7 @@ impl Driver {
             (task, input) = self.steps.next() => DriverEvent::Task(task, input),
             event = self.link.next() => DriverEvent::Link(event),
             written = self.storage.next() => DriverEvent::Written(written),
-            description = self.describer.next() => DriverEvent::Described(description),
+            description = self.describer.next() => description.map_or(DriverEvent::DataChanged, DriverEvent::Described),
             renewed = self.renewal.next() => DriverEvent::Renewed(renewed),
             () = tokio::time::sleep(sleep) => DriverEvent::Tick,
         }
@@ -211,6 +213,7 @@ impl Driver {
                     self.apply(now, effects);
                 }
             }
+            DriverEvent::DataChanged => self.describer.data_changed(now),
             DriverEvent::Renewed(result) => {
                 self.renewal.end(now, result, &*self.connector);
             }

@@ -74,7 +74,7 @@ impl Converter<'_> {
             && mount.source.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         {
             let message = format!(
-                "each task mounts {} of its own node; only configs and secrets are sent to the nodes",
+                "if {} exists, the tasks run only on nodes that have it; only configs and secrets are sent to the nodes",
                 mount.source
             );
             self.remarks.notice(item.place, message);

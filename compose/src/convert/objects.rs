@@ -132,9 +132,6 @@ impl Converter<'_> {
             no_copy: false,
         };
         fields.finish()?;
-        if is_external {
-            self.remarks.notice(field.place, format!("a node without the volume {name} creates an empty one"));
-        }
         Ok((name, if is_external { pb::VolumeOptions::default() } else { options }))
     }
 

@@ -44,5 +44,6 @@ mod run;
 
 pub use error::VolumeError;
 pub use model::{NewVolume, Volume};
+pub use mount_table::filesystems;
 pub use record::ANONYMOUS;
 pub use run::Volumes;

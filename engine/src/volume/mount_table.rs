@@ -12,6 +12,18 @@ pub(super) fn mount_points_in(table: &[u8], dir: &Path) -> Vec<PathBuf> {
     points.filter(|point| point.starts_with(dir)).collect()
 }
 
+/// Returns the mount point and the filesystem type of each mount. `table` is the text of
+/// `/proc/self/mountinfo`. A later mount hides an earlier one at the same point.
+#[must_use]
+pub fn filesystems(table: &[u8]) -> Vec<(PathBuf, String)> {
+    let entry = |line: &[u8]| {
+        let mut fields = line.split(|byte| *byte == b' ');
+        let point = unescaped(fields.nth(4)?);
+        Some((point, String::from_utf8_lossy(fields.skip_while(|field| field != b"-").nth(1)?).into_owned()))
+    };
+    table.split(|byte| *byte == b'\n').filter_map(entry).collect()
+}
+
 /// Decodes octal escapes such as `\040`.
 fn unescaped(field: &[u8]) -> PathBuf {
     let (mut rest, mut path) = (field, Vec::with_capacity(field.len()));

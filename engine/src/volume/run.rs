@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Condvar, Mutex};
 use ring::rand::{SecureRandom, SystemRandom};
+use tokio::sync::watch;
 
 use super::disk::{VolumesDir, file_error};
 use super::record::{ANONYMOUS, VolumeRecord, check};
@@ -32,6 +33,8 @@ struct VolumesInner {
     state: Mutex<VolumesState>,
     /// Wakes the threads that wait for the lock of a volume.
     unlocked: Condvar,
+    /// Signals each event of a volume.
+    changes: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
@@ -88,7 +91,8 @@ impl Volumes {
         let dir = VolumesDir::open(data_dir)?;
         let volumes = dir.read_all()?.into_iter().map(|(name, record)| (name, record.into())).collect();
         let state = VolumesState { volumes, locked: BTreeSet::new() }.into();
-        let opened = Self { inner: Arc::new(VolumesInner { dir, events, state, unlocked: Condvar::new() }) };
+        let (unlocked, changes) = Default::default();
+        let opened = Self { inner: Arc::new(VolumesInner { dir, events, state, unlocked, changes }) };
         opened.complete_fillings();
         Ok(opened)
     }
@@ -136,6 +140,12 @@ impl Volumes {
     pub fn list(&self) -> Vec<Volume> {
         let state = self.inner.state.lock();
         state.volumes.iter().map(|(name, volume)| self.describe(name, volume)).collect()
+    }
+
+    /// Returns a channel that signals when the result of [`Self::list`] may have other volumes.
+    #[must_use]
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.inner.changes.subscribe()
     }
 
     /// Removes a volume and its files. With `force`, a missing volume is not an error.
@@ -268,6 +278,7 @@ impl Volumes {
     fn publish(&self, action: &str, name: &str, volume: &StoredVolume) {
         let attributes = BTreeMap::from([("driver".to_owned(), volume.record.driver.clone())]);
         self.inner.events.publish(EventKind::Volume, action, name, attributes);
+        self.inner.changes.send_replace(());
     }
 }
 

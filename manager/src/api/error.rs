@@ -22,6 +22,15 @@ pub enum ApiError {
         /// Why the operation is not possible, and what the user can do.
         problem: String,
     },
+    /// A service of a stack mounts an external volume that does not exist.
+    #[error(
+        "use the external volume {volume}: no node has it; correct its name, or create it with `skep volume create \
+         {volume}` on the node that should hold it"
+    )]
+    NoExternalVolume {
+        /// Name of the volume.
+        volume: String,
+    },
     /// A deploy has replaced a secret or config, so a new version of it would reach no task.
     #[error("update {kind} {name}: no service uses it, because its stack now uses {newer}; update {newer} instead")]
     Replaced {

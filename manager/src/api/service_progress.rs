@@ -1,17 +1,18 @@
 //! Reports the progress of a service: how many of its tasks run with the newest spec, and why other
 //! tasks do not run.
 
+mod data;
 mod job;
 mod paused;
 mod warnings;
 
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    Availability, DesiredState, Freshness, Mode, Node, NodeState, Service, ServiceId, Slot, Task, TaskFailure,
-    TaskState, UpdateState,
+    DesiredState, Freshness, Mode, Node, NodeState, Service, ServiceId, Slot, Task, TaskFailure, TaskState, UpdateState,
 };
 use skep_proto::pb;
 
+pub(super) use data::{check_external_volumes, data_warnings};
 pub use job::JobCount;
 pub use warnings::warnings;
 pub(super) use warnings::{can_have_warnings, spec_warnings};
@@ -244,32 +245,15 @@ fn to_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// Returns a message if the task was preempted, or if it must wait for the node where its volumes
-/// are stored.
+/// Returns a message if the task was preempted, or if it must wait for the node where its data is
+/// stored.
 #[must_use]
 pub fn placement_reason(state: &State, task: &Task) -> Option<String> {
     if task.is_preempted {
         return Some("preempted by a task with a higher priority".to_owned());
     }
     let service = state.service(task.service).filter(|_| task.status.state == TaskState::Pending)?;
-    let binding = state.volume_binding(service, task)?;
-    let placement = &service.revision_of(task)?.task.placement;
-    let node = state.node(binding.node);
-    let why = match node {
-        None => "was removed",
-        Some(node) if node.status.state == NodeState::Down => "is down",
-        Some(node) if node.spec.availability == Availability::Drain => "is drained",
-        Some(node) if !placement.allows(node) => "does not satisfy the constraints",
-        Some(_) => return None,
-    };
-    let name = node.map_or_else(|| binding.node.to_string(), |node| node.description.hostname.clone());
-    let remedy = match placement.volume_move_after {
-        Some(after) => format!("after {}s, it starts with empty volumes on any suitable node", after.as_secs()),
-        None => {
-            "to start with empty volumes on another node, update the service with --volume-move after=0s".to_owned()
-        }
-    };
-    Some(format!("waits for node {name}, which has the volumes of this slot and {why}; {remedy}"))
+    data::wait_reason(state, service, task)
 }
 
 #[cfg(test)]

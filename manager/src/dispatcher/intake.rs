@@ -9,6 +9,7 @@
 use std::fmt;
 
 use skep_proto::convert::required;
+use skep_proto::model::data::DATA_BYTES_MAX;
 use skep_proto::model::text::shorten;
 use skep_proto::model::{ClusterEpoch, NodeDescription, Platform, TaskId, TaskStatus};
 use skep_proto::pb;
@@ -137,6 +138,7 @@ pub fn read_description(said: pb::NodeDescription) -> (Box<NodeDescription>, Sho
         bytes <= ENGINE_LABELS_BYTES_MAX
     });
     cut.0.extend((read.generic_resources.len() < kinds).then_some("generic resources"));
+    read.data.truncate(DATA_BYTES_MAX);
     (Box::new(read), cut)
 }
 

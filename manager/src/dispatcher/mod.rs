@@ -63,6 +63,7 @@ pub mod heartbeat;
 pub mod intake;
 pub mod networks;
 pub mod node_monitor;
+mod paths;
 pub mod rate_limiter;
 pub mod registry;
 pub mod run;

@@ -12,6 +12,7 @@ use super::assignments::SentAssignments;
 use super::error::DispatchError;
 use super::intake;
 use super::networks::SentNetworks;
+use super::paths::SentPaths;
 use super::settings::TrustedRoots;
 use crate::store::{ChangedTasks, NodeCredentials, ObservedStatus, State};
 
@@ -21,6 +22,7 @@ pub struct NodeSession {
     node: NodeId,
     sent: SentAssignments,
     networks: SentNetworks,
+    paths: SentPaths,
     /// The root certificates that the agent must trust.
     trust: TrustedRoots,
     /// The credentials that the agent has reported.
@@ -90,6 +92,7 @@ impl NodeSession {
             node,
             sent: SentAssignments::default(),
             networks: SentNetworks::default(),
+            paths: SentPaths::default(),
             trust: TrustedRoots::default(),
             credentials: None,
             is_to_renew: false,
@@ -140,7 +143,8 @@ impl NodeSession {
     pub fn update(&mut self, state: &State, news: &ChangedTasks) -> Vec<pb::ManagerMessage> {
         let certificate_policy = self.certificate_policy(state).map(ToAgent::CertificatePolicy);
         let pages = self.sent.update(self.node, state, news);
-        let pages = self.networks.add_to(pages, self.node, state).into_iter().map(ToAgent::Assignments);
+        let pages = self.networks.add_to(pages, self.node, state);
+        let pages = self.paths.add_to(pages, state).into_iter().map(ToAgent::Assignments);
         certificate_policy.into_iter().chain(pages).map(say).collect()
     }
 

@@ -63,11 +63,12 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
 
 /// Returns whether this task is the only record of which node holds the slot's volumes. Normally
 /// the service object records that node. But after a cancelled move, the service object names the
-/// wrong node until the slot's next task is assigned.
+/// wrong node until the slot's next task is assigned. After an upgrade, it may name none.
 fn records_volume_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     task.desired != DesiredState::Remove
         && task.status.running_since.is_some()
-        && view.state.volume_node(view.service, tasks.slot).is_some_and(|node| task.node != Some(node))
+        && view.revision(task).is_some_and(|revision| crate::store::is_tied_to_data(view.service, revision))
+        && view.state.volume_node(view.service, tasks.slot) != task.node
         && tasks.head().is_some_and(|next| next.node.is_none() && next.replaces == Some(task.id))
 }
 

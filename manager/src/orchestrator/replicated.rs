@@ -131,7 +131,13 @@ fn shrink(
         // If slots have their own volumes, remove the highest slot numbers first, so that N
         // replicas always use the volumes 1 to N.
         let mut ordered =
-            if view.service.spec.task.has_slot_volumes() { occupied } else { scale_down_order(slots, occupied) };
+            if view.service.spec.task.has_slot_data() { occupied } else { scale_down_order(slots, occupied) };
+        // A service that had one replica before keeps the task on its original data.
+        let home = view.state.volume_node(view.service, Slot::Replica(1)).or(view.service.placement_status.last_node);
+        if home.is_some() && !view.service.spec.task.has_slot_data() {
+            let first = ordered.iter().position(|&index| only_node(&slots[index]) == home).unwrap_or(0);
+            ordered[..=first].rotate_right(1);
+        }
         ended.extend(ordered.split_off(replicas));
     }
     for &index in &ended {

@@ -6,6 +6,8 @@
 //! falls back to `stop-first` for this slot, and records the fallback in the update status. If
 //! stopping the old task would not free enough resources, the old task continues to run.
 
+use std::cell::LazyCell;
+
 use skep_proto::model::{DesiredState, Node, Revision, Service, Task, TaskState, UpdateStatus};
 
 use super::drain::PLACEMENT_TIME_MAX;
@@ -83,8 +85,11 @@ pub(super) fn will_get_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, new: 
 /// because of an election or a slow commit. A global task can run only on its own node.
 pub(super) fn has_room(view: &PlannerView<'_>, new: &Task) -> bool {
     let Some(wanted) = view.revision(new) else { return false };
-    let suits =
-        |node: &Node| node.accepts_tasks() && wanted.task.placement.allows(node) && fits(view, node, wanted, None);
+    let data = LazyCell::new(|| view.state.data_needs(view.service, new, view.now));
+    let suits = |node: &Node| {
+        let is_allowed = node.accepts_tasks() && wanted.task.placement.allows(node) && data.lacking(node).is_none();
+        is_allowed && fits(view, node, wanted, None)
+    };
     if let Some(only) = view.state.only_node(view.service, new, view.now) {
         return view.state.node(only).is_some_and(|node| suits(node));
     }
@@ -97,7 +102,8 @@ pub(super) fn fits_in_place_of(view: &PlannerView<'_>, new: &Task, old: &Task) -
     let (Some(wanted), Some(held), Some(node)) = (view.revision(new), view.revision(old), view.node_of(old)) else {
         return false;
     };
-    let is_there = new.node.is_none_or(|at| at == node.id);
+    let is_there = new.node.is_none_or(|at| at == node.id)
+        && view.state.data_needs(view.service, new, view.now).lacking(node).is_none();
     is_there && wanted.task.placement.allows(node) && fits(view, node, wanted, Some(held))
 }
 

@@ -1,6 +1,7 @@
 //! Explains why tasks have no node. The explanation says how many nodes each filter has rejected,
 //! which nodes these are, and what would help.
 
+use skep_proto::model::data::source_text;
 use skep_proto::model::{Availability, Node, NodeState};
 
 use super::filter::{Rejection, TaskRequirements};
@@ -12,7 +13,7 @@ const NAMED_MAX: usize = 3;
 
 /// The message texts for each filter: the text before the node count, the text after it, and a hint
 /// for the user.
-const FILTERS: [(&str, &str, &str); 7] = [
+const FILTERS: [(&str, &str, &str); 8] = [
     ("", " not available for new tasks", "make a node available"),
     ("scheduling constraints not satisfied on ", "", "change the constraints or the labels of a node"),
     ("unsupported platform on ", "", "add a node with the platform"),
@@ -20,6 +21,7 @@ const FILTERS: [(&str, &str, &str); 7] = [
     ("insufficient resources on ", "", "reserve less or free resources"),
     ("host-mode port already in use on ", "", "use another port or add a node"),
     ("max replicas per node limit reached on ", "", "raise the limit or add a node"),
+    ("data missing on ", "", "create the path there, or move the volume with `skep volume move`"),
 ];
 
 fn filter_of(rejection: Rejection<'_>) -> usize {
@@ -31,6 +33,7 @@ fn filter_of(rejection: Rejection<'_>) -> usize {
         Rejection::Cpus | Rejection::Memory | Rejection::Units(_) => 4,
         Rejection::Port => 5,
         Rejection::Replicas(_) => 6,
+        Rejection::Data => 7,
     }
 }
 
@@ -69,6 +72,7 @@ fn detail(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, index: usize, reject
         Rejection::Unavailable => unavailable_reason(candidate.node),
         Rejection::Constraint(constraint) => format!("does not satisfy {constraint}"),
         Rejection::Platform => format!("is {}", candidate.node.description.platform),
+        Rejection::Data => format!("lacks {}", source_text(need.data.lacking(candidate.node).unwrap_or_default())),
         Rejection::Neighbor(rule) => format!("has {} task of {}", if rule.is_anti { "a" } else { "no" }, rule.name),
         Rejection::Cpus => format!("has {} CPUs free, {} needed", cpus(candidate.cpus_free), cpus(need.nano_cpus)),
         Rejection::Memory => {

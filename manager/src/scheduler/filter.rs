@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use skep_proto::model::{Constraint, GenericResource, Placement, Revision, Service};
 
 use super::node_set::{NodeSet, Resource, demand};
-use crate::store::{ResolvedAffinity, State};
+use crate::store::{DataNeeds, DataView, ResolvedAffinity, State};
 
 /// The requirements that a node must meet to run a task of a group.
 #[derive(Debug)]
@@ -22,6 +22,10 @@ pub(super) struct TaskRequirements<'a> {
     /// The affinities to other services. Each is paired with the nodes on which this pass has
     /// placed tasks of the other service.
     pub(super) neighbors: Vec<(ResolvedAffinity<'a>, BTreeSet<usize>)>,
+    /// The requirements of the volumes and host paths.
+    pub(super) data: DataNeeds,
+    /// The nodes that already have a copy of a source. They come first among equal nodes.
+    pub(super) copies: BTreeSet<usize>,
 }
 
 /// The reason why a node cannot run a task. The variants are listed in the order of the checks, and
@@ -35,6 +39,8 @@ pub(super) enum Rejection<'a> {
     Constraint(&'a Constraint),
     /// The node has a different platform than the task needs.
     Platform,
+    /// The node lacks a volume or a host path.
+    Data,
     /// The node does not satisfy this affinity.
     Neighbor(ResolvedAffinity<'a>),
     /// The node has too few free CPUs.
@@ -53,7 +59,14 @@ impl<'a> TaskRequirements<'a> {
     pub(super) fn new(state: &'a State, service: &Service, revision: &'a Revision, nodes: &NodeSet<'_>) -> Self {
         let (reserved, placement) = (&revision.task.reservations, &revision.task.placement);
         let with_nodes = |rule: ResolvedAffinity<'a>| (rule, nodes.new_nodes_of(&rule));
+        let mut copies = BTreeSet::new();
+        for (_, source) in DataView::of(state, service, revision).common_mounts() {
+            let holders = state.data_holders(&source).filter(|(_, kind)| kind.is_local());
+            copies.extend(holders.filter_map(|(node, _)| nodes.find(node)));
+        }
         Self {
+            data: DataNeeds::default(),
+            copies,
             nano_cpus: reserved.nano_cpus,
             memory_bytes: reserved.memory_bytes,
             others: demand(revision).filter(|(kind, _)| !matches!(kind, Resource::Cpus | Resource::Memory)).collect(),
@@ -92,6 +105,9 @@ impl<'a> TaskRequirements<'a> {
         }
         if !self.placement.allows_platform(candidate.node) {
             return Err(Rejection::Platform);
+        }
+        if self.data.lacking(candidate.node).is_some() {
+            return Err(Rejection::Data);
         }
         let broken = self.broken_affinities(nodes, index).find(|rule| !rule.is_soft);
         broken.map_or(Ok(()), |rule| Err(Rejection::Neighbor(rule)))

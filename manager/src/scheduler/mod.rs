@@ -10,8 +10,8 @@
 //! [`spread`] sorts these nodes. Placing one task then takes logarithmic time in the number of
 //! nodes. [`node_set`] records the resources that the pass has already used, so that two groups do
 //! not use the same resources. Some tasks can run on one node only: tasks of global services, tasks
-//! that move to a chosen node, and tasks whose slot has volumes. The scheduler only checks whether
-//! these tasks fit. [`volumes`] delays a task, or prefers a node for it, to protect its data.
+//! that move to a chosen node, and tasks whose slot owns data. The scheduler only checks whether
+//! these tasks fit. [`volumes`] delays a task to protect its data.
 //! If a task has no node, [`preempt`] may stop other tasks to free resources, and [`explain`] says
 //! why the task waits. Nodes with the same labels, role and platform form a class. The scheduler
 //! reads these properties from one node of each class, which saves cache misses.

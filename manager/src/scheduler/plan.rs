@@ -1,12 +1,10 @@
 //! Plans the placements of one scheduling pass.
 
-mod data_node;
-
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::{Moment, NodeId, Seed, Service, ServiceId, Task};
+use skep_proto::model::{Moment, NodeId, Seed, Service, ServiceId, Slot, Task};
 
 use super::addresses::AddressBudget;
 use super::explain::explain;
@@ -15,10 +13,8 @@ use super::filter::TaskRequirements;
 use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
-use super::volumes::{has_other_writer, waits_for_removed_service};
-use crate::store::{
-    Change, ChangedObjects, KeptVolumeIndex, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data,
-};
+use super::volumes::{has_other_writer, report_deadline, waits_for_removed_service};
+use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
 /// applying it blocks readers of the state for a few milliseconds. The next pass follows
@@ -65,8 +61,8 @@ pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
         return SchedulePlan { complete: true, ..SchedulePlan::default() };
     }
     let (nodes, addresses, preemption) = (NodeSet::new(state), AddressBudget::default(), Preemption::new(state));
-    let mut pass =
-        PassBuilder { state, now, seed, nodes, addresses, preemption, kept: None, plan: SchedulePlan::default() };
+    let (decided, plan) = Default::default();
+    let mut pass = PassBuilder { state, now, seed, nodes, addresses, preemption, decided, plan };
     let complete = pass.run();
     SchedulePlan { complete, preempted: pass.preemption.into_changes(), ..pass.plan }
 }
@@ -97,8 +93,9 @@ struct PassBuilder<'a> {
     nodes: NodeSet<'a>,
     addresses: AddressBudget,
     preemption: Preemption<'a>,
-    /// Built when the first task needs it.
-    kept: Option<KeptVolumeIndex<'a>>,
+    /// The services that must follow a task of this pass to its node. They wait for the next pass,
+    /// because only a committed placement shows that node.
+    decided: BTreeSet<ServiceId>,
     plan: SchedulePlan,
 }
 
@@ -106,6 +103,8 @@ struct PassBuilder<'a> {
 const REMOVED_NODE: &str = "no suitable node (the only possible node was removed)";
 const BUSY_VOLUMES: &str = "waits for a task of the removed service to release the volumes";
 const OTHER_WRITER: &str = "waits for the previous task of its slot to release the volumes";
+const NO_REPORTS: &str = "waits for the nodes to report which of them has its host paths";
+const PARTNER_FIRST: &str = "waits for the node of a service with the same data";
 const ROOM_SOON: &str = "waits for other tasks to stop and free their resources";
 
 /// The tasks of one group that could not be placed. The tasks of a group have the same service and
@@ -143,12 +142,22 @@ impl<'a> PassBuilder<'a> {
         for (service, _, group, tasks) in groups {
             let Some(revision) = service.revisions.get(&group.1) else { continue };
             self.nodes.select_service(service.id);
-            let need = TaskRequirements::new(state, service, revision, &self.nodes);
+            let mut tasks = tasks.peekable();
+            let data = tasks.peek().map(|task| state.data_needs(service, task, self.now)).unwrap_or_default();
+            let need = TaskRequirements { data, ..TaskRequirements::new(state, service, revision, &self.nodes) };
             let (waiting, placed_before) = (tasks.len(), self.plan.placed.len());
             let room = self.addresses.room(state, revision);
-            let left = self.place_group(service, &need, tasks.take(room));
+            let left = self.place_group(
+                service,
+                &need,
+                tasks.take(if need.data.undecided.is_empty() { room } else { room.min(1) }),
+            );
+            if !need.data.undecided.is_empty() && self.plan.placed.len() > placed_before {
+                self.decided.extend(&need.data.undecided);
+                self.wake_at(self.now);
+            }
             self.addresses.spend(revision, self.plan.placed.len() - placed_before);
-            let mut reasons = self.handle_unplaced(&need, left);
+            let mut reasons = self.handle_unplaced(service, &need, left);
             if let Some(reason) = self.addresses.explain(state, revision).filter(|_| room < waiting) {
                 reasons.entry(None).or_insert(reason);
             }
@@ -174,17 +183,14 @@ impl<'a> PassBuilder<'a> {
         tasks: impl Iterator<Item = &'a Task>,
     ) -> Unplaced {
         let (state, mut left, mut free) = (self.state, Unplaced::default(), Vec::new());
-        if waits_for_removed_service(state, service, need.revision) {
-            tasks.take(1).for_each(|task| self.hold_room_at_kept_volumes(service, need, task));
-            return Unplaced { blocked: [(None, BUSY_VOLUMES)].into(), ..left };
+        let (mut tasks, busy) = (tasks.peekable(), state.slots_of_predecessors(service));
+        if let Some(reason) = tasks.peek().and_then(|task| self.wait_for_data((service, need), task, &busy)) {
+            return Unplaced { blocked: [(None, reason)].into(), ..left };
         }
-        // A task with per-slot volumes must run on the node that has its volumes, so it is placed
-        // before the tasks that can run anywhere. Searching for such tasks is cheap, because the
-        // API limits the number of slots with volumes.
-        let has_slot_volumes = need.revision.task.has_slot_volumes();
-        let has_volumes = !service.placement_status.volume_nodes.is_empty() && has_slot_volumes;
-        let busy = if has_slot_volumes { state.slots_of_predecessors(service) } else { BTreeSet::new() };
-        let may_find_data = is_tied_to_data(service, need.revision);
+        // A task whose slot owns data must run on the node that has it, so it is placed before the
+        // tasks that can run anywhere. Searching for such tasks is cheap, because the API limits
+        // the number of slots with data.
+        let has_volumes = is_tied_to_data(service, need.revision);
         for task in tasks {
             if self.remaining() == 0 || (!has_volumes && free.len() >= self.remaining()) {
                 break;
@@ -195,13 +201,12 @@ impl<'a> PassBuilder<'a> {
                 self.wake_at(end);
             }
             let Some(node) = task.node.or(binding.map(|binding| binding.node)) else {
-                if !(may_find_data && self.place_at_data((service, need), task, &busy, &mut left)) {
-                    free.push(task);
-                }
+                free.push(task);
                 continue;
             };
             match self.nodes.find(node) {
-                Some(_) if busy.contains(&(node, task.slot)) => {
+                Some(index) if has_volumes && busy.contains(&(node, task.slot)) => {
+                    self.hold_room(need, index);
                     left.blocked.insert(Some(node), BUSY_VOLUMES);
                 }
                 Some(_) if has_volumes && has_other_writer(state, task, node) => {
@@ -217,6 +222,42 @@ impl<'a> PassBuilder<'a> {
         free.truncate(self.remaining());
         left.free = self.place_anywhere(need, &mut free);
         left
+    }
+
+    /// Returns why no task of a group may be placed yet, if that would risk their data. `busy`
+    /// contains the slots that removed services still use.
+    fn wait_for_data(
+        &mut self,
+        (service, need): (&Service, &TaskRequirements<'_>),
+        task: &Task,
+        busy: &BTreeSet<(NodeId, Slot)>,
+    ) -> Option<&'static str> {
+        if let Some(end) = need.data.ends_at {
+            self.wake_at(end);
+        }
+        if let Some(end) = report_deadline(self.state, service, task).filter(|end| *end > self.now) {
+            self.wake_at(end);
+            return Some(NO_REPORTS);
+        }
+        if self.decided.contains(&service.id) {
+            return Some(PARTNER_FIRST);
+        }
+        if busy.is_empty() {
+            return None;
+        }
+        let only = self.state.only_node(service, task, self.now).or(need.data.only_node());
+        let waits = waits_for_removed_service(self.state, service, busy, only);
+        if let Some(index) = only.filter(|_| waits).and_then(|node| self.nodes.find(node)) {
+            self.hold_room(need, index);
+        }
+        waits.then_some(BUSY_VOLUMES)
+    }
+
+    /// Keeps other services of this pass out of the room that a waiting task will need.
+    fn hold_room(&mut self, need: &TaskRequirements<'_>, index: usize) {
+        if need.lacks_only_resources(&self.nodes, index) {
+            self.nodes.hold(index, need);
+        }
     }
 
     /// Places tasks on the best suitable nodes. Returns the number of tasks that could not be
@@ -246,13 +287,18 @@ impl<'a> PassBuilder<'a> {
     /// Handles the tasks that could not be placed. If their priority allows it, preempts other
     /// tasks to free resources. Returns why the tasks wait: one reason for each node with bound
     /// tasks, and one (with the key `None`) for the tasks that may run anywhere.
-    fn handle_unplaced(&mut self, need: &TaskRequirements<'_>, mut left: Unplaced) -> BTreeMap<Option<NodeId>, String> {
+    fn handle_unplaced(
+        &mut self,
+        service: &Service,
+        need: &TaskRequirements<'_>,
+        mut left: Unplaced,
+    ) -> BTreeMap<Option<NodeId>, String> {
         let all = self.nodes.len();
         // Create the explanations first, because the preemption below reserves resources and would
         // distort them.
         let mut reasons: BTreeMap<_, _> = left.blocked.iter().map(|(node, why)| (*node, (*why).into())).collect();
-        let has_volumes = !left.bound.is_empty() && need.revision.task.has_slot_volumes();
-        let hint = if has_volumes { "; a slot runs only on the node with its volumes" } else { "" };
+        let has_volumes = !left.bound.is_empty() && is_tied_to_data(service, need.revision);
+        let hint = if has_volumes { "; a slot runs only on the node with its data" } else { "" };
         let bound: BTreeSet<usize> = left.bound.iter().copied().collect();
         for index in &bound {
             reasons.insert(Some(self.nodes.get(*index).id), explain(need, &self.nodes, [*index].into_iter()) + hint);

@@ -5,11 +5,12 @@
 //! 1. the lowest penalty for recent failures of this spec version,
 //! 2. the fewest violated soft constraints and soft affinities,
 //! 3. the fewest tasks of this service,
-//! 4. the smallest reserved share of CPU or memory, if the task reserves one of them,
-//! 5. the fewest tasks of all services.
+//! 4. an existing copy of a volume or path that the task mounts,
+//! 5. the smallest reserved share of CPU or memory, if the task reserves one of them,
+//! 6. the fewest tasks of all services.
 //!
-//! Between equal nodes, the choice is random. The strategy `binpack` skips rule 3 and reverses
-//! rules 4 and 5.
+//! Between equal nodes, the choice is random. The strategy `binpack` skips rules 3 and 4, and
+//! reverses rules 5 and 6.
 //!
 //! The user's spread preferences take precedence over the rules above. Each preference names a
 //! label and groups the nodes by that label's value. Several preferences form a tree. At each level
@@ -41,8 +42,8 @@ struct RankedNode {
 }
 
 /// How full a node is, packed into one number for fast comparison. From the highest bits to the
-/// lowest, it contains the service's task count (24 bits), the reserved share of resources (16
-/// bits), and the total task count (24 bits).
+/// lowest, it contains the service's task count (24 bits), whether it lacks a copy of the data (1
+/// bit), the reserved share of resources (15 bits), and the total task count (24 bits).
 #[derive(Clone, Copy, Debug)]
 struct Fill(u64);
 
@@ -64,7 +65,8 @@ impl Fill {
             0
         };
         let load = (share << 24) | count(node.active);
-        Self(if is_binpack { !load } else { (count(nodes.service_tasks(index)) << 40) | load })
+        let lacks_copy = u64::from(!need.copies.contains(&index));
+        Self(if is_binpack { !load } else { (count(nodes.service_tasks(index)) << 40) | (lacks_copy << 39) | load })
     }
 }
 

@@ -1,14 +1,24 @@
 //! Protects the data in volumes. A task should find its data again, and should not write to a volume
 //! while its predecessor still does.
 
-use skep_proto::model::{DesiredState, NodeId, Revision, Service, Slot, Task, TaskState};
+use std::collections::BTreeSet;
+use std::time::Duration;
 
-use crate::store::State;
+use skep_proto::model::{DesiredState, Moment, NodeId, Service, Slot, Task};
+
+use crate::store::{DataView, State};
+
+/// Maximum time for which a task waits until the nodes have reported on its host paths. A node
+/// answers within a second, unless its daemon is away. The task then goes to the nodes that are known.
+const REPORT_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Returns whether a task would start at once beside another task of its slot, on the same volumes.
 /// This can happen if a node returns during a drain. Only an update with `start-first` may do that.
 pub(super) fn has_other_writer(state: &State, task: &Task, node: NodeId) -> bool {
-    let is_writer = |other: &Task| other.node == Some(node) && other.holds_resources();
+    // The concurrency policy of a job decides whether its runs may overlap.
+    let has_slot_data = || state.service(task.service).is_some_and(|service| service.spec.task.has_slot_data());
+    let is_rival = |other: &Task| other.job_iteration == task.job_iteration || has_slot_data();
+    let is_writer = |other: &Task| other.node == Some(node) && other.holds_resources() && is_rival(other);
     // Scaling creates a spec version too, so compare the revisions.
     let is_updated = |other: &Task| {
         let service =
@@ -23,54 +33,26 @@ pub(super) fn has_other_writer(state: &State, task: &Task, node: NodeId) -> bool
 }
 
 /// Returns whether a service without tasks on nodes must wait, because a removed service still
-/// writes to one of its volumes. This happens if a service is created again right after its removal,
-/// or if a deploy renames it. A node without contact does not count, because its report may never
-/// come.
-pub(super) fn waits_for_removed_service(state: &State, service: &Service, revision: &Revision) -> bool {
-    if revision.task.written_volumes().next().is_none() {
-        return false;
-    }
-    let is_shared = |name: &str| revision.task.written_volumes().any(|own| own == name);
-    let has_contact = |task: &Task| task.node.and_then(|node| state.node(node)).is_some_and(|node| node.has_contact());
-    // A volume with the same name on another node is a different volume.
-    let is_near = |task: &Task| service.placement_status.last_node.is_none_or(|node| task.node == Some(node));
-    state.removed_services().any(|other| {
-        other.spec.task.written_volumes().any(is_shared)
-            && state.tasks_of(other.id).any(|task| task.holds_resources() && has_contact(task) && is_near(task))
-    }) && !state.tasks_of(service.id).any(Task::holds_resources)
+/// writes to one of its sources. This happens if a service is created again right after its removal,
+/// or if a deploy renames it. `only` is the node to which the service must go, because a source with
+/// the same name on another node is a different one. A node without contact does not count, because
+/// its report may never come.
+pub(super) fn waits_for_removed_service(
+    state: &State,
+    service: &Service,
+    busy: &BTreeSet<(NodeId, Slot)>,
+    only: Option<NodeId>,
+) -> bool {
+    let matters =
+        |node: NodeId| only.is_none_or(|only| only == node) && state.node(node).is_some_and(|it| it.has_contact());
+    !service.spec.task.has_slot_data()
+        && busy.iter().any(|(node, _)| matters(*node))
+        && !state.tasks_of(service.id).any(Task::holds_resources)
 }
 
-/// Returns the node on which the slot of a waiting task has last run, and whether the earlier task is
-/// still stopping there. Returns `None` if that task is still meant to run, or if the node has since
-/// rejected the spec of the waiting task. Other failures do not count, because the program may fail
-/// to start on its own data and work on an empty volume.
-pub(super) fn last_node(state: &State, service: &Service, task: &Task) -> Option<(NodeId, bool)> {
-    let slot = || state.slot(task.service, task.slot);
-    let last = slot().filter(|other| other.status.running_since.is_some()).last();
-    // After scaling to 0, the slot has no earlier task.
-    let node = last.map_or(service.placement_status.last_node, |last| last.node)?;
-    let mut later =
-        slot().skip_while(|other| last.is_some_and(|last| other.id != last.id)).skip(usize::from(last.is_some()));
-    (!last.is_some_and(Task::is_live) && !later.any(|other| is_rejection(other, task, node)))
-        .then_some((node, last.is_some_and(Task::holds_resources)))
-}
-
-/// Returns the number of a waiting task's slot, if the slot has not used its volumes on any node yet.
-pub(super) fn slot_without_data(state: &State, service: &Service, task: &Task) -> Option<u32> {
-    let (Slot::Replica(number), status) = (task.slot, &service.placement_status) else { return None };
-    let has_data = if service.spec.task.has_slot_volumes() {
-        status.volume_nodes.contains_key(&number)
-    } else {
-        status.last_node.is_some() || state.slot(service.id, task.slot).any(|it| it.status.running_since.is_some())
-    };
-    (!has_data).then_some(number)
-}
-
-/// Returns whether a node has rejected an earlier task with the slot and the spec of this task.
-pub(super) fn was_rejected_by(state: &State, task: &Task, node: NodeId) -> bool {
-    state.slot(task.service, task.slot).any(|other| is_rejection(other, task, node))
-}
-
-fn is_rejection(other: &Task, task: &Task, node: NodeId) -> bool {
-    other.node == Some(node) && other.spec_version == task.spec_version && other.status.state == TaskState::Rejected
+/// Returns the time until which a task waits for reports on its host paths, or `None` if no report is
+/// missing.
+pub(super) fn report_deadline(state: &State, service: &Service, task: &Task) -> Option<Moment> {
+    let view = DataView::of(state, service, service.revision_of(task)?);
+    view.awaits_reports().then(|| task.meta.created_at + REPORT_TIME_MAX)
 }

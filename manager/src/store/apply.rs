@@ -220,7 +220,11 @@ impl<'a> ApplyContext<'a> {
 
     /// Writes a service, or removes it if `service` is `None`.
     pub(super) fn write_service(&mut self, id: ServiceId, service: Option<Service>) {
+        let paths = Arc::clone(self.state.watched_paths());
         let before = self.state.set_service(id, service.map(Arc::new));
+        if !Arc::ptr_eq(&paths, self.state.watched_paths()) {
+            self.notify_all_nodes();
+        }
         // If an anti-affinity ends, a global service may need more tasks.
         let avoided = before.iter().flat_map(|before| before.spec.task.placement.avoided_services());
         let avoided = avoided.filter_map(|name| self.state.service_by_name(name));
@@ -287,6 +291,11 @@ impl<'a> ApplyContext<'a> {
         self.mark_service_changed(service);
         self.push_undo(UndoEntry::Task(task.id, Some(Box::new(task))));
         service
+    }
+
+    /// Wakes the sessions of all nodes.
+    pub(super) fn notify_all_nodes(&mut self) {
+        self.effects.changed.assignments.extend(self.state.nodes().map(|node| node.id));
     }
 
     fn mark_service_changed(&mut self, service: ServiceId) {

@@ -39,6 +39,7 @@ impl State {
             self.unavailable.insert(id);
         }
         self.networks.update_node(entry.node.as_deref(), node.as_deref());
+        self.data.update_node(id, entry.node.as_deref(), node.as_deref());
         let before = std::mem::replace(&mut entry.node, node);
         self.drop_unused_entry(id);
         before
@@ -52,6 +53,7 @@ impl State {
         let tasks = || self.tasks_of(id).filter_map(TaskTraffic::of).collect();
         networks.update_service(id, [before.as_deref(), service.as_deref()], tasks);
         self.networks = networks;
+        self.data.update_service(id, [before.as_deref(), service.as_deref()]);
         if let Some(before) = &before {
             self.remove_from_indexes(before);
         }

@@ -9,6 +9,7 @@ use skep_proto::model::{
     ServiceId, Slot, Task, TaskId,
 };
 
+use super::data::DataIndex;
 use super::freeze::FrozenState;
 use super::index::{self, IDLE, NodeCapacity, NodeEntry, NodeUsage, ServiceEntry};
 use super::job_index::JobIndex;
@@ -33,6 +34,7 @@ pub struct State {
     pub(super) tasks: TaskTable,
     pub(super) objects: ObjectTable,
     pub(super) networks: NetworkIndex,
+    pub(super) data: DataIndex,
     /// Lower-case names of services that are not being removed.
     pub(super) names: Names,
     /// Ingress ports of services that are not being removed. Each port belongs to one service.

@@ -8,6 +8,7 @@
 
 mod cluster;
 mod container;
+mod data;
 mod error;
 mod fields;
 mod job;

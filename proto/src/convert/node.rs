@@ -4,8 +4,8 @@ use super::error::ConvertError;
 use super::fields::{meta, meta_out, required, unknown};
 use super::network::optional_text;
 use crate::model::{
-    Availability, KeptVolumes, KeyFingerprint, ManagerStatus, Moment, Node, NodeDescription, NodeId, NodeRole,
-    NodeSpec, NodeState, NodeStatus, Platform,
+    Availability, KeptVolumes, KeyFingerprint, ManagerStatus, Moment, Node, NodeData, NodeDescription, NodeId,
+    NodeRole, NodeSpec, NodeState, NodeStatus, Platform,
 };
 use crate::pb;
 
@@ -147,6 +147,7 @@ impl From<pb::NodeDescription> for NodeDescription {
                 .take(IPV6_ADDRESSES_MAX)
                 .filter_map(|text| text.parse().ok())
                 .collect(),
+            data: part.data.unwrap_or_default().into(),
         }
     }
 }
@@ -165,6 +166,7 @@ impl From<&NodeDescription> for pb::NodeDescription {
             data_path_address: optional_text(part.data_path_address),
             data_path_key: part.data_path_key.map(Vec::from).unwrap_or_default(),
             ipv6_addresses: part.ipv6_addresses.iter().take(IPV6_ADDRESSES_MAX).map(ToString::to_string).collect(),
+            data: (part.data != NodeData::default()).then(|| (&part.data).into()),
         }
     }
 }

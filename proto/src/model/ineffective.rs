@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use super::data::is_path;
 use super::network::NetworkAttachment;
 use super::placement::Placement;
 use super::spec::{RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig};
@@ -52,9 +53,12 @@ impl ServiceSpec {
             ),
             (
                 self.sets(before, &None, |spec| &spec.task.placement.volume_move_after)
-                    && (is_global || !self.task.has_slot_volumes()),
+                    && !self
+                        .task
+                        .data_mounts()
+                        .any(|mount| mount.is_written || mount.is_per_slot || !is_path(&mount.source)),
                 "--volume-move",
-                "no replica has a local volume with {{.Task.Slot}} in its name",
+                "the tasks mount no local volume, and write to no host path",
             ),
             (
                 never

@@ -31,6 +31,7 @@ pub mod cluster;
 pub mod constraint;
 pub mod container;
 pub mod danger;
+pub mod data;
 pub mod disconnect;
 pub mod file;
 pub mod file_template;
@@ -66,6 +67,7 @@ pub use cluster::{
 };
 pub use constraint::{Constraint, ConstraintError, NodeClass, Operand, label_of};
 pub use container::{HealthCheck, HealthTest, Hook, PreStartStep};
+pub use data::{DataKind, DataMount, NodeData};
 pub use disconnect::OnDisconnect;
 pub use file::{FileReference, OnChange};
 pub use grant::{Grant, GrantError};

@@ -8,6 +8,7 @@ use std::str::FromStr;
 use sha2::{Digest, Sha256};
 
 use super::Meta;
+use super::data::NodeData;
 use super::id::NodeId;
 use super::moment::Moment;
 use super::network::AttachedContainer;
@@ -143,6 +144,8 @@ pub struct NodeDescription {
     /// The routable IPv6 addresses of the machine. If the list is empty, other nodes use IPv4 to
     /// forward traffic from IPv6 clients to this node.
     pub ipv6_addresses: Vec<Ipv6Addr>,
+    /// The volumes and the host paths of the machine.
+    pub data: NodeData,
 }
 
 /// Operating system and architecture.

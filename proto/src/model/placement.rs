@@ -39,9 +39,8 @@ pub struct Placement {
     /// Priority of the tasks. If a task fits on no node, it can preempt tasks with a lower
     /// priority.
     pub priority: u32,
-    /// How long a slot waits for an unavailable node that holds the slot's volumes. After this
-    /// timeout, the task starts on another node, with empty volumes. If `None`, the slot waits
-    /// forever.
+    /// How long a task waits for an unavailable node that holds its data. After this timeout, the
+    /// task starts on another node, without the data. If `None`, the task waits forever.
     pub volume_move_after: Option<Duration>,
     /// Minimum time between two automatic rebalancing moves. If `None`, tasks are not moved
     /// automatically.
@@ -86,7 +85,7 @@ pub struct GenericResource {
 /// Placement decisions of a service. They are kept even after the affected tasks are deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlacementStatus {
-    /// The node that has the volumes of each slot, by slot number.
+    /// The node that has the data of each slot, by slot number. A single replica has the number 1.
     pub volume_nodes: BTreeMap<u32, VolumeNode>,
     /// The most recent rebalancing move.
     pub last_move: Option<MoveStatus>,

@@ -20,8 +20,8 @@ pub(crate) struct PlacementSettings {
     /// A task that fits on no node stops tasks with a lower priority (default: 0)
     #[arg(long, value_name = "NUMBER")]
     priority: Option<u32>,
-    /// Whether a task may start with empty volumes on another node if the node that holds its
-    /// volumes is unavailable (default: never)
+    /// Whether a task may start on another node without its data, if the node with its volumes or
+    /// host paths is away (default: never)
     #[arg(long, value_name = "never|after=DURATION", value_parser = parse_volume_move)]
     volume_move: Option<VolumeMove>,
     /// Move tasks to less loaded nodes automatically, at most once per this interval (0: never)

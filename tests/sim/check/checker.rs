@@ -69,6 +69,7 @@ impl InvariantChecker {
             services.extend(state.services().map(|service| service.id).chain(self.service_tasks.keys().copied()));
         }
         for service in services {
+            state.service(service).into_iter().for_each(|service| self.volumes.record_service(service));
             self.check_service(state, service, &mut nodes, &mut ended)?;
         }
         if !changes.objects.is_empty() || changes.all {

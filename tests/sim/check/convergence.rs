@@ -1,7 +1,7 @@
 //! Checks the state of the cluster after all faults have ended and the cluster has had time to
 //! recover.
 
-use skep_manager::store::{State, Store};
+use skep_manager::store::{State, Store, is_tied_to_data};
 use skep_proto::model::NODE_LEFT;
 use skep_proto::model::{
     Availability, DesiredState, Mode, Moment, Node, NodeState, PublishMode, RestartCondition, Revision, Service, Slot,
@@ -255,7 +255,9 @@ pub(super) fn possible_nodes<'a>(
     task: &Task,
 ) -> impl Iterator<Item = &'a Node> + use<'a> {
     let only = task.node.or_else(|| state.volume_binding(service, task).map(|binding| binding.node));
-    state.nodes().map(|node| &**node).filter(move |node| only.is_none_or(|only| only == node.id))
+    let needs = state.data_needs(service, task, Moment(0));
+    let is_possible = move |node: &&Node| only.is_none_or(|only| only == node.id) && needs.lacking(node).is_none();
+    state.nodes().map(|node| &**node).filter(is_possible)
 }
 
 /// Returns whether a task would fit on a node if all tasks that match `may_stop` were stopped.
@@ -384,7 +386,7 @@ fn invariant_history_is_limited(state: &State) -> Verdict {
             // the volumes.
             let is_open = service.update_status.as_ref().is_some_and(|status| status.state != UpdateState::Completed);
             let is_finished = newest_task(&tasks).is_some_and(|last| !last.desired.is_live());
-            let waits_for_volumes = state.volume_node(service, slot).is_some()
+            let waits_for_volumes = is_tied_to_data(service, service.current())
                 && tasks.iter().any(|task| task.desired.is_live() && task.node.is_none());
             let record = usize::from(is_open) + usize::from(is_finished) + usize::from(waits_for_volumes);
             if kept > limit.max(live + record) {

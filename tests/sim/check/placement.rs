@@ -12,7 +12,7 @@ use skep_proto::model::{
 
 use super::super::scenarios::Scenarios;
 use super::convergence::{fits, has_room_on, possible_nodes};
-use super::{Verdict, violated};
+use super::{InvariantChecker, Verdict, violated};
 
 /// Checks the changes that the scheduler has planned at the time `now`.
 pub(crate) fn check_schedule(state: &State, changes: &[Change], now: Moment, seen: &mut Scenarios) -> Verdict {
@@ -152,9 +152,45 @@ fn invariant_preemption_stops_only_what_it_may(state: &State, victims: &[&Task])
 
 /// The node on which each slot with volumes has run.
 #[derive(Debug, Default)]
-pub(super) struct VolumeChecker(BTreeMap<(ServiceId, Slot), NodeId>);
+pub(super) struct VolumeChecker {
+    slots: BTreeMap<(ServiceId, Slot), NodeId>,
+    /// The machine on which a program of a service has first used a volume.
+    volumes: BTreeMap<(ServiceId, String), NodeId>,
+    /// The services for which a user has asked for several replicas on one volume name.
+    with_copies: BTreeSet<ServiceId>,
+}
+
+impl InvariantChecker {
+    /// Records that a program has started with these volumes.
+    pub(crate) fn record_data_use(&mut self, node: NodeId, volumes: &[(ServiceId, String)]) -> Verdict {
+        let is_again = volumes.iter().any(|volume| self.volumes.volumes.contains_key(volume));
+        self.scenarios.count_if(is_again, "programs started on their data");
+        volumes.iter().try_for_each(|volume| self.volumes.invariant_task_never_starts_without_its_data(node, volume))
+    }
+}
 
 impl VolumeChecker {
+    /// Notes whether a service has a copy of its volume on each node.
+    pub(super) fn record_service(&mut self, service: &Service) {
+        if !service.spec.mode.is_single() && !service.spec.task.has_slot_volumes() {
+            self.with_copies.insert(service.id);
+        }
+    }
+
+    /// A task never starts without its data unless a user allowed it, with `--volume-move` or with
+    /// several replicas. This check uses the machines, and not the state of the managers. So it also
+    /// covers programs that failed before the managers heard of them.
+    pub(super) fn invariant_task_never_starts_without_its_data(
+        &mut self,
+        node: NodeId,
+        volume: &(ServiceId, String),
+    ) -> Verdict {
+        match *self.volumes.entry(volume.clone()).or_insert(node) {
+            home if home == node || self.with_copies.contains(&volume.0) => Ok(()),
+            home => violated("task_never_starts_without_its_data", format!("{volume:?} is on {home}, not on {node}")),
+        }
+    }
+
     /// Unless the spec allows a move, all tasks of a slot must run on the node that has its data.
     /// This also holds after the earlier tasks were deleted, for example by scaling down.
     pub(super) fn invariant_slot_stays_with_its_volumes(&mut self, state: &State, task: &Task) -> Verdict {
@@ -162,7 +198,7 @@ impl VolumeChecker {
         if !revision.task.has_slot_volumes() || revision.task.placement.volume_move_after.is_some() {
             return Ok(());
         }
-        match *self.0.entry((task.service, task.slot)).or_insert(node) {
+        match *self.slots.entry((task.service, task.slot)).or_insert(node) {
             home if home == node => Ok(()),
             home => violated("slot_stays_with_its_volumes", format!("task {} runs on {node}, not on {home}", task.id)),
         }
@@ -206,7 +242,9 @@ fn invariant_task_waits_for_no_lower_priority(state: &State, spec: (&Service, &R
 /// is over.
 fn invariant_slot_moves_after_its_waiting_time(state: &State, service: &Service, task: &Task, now: Moment) -> Verdict {
     let is_free = state.volume_binding(service, task).is_some_and(|binding| !binding.holds(now));
-    if is_free && has_room_on(state, service, task, state.nodes().map(|node| &**node)) {
+    let needs = state.data_needs(service, task, now);
+    let nodes = state.nodes().map(|node| &**node).filter(|node| needs.lacking(node).is_none());
+    if is_free && has_room_on(state, service, task, nodes) {
         return violated("slot_moves_after_its_waiting_time", format!("task {} still waits", task.id));
     }
     Ok(())

@@ -365,6 +365,9 @@ fn checker_detects_a_task_that_moved_away_from_its_volumes() {
     assert_eq!(checker.invariant_slot_stays_with_its_volumes(&cluster.0, &old), Ok(()));
     let verdict = checker.invariant_slot_stays_with_its_volumes(&cluster.0, &Task { node: Some(NODES[1]), ..new });
     assert_violates(verdict, "slot_stays_with_its_volumes");
+    let mut start_on = |node| checker.invariant_task_never_starts_without_its_data(node, &(old.service, "data".into()));
+    assert_eq!([start_on(NODES[0]), start_on(NODES[0])], [Ok(()), Ok(())]);
+    assert_violates(start_on(NODES[1]), "task_never_starts_without_its_data");
 }
 
 #[test]

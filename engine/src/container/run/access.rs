@@ -148,6 +148,15 @@ impl Containers {
         self.engine.machine.runtime()
     }
 
+    /// Returns the volumes of this machine.
+    ///
+    /// # Panics
+    /// Panics in tests that use the fake machine.
+    #[must_use]
+    pub fn volumes(&self) -> &crate::volume::Volumes {
+        self.engine.machine.volumes()
+    }
+
     /// Publishes an event of a container, for example `export`. The event has the container's usual
     /// attributes, plus `attributes`.
     ///

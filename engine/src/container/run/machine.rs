@@ -28,6 +28,7 @@ pub(super) trait MachineAccess: Debug + Send + Sync {
     /// Returns the runtime. The engine needs it to access the files of a container, and to change
     /// the networks of a running container.
     fn runtime(&self) -> &Arc<Runtime>;
+    fn volumes(&self) -> &Volumes;
     fn network_host(&self) -> Arc<dyn NetworkHost>;
     fn list(&self) -> Vec<ContainerInfo>;
     fn temporary_home(&self, id: &ContainerId) -> PathBuf;
@@ -94,6 +95,10 @@ impl MachineAccess for LocalMachine {
 
     fn runtime(&self) -> &Arc<Runtime> {
         &self.runtime
+    }
+
+    fn volumes(&self) -> &Volumes {
+        &self.volumes
     }
 
     fn network_host(&self) -> Arc<dyn NetworkHost> {

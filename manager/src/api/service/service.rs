@@ -14,7 +14,9 @@ use tonic::Status;
 use super::control::{ReplyStream, propose, propose_newest, stream_entries};
 use crate::api::changes::login_change;
 use crate::api::rollout::{self, RolloutError};
-use crate::api::service_progress::{JobCount, can_have_warnings, count_tasks, service_progress, warnings};
+use crate::api::service_progress::{
+    JobCount, can_have_warnings, check_external_volumes, count_tasks, service_progress, warnings,
+};
 use crate::api::{ApiError, lookup, network, validate};
 use crate::balance::{self, Move};
 use crate::store::{Change, LeaderState, State, Store, Transaction};
@@ -36,6 +38,9 @@ pub(super) async fn create(
 ) -> Result<pb::CreateServiceReply, ApiError> {
     let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
     let needs_state = can_have_warnings(&spec);
+    if needs_state {
+        check_external_volumes(&store.read(), &spec)?;
+    }
     let idle = spec.ineffective_warnings();
     let service = ServiceId::new(sys::random_id());
     let at = sys::now();

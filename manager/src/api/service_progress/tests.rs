@@ -82,17 +82,6 @@ fn automatic_rebalancing_with_a_named_volume_causes_a_warning() {
 }
 
 #[test]
-fn start_first_causes_a_warning_if_a_single_replica_can_leave_its_volume() {
-    let (world, mut spec) = (World::new(2), replicated(1));
-    spec.task.container.mounts = vec![Mount { source: "data".into(), ..Mount::default() }];
-    assert_eq!(spec_warnings(&world.state, &spec).count(), 0);
-    spec.update.start_first = true;
-    assert!(spec_warnings(&world.state, &spec).any(|it| it.contains("without the data in volume data")));
-    spec.task.placement.constraints = vec!["node.hostname==n1".parse().unwrap()];
-    assert_eq!(spec_warnings(&world.state, &spec).count(), 0);
-}
-
-#[test]
 fn affinity_to_an_unknown_service_causes_a_warning() {
     let mut world = World::new(1);
     let other = world.create(replicated(1));

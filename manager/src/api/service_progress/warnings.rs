@@ -1,7 +1,8 @@
 //! Warns about placement rules that probably do not work as the user expects.
 
-use skep_proto::model::{Mode, Node, Service, ServiceSpec};
+use skep_proto::model::{Node, Service, ServiceSpec};
 
+use super::data::data_warnings;
 use crate::store::State;
 
 /// Returns all warnings for an existing service.
@@ -16,33 +17,19 @@ pub fn warnings(state: &State, service: &Service) -> Vec<String> {
             spec.name, rule.service
         )
     });
-    spec_warnings(state, spec).chain(unknown).chain(affinity_warning(state, service)).collect()
+    let data = data_warnings(state, (service.id, spec), &[]);
+    spec_warnings(state, spec).chain(data).chain(unknown).chain(affinity_warning(state, service)).collect()
 }
 
 /// Returns the warnings that do not depend on other services. A deploy shows only these, because it
 /// may create the other services at the same time.
 pub(in crate::api) fn spec_warnings(state: &State, spec: &ServiceSpec) -> impl Iterator<Item = String> + use<> {
-    no_node_warning(state, spec).into_iter().chain(moved_volume_warning(spec)).chain(start_first_warning(state, spec))
+    no_node_warning(state, spec).into_iter().chain(moved_volume_warning(spec))
 }
 
 /// Returns `false` if a service with this spec has no warnings in any state of the cluster.
 pub(in crate::api) fn can_have_warnings(spec: &ServiceSpec) -> bool {
-    spec.mode.is_global() || !spec.task.placement.affinities.is_empty() || spec.task.written_volumes().next().is_some()
-}
-
-/// Returns a warning if an update can start a single replica on a node that does not have its data.
-fn start_first_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
-    let applies = spec.mode == (Mode::Replicated { replicas: 1 })
-        && spec.update.start_first
-        && spec.task.placement.affinities.iter().all(|rule| rule.is_anti || rule.is_soft)
-        && !spec.task.has_slot_volumes();
-    let volume = spec.task.written_volumes().next().filter(|_| applies)?;
-    state.nodes().filter(|node| node.accepts_tasks() && spec.task.placement.allows(node)).nth(1)?;
-    Some(format!(
-        "an update can move service {} to another node, without the data in volume {volume}; use the update order \
-         stop-first, or a constraint for one node",
-        spec.name
-    ))
+    spec.mode.is_global() || !spec.task.placement.affinities.is_empty() || spec.task.data_mounts().next().is_some()
 }
 
 /// Returns a warning if affinities leave a global service without tasks, or some of its tasks without

@@ -14,6 +14,7 @@ use super::pre_start::label_jobs;
 use super::progress::stored_progress;
 use crate::api::changes::login_change;
 use crate::api::network::check_attachment;
+use crate::api::service_progress::check_external_volumes;
 use crate::api::{ApiError, validate};
 use crate::limits::STACK_PARTS_MAX;
 use crate::store::{Change, State};
@@ -133,6 +134,7 @@ impl StackDraft<'_> {
         keep_scaled_replicas(live.map(|live| &live.spec), &mut spec);
         validate::service(&spec)?;
         self.resolve_objects(&mut spec, names)?;
+        check_external_volumes(self.state, &spec)?;
         validate::hostnames(&spec, self.state.nodes().map(AsRef::as_ref))?;
         Ok(spec)
     }

@@ -57,7 +57,7 @@ pub(super) struct StackDraft<'a> {
     /// Updates that must wait for pre-start jobs. This plan only validates them, and the stack loop
     /// applies them later.
     pub(super) deferred: Vec<(Stage, Change)>,
-    plan: pb::StackPlan,
+    pub(super) plan: pb::StackPlan,
 }
 
 /// Returns the services of a stack, including those that are being removed.
@@ -274,6 +274,7 @@ impl<'a> StackDraft<'a> {
     /// argument `ended` is the outcome to record for the previous revision.
     pub(super) fn finish(mut self, revision: pb::StackRevision, ended: Option<pb::StackOutcome>) -> StackTransaction {
         self.check_ports();
+        self.add_data_notices();
         let history = self.history();
         // Do not reuse the revision number of a deploy that was rolled back, because a client may
         // still wait for that deploy.

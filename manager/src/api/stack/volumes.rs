@@ -5,7 +5,7 @@
 //! stores these nodes. A later revision that creates the service copies them to the new service.
 //! That revision stores an empty list, because the nodes may change from then on.
 //!
-//! This module also warns if a deploy changes the definition of a volume.
+//! This module also adds the notices about data to a plan.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +14,7 @@ use skep_proto::model::{MountKind, Service, ServiceSpec, Slot};
 use skep_proto::pb;
 
 use super::draft::StackDraft;
+use crate::api::service_progress::data_warnings;
 use crate::store::State;
 
 impl StackDraft<'_> {
@@ -31,11 +32,24 @@ impl StackDraft<'_> {
         (stored, restored)
     }
 
+    /// Adds the warnings about data to the steps of the services. They depend on the whole stack.
+    pub(super) fn add_data_notices(&mut self) {
+        let with_data = self.wanted.values().filter(|(_, spec)| spec.task.data_mounts().next().is_some());
+        let with_data: Vec<&ServiceSpec> = with_data.map(|(_, spec)| spec).collect();
+        for step in self.plan.steps.iter_mut().filter(|step| step.kind == "service") {
+            let Some((id, spec)) = self.wanted.get(&step.name.to_ascii_lowercase()) else { continue };
+            let earlier = Some(std::mem::take(&mut step.notice)).filter(|notice| !notice.is_empty());
+            let notices: Vec<String> =
+                earlier.into_iter().chain(data_warnings(self.state, (*id, spec), &with_data)).collect();
+            step.notice = notices.join("; ");
+        }
+    }
+
     fn restored_volumes(&self, removed: &[pb::ServiceVolumes]) -> Vec<pb::ServiceVolumes> {
         let revisions = self.history().map_or(&[][..], |stack| &stack.revisions);
         let known = || removed.iter().chain(revisions.iter().rev().flat_map(|revision| &revision.removed_volumes));
         let wanted = self.wanted.values();
-        let created = wanted.filter(|(id, spec)| self.state.service(*id).is_none() && spec.task.has_slot_volumes());
+        let created = wanted.filter(|(id, spec)| self.state.service(*id).is_none() && spec.task.has_slot_data());
         let named = created.filter_map(|(_, spec)| known().find(|volumes| volumes.service == spec.name.as_str()));
         named.filter(|volumes| !volumes.nodes.is_empty()).cloned().collect()
     }

@@ -141,7 +141,7 @@ fn contradiction(spec: &ServiceSpec) -> Option<(&'static str, &'static str)> {
         ),
         (rebalances && has_volumes, "automatic rebalancing", "each task stays on the node that has its volumes"),
         (
-            has_volumes && slots > VOLUME_SLOTS_MAX,
+            slots > VOLUME_SLOTS_MAX && spec.task.has_slot_data(),
             "a volume for each slot",
             "a service with such volumes can have at most 10,000 slots",
         ),

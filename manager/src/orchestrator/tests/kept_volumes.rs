@@ -65,47 +65,46 @@ fn new_task_waits_until_the_removed_service_has_released_the_volume() {
 }
 
 #[test]
-fn service_does_not_wait_for_the_node_of_a_removed_service_and_then_follows_the_newer_data() {
+fn service_waits_for_the_node_of_a_removed_service_until_a_user_allows_a_move() {
     for volume in ["data", PER_SLOT] {
         let mut world = cluster();
         let (service, old) = start(&mut world, with_volume("db", 1, volume));
         let home = world.first_node(service);
         remove(&mut world, service);
         world.set_availability(home, Availability::Drain);
-        let (service, new) = start(&mut world, with_volume("db", 1, volume));
+        let (service, nodes) = start(&mut world, with_volume("db", 1, volume));
+        assert_eq!(nodes, [None]);
+        world.update(service, |spec| spec.task.placement.volume_move_after = Some(Duration::ZERO));
+        world.plan_all(service);
+        world.wait(Duration::from_secs(1));
+        world.settle_with_scheduler(service);
+        let new = world.nodes_of_slots(service);
         assert!(new != old && world.running(service).len() == 1);
         world.set_availability(home, Availability::Active);
         remove(&mut world, service);
-        assert_eq!(start(&mut world, with_volume("db", 1, volume)).1, new);
+        assert_eq!(start(&mut world, with_volume("db", 1, volume)).1, new, "the newer data counts");
     }
 }
 
-#[test]
-fn service_leaves_the_node_with_the_kept_volume_if_that_node_rejects_it() {
-    let mut world = cluster();
-    let (service, homes) = start(&mut world, with_volume("db", 1, "data"));
-    remove(&mut world, service);
-    let service = world.create(with_volume("db", 1, "data"));
-    for _ in 0..8 {
-        world.plan_all(service);
-        world.schedule_once();
-        if world.nodes_of_slots(service) != homes {
-            return;
-        }
-        world.report(world.head(service, 1).id, TaskState::Rejected);
-        world.wait(Duration::from_secs(600));
-    }
-    panic!("all tasks went to the node that rejects them");
+/// Starts services with one volume name on different nodes, and then drops their constraints.
+fn start_apart<const N: usize>(world: &mut World, names: [&str; N]) -> [(ServiceId, Vec<Option<NodeId>>); N] {
+    let mut number = 0;
+    names.map(|name| {
+        number += 1;
+        let mut spec = with_volume(name, 1, "data");
+        spec.task.placement.constraints = vec![format!("node.hostname==n{number}").parse().unwrap()];
+        let started = start(world, spec);
+        world.update(started.0, |spec| spec.task.placement.constraints.clear());
+        started
+    })
 }
 
 #[test]
 fn services_with_the_same_volume_name_return_to_their_own_nodes() {
     let (mut world, names) = (cluster(), ["a", "b", "c"]);
-    let first = names.map(|name| start(&mut world, with_volume(name, 1, "data")));
+    let first = start_apart(&mut world, names);
     first.iter().for_each(|(service, _)| remove(&mut world, *service));
     assert_eq!(names.map(|name| start(&mut world, with_volume(name, 1, "data")).1), first.map(|(_, nodes)| nodes));
-    let fourth = world.create(with_volume("d", 1, "data"));
-    assert_eq!(KeptVolumeIndex::new(&world.state).node_of(world.service(fourth), 1), None);
 }
 
 #[test]
@@ -132,7 +131,7 @@ fn node_remembers_only_the_newest_removed_services() {
 }
 
 #[test]
-fn service_waits_for_a_disconnected_node_with_its_volumes_until_the_node_is_down() {
+fn service_waits_for_a_disconnected_node_with_its_volumes() {
     for (volume, end) in [("data", NodeState::Ready), (PER_SLOT, NodeState::Ready), ("data", NodeState::Down)] {
         let mut world = cluster();
         let (service, homes) = start(&mut world, with_volume("db", 1, volume));
@@ -145,7 +144,7 @@ fn service_waits_for_a_disconnected_node_with_its_volumes_until_the_node_is_down
         world.settle_with_scheduler(service);
         assert_eq!(
             (world.running(service).len(), world.nodes_of_slots(service) == homes),
-            (1, end == NodeState::Ready)
+            (usize::from(end == NodeState::Ready), end == NodeState::Ready)
         );
     }
 }
@@ -178,7 +177,7 @@ fn other_services_do_not_take_the_room_on_the_node_with_the_volumes() {
 #[test]
 fn restart_does_not_wait_for_a_removed_service_with_the_same_volume_name_on_another_node() {
     let mut world = cluster();
-    let [(stays, _), (goes, _)] = ["a", "b"].map(|name| start(&mut world, with_volume(name, 1, "data")));
+    let [(stays, _), (goes, _)] = start_apart(&mut world, ["a", "b"]);
     assert_ne!(world.first_node(stays), world.first_node(goes));
     world.remove(goes);
     world.report(world.head(stays, 1).id, TaskState::Failed);

@@ -2,6 +2,7 @@
 //! orchestrator plans no more changes.
 
 mod backoff;
+mod data;
 mod drain;
 mod failure;
 mod global;

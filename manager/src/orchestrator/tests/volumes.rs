@@ -88,7 +88,7 @@ fn database(name: &str) -> ServiceSpec {
 }
 
 #[test]
-fn single_replica_stays_with_its_named_volume_while_its_node_can_run_it() {
+fn single_replica_stays_with_its_named_volume() {
     for nano_cpus in [0, 4_000_000_000] {
         let (mut world, mut spec) = (World::new(3), database("db"));
         world.create_cluster(5);
@@ -110,13 +110,13 @@ fn single_replica_stays_with_its_named_volume_while_its_node_can_run_it() {
             assert_eq!(next_node(&mut world, None), home);
         }
         assert_eq!(next_node(&mut world, Some(TaskState::Failed)), home);
-        for (end, stays) in [(TaskState::Failed, true), (TaskState::Rejected, false)] {
+        for end in [TaskState::Failed, TaskState::Rejected] {
             world.report(world.head(service, 1).id, TaskState::Failed);
             world.plan_all(service);
             world.schedule_once();
             next_node(&mut world, Some(end));
             world.wait(Duration::from_secs(60));
-            assert_eq!(next_node(&mut world, None) == home, stays, "{end:?} before the start");
+            assert_eq!(next_node(&mut world, None), home, "{end:?} before the start");
         }
     }
 }
@@ -138,6 +138,7 @@ fn single_replica_returns_to_its_named_volume_after_scaling_to_zero() {
     let home = world.first_node(service);
     assert_eq!([(); 8].map(|()| restart(&mut world)), [home; 8]);
     world.set_availability(home, Availability::Pause);
+    world.update(service, |spec| spec.task.placement.volume_move_after = Some(Duration::ZERO));
     let other = restart(&mut world);
     assert_ne!(other, home);
     world.set_availability(home, Availability::Active);
@@ -231,7 +232,7 @@ fn task_waits_for_the_node_that_stores_its_volumes() {
     }
     assert!(world.running(service).is_empty(), "the drain stops the old task");
     let reason = placement_reason(&world.state, world.head(service, 1)).unwrap();
-    assert!(reason.starts_with(&format!("waits for node n{node}, which has the volumes of this slot and is drained")));
+    assert!(reason.starts_with(&format!("waits for node n{node}, which has volume data-1 and is drained")));
     world.set_availability(node, Availability::Active);
     world.settle_with_scheduler(service);
     assert_eq!((world.first_node(service), world.running(service).len()), (node, 1));

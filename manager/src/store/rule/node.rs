@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_proto::model::token::is_same_secret;
 use skep_proto::model::{
-    Availability, Cluster, FeatureLevel, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeStatus,
+    Availability, Cluster, FeatureLevel, Meta, Node, NodeData, NodeDescription, NodeId, NodeRole, NodeSpec, NodeStatus,
     ServiceId, TaskState, TaskStatus,
 };
 
@@ -46,6 +46,7 @@ impl ApplyContext<'_> {
         let old_level = cluster.feature_level;
         self.write_cluster(after);
         self.begin_networks(Some(old_level));
+        self.notify_all_nodes();
         Ok(())
     }
 
@@ -66,13 +67,17 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    pub(in super::super) fn put_node(&mut self, node: Node) -> Result<(), Refusal> {
+    pub(in super::super) fn put_node(&mut self, mut node: Node) -> Result<(), Refusal> {
         let before = self.state.node(node.id).cloned();
         match (&before, node.meta.version) {
             (None, 0) => self.check_room_for_node(node.id)?,
             (None, _) => return Err(Refusal::NoNode(node.id)),
             (Some(_), 0) => return Err(Refusal::Exists(format!("node {}", node.id))),
             (Some(there), was) => check_version("node", &node.id, there.meta.version, was)?,
+        }
+        // The version does not cover the node's data, so this change can contain an older report.
+        if let Some(before) = &before {
+            node.description.data.clone_from(&before.description.data);
         }
         self.replace_node(before.as_ref(), node);
         Ok(())
@@ -106,11 +111,15 @@ impl ApplyContext<'_> {
         let description = self.known_at_level(description);
         let NodeStatus { state, message, address, .. } = status;
         let status = NodeStatus { state, message, address, ..before.status.clone() };
-        if status == before.status && description == before.description {
-            return Ok(());
+        let is_same_data = description.data == before.description.data;
+        let other_fields = NodeDescription { data: before.description.data.clone(), ..description.clone() };
+        if status != before.status || other_fields != before.description {
+            self.replace_node(Some(&before), Node { status, description, ..Node::clone(&before) });
+        } else if !is_same_data {
+            // The version stays, so that a new volume causes no conflict for an update of the node.
+            self.write_node(id, Some(Node { description, ..Node::clone(&before) }));
+            self.mark_services_changed(id);
         }
-        let after = Node { status, description, ..Node::clone(&before) };
-        self.replace_node(Some(&before), after);
         Ok(())
     }
 
@@ -168,6 +177,10 @@ impl ApplyContext<'_> {
     /// Returns the node description without the fields that need a higher feature level than the
     /// cluster has.
     fn known_at_level(&self, description: NodeDescription) -> NodeDescription {
+        if self.state.feature_level() >= crate::feature::LOCAL_DATA {
+            return description;
+        }
+        let description = NodeDescription { data: NodeData::default(), ..description };
         if self.state.feature_level() >= crate::feature::WORKLOADS {
             return description;
         }

@@ -1,13 +1,13 @@
-//! Validates and applies changes for jobs, task moves, preemption and per-slot volumes.
+//! Validates and applies changes for jobs, task moves, preemption and the nodes of data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_proto::model::{DesiredState, JobStatus, MoveStatus, Node, Service, ServiceId, Slot, TaskId, VolumeNode};
+use skep_proto::model::{DesiredState, JobStatus, MoveStatus, Node, Service, ServiceId, TaskId, VolumeNode};
 
 use super::super::apply::ApplyContext;
+use super::super::data::prefers_last_node;
 use super::super::error::Refusal;
-use super::super::fit::prefers_last_node;
 use super::super::task_table::Handle;
 use crate::feature;
 
@@ -91,7 +91,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// For each newly assigned task with per-slot volumes, records which node has the volumes. The
+    /// For each newly assigned task whose slot owns data, records which node has the data. The
     /// service version does not change, so a placement cannot cause a version conflict for a user's
     /// update.
     pub(super) fn record_volume_nodes(&mut self, assigned: &[Handle]) {
@@ -103,11 +103,12 @@ impl ApplyContext<'_> {
         let group = |handle: &Handle| (state.tasks.get(*handle).service, state.tasks.get(*handle).spec_version);
         for handles in assigned.chunk_by(|a, b| group(a) == group(b)) {
             let (id, version) = group(&handles[0]);
-            let has_volumes =
-                |service: &&Arc<Service>| service.revisions.get(&version).is_some_and(|it| it.task.has_slot_volumes());
+            let has_volumes = |service: &&Arc<Service>| {
+                service.revisions.get(&version).is_some_and(|it| state.records_data_of(service, it))
+            };
             let Some(service) = state.service(id).filter(has_volumes) else { continue };
             for task in handles.iter().map(|handle| state.tasks.get(*handle)) {
-                let (Slot::Replica(number), Some(node)) = (task.slot, task.node) else { continue };
+                let Some((number, node)) = state.volume_key(service, task.slot).zip(task.node) else { continue };
                 if state.volume_node_without(service, task.slot, Some(task.id)) != Some(node) {
                     let after = changed.entry(id).or_insert_with(|| Service::clone(service));
                     after.placement_status.volume_nodes.insert(number, VolumeNode { node, first_task: task.id });

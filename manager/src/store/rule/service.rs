@@ -99,6 +99,8 @@ impl ApplyContext<'_> {
             update_status,
             ..Service::clone(&before)
         };
+        // The update can delete the tasks that show where the data is.
+        after.placement_status.volume_nodes.extend(self.state.missing_record(&before).map(|record| (1, record)));
         // If the revision is unchanged, share it, so that later comparisons are cheap pointer
         // comparisons.
         let same = before.current();

@@ -12,7 +12,10 @@ use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 use prost::Message;
 use ring::digest::{Context, SHA256};
-use skep_proto::model::{Cluster, FeatureLevel, Moment, NetworkAttachment, ObjectContent, ObjectId, ObjectKind};
+use skep_proto::model::{
+    Cluster, DataKind, FeatureLevel, Mode, Moment, Mount, NetworkAttachment, NodeData, NodeDescription, ObjectContent,
+    ObjectId, ObjectKind,
+};
 use skep_proto::pb;
 
 use super::super::fixture::{service_id, task_id, transaction};
@@ -100,6 +103,29 @@ fn workload_change(state: &State, draw: u64) -> Change {
     }
 }
 
+/// Returns a random change that concerns the rules for local data in feature level 4.
+fn data_change(state: &State, draw: u64) -> Change {
+    let (service, volume) = (service_id(u128::from(draw % 3 + 1)), format!("data{}", draw % 2));
+    let node = state.nodes().nth(usize::try_from(draw % 3).unwrap());
+    match (draw % 5, state.service(service), node) {
+        (0..=2, Some(stored), _) => {
+            let mut spec = Box::new(stored.spec.clone());
+            spec.task.container.mounts = vec![Mount { source: volume, target: "/data".to_owned(), ..Mount::default() }];
+            if let Mode::Replicated { replicas } = &mut spec.mode {
+                *replicas = 1;
+            }
+            Change::UpdateService { service, if_version: stored.meta.version, spec }
+        }
+        (_, _, Some(node)) => {
+            let data =
+                NodeData { is_complete: true, volumes: [(volume, DataKind::Local)].into(), ..NodeData::default() };
+            let description = Some(Box::new(NodeDescription { data, ..node.description.clone() }));
+            Change::SetNodeStatus { node: node.id, status: node.status.clone(), description }
+        }
+        _ => workload_change(state, draw),
+    }
+}
+
 /// Creates a log with random changes that are allowed at this feature level.
 fn record(level: FeatureLevel) -> Vec<u8> {
     let mut world = World::new(0);
@@ -114,6 +140,7 @@ fn record(level: FeatureLevel) -> Vec<u8> {
             1 => vec![Change::PutCluster(Box::new(cluster.clone()))],
             _ if level >= crate::feature::OBJECTS && index % 4 == 0 => vec![object_change(&state, index * 7_919)],
             _ if level >= crate::feature::WORKLOADS && index % 5 == 0 => vec![workload_change(&state, index * 7_919)],
+            _ if level >= crate::feature::LOCAL_DATA && index % 7 == 0 => vec![data_change(&state, index * 7_919)],
             _ if index % 3 == 0 => vec![random().change(&state), random().change(&state)],
             _ => vec![random().change(&state)],
         };

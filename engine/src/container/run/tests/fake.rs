@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::container::VolumeMount;
 use crate::container::run::machine::MachineAccess;
 use crate::network::{FakeHost, NetworkHost};
-use crate::volume::{Volume, VolumeError};
+use crate::volume::{Volume, VolumeError, Volumes};
 
 /// Time at the beginning of a test in Unix nanoseconds.
 const BEGIN_NS: u64 = 1_700_000_000 * 1_000_000_000;
@@ -212,6 +212,10 @@ impl MachineAccess for FakeMachine {
 
     fn runtime(&self) -> &Arc<Runtime> {
         panic!("the scripted machine has no runtime")
+    }
+
+    fn volumes(&self) -> &Volumes {
+        panic!("the scripted machine has no volumes on a disk")
     }
 
     fn temporary_home(&self, id: &ContainerId) -> PathBuf {

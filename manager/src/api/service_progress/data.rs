@@ -1,0 +1,238 @@
+//! Tells users where the data of a service is, and what keeps its tasks away from it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::model::data::{is_path, source_text};
+use skep_proto::model::{
+    Availability, DataKind, Mode, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, Task, TaskId, TaskSpec,
+};
+
+use crate::api::ApiError;
+use crate::store::{DataNeed, DataView, State};
+
+/// Maximum number of nodes, and of slots, that a message names.
+const NAMED_MAX: usize = 3;
+
+/// Returns a message if a task waits for a node that has its data and is away.
+pub(super) fn wait_reason(state: &State, service: &Service, task: &Task) -> Option<String> {
+    let revision = service.revision_of(task).filter(|_| task.node.is_none() || !service.spec.mode.is_global())?;
+    let view = DataView::of(state, service, revision);
+    absence(state, view, (&service.spec, &revision.task), (task.slot, task.replaces))
+}
+
+/// Returns a message if all nodes with some data of a slot are away.
+fn absence(
+    state: &State,
+    view: DataView<'_>,
+    (spec, task): (&ServiceSpec, &TaskSpec),
+    (slot, replaced): (Slot, Option<TaskId>),
+) -> Option<String> {
+    let why = |node: NodeId| match state.node(node) {
+        None => Some(("was removed", "join the machine to the swarm again")),
+        Some(node) if node.status.state == NodeState::Down => Some(("is down", "start the node")),
+        Some(node) if node.spec.availability == Availability::Drain => Some(("is drained", "make the node active")),
+        Some(node) if !task.placement.allows(node) => {
+            Some(("does not satisfy the constraints", "change the constraints"))
+        }
+        Some(_) => None,
+    };
+    let (node, source, may_end) = match view.home(slot, replaced) {
+        Some((node, source)) => (node, source, true),
+        None => {
+            let is_away = |need: &DataNeed| need.nodes.iter().all(|node| why(*node).is_some());
+            let need = view.needs(None).needs.into_iter().find(is_away)?;
+            (*need.nodes.first()?, need.source, need.may_end)
+        }
+    };
+    let (what, first_way) = why(node)?;
+    let mut ways = vec![first_way.to_owned()];
+    if !is_path(&source) && state.node(node).is_some_and(|node| node.has_contact()) {
+        ways.push(format!("move the data with `skep volume move {} --to NODE`", source.escape_debug()));
+    }
+    ways.push(match task.placement.volume_move_after {
+        _ if !may_end => "create it on another node".to_owned(),
+        Some(after) => format!("wait: after {}s, it starts on another node without this data", after.as_secs()),
+        None => format!("start without this data with `skep service update --volume-move after=0s {}`", spec.name),
+    });
+    Some(format!(
+        "waits for node {}, which has {} and {what}; {}",
+        name(state, node),
+        source_text(&source),
+        ways.join(", or ")
+    ))
+}
+
+fn name(state: &State, node: NodeId) -> String {
+    state.node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
+}
+
+fn names(state: &State, nodes: &BTreeSet<NodeId>) -> String {
+    let mut names: Vec<String> = nodes.iter().take(NAMED_MAX).map(|node| name(state, *node)).collect();
+    names.sort();
+    let more = if nodes.len() > NAMED_MAX { format!(" and {} more", nodes.len() - NAMED_MAX) } else { String::new() };
+    format!("node{} {}{more}", if nodes.len() == 1 { "" } else { "s" }, names.join(", "))
+}
+
+/// Refuses a service of a stack if no node has one of its external volumes.
+///
+/// # Errors
+/// If all nodes have listed their volumes, and one of the volumes is in no list.
+pub(in crate::api) fn check_external_volumes(state: &State, spec: &ServiceSpec) -> Result<(), ApiError> {
+    let is_missing = |volume: &str| {
+        state.nodes().next().is_some()
+            && state
+                .nodes()
+                .all(|node| matches!(node.description.data.kind(volume), Some(DataKind::Missing | DataKind::Old)))
+    };
+    match spec.task.data_mounts().find(|mount| mount.is_external(spec) && is_missing(&mount.source)) {
+        Some(mount) => Err(ApiError::NoExternalVolume { volume: mount.source }),
+        None => Ok(()),
+    }
+}
+
+/// Returns the warnings about the data of a service. `planned` contains the specs of the stack that
+/// is deployed with it.
+pub(in crate::api) fn data_warnings(
+    state: &State,
+    (id, spec): (ServiceId, &ServiceSpec),
+    planned: &[&ServiceSpec],
+) -> Vec<String> {
+    if spec.task.data_mounts().next().is_none() || spec.mode == (Mode::Replicated { replicas: 0 }) {
+        return Vec::new();
+    }
+    let check = DataCheck { state, id, spec, view: DataView::of_spec(state, id, spec), planned };
+    let mut all = check.absences();
+    all.extend(check.start_first());
+    let mut seen = BTreeSet::new();
+    for (mount, source) in check.view.common_mounts() {
+        let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
+        if !is_shared && seen.insert(source.clone()) {
+            all.extend(check.warning(&source, mount.is_written));
+        }
+    }
+    all
+}
+
+struct DataCheck<'a> {
+    state: &'a State,
+    id: ServiceId,
+    spec: &'a ServiceSpec,
+    view: DataView<'a>,
+    planned: &'a [&'a ServiceSpec],
+}
+
+impl DataCheck<'_> {
+    /// Returns a warning for the first slots whose data is on a node that is away.
+    fn absences(&self) -> Vec<String> {
+        let slots = match self.spec.mode {
+            Mode::Global | Mode::GlobalJob => Vec::new(),
+            Mode::Replicated { replicas: count } | Mode::ReplicatedJob { total_completions: count, .. }
+                if self.spec.task.has_slot_data() =>
+            {
+                (1..=count).map(Slot::Replica).collect()
+            }
+            _ => vec![self.state.service(self.id).map_or(Slot::Replica(1), |service| self.state.only_slot(service))],
+        };
+        let reasons = slots
+            .into_iter()
+            .filter_map(|slot| absence(self.state, self.view, (self.spec, &self.spec.task), (slot, None)));
+        reasons.take(NAMED_MAX).map(|reason| format!("service {} {reason}", self.spec.name)).collect()
+    }
+
+    fn start_first(&self) -> Option<String> {
+        let mut written = self.spec.task.owned_mounts(self.spec.mode).filter(|mount| mount.is_written);
+        let source = source_text(&written.next().filter(|_| self.spec.update.start_first)?.source);
+        Some(format!(
+            "an update of service {} runs two tasks on {source} at the same time; a database needs the update order \
+             stop-first",
+            self.spec.name
+        ))
+    }
+
+    /// Returns the other services that mount a source, and whether one of them writes it.
+    fn partners(&self, source: &str) -> (Vec<&ServiceSpec>, bool) {
+        let stored = self.state.data_users(source).filter(|other| !other.removing).map(|other| &other.spec);
+        let mut by_name: BTreeMap<String, &ServiceSpec> =
+            stored.chain(self.planned.iter().copied()).map(|spec| (spec.name.folded(), spec)).collect();
+        by_name.remove(&self.spec.name.folded());
+        let mounts = |spec: &ServiceSpec, must_write: bool| {
+            let mut mounts = spec.task.data_mounts().filter(|mount| !mount.source.contains(".Service.ID"));
+            mounts.any(|mount| (mount.is_written || !must_write) && mount.source_of(self.id, spec, 1) == source)
+        };
+        let partners: Vec<&ServiceSpec> = by_name.into_values().filter(|spec| mounts(spec, false)).collect();
+        let has_writer = partners.iter().any(|spec| mounts(spec, true));
+        (partners, has_writer)
+    }
+
+    /// Returns the most important warning about one source that is not on shared storage.
+    fn warning(&self, source: &str, is_written: bool) -> Option<String> {
+        let (partners, has_writer) = self.partners(source);
+        let (name, text) = (&self.spec.name, source_text(source));
+        let holders: BTreeSet<NodeId> =
+            self.state.data_holders(source).filter(|(_, kind)| kind.is_local()).map(|(node, _)| node).collect();
+        // A path about which no node has reported may be on shared storage.
+        if self.spec.mode.is_global() || !(is_written || has_writer) || (is_path(source) && holders.is_empty()) {
+            return None;
+        }
+        if let Some((other, why)) = partners.iter().find_map(|other| Some((other, self.separation(other, source)?))) {
+            return Some(format!(
+                "services {name} and {} share {text}, but cannot run together because {why}; each node has its own copy",
+                other.name
+            ));
+        }
+        if !self.spec.mode.is_single() {
+            return Some(match partners.iter().find(|other| other.mode.is_single()) {
+                Some(other) => {
+                    format!("all tasks of service {name} run beside {}, because they share {text}", other.name)
+                }
+                None => format!(
+                    "each node has its own copy of {text}, so tasks of service {name} on different nodes do not see \
+                     the same files; use one replica, or shared storage"
+                ),
+            });
+        }
+        let copies = self.view.copies(source);
+        if self.view.only_home().is_some() || holders.is_empty() || copies.len() == 1 {
+            return None;
+        }
+        Some(if copies.is_empty() {
+            format!(
+                "the constraints keep service {name} away from {text} on {}; it does not get this data",
+                names(self.state, &holders)
+            )
+        } else {
+            format!(
+                "{} each have a copy of {text}, and service {name} stays with one of them; choose it with a constraint",
+                names(self.state, &copies)
+            )
+        })
+    }
+
+    /// Returns why this service and another one cannot use the same copy of a source.
+    fn separation(&self, other: &ServiceSpec, source: &str) -> Option<&'static str> {
+        let both = [self.spec, other];
+        let other_id = self.state.service_by_name(other.name.as_str()).map_or(self.id, |service| service.id);
+        let other_view = DataView::of_spec(self.state, other_id, other);
+        let own_home = self.view.only_home().map(|(node, _)| node);
+        let other_home = other_view.only_home().filter(|_| other_id != self.id).map(|(node, _)| node);
+        let suits_both = self.state.nodes().any(|node| {
+            own_home.or(other_home).is_none_or(|home| home == node.id)
+                && both.iter().all(|it| it.task.placement.allows(node))
+        });
+        let table = [
+            (other.mode.is_global(), (!is_path(source)).then_some("one of them runs on every node")),
+            (both.iter().all(|spec| !spec.mode.is_single()), Some("both have several replicas")),
+            (!self.view.fits_on_one_node() || !other_view.fits_on_one_node(), Some("the replicas need several nodes")),
+            (self.view.avoids(other), Some("an anti-affinity forbids it")),
+            (
+                own_home.zip(other_home).is_some_and(|(a, b)| a != b),
+                Some("they have already written to different nodes"),
+            ),
+            (
+                !suits_both && both.iter().any(|spec| spec.task.placement.is_constrained()),
+                Some("their constraints differ"),
+            ),
+        ];
+        table.into_iter().find(|(applies, _)| *applies)?.1
+    }
+}

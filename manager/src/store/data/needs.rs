@@ -1,0 +1,295 @@
+//! Limits tasks to the nodes that have their sources.
+//!
+//! - **A source that exists is not invented.** A node gets no empty copy of a read-only source, an
+//!   external volume, shared storage, or a path that a user has filled.
+//! - **A single replica goes to the data that services write.** Services that share a source with it
+//!   run on its node. Services with several replicas alone have a copy on each node.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::data::is_path;
+use skep_proto::model::{DataKind, DataMount, Moment, Node, NodeId, NodeState, Service, ServiceId, ServiceSpec, Task};
+
+use super::super::state::State;
+use super::DataView;
+
+/// A source, and the nodes on which tasks find it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DataNeed {
+    /// The volume or path.
+    pub source: String,
+    /// The nodes. The set is never empty.
+    pub nodes: BTreeSet<NodeId>,
+    /// Whether a node that has not reported on the source may try.
+    admits_unknown: bool,
+    /// Whether `--volume-move` can end the need.
+    pub may_end: bool,
+}
+
+/// The requirements that the sources of a revision add to its placement rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DataNeeds {
+    /// A node must satisfy all of these.
+    pub needs: Vec<DataNeed>,
+    /// The volumes of which some node has an old copy.
+    moved: Vec<String>,
+    /// The services that must run together, if their node is not chosen yet. The first task that
+    /// gets a node decides for all.
+    pub undecided: BTreeSet<ServiceId>,
+    /// The time at which one of the needs ends.
+    pub ends_at: Option<Moment>,
+}
+
+impl DataNeeds {
+    /// Returns a source that keeps tasks away from a node, or `None` if they may run there.
+    #[must_use]
+    pub fn lacking(&self, node: &Node) -> Option<&str> {
+        let data = &node.description.data;
+        let is_met = |need: &DataNeed| {
+            need.nodes.contains(&node.id) || (need.admits_unknown && data.kind(&need.source).is_none())
+        };
+        let unmet = self.needs.iter().find(|need| !is_met(need)).map(|need| &need.source);
+        unmet.or_else(|| self.moved.iter().find(|name| data.kind(name) == Some(DataKind::Old))).map(String::as_str)
+    }
+
+    /// Returns the only node that the needs allow, if there is such a node.
+    #[must_use]
+    pub fn only_node(&self) -> Option<NodeId> {
+        self.needs.iter().find(|need| need.nodes.len() == 1)?.nodes.first().copied()
+    }
+}
+
+impl State {
+    /// Returns the needs of a waiting task at the time `now`.
+    #[must_use]
+    pub fn data_needs(&self, service: &Service, task: &Task, now: Moment) -> DataNeeds {
+        let Some(revision) = service.revision_of(task) else { return DataNeeds::default() };
+        let view = DataView::of(self, service, revision);
+        let binding = self.volume_binding(service, task).filter(|it| service.spec.mode.is_single() && it.holds(now));
+        let mut all = view.needs(binding.map(|binding| binding.node));
+        let has_node = binding.is_some() || service.spec.mode.is_global();
+        let allows_moves = revision.task.placement.volume_move_after.is_some();
+        all.needs.retain(|need| {
+            if !need.may_end || !allows_moves {
+                return true;
+            }
+            let ends: Option<Vec<Moment>> =
+                need.nodes.iter().map(|node| view.gives_up_at(*node, task.meta.created_at)).collect();
+            let end = ends.and_then(|ends| ends.into_iter().max());
+            all.ends_at = all.ends_at.into_iter().chain(end.filter(|end| *end > now)).min();
+            !has_node && end.is_none_or(|end| end > now)
+        });
+        all
+    }
+}
+
+impl<'a> DataView<'a> {
+    /// Returns the mounts that all slots have in common, each with its source.
+    pub fn common_mounts(&self) -> impl Iterator<Item = (DataMount, String)> + use<'a> {
+        let (id, spec) = (self.id, self.spec);
+        self.task.data_mounts().filter(|mount| !mount.is_per_slot).map(move |mount| {
+            let source = mount.source_of(id, spec, 1);
+            (mount, source)
+        })
+    }
+
+    /// Returns the needs, without regard to `--volume-move`. `home` is the node to which a single
+    /// replica is bound.
+    #[must_use]
+    pub fn needs(&self, home: Option<NodeId>) -> DataNeeds {
+        let (mut all, mut joins) = (DataNeeds::default(), false);
+        for (mount, source) in self.common_mounts() {
+            if self.state.data_holders(&source).any(|(_, kind)| kind == DataKind::Old) {
+                all.moved.push(source.clone());
+            }
+            let is_shared = self.is_shared(&source, home);
+            let is_followed = !is_shared && self.follows(&source);
+            let may_end = mount.is_created && (mount.is_written || is_followed);
+            let mut add = |nodes: BTreeSet<NodeId>, admits_unknown| {
+                if !nodes.is_empty() {
+                    all.needs.push(DataNeed { source: source.clone(), nodes, admits_unknown, may_end });
+                }
+            };
+            let is_at_home = home.is_some_and(|node| self.kind(node, &source) != Some(DataKind::Missing));
+            if is_followed && !is_at_home {
+                add(self.copies(&source), false);
+                joins |= home.is_none();
+            }
+            if is_shared || self.must_exist(&mount, &source) {
+                add(self.nodes_with(&mount, &source, is_shared), true);
+            }
+        }
+        if joins {
+            self.join_partners(&mut all);
+        }
+        all
+    }
+
+    /// Returns whether tasks must not get an empty source while the source exists on another node.
+    fn must_exist(&self, mount: &DataMount, source: &str) -> bool {
+        let is_filled_by_user = || self.state.data_holders(source).any(|(_, kind)| kind == DataKind::Local);
+        match (is_path(source), self.spec.mode.is_global()) {
+            (true, _) => !mount.is_created || !mount.is_written || is_filled_by_user(),
+            (false, true) => mount.is_external(self.spec),
+            (false, false) => {
+                mount.is_external(self.spec)
+                    || (!mount.is_written && self.local_holders(source).any(|it| self.allows(it)))
+            }
+        }
+    }
+
+    /// Returns the nodes that have reported a source. A reader avoids an empty directory if it can.
+    fn nodes_with(&self, mount: &DataMount, source: &str, is_shared: bool) -> BTreeSet<NodeId> {
+        let having = |fits: &dyn Fn(DataKind) -> bool| -> BTreeSet<NodeId> {
+            self.state.data_holders(source).filter(|(_, kind)| fits(*kind)).map(|(node, _)| node).collect()
+        };
+        let best = having(&|kind| if is_shared { kind == DataKind::Shared } else { kind.is_local() });
+        let is_picky = is_shared || !(mount.is_written || self.spec.mode.is_global());
+        if is_picky && best.iter().any(|node| self.allows(*node)) {
+            best
+        } else {
+            having(&|kind| kind != DataKind::Old)
+        }
+    }
+
+    /// Returns the other services that mount a source and can choose their nodes.
+    fn partners(&self, source: &str) -> impl Iterator<Item = DataView<'a>> + use<'a> {
+        let (state, id) = (self.state, self.id);
+        let (view, others) = (*self, state.data_users(source).filter(move |other| other.id != id && !other.removing));
+        others
+            .filter(move |other| !other.spec.mode.is_global() && !view.avoids(&other.spec))
+            .map(move |other| Self::of(state, other, other.current()))
+    }
+
+    /// Returns whether an anti-affinity keeps this service and another one apart.
+    #[must_use]
+    pub fn avoids(&self, other: &ServiceSpec) -> bool {
+        let names = |a: &ServiceSpec, b: &ServiceSpec| {
+            a.task.placement.avoided_services().any(|name| name.eq_ignore_ascii_case(b.name.as_str()))
+        };
+        names(self.spec, other) || names(other, self.spec)
+    }
+
+    /// Returns whether all tasks of this service fit on one node.
+    #[must_use]
+    pub fn fits_on_one_node(&self) -> bool {
+        let is_spread = self.task.placement.max_replicas_per_node.is_some()
+            || self.task.has_slot_data()
+            || !State::host_ports(&self.spec.ports).is_empty();
+        self.spec.mode.is_single() || !(is_spread || self.spec.mode.is_global())
+    }
+
+    /// Returns whether this service goes to the one node on which a source is in use. That needs a
+    /// writer, and a single replica among the users.
+    fn follows(&self, source: &str) -> bool {
+        let users = || self.partners(source).chain([*self]);
+        let writes = |user: Self| user.common_mounts().any(|(mount, own)| mount.is_written && own == source);
+        self.fits_on_one_node() && users().any(|user| user.spec.mode.is_single()) && users().any(writes)
+    }
+
+    /// Returns the nodes on which a service uses a source, or has used it as a single replica.
+    fn nodes_of(&self, service: &Service, source: &str) -> BTreeSet<NodeId> {
+        let is_there = |node: &NodeId| {
+            self.kind(*node, source) != Some(DataKind::Missing) || self.local_holders(source).next().is_none()
+        };
+        let view = DataView::of(self.state, service, service.current());
+        let mut nodes: BTreeSet<NodeId> = view.only_home().map(|(node, _)| node).filter(is_there).into_iter().collect();
+        for task in self.state.tasks_of(service.id).filter(|task| task.holds_resources()) {
+            if task.node.is_some_and(|node| !nodes.contains(&node)) && self.is_mounted_by(task, source) {
+                nodes.extend(task.node);
+            }
+        }
+        nodes
+    }
+
+    /// Returns the nodes on which services use a source. If a partner is a single replica, the other
+    /// partners do not count, because they may have copies of their own.
+    fn nodes_in_use(&self, source: &str) -> BTreeSet<NodeId> {
+        let users = || self.state.data_users(source).filter(|user| !user.spec.mode.is_global());
+        let of = |counts: &dyn Fn(&Service) -> bool| -> BTreeSet<NodeId> {
+            let nodes = users().filter(|user| counts(user)).flat_map(|user| self.nodes_of(user, source));
+            nodes.filter(|node| self.can_use(*node, source)).collect()
+        };
+        let singles = of(&|user| user.spec.mode.is_single() && user.id != self.id);
+        if singles.is_empty() { of(&|_| true) } else { &singles | &of(&|user| user.id == self.id) }
+    }
+
+    /// Returns whether the placement rules let this service use the copy of a source on a node.
+    fn can_use(&self, node: NodeId, source: &str) -> bool {
+        let mut avoided = self.state.data_users(source).filter(|other| !other.removing && self.avoids(&other.spec));
+        self.allows(node)
+            && self.kind(node, source) != Some(DataKind::Old)
+            && !avoided.any(|other| self.state.usage(node).by_service.contains_key(&other.id))
+    }
+
+    /// Returns the nodes with the best copies of a source, among those that the constraints allow.
+    #[must_use]
+    pub fn copies(&self, source: &str) -> BTreeSet<NodeId> {
+        let usable = |nodes: &mut dyn Iterator<Item = NodeId>| nodes.filter(|it| self.can_use(*it, source)).collect();
+        let mut empty = self.state.data_holders(source).map(|(node, _)| node);
+        let kept = self.node_that_keeps(source, 1);
+        // A service that is created again returns to its own copy, unless it has used another since.
+        let is_new = self.spec.mode.is_single() && !self.state.tasks_of(self.id).any(|task| task.node.is_some());
+        let ranks: [BTreeSet<NodeId>; 5] = [
+            usable(&mut kept.into_iter().filter(|(is_own, _)| *is_own && is_new).map(|(_, node)| node)),
+            self.nodes_in_use(source),
+            usable(&mut kept.into_iter().map(|(_, node)| node)),
+            usable(&mut self.local_holders(source)),
+            usable(&mut empty),
+        ];
+        ranks.into_iter().find(|nodes| !nodes.is_empty()).unwrap_or_default()
+    }
+
+    /// Looks at all services that are linked to this one by sources, also through other services.
+    /// Follows them if they have a node. Otherwise, chooses among the nodes that suit all of them.
+    fn join_partners(&self, all: &mut DataNeeds) {
+        let (mut members, mut sources) = (vec![*self], Vec::<String>::new());
+        let mut next = 0;
+        while let Some(member) = members.get(next).copied() {
+            next += 1;
+            for (_, source) in member.common_mounts() {
+                if !sources.contains(&source) && !self.is_shared(&source, None) && member.follows(&source) {
+                    let is_new = |other: &Self| other.fits_on_one_node() && members.iter().all(|it| it.id != other.id);
+                    members.extend(member.partners(&source).filter(is_new).collect::<Vec<_>>());
+                    sources.push(source);
+                }
+            }
+        }
+        if members.len() == 1 {
+            return;
+        }
+        let is_usable = |node: &NodeId| self.state.node(*node).is_some_and(|node| node.accepts_tasks());
+        if !sources.iter().any(|source| self.nodes_in_use(source).iter().any(is_usable)) {
+            all.undecided = members.iter().map(|member| member.id).collect();
+        }
+        let located = sources.iter().map(|source| (source, self.copies(source))).find(|(_, nodes)| nodes.len() == 1);
+        let for_all = || {
+            let is_limited = members[1..].iter().any(|member| member.task.placement.is_constrained());
+            let suits = |node: &NodeId| members.iter().all(|member| member.allows(*node));
+            let nodes = self.state.nodes().filter(|node| is_limited && node.accepts_tasks()).map(|node| node.id);
+            (&sources[0], nodes.filter(suits).collect())
+        };
+        let (source, nodes) = located.unwrap_or_else(for_all);
+        // The sources of this service itself come first.
+        let can_be_met = |node: &NodeId| self.state.node(*node).is_some_and(|node| all.lacking(node).is_none());
+        let is_narrower = all.needs.iter().all(|need| need.admits_unknown || need.nodes.len() > 1);
+        if is_narrower && nodes.iter().any(can_be_met) {
+            all.needs.push(DataNeed { source: source.clone(), nodes, admits_unknown: false, may_end: true });
+        }
+    }
+
+    /// Returns whether a node has yet to say if it has one of the paths. A node that is not ready
+    /// matters only while no other node has the path.
+    #[must_use]
+    pub fn awaits_reports(&self) -> bool {
+        let paths = self.task.data_mounts().map(|mount| mount.source_of(self.id, self.spec, 1));
+        paths.filter(|path| self.state.watched_paths().contains(path)).any(|path| {
+            let is_found = self.state.data_holders(&path).next().is_some();
+            self.state.nodes().any(|node| {
+                let matters =
+                    node.status.state == NodeState::Ready || (!is_found && node.status.state != NodeState::Down);
+                matters && node.description.data.is_complete && node.description.data.kind(&path).is_none()
+            })
+        })
+    }
+}
