@@ -24,6 +24,9 @@ const MAGIC: &[u8; 8] = b"SKEPTL3\n";
 /// converts such a file to the current format on its first write.
 const MAGIC_2: &[u8; 8] = b"SKEPTL2\n";
 
+/// Magic number of the first format, which had a checksum and no length.
+const MAGIC_1: &[u8; 8] = b"SKEPTL1\n";
+
 /// Length of the salt in bytes. Each write uses a new salt, and so a new key.
 pub const SALT_LEN: usize = 32;
 
@@ -144,25 +147,33 @@ impl ListEncoder {
 /// # Errors
 /// If the bytes are damaged, were not written by [`encode`], or need another key.
 pub fn decode(bytes: &[u8], key: &[u8; KEY_LEN]) -> Result<TaskList, DecodeError> {
+    if let Some(rest) = bytes.strip_prefix(MAGIC_1) {
+        let (sum, body) = rest.split_first_chunk().ok_or(DecodeError::Sealed)?;
+        return decode_clear(*sum, body);
+    }
     if let Some(rest) = bytes.strip_prefix(MAGIC_2) {
-        return decode_clear(rest);
+        let (sum, rest) = rest.split_first_chunk().ok_or(DecodeError::Sealed)?;
+        return decode_clear(*sum, body_of(rest)?);
     }
     let rest = bytes.strip_prefix(MAGIC).ok_or(DecodeError::Magic)?;
     let (salt, rest) = rest.split_first_chunk::<SALT_LEN>().ok_or(DecodeError::Sealed)?;
-    let (length, rest) = rest.split_first_chunk::<8>().ok_or(DecodeError::Sealed)?;
-    let length = usize::try_from(u64::from_be_bytes(*length)).map_err(|_| DecodeError::Sealed)?;
-    let body = rest.get(..length).ok_or(DecodeError::Sealed)?;
-    let clear = seal::open(&derive(key, salt), PURPOSE, body).ok_or(DecodeError::Sealed)?;
+    let clear = seal::open(&derive(key, salt), PURPOSE, body_of(rest)?).ok_or(DecodeError::Sealed)?;
     Ok(ListMessage::decode(clear.as_slice())?.try_into()?)
 }
 
-/// Decodes a list in the previous format. `bytes` begins after the magic number.
-fn decode_clear(bytes: &[u8]) -> Result<TaskList, DecodeError> {
-    let (sum, rest) = bytes.split_first_chunk::<4>().ok_or(DecodeError::Sealed)?;
-    let (length, rest) = rest.split_first_chunk::<8>().ok_or(DecodeError::Sealed)?;
+/// Returns the bytes of the list. `bytes` begins with their length.
+fn body_of(bytes: &[u8]) -> Result<&[u8], DecodeError> {
+    let (length, rest) = bytes.split_first_chunk::<8>().ok_or(DecodeError::Sealed)?;
     let length = usize::try_from(u64::from_be_bytes(*length)).map_err(|_| DecodeError::Sealed)?;
-    let body = rest.get(..length).filter(|body| crc32fast::hash(body).to_be_bytes() == *sum);
-    Ok(ListMessage::decode(body.ok_or(DecodeError::Sealed)?)?.try_into()?)
+    rest.get(..length).ok_or(DecodeError::Sealed)
+}
+
+/// Decodes a list in one of the formats without encryption.
+fn decode_clear(checksum: [u8; 4], body: &[u8]) -> Result<TaskList, DecodeError> {
+    if crc32fast::hash(body).to_be_bytes() != checksum {
+        return Err(DecodeError::Sealed);
+    }
+    Ok(ListMessage::decode(body)?.try_into()?)
 }
 
 impl TryFrom<ListMessage> for TaskList {
@@ -258,11 +269,14 @@ mod tests {
     }
 
     #[test]
-    fn task_list_in_the_previous_format_can_be_read() {
+    fn task_lists_in_the_previous_formats_can_be_read() {
         let body = ListMessage { templates: vec![(&*list().templates[0]).into()], tasks: Vec::new() }.encode_to_vec();
         let length = (body.len() as u64).to_be_bytes();
         let old = [MAGIC_2.as_slice(), &crc32fast::hash(&body).to_be_bytes(), &length, &body, b"rest"].concat();
         assert_eq!(decode(&old, &KEY).unwrap().templates, list().templates);
+        let first = [MAGIC_1.as_slice(), &crc32fast::hash(&body).to_be_bytes(), &body].concat();
+        assert_eq!(decode(&first, &KEY).unwrap().templates, list().templates);
+        assert!(matches!(decode(&first[..first.len() - 1], &KEY), Err(DecodeError::Sealed)));
     }
 
     #[test]
@@ -288,7 +302,7 @@ mod tests {
         #[test]
         fn decoder_does_not_panic_on_any_bytes(bytes: Vec<u8>) {
             let _ = decode(&bytes, &KEY);
-            for magic in [MAGIC, MAGIC_2] {
+            for magic in [MAGIC, MAGIC_2, MAGIC_1] {
                 let _ = decode(&[magic.as_slice(), &bytes].concat(), &KEY);
             }
         }
