@@ -3,6 +3,8 @@
 use std::error::Error;
 use std::path::Path;
 
+use protox::prost::Message;
+
 const FILES: &[&str] = &[
     "types",
     "container",
@@ -19,12 +21,14 @@ const FILES: &[&str] = &[
     "access",
 ];
 
+#[expect(clippy::disallowed_methods, reason = "a build script: writes the descriptors")]
 fn main() -> Result<(), Box<dyn Error>> {
     let paths: Vec<String> = FILES.iter().map(|name| format!("skep/v1/{name}.proto")).collect();
     for path in &paths {
         println!("cargo::rerun-if-changed={path}");
     }
     let descriptors = protox::compile(&paths, [Path::new(".")])?;
+    std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("descriptors.binpb"), descriptors.encode_to_vec())?;
     tonic_prost_build::configure()
         .bytes(".skep.v1.ImageUpload.data")
         .bytes(".skep.v1.LogLine.data")

@@ -16,7 +16,7 @@
 //! - Managers exchange their levels at the beginning of each stream, snapshot and join request.
 //!
 //! `CONTRIBUTING.md` explains how a developer adds a feature level. Workers do not use feature
-//! levels.
+//! levels, but workers of the first release keep the cluster at the oldest level.
 
 use skep_proto::model::FeatureLevel;
 use skep_proto::pb;
@@ -37,6 +37,14 @@ pub const WORKLOADS: FeatureLevel = FeatureLevel(3);
 /// The first level at which local data binds its tasks, volumes can move, and tasks outlast the
 /// absence of their daemon.
 pub const LOCAL_DATA: FeatureLevel = FeatureLevel(4);
+
+/// The number by which a manager of the first release recognizes a later release. That release has
+/// no feature levels, and works only with managers whose number is 1.
+pub(crate) const DIALECT: u32 = 2;
+
+/// The reason why managers of the first release and of this one do not work together.
+pub(crate) const FIRST_RELEASE: &str = "managers of the first release of skep (3c3fbbc6) cannot work with upgraded \
+                                        managers; install the newer version on all managers, and restart them";
 
 /// The feature levels of one manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,3 +10,6 @@
 )]
 
 tonic::include_proto!("skep.v1");
+
+/// All proto files as an encoded `google.protobuf.FileDescriptorSet`.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.binpb"));

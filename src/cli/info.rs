@@ -100,6 +100,7 @@ fn swarm(info: &pb::InfoReply) -> Value {
 fn state_word(info: &pb::InfoReply) -> &'static str {
     match info.swarm() {
         pb::SwarmState::Inactive => "inactive",
+        pb::SwarmState::Pending => "pending",
         pb::SwarmState::Active => "active",
         pb::SwarmState::Error => "error",
         pb::SwarmState::Locked => "locked",
@@ -193,8 +194,12 @@ fn swarm_lines(lines: &mut Vec<String>, info: &pb::InfoReply) {
 /// also says when the swarm will switch to that level.
 fn feature_level(info: &pb::InfoReply) -> String {
     let (level, newest) = (info.feature_level, info.newest_feature_level);
-    let next = if newest > level { " (the next one follows when all managers run the new version)" } else { "" };
-    format!("{level}{next}")
+    let nodes = if level == skep_manager::feature::OLDEST.0 { "nodes" } else { "managers" };
+    if newest > level {
+        format!("{level} (the next one follows when all {nodes} run the new version)")
+    } else {
+        level.to_string()
+    }
 }
 
 #[cfg(test)]

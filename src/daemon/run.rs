@@ -159,7 +159,9 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let api = engine.api(options, &runtime, &membership)?;
     let docker = docker.serve(&api);
     publish_api.send_replace(Some(api));
-    let local = LocalService { runtime: Arc::clone(&runtime), registries, membership: Arc::clone(&membership) };
+    let containers = engine.containers.clone();
+    let local =
+        LocalService { runtime: Arc::clone(&runtime), containers, registries, membership: Arc::clone(&membership) };
     let mut serving = tokio::spawn(essential("the local socket", serve(socket, local, gate, stop.clone())));
     tracing::info!(data_dir = %options.data_dir.display(), "the node is up");
     tokio::select! {

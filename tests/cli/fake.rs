@@ -458,6 +458,8 @@ impl Control for FakeService {
 
 #[tonic::async_trait]
 impl Local for FakeService {
+    type ListContainersStream = BoxedStream<pb::Container>;
+    type ContainerLogsStream = BoxedStream<pb::ContainerLogsReply>;
     type ListImagesStream = BoxedStream<pb::Image>;
     type PullImageStream = BoxedStream<pb::PullImageReply>;
 
@@ -490,6 +492,24 @@ impl Local for FakeService {
 
     async fn examine_network(&self, _: Request<pb::Empty>) -> Result<Response<pb::NetworkReport>, Status> {
         Ok(Response::new(pb::NetworkReport::default()))
+    }
+
+    async fn list_containers(
+        &self,
+        _: Request<pb::ListContainersRequest>,
+    ) -> Result<Response<Self::ListContainersStream>, Status> {
+        not_implemented()
+    }
+
+    async fn inspect_container(&self, _: Request<pb::ContainerRef>) -> Result<Response<pb::Container>, Status> {
+        not_implemented()
+    }
+
+    async fn container_logs(
+        &self,
+        _: Request<pb::ContainerLogsRequest>,
+    ) -> Result<Response<Self::ContainerLogsStream>, Status> {
+        not_implemented()
     }
 
     async fn list_images(&self, _: Request<pb::ListImagesRequest>) -> Result<Response<Self::ListImagesStream>, Status> {

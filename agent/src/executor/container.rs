@@ -39,7 +39,7 @@ pub(super) const UNITS_LABEL: &str = "skep.units";
 /// The container label that contains a task's ingress ports, such as `8080:80/tcp,53:53/udp`. A
 /// service update can change the target ports, but old tasks still listen on the old ports. The
 /// label preserves the old ports across a daemon restart.
-pub(crate) const PORTS_LABEL: &str = "skep.ingress-ports";
+pub const PORTS_LABEL: &str = "skep.ingress-ports";
 
 /// Label on the task's container that holds the number of pre-start steps. With this number, the
 /// executor can detect that a step's container is missing. It then fails the task instead of

@@ -56,7 +56,7 @@ pub(crate) fn signed(csr: &str, node: NodeId, cluster: ClusterId, role: NodeRole
     request.params.distinguished_name.push(DnType::OrganizationName, cluster.to_string());
     let issuer = Issuer::new(CertificateParams::new(Vec::<String>::new()).unwrap(), KeyPair::generate().unwrap());
     let certificate = request.signed_by(&issuer).unwrap().pem();
-    pb::JoinReply { node_id: node.to_bytes(), certificate, trust: String::new(), lock: None }
+    pb::JoinReply { node_id: node.to_bytes(), certificate, ..Default::default() }
 }
 
 fn subject(params: &mut CertificateParams, cn: &str, ou: &str) {

@@ -18,7 +18,7 @@ pub const MOVES_SHOWN_MAX: usize = 64;
 #[must_use]
 pub fn node_progress(state: &State, leader_state: &LeaderState, id: NodeId) -> pb::NodeProgress {
     let Some(node) = state.node(id) else {
-        return pb::NodeProgress { converged: true, ..Default::default() };
+        return pb::NodeProgress { removed: true, converged: true, ..Default::default() };
     };
     let availability = pb::Availability::from(node.spec.availability).into();
     let mut builder = NodeProgressBuilder {
@@ -179,6 +179,7 @@ impl<'a> NodeProgressBuilder<'a> {
             task: task.id.to_bytes(),
             service_name: name.unwrap_or_default(),
             slot,
+            state: pb::TaskState::from(self.leader_state.status(task).state).into(),
             reason: why,
         });
     }

@@ -195,6 +195,7 @@ impl<'a> ServiceProgressBuilder<'a> {
             node: failure.node.map(skep_proto::model::NodeId::to_bytes).unwrap_or_default(),
             state: pb::TaskState::Failed.into(),
             error: failure.reason.clone(),
+            task: failure.task.to_bytes(),
             node_name: node.map(|node| node.description.hostname.clone()).unwrap_or_default(),
         }
     }
@@ -212,6 +213,7 @@ impl<'a> ServiceProgressBuilder<'a> {
             node: task.node.map(skep_proto::model::NodeId::to_bytes).unwrap_or_default(),
             state: pb::TaskState::from(status.state).into(),
             error: error.to_owned(),
+            task: task.id.to_bytes(),
             node_name: node_of(self.state, task).map(|node| node.description.hostname.clone()).unwrap_or_default(),
         }
     }
@@ -241,7 +243,7 @@ fn is_on_lost_node(state: &State, task: &Task) -> bool {
     task.node.is_some_and(down)
 }
 
-fn to_u32(count: usize) -> u32 {
+pub(super) fn to_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 

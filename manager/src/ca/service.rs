@@ -91,6 +91,7 @@ fn reply(node: &Node, cluster: &Cluster) -> pb::JoinReply {
     pb::JoinReply {
         node_id: node.id.to_bytes(),
         certificate: node.certificate.clone(),
+        role: pb::NodeRole::from(node.role).into(),
         trust: cluster.trust(),
         // A new manager needs the autolock settings now, so that it never writes its keys to disk
         // unencrypted. It receives the rest of the state later.

@@ -5,6 +5,7 @@ use std::fmt;
 
 use skep_proto::model::Node;
 
+use crate::feature::{FIRST_RELEASE, OLDEST};
 use crate::store::State;
 
 /// Maximum number of managers that are listed by name in a message.
@@ -21,6 +22,8 @@ pub struct QuorumStatus {
     behind: Vec<String>,
     /// Whether a manager needs the unlock key when it starts.
     locking: bool,
+    /// Whether other managers may still run the first release.
+    is_first_level: bool,
     trust_mismatch: bool,
 }
 
@@ -46,6 +49,7 @@ impl QuorumStatus {
             silent,
             behind: Vec::new(),
             locking,
+            is_first_level: state.cluster().is_some_and(|cluster| cluster.feature_level == OLDEST),
             trust_mismatch: false,
         }
     }
@@ -129,8 +133,9 @@ impl QuorumStatus {
                 behind.join(", ")
             ),
         };
+        let upgrade = if self.is_first_level { format!("{FIRST_RELEASE}; if that is done, ") } else { String::new() };
         format!(
-            "start the missing managers again{unlock}, or, if they are gone for good, continue with only this one: `skep swarm init \
+            "{upgrade}start the missing managers again{unlock}, or, if they are gone for good, continue with only this one: `skep swarm init \
              --force-new-cluster`{behind}"
         )
     }

@@ -1,9 +1,10 @@
 //! Decides when the cluster's feature level can be raised (see [`crate::feature`]).
 
-use skep_proto::model::FeatureLevel;
+use skep_proto::model::{FeatureLevel, NodeState};
 
+use crate::feature::OLDEST;
 use crate::group::Group;
-use crate::store::State;
+use crate::store::{LeaderState, State};
 
 /// Returns the newest level that every manager supports, if it is higher than the current one.
 ///
@@ -16,6 +17,13 @@ pub fn next_level(state: &State, group: &Group) -> Option<FeatureLevel> {
     let has_joined = |raft_id| group.member(raft_id).is_some();
     let all_have_joined = || state.managers().filter_map(|node| node.manager.as_ref()).all(|m| has_joined(m.raft_id));
     (common > state.cluster()?.feature_level && all_have_joined()).then_some(common)
+}
+
+/// Returns whether a worker may still run the first release. The level must not rise then, because
+/// that release would ignore the volumes, secrets and networks of a task, and start it without them.
+pub(super) fn waits_for_workers(state: &State, leader_state: &LeaderState) -> bool {
+    let mut workers = state.nodes().filter(|node| node.manager.is_none() && node.status.state != NodeState::Down);
+    state.feature_level() == OLDEST && workers.any(|node| !leader_state.upgraded_agents.contains(&node.id))
 }
 
 #[cfg(test)]
@@ -55,6 +63,21 @@ mod tests {
         assert_eq!(next(1, all([2, 1, 2])), None, "an old manager is left");
         assert_eq!(next(2, all([2, 2, 2])), None, "the level is already in force");
         assert_eq!(next(1, all([3, 4, 3])), Some(3), "levels can be skipped");
+    }
+
+    #[test]
+    fn first_level_stays_until_each_worker_is_upgraded_or_down() {
+        let waits = |level, worker, is_upgraded: bool| {
+            let mut world = World { state: state(level, 2), ..World::new(0) };
+            world.edit_node(2, |node| (node.manager, node.status.state) = (None, worker));
+            let mut leader_state = LeaderState::default();
+            leader_state.upgraded_agents.extend(is_upgraded.then(|| crate::fixture::node_id(2)));
+            waits_for_workers(&world.state, &leader_state)
+        };
+        assert!(waits(1, NodeState::Ready, false));
+        assert!(!waits(1, NodeState::Ready, true));
+        assert!(!waits(1, NodeState::Down, false));
+        assert!(!waits(3, NodeState::Ready, false), "later releases do not wait for workers");
     }
 
     #[test]

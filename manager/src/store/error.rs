@@ -135,7 +135,8 @@ pub enum Refusal {
     /// older version that does not know this change.
     #[error(
         "write the change: the swarm works at feature level {level}, and this needs level {needed}; install the same \
-         new version of skep on all managers"
+         new version of skep on all managers{}",
+        if *level == crate::feature::OLDEST { " and workers" } else { "" }
     )]
     Level {
         /// The level that the change needs.

@@ -23,6 +23,8 @@ pub struct LeaderState {
     clocks: BTreeMap<NodeId, i64>,
     credentials: BTreeMap<NodeId, NodeCredentials>,
     renewals: BTreeSet<NodeId>,
+    /// The nodes whose agents are newer than the first release. Only filled at the oldest level.
+    pub(crate) upgraded_agents: BTreeSet<NodeId>,
     /// The measurements for the autoscaler.
     pub usage: super::usage::UsageRound,
 }

@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn quiet_output_contains_only_the_unlock_key() {
-        let reply = pb::UnlockKeyReply { key: "SWMKEY-1-x".into() };
+        let reply = pb::UnlockKeyReply { key: "SWMKEY-1-x".into(), ..Default::default() };
         assert_eq!(parsed("-q --rotate").unwrap().page(&reply), "SWMKEY-1-x\n");
         assert_eq!(parsed("--id 0123abcd").unwrap().page(&reply), "    SWMKEY-1-x\n");
         assert!(parsed("").unwrap().page(&reply).contains("`skep swarm unlock`"));

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use skep_engine::container::Containers;
 use skep_engine::registry::Registries;
 use skep_proto::pb;
 use skep_proto::pb::local_server::Local;
@@ -10,7 +11,7 @@ use skep_runtime::Runtime;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::image::ReplyStream;
-use super::{image, network, registry, swarm};
+use super::{container, image, network, registry, swarm};
 use crate::daemon::membership::Membership;
 
 /// Serves the requests on the local socket that concern this machine. The `Gate` serves the
@@ -19,6 +20,8 @@ use crate::daemon::membership::Membership;
 pub(crate) struct LocalService {
     /// Runs the containers and stores the images.
     pub runtime: Arc<Runtime>,
+    /// The containers of users and of tasks.
+    pub containers: Containers,
     /// Pulls images.
     pub registries: Registries,
     /// The role of this machine in a swarm.
@@ -27,6 +30,8 @@ pub(crate) struct LocalService {
 
 #[tonic::async_trait]
 impl Local for LocalService {
+    type ListContainersStream = ReplyStream<pb::Container>;
+    type ContainerLogsStream = ReplyStream<pb::ContainerLogsReply>;
     type ListImagesStream = ReplyStream<pb::Image>;
     type PullImageStream = ReplyStream<pb::PullImageReply>;
 
@@ -65,6 +70,24 @@ impl Local for LocalService {
 
     async fn examine_network(&self, _: Request<pb::Empty>) -> Result<Response<pb::NetworkReport>, Status> {
         network::examine(self.runtime.mesh().clone()).await.map(Response::new)
+    }
+
+    async fn list_containers(
+        &self,
+        request: Request<pb::ListContainersRequest>,
+    ) -> Result<Response<Self::ListContainersStream>, Status> {
+        Ok(Response::new(container::list(&self.containers, request.into_inner().all)))
+    }
+
+    async fn inspect_container(&self, request: Request<pb::ContainerRef>) -> Result<Response<pb::Container>, Status> {
+        container::inspect(&self.containers, &request.into_inner().r#ref).map(Response::new)
+    }
+
+    async fn container_logs(
+        &self,
+        request: Request<pb::ContainerLogsRequest>,
+    ) -> Result<Response<Self::ContainerLogsStream>, Status> {
+        container::logs(&self.containers, &request.into_inner()).map(Response::new)
     }
 
     async fn list_images(&self, _: Request<pb::ListImagesRequest>) -> Result<Response<ReplyStream<pb::Image>>, Status> {

@@ -2,9 +2,10 @@
 //! request, makes one call to the runtime or to the [`membership`](super::membership), and converts
 //! the result.
 //!
-//! [`local`] implements the generated trait and delegates to [`swarm`], [`image`], [`network`] and
-//! [`registry`]. [`status`] is the only place that chooses gRPC codes for errors.
+//! [`local`] implements the generated trait and delegates to [`swarm`], [`container`], [`image`],
+//! [`network`] and [`registry`]. [`status`] is the only place that chooses gRPC codes for errors.
 
+pub(crate) mod container;
 pub(crate) mod image;
 pub(crate) mod local;
 pub(crate) mod network;

@@ -3,6 +3,7 @@
 
 use std::error::Error;
 
+use skep_engine::container::ContainerError;
 use skep_engine::registry::RegistryError;
 use skep_proto::chain::chain;
 use skep_proto::reason::Reason;
@@ -42,6 +43,16 @@ pub(crate) fn closed(reason: &str) -> Status {
 /// Returns the status for a call about the cluster on a node that is not a manager.
 pub(crate) fn not_a_manager(reason: &str) -> Status {
     Reason::NotAManager.add_to(Status::failed_precondition(reason))
+}
+
+/// Converts an error of a container to a gRPC status.
+pub(crate) fn container_status(error: &ContainerError) -> Status {
+    let code = match error {
+        ContainerError::NotFound { .. } => Code::NotFound,
+        ContainerError::Ambiguous { .. } => Code::InvalidArgument,
+        _ => Code::FailedPrecondition,
+    };
+    with_code(code, error)
 }
 
 /// Converts an image store error to a gRPC status.

@@ -96,6 +96,8 @@ fn drain_is_complete_only_when_the_replacement_tasks_are_running() {
     world.report(old[0], TaskState::Shutdown);
     let progress = progress_of(&world, 1);
     assert_eq!((progress.remaining, progress.starting, progress.converged), (0, 1, false));
+    assert_eq!(progress.moves[0].state(), pb::TaskState::Pending);
+    assert!(!progress.removed && progress_of(&world, 9).removed);
     let mut leader_state = LeaderState::default();
     leader_state.set_waiting_reasons(vec![((service, 1, None), "no suitable node".to_owned())]);
     let progress = node_progress(&world.state, &leader_state, node_id(1));

@@ -14,6 +14,7 @@ use tonic::Status;
 
 use super::control::{ReplyStream, propose, propose_newest};
 use crate::api::ApiError;
+use crate::api::service_progress::to_u32;
 use crate::api::tokens::{self, TokenOptions};
 use crate::limits::BACKUP_TIME_MAX;
 use crate::store::{Change, LeaderState, State, Store};
@@ -38,6 +39,8 @@ pub(super) fn get(store: &Store) -> Result<pb::ClusterReply, ApiError> {
     }
     Ok(pb::ClusterReply {
         cluster: Some(cluster),
+        nodes: to_u32(state.nodes().count()),
+        managers: to_u32(manager_addresses.len()),
         manager_addresses,
         pending_locks: pending_locks(&state, &store.leader_state()),
     })
@@ -156,7 +159,7 @@ pub(super) fn pending_locks(state: &State, leader_state: &LeaderState) -> Vec<pb
 }
 
 fn unlock_key_reply(key: &UnlockKey) -> pb::UnlockKeyReply {
-    pb::UnlockKeyReply { key: key.to_string() }
+    pb::UnlockKeyReply { key: key.to_string(), id: key.id().to_string() }
 }
 
 /// Sends all parts of the backup. Returns `None` if a part could not be sent. The client then gets
@@ -168,7 +171,8 @@ fn write_backup(store: &Store, out: &BackupSender, deadline: Instant) -> Option<
     };
     let snapshot = store.snapshot();
     let cluster_id = store.read().cluster().map(|cluster| cluster.id.to_bytes()).unwrap_or_default();
-    send(Part::Header(pb::BackupHeader { cluster_id, index: snapshot.index() }))?;
+    let (taken_at, version) = (sys::now().0, env!("CARGO_PKG_VERSION").to_owned());
+    send(Part::Header(pb::BackupHeader { cluster_id, taken_at, version, index: snapshot.index() }))?;
     let mut end = pb::BackupEnd::default();
     for chunk in snapshot {
         // If a chunk fails, the end marker is not sent, so the client knows that the backup is

@@ -89,6 +89,7 @@ impl OpenSession {
             SessionQueue::new(stream.node, handle.session, &channels.settings.borrow_and_update(), &store.read());
         if hello.measures_usage {
             queue.enable_usage();
+            store.set_agent_upgraded(stream.node);
         }
         if let Some(credentials) = hello.credentials {
             queue.set_credentials(credentials.clone());

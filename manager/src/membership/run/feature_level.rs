@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::super::feature_level::next_level;
+use super::super::feature_level::{next_level, waits_for_workers};
 use crate::store::{Change, ProposeError, Store, Topics, Transaction};
 use crate::sys;
 use crate::sys::Consensus;
 
-/// Delay before a failed proposal is retried.
+/// Delay before a failed proposal is retried, or before the workers are checked again.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Raises the feature level whenever this is possible. Ends when `stop` is cancelled.
@@ -30,6 +30,10 @@ async fn raise(store: &Store, consensus: &dyn Consensus) {
             std::future::pending::<()>().await;
         }
         let next = next_level(&store.read(), &group.borrow_and_update());
+        if next.is_some() && waits_for_workers(&store.read(), &store.leader_state()) {
+            sleep(RETRY).await;
+            continue;
+        }
         if let Some(level) = next {
             let changes = vec![Change::RaiseFeatureLevel(level)];
             match store.propose(Transaction { changes, at: sys::now() }).await {

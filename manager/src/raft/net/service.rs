@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::address_book::ReportedLevel;
-use super::refusal::{incompatible_levels, superseded};
+use super::refusal::{first_release, incompatible_levels, superseded};
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::feature::{ManagerLevels, check_peer};
 use crate::limits::{RAFT_MESSAGE_BYTES_MAX, RECEIVED_SNAPSHOTS_MAX};
@@ -227,6 +227,17 @@ impl Raft for RaftService {
         self.admit(&request)?;
         self.receive_snapshot(request.into_inner()).await?;
         Ok(Response::new(pb::RaftDone {}))
+    }
+
+    async fn converse(&self, request: Request<Streaming<pb::RaftBatch>>) -> Result<Response<pb::RaftDone>, Status> {
+        self.admit(&request).and(Err(first_release()))
+    }
+
+    async fn send_state(
+        &self,
+        request: Request<Streaming<pb::SnapshotPart>>,
+    ) -> Result<Response<pb::RaftDone>, Status> {
+        self.admit(&request).and(Err(first_release()))
     }
 }
 

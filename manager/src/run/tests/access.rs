@@ -62,7 +62,7 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         ("Ca", "Renew") | ("Dispatcher", "Session") | ("LogBroker", "Listen" | "Publish") => Some(CallerKind::Worker),
         // These calls concern only the calling node. They accept the worker role, so that a manager
         // that was just demoted can still ask about its membership.
-        ("Membership", "Leave" | "Probe" | "GetRaftMembership") => Some(CallerKind::Worker),
+        ("Membership", "Leave" | "Probe" | "GetRaftMembership" | "GetSeat") => Some(CallerKind::Worker),
         ("TaskAccess", _) => Some(CallerKind::Worker),
         ("Tunnels", _) => Some(CallerKind::Manager),
         ("Control" | "Authority", _) | ("Membership", "Join") => Some(CallerKind::Manager),
