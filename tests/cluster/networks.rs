@@ -4,8 +4,8 @@
 //! Starting five nodes is expensive, so all scenarios share one swarm ([`lab`]). The test prints
 //! the name and duration of each scenario. Two environment variables are available for manual runs:
 //! - `SKEP_TEST_REQUEST_SECONDS` is the duration of the long requests during the update.
-//! - `SKEP_TEST_OLD_BINARY` is the path of an older `skep`. The swarm starts with this version, and
-//!   is upgraded in the second scenario.
+//! - `SKEP_TEST_OLD_BINARY` is the path of an older `skep`, as `tests/upgrade/build-release` prints
+//!   it. The swarm starts with this version, and is upgraded in the second scenario.
 
 mod churn;
 mod faults;
@@ -38,7 +38,7 @@ fn swarm_networks_keep_working_under_faults() {
     // Use a long heartbeat period, so that a slow daemon restart does not move any tasks.
     lab.skep("swarm update --dispatcher-heartbeat 30s");
     run_scenarios!(lab:
-        updates::encrypted_network_works_during_an_upgrade_of_the_nodes,
+        updates::encrypted_network_works_while_the_daemons_restart,
         updates::rolling_update_loses_no_request_and_moves_udp_flows,
         faults::deleted_kernel_objects_are_restored,
         faults::traffic_continues_while_all_daemons_hang,

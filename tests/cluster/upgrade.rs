@@ -1,5 +1,5 @@
-//! Tests the upgrade of a running swarm from the previous feature level to the newest one. A daemon
-//! with `--feature-level-max` behaves like the older version.
+//! Tests the rise of the feature level in a running swarm. All nodes run the current binary, and
+//! `--feature-level-max` stands for the older version. `tests/upgrade` tests the real releases.
 //!
 //! The test does not check how long writes stall, because that depends on the machine's load. Two
 //! other checks show that the swarm keeps its quorum. First, writes succeed while each manager is
@@ -137,7 +137,7 @@ fn upgrade(swarm: &mut Swarm, load: &Load) {
 }
 
 #[test]
-fn acknowledged_changes_survive_a_rolling_upgrade() {
+fn acknowledged_changes_survive_the_rise_of_the_feature_level() {
     if !can_run() {
         return;
     }

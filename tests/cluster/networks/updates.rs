@@ -59,7 +59,7 @@ fn occupy(client: &RunningTask, tasks: &[RunningTask]) -> Vec<LongRequest> {
 
 /// The daemons are replaced one after the other. In other orchestrators, old and new nodes cannot
 /// decrypt each other's packets.
-pub(super) fn encrypted_network_works_during_an_upgrade_of_the_nodes(lab: &mut Lab) {
+pub(super) fn encrypted_network_works_while_the_daemons_restart(lab: &mut Lab) {
     let tasks = lab.wait_until_current(ALL);
     let requests = occupy(&tasks.clients[0], &tasks.web);
     for node in ALL {

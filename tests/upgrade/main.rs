@@ -1,0 +1,32 @@
+//! Tests the two promises to the users of a release: its stored data opens whole, and programs that
+//! use its commands and its gRPC API keep working.
+//!
+//! `releases/COMMIT` contains what the binary of that commit wrote, and its interfaces.
+//! `make-fixtures` creates such a folder. So these tests need neither the git history nor the old
+//! binary. `first_release.rs` is a separate program, because it needs both.
+#![expect(clippy::unwrap_used, reason = "a test that cannot take its next step has failed")]
+
+#[path = "../support/mod.rs"]
+#[expect(dead_code, reason = "the cluster tests use the rest")]
+mod support;
+
+mod calls;
+mod commands;
+mod stored;
+mod wire;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// The commits of all releases, oldest first.
+const RELEASES: [&str; 2] = ["3c3fbbc6", "d8809833"];
+
+/// Returns the path of a fixture.
+fn fixture(release: &str, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/upgrade/releases").join(release).join(name)
+}
+
+/// Returns the text of a fixture.
+fn fixture_text(release: &str, name: &str) -> String {
+    fs::read_to_string(fixture(release, name)).unwrap()
+}

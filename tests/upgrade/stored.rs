@@ -1,0 +1,111 @@
+//! Opens the data directories and backups that the releases wrote.
+//!
+//! A data directory is in the state after a reboot: the task list names tasks whose containers are
+//! gone. It has a Raft snapshot and a log, and is locked with autolock.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
+use crate::{RELEASES, fixture, fixture_text};
+
+/// Repeats the commands in a fixture, and compares their output with that of the release.
+fn assert_same_answers(machine: &Machine, release: &str, file: &str) {
+    let text = format!("\n{}", fixture_text(release, file));
+    let questions: Vec<&str> = text.split("\n$ ").skip(1).collect();
+    assert!(!questions.is_empty());
+    for question in questions {
+        let (command, expected) = question.split_once('\n').unwrap();
+        let found = machine.skep_during_election(&words(command)).ok();
+        let is_same = match (serde_json::from_str(expected), serde_json::from_str(&found)) {
+            (Ok(expected), Ok(found)) => is_part_of(&expected, &found),
+            _ => expected.trim() == found.trim(),
+        };
+        assert!(is_same, "skep {command}\n{release} printed:\n{expected}\nthis version prints:\n{found}");
+    }
+}
+
+/// Splits a command into its words. A template is one word.
+fn words(command: &str) -> Vec<&str> {
+    let Some((start, end)) = command.find("{{").zip(command.rfind("}}")) else { return command.split(' ').collect() };
+    let (before, template, after) = (&command[..start], &command[start..end + 2], &command[end + 2..]);
+    before.split_whitespace().chain([template]).chain(after.split_whitespace()).collect()
+}
+
+/// Returns whether `new` contains all values of `old`. A later version may print more fields.
+fn is_part_of(old: &Value, new: &Value) -> bool {
+    match (old, new) {
+        (Value::Object(old), Value::Object(_)) => old.iter().all(|(key, value)| is_part_of(value, &new[key])),
+        (Value::Array(old), Value::Array(new)) => {
+            old.len() == new.len() && old.iter().zip(new).all(|(old, new)| is_part_of(old, new))
+        }
+        _ => old.is_null() || old == new,
+    }
+}
+
+/// Waits until a new task of the service has printed this line.
+fn wait_for_output(machine: &Machine, service: &str, line: &str) {
+    wait_for(line, SOON, || {
+        let tasks = machine.column(&["service", "ps", service, "--no-trunc"], "{{.ID}} {{.CurrentState}}");
+        let (task, _) = tasks.iter().find_map(|task| task.split_once(" Running"))?;
+        machine.skep(&["service", "logs", "--raw", task]).out.contains(line).then_some(())
+    });
+}
+
+fn open_data_directory(release: &str) {
+    let network = TestNetwork::new();
+    let mut machine = network.machine_with(|machine| {
+        std::fs::create_dir(machine.data_dir()).unwrap();
+        let mut tar = Command::new("tar");
+        tar.args(["--xattrs", "--xattrs-include=*", "-xzf"]).arg(fixture(release, "data.tar.gz"));
+        assert!(tar.arg("-C").arg(machine.data_dir()).status().unwrap().success());
+    });
+    let unlock = |machine: &Machine| {
+        machine.skep_with(&["swarm", "unlock"], fixture_text(release, "unlock-key").as_bytes()).ok();
+    };
+    unlock(&machine);
+    assert_same_answers(&machine, release, "swarm.txt");
+    assert_same_answers(&machine, release, "node.txt");
+
+    // The agent knows from its task list that the old task has run, so it must not start it again.
+    let task = fixture_text(release, "task");
+    wait_for("the end of the old task", SOON, || {
+        let state = machine.skep(&["inspect", "--format", "{{.Status.State}}", task.trim()]).out;
+        ["shutdown", "failed"].contains(&state.trim()).then_some(())
+    });
+    wait_for_output(&machine, "web", &format!("hello from {release}"));
+    if release != RELEASES[0] {
+        wait_for_output(&machine, "reader", "the password");
+    }
+
+    // The newest features work, and the directory opens again after this version has written to it.
+    wait_for("the newest feature level", SOON, || {
+        (machine.skep(&["network", "create", "--driver", "overlay", "new"]).code == 0).then_some(())
+    });
+    machine.stop();
+    machine.start();
+    unlock(&machine);
+    assert_same_answers(&machine, release, "swarm.txt");
+}
+
+#[test]
+fn data_directory_of_each_release_opens_whole() {
+    if can_run() {
+        RELEASES.into_iter().for_each(open_data_directory);
+    }
+}
+
+#[test]
+fn backup_of_each_release_is_restored_whole() {
+    if !can_run() {
+        return;
+    }
+    for release in RELEASES {
+        let network = TestNetwork::new();
+        let machine = network.machine();
+        let [backup, key] = ["backup", "backup-key"].map(|name| fixture(release, name).display().to_string());
+        machine.skep(&["restore", "--advertise-addr", &machine.address, "--key-file", &key, &backup]).ok();
+        assert_same_answers(&machine, release, "swarm.txt");
+    }
+}
