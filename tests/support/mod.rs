@@ -159,6 +159,10 @@ impl TestNetwork {
         let name = format!("{}-{number}", self.name);
         let address = format!("10.99.0.{}", 10 + number);
         ip(&format!("netns add {name}"));
+        // A new namespace inherits the forwarding settings of the real machine.
+        let reset = "echo 0 | tee /proc/sys/net/ipv?/conf/*/forwarding >/dev/null";
+        let entered = in_namespace(&name, &["sh", "-c", reset]).status();
+        assert!(entered.is_ok_and(|status| status.success()), "failed to switch forwarding off in {name}");
         ip(&format!("-n {} link add p{number} type veth peer name eth0 netns {name}", self.name));
         ip(&format!("-n {} link set p{number} master br0 up", self.name));
         ip(&format!("-n {name} addr add {address}/24 dev eth0"));

@@ -1,6 +1,7 @@
 //! Reads and writes kernel settings in `/proc/sys`, and changes the rules of legacy iptables.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the settings files")]
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -144,9 +145,19 @@ pub(super) fn enable_ipv6(interface: &str) -> Result<(), NetworkError> {
     })
 }
 
-/// Returns whether the machine forwards IPv6 packets.
-pub(super) fn is_forwarding_ipv6() -> bool {
-    fs::read(setting_path("ipv6", "all", "forwarding")).is_ok_and(|value| value.trim_ascii() == b"1")
+/// Returns whether a setting is on, or `None` if the setting does not exist.
+fn is_on(family: &str, interface: &str, name: &str) -> Option<bool> {
+    fs::read(setting_path(family, interface, name)).ok().map(|value| value.trim_ascii() != b"0")
+}
+
+/// Returns whether the IPv6 setting `forwarding` is on for an interface, or for `all`.
+pub(super) fn is_forwarding_ipv6(interface: &str) -> bool {
+    is_on("ipv6", interface, "forwarding") == Some(true)
+}
+
+/// Returns whether an interface forwards IPv6 packets even if the whole machine does not.
+pub(super) fn is_forced_ipv6(interface: &str) -> bool {
+    is_on("ipv6", interface, "force_forwarding") == Some(true)
 }
 
 /// Enables IPv6 forwarding for the whole machine. With forwarding on, an interface whose
@@ -162,10 +173,19 @@ pub(super) fn start_forwarding_ipv6<'a>(interfaces: impl Iterator<Item = &'a str
     ignore_missing(write_setting(setting_path("ipv6", "all", "forwarding"), "1"))
 }
 
-/// Disables IPv6 forwarding. `accept_ra` need not be restored, because without forwarding the
-/// values 1 and 2 mean the same.
-pub(super) fn stop_forwarding_ipv6() -> Result<(), NetworkError> {
-    ignore_missing(write_setting(setting_path("ipv6", "all", "forwarding"), "0"))
+/// Disables IPv6 forwarding for the machine. The kernel then clears the settings of all `interfaces`,
+/// so the function sets `force_forwarding` again, and `forwarding` for the interfaces in `routers`.
+/// `accept_ra` need not be restored, because without forwarding the values 1 and 2 mean the same.
+pub(super) fn stop_forwarding_ipv6<'a>(
+    interfaces: impl Iterator<Item = &'a str>,
+    routers: &BTreeSet<String>,
+) -> Result<(), NetworkError> {
+    let set =
+        |interface: &str, name, value| ignore_missing(write_setting(setting_path("ipv6", interface, name), value));
+    let forced: Vec<&str> = interfaces.filter(|name| is_forced_ipv6(name)).collect();
+    set("all", "forwarding", "0")?;
+    forced.into_iter().try_for_each(|interface| set(interface, "force_forwarding", "1"))?;
+    routers.iter().try_for_each(|interface| set(interface, "forwarding", "1"))
 }
 
 /// Applies [`INTERFACE_SETTINGS`] to an existing interface.
@@ -185,9 +205,9 @@ fn ignore_missing(result: Result<(), NetworkError>) -> Result<(), NetworkError> 
 }
 
 /// Returns whether an interface forwards packets. The special name `all` means the whole machine,
-/// and `default` means new interfaces.
-pub(super) fn is_forwarding(interface: &str) -> bool {
-    fs::read(setting_path("ipv4", interface, "forwarding")).is_ok_and(|value| value.trim_ascii() == b"1")
+/// and `default` means new interfaces. Returns `None` if the interface is gone.
+pub(super) fn is_forwarding(interface: &str) -> Option<bool> {
+    is_on("ipv4", interface, "forwarding")
 }
 
 /// Enables or disables forwarding for an interface.

@@ -50,6 +50,8 @@ impl Namespace {
     fn new() -> Self {
         let make = || {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            // A new namespace inherits the forwarding settings of the real machine.
+            run("echo 0 | tee /proc/sys/net/ipv?/conf/*/forwarding");
             File::open("/proc/thread-self/ns/net").unwrap()
         };
         Self(std::thread::spawn(make).join().unwrap())

@@ -247,7 +247,6 @@ fn machine_does_not_forward_packets_between_its_neighbours() {
     if !enter_test_machine() {
         return;
     }
-    run("echo 0 > /proc/sys/net/ipv4/ip_forward");
     let (near, far) = (Netns::outside(), Netns::neighbour(78));
     near.inside(|| run("ip route add 192.168.78.0/24 via 192.168.77.1"));
     far.inside(|| run("ip route add 192.168.77.0/24 via 192.168.78.1"));
@@ -290,7 +289,7 @@ fn virtual_machines_on_another_bridge_reach_each_other() {
     if !enter_test_machine() {
         return;
     }
-    run("echo 0 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
+    run("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables");
     run("ip link add virbr0 type bridge && ip addr add 192.168.80.1/24 dev virbr0 && ip link set virbr0 up");
     let (one, _two) =
         (virtual_machine("virbr0", "192.168.80.2", "one"), virtual_machine("virbr0", "192.168.80.3", "two"));
@@ -315,7 +314,6 @@ fn machine_that_was_already_a_router_keeps_forwarding_packets() {
         if !enter_test_machine() {
             return;
         }
-        run("echo 0 > /proc/sys/net/ipv4/ip_forward");
         let (near, far) = (Netns::outside(), Netns::neighbour(78));
         near.inside(|| run("ip route add 192.168.78.0/24 via 192.168.77.1"));
         far.inside(|| run("ip route add 192.168.77.0/24 via 192.168.78.1"));
@@ -337,7 +335,6 @@ fn packet_forwarding_enabled_by_the_operator_stays_enabled() {
     if !enter_test_machine() {
         return;
     }
-    run("echo 0 > /proc/sys/net/ipv4/ip_forward");
     let (near, far) = (Netns::outside(), Netns::neighbour(78));
     near.inside(|| run("ip route add 192.168.78.0/24 via 192.168.77.1"));
     far.inside(|| run("ip route add 192.168.77.0/24 via 192.168.78.1"));

@@ -9,6 +9,7 @@
 
 mod addresses;
 mod fast_path;
+mod forwarding;
 mod hostile;
 mod networks;
 mod support;

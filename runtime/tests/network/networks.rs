@@ -10,7 +10,7 @@ use skep_runtime::network::{Endpoint, EndpointSpec, Network, NetworkDriver, Netw
 use super::support::{Netns, call_tcp, enter_test_machine, network, probe_udp, run, serve, tcp, wait_for};
 use super::{HOST, OUTSIDE};
 
-fn subnet(gateway: &str) -> Subnet {
+pub(super) fn subnet(gateway: &str) -> Subnet {
     let net: IpNet = gateway.parse().unwrap();
     Subnet { gateway: Some(net.addr()), ..Subnet::new(net) }
 }

@@ -51,7 +51,8 @@ pub(crate) fn enter_test_machine_alone() -> bool {
 fn enter_namespace() -> bool {
     match unshare(CloneFlags::CLONE_NEWNET) {
         Ok(()) => {
-            run("ip link set lo up");
+            // A new namespace inherits the forwarding settings of the real machine.
+            run("ip link set lo up && echo 0 | tee /proc/sys/net/ipv?/conf/*/forwarding");
             true
         }
         Err(error) => {

@@ -119,6 +119,8 @@ pub(crate) enum Rule {
     /// Drops packets between interfaces that are not Skep's bridges, because the machine must
     /// forward packets only for containers.
     DropForeign,
+    /// Like [`Self::DropForeign`], but only for the packets from one interface.
+    DropForeignFrom { interface: String },
     /// Jumps to `chain` if the packet comes from `bridge`. If that chain gives no verdict, the
     /// packet continues with the next rule.
     JumpFrom { bridge: String, chain: String },
@@ -148,6 +150,7 @@ impl Rule {
     /// Encodes the rule as a list of expressions. For a balancing rule, `map` is the name of its
     /// backend map, and `set` is the id of that map.
     pub(crate) fn expressions(&self, map: &str, set: u32) -> Attributes {
+        let foreign = |program: Expressions, side| program.meta(side).compare(DIFFERENT, &GROUP.to_ne_bytes());
         let program = match self {
             Self::AcceptForeign => {
                 accept(Expressions::new().meta(META_IIFGROUP).compare(DIFFERENT, &GROUP.to_ne_bytes()))
@@ -178,12 +181,8 @@ impl Rule {
             Self::AcceptKnown { bridge } => accept(connection(to(bridge), CT_STATE, STATE_KNOWN)),
             Self::DropTo { bridge } => drop_packet(to(bridge)),
             Self::AcceptWithin { bridge } => accept(interface(to(bridge), META_IIFNAME, EQUAL, bridge)),
-            Self::DropForeign => {
-                let sides = [META_IIFGROUP, META_OIFGROUP].into_iter();
-                drop_packet(sides.fold(Expressions::new(), |program, side| {
-                    program.meta(side).compare(DIFFERENT, &GROUP.to_ne_bytes())
-                }))
-            }
+            Self::DropForeign => drop_packet(foreign(foreign(Expressions::new(), META_IIFGROUP), META_OIFGROUP)),
+            Self::DropForeignFrom { interface } => drop_packet(foreign(from(interface), META_OIFGROUP)),
             Self::JumpFrom { bridge, chain } => jump(from(bridge), chain),
             Self::JumpTo { bridge, chain } => jump(to(bridge), chain),
             Self::DropLeaving { bridge } => drop_packet(interface(Expressions::new(), META_OIFNAME, DIFFERENT, bridge)),

@@ -1,6 +1,6 @@
 //! Computes the desired state of the nftables table.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 
@@ -59,13 +59,12 @@ pub(crate) fn base(bridges: &[Bridge], foreign: Option<&ForeignTraffic>) -> BTre
 }
 
 /// Returns the chains of the IPv6 table, or no chains if no bridge has an IPv6 address.
-/// `foreign_bridges` lists the non-Skep bridges. It is `None` if the machine is an IPv6 router.
-pub(crate) fn ipv6(bridges: &[Bridge], foreign_bridges: Option<&BTreeSet<String>>) -> BTreeMap<String, Chain> {
+/// `foreign` is `None` if the machine is an IPv6 router.
+pub(crate) fn ipv6(bridges: &[Bridge], foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
     if !bridges.iter().any(Bridge::routes_ipv6) {
         return BTreeMap::new();
     }
-    let foreign = foreign_bridges.map(|names| ForeignTraffic { before: BTreeSet::new(), bridges: names.clone() });
-    for_bridges(bridges, true, foreign.as_ref())
+    for_bridges(bridges, true, foreign)
 }
 
 /// Returns the chains that isolate and masquerade the networks, for one address family. A forwarded
@@ -97,8 +96,12 @@ fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffi
     let mut forward = [internal.concat(), vec![Rule::AcceptTranslated], others.concat()].concat();
     if let Some(ForeignTraffic { before, bridges }) = foreign {
         forward.extend(bridges.iter().map(|name| Rule::AcceptWithin { bridge: name.clone() }));
-        forward.extend(before.iter().map(|name| Rule::AcceptFrom { bridge: name.clone() }));
-        forward.push(Rule::DropForeign);
+        let exceptions = before.exceptions.iter().cloned();
+        if before.is_on {
+            forward.extend(exceptions.map(|interface| Rule::DropForeignFrom { interface }));
+        } else {
+            forward.extend(exceptions.map(|bridge| Rule::AcceptFrom { bridge }).chain([Rule::DropForeign]));
+        }
     }
     chains.extend([
         hooked("guard", "filter", (NF_INET_PRE_ROUTING, RAW), guard_rules(bridges, is_ipv6)),

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use super::super::bridge::{self, Bridge, MTU_DEFAULT};
 use super::super::changed_links::ChangedLinks;
-use super::super::forwarding::{self, ForeignTraffic};
+use super::super::forwarding::ForeignTraffic;
 use super::super::link::{self, Link};
 use super::super::mesh::MeshPart;
 use super::super::net::ChangeListener;
@@ -14,6 +14,7 @@ use super::super::netlink::wire::{
     RTMGRP_IPV4_IFADDR, RTMGRP_IPV4_NETCONF, RTMGRP_IPV4_ROUTE, RTMGRP_IPV6_IFADDR, RTMGRP_IPV6_ROUTE, RTMGRP_LINK,
 };
 use super::super::{NetworkError, disk, veth};
+use super::forwarding_switch::ForwardingSwitch;
 use super::link_remover;
 use super::machine_links::MachineLinks;
 use super::repair_log::RepairLog;
@@ -49,11 +50,7 @@ pub(super) struct Bridges {
     needs_repair: bool,
     /// The machine's interfaces at the last repair, except loopback and the containers' veth pairs.
     others: Vec<Link>,
-    /// Interfaces that already forwarded packets before Skep changed the settings.
-    before: Option<BTreeSet<String>>,
-    /// Whether IPv6 forwarding was off before Skep enabled it for a network. `None` while no
-    /// network needs IPv6 forwarding.
-    was_ipv6_off: Option<bool>,
+    forwarding: ForwardingSwitch,
     /// The last known MTU of the default route. It is cached so that interfaces keep their MTU if
     /// the route disappears briefly.
     outside_mtu: u32,
@@ -74,8 +71,7 @@ impl Bridges {
             listener: None,
             needs_repair: true,
             others: Vec::new(),
-            before: None,
-            was_ipv6_off: None,
+            forwarding: ForwardingSwitch::default(),
             outside_mtu: MTU_DEFAULT,
             overlay_mtus: BTreeMap::new(),
         }
@@ -213,7 +209,7 @@ impl Bridges {
         addresses: &mut Vec<(u32, IpAddr)>,
         mtu: u32,
     ) -> Result<(Link, bool), NetworkError> {
-        let has_mark = want.routes_ipv6() && self.was_ipv6_off == Some(true);
+        let has_mark = want.routes_ipv6() && self.forwarding.restricts_ipv6();
         let alias = (want.name != self.main).then(|| bridge::alias(&self.main, has_mark));
         for steps in 0..REPAIR_STEPS {
             if let Some(have) = &have {
@@ -253,13 +249,8 @@ impl Bridges {
     /// forwarding if Skep enabled it and no remaining network needs it.
     fn remove_unwanted(&mut self, links: &mut Vec<Link>) -> Result<(), NetworkError> {
         let is_ours = |link: &Link| bridge::belongs_to(link, &self.main);
-        let has_mark =
-            links.iter().any(|link| (is_ours(link) || link.name == self.main) && bridge::has_ipv6_mark(link));
-        if self.wanted.iter().any(Bridge::routes_ipv6) {
-            self.was_ipv6_off.get_or_insert_with(|| has_mark || !disk::is_forwarding_ipv6());
-        } else if self.was_ipv6_off.take().unwrap_or(has_mark) {
-            disk::stop_forwarding_ipv6()?;
-        }
+        let others: Vec<Link> = links.iter().filter(|link| is_other(link)).cloned().collect();
+        self.forwarding.need_ipv6(self.wanted.iter().any(Bridge::routes_ipv6), &others, &self.main)?;
         let is_unwanted = |link: &mut Link| is_ours(link) && !self.wanted.iter().any(|want| want.name == link.name);
         let unwanted: Vec<Link> = links.extract_if(.., is_unwanted).collect();
         self.removed.extend(unwanted.iter().map(|link| link.name.clone()));
@@ -271,72 +262,24 @@ impl Bridges {
         link_remover::delete(links).map_err(failed)
     }
 
-    /// Returns whether the IPv6 table must drop packets between non-Skep interfaces. It must do so
-    /// if IPv6 forwarding was off until Skep enabled it.
-    pub(super) fn restricts_ipv6(&self) -> bool {
-        self.was_ipv6_off == Some(true)
-    }
-
-    /// Returns the allowed traffic between interfaces that do not belong to Skep, or `None` if the
-    /// machine is a router. Also records the original forwarding settings in the alias of the
-    /// default network's bridge.
-    pub(super) fn foreign_traffic(&mut self) -> Result<Option<ForeignTraffic>, NetworkError> {
-        let whole = disk::is_forwarding("all");
-        self.before =
-            if whole { None } else { Some(self.before.take().unwrap_or_else(|| self.find_forwarding_links())) };
-        let mark = if self.restricts_ipv6() { bridge::IPV6_MARK } else { "" };
-        let text = self.before.as_ref().map(forwarding::to_alias).unwrap_or_default() + mark;
+    /// Returns the allowed IPv4 and IPv6 traffic between interfaces that do not belong to Skep. Also
+    /// records the original forwarding settings in the alias of the default network's bridge.
+    pub(super) fn foreign_traffic(
+        &mut self,
+        has_table: impl FnOnce() -> Result<bool, NetworkError>,
+    ) -> Result<[Option<ForeignTraffic>; 2], NetworkError> {
+        self.forwarding.read(&self.others, has_table)?;
+        let text = self.forwarding.alias();
         let bridge = self.others.iter_mut().find(|link| link.name == self.main);
         if let Some(bridge) = bridge.filter(|bridge| bridge.alias != text) {
             bridge.alias.clone_from(&text);
             self.kernel.change("set the alias of", &self.main, &link::set_alias(bridge.index, &text))?;
         }
-        let before = self.before.clone().filter(|names| !names.contains(forwarding::ALL));
-        Ok(before.map(|before| ForeignTraffic { before, bridges: self.foreign_bridges() }))
+        Ok(self.forwarding.foreign_traffic(&self.others))
     }
 
-    /// Returns the names of the bridges that do not belong to Skep.
-    pub(super) fn foreign_bridges(&self) -> BTreeSet<String> {
-        let bridges = self.others.iter().filter(|link| link.kind == "bridge" && link.group != bridge::GROUP);
-        bridges.map(|link| link.name.clone()).collect()
-    }
-
-    /// Returns the interfaces that had forwarding enabled before Skep changed the settings. Reads
-    /// the list from a bridge alias. If no bridge has such an alias, reads the current settings
-    /// instead. In that case, the result is empty if forwarding is already on for new interfaces
-    /// (`default`), because the current settings may no longer be the original ones.
-    fn find_forwarding_links(&self) -> BTreeSet<String> {
-        let stored = self.others.iter().find_map(forwarding::from_alias);
-        stored.unwrap_or_else(|| {
-            let foreign =
-                self.others.iter().filter(|link| link.group != bridge::GROUP && !disk::is_forwarding("default"));
-            foreign.filter(|link| disk::is_forwarding(&link.name)).map(|link| link.name.clone()).collect()
-        })
-    }
-
-    /// Enables forwarding for all existing and future interfaces, unless the machine is already a
-    /// router.
     pub(super) fn enable_forwarding(&self) -> Result<(), NetworkError> {
-        let names = || self.others.iter().map(|link| link.name.as_str()).chain(["default"]);
-        if self.restricts_ipv6() || (self.was_ipv6_off.is_some() && !disk::is_forwarding_ipv6()) {
-            disk::start_forwarding_ipv6(names())?;
-        }
-        if self.before.is_none() {
-            return Ok(());
-        }
-        names().try_for_each(|name| disk::set_forwarding(name, true))
-    }
-
-    /// Reverts [`Self::enable_forwarding`] for IPv4 if no other Skep daemon needs forwarding.
-    fn restore_forwarding(&self, links: &[Link]) -> Result<(), NetworkError> {
-        let bridge = links.iter().find(|link| link.name == self.main);
-        let Some(before) = bridge.and_then(forwarding::from_alias) else { return Ok(()) };
-        let needed = links.iter().filter(|link| forwarding::from_alias(link).is_some()).count() > 1;
-        if needed || before.contains(forwarding::ALL) || disk::is_forwarding("all") {
-            return Ok(());
-        }
-        let names = links.iter().filter(|link| is_other(link)).map(|link| link.name.as_str()).chain(["default"]);
-        names.filter(|name| !before.contains(*name)).try_for_each(|name| disk::set_forwarding(name, false))
+        self.forwarding.enable(&self.others)
     }
 
     /// Removes all bridges and their interface pairs, even if an earlier daemon has created them.
@@ -345,7 +288,8 @@ impl Bridges {
         let wanted = std::mem::take(&mut self.wanted);
         self.removed.extend(wanted.into_iter().map(|bridge| bridge.name));
         let mut links = self.kernel.list(&link::list(), link::parse)?;
-        let restored = self.restore_forwarding(&links).and(self.remove_unwanted(&mut links));
+        let others: Vec<Link> = links.iter().filter(|link| is_other(link)).cloned().collect();
+        let restored = self.forwarding.restore(&others, &self.main).and(self.remove_unwanted(&mut links));
         let is_port = |link: &Link| veth::owner(link).is_some_and(|(of, _)| self.removed.iter().any(|name| name == of));
         let is_spare = |link: &Link| veth::spare_owner(link) == Some(&self.main);
         let is_main = |link: &Link| link.name == self.main && link.kind == "bridge";

@@ -1,8 +1,9 @@
 //! Applies the desired state of the network to the kernel.
 //!
 //! - `network` contains the public calls. `state` decides the order of the changes.
-//! - `bridges` manages the bridges and forwarding. `links` manages the host ends of interface pairs,
-//!   and `link_remover` removes them in the background. Both use `machine_links`.
+//! - `bridges` manages the bridges, and `forwarding_switch` the machine's forwarding settings.
+//! - `links` manages the host ends of interface pairs, and `link_remover` removes them in the
+//!   background. Both use `machine_links`.
 //! - `inside` configures the network namespace of a container. `spare_pairs` creates interface
 //!   pairs in advance.
 //! - `table` manages the nftables tables, and the rules in tables of other programs. It uses
@@ -19,6 +20,7 @@
 mod bridges;
 mod fast_path;
 mod firewalld;
+mod forwarding_switch;
 mod inside;
 mod link_remover;
 mod links;

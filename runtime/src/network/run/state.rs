@@ -233,8 +233,8 @@ impl NetworkState {
     /// the table blocks packets between non-Skep interfaces.
     fn repair_table(&mut self) -> Result<(), NetworkError> {
         if !self.is_settled {
-            let ipv6 = self.bridges.restricts_ipv6().then(|| self.bridges.foreign_bridges());
-            self.table.restrict_forwarding(self.bridges.foreign_traffic()?, ipv6);
+            let allowed = self.bridges.foreign_traffic(|| self.table.exists())?;
+            self.table.restrict_forwarding(allowed);
         }
         let has_lost_port = self.links.take_lost_port();
         let repaired = self.table.repair(&self.ports, has_lost_port, || port_addresses(&self.links, &self.endpoints));

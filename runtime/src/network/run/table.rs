@@ -2,6 +2,7 @@
 //! stale connections.
 #![expect(clippy::disallowed_methods, reason = "driver: owns the clock of the slow checks")]
 
+mod foreign_traffic;
 mod port_addresses;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,8 +42,7 @@ pub(super) struct Table {
     /// Interfaces whose rules must be removed from the machine's firewall.
     forgotten: BTreeSet<String>,
     foreign: Option<ForeignTraffic>,
-    /// The bridges that do not belong to Skep, or `None` if the machine is an IPv6 router.
-    foreign_ipv6: Option<BTreeSet<String>>,
+    foreign_ipv6: Option<ForeignTraffic>,
     base_chains: BTreeMap<String, Chain>,
     socket: Option<Socket>,
     snapshot: Option<Snapshot>,
@@ -147,16 +147,6 @@ impl Table {
         let problem = problem.map(|error| format!("failed to {error}: see the log of the daemon"));
         let found = if problem.is_none() { wanted } else { 0 };
         MeshPart { name: self.part_name(), network_id: None, wanted, found, problem }
-    }
-
-    /// Restricts forwarding between non-Skep interfaces. `allowed` describes the permitted IPv4
-    /// traffic. `ipv6` lists the bridges on which IPv6 traffic is permitted. For both arguments,
-    /// `None` means no restriction. The change takes effect at the next repair.
-    pub(super) fn restrict_forwarding(&mut self, allowed: Option<ForeignTraffic>, ipv6: Option<BTreeSet<String>>) {
-        if (&allowed, &ipv6) != (&self.foreign, &self.foreign_ipv6) {
-            (self.foreign, self.foreign_ipv6) = (allowed, ipv6);
-            self.update_chains();
-        }
     }
 
     /// Reads the tables and repairs all differences.
