@@ -40,13 +40,13 @@ impl From<u64> for FilterInstruction {
     }
 }
 
-pub(crate) const LOAD: u16 = 0x20;
+pub(super) const LOAD: u16 = 0x20;
 pub(super) const AND: u16 = 0x54;
 const JUMP: u16 = 0x05;
-pub(crate) const JUMP_EQUAL: u16 = 0x15;
+pub(super) const JUMP_EQUAL: u16 = 0x15;
 pub(super) const JUMP_AT_LEAST: u16 = 0x35;
 const JUMP_SET: u16 = 0x45;
-pub(crate) const RETURN: u16 = 0x06;
+pub(super) const RETURN: u16 = 0x06;
 
 /// Offsets in `struct seccomp_data`: the call number, the architecture, and the lower half of the
 /// first argument (little endian).
@@ -259,11 +259,11 @@ fn return_action(action: FilterAction) -> FilterInstruction {
     }
 }
 
-pub(crate) fn instruction(code: u16, operand: u32) -> FilterInstruction {
+pub(super) fn instruction(code: u16, operand: u32) -> FilterInstruction {
     FilterInstruction { code, jump_true: 0, jump_false: 0, operand }
 }
 
-pub(crate) fn branch(code: u16, operand: u32, jump_true: u8, jump_false: u8) -> FilterInstruction {
+pub(super) fn branch(code: u16, operand: u32, jump_true: u8, jump_false: u8) -> FilterInstruction {
     FilterInstruction { code, jump_true, jump_false, operand }
 }
 

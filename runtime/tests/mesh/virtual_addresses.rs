@@ -1,11 +1,8 @@
 //! Tests virtual addresses.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::os::fd::AsFd;
 
-use skep_runtime::dns::{DNS_ADDRESS, DnsNetwork, DnsView, NameRecord, NameServer, Upstreams};
-use skep_runtime::network::mesh::Mesh;
+use skep_runtime::network::mesh::{Balancer, Mesh};
 
 use crate::machines::{
     Container, OVERLAY, ask, echo, ipv4, is_refused, machines, open, overlay_addresses, receive_udp, udp_socket,
@@ -42,37 +39,37 @@ fn connections_to_a_virtual_address_go_only_to_its_current_backends() {
 }
 
 #[test]
-fn container_gets_only_the_virtual_addresses_that_it_uses() {
-    let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
-    let (a, b) = pair(&alone, &alone);
+fn container_uses_a_virtual_address_for_the_first_time_without_a_mesh() {
+    let Some([mut alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
+    // So many containers get changed backends in the background, but new addresses at once.
+    let mut containers: Vec<Container> = (11..=28).map(|host| alone.start(host)).collect();
     [2, 3].into_iter().for_each(|host| balance(&alone, host, &[12]));
-    let (member, [used, _]) = (alone.mesh.member(&a.id), overlay_addresses(2));
-    assert!(!member.is_prepared(&[used]));
-    member.prepare(&[used]);
-    let rules = a.namespace.run("nft list ruleset");
-    assert!(rules.contains("10.5.0.2") && !rules.contains("10.5.0.3"), "{rules}");
-    assert_eq!(b.namespace.run("nft list ruleset"), "");
+    assert!(containers.iter().all(|it| alone.mesh.member(&it.id).is_prepared(&overlay_addresses(3))));
+    containers.push(alone.start(29));
+    alone.restart();
+    for (host, container) in (11..).zip(&containers) {
+        for (client, balancer) in overlay_addresses(host).into_iter().zip(overlay_addresses(2 + host % 2)) {
+            assert_eq!(container.namespace.ask(balancer, 80).unwrap(), format!("12 sees {client}"));
+        }
+    }
 }
 
 #[test]
-fn name_server_adds_a_virtual_address_before_it_answers() {
+fn virtual_address_leads_a_starting_backend_to_itself() {
     let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
-    let (a, _b) = pair(&alone, &alone);
-    balance(&alone, 2, &[12]);
-    let (tokio, server) = (tokio::runtime::Runtime::new().unwrap(), NameServer::new());
-    let record = NameRecord { name: "web".into(), addresses: vec![[10, 5, 0, 2].into()], has_reverse: false };
-    server.set_records(OVERLAY, "web", vec![record]);
-    let networks = vec![DnsNetwork { id: OVERLAY.into(), name: OVERLAY.into() }];
-    let view = DnsView { networks, upstreams: Upstreams::None };
-    let netns = a.namespace.inside(|| File::open("/proc/thread-self/ns/net").unwrap());
-    let member = Some(alone.mesh.member(&a.id));
-    let _listener = tokio.block_on(async { server.serve(netns.as_fd(), view, member).unwrap() });
-
-    let socket = a.namespace.inside(udp_socket);
-    // A query for the IPv4 address of `web`.
-    socket.send_to(b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x03web\0\0\x01\0\x01", (DNS_ADDRESS, 53)).unwrap();
-    receive_udp(&socket);
-    assert!(a.namespace.run("nft list ruleset").contains("10.5.0.2"));
+    let (a, b) = pair(&alone, &alone);
+    let starting = overlay_addresses(2).map(|address| Balancer { address, backends: overlay_addresses(11).into() });
+    for (own, balancer) in overlay_addresses(11).into_iter().zip(overlay_addresses(2)) {
+        balance(&alone, 2, &[]);
+        alone.change(|mesh| mesh.set_starting_backends(OVERLAY, "2", &starting));
+        assert_eq!(a.namespace.ask(balancer, 80).unwrap(), format!("11 sees {own}"));
+        assert!(is_refused(b.namespace.ask(balancer, 80)));
+        balance(&alone, 2, &[12]);
+        assert_eq!(a.namespace.ask(balancer, 80).unwrap(), format!("11 sees {own}"));
+        assert_eq!(examine(&alone).repairs, []);
+        alone.change(|mesh| mesh.set_starting_backends(OVERLAY, "2", &[]));
+        assert_eq!(a.namespace.ask(balancer, 80).unwrap(), format!("12 sees {own}"));
+    }
 }
 
 #[test]
@@ -80,7 +77,6 @@ fn first_datagram_to_an_unused_virtual_address_is_delivered() {
     let Some([one, two]) = machines(ipv4) else { return };
     let (a, _b) = pair(&one, &two);
     one.start_fast_path();
-    // The first address turns on connection tracking, so later addresses also test the deletion of flows.
     for (host, size) in [(2, 1), (3, 1), (4, 4_000)] {
         balance(&one, host, &[12]);
         for (client, balancer) in overlay_addresses(11).into_iter().zip(overlay_addresses(host)) {
@@ -92,39 +88,18 @@ fn first_datagram_to_an_unused_virtual_address_is_delivered() {
 }
 
 #[test]
-fn first_connection_to_an_unused_virtual_address_needs_no_retransmission() {
-    let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
-    let (a, _b) = pair(&alone, &alone);
-    // These rules drop the repeated connection requests of user 1. The mesh sends its copy as root.
-    a.namespace.run(
-        "nft 'add table inet t; add set inet t seen { type inet_service; flags dynamic; }; \
-         add chain inet t c { type filter hook output priority -300; }; \
-         add rule inet t c meta skuid 1 tcp flags syn / syn,ack tcp sport @seen drop; \
-         add rule inet t c meta skuid 1 tcp flags syn / syn,ack add @seen { tcp sport }'",
-    );
-    balance(&alone, 2, &[12]);
-    for (client, balancer) in overlay_addresses(11).into_iter().zip(overlay_addresses(2)) {
-        let answer = a.namespace.inside(|| {
-            rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(1)).unwrap();
-            ask(balancer, 80)
-        });
-        assert_eq!(answer.unwrap(), format!("12 sees {client}"));
-    }
-}
-
-#[test]
-fn restarted_mesh_updates_the_virtual_addresses_that_a_container_has_used() {
+fn restarted_mesh_gives_all_virtual_addresses_to_the_containers_that_it_finds() {
     let Some([mut alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
     let (a, b) = pair(&alone, &alone);
     balance(&alone, 2, &[12]);
     assert_eq!(a.namespace.ask([10, 5, 0, 2], 80).unwrap(), "12 sees 10.5.0.11");
     alone.restart();
     [&a, &b].into_iter().for_each(|container| container.attach(&alone.mesh));
-    balance(&alone, 2, &[11]);
+    [2, 3].into_iter().for_each(|host| balance(&alone, host, &[11]));
     alone.change(Mesh::set_complete);
     // The old mesh may still own the table for a moment. The new mesh then tries again.
     wait_for("the new backend", || a.namespace.ask([10, 5, 0, 2], 80).is_ok_and(|text| text.starts_with("11 sees")));
-    assert_eq!(b.namespace.run("nft list ruleset"), "");
+    wait_for("the new address", || b.namespace.ask([10, 5, 0, 3], 80).is_ok_and(|text| text.starts_with("11 sees")));
 }
 
 #[test]
@@ -151,7 +126,6 @@ fn connections_survive_when_the_load_balancer_table_grows() {
     // The nftables sets initially hold 96 elements, so 200 more addresses force them to grow.
     for host in 20..220 {
         balance(&alone, host, &[12]);
-        alone.mesh.member(&a.id).prepare(&overlay_addresses(host));
     }
     echo(&stream);
     for host in [2, 20, 219] {

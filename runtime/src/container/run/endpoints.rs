@@ -308,7 +308,7 @@ fn start_network_services(
     connections: &Connections,
 ) -> Result<(), RuntimeError> {
     let mesh = runtime.backend.mesh();
-    // Attach to the mesh first, because the name server's answers need its virtual addresses.
+    // Attach to the mesh first, because a virtual address must work before a name leads to it.
     mesh.map_or(Ok(()), |mesh| mesh.attach(id, netns, &connections.endpoints))?;
     if !connections.needs_listener() {
         return Ok(());

@@ -69,8 +69,8 @@ pub enum MeshError {
         #[source]
         source: io::Error,
     },
-    /// The mesh cannot notice when a container uses a virtual address without a DNS query.
-    #[error("open a packet socket, which needs the kernel module af_packet; until then, use the names of services")]
+    /// A packet socket cannot be opened. The mesh opens none, so it never returns this error.
+    #[error("open a packet socket")]
     PacketSocket {
         /// The kernel's error.
         #[source]

@@ -59,14 +59,6 @@ pub(super) fn delete_if(body: &[u8], is_stale: impl Fn(Flow) -> bool) -> Option<
     is_stale(Flow { called: side(original, DESTINATION)?, reached: side(reply, SOURCE)? }).then(|| delete(body))?
 }
 
-/// If the connection in `body` goes to `address` without address translation, returns the request
-/// that deletes the connection. The connection can have any protocol.
-pub(super) fn delete_if_untranslated(body: &[u8], address: IpAddr) -> Option<Message> {
-    let (original, reply) = tuples(body)?;
-    (side_address(original, DESTINATION)? == address && side_address(reply, SOURCE)? == address)
-        .then(|| delete(body))?
-}
-
 /// Returns the addresses and ports of a connection, for the original and for the reply direction.
 fn tuples(body: &[u8]) -> Option<(&[u8], &[u8])> {
     let list = body.get(4..)?;

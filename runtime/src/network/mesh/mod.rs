@@ -15,14 +15,11 @@
 //! sees no virtual addresses. If the rules were in the machine's namespace, they would need source
 //! NAT, because replies go directly over the bridge and would bypass the rules.
 //!
-//! **A container gets only the virtual addresses that it uses** (`subscriptions.rs`). So a new
-//! service costs nothing for the other containers, unless its address belonged to a container
-//! before. The name server adds an address before it answers a query for it ([`MeshMember`]). If a
-//! program uses an address without a query, the mesh sees the ARP request, adds the address, and
-//! sends the first packets again (`run/first_use.rs`).
-//!
-//! When an address changes, each subscribed container needs one small nftables batch. If there are
-//! many such containers, the mesh's background thread sends the batches.
+//! **A container has all virtual addresses of its overlays** (`virtual_addresses.rs`), so it needs
+//! no process to use them. A change costs one small nftables batch for each container on the
+//! overlay. [`Mesh::apply`] sends new addresses itself, so that the caller can announce them
+//! afterwards. If many containers need a change of backends, the mesh's background thread sends the
+//! batches, and merges the changes that arrive in the meantime.
 //!
 //! **Ingress** (`tables/ingress.rs`). When a connection arrives, a peer with local backends chooses
 //! one of these backends. A peer without local backends forwards the connection over the ingress
@@ -62,8 +59,7 @@
 //! On older kernels, the thread checks a table whenever the kernel's change counter has increased.
 //!
 //! **Restart.** The objects in the kernel keep working without this process. Only the relay for
-//! IPv6 clients and the user-space tunnel (`run/user_tunnel.rs`) stop, and containers get no
-//! further virtual addresses. A new process changes
+//! IPv6 clients and the user-space tunnel (`run/user_tunnel.rs`) stop. A new process changes
 //! nothing until [`Mesh::set_complete`]. Then it replaces each table atomically, keeps the devices
 //! and entries that are correct, and removes the others.
 //!
@@ -75,13 +71,12 @@ pub(super) mod entry;
 mod error;
 mod flows;
 mod model;
-mod packet;
 mod report;
 mod routing;
 mod run;
-mod subscriptions;
 mod sys;
 mod tables;
+mod virtual_addresses;
 mod wireguard;
 
 pub use error::MeshError;

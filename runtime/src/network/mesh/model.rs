@@ -138,15 +138,6 @@ pub struct OverlayEndpoint {
     pub peer: u16,
 }
 
-/// The interface of a local container on an overlay.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct OverlayInterface {
-    pub(super) network_id: String,
-    /// Name of the interface in the container.
-    pub(super) name: String,
-    pub(super) hardware: MacAddress,
-}
-
 /// A virtual address, which distributes new connections over its backends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Balancer {

@@ -1,7 +1,7 @@
 //! Keeps the table of virtual addresses in each container in its desired state.
 //!
-//! This state has its own lock, because DNS answers wait for it. They must not wait for the slow
-//! changes of devices.
+//! This state has its own lock, so that a new container does not wait for the slow changes of
+//! devices.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -12,10 +12,9 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use super::super::flows::{self, Flow};
-use super::super::model::{OverlayInterface, address_from};
-use super::super::subscriptions::{Subscriptions, UnsentChanges};
 use super::super::tables::balancer;
-use super::super::tables::layout::{IpVersion, LayoutCache, Set, TableFamily};
+use super::super::tables::layout::{LayoutCache, Set, TableFamily};
+use super::super::virtual_addresses::{Interfaces, UnsentChanges, VirtualAddresses};
 use super::super::{MeshError, MeshRepair, MeshReport};
 use super::pass::{Depth, Pass};
 use super::table::{KernelTable, WantedTable, delete_connections};
@@ -30,15 +29,14 @@ const MEMBERS_AT_ONCE: usize = 16;
 /// The virtual addresses in all local containers.
 #[derive(Debug)]
 pub(super) struct Balancers {
-    pub(super) wanted: Subscriptions,
+    pub(super) wanted: VirtualAddresses,
     /// Whether the caller has set all virtual addresses. Until then, no table is changed.
     pub(super) is_complete: bool,
     table_name: String,
     namespaces: BTreeMap<ContainerId, Arc<OwnedFd>>,
-    /// The tables of the containers that have used a virtual address.
+    /// The tables of the containers that have had a virtual address, or that may have a table from
+    /// an earlier process.
     tables: BTreeMap<ContainerId, KernelTable>,
-    /// The containers that may have a table from an earlier process.
-    restored: BTreeSet<ContainerId>,
     /// The virtual addresses that can have stale flows, by container.
     stale: BTreeMap<ContainerId, BTreeSet<IpAddr>>,
     /// The queue of the containers in `stale`.
@@ -48,7 +46,7 @@ pub(super) struct Balancers {
     repairs: VecDeque<MeshRepair>,
 }
 
-/// Adds virtual addresses to the table of one container before the container uses them.
+/// Lets a caller wait until one container has the changes that are sent in the background.
 #[derive(Clone, Debug)]
 pub struct MeshMember {
     pub(super) balancers: Arc<RwLock<Balancers>>,
@@ -60,45 +58,35 @@ impl MeshMember {
     /// blocks, and returns `false` if it would have to wait.
     #[must_use]
     pub fn is_prepared(&self, addresses: &[IpAddr]) -> bool {
-        addresses.is_empty() || self.balancers.try_read().is_some_and(|all| !self.lacks_any(&all, addresses))
+        addresses.is_empty() || self.balancers.try_read().is_some_and(|all| !all.wanted.is_behind(&self.id))
     }
 
-    /// Adds the virtual addresses among `addresses` to the container's table. Can block for some
-    /// milliseconds. The mesh logs a failure, and tries again later.
-    pub fn prepare(&self, addresses: &[IpAddr]) {
-        // Check first, because a writer would make the other callers of `is_prepared` wait, too.
-        if self.lacks_any(&self.balancers.read(), addresses) {
-            self.balancers.write().subscribe(&self.id, addresses);
-        }
-    }
-
-    fn lacks_any(&self, all: &Balancers, addresses: &[IpAddr]) -> bool {
-        addresses.iter().any(|address| all.wanted.lacks(&self.id, *address))
+    /// Sends the waiting changes of all virtual addresses to the container's table. Can block for
+    /// some milliseconds. The mesh logs a failure, and tries again later.
+    pub fn prepare(&self, _addresses: &[IpAddr]) {
+        self.balancers.write().update_member(&self.id);
     }
 }
 
 impl Balancers {
     pub(super) fn new(table_name: String) -> Self {
-        let (wanted, namespaces, tables, restored, stale, waiting, layout, repairs) = Default::default();
-        Self { wanted, is_complete: false, table_name, namespaces, tables, restored, stale, waiting, layout, repairs }
+        let (wanted, namespaces, tables, stale, waiting, layout, repairs) = Default::default();
+        Self { wanted, is_complete: false, table_name, namespaces, tables, stale, waiting, layout, repairs }
     }
 
     /// Sets the overlay interfaces of a container.
-    pub(super) fn attach(
-        &mut self,
-        id: &ContainerId,
-        netns: BorrowedFd<'_>,
-        interfaces: Vec<OverlayInterface>,
-    ) -> io::Result<()> {
+    pub(super) fn attach(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, interfaces: Interfaces) -> io::Result<()> {
         if !self.namespaces.contains_key(id) {
             if interfaces.is_empty() {
                 return Ok(());
             }
             self.namespaces.insert(id.clone(), Arc::new(netns.try_clone_to_owned()?));
-            self.restored.extend((!self.is_complete).then(|| id.clone()));
+            if !self.is_complete {
+                self.add_table(id);
+            }
         }
         self.wanted.attach(id, interfaces);
-        self.subscribe(id, &[]);
+        self.update_member(id);
         Ok(())
     }
 
@@ -106,31 +94,22 @@ impl Balancers {
     pub(super) fn detach(&mut self, id: &ContainerId) -> Option<KernelTable> {
         self.namespaces.remove(id)?;
         self.wanted.detach(id);
-        self.restored.remove(id);
         self.stale.remove(id);
         self.tables.remove(id)
     }
 
-    pub(super) fn namespace(&self, id: &ContainerId) -> Option<Arc<OwnedFd>> {
-        self.namespaces.get(id).cloned()
+    /// Sends the unsent changes of one container.
+    fn update_member(&mut self, id: &ContainerId) {
+        // Ignore the error, because the table has logged it, and `repair` tries again.
+        let _ = self.run_pass(Depth::Nothing, |this, pass| this.update_table(id, pass));
     }
 
-    /// Adds virtual addresses to a container's table, and sends all unsent changes of that table.
-    /// Returns whether the table is now correct.
-    pub(super) fn subscribe(&mut self, id: &ContainerId, addresses: &[IpAddr]) -> bool {
-        let result = self.run_pass(Depth::Nothing, |this, pass| {
-            addresses.iter().for_each(|address| this.wanted.subscribe(id, *address));
-            this.update_table(id, pass);
-        });
-        self.is_complete && result.is_ok()
-    }
-
-    /// Sends the changes of virtual addresses to their subscribers. If more than
+    /// Sends the changes of virtual addresses to the containers. If no address is new and more than
     /// [`MEMBERS_AT_ONCE`] containers need changes, [`Self::catch_up`] updates them later.
     pub(super) fn update(&mut self) -> Result<(), MeshError> {
         self.run_pass(Depth::Nothing, |this, pass| {
-            if this.wanted.behind() <= MEMBERS_AT_ONCE {
-                this.update_next(pass);
+            if this.wanted.take_has_new() || this.wanted.behind() <= MEMBERS_AT_ONCE {
+                this.update_next(usize::MAX, pass);
             }
         })
     }
@@ -138,7 +117,7 @@ impl Balancers {
     /// Updates the containers that have waited longest. Returns whether more containers wait.
     pub(super) fn catch_up(&mut self) -> bool {
         // Ignore the error, because the table has logged it, and `repair` tries again.
-        let _ = self.run_pass(Depth::Nothing, Self::update_next);
+        let _ = self.run_pass(Depth::Nothing, |this, pass| this.update_next(MEMBERS_AT_ONCE, pass));
         self.is_behind()
     }
 
@@ -190,7 +169,7 @@ impl Balancers {
         Some(StaleFlows { backends: addresses.into_iter().map(entry).collect(), netns: Arc::clone(netns), id })
     }
 
-    /// Passes the changed addresses to their subscribers, and then runs `work`. Does nothing while
+    /// Passes the changed addresses to the containers, and then runs `work`. Does nothing while
     /// the desired state is incomplete.
     fn run_pass(&mut self, depth: Depth, work: impl FnOnce(&mut Self, &mut Pass<'_>)) -> Result<(), MeshError> {
         if !self.is_complete {
@@ -199,15 +178,14 @@ impl Balancers {
         let mut repairs = std::mem::take(&mut self.repairs);
         let mut pass = Pass { depth, needs_retry: false, first_error: None, repairs: &mut repairs };
         self.wanted.distribute();
-        std::mem::take(&mut self.restored).iter().for_each(|id| self.restore(id, &mut pass));
         work(self, &mut pass);
         let result = pass.first_error.map_or(Ok(()), Err);
         self.repairs = repairs;
         result
     }
 
-    fn update_next(&mut self, pass: &mut Pass<'_>) {
-        for _ in 0..MEMBERS_AT_ONCE {
+    fn update_next(&mut self, count: usize, pass: &mut Pass<'_>) {
+        for _ in 0..count {
             let Some(id) = self.wanted.next_behind() else { return };
             self.update_table(&id, pass);
         }
@@ -217,32 +195,24 @@ impl Balancers {
         self.namespaces.keys().cloned().collect::<Vec<_>>().iter().for_each(|id| self.update_table(id, pass));
     }
 
-    /// Subscribes a container to the addresses that an earlier process has put into its table. If
-    /// the table cannot be read, it is replaced with an empty table.
-    fn restore(&mut self, id: &ContainerId, pass: &mut Pass<'_>) {
-        let Some(mut table) = self.new_table(id) else { return };
-        let Some(addresses) = read_addresses(&mut table).transpose() else { return };
-        addresses.into_iter().flatten().for_each(|address| self.wanted.resubscribe(id, address));
-        self.tables.insert(id.clone(), table);
-        self.update_table(id, pass);
-    }
-
-    fn new_table(&self, id: &ContainerId) -> Option<KernelTable> {
-        Some(
-            KernelTable::new(TableFamily::Inet, self.table_name.clone()).in_container(id.as_str(), self.namespace(id)?),
-        )
+    fn add_table(&mut self, id: &ContainerId) {
+        let Some(netns) = self.namespaces.get(id) else { return };
+        let table = KernelTable::new(TableFamily::Inet, self.table_name.clone());
+        self.tables.insert(id.clone(), table.in_container(id.as_str(), Arc::clone(netns)));
     }
 
     /// Updates the table of one container, and queues the deletion of its stale flows. A container
-    /// gets no table until it uses a virtual address. It then keeps the table, because its open
-    /// connections need connection tracking.
+    /// gets no table until its overlays have a virtual address. It then keeps the table, because its
+    /// open connections need connection tracking.
     fn update_table(&mut self, id: &ContainerId, pass: &mut Pass<'_>) {
-        let unsent = self.wanted.take_unsent(id);
-        if unsent.is_some() && !self.tables.contains_key(id) {
-            self.tables.extend(self.new_table(id).map(|table| (id.clone(), table)));
+        let UnsentChanges { replaces, changes, stale } = self.wanted.take_unsent(id).unwrap_or_default();
+        if !self.tables.contains_key(id) && self.wanted.contents(id).iter().any(|content| !content.is_empty()) {
+            self.add_table(id);
         }
         let Some(table) = self.tables.get_mut(id) else { return };
-        let UnsentChanges { changes, stale } = unsent.unwrap_or_default();
+        if replaces {
+            table.forget();
+        }
         let contents = self.wanted.contents(id);
         let sets = balancer::sets(&contents);
         let layout = self.layout.get(sets.clone(), || balancer::layout(sets));
@@ -275,15 +245,4 @@ impl StaleFlows {
             tracing::warn!(container = %self.id, %error, "UDP flows to removed backends cannot be deleted");
         }
     }
-}
-
-/// Returns the virtual addresses in a container's table, or `None` if there is no such table.
-fn read_addresses(table: &mut KernelTable) -> io::Result<Option<Vec<IpAddr>>> {
-    let mut addresses = Vec::new();
-    for (version, length) in [(IpVersion::V4, 4), (IpVersion::V6, 16)] {
-        let Some(with_backends) = table.read_keys(Set::Backends(version))? else { return Ok(None) };
-        let keys = with_backends.into_iter().chain(table.read_keys(Set::Virtual(version, 0))?.unwrap_or_default());
-        addresses.extend(keys.filter_map(|key| address_from(key.get(..length)?)));
-    }
-    Ok(Some(addresses))
 }

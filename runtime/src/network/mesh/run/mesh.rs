@@ -1,7 +1,6 @@
 //! The public methods of the mesh, and the thread that repairs the mesh.
 #![expect(clippy::disallowed_methods, reason = "driver: its thread ends when the mesh is dropped")]
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv6Addr;
 use std::os::fd::BorrowedFd;
@@ -12,13 +11,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 
-use super::super::model::{
-    Balancer, HostPort, IngressPort, LocalPeer, Overlay, OverlayEndpoint, OverlayInterface, Peer,
-};
-use super::super::tables::layout::IpVersion;
-use super::super::{MeshError, MeshPart, MeshReport, entry};
+use super::super::model::{Balancer, HostPort, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
+use super::super::{MeshError, MeshReport, entry};
 use super::balancers::{Balancers, MeshMember};
-use super::first_use::RequestListener;
 use super::pass::Depth;
 use super::probe;
 use super::state::{MeshState, RETRY_CHECKS};
@@ -48,8 +43,6 @@ pub struct Mesh(Arc<MeshInner>);
 struct MeshInner {
     state: Mutex<MeshState>,
     balancers: Arc<RwLock<Balancers>>,
-    /// A listener for each IP version that has virtual addresses. `None` until it has started.
-    listeners: Mutex<BTreeMap<IpVersion, Option<RequestListener>>>,
     network: Arc<Network>,
     thread: Mutex<Option<Thread>>,
 }
@@ -62,8 +55,7 @@ impl Mesh {
     pub fn new(network: Arc<Network>, key_file: PathBuf) -> Self {
         let state = MeshState::new(Arc::clone(&network), key_file);
         let balancers = Arc::new(RwLock::new(Balancers::new(state.names.table("balancer"))));
-        let (listeners, thread) = Default::default();
-        Self(Arc::new(MeshInner { state: Mutex::new(state), balancers, listeners, network, thread }))
+        Self(Arc::new(MeshInner { state: Mutex::new(state), balancers, network, thread: Mutex::default() }))
     }
 
     /// Returns the [`Network`] that provides the bridges for the mesh.
@@ -115,8 +107,6 @@ impl Mesh {
     /// Replaces the endpoints of one owner on an overlay. `owner` is a name that the caller chooses
     /// for a group of endpoints. Endpoints on this machine are ignored.
     pub fn set_endpoints(&self, network_id: &str, owner: &str, endpoints: Vec<OverlayEndpoint>) {
-        let addresses = endpoints.iter().flat_map(|endpoint| &endpoint.addresses).copied();
-        self.0.balancers.write().wanted.add_container_addresses(network_id, addresses);
         let entries = entry::of_endpoints(&endpoints);
         let overlays = &mut self.change().overlays;
         if !entries.is_empty() || overlays.by_id.contains_key(network_id) {
@@ -126,11 +116,16 @@ impl Mesh {
 
     /// Replaces the virtual addresses that `owner` has set on an overlay.
     pub fn set_balancers(&self, network_id: &str, owner: &str, balancers: Vec<Balancer>) {
-        for balancer in &balancers {
-            self.0.listeners.lock().entry(IpVersion::of(balancer.address)).or_default();
-        }
         let backends = balancers.into_iter().map(|balancer| (balancer.address, balancer.backends));
         self.0.balancers.write().wanted.set_backends(network_id, owner, backends.collect());
+    }
+
+    /// Replaces the starting backends that `owner` has set on an overlay. A virtual address leads
+    /// each of these backends to itself. Other containers do not reach them at this address.
+    pub fn set_starting_backends(&self, network_id: &str, owner: &str, balancers: &[Balancer]) {
+        let pairs = balancers.iter().flat_map(|it| it.backends.iter().map(|backend| (*backend, it.address)));
+        let starting = pairs.filter(|(backend, address)| backend.is_ipv4() == address.is_ipv4()).collect();
+        self.0.balancers.write().wanted.set_starting(network_id, owner, starting);
     }
 
     /// Sets or removes an ingress port, which accepts connections on every peer.
@@ -153,8 +148,8 @@ impl Mesh {
     }
 
     /// Applies the changes to the kernel, and starts the repair thread. Does nothing before
-    /// [`Self::set_complete`]. If a virtual address change affects many containers, these
-    /// containers are updated in the background shortly after this call.
+    /// [`Self::set_complete`]. New virtual addresses work in all containers when the call returns.
+    /// If changed backends affect many containers, these containers are updated in the background.
     ///
     /// # Errors
     /// Returns the first error. All other parts are still updated, and the failed parts are retried
@@ -165,7 +160,7 @@ impl Mesh {
             return Ok(());
         }
         let started = self.start_thread().map_err(|source| MeshError::Thread { source });
-        let updated = state.update(Depth::Nothing).and(started).and(self.0.start_listeners());
+        let updated = state.update(Depth::Nothing).and(started);
         drop(state);
         let mut balancers = self.0.balancers.write();
         let balanced = balancers.update();
@@ -234,16 +229,12 @@ impl Mesh {
     /// If the process has too many open files.
     pub fn attach(&self, id: &ContainerId, netns: BorrowedFd<'_>, endpoints: &[Endpoint]) -> Result<(), MeshError> {
         let overlays = endpoints.iter().filter(|endpoint| endpoint.network().driver == NetworkDriver::Overlay);
-        let interface = |endpoint: &Endpoint| OverlayInterface {
-            network_id: endpoint.network().id.clone(),
-            name: endpoint.interface.clone(),
-            hardware: endpoint.mac,
-        };
+        let interface = |endpoint: &Endpoint| (endpoint.network().id.clone(), endpoint.addresses().collect());
         let attached = self.0.balancers.write().attach(id, netns, overlays.map(interface).collect());
         attached.map_err(|source| MeshError::Attach { source })
     }
 
-    /// Returns the handle with which the name server gives virtual addresses to a container.
+    /// Returns a handle for the virtual addresses of one container.
     #[must_use]
     pub fn member(&self, id: &ContainerId) -> MeshMember {
         MeshMember { balancers: Arc::clone(&self.0.balancers), id: id.clone() }
@@ -272,14 +263,10 @@ impl Mesh {
         let _ = (state.update(Depth::Nothing), state.update(Depth::Everything));
         let (mut report, paths) = (state.report(), state.paths());
         drop(state);
-        // Lock once for each container, so that DNS answers need not wait for all of them.
+        // Lock once for each container, so that new containers need not wait for all of them.
         let users = self.0.balancers.read().users();
         users.iter().for_each(|id| self.0.with_balancers(|balancers| balancers.examine(id)));
         self.0.balancers.read().add_to_report(&mut report);
-        if let Err(error) = self.0.start_listeners() {
-            let (name, problem) = ("first use of virtual addresses".to_owned(), Some(error.sentence()));
-            report.parts.push(MeshPart { name, network_id: None, wanted: 1, found: 0, problem });
-        }
         let (mut clear, mut encrypted): (Vec<_>, Vec<_>) =
             paths.into_iter().take(PATHS_MAX).partition(|(path, _)| !path.is_encrypted);
         let measured = std::thread::scope(|scope| {
@@ -296,21 +283,12 @@ impl Mesh {
     /// # Errors
     /// If the kernel refuses a change. The other objects are still removed.
     pub fn remove_all(&self) -> Result<(), MeshError> {
-        self.0.listeners.lock().clear();
         let removed = self.0.balancers.write().remove_all();
         self.0.state.lock().remove_all().and(removed)
     }
 }
 
 impl MeshInner {
-    fn start_listeners(&self) -> Result<(), MeshError> {
-        for (version, listener) in self.listeners.lock().iter_mut().filter(|(_, listener)| listener.is_none()) {
-            let started = RequestListener::start(*version, Arc::downgrade(&self.balancers));
-            *listener = Some(started.map_err(|source| MeshError::PacketSocket { source })?);
-        }
-        Ok(())
-    }
-
     /// Runs one periodic check. If `is_retry` is true, also retries the virtual addresses that have
     /// failed.
     fn check(&self, is_retry: bool) {
@@ -320,10 +298,6 @@ impl MeshInner {
         }
         state.check();
         MutexGuard::unlock_fair(state);
-        if is_retry {
-            // Ignore the error, because `apply` and `examine` report it.
-            let _ = self.start_listeners();
-        }
         self.with_balancers(|balancers| balancers.repair(is_retry));
         let start = Instant::now();
         while start.elapsed() < FLOWS_TIME_MAX

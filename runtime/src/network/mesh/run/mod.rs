@@ -5,8 +5,7 @@
 //! - `underlay` finds the interface towards the peers. `notices` reads the kernel's notifications.
 //! - `table` and `device` keep one nftables table or one VXLAN device in its desired state.
 //! - `overlays` manages the devices of overlays.
-//! - `balancers` manages the virtual addresses in containers. `first_use` notices when a container
-//!   needs one more address.
+//! - `balancers` manages the virtual addresses in containers.
 //! - `ingress` manages the ingress device and its tables. `ports` reserves the published ports.
 //! - `tunnel` manages the encrypted tunnel, and `key` manages the private key. `user_tunnel` is
 //!   used if the kernel has no WireGuard.
@@ -14,7 +13,6 @@
 
 mod balancers;
 mod device;
-mod first_use;
 mod ingress;
 mod ipv6;
 mod key;

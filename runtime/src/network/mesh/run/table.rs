@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use super::super::flows::{self, Flow};
 use super::super::tables::batch::TableId;
-use super::super::tables::content::{Bytes, ContentChanges, TableContent};
-use super::super::tables::layout::{Set, TableFamily, TableLayout};
+use super::super::tables::content::{ContentChanges, TableContent};
+use super::super::tables::layout::{TableFamily, TableLayout};
 use super::super::tables::listing::{self, TableListing, Tally};
 use super::super::tables::set_sizes::SetSizes;
 use super::super::{MeshError, MeshPart};
@@ -162,15 +162,6 @@ impl KernelTable {
         Ok(self.status.tally)
     }
 
-    /// Returns the keys that a set has in the kernel, or `None` if the set does not exist.
-    pub(super) fn read_keys(&mut self, set: Set) -> io::Result<Option<Vec<Bytes>>> {
-        let request = listing::list_elements(&self.id, set);
-        match self.socket()?.list(&request, listing::parse_elements) {
-            Err(error) if is_missing(&error) => Ok(None),
-            lists => Ok(Some(lists?.into_iter().flatten().map(|(key, _)| key).collect())),
-        }
-    }
-
     /// Deletes the stale UDP flows in the table's network namespace.
     pub(super) fn delete_flows(&mut self, is_stale: impl Fn(Flow) -> bool) -> io::Result<()> {
         delete_connections(self.socket()?, |body| flows::delete_if(body, &is_stale))
@@ -246,7 +237,7 @@ mod tests {
         assert_eq!((is_deleted, table.is_suspect()), (!table.can_own, !table.can_own));
         update(&mut table, Depth::Nothing);
         update(&mut table, Depth::Everything);
-        assert_eq!(table.status.tally, Tally { wanted: 6, found: 6, foreign: 0 });
+        assert_eq!(table.status.tally, Tally { wanted: 7, found: 7, foreign: 0 });
         Some((is_deleted, repairs.len()))
     }
 

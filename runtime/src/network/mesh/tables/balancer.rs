@@ -1,12 +1,15 @@
 //! Defines the table for virtual addresses in the network namespace of a container.
 //!
-//! This example shows one virtual address with two backends, and one without backends:
+//! This example shows one virtual address with two backends, and one without backends. A third one
+//! leads the container to itself, because the container is a backend that is still starting:
 //! ```text
 //! table inet skep-balancer {
-//!   set virtual4_with_0 { 10.0.1.9 }
+//!   map own4            { 10.0.1.7 : 10.0.1.8 }
+//!   set virtual4_with_0 { 10.0.1.7, 10.0.1.9 }
 //!   set virtual4_with_2 { 10.0.1.2 }
 //!   map backends4       { 10.0.1.2 . 0 : 10.0.1.3, 10.0.1.2 . 1 : 10.0.1.4 }
 //!   chain output { hook output, dstnat:
+//!     dnat to ip daddr map @own4
 //!     ip daddr @virtual4_with_0 reject
 //!     ip daddr @virtual4_with_2 dnat to ip daddr . numgen random mod 2 map @backends4 }
 //! }
@@ -34,13 +37,13 @@ use super::rule::{PacketField, destination, rule};
 /// while some address has at least that many backends.
 const KEPT_COUNT_MAX: u32 = 3;
 
-/// Returns the sets that a container's table needs. `contents` has one element for each virtual
-/// address that the container uses.
+/// Returns the sets that a container's table needs for `contents`.
 pub(crate) fn sets(contents: &[&TableContent]) -> BTreeSet<Set> {
     let mut sets = BTreeSet::from([Set::Backends(IpVersion::V4), Set::Backends(IpVersion::V6)]);
     for set in contents.iter().flat_map(|content| content.elements.keys()) {
         sets.insert(*set);
         let Set::Virtual(version, count) = *set else { continue };
+        sets.insert(Set::Own(version));
         sets.extend((0..=count.clamp(1, KEPT_COUNT_MAX)).map(|smaller| Set::Virtual(version, smaller)));
     }
     sets
@@ -54,6 +57,10 @@ pub(crate) fn layout(sets: BTreeSet<Set>) -> TableLayout {
     // backend is removed.
     let mut rules = vec![rule().translated().accept()];
     for set in layout.sets() {
+        // These sets are sorted before the others, so their rules take precedence.
+        if let Set::Own(version) = set {
+            rules.push(rule().version(version).load(&[destination(version)]).map(set).translate(version));
+        }
         let Set::Virtual(version, count) = set else { continue };
         let called = rule().version(version).load(&[destination(version)]).within(set);
         if count == 0 {
@@ -84,6 +91,11 @@ pub(crate) fn set(content: &mut TableContent, address: IpAddr, backends: Option<
     content.include(Set::Virtual(version, old_count), key.clone(), false);
     content.include(Set::Virtual(version, count), key, backends.is_some());
     has_stale_flows
+}
+
+/// Leads a virtual address to the container's `own` address, or back to its backends.
+pub(crate) fn set_own(content: &mut TableContent, address: IpAddr, own: Option<IpAddr>) {
+    content.put(Set::Own(IpVersion::of(address)), octets(address), own.map(octets));
 }
 
 #[cfg(test)]

@@ -25,13 +25,6 @@ impl ContentChanges {
         self.elements.is_empty() && self.chains.is_empty()
     }
 
-    /// Returns the changes that undo these changes.
-    pub(crate) fn reversed(mut self) -> Self {
-        self.elements.values_mut().for_each(|(old, new)| std::mem::swap(old, new));
-        self.chains.values_mut().for_each(|(old, new)| std::mem::swap(old, new));
-        self
-    }
-
     /// Merges the `later` changes into these changes.
     pub(crate) fn append(&mut self, later: &Self) {
         later.elements.iter().for_each(|(key, step)| record(&mut self.elements, key.clone(), step.clone()));
@@ -66,6 +59,10 @@ pub(crate) struct TableContent {
 }
 
 impl TableContent {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.elements.is_empty() && self.chains.is_empty()
+    }
+
     /// Sets an element, or removes it if `value` is `None`.
     pub(super) fn put(&mut self, set: Set, key: Bytes, value: Option<Bytes>) {
         let elements = self.elements.entry(set).or_default();
@@ -108,15 +105,6 @@ impl TableContent {
             }
         }
         old_count
-    }
-
-    /// Returns the changes that add this whole content to a table.
-    pub(crate) fn additions(&self) -> ContentChanges {
-        let elements = self.elements.iter().flat_map(|(set, elements)| {
-            elements.iter().map(|(key, value)| ((*set, key.clone()), (None, Some(value.clone()))))
-        });
-        let chains = self.chains.iter().map(|(name, rule)| (name.clone(), (None, Some(rule.clone()))));
-        ContentChanges { elements: elements.collect(), chains: chains.collect() }
     }
 
     /// Returns the changes since the last call.

@@ -103,6 +103,8 @@ pub(crate) enum Set {
     PortBackends(IpVersion),
     /// Maps the pair (virtual address, index) to the address of a backend.
     Backends(IpVersion),
+    /// Maps a virtual address that leads a container to itself to the container's address.
+    Own(IpVersion),
     /// The virtual addresses with this number of backends.
     Virtual(IpVersion, u32),
 }
@@ -123,6 +125,7 @@ impl Set {
             Self::Relayed => "relayed".into(),
             Self::PortBackends(_) => "backends".into(),
             Self::Backends(version) => format!("backends{}", version as u8),
+            Self::Own(version) => format!("own{}", version as u8),
             Self::Virtual(version, count) => format!("virtual{}_with_{count}", version as u8),
         }
     }
@@ -148,6 +151,7 @@ impl Set {
             Self::PortBackends(version) => {
                 (joined(&[PROTOCOL, PORT, NUMBER]), Some(joined(&[version.address(), PORT])))
             }
+            Self::Own(version) => (version.address(), Some(version.address())),
             Self::Backends(version) => (joined(&[version.address(), NUMBER]), Some(version.address())),
         }
     }
