@@ -102,6 +102,46 @@ fn services_are_reachable_from_other_nodes() {
     expect_port(&swarm, 2);
 }
 
+/// The replicas of `db` are not healthy until the test creates a file. The service `other` belongs to
+/// another stack, and has the same alias.
+#[test]
+fn starting_tasks_reach_themselves_and_their_peers() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 1);
+    swarm.machines.iter().for_each(|machine| machine.import_busybox("box"));
+    let [first, second] = &swarm.machines[..] else { panic!("two machines") };
+    first.skep(&["network", "create", "--driver", "overlay", "--subnet", "10.1.0.0/24", "back"]).ok();
+    let stack =
+        |name| format!("--label com.docker.stack.namespace={name} --container-label com.docker.stack.namespace={name}");
+    let on_first = "--constraint node.hostname==m1";
+    create(first, &format!("--name other --network name=back,alias=api {on_first} {}", stack("blog")), SERVER);
+    create(first, &format!("--name client --network back {on_first} {}", stack("shop")), "exec sleep 1000");
+    let health =
+        "--health-cmd cat</healthy --health-interval 100ms --health-start-period 1h --health-start-interval 100ms";
+    let db = format!("--detach --name db --network name=back,alias=api --mode global {health} {}", stack("shop"));
+    create(first, &db, SERVER);
+
+    let ask =
+        |machine, service, name: &str| in_task(machine, service, &format!("nc -w 1 {name} 80 </dev/null | head -n 1"));
+    for (machine, peer, node) in [(first, second, "m1\n"), (second, first, "m2\n")] {
+        wait_for("a task to reach itself", SOON, || (ask(machine, "db", "db") == node).then_some(()));
+        assert_eq!(ask(machine, "db", "api"), node);
+        let hostname = in_task(machine, "db", "cat /etc/hostname");
+        wait_for("a task to reach its peer", SOON, || (ask(peer, "db", hostname.trim()) == node).then_some(()));
+        let container = machine.skep(&["ps", "-q", "--filter", "name=db."]).ok();
+        let format = "{{json .NetworkSettings.Networks.back.DNSNames}}";
+        assert!(machine.skep(&["inspect", "--format", format, container.trim()]).ok().contains(&hostname[..12]));
+    }
+    assert_eq!(resolve(second, "db", "tasks.db").len(), 2);
+    assert_eq!((ask(first, "client", "api"), resolve(first, "client", "tasks.api")), Default::default());
+
+    in_task(second, "db", "echo >/healthy");
+    expect_answers(first, "api", &["m2"]);
+    assert_eq!((ask(first, "db", "db").as_str(), resolve(first, "client", "tasks.api").len()), ("m1\n", 1));
+}
+
 #[test]
 fn host_mtu_limits_the_overlay_mtu() {
     if !can_run() {

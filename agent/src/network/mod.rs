@@ -6,8 +6,10 @@
 //!   agent passes peers, endpoints, virtual addresses and ports to the runtime's mesh. It passes
 //!   DNS names to the runtime's name server. A change of one service does not affect other
 //!   services.
-//! - **Invariants.** DNS names, virtual addresses and ingress ports lead only to ready tasks on
-//!   nodes that are not down. An update with several pages (messages) is applied atomically. So
+//! - **Invariants.** The names, virtual addresses and ingress ports of a service lead its clients
+//!   only to ready tasks on nodes that are not down. `names.rs` has the rules for starting tasks. A
+//!   virtual address works in all local containers before a name leads to it.
+//!   An update with several pages (messages) is applied atomically. So
 //!   traffic is not interrupted while a new session resends the whole view.
 //! - **Local tasks.** The node itself decides which of its tasks get connections from ingress
 //!   ports. So a crashed task stops getting connections even while there is no leader.
@@ -26,6 +28,7 @@
 
 mod drain;
 mod journal;
+mod names;
 mod routes;
 pub mod run;
 mod settings;

@@ -1,11 +1,10 @@
-//! Computes the targets of DNS names, virtual addresses and ingress ports from the network view.
+//! Computes the targets of virtual addresses and ingress ports from the network view.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4, SocketAddrV6};
 
 use skep_proto::model::{NetworkContent, ObjectId, PortConfig, Protocol, ServiceId, TaskId};
 use skep_proto::pb;
-use skep_runtime::dns::NameRecord;
 use skep_runtime::network::mesh::{Balancer, HostPort, IngressPort, OverlayEndpoint};
 use skep_runtime::network::{EndpointSpec, NetworkDriver, NetworkSpec, Subnet, hardware_address};
 
@@ -57,38 +56,21 @@ pub(super) fn host_ports<'a>(tasks: impl Iterator<Item = &'a LocalTask>) -> BTre
 }
 
 impl NetworkView {
-    /// Returns the DNS records of a service, or of a user's container, on a network.
-    #[must_use]
-    pub fn records(&self, network: ObjectId, service: ServiceId) -> Vec<NameRecord> {
-        let known = self.service(network, service);
-        let record = |name: String, addresses: &[IpAddr], has_reverse| NameRecord {
-            name,
-            addresses: addresses.to_vec(),
-            has_reverse,
-        };
-        let tasks: Vec<IpAddr> = self.ready_addresses(network, service).collect();
-        let mut records = Vec::new();
-        if let Some(known) = known {
-            let own: Vec<IpAddr> = addresses(&known.virtual_addresses).collect();
-            for name in [&known.name].into_iter().chain(&known.aliases) {
-                let has_reverse = !own.is_empty() && *name == known.name;
-                records.push(record(name.clone(), if own.is_empty() { &tasks } else { &own }, has_reverse));
-                records.push(record(format!("tasks.{name}"), &tasks, false));
-            }
-        }
-        for task in self.ready_tasks(network, service).filter(|it| known.is_some() || !it.container_id.is_empty()) {
-            let own: Vec<IpAddr> = addresses(&task.addresses).collect();
-            records.push(record(task.name.clone(), &own, true));
-            let others = task.aliases.iter().chain([&task.hostname]).filter(|name| !name.is_empty());
-            records.extend(others.map(|name| record(name.clone(), &own, false)));
-        }
-        records
+    /// Returns the virtual addresses of a service on a network, each with its backends.
+    pub(super) fn balancers(&self, network: ObjectId, service: ServiceId) -> Vec<Balancer> {
+        self.balancers_to(network, service, &self.backends(network, service))
     }
 
-    /// Returns the virtual addresses of a service on a network, each with its ready tasks.
-    pub(super) fn balancers(&self, network: ObjectId, service: ServiceId) -> Vec<Balancer> {
+    /// Returns the virtual addresses of a service on a network, each with its starting tasks.
+    pub(super) fn starting_backends(&self, network: ObjectId, service: ServiceId) -> Vec<Balancer> {
+        let tasks: Vec<IpAddr> =
+            self.starting_tasks(network, service).flat_map(|it| addresses(&it.addresses)).collect();
+        self.balancers_to(network, service, &tasks)
+    }
+
+    fn balancers_to(&self, network: ObjectId, service: ServiceId, tasks: &[IpAddr]) -> Vec<Balancer> {
         let balancer = |address: IpAddr| {
-            let backends = self.ready_addresses(network, service).filter(|task| task.is_ipv4() == address.is_ipv4());
+            let backends = tasks.iter().copied().filter(|task| task.is_ipv4() == address.is_ipv4());
             Balancer { address, backends: backends.collect() }
         };
         self.service(network, service).iter().flat_map(|it| addresses(&it.virtual_addresses)).map(balancer).collect()
@@ -174,7 +156,7 @@ impl NetworkView {
         })
     }
 
-    fn service(&self, network: ObjectId, service: ServiceId) -> Option<&pb::NetworkService> {
+    pub(super) fn service(&self, network: ObjectId, service: ServiceId) -> Option<&pb::NetworkService> {
         self.networks.get(&network)?.services.get(&service)
     }
 
@@ -183,27 +165,40 @@ impl NetworkView {
         tasks.into_iter().flat_map(BTreeMap::values)
     }
 
-    fn ready_tasks(&self, network: ObjectId, service: ServiceId) -> impl Iterator<Item = &pb::NetworkEndpoint> {
+    pub(super) fn ready_tasks(
+        &self,
+        network: ObjectId,
+        service: ServiceId,
+    ) -> impl Iterator<Item = &pb::NetworkEndpoint> {
         self.tasks(network, service).filter(|task| task.ready && self.is_up(task.peer))
     }
 
-    fn ready_addresses(&self, network: ObjectId, service: ServiceId) -> impl Iterator<Item = IpAddr> {
+    /// Returns the tasks that are not ready yet, and that should become ready.
+    pub(super) fn starting_tasks(
+        &self,
+        network: ObjectId,
+        service: ServiceId,
+    ) -> impl Iterator<Item = &pb::NetworkEndpoint> {
+        self.tasks(network, service).filter(|task| !task.ready && !task.stopping && self.is_up(task.peer))
+    }
+
+    pub(super) fn ready_addresses(&self, network: ObjectId, service: ServiceId) -> impl Iterator<Item = IpAddr> {
         self.ready_tasks(network, service).flat_map(|task| addresses(&task.addresses))
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use skep_proto::model::{Meta, Object, ObjectContent, ObjectSpec, PublishMode};
     use skep_proto::pb::network_change::Change;
 
     use super::*;
 
-    const NETWORK: ObjectId = ObjectId::new(1);
-    const WEB: ServiceId = ServiceId::new(2);
+    pub(in crate::network) const NETWORK: ObjectId = ObjectId::new(1);
+    pub(in crate::network) const WEB: ServiceId = ServiceId::new(2);
     const PORT: PortConfig = PortConfig::new(Protocol::Tcp, 80, 8080, PublishMode::Ingress);
 
-    fn page(changes: Vec<Change>) -> pb::NetworkUpdate {
+    pub(in crate::network) fn page(changes: Vec<Change>) -> pb::NetworkUpdate {
         let changes = changes.into_iter().map(|change| pb::NetworkChange { change: Some(change) }).collect();
         pb::NetworkUpdate { changes, ..Default::default() }
     }
@@ -212,19 +207,20 @@ mod tests {
         Change::Peer(pb::NetworkPeer { number, address: format!("192.0.2.{number}"), down, ..Default::default() })
     }
 
-    fn service(virtual_addresses: &[&str]) -> Change {
+    pub(in crate::network) fn service(virtual_addresses: &[&str]) -> Change {
         Change::Service(pb::NetworkService {
             network_id: NETWORK.to_bytes(),
             service_id: WEB.to_bytes(),
             name: "web".into(),
             aliases: vec!["www".into()],
             virtual_addresses: virtual_addresses.iter().map(ToString::to_string).collect(),
+            ..Default::default()
         })
     }
 
     /// Returns a change that adds a task. The task has the address `10.0.0.{number}` and runs on
     /// the peer `number`.
-    fn task(number: u32, ready: bool) -> Change {
+    pub(in crate::network) fn task(number: u32, ready: bool) -> Change {
         Change::Endpoint(pb::NetworkEndpoint {
             network_id: NETWORK.to_bytes(),
             task_id: TaskId::new(number.into()).to_bytes(),
@@ -238,7 +234,7 @@ mod tests {
         })
     }
 
-    fn view() -> NetworkView {
+    pub(in crate::network) fn view() -> NetworkView {
         let content = ObjectContent::Network(NetworkContent::default());
         let spec = ObjectSpec { name: "back".into(), labels: BTreeMap::new(), content };
         let network = Change::Network(
@@ -256,24 +252,24 @@ mod tests {
         view
     }
 
-    fn answer(view: &NetworkView, name: &str) -> Vec<String> {
+    pub(in crate::network) fn answer(view: &NetworkView, name: &str) -> Vec<String> {
         let records = view.records(NETWORK, WEB).into_iter().filter(|record| record.name == name);
         records.flat_map(|record| record.addresses).map(|address| address.to_string()).collect()
     }
 
     #[test]
-    fn dns_names_resolve_only_to_ready_tasks_on_live_nodes() {
+    fn service_names_resolve_only_to_ready_tasks_on_live_nodes() {
         let mut view = view();
         assert_eq!([answer(&view, "web"), answer(&view, "www")], [["10.0.0.9"], ["10.0.0.9"]]);
         assert_eq!(answer(&view, "tasks.web"), ["10.0.0.1", "10.0.0.2"]);
         assert_eq!([answer(&view, "web.2.x"), answer(&view, "web-2")], [["10.0.0.2"], ["10.0.0.2"]]);
-        assert!(answer(&view, "web.3.x").is_empty());
 
         view.take_changed();
         view.receive(page(vec![peer(2, true)]));
         let changed = view.take_changed();
         assert_eq!((changed.services, changed.ports), ([(NETWORK, WEB)].into(), [WEB].into()));
         assert_eq!(view.balancers(NETWORK, WEB)[0].backends, [IpAddr::from([10, 0, 0, 1])]);
+        assert!(answer(&view, "web-2").is_empty());
         assert_eq!(view.endpoints(NETWORK, WEB).len(), 3, "all living tasks stay reachable");
         view.receive(page(vec![service(&[])]));
         assert_eq!(answer(&view, "web"), ["10.0.0.1"]);

@@ -30,6 +30,12 @@ pub(super) enum TrafficSetting {
         owner: String,
         endpoints: Vec<OverlayEndpoint>,
         balancers: Vec<Balancer>,
+        starting: Vec<Balancer>,
+    },
+    /// The records of one owner on a network, or in a scope of a network.
+    Names {
+        zone: String,
+        owner: String,
         records: Vec<NameRecord>,
     },
     Port((Protocol, u16), Option<IngressPort>),
@@ -40,9 +46,11 @@ pub(super) enum TrafficSetting {
 #[derive(Debug, Default)]
 pub(super) struct GivenSettings {
     data_path: Option<pb::DataPath>,
-    pub(super) networks: BTreeSet<ObjectId>,
+    networks: BTreeSet<ObjectId>,
     /// The networks that the runtime failed to create and that must be retried.
     pub(super) failed: BTreeSet<ObjectId>,
+    /// The zones in which each service has records.
+    zones: BTreeMap<(ObjectId, ServiceId), Vec<String>>,
     ports: BTreeMap<ServiceId, Vec<(Protocol, u16)>>,
     host_ports: BTreeMap<(Protocol, u16), HostPort>,
 }
@@ -64,18 +72,42 @@ impl GivenSettings {
         );
         let networks = &changed.networks | &self.failed;
         settings.extend(networks.into_iter().filter_map(|id| self.network(view, id)));
-        let services = changed.services.into_iter().filter(|(network, _)| view.networks.contains_key(network));
+        let services = changed.services.iter().copied().filter(|(network, _)| view.networks.contains_key(network));
         settings.extend(services.map(|(network, service)| TrafficSetting::Service {
             network: network.to_string(),
             owner: service.to_string(),
             endpoints: view.endpoints(network, service),
             balancers: view.balancers(network, service),
-            records: view.records(network, service),
+            starting: view.starting_backends(network, service),
         }));
+        for &(network, service) in &changed.services {
+            settings.extend(self.names((network, service), view.zones(network, service)));
+        }
         settings.extend(self.ports(view, local, &changed.ports));
         if changed.has_host_ports {
             settings.extend(self.changed_host_ports(local));
         }
+        settings
+    }
+
+    /// Returns the settings that replace the records of a service with `zones`.
+    fn names(&mut self, key: (ObjectId, ServiceId), mut zones: Vec<(String, Vec<NameRecord>)>) -> Vec<TrafficSetting> {
+        zones.retain(|(_, records)| !records.is_empty());
+        let new: Vec<String> = zones.iter().map(|(zone, _)| zone.clone()).collect();
+        let old = self.zones.remove(&key).unwrap_or_default();
+        zones.extend(old.into_iter().filter(|zone| !new.contains(zone)).map(|zone| (zone, Vec::new())));
+        if !new.is_empty() {
+            self.zones.insert(key, new);
+        }
+        let setting = |(zone, records)| TrafficSetting::Names { zone, owner: key.1.to_string(), records };
+        zones.into_iter().map(setting).collect()
+    }
+
+    /// Returns the settings that remove all names and networks.
+    pub(super) fn into_removals(mut self) -> Vec<TrafficSetting> {
+        let keys: Vec<_> = self.zones.keys().copied().collect();
+        let mut settings: Vec<_> = keys.into_iter().flat_map(|key| self.names(key, Vec::new())).collect();
+        settings.extend(self.networks.iter().map(|id| TrafficSetting::NetworkLeft(id.to_string())));
         settings
     }
 
@@ -150,6 +182,21 @@ mod tests {
     fn receive(view: &mut NetworkView, change: Change) {
         let changes = vec![pb::NetworkChange { change: Some(change) }];
         view.receive(pb::NetworkUpdate { changes, ..Default::default() });
+    }
+
+    #[test]
+    fn records_of_all_scopes_are_removed_with_their_network() {
+        let (mut view, mut given) = (crate::network::routes::tests::view(), GivenSettings::default());
+        let mut zones = |view: &mut NetworkView| -> Vec<(String, bool)> {
+            let names = |setting| match setting {
+                TrafficSetting::Names { zone, records, .. } => Some((zone, records.is_empty())),
+                _ => None,
+            };
+            given.catch_up(view, &LocalTasks::new()).into_iter().filter_map(names).collect()
+        };
+        let Ok([(network, false), (own, false)]) = <[_; 2]>::try_from(zones(&mut view)) else { panic!("two zones") };
+        receive(&mut view, Change::NetworkLeft(NETWORK.to_bytes()));
+        assert_eq!(zones(&mut view), [(network, true), (own, true)]);
     }
 
     #[test]

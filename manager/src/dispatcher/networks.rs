@@ -11,9 +11,11 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::template::{Piece, Placeholder, pieces};
 use skep_proto::model::{
-    NetworkAddress, NetworkContent, NodeId, NodeState, ObjectId, ObjectKind, Service, ServiceId, Slot, Task, TaskId,
+    DesiredState, NetworkAddress, NetworkContent, NodeId, NodeState, ObjectId, ObjectKind, Service, ServiceId, Slot,
+    Task, TaskId,
 };
 use skep_proto::pb;
 use skep_proto::pb::network_change::Change;
@@ -230,13 +232,18 @@ fn endpoint(state: &State, network: ObjectId, id: TaskId) -> pb::NetworkEndpoint
         Slot::Replica(number) => number.to_string(),
         Slot::Node(node) => node.to_string(),
     };
+    let hostname = hostname(state, service, task, &slot).unwrap_or_default();
+    // In DNS, the name of the service must not resolve to a single task.
+    let hostname_is_service_name = hostname.eq_ignore_ascii_case(service.spec.name.as_str());
     pb::NetworkEndpoint {
         addresses: texts(&task.addresses, network),
         service_id: service.id.to_bytes(),
         name: format!("{}.{slot}.{id}", service.spec.name),
         peer: task.node.and_then(|node| state.networks().number(node)).unwrap_or(0).into(),
         ready: is_ready(task),
-        hostname: hostname(state, service, task, &slot).unwrap_or_default(),
+        stopping: task.desired > DesiredState::Running,
+        hostname: if hostname_is_service_name { String::new() } else { hostname },
+        hostname_is_service_name,
         ..ended
     }
 }
@@ -278,11 +285,7 @@ fn hostname(state: &State, service: &Service, task: &Task, slot: &str) -> Option
             slot.parse::<u32>().map_or(0, |slot| slot.saturating_sub(1)).to_string()
         }
     };
-    let name: String =
-        pieces(&service.revision_of(task)?.task.container.hostname).ok()?.into_iter().map(value).collect();
-    // Skip a hostname that equals the service name, because in DNS the service name must not
-    // resolve to a single task.
-    (!name.eq_ignore_ascii_case(service.spec.name.as_str())).then_some(name)
+    Some(pieces(&service.revision_of(task)?.task.container.hostname).ok()?.into_iter().map(value).collect())
 }
 
 fn network_service(state: &State, network: ObjectId, id: ServiceId) -> pb::NetworkService {
@@ -294,6 +297,7 @@ fn network_service(state: &State, network: ObjectId, id: ServiceId) -> pb::Netwo
         name: service.spec.name.to_string(),
         aliases: attachments.flat_map(|attachment| attachment.aliases.clone()).collect(),
         virtual_addresses: texts(&service.virtual_addresses, network),
+        stack: stack_of(&service.spec.labels).unwrap_or_default().to_owned(),
         ..left
     }
 }

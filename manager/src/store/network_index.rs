@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use skep_proto::model::network::overlays;
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
     DesiredState, NetworkAddress, Node, NodeId, NodeState, ObjectId, Service, ServiceId, Task, TaskId, TaskState,
 };
@@ -50,14 +51,15 @@ pub(super) struct TaskTraffic {
     node: NodeId,
     addresses: Box<[NetworkAddress]>,
     is_ready: bool,
+    is_stopping: bool,
 }
 
 impl TaskTraffic {
     /// Extracts a task's network properties. Returns `None` if it is unassigned or has ended.
     pub(super) fn of(task: &Task) -> Option<Self> {
         let node = task.node.filter(|_| task.holds_resources())?;
-        let addresses = task.addresses.clone();
-        Some(Self { task: task.id, service: task.service, node, addresses, is_ready: is_ready(task) })
+        let (addresses, is_stopping) = (task.addresses.clone(), task.desired > DesiredState::Running);
+        Some(Self { task: task.id, service: task.service, node, addresses, is_ready: is_ready(task), is_stopping })
     }
 
     /// Returns the task's networks without duplicates. This relies on the addresses being grouped
@@ -391,7 +393,7 @@ impl NetworkIndex {
     }
 }
 
-/// Returns the service's networks and virtual addresses, which the nodes on those networks need.
+/// Returns the service's networks, virtual addresses and stack, which the nodes on those networks need.
 fn connections(service: &Service) -> impl PartialEq + '_ {
-    (&service.spec.task.networks, &service.virtual_addresses)
+    (&service.spec.task.networks, &service.virtual_addresses, stack_of(&service.spec.labels))
 }

@@ -34,8 +34,11 @@
 mod answer;
 mod records;
 mod run;
+mod scope;
 
 pub use answer::{QueryTransport, Resolution, resolve};
 pub use records::{DnsNetwork, NameRecord, Records};
 pub(crate) use run::DnsSockets;
 pub use run::{DNS_ADDRESS, DnsError, DnsListener, DnsView, NameServer, Upstreams};
+pub use scope::NameScope;
+pub(crate) use scope::with_scopes;

@@ -61,15 +61,24 @@ impl Records {
     }
 
     /// Returns the addresses of a lowercase name. Uses the first network that has addresses for the
-    /// name. Returns `None` if no network knows the name.
+    /// name, or the first stack that has the name (see `scope.rs`). Returns `None` if no network
+    /// knows the name.
     pub(super) fn addresses(&self, networks: &[DnsNetwork], name: &str) -> Option<Vec<IpAddr>> {
+        let lookup = |network: &DnsNetwork| {
+            let zone = self.zones.get(&network.id)?;
+            zone.addresses(name).or_else(|| zone.addresses(without_suffix(name, &network.name)?))
+        };
         let mut found = None;
-        for (network, zone) in self.zones_of(networks) {
-            match zone.addresses(name).or_else(|| zone.addresses(without_suffix(name, &network.name)?)) {
-                Some(addresses) if !addresses.is_empty() => return Some(addresses),
-                Some(none) => found = Some(none),
-                None => {}
+        for network in networks.iter().filter(|network| !network.is_service()) {
+            let Some(mut addresses) = lookup(network) else { continue };
+            let own_service = networks.iter().filter(|it| it.is_service() && it.name == network.name);
+            addresses.extend(own_service.filter_map(lookup).flatten());
+            addresses.sort_unstable();
+            addresses.dedup();
+            if !addresses.is_empty() || network.is_stack() {
+                return Some(addresses);
             }
+            found = Some(addresses);
         }
         found
     }

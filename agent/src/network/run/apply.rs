@@ -207,6 +207,8 @@ impl SharedNetworks {
         if std::mem::replace(&mut applied.has_run, true) && settings.is_empty() && applied.failure.is_none() {
             return true;
         }
+        let (names, settings): (Vec<_>, _) =
+            settings.into_iter().partition(|it| matches!(it, TrafficSetting::Names { .. }));
         let mut failures = Vec::new();
         for setting in settings {
             let network: Option<ObjectId> = match &setting {
@@ -220,7 +222,10 @@ impl SharedNetworks {
         }
         let mesh = self.runtime.mesh();
         mesh.set_complete();
-        let failure = failures.into_iter().next().or(mesh.apply().err().map(|error| chain(&error).to_string()));
+        failures.extend(mesh.apply().err().map(|error| chain(&error).to_string()));
+        // Names come last, because a client may use a virtual address as soon as it knows it.
+        failures.extend(names.into_iter().filter_map(|setting| self.set(setting).err()));
+        let failure = failures.into_iter().next();
         if let Some(error) = failure.as_ref().filter(|_| failure != applied.failure) {
             tracing::warn!(error, "a part of the swarm's networks does not work on this node; will try again");
         }
@@ -246,11 +251,12 @@ impl SharedNetworks {
                 names.remove_network(&id);
                 network.remove_network(&id).map_err(|error| chain(&error).to_string())?;
             }
-            TrafficSetting::Service { network, owner, endpoints, balancers, records } => {
+            TrafficSetting::Service { network, owner, endpoints, balancers, starting } => {
                 mesh.set_endpoints(&network, &owner, endpoints);
                 mesh.set_balancers(&network, &owner, balancers);
-                names.set_records(&network, &owner, records);
+                mesh.set_starting_backends(&network, &owner, &starting);
             }
+            TrafficSetting::Names { zone, owner, records } => names.set_records(&zone, &owner, records),
             TrafficSetting::Port((protocol, number), port) => mesh.set_port(runtime_protocol(protocol), number, port),
             TrafficSetting::HostPort((protocol, number), port) => {
                 mesh.set_host_port(runtime_protocol(protocol), number, port);
@@ -287,11 +293,8 @@ impl SharedNetworks {
         self.attachments.clear();
         *self.wanted.lock() = WantedTraffic::default();
         self.runtime.mesh().remove_all().map_err(std::io::Error::other)?;
-        let networks = std::mem::take(&mut *applied).settings.networks.into_iter();
-        networks
-            .map(|id| TrafficSetting::NetworkLeft(id.to_string()))
-            .try_for_each(|left| self.set(left))
-            .map_err(std::io::Error::other)?;
+        let removals = std::mem::take(&mut *applied).settings.into_removals();
+        removals.into_iter().try_for_each(|setting| self.set(setting)).map_err(std::io::Error::other)?;
         match std::fs::remove_file(&*path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),

@@ -6,7 +6,7 @@ use serde::Serialize;
 use skep_engine::container::{ContainerDetails, ContainerState, dns_names};
 use skep_engine::network::NetworkRequest;
 use skep_runtime::container::NetworkMode;
-use skep_runtime::network::Subnet;
+use skep_runtime::network::{NetworkDriver, Subnet};
 
 use super::body::EndpointAddresses;
 use super::host_config::PortBinding;
@@ -99,7 +99,8 @@ impl EndpointSettings {
             (self.global_ipv6_address, self.global_ipv6_prefix_len) = (text(own.ipv6), subnet.net.prefix_len());
             self.ipv6_gateway = gateway(subnet);
         }
-        if !own.spec.names.is_empty() {
+        // The managers announce the names of a task, so its endpoint has none.
+        if !own.spec.names.is_empty() || network.driver == NetworkDriver::Overlay {
             let mut seen = BTreeSet::new();
             let mut names = dns_names(&container.name, &container.id, &container.config, request);
             names.retain(|name| seen.insert(name.clone()));

@@ -17,6 +17,7 @@ fn news(sent: &mut SentNetworks, node: u32, world: &World) -> Vec<String> {
         Change::AllPeers(_) => "forget peers".to_owned(),
         Change::Network(object) => format!("network {}", object.spec.unwrap().name),
         Change::NetworkLeft(_) => "left".to_owned(),
+        Change::Endpoint(task) if task.stopping => format!("task {:?} stopping", task.addresses),
         Change::Endpoint(task) => format!("task {:?}{}", task.addresses, if task.ready { " ready" } else { "" }),
         Change::Service(service) => format!("service {} {:?}", service.name, service.virtual_addresses),
         Change::Ingress(service) => format!("{} ports", service.ports.len()),
@@ -47,10 +48,12 @@ fn node_receives_only_the_networks_of_its_tasks() {
     assert!(world.changed.traffic.contains(&node_id(1)));
     assert_eq!(news(&mut sent, 1, &world), ["peer 2", "task [10.0.0.4] ready"]);
     world.set_desired(other, DesiredState::Shutdown);
-    assert_eq!(news(&mut sent, 1, &world), ["task [10.0.0.4]"]);
+    assert_eq!(news(&mut sent, 1, &world), ["task [10.0.0.4] stopping"]);
     world.report(other, TaskState::Shutdown);
     assert_eq!(news(&mut sent, 1, &world), ["forget peer 2", "task []"]);
 
+    world.set_desired(own, DesiredState::Shutdown);
+    assert_eq!(news(&mut sent, 1, &world), ["task [10.0.0.3] stopping"], "the task was never ready");
     world.report(own, TaskState::Failed);
     assert_eq!(news(&mut sent, 1, &world), ["forget peers", "left"]);
 }

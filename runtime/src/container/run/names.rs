@@ -178,6 +178,7 @@ fn view(id: &ContainerId, spec: &ContainerSpec, endpoints: &[Endpoint]) -> DnsVi
     let links = has_links.then(|| DnsNetwork { id: link_network(id), name: "links".to_owned() });
     let named = endpoints.iter().map(Endpoint::network).filter(|network| network.has_names());
     let networks = named.map(|network| DnsNetwork { id: network.id.clone(), name: network.name.clone() });
+    let networks = crate::dns::with_scopes(networks.collect(), &spec.labels);
     let upstreams = if !spec.dns.is_empty() {
         Upstreams::Servers(spec.dns.iter().filter_map(|server| server.parse().ok()).collect())
     } else if endpoints.iter().any(|endpoint| endpoint.network().has_default_route()) {
