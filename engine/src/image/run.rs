@@ -181,6 +181,11 @@ impl Images {
         let before = self.store.list();
         let removed = self.store.collect_garbage(watermarks)?;
         if !removed.images.is_empty() {
+            let is_removed = |image: &&Image| removed.images.contains(&RemovedImage::Deleted(image.id.clone()));
+            for image in before.iter().filter(is_removed) {
+                let names = [image.references.as_slice(), &image.repo_digests].concat().join(", ");
+                tracing::info!(image.id = image.id, names, "an unused image was removed");
+            }
             tracing::info!(freed_bytes = removed.freed_bytes, "the disk was almost full; unused images were removed");
             self.publish_removal(&before, &removed.images);
         }

@@ -74,6 +74,10 @@ pub(crate) struct IndexVersion;
 pub(crate) struct ImageRecord {
     /// Names in short form, such as `web:latest`.
     pub(crate) references: BTreeSet<String>,
+    /// The names that were pulled or pushed with this image, so that a registry has them too.
+    /// `None` if this was not recorded; see [`Self::guess_registry_tags`].
+    #[serde(default)]
+    pub(crate) registry_tags: Option<BTreeSet<String>>,
     /// Digests of the manifests that the image was loaded from. Users can request the image as
     /// `name@DIGEST` with one of these digests.
     pub(crate) manifests: BTreeSet<Digest>,
@@ -90,6 +94,16 @@ pub(crate) struct ImageRecord {
     /// Pulls and loads do not change this time.
     #[serde(default)]
     pub(crate) tagged_s: u64,
+}
+
+impl ImageRecord {
+    /// Returns the registry tags for a record of an older version, which did not store them. A name
+    /// counts only if it is the single name of a pulled image that no user has tagged.
+    fn guess_registry_tags(&self) -> BTreeSet<String> {
+        let is_pulled = |name: &String| self.repo_digests.iter().any(|digest| repository(digest) == repository(name));
+        let is_certain = self.tagged_s == 0 && self.references.len() == 1 && self.references.iter().all(is_pulled);
+        if is_certain { self.references.clone() } else { BTreeSet::new() }
+    }
 }
 
 /// Identifies the built-in image and the executable from which it was built.
@@ -140,6 +154,8 @@ impl Catalogue {
         let removed = self.removed.remove(id);
         let fresh = removed.unwrap_or_else(|| CatalogueEntry { record: ImageRecord::default(), oci_config });
         let entry = self.images.entry(id.clone()).or_insert(fresh);
+        let registry_tags = record.registry_tags.clone().unwrap_or_else(|| record.guess_registry_tags());
+        entry.record.registry_tags.get_or_insert_default().extend(registry_tags);
         entry.record.manifests.extend(record.manifests.iter().cloned());
         entry.record.repo_digests.extend(record.repo_digests);
         entry.record.blobs.extend(record.blobs);
@@ -154,7 +170,9 @@ impl Catalogue {
     /// Gives an image a name. If another image has this name, the name is removed from that image.
     /// `now_s` is the time in Unix seconds. Pass 0 to leave [`ImageRecord::tagged_s`] unchanged.
     pub(crate) fn tag(&mut self, name: String, id: &Digest, now_s: u64) {
-        self.untag(&name);
+        if self.names.get(&name) != Some(id) {
+            self.untag(&name);
+        }
         if let Some(entry) = self.images.get_mut(id) {
             entry.record.tagged_s = entry.record.tagged_s.max(now_s);
             entry.record.references.insert(name.clone());
@@ -179,6 +197,13 @@ impl Catalogue {
         }
     }
 
+    /// Records that a registry has the image `id` under the name `name`.
+    pub(crate) fn add_registry_tag(&mut self, id: &Digest, name: String) {
+        if let Some(entry) = self.images.get_mut(id).filter(|entry| entry.record.references.contains(&name)) {
+            entry.record.registry_tags.get_or_insert_default().insert(name);
+        }
+    }
+
     /// Returns the short names of the repositories that contain a blob.
     pub(crate) fn repositories_with(&self, blob: &Digest) -> BTreeSet<String> {
         let records = self.images.values().map(|entry| &entry.record).filter(|record| record.blobs.contains(blob));
@@ -190,6 +215,7 @@ impl Catalogue {
         if let Some(id) = self.names.remove(name) {
             let entry = self.images.get_mut(&id).expect("every name belongs to an image");
             entry.record.references.remove(name);
+            entry.record.registry_tags.get_or_insert_default().remove(name);
         }
     }
 

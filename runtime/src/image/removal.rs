@@ -6,6 +6,7 @@ use skep_image_reference::ImageReference;
 
 use super::catalogue::{Catalogue, CatalogueEntry};
 use super::digest::Digest;
+use super::disk::builtin;
 use super::error::ImageError;
 
 /// One line in the result of a removal.
@@ -105,15 +106,12 @@ impl Catalogue {
     }
 
     /// Returns the images that may be removed automatically. Such an image has no containers and no
-    /// child images. It must also meet one of these conditions:
-    /// - It has no name.
-    /// - All its names can be pulled again.
-    /// - It is the built-in image.
+    /// child images. Each of its names was pulled or pushed, or is the name of the built-in image.
     pub(crate) fn replaceable(&self, users: &ImageUsers) -> Vec<Digest> {
         let can_return = |(id, entry): &(&Digest, &CatalogueEntry)| {
-            let pulled: BTreeSet<&str> = entry.record.repo_digests.iter().map(|name| repository(name)).collect();
             let is_builtin = self.builtin.as_ref().is_some_and(|builtin| builtin.image == **id);
-            is_builtin || entry.record.references.iter().all(|name| pulled.contains(repository(name)))
+            let is_in_registry = |name| entry.record.registry_tags.as_ref().is_some_and(|tags| tags.contains(name));
+            entry.record.references.iter().all(|name| is_in_registry(name) || (is_builtin && name == builtin::NAME))
         };
         let unused = self.images.iter().filter(|(id, _)| !users.contains(id) && !self.has_children(id));
         unused.filter(can_return).map(|(id, _)| id.clone()).collect()
@@ -378,6 +376,20 @@ mod tests {
         assert_eq!(replaceable(users(&[("a", "c0", false)])), expected(&["f"]));
         assert_eq!(images.prunable(false), [digest("f")]);
         assert_eq!(images.prunable(true).into_iter().collect::<BTreeSet<_>>(), expected(&["a", "b", "c", "e", "f"]));
+    }
+
+    #[test]
+    fn tags_in_an_older_index_count_as_local_if_their_origin_is_unknown() {
+        let by_digest = format!("web@{}", digest("a"));
+        let mut images = catalogue(&[("a", None, &["web:1", "web:known-good", &by_digest])]);
+        let config = Arc::clone(&images.images[&digest("a")].oci_config);
+        let (references, repo_digests) = (["web:mine".to_owned()].into(), [by_digest].into());
+        images.insert(
+            &digest("b"),
+            config,
+            ImageRecord { references, repo_digests, tagged_s: 1, ..Default::default() },
+        );
+        assert_eq!(images.replaceable(&ImageUsers::default()), []);
     }
 
     #[test]

@@ -163,8 +163,10 @@ impl IncomingImage {
         let packed = self.layers.iter().map(|layer| (layer.digest.clone(), Some(layer.diff_id.clone())));
         let documents = self.documents.iter().map(|document| (document.digest().clone(), None));
         let table: BlobTable = documents.clone().chain(packed).collect();
+        let tag = name.digest().is_none().then(|| name.familiar());
         let record = ImageRecord {
-            references: name.digest().is_none().then(|| name.familiar()).into_iter().collect(),
+            references: tag.iter().cloned().collect(),
+            registry_tags: Some(tag.into_iter().collect()),
             manifests: documents.map(|(digest, _)| digest).collect(),
             repo_digests: [format!("{}@{}", name.repository(), self.documents[0].digest())].into(),
             blobs: table.keys().cloned().collect(),

@@ -244,6 +244,7 @@ impl OutgoingImage {
         let repo_digest = format!("{}@{digest}", name.repository());
         store.commit(&staged, |catalogue| {
             catalogue.add_manifest(&self.id, repo_digest, digest, layers.iter().map(|layer| &layer.digest));
+            catalogue.add_registry_tag(&self.id, name.familiar());
             Ok(())
         })?;
         Ok(())

@@ -163,3 +163,30 @@ fn image_files_are_not_deleted_while_being_sent() {
     fixture.store.prune(false, &|_| false).unwrap();
     assert!(!layers[0].path.exists());
 }
+
+#[test]
+fn automatic_cleanup_keeps_a_tag_until_a_registry_has_it() {
+    let mut fixture = Fixture::new();
+    let collect = |fixture: &Fixture| {
+        fixture.store.free_space(u64::MAX, std::time::Duration::ZERO).unwrap();
+        fixture.store.list().into_iter().flat_map(|image| image.references).collect::<Vec<_>>()
+    };
+    fixture.pull(&remote(&[tar(b"old")]), "reg.io/web:1").unwrap();
+    fixture.store.tag("reg.io/web:1", "reg.io/web:known-good").unwrap();
+    fixture.reopen();
+    assert_eq!(collect(&fixture), ["reg.io/web:1", "reg.io/web:known-good"]);
+
+    // The user moves the pulled name back to the old image, so the registry has another image there.
+    fixture.pull(&remote(&[tar(b"new")]), "reg.io/web:1").unwrap();
+    fixture.store.tag("reg.io/web:known-good", "reg.io/web:1").unwrap();
+    fixture.store.remove("reg.io/web:known-good", false).unwrap();
+    assert_eq!(collect(&fixture), ["reg.io/web:1"]);
+
+    let (outgoing, layers, manifest) = fixture.send("reg.io/web:1");
+    outgoing.finish(&ImageReference::parse("reg.io/web:1").unwrap(), &manifest, &layers).unwrap();
+    drop((outgoing, layers));
+    fixture.pull(&remote(&[tar(b"other")]), "reg.io/other:1").unwrap();
+    fixture.pull(&remote(&[tar(b"other")]), "reg.io/other:2").unwrap();
+    fixture.reopen();
+    assert_eq!(collect(&fixture), Vec::<String>::new());
+}
