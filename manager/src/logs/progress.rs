@@ -253,12 +253,13 @@ pub fn missing_message(state: &State, node: NodeId, tasks: usize, why: &str) -> 
     format!("incomplete logs: node {name} {why}; the logs of {tasks} are missing")
 }
 
-/// Returns whether the task runs now or has run before.
+/// Returns whether the task's program runs now or has run before. A task is still `Starting` while
+/// its program waits for the first successful health check.
 fn has_logs(task: &Task) -> bool {
     task.node.is_some()
         && matches!(
             task.status.state,
-            TaskState::Running | TaskState::Complete | TaskState::Shutdown | TaskState::Failed
+            TaskState::Starting | TaskState::Running | TaskState::Complete | TaskState::Shutdown | TaskState::Failed
         )
 }
 
@@ -333,6 +334,19 @@ mod tests {
                 .collect::<Vec<_>>(),
             [(1, -1)]
         );
+    }
+
+    #[test]
+    fn log_of_a_task_is_read_before_the_task_is_healthy() {
+        let mut world = World::new(1);
+        let service = world.create(replicated(1));
+        let task = world.task(service, Slot::Replica(1));
+        world.place();
+        let mut progress = follow(service, -1);
+        world.report(task, TaskState::Preparing);
+        assert_eq!(progress.next(&world.state), NextSubscriptions::default());
+        world.report(task, TaskState::Starting);
+        assert_eq!(progress.next(&world.state).subscriptions[0].tasks, [task]);
     }
 
     #[test]
