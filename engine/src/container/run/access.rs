@@ -7,11 +7,13 @@ use std::sync::Arc;
 use skep_runtime::container::{Mount, command};
 use skep_runtime::{ContainerStatus, Runtime};
 use tokio::runtime::Handle;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{OwnedMutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
+use tokio_util::sync::CancellationToken;
 
 use super::container::RunStage;
 use super::containers::Containers;
-use super::engine::Engine;
+use super::engine::{Engine, random_id};
+use super::transfer::Transfer;
 use crate::container::{ContainerError, ContainerState};
 
 /// The locations of a container's files. While this value exists, a stopped container cannot be
@@ -31,32 +33,65 @@ pub struct FoundFiles {
     pub workdir: Option<String>,
     /// Whether the root filesystem is read-only.
     pub is_read_only: bool,
-    /// Prevents a start of the container while its files are in use. `None` if the container
-    /// already runs.
-    _reservation: Option<FilesReservation>,
+    reservation: FilesReservation,
 }
 
-/// A guard that holds the change lock of a container and keeps the container's volumes mounted.
+/// The purpose of an access to the files of a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FilesAccess {
+    /// The daemon itself reads the files. A stopped container cannot change meanwhile.
+    Own,
+    /// A client reads the files.
+    ClientReads,
+    /// A client writes files.
+    ClientWrites,
+}
+
+/// The locks that an access holds.
+#[derive(Debug, Default)]
+struct FilesLocks {
+    change: Option<OwnedMutexGuard<()>>,
+    reading: Option<OwnedRwLockReadGuard<()>>,
+    writing: Option<OwnedRwLockWriteGuard<()>>,
+    transfer: Option<Transfer>,
+}
+
+/// A guard that holds the locks of an access and keeps the container's volumes mounted.
 #[derive(Debug)]
 struct FilesReservation {
     engine: Arc<Engine>,
-    container: String,
-    has_volumes: bool,
+    /// The name under which the volumes are mounted. `None` if the access has mounted none.
+    volume_user: Option<String>,
     tokio: Handle,
-    change: Option<OwnedMutexGuard<()>>,
+    locks: FilesLocks,
+}
+
+impl FilesReservation {
+    /// Mounts the volumes if the access needs that, and returns their directories. The future owns
+    /// the guard, so that the unmount cannot overtake the mount if the client disconnects.
+    async fn mount(self, names: Vec<String>) -> Result<(Self, Option<Vec<PathBuf>>), ContainerError> {
+        let Some(user) = &self.volume_user else { return Ok((self, None)) };
+        let dirs = self.engine.machine.mount_volumes(user, names).await?;
+        Ok((self, Some(dirs)))
+    }
 }
 
 impl Drop for FilesReservation {
     fn drop(&mut self) {
-        if !self.has_volumes {
-            return;
-        }
-        let (engine, id, change) = (Arc::clone(&self.engine), std::mem::take(&mut self.container), self.change.take());
+        let Some(user) = self.volume_user.take() else { return };
+        let (engine, locks) = (Arc::clone(&self.engine), std::mem::take(&mut self.locks));
         let unmount = async move {
-            engine.machine.unmount_volumes(&id).await;
-            drop(change);
+            engine.machine.unmount_volumes(&user).await;
+            drop(locks);
         };
         self.engine.tasks.spawn_on(unmount, &self.tokio);
+    }
+}
+
+impl FoundFiles {
+    /// Returns a token that is cancelled if the container cannot wait for the client any longer.
+    pub(super) fn interrupted(&self) -> CancellationToken {
+        self.reservation.locks.transfer.as_ref().map(|transfer| transfer.interrupted.clone()).unwrap_or_default()
     }
 }
 
@@ -66,7 +101,22 @@ impl Containers {
     /// # Errors
     /// If there is no such container, if it is being removed, or if its writable layer was deleted.
     pub async fn find_files(&self, reference: &str) -> Result<FoundFiles, ContainerError> {
+        self.find_files_for(reference, FilesAccess::Own).await
+    }
+
+    /// Like [`Self::find_files`], but an access of a client does not prevent a start.
+    pub(super) async fn find_files_for(
+        &self,
+        reference: &str,
+        access: FilesAccess,
+    ) -> Result<FoundFiles, ContainerError> {
         let container = self.engine.find(reference)?;
+        let (mut locks, layer) = (FilesLocks::default(), Arc::clone(&container.transfers.layer));
+        // Wait for other clients first, so that a stalled client never delays a change.
+        match access {
+            FilesAccess::ClientWrites => locks.writing = Some(layer.write_owned().await),
+            FilesAccess::Own | FilesAccess::ClientReads => locks.reading = Some(layer.read_owned().await),
+        }
         let change = Arc::clone(&container.change).lock_owned().await;
         self.engine.check_not_removed(&container, "use the files of")?;
         let needs_run = {
@@ -91,18 +141,19 @@ impl Containers {
         let image = self.engine.machine.image(&record.image_id).await?;
         let is_new = self.get(&record.id)?.state == ContainerState::Created;
         let has_process = matches!(run.stage, RunStage::Prepared | RunStage::Running);
+        if run.stage == RunStage::Running {
+            (locks.reading, locks.writing) = (None, None);
+        }
+        if access != FilesAccess::Own {
+            locks.transfer = Some(container.transfers.begin());
+        }
+        locks.change = Some(change).filter(|_| access == FilesAccess::Own && run.stage != RunStage::Running);
         let has_volumes = !has_process && !record.config.volumes.is_empty();
-        let volume_dirs = match has_volumes {
-            true => self.engine.machine.mount_volumes(&record.id, record.volume_names()).await?,
-            false => record.volume_dirs.clone(),
-        };
-        let reservation = FilesReservation {
-            engine: Arc::clone(&self.engine),
-            container: record.id.clone(),
-            has_volumes,
-            tokio: Handle::current(),
-            change: Some(change),
-        };
+        let volume_user = has_volumes.then(|| format!("{} (copy {})", record.id, random_id()));
+        let reservation =
+            FilesReservation { engine: Arc::clone(&self.engine), volume_user, tokio: Handle::current(), locks };
+        let (reservation, volume_dirs) = self.engine.complete(reservation.mount(record.volume_names())).await?;
+        let volume_dirs = volume_dirs.unwrap_or_else(|| record.volume_dirs.clone());
         Ok(FoundFiles {
             pid: Some(run.pid).filter(|pid| has_process && *pid != 0),
             home,
@@ -110,7 +161,7 @@ impl Containers {
             layers: image.layers,
             mounts: record.run_spec(None, volume_dirs).mounts,
             is_read_only: record.config.spec.read_only,
-            _reservation: Some(reservation).filter(|_| run.stage != RunStage::Running),
+            reservation,
         })
     }
 
@@ -128,7 +179,7 @@ impl Containers {
         };
         // Ask the runtime, because the engine may not have recorded the exit yet.
         let has_ended = self.runtime().inspect(&container.id).is_ok_and(|info| info.status == ContainerStatus::Exited);
-        if !is_transient || !has_ended || !home.join("upper").exists() {
+        if !is_transient || !has_ended || !container.transfers.is_empty() || !home.join("upper").exists() {
             return Ok(false);
         }
         // Delete `work` before `upper`, so that a crash between the two steps cannot leave only

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::disk::StoredState;
+use super::transfer::Transfers;
 use crate::container::lifecycle::Lifecycle;
 use crate::container::record::Record;
 use crate::container::{ContainerDetails, ContainerError, HealthState, WaitedExit, mounts};
@@ -26,6 +27,7 @@ pub(super) struct Container {
     pub(super) change: Arc<tokio::sync::Mutex<()>>,
     /// Wakes waiting callers when the health status changes.
     pub(super) health_changed: Notify,
+    pub(super) transfers: Transfers,
     current: Mutex<CurrentState>,
 }
 
@@ -95,7 +97,8 @@ impl Container {
     pub(super) fn new(id: ContainerId, record: Record, state: StoredState, home: PathBuf) -> Arc<Self> {
         let StoredState { lifecycle, health } = state;
         let current = CurrentState { record, lifecycle, health, home, ..CurrentState::default() };
-        Arc::new(Self { id, change: Arc::default(), health_changed: Notify::new(), current: Mutex::new(current) })
+        let (change, transfers) = Default::default();
+        Arc::new(Self { id, change, transfers, health_changed: Notify::new(), current: Mutex::new(current) })
     }
 
     /// Locks the current state. The caller must release the lock soon, because all other readers

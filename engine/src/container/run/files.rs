@@ -8,12 +8,16 @@ use std::thread;
 use skep_runtime::files::{ChangeKind, ContainerFiles, FilesError, PathStat, WriteOptions};
 use skep_runtime::image::{Image, ImageConfig, ImageStore, LayerFiles, NewLayer};
 use tokio::task::JoinError;
+use tokio_util::sync::CancellationToken;
 
+use super::access::FilesAccess;
+use super::transfer::ClientStream;
 use super::{Containers, FoundFiles, blocking};
 use crate::container::{ContainerDetails, ContainerError, ContainerState};
 use crate::event::{EventKind, Events};
 
-/// Size in bytes of the buffer through which a layer is passed to the image store.
+/// Size in bytes of the buffer through which a layer is passed to the image store, or an archive
+/// to a client.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// Options for [`Containers::write_files`].
@@ -49,7 +53,7 @@ impl Containers {
     /// If the container does not exist, or [`FilesError::NotFound`].
     pub async fn stat_path(&self, reference: &str, path: &str) -> Result<PathStat, ContainerError> {
         let path = path.to_owned();
-        self.with_files(reference, move |files| files.stat(&path)).await
+        self.transfer(reference, FilesAccess::ClientReads, move |files, _| files.stat(&path)).await
     }
 
     /// Writes a file, or a directory with its content, to `output` as a tar archive.
@@ -60,10 +64,10 @@ impl Containers {
         &self,
         reference: &str,
         path: &str,
-        mut output: Box<dyn Write + Send>,
+        output: Box<dyn Write + Send>,
     ) -> Result<(), ContainerError> {
         let path = path.to_owned();
-        self.with_files(reference, move |files| files.read(&path, &mut output)).await?;
+        self.send(reference, output, move |files, output| files.read(&path, output)).await?;
         self.publish_event(reference, "archive-path", &[])
     }
 
@@ -75,13 +79,16 @@ impl Containers {
         &self,
         reference: &str,
         path: &str,
-        mut archive: Box<dyn Read + Send>,
+        archive: Box<dyn Read + Send>,
         options: WriteFilesOptions,
     ) -> Result<(), ContainerError> {
         let owner = if options.copy_owner { self.user_of(reference).await? } else { None };
         let options = WriteOptions { no_overwrite_dir_non_dir: options.no_overwrite_dir_non_dir, owner };
         let path = path.to_owned();
-        self.with_files(reference, move |files| files.write(&path, &mut archive, &options)).await?;
+        let write = move |files: &ContainerFiles, interrupted| {
+            files.write(&path, &mut ClientStream::new(archive, interrupted), &options)
+        };
+        self.transfer(reference, FilesAccess::ClientWrites, write).await?;
         self.publish_event(reference, "extract-to-dir", &[])
     }
 
@@ -99,8 +106,8 @@ impl Containers {
     ///
     /// # Errors
     /// If the container does not exist, or if the writer fails.
-    pub async fn export(&self, reference: &str, mut output: Box<dyn Write + Send>) -> Result<(), ContainerError> {
-        self.with_files(reference, move |files| files.export(&mut output)).await?;
+    pub async fn export(&self, reference: &str, output: Box<dyn Write + Send>) -> Result<(), ContainerError> {
+        self.send(reference, output, ContainerFiles::export).await?;
         self.publish_event(reference, "export", &[])
     }
 
@@ -189,6 +196,42 @@ impl Containers {
         let found = self.find_files(reference).await?;
         let base = self.runtime().base_layer();
         Ok(blocking(move || work(&container_files(&found, base))).await?)
+    }
+
+    /// Like [`Self::with_files`], but for a client. A start or a removal of the container cancels the
+    /// token that `work` gets, and the transfer then fails.
+    async fn transfer<T: Send + 'static>(
+        &self,
+        reference: &str,
+        access: FilesAccess,
+        work: impl FnOnce(&ContainerFiles, CancellationToken) -> Result<T, FilesError> + Send + 'static,
+    ) -> Result<T, ContainerError> {
+        let found = self.find_files_for(reference, access).await?;
+        let (base, interrupted) = (self.runtime().base_layer(), found.interrupted());
+        let working = blocking(move || work(&container_files(&found, base), found.interrupted()));
+        match interrupted.run_until_cancelled(working).await {
+            Some(result) if !interrupted.is_cancelled() => Ok(result?),
+            _ => Err(ContainerError::Interrupted {
+                action: "copy the files of",
+                id: reference.to_owned(),
+                cause: "it was started or removed before the copy was complete; copy the files again",
+            }),
+        }
+    }
+
+    /// Sends the archive that `write` produces to a client.
+    async fn send(
+        &self,
+        reference: &str,
+        output: Box<dyn Write + Send>,
+        write: impl FnOnce(&ContainerFiles, &mut dyn Write) -> Result<(), FilesError> + Send + 'static,
+    ) -> Result<(), ContainerError> {
+        let work = move |files: &ContainerFiles, interrupted| {
+            let mut output = BufWriter::with_capacity(BUFFER_BYTES, ClientStream::new(output, interrupted));
+            write(files, &mut output)?;
+            output.flush().map_err(|source| FilesError::Output { source })
+        };
+        self.transfer(reference, FilesAccess::ClientReads, work).await
     }
 
     /// Returns the user of a container's program, or `None` if neither the container nor its image

@@ -9,7 +9,8 @@
 //! - `networks.rs` connects containers to networks, and `cluster_networks.rs` to overlay networks.
 //! - `container.rs` defines a container in memory, and `disk.rs` stores its record.
 //! - `machine.rs` connects the containers to the runtime, the images and the volumes.
-//! - `files.rs` reads and writes the files of containers. `access.rs` finds these files.
+//! - `files.rs` reads and writes the files of containers. `access.rs` finds these files, and
+//!   `transfer.rs` keeps slow clients from blocking a container.
 
 mod access;
 mod change;
@@ -32,6 +33,7 @@ mod stop;
 mod supervision;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 pub use access::FoundFiles;
 pub use change::UpdateRequest;

@@ -44,6 +44,7 @@ impl Engine {
     /// [`Container::change`].
     pub(super) async fn erase(&self, container: &Container, with_volumes: bool) -> Result<(), ContainerError> {
         container.current().lifecycle.state = ContainerState::Removing;
+        container.transfers.end(container.id.as_str()).await;
         let removed = self.remove_parts(container, with_volumes).await;
         match &removed {
             Ok(()) => {

@@ -53,6 +53,7 @@ impl Engine {
         container: &Arc<Container>,
         by_user: bool,
     ) -> Result<(), ContainerError> {
+        container.transfers.end(container.id.as_str()).await;
         // Store the state "running" before the program starts, in case the daemon or the machine
         // crashes during the start. The next daemon then sees that the container should be running,
         // and applies the restart policy.
