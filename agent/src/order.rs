@@ -95,6 +95,8 @@ pub enum Recovered {
     Running(Started),
     /// The program has ended while the daemon was not running.
     Exited(Exited),
+    /// A reboot has removed the container. Only its log is left.
+    OnlyLog,
 }
 
 /// Classifies a failed step. The agent retries a step only after a temporary failure.

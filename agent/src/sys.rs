@@ -123,7 +123,7 @@ pub trait Executor: Send + Sync + 'static {
     /// time was stored since the machine's boot.
     fn last_contact(&self) -> Option<Duration>;
 
-    /// Returns all tasks that have a container on this node.
+    /// Returns all tasks that have a container or a log on this node.
     ///
     /// # Errors
     /// If the containers cannot be listed. In this case the agent must not start, because it could
@@ -137,7 +137,7 @@ pub trait Executor: Send + Sync + 'static {
     /// Reads the output of a task.
     ///
     /// # Errors
-    /// If the task has no log.
+    /// If the output of the task is not stored.
     async fn logs(&self, task: TaskId, options: LogOptions) -> Result<LogStream, ExecError>;
 }
 

@@ -10,10 +10,13 @@ use std::sync::mpsc::{self, Sender};
 use std::thread;
 
 mod remove;
+mod response;
 pub(crate) mod sysctl;
 
 pub use remove::remove_tree;
 pub(crate) use remove::remove_tree_at;
+pub(crate) use response::check_sources;
+pub use response::{RESPONSE_TIME_MAX, SHORT_RESPONSE_TIME, check_responds};
 
 /// Replaces a file in a run directory atomically. Does not sync the file to disk, because the files
 /// in run directories are not needed after a reboot.

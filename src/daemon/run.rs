@@ -89,7 +89,7 @@ pub(crate) fn main(options: &DaemonOptions) -> anyhow::Result<Exit> {
     mount_hidden_cgroups();
     // Each connection of a node needs a file descriptor, and shells often allow only 1,024.
     skep_runtime::raise_open_files();
-    threads::start().context("start the async runtime")?.block_on(run(options))
+    threads::run(run(options)).context("start the async runtime")?
 }
 
 /// Returns the first file descriptor that this process does not need. The lower descriptors are the

@@ -22,6 +22,10 @@ const UNUSED_TIME_MAX: Duration = Duration::from_secs(2);
 /// Interval at which the async worker threads return their free memory to the kernel.
 const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Maximum time for which the end of the daemon waits for blocking calls. A call on a mount that
+/// hangs never returns.
+const END_TIME_MAX: Duration = Duration::from_secs(2);
+
 /// Counter that is incremented to ask all threads to return their free memory.
 static REQUESTS: AtomicU64 = AtomicU64::new(0);
 
@@ -30,11 +34,18 @@ thread_local! {
     static SERVED: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Starts the async runtime.
+/// Runs `daemon` on a new async runtime, and then ends the runtime.
 ///
 /// # Errors
 /// If a thread or a file descriptor cannot be created.
-pub(super) fn start() -> io::Result<Runtime> {
+pub(super) fn run<T>(daemon: impl Future<Output = T>) -> io::Result<T> {
+    let runtime = start()?;
+    let result = runtime.block_on(daemon);
+    runtime.shutdown_timeout(END_TIME_MAX);
+    Ok(result)
+}
+
+fn start() -> io::Result<Runtime> {
     let runtime = Builder::new_multi_thread()
         .worker_threads(THREADS)
         .thread_keep_alive(UNUSED_TIME_MAX)

@@ -17,6 +17,7 @@
 //! - If the registry of an image is unavailable, the executor asks other nodes (`image_copy.rs`).
 //! - Each pre-start step of a task has a container of its own (`run/pre_start.rs`).
 //! - The description of the machine lists its volumes and host paths (`inventory.rs`).
+//! - The logs of a task survive a reboot, and are removed with the task (`run/task_logs.rs`).
 //! - A task can share namespaces with another container of its node (`run/namespaces.rs`).
 //! - A task is ready after its post-start hooks and its first successful health check. If a hook
 //!   fails or the task becomes unhealthy, the executor first stops the task and then reports the

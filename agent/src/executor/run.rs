@@ -3,8 +3,9 @@
 mod images;
 mod namespaces;
 mod pre_start;
+mod sources;
+mod task_logs;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -84,6 +85,7 @@ impl RuntimeExecutor {
             let name = parse_reference(&spec.image).map_or_else(|_| spec.image.clone(), |name| name.familiar());
             spec.image = format!("{name}@{digest}");
         }
+        sources::check_respond(order, &hostname).await?;
         self.networks.connect(order, &mut spec).await.map_err(connect_failed)?;
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
@@ -260,6 +262,7 @@ impl Executor for RuntimeExecutor {
     async fn remove(&self, task: TaskId) -> Result<(), ExecError> {
         self.networks.close_ports(task);
         self.remove_containers(task).await?;
+        self.remove_kept_logs(task)?;
         self.supervisor.remove(task)
     }
 
@@ -301,9 +304,12 @@ impl Executor for RuntimeExecutor {
         self.supervisor.recover();
         self.remove_abandoned_steps().await;
         let all = self.runtime.list().into_iter().filter_map(|info| Some((task_id(&info)?, recovered(info))));
-        let all: Vec<_> = all.map(|(task, found)| (task, self.supervisor.complete(task, found))).collect();
+        let mut all: Vec<_> = all.map(|(task, found)| (task, self.supervisor.complete(task, found))).collect();
         let running = all.iter().filter(|(_, found)| matches!(found, Recovered::Running(_) | Recovered::Starting(_)));
         self.networks.restore(running.map(|(task, _)| *task).collect()).await;
+        let mut lost = self.tasks_with_kept_logs();
+        lost.retain(|task| all.iter().all(|(other, _)| other != task));
+        all.extend(lost.into_iter().map(|task| (task, Recovered::OnlyLog)));
         Ok(all)
     }
 
@@ -316,13 +322,7 @@ impl Executor for RuntimeExecutor {
             let source = "its service has the log driver none, so its output is not stored".into();
             return Err(ExecError { action: "read the container's log", kind: FaultKind::Task, source });
         }
-        let open = |id: &ContainerId| self.runtime.logs(id, query(options));
-        let mut all: VecDeque<_> = self.steps(task).iter().filter_map(|id| open(id).ok()).collect();
-        match open(&container_id(&self.runtime, task)) {
-            Ok(lines) => all.push_back(lines),
-            Err(error) if all.is_empty() => return Err(failed("read the container's log", error)),
-            Err(_) => {}
-        }
+        let all = self.open_logs(task, query(options));
         Ok(pre_start::joined_logs(all).map(|item| Ok(log_item(item))).boxed())
     }
 }

@@ -10,7 +10,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use skep_proto::model::TaskId;
-use tokio::sync::{Notify, Semaphore};
+use skep_runtime::container::Throttle;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use crate::order::{Exited, Fault, FaultKind, Started, TaskOrder};
@@ -21,6 +22,9 @@ use crate::task::TaskInput;
 /// on kernel locks. On a small machine, the runtime creates even fewer containers at the same time.
 const PREPARES_MAX: usize = 8;
 
+/// After this time, a task no longer counts towards [`PREPARES_MAX`]. It probably waits for a mount.
+const PREPARE_COUNTED_MAX: Duration = Duration::from_secs(2);
+
 /// Result of a step.
 type StepEnd = (TaskId, TaskInput);
 
@@ -29,7 +33,7 @@ pub(crate) struct Steps {
     executor: Arc<dyn Executor>,
     running: JoinSet<StepEnd>,
     waits: FuturesUnordered<BoxFuture<'static, StepEnd>>,
-    prepares: Arc<Semaphore>,
+    prepares: Arc<Throttle>,
     /// A cancellation signal for each task that is being prepared or started. The signal interrupts
     /// a step that is waiting for a download, a hook or the health check.
     cancels: BTreeMap<TaskId, Arc<Notify>>,
@@ -37,7 +41,7 @@ pub(crate) struct Steps {
 
 impl Steps {
     pub(crate) fn new(executor: Arc<dyn Executor>) -> Self {
-        let prepares = Arc::new(Semaphore::new(PREPARES_MAX));
+        let prepares = Arc::new(Throttle::new(PREPARES_MAX, PREPARE_COUNTED_MAX));
         let cancels = BTreeMap::new();
         Self { executor, running: JoinSet::new(), waits: FuturesUnordered::new(), prepares, cancels }
     }
@@ -54,8 +58,7 @@ impl Steps {
                 () = cancelled.notified() => return Err(cancellation("fetch the image")),
                 fetched = executor.fetch_image(&order) => fetched?,
             }
-            let _permit = prepares.acquire().await.expect("the semaphore is never closed");
-            executor.prepare(&order).await
+            prepares.run(executor.prepare(&order)).await
         });
     }
 

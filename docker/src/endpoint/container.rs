@@ -11,6 +11,7 @@ use skep_engine::container::{
     ContainerError, ContainerState, RemoveRequest, RestartPolicy, StopRequest, UpdateRequest,
 };
 use skep_runtime::container::TerminalSize;
+use skep_runtime::disk::{RESPONSE_TIME_MAX, check_responds};
 
 use super::{Answer, blocking};
 use crate::error::HttpError;
@@ -55,12 +56,13 @@ async fn prepare(call: &Call, action: &'static str) -> Result<(), HttpError> {
     config.containers.check_is_not_a_task(&call.name, action)?;
     let host = StoredRequest::of(&config.containers.get(&call.name)?).host_config;
     let create = move || {
-        created_sources(&host).into_iter().filter(|path| !path.exists()).try_for_each(|path| {
+        created_sources(&host).into_iter().try_for_each(|path| {
             let failed = |error| {
                 let path = path.display();
                 HttpError::internal(format!("error while creating mount source path '{path}': {error}"))
             };
-            fs::create_dir_all(&path).map_err(failed)
+            check_responds(&path, RESPONSE_TIME_MAX).map_err(failed)?;
+            if path.exists() { Ok(()) } else { fs::create_dir_all(&path).map_err(failed) }
         })
     };
     blocking(create).await

@@ -5,6 +5,7 @@ use std::thread::available_parallelism;
 use http::StatusCode;
 use skep_engine::container::{ContainerConfig, ContainerError, NewContainer};
 use skep_runtime::ContainerId;
+use skep_runtime::disk::{SHORT_RESPONSE_TIME, check_responds};
 use skep_runtime::image::Image;
 use skep_runtime::network::NetworkDriver;
 
@@ -89,7 +90,8 @@ fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result
             ContainerId::new(id).map_err(|id| HttpError::internal(format!("container {id} has an invalid id")))
         },
         image_layers: &|name| Ok(api.images.get(name)?.image.layers),
-        path_exists: &|path| path.exists(),
+        // The start of the container reports a path that does not respond.
+        path_exists: &|path| check_responds(path, SHORT_RESPONSE_TIME).is_err() || path.exists(),
     };
     let mut config = container_config(&body, &context).map_err(missing_is_invalid)?;
     config.api_data = StoredRequest::new(body, &config, &image.config).text();

@@ -94,12 +94,12 @@ async fn prune(call: Call) -> Answer {
     Ok(Reply::json(&pruned))
 }
 
-/// Returns all volumes with the sizes of their files.
+/// Returns all volumes with the sizes of their files. As in Docker, -1 is an unknown size.
 pub(super) async fn disk_usage(call: &Call) -> Vec<Volume> {
     let volumes = call.api.config.volumes.clone();
     blocking(move || {
         let usage = volumes.list().into_iter().map(|volume| {
-            let size = volumes.size_bytes(&volume.name).unwrap_or(0);
+            let size = volumes.size_bytes(&volume.name).map_or(-1, u64::cast_signed);
             let users = volume.users.len();
             Volume::from(volume).with_usage(users, size)
         });

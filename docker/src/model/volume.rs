@@ -30,7 +30,7 @@ pub(crate) struct Volume {
 #[serde(rename_all = "PascalCase")]
 struct VolumeUsage {
     ref_count: usize,
-    size: u64,
+    size: i64,
 }
 
 impl From<skep_engine::volume::Volume> for Volume {
@@ -50,7 +50,7 @@ impl From<skep_engine::volume::Volume> for Volume {
 
 impl Volume {
     /// Adds the number of containers that refer to the volume, and the size of its files.
-    pub(crate) fn with_usage(mut self, ref_count: usize, size: u64) -> Self {
+    pub(crate) fn with_usage(mut self, ref_count: usize, size: i64) -> Self {
         self.usage_data = Some(VolumeUsage { ref_count, size });
         self
     }

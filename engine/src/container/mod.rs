@@ -28,7 +28,7 @@
 //! same time. A call holds the lock while it starts, signals or removes the container. It releases
 //! the lock while it waits for the program to exit, so `kill` can interrupt a slow `stop`. A change
 //! continues if its client disconnects. `get` and `list` read data in memory, so they never wait
-//! for the disk.
+//! for the disk. No call holds the lock while it waits for a client (`run/transfer.rs`).
 //!
 //! **Background tasks.** Each run has a tokio task that waits for the exit. This task records the
 //! exit, publishes the events in Docker's order, and asks `policy.rs` whether to restart the
@@ -53,8 +53,9 @@
 //! from the runtime, and handles exits that happened meanwhile. It also adopts runs that were
 //! started by an older Skep version, although they have no record.
 //!
-//! **Reboot**: all runs and all transient containers are gone. Containers that were running get the
-//! exit code 255, and the restart policy decides whether they start.
+//! **Reboot**: all runs and all transient containers are gone; the runtime keeps only the logs of
+//! tasks. Containers that were running get the exit code 255, and the restart policy decides whether
+//! they start.
 //!
 //! Read next: `config.rs` for the configuration of a container, `lifecycle.rs`, `policy.rs` and
 //! `health.rs` for the decisions, and `run/mod.rs` for the calls.

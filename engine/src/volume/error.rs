@@ -94,6 +94,15 @@ pub enum VolumeError {
         #[source]
         source: io::Error,
     },
+    /// The filesystem of the volume hangs.
+    #[error("mount volume {name}")]
+    NoResponse {
+        /// Name of the volume.
+        name: String,
+        /// The cause.
+        #[source]
+        source: io::Error,
+    },
     /// The files of the image could not be copied to a new volume.
     #[error("fill volume {name} with the files of the image")]
     Fill {

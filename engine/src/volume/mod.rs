@@ -18,6 +18,9 @@
 //! - A new volume is filled with the files that the image has at the volume's mount point. The copy
 //!   is atomic: the volume gets all files or none.
 //!
+//! **Hung mounts.** Only [`Volumes::mount`], [`Volumes::fill`] and [`Volumes::size_bytes`] access the
+//! filesystem of a volume. They first check that it responds.
+//!
 //! **Events**: `create`, `destroy` and `prune`. The component `container` publishes `mount` and
 //! `unmount`, because it knows the mount point.
 //!
@@ -29,7 +32,7 @@
 //! warning. `run/fill.rs` explains what happens to an interrupted copy of an image's files.
 //!
 //! Volume mounts stay in place after a daemon crash, because containers may still use them. The
-//! next daemon calls [`Volumes::mount`] again for each running container. Then
+//! next daemon calls [`Volumes::adopt`] for each running container. Then
 //! [`Volumes::unmount_unused`] removes the mounts that no running container uses.
 //!
 //! Read next: `options.rs` for the options, and `run.rs` for the calls.

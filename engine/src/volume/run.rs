@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Condvar, Mutex};
 use ring::rand::{SecureRandom, SystemRandom};
+use skep_runtime::disk::{SHORT_RESPONSE_TIME, check_responds};
 use tokio::sync::watch;
 
 use super::disk::{VolumesDir, file_error};
@@ -201,6 +202,7 @@ impl Volumes {
     pub fn size_bytes(&self, name: &str) -> Result<u64, VolumeError> {
         self.existing(name)?;
         let data = self.inner.dir.data(name);
+        check_responds(&data, SHORT_RESPONSE_TIME).map_err(file_error("measure", &data))?;
         skep_runtime::files::size_bytes(&data).map_err(file_error("measure", &data))
     }
 

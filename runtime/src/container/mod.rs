@@ -18,7 +18,7 @@
 //! - If the shim has ended, the file `exit` contains the exit code. If this file is missing, the
 //!   shim was killed. The runtime then kills the program, and the exit code is 137.
 //! - A data directory or a cgroup without a run directory is orphaned, for example after a reboot.
-//!   It is removed.
+//!   It is removed, but its log stays ([`Runtime::kept_logs`]).
 //!
 //! **Locks.** Operations on different containers can run concurrently. Each operation runs on its
 //! own thread, and the registry lock is held only while a container is looked up.
@@ -47,7 +47,7 @@ pub use options::{
     Device, LogTarget, Mount, MountAccess, MountSource, NamespaceMode, Namespaces, NetworkMode, Propagation,
     SeccompProfile, StdinMode, TerminalSize, Ulimit,
 };
-pub use run::{Runtime, raise_open_files, read_logs, set_terminal_size};
+pub use run::{Runtime, Throttle, raise_open_files, read_logs, set_terminal_size};
 pub use spec::{
     BlockLimit, BlockLimitKind, Confinement, ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus,
     Protocol, PublishedPort, Resources, RuntimeConfig, STOP_GRACE_MAX, default_hostname,

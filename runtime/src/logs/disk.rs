@@ -97,7 +97,8 @@ fn complete_size(file: &File) -> Option<u64> {
     (end.is_empty() || codec::last_record(&end).is_some()).then_some(size)
 }
 
-fn file_numbers(dir: &Path) -> Vec<u64> {
+/// Returns the numbers of the log files in `dir`, oldest first.
+pub(crate) fn file_numbers(dir: &Path) -> Vec<u64> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut numbers: Vec<u64> = entries.filter_map(|e| codec::file_number(e.file_name().to_str()?)).collect();
     numbers.sort_unstable();

@@ -34,7 +34,7 @@ fn step_id(task: TaskId, number: usize) -> ContainerId {
 }
 
 /// Returns the task that owns a pre-start container.
-fn task_of_step(id: &ContainerId) -> Option<TaskId> {
+pub(super) fn task_of_step(id: &ContainerId) -> Option<TaskId> {
     id.as_str().strip_prefix("pre-")?.split_once('-')?.1.parse().ok()
 }
 

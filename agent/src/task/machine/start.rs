@@ -46,7 +46,7 @@ impl TaskMachine {
             Some(Recovered::Exited(exit)) => self.ended(now, &exit),
             Some(Recovered::Created) if self.state < TaskState::Ready => self.set_state(now, TaskState::Ready),
             Some(Recovered::Created) if self.state == TaskState::Starting => {}
-            Some(Recovered::Created) | None => self.lost(now),
+            Some(Recovered::Created | Recovered::OnlyLog) | None => self.lost(now),
         }
         vec![TaskEffect::Report]
     }

@@ -104,9 +104,7 @@ impl Containers {
 
     /// Ends all background tasks of this component. The containers continue to run.
     pub async fn close(&self) {
-        self.engine.stop.cancel();
-        self.engine.tasks.close();
-        self.engine.tasks.wait().await;
+        self.engine.close().await;
     }
 
     fn engine(&self) -> Arc<Engine> {

@@ -1,10 +1,11 @@
 //! The state and the functions that are shared by all container operations.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
-use tokio::sync::Semaphore;
+use skep_runtime::container::Throttle;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -26,6 +27,13 @@ use crate::network::Networks;
 /// machine responsive after a reboot.
 const STARTS_MAX: usize = 16;
 
+/// After this time, a restart no longer counts towards [`STARTS_MAX`]. It probably waits for a mount.
+const START_COUNTED_MAX: Duration = Duration::from_secs(2);
+
+/// Maximum time for which the end of the daemon waits for changes of containers. The next daemon
+/// completes or undoes the remaining ones, as after a crash.
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
+
 /// The state that is shared by all container operations: the containers of this machine, and the
 /// other components of the engine.
 #[derive(Debug)]
@@ -41,7 +49,7 @@ pub(super) struct Engine {
     pub(super) tasks: TaskTracker,
     /// Cancels all background tasks that are waiting, for example for the exit of a program.
     pub(super) stop: CancellationToken,
-    pub(super) starts: Semaphore,
+    pub(super) starts: Throttle,
 }
 
 impl Engine {
@@ -61,8 +69,18 @@ impl Engine {
             execs: Mutex::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
-            starts: Semaphore::new(STARTS_MAX),
+            starts: Throttle::new(STARTS_MAX, START_COUNTED_MAX),
         })
+    }
+
+    /// Ends all background tasks.
+    pub(super) async fn close(&self) {
+        self.stop.cancel();
+        self.tasks.close();
+        if tokio::time::timeout(CLOSE_TIME_MAX, self.tasks.wait()).await.is_err() {
+            let count = self.tasks.len();
+            tracing::warn!(count, "changes of containers hang, probably on a mount; the daemon does not wait for them");
+        }
     }
 
     /// Returns the current time in Unix nanoseconds.
@@ -159,7 +177,10 @@ pub(super) fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
+/// Length of the result of [`random_id`].
+pub(super) const RANDOM_ID_DIGITS: usize = 64;
+
 /// Returns 64 random hex digits.
 pub(crate) fn random_id() -> String {
-    random::<32>().iter().map(|byte| format!("{byte:02x}")).collect()
+    random::<{ RANDOM_ID_DIGITS / 2 }>().iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -112,34 +112,39 @@ impl Engine {
     /// A failed start is treated like an exit, so the restart policy decides whether to try again.
     async fn restart_after(self: &Arc<Self>, container: &Arc<Container>, mut delay: Duration) {
         let number = container.current().run.number;
-        loop {
-            if self.stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
-                return;
-            }
-            let _turn = self.starts.acquire().await;
-            let _change = container.change.lock().await;
-            let (is_wanted, policy) = {
-                let current = container.current();
-                let waits = current.lifecycle.state == ContainerState::Restarting
-                    && !current.lifecycle.is_restarting_by_user()
-                    && current.run.number == number;
-                (waits && !self.stop.is_cancelled(), current.record.config.restart)
-            };
-            if !is_wanted {
-                return;
-            }
-            let Err(error) = self.start_run(container, false).await else { return };
-            tracing::warn!(container.id = %container.id, %error, "the restart policy cannot start a container");
-            let (code, text) = failure(&error);
-            let (next, lifecycle) = {
-                let mut current = container.current();
-                (current.lifecycle.restart_failed(code, text, policy), current.lifecycle.clone())
-            };
-            self.save_lifecycle(container, &lifecycle).await;
-            match next {
-                NextStep::StartAfter(longer) => delay = longer,
-                _ => return container.current().notify(&[Awaited::Exit, Awaited::Rest], ""),
-            }
+        while self.stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_some()
+            && let Some(longer) = self.starts.run(Box::pin(self.try_restart(container, number))).await
+        {
+            delay = longer;
         }
+    }
+
+    /// Starts the run after the run `number`. Returns the delay before the next attempt, if there
+    /// must be one.
+    async fn try_restart(self: &Arc<Self>, container: &Arc<Container>, number: u64) -> Option<Duration> {
+        let _change = container.change.lock().await;
+        let (is_wanted, policy) = {
+            let current = container.current();
+            let waits = current.lifecycle.state == ContainerState::Restarting
+                && !current.lifecycle.is_restarting_by_user()
+                && current.run.number == number;
+            (waits && !self.stop.is_cancelled(), current.record.config.restart)
+        };
+        if !is_wanted {
+            return None;
+        }
+        let error = self.start_run(container, false).await.err()?;
+        let (code, text) = failure(&error);
+        tracing::warn!(container.id = %container.id, error = text, "the restart policy cannot start a container");
+        let (next, lifecycle) = {
+            let mut current = container.current();
+            (current.lifecycle.restart_failed(code, text, policy), current.lifecycle.clone())
+        };
+        self.save_lifecycle(container, &lifecycle).await;
+        if let NextStep::StartAfter(longer) = next {
+            return Some(longer);
+        }
+        container.current().notify(&[Awaited::Exit, Awaited::Rest], "");
+        None
     }
 }

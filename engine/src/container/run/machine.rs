@@ -15,6 +15,7 @@ use skep_runtime::container::{
 use skep_runtime::image::{Image, ImageError};
 use skep_runtime::{ContainerExit, ContainerId, ContainerInfo, ContainerSpec, Resources, Runtime, RuntimeError};
 
+use super::engine::RANDOM_ID_DIGITS;
 use crate::container::VolumeMount;
 use crate::network::NetworkHost;
 use crate::volume::{ANONYMOUS, NewVolume, Volume, VolumeError, Volumes};
@@ -64,12 +65,17 @@ pub(super) trait MachineAccess: Debug + Send + Sync {
     /// Mounts volumes for a container that starts. Returns the directories of the volumes in the
     /// order of `names`.
     async fn mount_volumes(&self, container: &str, names: Vec<String>) -> Result<Vec<PathBuf>, VolumeError>;
+    /// Records that a container of the previous daemon has mounted these volumes.
+    fn adopt_volumes(&self, container: &str, names: &[String]);
     async fn unmount_volumes(&self, container: &str);
     /// Releases the volumes that a container has reserved. Then removes each volume in the list
     /// `unneeded`, unless another container has reserved it.
     async fn release_volumes(&self, container: &str, unneeded: Vec<String>);
     /// Unmounts all unused volumes that the previous daemon left mounted.
     async fn unmount_unused_volumes(&self);
+    /// Removes the logs that a reboot has left of containers with `auto_remove`. The logs of tasks
+    /// stay until the agent removes them.
+    fn remove_unneeded_logs(&self);
 }
 
 /// The machine on which this process runs.
@@ -211,6 +217,10 @@ impl MachineAccess for LocalMachine {
         self.with_volumes(move |volumes| names.iter().map(|name| volumes.mount(name, &container)).collect()).await
     }
 
+    fn adopt_volumes(&self, container: &str, names: &[String]) {
+        names.iter().for_each(|name| self.volumes.adopt(name, container));
+    }
+
     async fn unmount_volumes(&self, container: &str) {
         let container = container.to_owned();
         self.with_volumes(move |volumes| volumes.unmount(&container)).await;
@@ -234,6 +244,15 @@ impl MachineAccess for LocalMachine {
 
     async fn unmount_unused_volumes(&self) {
         self.with_volumes(Volumes::unmount_unused).await;
+    }
+
+    fn remove_unneeded_logs(&self) {
+        // The engine generates the ids of the containers of users. The ids of tasks are shorter.
+        for id in self.runtime.kept_logs().iter().filter(|id| id.as_str().len() == RANDOM_ID_DIGITS) {
+            if let Err(error) = self.runtime.remove_kept_log(id) {
+                tracing::warn!(container.id = %id, %error, "the log of a lost container cannot be removed");
+            }
+        }
     }
 }
 

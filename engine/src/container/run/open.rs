@@ -51,6 +51,7 @@ impl Engine {
         for (id, volumes) in leftovers {
             self.remove_leftover(&id, volumes).await;
         }
+        self.machine.remove_unneeded_logs();
         self.machine.unmount_unused_volumes().await;
         // Write a marker that tells later daemons that a daemon has already run since boot. They
         // need to know this, because only the first daemon after a reboot may start stopped
@@ -147,20 +148,12 @@ impl Engine {
         if record.config.volumes.is_empty() {
             return;
         }
-        let reserved = self.machine.reserve_volumes(id.as_str(), record.config.volumes.clone()).await;
-        let mounted = match reserved {
-            Ok(volumes) => {
-                record.volume_dirs = volumes.into_iter().map(|volume| volume.path).collect();
-                if is_running {
-                    self.machine.mount_volumes(id.as_str(), record.volume_names()).await.map(drop)
-                } else {
-                    Ok(())
-                }
-            }
-            Err(error) => Err(error),
-        };
-        if let Err(error) = mounted {
-            tracing::warn!(container.id = %id, %error, "a volume of a container cannot be used");
+        match self.machine.reserve_volumes(id.as_str(), record.config.volumes.clone()).await {
+            Ok(volumes) => record.volume_dirs = volumes.into_iter().map(|volume| volume.path).collect(),
+            Err(error) => tracing::warn!(container.id = %id, %error, "a volume of a container cannot be used"),
+        }
+        if is_running {
+            self.machine.adopt_volumes(id.as_str(), &record.volume_names());
         }
     }
 

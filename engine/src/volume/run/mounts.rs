@@ -4,9 +4,13 @@ use std::ffi::CString;
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_change, mount_remount, unmount};
+use skep_runtime::disk::{RESPONSE_TIME_MAX, check_responds};
 
 use super::{StoredVolume, Volumes};
 use crate::volume::VolumeError;
@@ -23,53 +27,64 @@ const MOUNT_FLAGS: MountFlags = MountFlags::RDONLY
     .union(MountFlags::NODIRATIME)
     .union(MountFlags::RELATIME);
 
+/// Time for a filesystem to finish an unmount. After that, it finishes in the background.
+const UNMOUNT_WAIT: Duration = Duration::from_secs(2);
+
 impl Volumes {
     /// Mounts a volume when a container starts, and returns the directory with the volume's files.
     /// A volume that is a plain directory needs no mount.
     ///
-    /// After a restart, the daemon must repeat this call for all running containers.
-    ///
     /// # Errors
-    /// If the volume does not exist or cannot be mounted.
+    /// If the volume does not exist, cannot be mounted or does not respond.
     pub fn mount(&self, name: &str, container: &str) -> Result<PathBuf, VolumeError> {
-        let _lock = self.lock(name);
-        let volume = self.existing(name)?;
         let data = self.inner.dir.data(name);
-        if let Some(source) = self.source(name, &volume)? {
-            mount_once(name, &source, &data)?;
-            if let Some(volume) = self.inner.state.lock().volumes.get_mut(name) {
-                volume.mounted_by.insert(container.to_owned());
-            }
-            self.complete_filling(name, &data)?;
+        // Check before the lock is taken, because its holder may hang on the same filesystem.
+        let bound = self.source(name, &self.existing(name)?)?.filter(VolumeSource::is_bind);
+        for path in bound.iter().map(|source| Path::new(&source.device)).chain([data.as_path()]) {
+            let hung = |source| VolumeError::NoResponse { name: name.to_owned(), source };
+            check_responds(path, RESPONSE_TIME_MAX).map_err(hung)?;
         }
+        let _lock = self.lock(name);
+        if let Some(source) = self.source(name, &self.existing(name)?)? {
+            mount_once(name, &source, &data)?;
+            self.adopt(name, container);
+        }
+        self.complete_filling(name, &data)?;
         Ok(data)
+    }
+
+    /// Records that a running container uses the mount of a volume. After a restart, the daemon must
+    /// call this for all running containers. The call does not access the volume's filesystem.
+    pub fn adopt(&self, name: &str, container: &str) {
+        if let Some(volume) = self.inner.state.lock().volumes.get_mut(name).filter(|volume| !volume.is_plain()) {
+            volume.mounted_by.insert(container.to_owned());
+        }
     }
 
     /// Records that a container has ended. Unmounts the container's volumes, unless another
     /// container uses them.
     pub fn unmount(&self, container: &str) {
-        let uses = |volume: &StoredVolume| volume.mounted_by.contains(container);
-        for name in self.names(uses) {
-            self.unmount_if_unused(&name, Some(container));
+        let mut unused = Vec::new();
+        // Wait only for the locks of unused volumes, because another user may hang with the lock.
+        for (name, volume) in &mut self.inner.state.lock().volumes {
+            if volume.mounted_by.remove(container) && volume.mounted_by.is_empty() {
+                unused.push(name.clone());
+            }
         }
+        unused.iter().for_each(|name| self.unmount_if_unused(name));
     }
 
-    /// Unmounts unused volumes that the previous daemon left mounted. Call [`Self::mount`] for all
+    /// Unmounts unused volumes that the previous daemon left mounted. Call [`Self::adopt`] for all
     /// running containers first. Otherwise, their volumes look unused.
     pub fn unmount_unused(&self) {
         for name in self.names(|volume| volume.mounted_by.is_empty() && !volume.is_plain()) {
-            self.unmount_if_unused(&name, None);
+            self.unmount_if_unused(&name);
         }
     }
 
-    fn unmount_if_unused(&self, name: &str, container: Option<&str>) {
+    fn unmount_if_unused(&self, name: &str) {
         let _lock = self.lock(name);
-        let volume = {
-            let mut state = self.inner.state.lock();
-            let Some(volume) = state.volumes.get_mut(name) else { return };
-            container.map(|container| volume.mounted_by.remove(container));
-            volume.clone()
-        };
+        let Some(volume) = self.stored(name) else { return };
         if !volume.mounted_by.is_empty() {
             return;
         }
@@ -94,12 +109,29 @@ impl Volumes {
         if self.source(name, volume)?.is_none() || !is_mounted(&data)? {
             return Ok(());
         }
-        let unmounted = unmount(&data, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
-        unmounted.map_err(|error| file_error("unmount", &data)(error.into()))
+        detach(&data)
     }
 }
 
-fn is_mounted(data: &Path) -> Result<bool, VolumeError> {
+/// Removes a mount from the mount table. The system call then waits until the filesystem has written
+/// its data. So it runs on its own thread, and a dead server blocks only this thread.
+fn detach(data: &Path) -> Result<(), VolumeError> {
+    let ((sender, result), target) = (mpsc::channel(), data.to_owned());
+    let call = move || sender.send(unmount(&target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW));
+    thread::Builder::new().spawn(call).map_err(file_error("unmount", data))?;
+    loop {
+        match result.recv_timeout(UNMOUNT_WAIT) {
+            Ok(unmounted) => return unmounted.map_err(|error| file_error("unmount", data)(error.into())),
+            Err(_) if is_mounted(data)? => {}
+            Err(_) => {
+                tracing::warn!(path = %data.display(), "the filesystem of an unmounted volume is slow or does not respond");
+                return Ok(());
+            }
+        }
+    }
+}
+
+pub(super) fn is_mounted(data: &Path) -> Result<bool, VolumeError> {
     Ok(mount_points(data)?.iter().any(|point| point == data))
 }
 

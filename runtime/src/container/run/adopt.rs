@@ -20,6 +20,7 @@ use super::shim_connection::ShimConnection;
 use super::{devices, end, host_setup, watch};
 use crate::cgroup;
 use crate::container::{ContainerId, PublishedPort, RuntimeError};
+use crate::disk::{SHORT_RESPONSE_TIME, check_sources};
 use crate::shim::protocol::{SHIM_NAME, file};
 
 /// Adopts all complete containers, and cleans up the incomplete ones.
@@ -48,10 +49,25 @@ pub(crate) fn adopt_all(runtime: &Arc<Runtime>) -> Result<(), RuntimeError> {
             remove_leftovers(runtime, &name);
         }
     }
+    report_hung_mounts(runtime);
     Ok(())
 }
 
-fn names(dir: &Path) -> Vec<String> {
+/// Logs the running containers that have a mount whose filesystem does not respond. The daemon does
+/// not wait for the result.
+fn report_hung_mounts(runtime: &Runtime) {
+    let running = runtime.registry.all().into_iter().filter(|container| container.shim.is_some());
+    let specs: Vec<_> = running.map(|container| (container.id.clone(), Arc::clone(&container.record.spec))).collect();
+    std::thread::spawn(move || {
+        for (id, spec) in specs {
+            if let Err(error) = check_sources(&spec.mounts, SHORT_RESPONSE_TIME) {
+                tracing::warn!(container.id = %id, container.name = spec.name, %error, "a mount of a container hangs");
+            }
+        }
+    });
+}
+
+pub(super) fn names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|e| e.file_name().into_string().ok()).collect()
 }
@@ -147,6 +163,7 @@ fn remove_leftovers(runtime: &Arc<Runtime>, name: &str) {
         watch::kill_process(state.shim);
         watch::kill_process(state.init);
     }
+    runtime.keep_log(&id, &dirs.data);
     let groups = devices::possible_groups(runtime, name);
     let mut erased = end::erase(runtime, &id, &dirs, &groups);
     if run_dir.is_some_and(|dir| kill_unregistered_shim(&dir)) {
@@ -169,9 +186,10 @@ const KILLED_SHIM_SECONDS: i64 = 5;
 fn kill_unregistered_shim(dir: &fs::File) -> bool {
     let Ok(dir_metadata) = dir.metadata() else { return false };
     let works_there = |pid: &str| {
-        let cwd = fs::metadata(format!("/proc/{pid}/cwd"))
-            .is_ok_and(|cwd| (cwd.dev(), cwd.ino()) == (dir_metadata.dev(), dir_metadata.ino()));
-        cwd && fs::read(format!("/proc/{pid}/comm")).is_ok_and(|comm| comm.starts_with(SHIM_NAME))
+        // Check the name first, because another process can work on a filesystem that hangs.
+        fs::read(format!("/proc/{pid}/comm")).is_ok_and(|comm| comm.starts_with(SHIM_NAME))
+            && fs::metadata(format!("/proc/{pid}/cwd"))
+                .is_ok_and(|cwd| (cwd.dev(), cwd.ino()) == (dir_metadata.dev(), dir_metadata.ino()))
     };
     let shim = names(Path::new("/proc")).into_iter().find(|name| works_there(name));
     let number = shim.as_ref().and_then(|name| pid(name.parse().ok()?));

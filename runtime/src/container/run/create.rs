@@ -21,6 +21,7 @@ use super::spares::SpareNamespace;
 use super::{confinement, devices, end, host_setup, limits, log_config, watch};
 use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
 use crate::container::{ContainerId, ContainerSpec, NamespaceMode, PublishedPort, RuntimeError, command, signal};
+use crate::disk::{RESPONSE_TIME_MAX, check_sources};
 use crate::image::Image;
 use crate::logs::net::check_receiver;
 use crate::network::{DEFAULT_NETWORK, Lease};
@@ -70,6 +71,8 @@ pub(crate) fn create(
 
 impl ContainerBuilder<'_> {
     fn build(&self, spec: ContainerSpec) -> Result<Arc<Container>, RuntimeError> {
+        let hung = |error: io::Error| RuntimeError::Make { id: self.id.clone(), reason: error.to_string() };
+        check_sources(&spec.mounts, RESPONSE_TIME_MAX).map_err(hung)?;
         let image = self.runtime.backend.pin(&spec.image, self.id)?;
         let connections = endpoints::lease(self.runtime, self.id, &spec)?;
         let environment = Environment::new(self.runtime, self.id, &spec, &connections)?;

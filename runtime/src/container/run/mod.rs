@@ -21,7 +21,7 @@
 //! - `confinement.rs` chooses the AppArmor profile and the SELinux labels.
 //! - `steps.rs` contains functions for callers that stop and remove a container step by step.
 //! - `log_stream.rs` sends the log of a container to a reader. `log_config.rs` checks the options
-//!   for this log.
+//!   for this log. `kept_logs.rs` keeps it after a reboot.
 
 pub(crate) mod adopt;
 pub(crate) mod backend;
@@ -33,6 +33,7 @@ pub(crate) mod endpoints;
 pub(crate) mod environment;
 pub(crate) mod fork_server;
 pub(crate) mod host_setup;
+pub(crate) mod kept_logs;
 pub(crate) mod limits;
 pub(crate) mod live;
 pub(crate) mod log_config;
@@ -54,3 +55,4 @@ pub(crate) mod watch;
 pub use fork_server::raise_open_files;
 pub use live::{read_logs, set_terminal_size};
 pub use runtime::Runtime;
+pub use throttle::Throttle;

@@ -4,6 +4,7 @@
 use std::fs;
 use std::sync::Arc;
 
+use super::kept_logs::kept_logs_dir;
 use super::registry::containers_dir;
 use super::runtime::Runtime;
 use super::spares::spares_dir;
@@ -53,6 +54,7 @@ impl Runtime {
             self.remove_cgroup_parent(),
             end::remove_dir(&containers_dir(&self.config.data_dir)),
             end::remove_dir(&containers_dir(&self.config.run_dir)),
+            end::remove_dir(&kept_logs_dir(&self.config.data_dir)),
             end::remove_dir(&spares_dir(&self.config.data_dir)),
             end::remove_dir(&end::trash_dir(&self.config.data_dir)),
             end::remove_dir(&host_setup::base_layer(&self.config.data_dir)),

@@ -13,22 +13,31 @@ use tokio::sync::Semaphore;
 /// file server, and must not block other containers.
 const COUNTED_TIME_MAX: Duration = Duration::from_millis(50);
 
-/// A limit for concurrent work.
+/// A limit for concurrent work. Work that hangs does not use up the limit.
 #[derive(Debug)]
-pub(super) struct Throttle(Semaphore);
+pub struct Throttle {
+    permits: Semaphore,
+    counted_time: Duration,
+}
 
 impl Throttle {
+    /// Returns a limit of `count` pieces of work. Each piece counts for at most `counted_time`.
+    #[must_use]
+    pub fn new(count: usize, counted_time: Duration) -> Self {
+        Self { permits: Semaphore::new(count), counted_time }
+    }
+
     /// Returns a limit of one piece of work for each processor. The limit is at least 2, so that a
     /// single processor stays busy during short waits.
     pub(super) fn per_processor() -> Self {
-        Self(Semaphore::new(std::thread::available_parallelism().map_or(0, NonZeroUsize::get).max(2)))
+        Self::new(std::thread::available_parallelism().map_or(0, NonZeroUsize::get).max(2), COUNTED_TIME_MAX)
     }
 
     /// Runs `work` as soon as the limit allows it. Callers are served in order.
-    pub(super) async fn run<T>(&self, work: impl Future<Output = T>) -> T {
-        let permit = self.0.acquire().await;
+    pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
+        let permit = self.permits.acquire().await;
         let mut work = pin!(work);
-        if let Ok(result) = tokio::time::timeout(COUNTED_TIME_MAX, &mut work).await {
+        if let Ok(result) = tokio::time::timeout(self.counted_time, &mut work).await {
             return result;
         }
         drop(permit);
@@ -44,7 +53,7 @@ mod tests {
 
     /// Returns how long work waits behind earlier work that takes the time `earlier`.
     async fn wait_behind(earlier: Duration) -> Duration {
-        let (throttle, start) = (Throttle(Semaphore::new(1)), Instant::now());
+        let (throttle, start) = (Throttle::new(1, COUNTED_TIME_MAX), Instant::now());
         tokio::join!(throttle.run(sleep(earlier)), throttle.run(async { start.elapsed() })).1
     }
 

@@ -36,11 +36,14 @@ pub fn size_bytes(dir: &Path) -> io::Result<u64> {
         if matches!(name.to_bytes(), b"." | b"..") {
             continue;
         }
-        let Some(stat) = existing(statat(current.fd()?, name, AtFlags::SYMLINK_NOFOLLOW))? else { continue };
-        if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
-            let size = u128::try_from(stat.st_size).unwrap_or(0);
-            sum += (size << FRACTION_BITS) / u128::from(stat.st_nlink.max(1));
-            continue;
+        // Do not examine a directory, because it can be the mount point of a filesystem that hangs.
+        if entry.file_type() != FileType::Directory {
+            let Some(stat) = existing(statat(current.fd()?, name, AtFlags::SYMLINK_NOFOLLOW))? else { continue };
+            if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
+                let size = u128::try_from(stat.st_size).unwrap_or(0);
+                sum += (size << FRACTION_BITS) / u128::from(stat.st_nlink.max(1));
+                continue;
+            }
         }
         let child: rustix::io::Result<OwnedFd> =
             openat2(current.fd()?, name, DIRECTORY, Mode::empty(), ResolveFlags::NO_XDEV);

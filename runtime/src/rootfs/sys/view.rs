@@ -21,6 +21,7 @@ use super::attributes::make_tree_readonly;
 use super::overlay::mount_overlay;
 use super::{enter_root, make_private, make_root_readonly, paths};
 use crate::container::{Mount, MountAccess, MountSource};
+use crate::disk::{RESPONSE_TIME_MAX, check_sources};
 use crate::rootfs::OverlayDirs;
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
@@ -55,6 +56,7 @@ pub fn mount_root(
     workdir: Option<&str>,
     is_read_only: bool,
 ) -> io::Result<MountedRoot> {
+    check_sources(mounts, RESPONSE_TIME_MAX)?;
     on_own_thread(|| {
         nix::sched::unshare(CloneFlags::CLONE_NEWNS)?;
         let namespace = File::open("/proc/thread-self/ns/mnt")?;

@@ -450,6 +450,10 @@ impl MachineAccess for FakeMachine {
         Ok(names.iter().map(|name| format!("/volumes/{name}").into()).collect())
     }
 
+    fn adopt_volumes(&self, container: &str, _: &[String]) {
+        self.world.state.lock().mounted.insert(container.to_owned());
+    }
+
     async fn unmount_volumes(&self, container: &str) {
         self.world.state.lock().mounted.remove(container);
         self.step().await;
@@ -466,6 +470,8 @@ impl MachineAccess for FakeMachine {
     }
 
     async fn unmount_unused_volumes(&self) {}
+
+    fn remove_unneeded_logs(&self) {}
 }
 
 /// Returns a pipe from which `text` can be read.

@@ -1,0 +1,63 @@
+//! Finds the logs of a task. After a reboot, a task has no containers, but the runtime keeps their
+//! logs until the task is removed.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use skep_proto::model::TaskId;
+use skep_runtime::ContainerId;
+use skep_runtime::logs::{LogItem, LogQuery};
+use tokio::sync::mpsc::Receiver;
+
+use super::pre_start::task_of_step;
+use super::{RuntimeExecutor, failed};
+use crate::executor::container::container_id;
+use crate::sys::ExecError;
+
+/// Returns the task that a container id is derived from.
+fn task_of(id: &ContainerId) -> Option<TaskId> {
+    let own = u128::from_str_radix(id.as_str(), 16).ok().map(TaskId::new);
+    let own = own.filter(|task| task.container_id() == id.as_str());
+    own.or_else(|| task_of_step(id)).or_else(|| id.as_str().parse().ok())
+}
+
+impl RuntimeExecutor {
+    /// Returns the tasks of which a reboot has left logs.
+    pub(super) fn tasks_with_kept_logs(&self) -> BTreeSet<TaskId> {
+        self.runtime.kept_logs().iter().filter_map(task_of).collect()
+    }
+
+    /// Returns the containers of a task that have a kept log, in the order in which they ran.
+    fn kept_logs(&self, task: TaskId) -> Vec<ContainerId> {
+        let mut ids = self.runtime.kept_logs();
+        ids.retain(|id| task_of(id) == Some(task));
+        // The ids of steps differ only in their numbers, so a shorter id has a lower number.
+        ids.sort_by_key(|id| (task_of_step(id).is_none(), id.as_str().len(), id.clone()));
+        ids
+    }
+
+    /// Opens all logs of a task, oldest first. A task that has ended before its container was
+    /// created has none.
+    pub(super) fn open_logs(&self, task: TaskId, query: LogQuery) -> VecDeque<Receiver<LogItem>> {
+        let kept = self.kept_logs(task).into_iter().map(|id| self.runtime.read_kept_log(&id, query));
+        let containers = self.steps(task).into_iter().chain([container_id(&self.runtime, task)]);
+        kept.chain(containers.filter_map(|id| self.runtime.logs(&id, query).ok())).collect()
+    }
+
+    pub(super) fn remove_kept_logs(&self, task: TaskId) -> Result<(), ExecError> {
+        let removed = self.kept_logs(task).iter().try_for_each(|id| self.runtime.remove_kept_log(id));
+        removed.map_err(|error| failed("remove the log", error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kept_log_is_assigned_to_its_task_by_the_container_id() {
+        let task = TaskId::new(0xabc << 100);
+        let owner = |id: String| task_of(&ContainerId::new(id).unwrap());
+        assert_eq!([task.container_id(), task.to_string(), format!("pre-2-{task}")].map(owner), [Some(task); 3]);
+        assert_eq!(owner(format!("{:0>64}", task.container_id())), None, "a container of a user");
+    }
+}
