@@ -17,6 +17,8 @@ macro_rules! needs_root {
     };
 }
 
+mod shares;
+
 struct MachineAccess {
     dir: tempfile::TempDir,
     events: Events,
