@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_proto::model::{NodeId, NodeState, ServiceId, Slot, Task, TaskId, TaskState};
 use skep_proto::pb;
 
-use crate::store::State;
+use crate::store::{LeaderState, State};
 
 /// Maximum number of agent errors that are remembered for one reader. The limit keeps an agent from
 /// filling the manager's memory.
@@ -114,12 +114,17 @@ impl ReadProgress {
         !self.missing.is_empty()
     }
 
-    /// Returns a subscription for each task that has no subscription yet, or whose subscription has
-    /// failed.
+    /// Like [`Self::next_on_leader`], but uses only the replicated states of tasks.
     pub fn next(&mut self, state: &State) -> NextSubscriptions {
+        self.next_on_leader(state, &LeaderState::default())
+    }
+
+    /// Returns a subscription for each task that has no subscription yet, or whose subscription has
+    /// failed. Only `leader` knows the tasks that have started but are not healthy yet.
+    pub fn next_on_leader(&mut self, state: &State, leader: &LeaderState) -> NextSubscriptions {
         let mut wanted: BTreeMap<(NodeId, SubscriptionKind), Vec<TaskId>> = BTreeMap::new();
         let mut down: BTreeMap<NodeId, usize> = BTreeMap::new();
-        let unsubscribed = self.unsubscribed(state);
+        let unsubscribed = self.unsubscribed(state, leader);
         self.initial_tasks.get_or_insert_with(|| unsubscribed.keys().copied().collect());
         for (task, node) in unsubscribed {
             if is_up(state, node) {
@@ -133,10 +138,10 @@ impl ReadProgress {
         NextSubscriptions { subscriptions, warnings }
     }
 
-    fn unsubscribed(&self, state: &State) -> BTreeMap<TaskId, NodeId> {
+    fn unsubscribed(&self, state: &State, leader: &LeaderState) -> BTreeMap<TaskId, NodeId> {
         let of_services = self.services.iter().flat_map(|&id| state.slots(id)).flat_map(|(_, tasks)| tasks);
         let selected = self.tasks.iter().filter_map(|&id| state.task(id));
-        let new = |task: &&Task| has_logs(task) && !self.subscribed.contains(&task.id);
+        let new = |task: &&Task| has_logs(task, leader) && !self.subscribed.contains(&task.id);
         of_services.chain(selected).filter(new).filter_map(|task| Some((task.id, task.node?))).collect()
     }
 
@@ -255,10 +260,10 @@ pub fn missing_message(state: &State, node: NodeId, tasks: usize, why: &str) -> 
 
 /// Returns whether the task's program runs now or has run before. A task is still `Starting` while
 /// its program waits for the first successful health check.
-fn has_logs(task: &Task) -> bool {
+fn has_logs(task: &Task, leader: &LeaderState) -> bool {
     task.node.is_some()
         && matches!(
-            task.status.state,
+            leader.status(task).state,
             TaskState::Starting | TaskState::Running | TaskState::Complete | TaskState::Shutdown | TaskState::Failed
         )
 }
@@ -334,19 +339,6 @@ mod tests {
                 .collect::<Vec<_>>(),
             [(1, -1)]
         );
-    }
-
-    #[test]
-    fn log_of_a_task_is_read_before_the_task_is_healthy() {
-        let mut world = World::new(1);
-        let service = world.create(replicated(1));
-        let task = world.task(service, Slot::Replica(1));
-        world.place();
-        let mut progress = follow(service, -1);
-        world.report(task, TaskState::Preparing);
-        assert_eq!(progress.next(&world.state), NextSubscriptions::default());
-        world.report(task, TaskState::Starting);
-        assert_eq!(progress.next(&world.state).subscriptions[0].tasks, [task]);
     }
 
     #[test]

@@ -166,7 +166,7 @@ impl Reader {
     /// spent on finding these tasks.
     async fn subscribe(&mut self) -> Result<Duration, ReaderGone> {
         let mut timer = sys::StepTimer::start();
-        let next = self.progress.next(&self.broker.store.read());
+        let next = self.progress.next_on_leader(&self.broker.store.read(), &self.broker.store.leader_state());
         let cost = timer.lap();
         for warning in next.warnings {
             self.warn(warning).await?;
@@ -331,7 +331,8 @@ impl Reader {
     }
 
     /// Ends the subscriptions of nodes that are down or have not started to answer in time.
-    /// Subscribes again to tasks whose lines are missing.
+    /// Subscribes again to tasks whose lines are missing, and to tasks that have just started: their
+    /// state is not replicated, so not every reader is woken for it.
     async fn check(&mut self) -> Result<(), ReaderGone> {
         let failing: Vec<(SubscriptionId, &'static str)> = {
             let state = self.broker.store.read();
@@ -354,7 +355,7 @@ impl Reader {
         };
         let silent: Vec<SubscriptionId> = self.open.iter().filter_map(silent).collect();
         silent.into_iter().for_each(|id| self.merge.caught_up(id));
-        if self.progress.follows() && self.progress.has_missing() {
+        if self.progress.follows() {
             self.subscribe().await?;
         }
         self.warn_about_absent_nodes().await
