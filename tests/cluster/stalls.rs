@@ -76,6 +76,8 @@ fn hung_mount_harms_only_its_own_containers() {
         errors.iter().any(|error| error.contains(&format!("{source} does not respond"))).then_some(())
     });
     assert!(machine.skep(&["run", "--rm", "-v", "vol:/v", "box", "true"]).refused(125).contains("does not respond"));
+    assert_eq!(finish(&machine, &["run", "--rm", "-v", &format!("{source}:/v"), "box", "true"]), Some(125));
+    assert_eq!(machine.column(&["ps", "-a", "--filter", "status=created"], "{{.Names}}"), Vec::<String>::new());
     assert_eq!(finish(&machine, &["rm", "-f", "user"]), Some(0));
     machine.signal(Signal::SIGTERM);
     wait_for("the end of the daemon", SOON, || (!machine.run_dir().join("skep.sock").exists()).then_some(()));

@@ -42,10 +42,17 @@ fn changed(has_changed: bool) -> Answer {
 }
 
 async fn start(call: Call) -> Answer {
-    if call.api.config.containers.get(&call.name)?.state == ContainerState::Running {
+    let container = call.api.config.containers.get(&call.name)?;
+    if container.state == ContainerState::Running {
         return changed(false);
     }
-    prepare(&call, "start").await?;
+    if let Err(error) = prepare(&call, "start").await {
+        if container.config.auto_remove {
+            // `docker run --rm` waits for the removal, also after a failed start.
+            call.api.config.containers.remove(&container.id, RemoveRequest { force: false, volumes: true }).await?;
+        }
+        return Err(error);
+    }
     changed(call.api.config.containers.start(&call.name).await?)
 }
 

@@ -18,8 +18,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags, StatVfsMountFlags, statvfs, syncfs};
-use rustix::io::Errno;
+use rustix::fs::{StatVfsMountFlags, statvfs, syncfs};
 use skep_runtime::disk::remove_tree;
 use skep_runtime::files::{FilesError, copy_from_image, move_content};
 
@@ -204,10 +203,11 @@ fn discard(copy: &Path) -> Result<(), VolumeError> {
     Ok(())
 }
 
-/// Returns whether a path is certainly gone. Opening it bypasses the attribute cache of NFS.
+/// Returns whether a path is certainly gone. Lists its directory, because NFS and FUSE answer other
+/// calls from a cache.
 fn is_missing(path: &Path) -> bool {
-    let opened = rustix::fs::open(path, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
-    matches!(opened, Err(Errno::NOENT | Errno::STALE))
+    let Some(Ok(mut entries)) = path.parent().map(fs::read_dir) else { return false };
+    entries.all(|entry| entry.is_ok_and(|entry| entry.path() != path))
 }
 
 fn is_read_only(data: &Path) -> bool {
