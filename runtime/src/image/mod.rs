@@ -54,6 +54,7 @@ mod error;
 pub(crate) mod header;
 mod manifest;
 pub mod oci;
+mod origin;
 mod removal;
 mod run;
 mod saved;
