@@ -106,7 +106,7 @@ mod tests {
     fn hung_path_is_probed_once_and_does_not_affect_other_paths() {
         let (hung, long) = (Path::new("/hung"), Duration::from_secs(60));
         let (respond, response) = mpsc::channel::<()>();
-        let error = check_with(hung, Duration::ZERO, move |_| drop(response.recv())).unwrap_err();
+        let error = check_with(hung, Duration::ZERO, move |_| _ = response.recv()).unwrap_err();
         assert!(error.to_string().contains("/hung does not respond"), "{error}");
         check_responds(hung, Duration::from_millis(200)).unwrap_err();
         check_responds(Path::new("/missing"), long).unwrap();
