@@ -76,7 +76,8 @@ impl<'a> NodeProgressBuilder<'a> {
         match self.waiting(next) {
             Some(reason) => {
                 self.progress.unschedulable += 1;
-                let why = format!("moved, and waits for a node: {reason}");
+                let why = placement_reason(self.state, next);
+                let why = why.unwrap_or_else(|| format!("moved, and waits for a node: {reason}"));
                 self.add_move(next, why);
             }
             None => {
