@@ -7,8 +7,9 @@
 //!   DNS names to the runtime's name server. A change of one service does not affect other
 //!   services.
 //! - **Invariants.** The names, virtual addresses and ingress ports of a service lead its clients
-//!   only to ready tasks on nodes that are not down. `names.rs` has the rules for starting tasks. A
-//!   virtual address works in all local containers before a name leads to it.
+//!   only to ready tasks. Tasks on nodes that are down count only if the service has no other ready
+//!   task. `names.rs` has the rules for starting tasks. A virtual address works in all local
+//!   containers before a name leads to it.
 //!   An update with several pages (messages) is applied atomically. So
 //!   traffic is not interrupted while a new session resends the whole view.
 //! - **Local tasks.** The node itself decides which of its tasks get connections from ingress

@@ -103,8 +103,9 @@ impl NetworkView {
         };
         let chosen = || local.iter().filter(|task| task.is_leaving != has_staying);
         let own = self.data_path.as_ref().map(|own| own.number);
-        let targets = self.targets.get(&service).into_iter().flatten();
-        let others = targets.filter(|(peer, _)| Some(**peer) != own && self.is_up(**peer));
+        let targets = self.targets.get(&service).into_iter().flatten().filter(|(peer, _)| Some(**peer) != own);
+        let has_certain = !local.is_empty() || targets.clone().any(|(peer, _)| self.is_up(*peer));
+        let others = targets.filter(|(peer, _)| self.is_routable(**peer, has_certain));
         let mut own_ports = self.ports.get(&service).into_iter().flatten();
         let second = own_ports.find(|other| other.pairs_with(port)).and_then(|other| other.bind_address);
         let (address, ipv6_address) = match (port.bind_address, second) {
@@ -170,7 +171,17 @@ impl NetworkView {
         network: ObjectId,
         service: ServiceId,
     ) -> impl Iterator<Item = &pb::NetworkEndpoint> {
-        self.tasks(network, service).filter(|task| task.ready && self.is_up(task.peer))
+        let has_certain = self.tasks(network, service).any(|task| task.ready && self.is_up(task.peer));
+        // A standalone container may have been started again elsewhere, under the same name.
+        let is_routable =
+            move |task: &pb::NetworkEndpoint| self.is_routable(task.peer, has_certain || !task.container_id.is_empty());
+        self.tasks(network, service).filter(move |task| task.ready && is_routable(task))
+    }
+
+    /// Returns whether the ready tasks on a peer get connections. A task on a node that is down may
+    /// still run, so it gets them unless its service has a task that certainly runs.
+    fn is_routable(&self, peer: u32, has_certain: bool) -> bool {
+        if has_certain { self.is_up(peer) } else { self.peers.contains_key(&peer) }
     }
 
     /// Returns the tasks that are not ready yet, and that should become ready.
@@ -273,6 +284,18 @@ pub(super) mod tests {
         assert_eq!(view.endpoints(NETWORK, WEB).len(), 3, "all living tasks stay reachable");
         view.receive(page(vec![service(&[])]));
         assert_eq!(answer(&view, "web"), ["10.0.0.1"]);
+    }
+
+    #[test]
+    fn tasks_on_down_nodes_get_traffic_only_if_no_other_task_is_ready() {
+        let mut view = view();
+        view.receive(page(vec![task(1, false), peer(2, true)]));
+        assert_eq!(view.balancers(NETWORK, WEB)[0].backends, [IpAddr::from([10, 0, 0, 2])]);
+        assert_eq!(view.ingress_port(WEB, &PORT, &[]).peers, [(3, 3)]);
+        view.receive(page(vec![task(1, true), peer(3, true)]));
+        assert_eq!(answer(&view, "tasks.web"), ["10.0.0.1"]);
+        assert_eq!(view.ingress_port(WEB, &PORT, &[]).peers, [(2, 2), (3, 3)]);
+        assert_eq!(view.ingress_port(WEB, &PORT, &[&local_task(2)]).peers, []);
     }
 
     #[test]

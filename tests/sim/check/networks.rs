@@ -187,8 +187,10 @@ fn ready(state: &State, service: &Service, network: ObjectId) -> BTreeSet<IpAddr
     let is_up =
         |task: &&Task| task.node.and_then(|id| state.node(id)).is_some_and(|it| it.status.state != NodeState::Down);
     let runs = |task: &&Task| (task.status.state, task.desired) == (TaskState::Running, DesiredState::Running);
-    let tasks = state.tasks_of(service.id).filter(|_| !service.removing).filter(runs).filter(is_up);
-    tasks.filter_map(|task| address(task, network)).collect()
+    let tasks = state.tasks_of(service.id).filter(|_| !service.removing).filter(runs);
+    let tasks: Vec<&Task> = tasks.filter(|task| address(task, network).is_some()).collect();
+    let has_certain = tasks.iter().any(is_up);
+    tasks.into_iter().filter(|task| !has_certain || is_up(task)).filter_map(|task| address(task, network)).collect()
 }
 
 fn address(task: &Task, network: ObjectId) -> Option<IpAddr> {
