@@ -22,6 +22,7 @@ pub mod disk;
 mod error;
 pub mod executor;
 pub mod identity;
+pub mod keeper;
 pub mod logs;
 pub mod network;
 pub mod node;

@@ -149,6 +149,12 @@ impl ManagerSession {
         &self.managers
     }
 
+    /// Returns the heartbeat period that the managers have asked for.
+    #[must_use]
+    pub fn period(&self) -> Duration {
+        self.period
+    }
+
     /// Sets an upper limit for the heartbeat interval. If `max_period` is `None`, the interval that
     /// the manager requested is used.
     pub fn set_max_period(&mut self, now: Moment, max_period: Option<Duration>) {

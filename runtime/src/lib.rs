@@ -25,6 +25,7 @@ pub mod disk;
 pub mod dns;
 pub mod files;
 pub mod image;
+pub mod keeper;
 pub mod kernel;
 pub mod logs;
 pub mod network;

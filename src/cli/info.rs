@@ -184,6 +184,7 @@ fn swarm_lines(lines: &mut Vec<String>, info: &pb::InfoReply) {
         lines.push(format!("   Election: {}", span(info.raft_election_ms)));
         lines.push("  Dispatcher:".to_owned());
         lines.push(format!("   Heartbeat Period: {}", human_duration(Duration::from_millis(info.heartbeat_ms))));
+        lines.extend(info.daemon_grace_ms.map(|ms| format!("   Daemon Grace Period: {}", span(ms))));
     }
     lines.push(format!("  Node Address: {}", info.address));
     lines.push("  Manager Addresses:".to_owned());

@@ -73,6 +73,9 @@ pub(crate) struct InitFlags {
     /// Dispatcher heartbeat period (default: 1s)
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     dispatcher_heartbeat: Option<Duration>,
+    /// Time for which a node keeps its tasks while only its daemon is away (default: 1m)
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "force_new_cluster")]
+    daemon_grace_period: Option<Duration>,
     /// Task history retention limit (default: 5)
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
     task_history_limit: Option<i32>,
@@ -174,6 +177,7 @@ impl InitFlags {
             advertise_addr: self.address.advertise_addr.clone(),
             availability: self.address.availability.to_proto().into(),
             heartbeat_ms: self.dispatcher_heartbeat.map_or(0, millis),
+            daemon_grace_ms: self.daemon_grace_period.map(millis),
             task_history_limit: self.task_history_limit.unwrap_or(0),
             has_task_history_limit: self.task_history_limit.is_some(),
             certificate_life_ms: self.cert_expiry.map_or(0, millis),

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use skep_agent::executor::tunnel::GuestApi;
 use skep_docker::{DockerApi, NodeInfo, RestrictedClient, SwarmStatus};
 use skep_proto::model::TaskId;
 use skep_proto::pb;
+use skep_runtime::keeper::Keeper;
 use skep_runtime::network::mesh::Mesh;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::watch;
@@ -24,8 +26,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::membership::Membership;
-use super::run::{delay_after_error, listen};
 use super::service::network::send_report;
+use super::socket::{delay_after_error, listen};
 
 /// Maximum time for the TLS handshake of a client.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -101,22 +103,16 @@ impl DockerOptions {
         }
     }
 
-    /// Opens the sockets.
+    /// Opens the sockets. Uses the unix socket of the previous daemon if `keeper` has held it open.
     ///
     /// # Errors
     /// If an address or a certificate is invalid, or if a socket cannot be opened.
-    pub(crate) async fn listen(&self, run_dir: &Path) -> anyhow::Result<DockerListeners> {
-        let unix = match self.socket(run_dir) {
-            Some(path) => {
-                // Outside the run directory, another daemon may be using the socket. Inside it, no
-                // check is needed, because this daemon has locked the directory.
-                if !path.starts_with(run_dir) {
-                    check_is_unused(&path)?;
-                }
-                Some(listen_on_socket(&path)?)
-            }
-            None => None,
-        };
+    pub(crate) async fn listen(&self, run_dir: &Path, keeper: &Keeper) -> anyhow::Result<DockerListeners> {
+        let path = self.socket(run_dir);
+        let unix = path.as_ref().map(|path| listen_on_socket(path, run_dir, keeper)).transpose()?;
+        keeper
+            .hold_socket(path.as_deref().zip(unix.as_ref().map(AsFd::as_fd)))
+            .context("keep the Docker socket open")?;
         let tcp = match &self.docker_host {
             Some(host) => Some((listen_on_tcp(host).await?, self.acceptor()?)),
             None => None,
@@ -184,8 +180,14 @@ fn check_is_unused(path: &Path) -> anyhow::Result<()> {
 
 /// Opens the unix socket. Members of the group `docker` may use it, if the machine has this group.
 /// Each user with access to the socket can control the whole machine.
-fn listen_on_socket(path: &Path) -> anyhow::Result<UnixListener> {
-    let listener = listen(path)?;
+fn listen_on_socket(path: &Path, run_dir: &Path, keeper: &Keeper) -> anyhow::Result<UnixListener> {
+    let listener = match keeper.held_socket(path) {
+        Some(held) => UnixListener::from_std(held).with_context(|| format!("listen on {}", path.display()))?,
+        // Outside the run directory, another daemon may be using the socket. Inside it, no check is
+        // needed, because this daemon has locked the directory.
+        None if path.starts_with(run_dir) => listen(path)?,
+        None => check_is_unused(path).and_then(|()| listen(path))?,
+    };
     if let Some(group) = group_id(&fs::read_to_string("/etc/group").unwrap_or_default(), DOCKER_GROUP) {
         chown(path, None, Some(group)).with_context(|| format!("set the group of {}", path.display()))?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o660))

@@ -43,6 +43,7 @@ use skep_manager::run::Manager;
 use skep_proto::model::{ClusterEpoch, FeatureLevel, NodeDescription, NodeRole};
 use skep_proto::sys::essential;
 use skep_runtime::Runtime;
+use skep_runtime::keeper::Keeper;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -97,6 +98,8 @@ pub(crate) struct MembershipConfig {
     pub managers: Vec<String>,
     /// The cluster API on the local socket.
     pub gate: Gate,
+    /// Reports to the managers while the daemon is away.
+    pub keeper: Keeper,
     /// Publishes the changes of the swarm as events.
     pub events: SwarmEvents,
 }
@@ -139,6 +142,8 @@ struct Active {
     /// Task that encrypts or decrypts the keys of a manager, as the cluster's autolock setting
     /// requires.
     autolock_task: Option<AbortOnDropHandle<()>>,
+    /// Task that shows the keeper that the agent works.
+    keeper_task: AbortOnDropHandle<()>,
 }
 
 impl Membership {
@@ -216,6 +221,8 @@ impl Membership {
     pub(crate) async fn stop(&self) {
         let mut state = self.state.lock().await;
         if let MembershipState::Active(active) = std::mem::replace(&mut *state, MembershipState::Inactive) {
+            // The keeper must take over now, because the agent says goodbye long before it may end.
+            drop(active.keeper_task);
             if let Err(error) = active.agent.shutdown(false).await {
                 tracing::error!(error = %skep_proto::chain::chain(&error), "the agent did not stop cleanly");
             }
@@ -277,6 +284,8 @@ impl Membership {
                 return Err(error.into());
             }
         };
+        let keeper_task =
+            AbortOnDropHandle::new(tokio::spawn(skep_agent::keeper::inform(self.config.keeper.clone(), agent.view())));
         let (known_epoch, has_new_managers, cancel_join) = (ClusterEpoch::default(), false, CancellationToken::new());
         Ok(MembershipState::Active(Box::new(Active {
             swarm,
@@ -287,6 +296,7 @@ impl Membership {
             has_new_managers,
             cancel_join,
             autolock_task: None,
+            keeper_task,
         })))
     }
 
@@ -306,7 +316,10 @@ impl Membership {
         let manager = if let MembershipState::Active(active) = state { active.manager.as_ref() } else { None };
         self.config.events.follow(manager.map(Manager::store));
         match state {
-            MembershipState::Inactive => self.config.gate.close_without_manager(NOT_IN_A_SWARM),
+            MembershipState::Inactive => {
+                self.config.keeper.set_instructions(None);
+                self.config.gate.close_without_manager(NOT_IN_A_SWARM);
+            }
             MembershipState::Failed(why) => self.config.gate.close(why),
             MembershipState::Locked(locked) => self.config.gate.close(&locked.refusal()),
             MembershipState::Active(active) => match &active.manager {

@@ -24,7 +24,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::membership::Membership;
-use super::run::delay_after_error;
+use super::socket::delay_after_error;
 
 /// Maximum number of connections that are served at the same time. Further connections wait in the
 /// kernel's queue.

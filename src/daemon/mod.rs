@@ -13,7 +13,8 @@
 //!   error.
 //! - **Shutdown order**: The agent reports the shutdown. The manager transfers its leadership to
 //!   another manager and writes its files. Then the socket closes. The containers continue to run,
-//!   because each has its own shim.
+//!   because each has its own shim. The keeper answers their DNS queries, holds the Docker socket,
+//!   and reports to the managers.
 //! - **Crash**: All important data is on disk. The next start reads the containers, the Raft log,
 //!   the agent's task list and `swarm.json`, exactly like any other start.
 //!
@@ -30,5 +31,6 @@ pub(crate) mod metrics;
 pub(crate) mod options;
 pub(crate) mod run;
 pub(crate) mod service;
+mod socket;
 pub(crate) mod swarm_events;
 mod threads;

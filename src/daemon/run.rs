@@ -1,12 +1,9 @@
 //! Starts and stops the daemon.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, bail};
 use hyper::body::Incoming;
@@ -25,6 +22,7 @@ use skep_engine::registry::Registries;
 use skep_engine::volume::Volumes;
 use skep_proto::pb::local_server::{self, LocalServer};
 use skep_proto::sys::essential;
+use skep_runtime::keeper::Keeper;
 use skep_runtime::{Runtime, RuntimeConfig};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -39,20 +37,17 @@ use super::gate::{Gate, is_call_of};
 use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
 use super::options::DaemonOptions;
 use super::service::local::LocalService;
+use super::socket::{delay_after_error, listen, remove_socket};
 use super::swarm_events::SwarmEvents;
 use super::{disk, metrics, threads};
-use crate::SHIM_WORD;
 use crate::exit::Exit;
-use crate::telemetry;
+use crate::{KEEPER_WORD, SHIM_WORD, telemetry};
 
 /// Subdirectory of the run directory that holds the secrets and executor state of each task.
 const TASKS_DIR: &str = "tasks";
 
-/// Pause after the daemon failed to accept a connection.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-
-/// Maximum length of a socket's path in bytes. *Source*: unix(7), `sun_path` without its zero byte.
-const SOCKET_PATH_MAX: usize = 107;
+/// The running program. After an upgrade, its normal path may refer to another version.
+const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// Maximum size of a message on the local socket in bytes. A backup sends each object in one
 /// message, and an object can be large.
@@ -120,10 +115,11 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     let units = NodeUnits::discover(&options.node_generic_resource, &options.cdi_spec_dir)?.into();
     let _lock = disk::lock(&options.data_dir)?;
     let _run_lock = disk::lock_run_dir(&options.run_dir)?;
-    let runtime = open_runtime(options).await?;
+    let keeper = Keeper::take_over(&options.run_dir, vec![OWN_PROGRAM.into(), KEEPER_WORD.into()]);
+    let runtime = open_runtime(options, keeper.clone()).await?;
     let registries = Registries::new(runtime.images().clone(), registry_settings);
     let engine = LocalResources::open(options, &runtime, registries.clone()).await?;
-    let docker = options.docker.listen(&options.run_dir).await?;
+    let docker = options.docker.listen(&options.run_dir, &keeper).await?;
     let gate = Gate::closed("this daemon is starting");
     let (publish_api, api) = guest_api(runtime.mesh().clone());
     let networks = NodeNetworks::new(Arc::clone(&runtime), options.run_dir.join("swarm-networks"));
@@ -147,6 +143,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
         advertise: options.advertise_addr.clone(),
         managers: options.manager.iter().map(|text| address::remote(text)).collect::<anyhow::Result<_>>()?,
         gate: gate.clone(),
+        keeper: keeper.clone(),
         events: SwarmEvents::new(engine.events.clone()),
     };
     let socket = listen(&options.run_dir.join("skep.sock"))?;
@@ -177,11 +174,15 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     if let Some(metrics) = metrics {
         metrics.abort();
     }
+    close_sockets(options, &keeper).map(|()| Exit::Done)
+}
+
+/// Removes the socket files. The Docker socket stays while containers run, because they may have
+/// mounted it.
+fn close_sockets(options: &DaemonOptions, keeper: &Keeper) -> anyhow::Result<()> {
     remove_socket(&options.run_dir.join("skep.sock"))?;
-    if let Some(path) = options.docker.socket(&options.run_dir) {
-        remove_socket(&path)?;
-    }
-    Ok(Exit::Done)
+    let is_kept = keeper.stay_if_needed();
+    options.docker.socket(&options.run_dir).filter(|_| !is_kept).map_or(Ok(()), |path| remove_socket(&path))
 }
 
 /// The containers, images and volumes of users on this machine.
@@ -242,9 +243,9 @@ impl LocalResources {
     }
 }
 
-async fn open_runtime(options: &DaemonOptions) -> anyhow::Result<Arc<Runtime>> {
+async fn open_runtime(options: &DaemonOptions, keeper: Keeper) -> anyhow::Result<Arc<Runtime>> {
     let config = runtime_config(&options.data_dir, &options.run_dir, &options.checked_cgroup_parent()?)?;
-    let runtime = Runtime::open(config).await?;
+    let runtime = Runtime::open_with_keeper(config, keeper).await?;
     if options.no_fast_path {
         runtime.network().turn_off_fast_path();
     }
@@ -264,9 +265,7 @@ async fn stop_all(membership: &Membership, stop: &CancellationToken) {
 
 /// Returns the configuration of the runtime for these directories.
 fn runtime_config(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyhow::Result<RuntimeConfig> {
-    // Use `/proc/self/exe` instead of the path of the program. After an upgrade, the path may refer
-    // to another version.
-    let executable = Path::new("/proc/self/exe");
+    let executable = Path::new(OWN_PROGRAM);
     Ok(RuntimeConfig {
         data_dir: data_dir.to_owned(),
         run_dir: run_dir.to_owned(),
@@ -291,47 +290,12 @@ pub(crate) fn purge_node(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -
     tokio.block_on(async {
         let _lock = disk::lock(data_dir)?;
         let _run_lock = disk::lock_run_dir(run_dir)?;
+        skep_runtime::keeper::kill(run_dir);
         Runtime::open(config).await?.purge().await.context("remove the containers")?;
         remove_task_files(&run_dir.join(TASKS_DIR)).context("remove the secrets of tasks")?;
         let volumes = Volumes::open(data_dir, Events::default()).context("open the volumes")?;
         tokio::task::spawn_blocking(move || volumes.unmount_unused()).await.context("unmount the volumes")
     })
-}
-
-/// Opens a unix socket that only root may use. Replaces an old socket file, which a crash may have
-/// left behind. This is safe in the run directory: this daemon has locked the directory, so no
-/// other daemon can be using the file.
-pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
-    if path.as_os_str().len() > SOCKET_PATH_MAX {
-        bail!(
-            "listen on {}: the path of a socket has at most {SOCKET_PATH_MAX} bytes; use a shorter --run-dir",
-            path.display()
-        );
-    }
-    remove_socket(path)?;
-    let listener = UnixListener::bind(path).with_context(|| format!("listen on {}", path.display()))?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600))
-        .with_context(|| format!("restrict access to {}", path.display()))?;
-    Ok(listener)
-}
-
-fn remove_socket(path: &Path) -> anyhow::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", path.display()))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Sleeps briefly if `accept` has failed, then returns the result unchanged. After an error such as
-/// "too many open files", an immediate retry would fail too.
-pub(super) async fn delay_after_error<T>(accepted: std::io::Result<T>) -> std::io::Result<T> {
-    if let Err(error) = &accepted {
-        tracing::warn!(%error, "accept failed; trying again");
-        tokio::time::sleep(ACCEPT_RETRY).await;
-    }
-    accepted
 }
 
 /// Serves the local socket until the token `stop` is cancelled. Does not use tonic's server,

@@ -13,6 +13,7 @@ mod followers;
 mod interrupted_joins;
 mod jobs;
 mod joining;
+mod keeper;
 mod leaving;
 mod locking;
 mod managers;

@@ -127,6 +127,7 @@ fn node_is_shown_as_down_immediately_after_leaving() {
     workers[1].start();
     wait_for("the node to be back", SOON, || (status("m3") == "m3 Ready").then_some(()));
     workers[1].stop();
+    workers[1].kill_keeper();
     wait_for("the node that stays away to be down", SOON, || (status("m3") == "m3 Down").then_some(()));
     assert!(manager.log().contains("the node was stopped"));
     wait_for("all tasks to run on the manager", SOON, || (manager.container_pids().len() == 3).then_some(()));

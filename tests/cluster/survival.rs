@@ -30,7 +30,7 @@ fn containers_keep_running_when_the_daemon_is_killed() {
     machine.skep(&["service", "create", "--name", "web", "--replicas", "3", "skep/hello"]).ok();
     let before = machine.container_pids();
     for _ in 0..3 {
-        machine.kill();
+        machine.kill_daemon();
         machine.start();
         wait_for("the tasks to be seen running", SOON, || (running(&machine, "web") == 3).then_some(()));
         assert_eq!(machine.container_pids(), before);
@@ -179,7 +179,7 @@ fn containers_survive_an_upgrade_of_the_binary() {
         if how == "stopped" {
             machine.stop()
         } else {
-            machine.kill()
+            machine.kill_daemon()
         }
         machine.start();
         assert_eq!(executable(&machine), fs::canonicalize(&binary).unwrap());

@@ -12,6 +12,7 @@
 //! - A test that measures time or memory runs alone ([`TestNetwork::alone`]).
 
 pub(crate) mod disk;
+mod keeper;
 pub(crate) mod swarm;
 
 use std::fmt::Debug;
@@ -357,8 +358,8 @@ impl Machine {
         self.address = address.to_owned();
     }
 
-    /// Kills the daemon, like a crash.
-    pub(crate) fn kill(&mut self) {
+    /// Kills only the daemon, like a crash.
+    pub(crate) fn kill_daemon(&mut self) {
         let mut child = self.daemon.take().expect("the daemon runs");
         child.kill().expect("kill the daemon");
         child.wait().expect("wait for the daemon");
@@ -513,6 +514,7 @@ impl Drop for Machine {
         let mut down = in_namespace(&self.name, &[SKEP, "down", "--force", "--volumes"]);
         down.arg("--data-dir").arg(self.data_dir()).arg("--run-dir").arg(self.run_dir());
         let _ = down.arg("--cgroup-parent").arg(&self.name).output();
+        self.signal_keepers(nix::sys::signal::Signal::SIGKILL);
         remove_cgroups(&self.name);
         let _ = Command::new("ip").args(["netns", "del", &self.name]).output();
     }

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
-use skep_proto::model::{ClusterEpoch, NodeDescription, NodeRole};
+use skep_proto::model::{ClusterEpoch, ClusterSpec, NodeDescription, NodeRole};
 use skep_proto::sys::essential;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -103,14 +104,27 @@ pub struct AgentView {
     pub tasks: usize,
     /// Problem that prevents new tasks on this node. Empty if there is none.
     pub trouble: String,
+    /// The heartbeat period that the managers have asked for.
+    pub period: Duration,
 }
 
 impl AgentView {
     /// Returns the state of an agent before its first contact with a manager.
     pub(crate) fn new(managers: Vec<String>, identity: Arc<Identity>) -> Self {
-        let trouble = String::new();
+        let (trouble, period) = (String::new(), ClusterSpec::default().heartbeat);
         let (removed, trust_mismatch, epoch) = (false, false, ClusterEpoch::default());
-        Self { manager: None, managers, removed, epoch, trust_mismatch, identity, role: None, tasks: 0, trouble }
+        Self {
+            manager: None,
+            managers,
+            removed,
+            epoch,
+            trust_mismatch,
+            identity,
+            role: None,
+            tasks: 0,
+            trouble,
+            period,
+        }
     }
 
     /// Copies the current state of the agent into this view. Returns whether the view has changed.
@@ -120,6 +134,7 @@ impl AgentView {
         let identity = renewal.identity();
         let same = self.manager.as_deref() == manager
             && self.tasks == tasks
+            && self.period == session.period()
             && self.trouble == machine.description().trouble
             && self.managers == session.managers()
             && self.epoch == session.epoch()
@@ -134,6 +149,7 @@ impl AgentView {
             self.trust_mismatch = trust_mismatch;
             self.role = renewal.role();
             self.tasks = tasks;
+            self.period = session.period();
             self.trouble.clone_from(&machine.description().trouble);
         }
         !same

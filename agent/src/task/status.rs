@@ -6,7 +6,7 @@ use skep_proto::model::TaskState;
 use crate::order::Exited;
 
 /// Returns Docker's message for a state. The message describes the last thing that the task did.
-pub(super) fn state_text(state: TaskState) -> &'static str {
+pub(crate) fn state_text(state: TaskState) -> &'static str {
     match state {
         TaskState::Ready => "prepared",
         TaskState::Running | TaskState::Failed => "started",
@@ -17,7 +17,7 @@ pub(super) fn state_text(state: TaskState) -> &'static str {
 }
 
 /// Returns the error text for a program that ended with a failure.
-pub(super) fn exit_reason(exit: &Exited) -> String {
+pub(crate) fn exit_reason(exit: &Exited) -> String {
     match &exit.error {
         Some(error) => error.clone(),
         None if exit.oom => format!("task: non-zero exit ({}): it used more memory than its limit", exit.code),

@@ -220,7 +220,7 @@ pub enum ApiError {
 /// Explains why the node cannot be removed yet, and what the user can do.
 fn not_down(state: NodeState) -> &'static str {
     match state {
-        NodeState::Disconnected => "its daemon was stopped a moment ago; wait some seconds until it counts as down",
+        NodeState::Disconnected => "its daemon is away, but its tasks may still run; wait until it counts as down",
         _ => "it is not down; stop its daemon or let it leave the swarm first",
     }
 }

@@ -18,6 +18,8 @@
 //! - **Heartbeats.** A heartbeat costs one write to an atomic variable and an empty answer. Nodes
 //!   do not have their own timers ([`heartbeat`]). In a large cluster, the heartbeat period is
 //!   longer.
+//! - **A daemon that is away.** The keeper of its node then reports that the machine still runs.
+//!   The node is disconnected instead of down, and keeps its tasks ([`absence`]).
 //! - **Busy machines.** If the leader gets too little CPU time, heartbeats wait unread in its
 //!   sockets, and healthy nodes look silent. So the leader reads all waiting messages before it
 //!   checks for silent nodes. If this check is late by more than a second, the leader marks no node
@@ -52,6 +54,7 @@
 //! Read next: [`session`] (the state machine of one session), [`session_queue`] (the order of its
 //! messages), [`node_monitor`] (which nodes are alive), [`run`] (the leader's loops).
 
+pub mod absence;
 pub mod admission;
 pub mod assignments;
 pub mod batch;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use skep_proto::model::{Moment, NODE_LEFT, Node, NodeDescription, NodeId, NodeState, NodeStatus};
 use skep_proto::pb;
 
+use super::absence::{self, Absences, DAEMON_AWAY};
 use super::admission::removed;
 use super::batch::PendingWrite;
 use super::clock_lag::ClockLag;
@@ -98,6 +99,7 @@ pub struct NodeMonitor {
     /// an upper bound is stored.
     heard: BTreeMap<NodeId, Moment>,
     fence: FenceTimers,
+    absences: Absences,
 }
 
 impl NodeMonitor {
@@ -113,7 +115,8 @@ impl NodeMonitor {
         let (heartbeat, deadlines) = (HeartbeatSettings::new(settings.period), Deadlines::default());
         let (written_states, fence) = (BTreeMap::new(), FenceTimers::default());
         let heard = state.nodes().map(|node| (node.id, now)).collect();
-        let mut monitor = Self { settings, nodes, deadlines, heartbeat, written_states, heard, fence };
+        let absences = Absences::default();
+        let mut monitor = Self { settings, nodes, deadlines, heartbeat, written_states, heard, fence, absences };
         for node in state.nodes() {
             monitor.watch(state, now, node.id);
             if node.status.state == NodeState::Down {
@@ -149,6 +152,7 @@ impl NodeMonitor {
             SessionEvent::Started { node, address, description } => {
                 let is_known = self.written_states.remove(&node).is_none();
                 self.fence.stop(node);
+                self.absences.forget(node);
                 self.deadlines.set(node, now + self.heartbeat.grace(now));
                 ready_write(state.node(node), is_known, Some(address), description).into_iter().collect()
             }
@@ -157,6 +161,38 @@ impl NodeMonitor {
             }
             SessionEvent::Ended { node, end, heard } => self.session_ended(state, now, (node, heard), &end),
         }
+    }
+
+    /// Processes the report of a keeper whose daemon has been away for the time `away`. A node with
+    /// a session stays ready until this session has been silent for the whole grace period, because
+    /// its daemon may only be slow.
+    pub fn handle_absence(
+        &mut self,
+        state: &State,
+        now: Moment,
+        (node, away): (NodeId, Duration),
+        has_session: bool,
+    ) -> Vec<MonitorEffect> {
+        let is_in_time = away <= absence::daemon_grace(state);
+        let is_up = matches!(self.last_state(state, node), Some(NodeState::Ready | NodeState::Disconnected));
+        if !is_up || (has_session && !is_in_time) {
+            return Vec::new();
+        }
+        self.absences.record(node, is_in_time.then_some(now));
+        if is_in_time && !has_session { self.mark_absent(state, node).into_iter().collect() } else { Vec::new() }
+    }
+
+    /// Marks a node as disconnected because of its keeper's reports, once for each absence.
+    fn mark_absent(&mut self, state: &State, node: NodeId) -> Option<MonitorEffect> {
+        let known = state.node(node).filter(|_| self.absences.announce(node))?;
+        self.written_states.insert(node, NodeState::Disconnected);
+        let status = NodeStatus::new(NodeState::Disconnected, DAEMON_AWAY, &known.status.address);
+        Some(MonitorEffect::Write(node_write(known, status, None)))
+    }
+
+    /// Returns the state that the node has after all proposals of the monitor are committed.
+    fn last_state(&self, state: &State, node: NodeId) -> Option<NodeState> {
+        self.written_states.get(&node).copied().or(state.node(node).map(|node| node.status.state))
     }
 
     fn session_ended(
@@ -205,6 +241,11 @@ impl NodeMonitor {
         let mut effects: Vec<MonitorEffect> = silent
             .into_iter()
             .flat_map(|node| {
+                if let Some(until) = self.absences.heard(node).map(|at| at + grace).filter(|until| *until > now) {
+                    self.deadlines.set(node, until);
+                    let Some(write) = self.mark_absent(state, node) else { return Vec::new() };
+                    return vec![MonitorEffect::EndSession(node, end_session_because(DAEMON_AWAY)), write];
+                }
                 let heard = heard(node).or(self.heard.get(&node).copied()).unwrap_or(now);
                 self.expired(state, node, heard, grace)
             })
@@ -215,9 +256,11 @@ impl NodeMonitor {
     }
 
     fn expired(&mut self, state: &State, node: NodeId, heard: Moment, grace: Duration) -> Vec<MonitorEffect> {
-        let last = self.written_states.get(&node).copied().or(state.node(node).map(|node| node.status.state));
-        let message = match last {
-            Some(NodeState::Disconnected) => STOPPED.to_owned(),
+        let message = match self.last_state(state, node) {
+            _ if self.absences.is_overdue(node) => {
+                format!("its daemon has been away for more than {}", seconds(absence::daemon_grace(state)))
+            }
+            Some(NodeState::Disconnected) if self.absences.heard(node).is_none() => STOPPED.to_owned(),
             _ => format!("no heartbeat for {}", seconds(grace)),
         };
         let end_session = MonitorEffect::EndSession(node, end_session_because(&message));
@@ -227,6 +270,7 @@ impl NodeMonitor {
     fn mark_down(&mut self, state: &State, node: NodeId, heard: Moment, message: &str) -> Option<MonitorEffect> {
         let known = state.node(node)?;
         self.fence.start(state, node, heard);
+        self.absences.forget(node);
         self.written_states.insert(node, NodeState::Down);
         let status = NodeStatus::new(NodeState::Down, message, &known.status.address);
         Some(MonitorEffect::Write(node_write(known, status, None)))
@@ -272,6 +316,7 @@ impl NodeMonitor {
         self.deadlines.clear(node);
         self.fence.stop(node);
         self.heard.remove(&node);
+        self.absences.forget(node);
         self.written_states.remove(&node);
         MonitorEffect::EndSession(node, removed())
     }
@@ -406,6 +451,61 @@ mod tests {
         assert!(monitor.handle_changes(&world.state, world.now, &changes).is_empty());
         world.wait(SECOND * 2);
         assert!(monitor.check_deadlines(&world.state, ClockLag::none(world.now), |_| None).is_empty());
+    }
+
+    /// Lets `seconds` pass, in which the keeper of node 1 reports once a second. Node 2 is healthy.
+    /// `session` is the time of the last message, if node 1 has a session.
+    fn keeper_reports(
+        (world, monitor): &mut (World, NodeMonitor),
+        seconds: std::ops::Range<u32>,
+        session: Option<Moment>,
+    ) -> Vec<MonitorEffect> {
+        let mut effects = Vec::new();
+        for second in seconds {
+            let report = (node_id(1), SECOND * second);
+            effects.extend(monitor.handle_absence(&world.state, world.now, report, session.is_some()));
+            world.wait(SECOND);
+            let heard = |node| if node == node_id(1) { session } else { Some(world.now) };
+            effects.extend(monitor.check_deadlines(&world.state, ClockLag::none(world.now), heard));
+        }
+        effects
+    }
+
+    #[test]
+    fn node_without_a_daemon_is_down_only_after_the_daemon_grace_period() {
+        let mut cluster = two_nodes();
+        let effects = keeper_reports(&mut cluster, 0..61, None);
+        assert_eq!(written(&effects), [(node_id(1), NodeState::Disconnected)]);
+        assert_eq!(messages(&effects), [DAEMON_AWAY]);
+        let effects = keeper_reports(&mut cluster, 61..70, None);
+        assert_eq!(written(&effects), [(node_id(1), NodeState::Down)]);
+        assert_eq!(messages(&effects), ["its daemon has been away for more than 60.0 s"]);
+        assert_eq!(keeper_reports(&mut cluster, 0..5, None), [], "a keeper cannot bring a node back");
+    }
+
+    #[test]
+    fn node_is_down_after_three_periods_if_its_keeper_is_silent_too() {
+        let mut cluster = two_nodes();
+        keeper_reports(&mut cluster, 0..10, None);
+        let (mut world, mut monitor) = cluster;
+        world.wait(SECOND * 2);
+        let heard = |node| (node == node_id(2)).then_some(world.now);
+        let effects = monitor.check_deadlines(&world.state, ClockLag::none(world.now), heard);
+        assert_eq!(written(&effects), [(node_id(1), NodeState::Down)]);
+        assert_eq!(messages(&effects), ["no heartbeat for 2.9 s"]);
+    }
+
+    #[test]
+    fn frozen_daemon_loses_its_session_but_its_node_is_not_down() {
+        let mut cluster = two_nodes();
+        let frozen_at = Some(cluster.0.now);
+        assert_eq!(keeper_reports(&mut cluster, 0..2, frozen_at), [], "the daemon may only be slow");
+        let effects = keeper_reports(&mut cluster, 2..20, frozen_at);
+        assert_eq!(written(&effects), [(node_id(1), NodeState::Disconnected)]);
+        assert_eq!(closed_sessions(&effects), [node_id(1)]);
+        let (world, monitor) = &mut cluster;
+        let effects = monitor.handle_event(&world.state, world.now, started(1));
+        assert_eq!(written(&effects), [(node_id(1), NodeState::Ready)]);
     }
 
     #[test]

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_proto::model::Moment;
 use skep_proto::model::moment::millis;
+use skep_proto::model::{Moment, NodeId};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -47,16 +47,24 @@ impl Dispatcher {
     pub async fn run(&self, stop: CancellationToken) {
         let (writes, waiting) = mpsc::channel(WRITES_MAX);
         let (events, event_receiver) = mpsc::channel(EVENTS_MAX);
+        let (absences, absence_receiver) = mpsc::channel(EVENTS_MAX);
         let mut monitor_loop = MonitorLoop::new(self.clone(), writes.clone());
         let sessions = TaskTracker::new();
         let settings = monitor_loop.settings.subscribe();
         let (confirmations, asking) = mpsc::channel(CONFIRMATIONS_MAX);
-        let channels =
-            TermChannels { writes, events, settings, confirmations, sessions: sessions.clone(), stop: stop.clone() };
+        let channels = TermChannels {
+            writes,
+            events,
+            absences,
+            settings,
+            confirmations,
+            sessions: sessions.clone(),
+            stop: stop.clone(),
+        };
         self.channels.send_replace(Some(channels));
         let loops = async {
             tokio::join!(
-                monitor_loop.run(event_receiver),
+                monitor_loop.run(event_receiver, absence_receiver),
                 self.propose_writes(waiting),
                 self.confirm_leadership(asking)
             )
@@ -161,8 +169,12 @@ impl MonitorLoop {
         Self { dispatcher, monitor, subscription, writes, settings }
     }
 
-    async fn run(&mut self, mut event_receiver: mpsc::Receiver<SessionEvent>) {
-        let Dispatcher { store, clock, .. } = self.dispatcher.clone();
+    async fn run(
+        &mut self,
+        mut event_receiver: mpsc::Receiver<SessionEvent>,
+        mut absences: mpsc::Receiver<(NodeId, Duration)>,
+    ) {
+        let Dispatcher { store, clock, registry, .. } = self.dispatcher.clone();
         loop {
             let wake_at = self.monitor.wake_at().unwrap_or(Moment(u64::MAX)).min(clock.now() + SLEEP_MAX);
             let effects = tokio::select! {
@@ -170,6 +182,11 @@ impl MonitorLoop {
                     Some(event) => self.monitor.handle_event(&store.read(), clock.now(), event),
                     None => return,
                 },
+                // Look for the session here, not in the service. A session that opens later then
+                // also sends its event later, and makes the node ready again.
+                Some((node, away)) = absences.recv() => {
+                    self.monitor.handle_absence(&store.read(), clock.now(), (node, away), registry.get(node).is_some())
+                }
                 changes = self.subscription.changed() => self.monitor.handle_changes(&store.read(), clock.now(), &changes),
                 () = tokio::time::sleep_until(clock.instant(wake_at)) => self.check_silence(wake_at, &mut event_receiver).await,
             };

@@ -1,6 +1,7 @@
 //! The Session RPC. For each session, one async task connects the node's stream, the session's
 //! state machine and the leader's loops.
 
+mod keepers;
 mod open_session;
 
 use std::sync::Arc;
@@ -64,6 +65,8 @@ pub struct Dispatcher {
 pub(super) struct TermChannels {
     pub(super) writes: mpsc::Sender<PendingWrite>,
     pub(super) events: mpsc::Sender<SessionEvent>,
+    /// The nodes whose keepers have reported, each with the time that its daemon has been away.
+    pub(super) absences: mpsc::Sender<(NodeId, Duration)>,
     pub(super) settings: watch::Receiver<SessionSettings>,
     pub(super) confirmations: mpsc::Sender<(Arc<SessionHandle>, u64)>,
     pub(super) sessions: TaskTracker,

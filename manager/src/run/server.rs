@@ -8,6 +8,7 @@ use skep_proto::pb::authority_server::AuthorityServer;
 use skep_proto::pb::ca_server::CaServer;
 use skep_proto::pb::control_server::ControlServer;
 use skep_proto::pb::dispatcher_server::DispatcherServer;
+use skep_proto::pb::keeper_server::KeeperServer;
 use skep_proto::pb::log_broker_server::LogBrokerServer;
 use skep_proto::pb::membership_server::MembershipServer;
 use skep_proto::pb::task_access_server::TaskAccessServer;
@@ -86,6 +87,7 @@ impl ManagerServer {
             ca: CaServer::new(ca),
             control: ControlServer::new(control),
             dispatcher: DispatcherServer::new(dispatcher.clone()),
+            keepers: KeeperServer::new(dispatcher.clone()),
             logs: LogBrokerServer::new(logs).max_decoding_message_size(LOG_MESSAGE_BYTES_MAX),
             membership: MembershipServer::new(membership),
             raft: raft.map(RaftService::server),

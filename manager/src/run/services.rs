@@ -14,6 +14,7 @@ use skep_proto::pb::authority_server::{self, AuthorityServer};
 use skep_proto::pb::ca_server::{self, CaServer};
 use skep_proto::pb::control_server::{self, ControlServer};
 use skep_proto::pb::dispatcher_server::{self, DispatcherServer};
+use skep_proto::pb::keeper_server::{self, KeeperServer};
 use skep_proto::pb::log_broker_server::{self, LogBrokerServer};
 use skep_proto::pb::membership_server::{self, MembershipServer};
 use skep_proto::pb::raft_server::{self, RaftServer};
@@ -48,6 +49,7 @@ pub(super) struct ServiceSet {
     pub(super) ca: CaServer<CaService>,
     pub(super) control: ControlServer<ControlService>,
     pub(super) dispatcher: DispatcherServer<Dispatcher>,
+    pub(super) keepers: KeeperServer<Dispatcher>,
     pub(super) logs: LogBrokerServer<LogBroker>,
     pub(super) membership: MembershipServer<MembershipService>,
     /// The Raft service. `None` in some tests, where the manager has no Raft peers.
@@ -66,10 +68,12 @@ impl Service<Request<Body>> for Services {
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        let ServiceSet { access, tunnels, authority, ca, control, dispatcher, logs, membership, raft } = &*self.0;
+        let ServiceSet { access, tunnels, authority, ca, control, dispatcher, keepers, logs, membership, raft } =
+            &*self.0;
         match (service_of(request.uri().path()), raft) {
             (control_server::SERVICE_NAME, _) => control.clone().call(request),
             (dispatcher_server::SERVICE_NAME, _) => dispatcher.clone().call(request),
+            (keeper_server::SERVICE_NAME, _) => keepers.clone().call(request),
             (raft_server::SERVICE_NAME, Some(raft)) => raft.clone().call(request),
             (log_broker_server::SERVICE_NAME, _) => logs.clone().call(request),
             (task_access_server::SERVICE_NAME, _) => access.clone().call(request),

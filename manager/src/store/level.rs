@@ -18,6 +18,12 @@ impl Change {
         if level < feature::WORKLOADS && self.has_workload_fields() {
             return Some(feature::WORKLOADS);
         }
+        if let Self::PutCluster(cluster) = self
+            && level.max(cluster.feature_level) < feature::LOCAL_DATA
+            && pb::ClusterSpec::from(&cluster.spec).daemon_grace_ms.is_some()
+        {
+            return Some(feature::LOCAL_DATA);
+        }
         Some(self.first_level()).filter(|needed| *needed > level)
     }
 

@@ -3,6 +3,7 @@
 use super::error::ConvertError;
 use super::fields::{each, meta, meta_out, moment, moment_ms, required, span_in, span_ms};
 use super::network::{overlay_settings, overlay_settings_out};
+use crate::model::cluster::DAEMON_GRACE_DEFAULT;
 use crate::model::{
     Autolock, Cluster, ClusterEpoch, ClusterId, ClusterSpec, FeatureLevel, Grant, Moment, NodeId, RaftTiming, Rotation,
     SnapshotSettings, UnlockKey,
@@ -15,6 +16,8 @@ const HEARTBEAT_MS_MIN: u64 = 100;
 /// Maximum heartbeat interval of agents. With a longer one, a dead node would stay undetected for
 /// too long.
 const HEARTBEAT_MS_MAX: u64 = 600_000;
+/// Maximum grace period of a daemon: one day.
+const DAEMON_GRACE_MS_MAX: u64 = 24 * 3_600_000;
 /// Minimum lifetime of certificates: one hour, as in Docker. With a shorter lifetime, nodes would
 /// renew their certificates all the time, and the certificates would expire during a brief outage.
 /// Also, the lifetime should not be shorter than `BACKDATE`, which is one hour.
@@ -61,9 +64,11 @@ impl TryFrom<pb::ClusterSpec> for ClusterSpec {
             word.parse::<crate::model::danger::DangerousOption>().map_err(refused)
         };
         let life = CERTIFICATE_MS_MIN..=CERTIFICATE_MS_MAX;
+        let daemon_grace_ms = spec.daemon_grace_ms.unwrap_or(span_ms(DAEMON_GRACE_DEFAULT));
         Ok(Self {
             task_history_limit: spec.task_history_limit,
             heartbeat: span_in(spec.heartbeat_ms, "the heartbeat period", heartbeat)?,
+            daemon_grace: span_in(daemon_grace_ms, "the grace period of daemons", 0..=DAEMON_GRACE_MS_MAX)?,
             certificate_life: span_in(spec.certificate_life_ms, "the life of certificates", life)?,
             autolock: spec.autolock,
             denied: spec.denied_options.iter().map(denied).collect::<Result<_, _>>()?,
@@ -83,6 +88,7 @@ impl From<&ClusterSpec> for pb::ClusterSpec {
         Self {
             task_history_limit: spec.task_history_limit,
             heartbeat_ms: span_ms(spec.heartbeat),
+            daemon_grace_ms: (spec.daemon_grace != DAEMON_GRACE_DEFAULT).then(|| span_ms(spec.daemon_grace)),
             certificate_life_ms: span_ms(spec.certificate_life),
             autolock: spec.autolock,
             denied_options: spec.denied.iter().map(|option| option.to_string()).collect(),

@@ -19,6 +19,9 @@ pub const PAST_ROOTS_MAX: usize = 8;
 /// slow clock accepts the certificate. The expiry time is still counted from the creation time.
 pub const BACKDATE: Duration = Duration::from_secs(3600);
 
+/// Default for [`ClusterSpec::daemon_grace`]. It is long enough for the upgrade of a package.
+pub const DAEMON_GRACE_DEFAULT: Duration = Duration::from_secs(60);
+
 /// The cluster object. The managers' state contains exactly one.
 #[derive(Clone, PartialEq)]
 pub struct Cluster {
@@ -141,6 +144,8 @@ pub struct ClusterSpec {
     pub task_history_limit: i32,
     /// Heartbeat interval of agents. A node without a heartbeat for three intervals is down.
     pub heartbeat: Duration,
+    /// How long a node keeps its tasks while its machine runs but its daemon is away.
+    pub daemon_grace: Duration,
     /// Lifetime of a node's certificate.
     pub certificate_life: Duration,
     /// Whether a restarted manager stays locked until it receives the unlock key.
@@ -212,6 +217,7 @@ impl Default for ClusterSpec {
         Self {
             task_history_limit: 5,
             heartbeat: Duration::from_secs(1),
+            daemon_grace: DAEMON_GRACE_DEFAULT,
             certificate_life: Duration::from_secs(90 * 24 * 3600),
             autolock: false,
             denied: DeniedOptions::default(),

@@ -166,8 +166,8 @@ pub enum NodeState {
     Ready,
     /// The node is not connected. Its tasks are started on other nodes.
     Down,
-    /// The daemon was stopped a moment ago, for example for an upgrade. The node gets no new tasks.
-    /// The node keeps its existing tasks if it reconnects soon.
+    /// The daemon is away, for example for an upgrade. The node gets no new tasks. The node keeps
+    /// its existing tasks if it reconnects soon.
     Disconnected,
 }
 

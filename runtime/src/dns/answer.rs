@@ -124,6 +124,11 @@ pub(super) fn is_server_failure(answer: &[u8]) -> bool {
     answer.get(3).is_some_and(|flags| [ErrorCode::ServerFailure as u8, REFUSED].contains(&(flags & 0x0f)))
 }
 
+/// Returns whether an answer has the response code "no error".
+pub(super) fn is_success(answer: &[u8]) -> bool {
+    answer.get(3).is_some_and(|flags| flags & 0x0f == 0)
+}
+
 fn is_wanted(wanted: QTYPE, kind: TYPE) -> bool {
     wanted == QTYPE::ANY || wanted == QTYPE::TYPE(kind)
 }

@@ -13,7 +13,8 @@
 //! - A container can resolve the names of its own networks, but not the names of other networks.
 //! - A query for a known name never leaves the machine, even if the name has no address of the
 //!   requested type.
-//! - A virtual address works in a container before the container gets it in an answer.
+//! - A container on an overlay network is not denied a name before the names of the overlays are
+//!   loaded. Its query waits, and fails if they do not arrive.
 //! - Each container has its own limits for connections and forwarded queries. So a slow or dead
 //!   upstream server does not delay queries for known names, or queries from other containers.
 //! - All containers share one more limit for forwarded queries. Each container also has a small
@@ -22,11 +23,11 @@
 //!   Firewall rules in the container's namespace redirect queries for this server to that other
 //!   port (`network/port_alias.rs`).
 //!
-//! **Crash and restart.** The sockets close when the daemon exits. While the daemon is down, UDP
-//! queries from a container on a network with DNS names are dropped silently, so the client times
-//! out and retries. In all other containers, the client gets an error and immediately asks the next
-//! server in its `resolv.conf`. After the restart, the daemon reopens the sockets and the records
-//! are registered again.
+//! **Crash and restart.** On a node, the server runs in the [keeper](crate::keeper), so it does not
+//! need the daemon. If both processes are gone, the sockets are closed. UDP queries from a container
+//! on a network with DNS names are then dropped silently, so the client times out and retries. In all
+//! other containers, the client gets an error and immediately asks the next server in its
+//! `resolv.conf`.
 //!
 //! **Why not `/etc/hosts`?** Each name change would require a file write in every container on the
 //! network, and many programs read this file only once.
@@ -38,7 +39,7 @@ mod scope;
 
 pub use answer::{QueryTransport, Resolution, resolve};
 pub use records::{DnsNetwork, NameRecord, Records};
-pub(crate) use run::DnsSockets;
 pub use run::{DNS_ADDRESS, DnsError, DnsListener, DnsView, NameServer, Upstreams};
+pub(crate) use run::{DnsSockets, ServerParts};
 pub use scope::NameScope;
 pub(crate) use scope::with_scopes;

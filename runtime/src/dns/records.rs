@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use serde::{Deserialize, Serialize};
+
 /// A DNS name with its addresses. If several owners (such as containers) register the same name, it
 /// resolves to all their addresses.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameRecord {
     /// The name without a final dot. Case does not matter.
     pub name: String,
@@ -17,7 +19,7 @@ pub struct NameRecord {
 }
 
 /// A network whose names a container can resolve.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsNetwork {
     /// The id under which the records of the network are stored.
     pub id: String,
@@ -56,7 +58,13 @@ impl Records {
         }
     }
 
-    pub(super) fn remove_network(&mut self, network: &str) {
+    /// Returns all records, with their network and their owner.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (&String, &String, &Vec<NameRecord>)> {
+        let zones = self.zones.iter();
+        zones.flat_map(|(network, zone)| zone.by_owner.iter().map(move |(owner, records)| (network, owner, records)))
+    }
+
+    pub(crate) fn remove_network(&mut self, network: &str) {
         self.zones.remove(network);
     }
 

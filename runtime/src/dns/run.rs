@@ -1,35 +1,34 @@
 //! Receives the queries of containers, and sends the answers.
 
+mod sockets;
 mod upstream;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+pub(crate) use self::sockets::DnsSockets;
 use self::upstream::{read_message, write_message};
-use super::answer::{ErrorCode, QueryTransport, Resolution, UDP_BYTES_MAX, error_answer, resolve};
+use super::answer::{ErrorCode, QueryTransport, Resolution, UDP_BYTES_MAX, error_answer, is_success, resolve};
 use super::records::{DnsNetwork, NameRecord, Records};
+use crate::keeper::Keeper;
 use crate::network::mesh::MeshMember;
-use crate::network::{AliasChain, PortAlias, add_port_alias, in_namespace};
 
 /// The address of the name server in each container, as in Docker.
 pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// The standard DNS port.
 const DNS_PORT: u16 = 53;
-
-/// Redirects the standard DNS port to the port of the sockets. That port is above the kernel's
-/// range of ephemeral ports.
-const ALIAS: PortAlias = PortAlias { address: DNS_ADDRESS, alias: DNS_PORT, port: 61_053 };
 
 /// Maximum number of in-flight UDP queries to upstream servers for one container. Further queries
 /// for unknown names fail immediately.
@@ -40,7 +39,7 @@ const FORWARDED_MAX: usize = 256;
 const FORWARDED_RESERVED: usize = 4;
 
 /// Maximum number of in-flight upstream queries of all containers together, not counting each
-/// container's reserve. The limit exists because each query needs a socket in the daemon. At the
+/// container's reserve. The limit exists because each query needs a socket in the server. At the
 /// limit, queries for unknown names fail immediately.
 const FORWARDED_SHARED_MAX: usize = 1_024;
 
@@ -50,11 +49,15 @@ const CONNECTIONS_MAX: usize = 32;
 /// The server closes a TCP connection that has been idle for this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum time that a query waits for the names of overlay networks. The query then fails, shortly
+/// before its client would give up.
+const LOAD_TIME_MAX: Duration = Duration::from_secs(4);
+
 /// Delay after a socket error, so that a persistent error does not cause a busy loop.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 
 /// The DNS configuration of one container: the networks it can see, and its upstream servers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsView {
     /// The networks of the container. A name is resolved on the first network that has the name.
     pub networks: Vec<DnsNetwork>,
@@ -63,12 +66,12 @@ pub struct DnsView {
 }
 
 /// The servers that get the queries for unknown names.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Upstreams {
-    /// The servers in the machine's `/etc/resolv.conf`. The daemon sends the queries from its own
+    /// The servers in the machine's `/etc/resolv.conf`. The server sends the queries from its own
     /// network namespace, so a server on a loopback address works, too.
     Machine,
-    /// The listed servers. The daemon sends the queries from the network namespace of the
+    /// The listed servers. The server sends the queries from the network namespace of the
     /// container.
     Servers(Vec<IpAddr>),
     /// No servers. Queries for unknown names fail.
@@ -83,13 +86,30 @@ pub struct DnsError(#[from] io::Error);
 /// The name server for all containers of a machine. Clones share the records.
 #[derive(Clone, Debug)]
 pub struct NameServer {
-    records: Arc<RwLock<Records>>,
+    parts: Arc<ServerParts>,
+    /// The keeper, if it gets the records and answers instead of this process.
+    keeper: Option<Keeper>,
+}
+
+/// The data that the listeners of all containers share.
+pub(crate) struct ServerParts {
+    pub(crate) records: Arc<RwLock<Records>>,
+    /// Whether the records include the names of the overlay networks.
+    pub(crate) is_complete: watch::Sender<bool>,
+    /// Runs before each answer, to apply the changes that have arrived from another process.
+    catch_up: Box<dyn Fn() + Send + Sync>,
     shared_permits: Arc<Semaphore>,
+}
+
+impl std::fmt::Debug for ServerParts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ServerParts").finish_non_exhaustive()
+    }
 }
 
 impl Default for NameServer {
     fn default() -> Self {
-        Self { records: Arc::default(), shared_permits: Arc::new(Semaphore::new(FORWARDED_SHARED_MAX)) }
+        Self { parts: ServerParts::new(Arc::default(), || {}), keeper: None }
     }
 }
 
@@ -97,20 +117,22 @@ impl Default for NameServer {
 #[derive(Debug)]
 pub struct DnsListener {
     resolver: Arc<Resolver>,
-    #[cfg_attr(not(test), expect(dead_code, reason = "the tasks end when this field is dropped"))]
     tasks: JoinSet<()>,
 }
 
 /// Answers the queries of one container.
 #[derive(Debug)]
 struct Resolver {
-    records: Arc<RwLock<Records>>,
+    server: Arc<ServerParts>,
     view: RwLock<DnsView>,
+    /// Whether the container is on an overlay network, whose names come from the managers.
+    has_overlay: AtomicBool,
     namespace: Arc<OwnedFd>,
-    member: Option<MeshMember>,
     /// Two semaphores that limit forwarded queries. The first is this container's reserve. The
     /// second is shared by all containers, and is used when the reserve is exhausted.
     permits: [Arc<Semaphore>; 2],
+    /// Whether new queries are left to another process that has the same sockets.
+    is_finishing: watch::Sender<bool>,
 }
 
 impl NameServer {
@@ -120,19 +142,40 @@ impl NameServer {
         Self::default()
     }
 
+    /// Creates a server whose records go to the keeper.
+    pub(crate) fn in_keeper(keeper: Keeper) -> Self {
+        Self { keeper: Some(keeper), ..Self::default() }
+    }
+
+    pub(crate) fn keeper(&self) -> Option<&Keeper> {
+        self.keeper.as_ref()
+    }
+
     /// Replaces all records that one owner (such as a container) has on one network. An empty list
     /// removes them.
     pub fn set_records(&self, network_id: &str, owner: &str, records: Vec<NameRecord>) {
-        self.records.write().set(network_id, owner, records);
+        match &self.keeper {
+            Some(keeper) => keeper.set_records(network_id, owner, records),
+            None => self.parts.records.write().set(network_id, owner, records),
+        }
     }
 
     /// Removes all records of a network.
     pub fn remove_network(&self, network_id: &str) {
-        self.records.write().remove_network(network_id);
+        match &self.keeper {
+            Some(keeper) => keeper.remove_network(network_id),
+            None => self.parts.records.write().remove_network(network_id),
+        }
+    }
+
+    /// Declares that the names of all overlay networks have been set. The records of the previous
+    /// daemon stay until this call.
+    pub fn set_complete(&self) {
+        self.keeper.iter().for_each(Keeper::set_complete);
     }
 
     /// Starts answering queries at [`DNS_ADDRESS`] in a network namespace. The namespace's loopback
-    /// interface must be up. `member` gets the addresses of each answer before the answer is sent.
+    /// interface must be up. `_member` has no effect.
     ///
     /// # Errors
     /// If the sockets or their firewall rules cannot be created.
@@ -143,9 +186,9 @@ impl NameServer {
         &self,
         net_namespace: BorrowedFd<'_>,
         view: DnsView,
-        member: Option<MeshMember>,
+        _member: Option<MeshMember>,
     ) -> Result<DnsListener, DnsError> {
-        self.serve_on(net_namespace, None, view, member)
+        self.serve_on(net_namespace, None, view)
     }
 
     /// Like [`Self::serve`], but uses `sockets` if they were opened in advance.
@@ -154,20 +197,29 @@ impl NameServer {
         net_namespace: BorrowedFd<'_>,
         sockets: Option<DnsSockets>,
         view: DnsView,
-        member: Option<MeshMember>,
     ) -> Result<DnsListener, DnsError> {
-        let namespace = Arc::new(net_namespace.try_clone_to_owned()?);
-        let DnsSockets { udp, tcp } = sockets.map_or_else(|| in_namespace(net_namespace, DnsSockets::open), Ok)?;
-        // While the daemon restarts, queries are normally dropped, so that clients retry. But a
-        // container without DNS names has fallback name servers. Its queries are refused, so that
-        // it asks these servers at once.
-        if view.networks.is_empty() {
-            in_namespace(net_namespace, || add_port_alias(ALIAS, &[AliasChain::Refusals]))?;
-        }
-        let (udp, tcp) = (UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?);
-        let permits = [Arc::new(Semaphore::new(FORWARDED_RESERVED)), Arc::clone(&self.shared_permits)];
-        let (records, view) = (Arc::clone(&self.records), RwLock::new(view));
-        let resolver = Arc::new(Resolver { records, view, namespace, member, permits });
+        Ok(self.parts.listen(DnsSockets::descriptors(sockets, net_namespace, &view)?, view)?)
+    }
+}
+
+impl ServerParts {
+    pub(crate) fn new(records: Arc<RwLock<Records>>, catch_up: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
+        let shared_permits = Arc::new(Semaphore::new(FORWARDED_SHARED_MAX));
+        Arc::new(Self { records, is_complete: watch::Sender::new(false), catch_up: Box::new(catch_up), shared_permits })
+    }
+
+    /// Starts answering on the result of [`DnsSockets::descriptors`].
+    pub(crate) fn listen(self: &Arc<Self>, descriptors: [OwnedFd; 3], view: DnsView) -> io::Result<DnsListener> {
+        let [namespace, udp, tcp] = descriptors;
+        let (udp, tcp) = (UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?);
+        let resolver = Arc::new(Resolver {
+            server: Arc::clone(self),
+            view: RwLock::new(view),
+            has_overlay: AtomicBool::new(false),
+            namespace: Arc::new(namespace),
+            permits: [Arc::new(Semaphore::new(FORWARDED_RESERVED)), Arc::clone(&self.shared_permits)],
+            is_finishing: watch::Sender::new(false),
+        });
         let mut tasks = JoinSet::new();
         tasks.spawn(serve_udp(Arc::clone(&resolver), Arc::new(udp)));
         tasks.spawn(serve_tcp(Arc::clone(&resolver), tcp));
@@ -180,6 +232,16 @@ impl DnsListener {
     pub fn set_view(&self, view: DnsView) {
         *self.resolver.view.write() = view;
     }
+
+    pub(crate) fn set_has_overlay(&self, has_overlay: bool) {
+        self.resolver.has_overlay.store(has_overlay, Ordering::Relaxed);
+    }
+
+    /// Stops reading new queries at once. The future waits until the earlier ones are answered.
+    pub(crate) fn finish(self) -> impl Future<Output = ()> {
+        self.resolver.is_finishing.send_replace(true);
+        async move { drop(self.tasks.join_all().await) }
+    }
 }
 
 impl Resolver {
@@ -189,19 +251,43 @@ impl Resolver {
         // return the same address first.
         static QUERIES: AtomicUsize = AtomicUsize::new(0);
         let rotation = QUERIES.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9) >> 13;
-        resolve(query, transport, &self.records.read(), &self.view.read().networks, rotation)
+        (self.server.catch_up)();
+        resolve(query, transport, &self.server.records.read(), &self.view.read().networks, rotation)
     }
 
-    /// Waits until the container can use the virtual addresses among `addresses`.
-    async fn prepare(&self, addresses: Vec<IpAddr>) {
-        if let Some(member) = self.member.as_ref().filter(|member| !member.is_prepared(&addresses)).cloned() {
-            // Ignore the error, which means that the daemon is shutting down.
-            let _ = tokio::task::spawn_blocking(move || member.prepare(&addresses)).await;
+    /// Returns the result of `next`, or `None` as soon as the listener is finishing.
+    async fn unless_finishing<T>(&self, next: impl Future<Output = T>) -> Option<T> {
+        let mut is_finishing = self.is_finishing.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_finishing.wait_for(|it| *it) => None,
+            value = next => Some(value),
         }
     }
 
     fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.permits.iter().find_map(|permits| Arc::clone(permits).try_acquire_owned().ok())
+    }
+
+    /// Answers a query for a name that is not in the records. While the names of overlays are
+    /// missing, a denial from outside proves nothing, so only a successful answer is passed on.
+    async fn answer_unknown(&self, query: &[u8], transport: QueryTransport) -> Vec<u8> {
+        if !self.has_overlay.load(Ordering::Relaxed) {
+            return self.forward(query, transport).await;
+        }
+        let mut is_complete = self.server.is_complete.subscribe();
+        let loaded = async { timeout(LOAD_TIME_MAX, is_complete.wait_for(|it| *it)).await.is_ok() };
+        let outside = async { Some(self.forward(query, transport).await).filter(|answer| is_success(answer)) };
+        let is_loaded = tokio::select! {
+            biased;
+            is_loaded = loaded => is_loaded,
+            Some(answer) = outside => return answer,
+        };
+        match self.resolve(query, transport) {
+            Resolution::Answer { message, .. } => message,
+            Resolution::Forward if is_loaded => self.forward(query, transport).await,
+            Resolution::Forward | Resolution::Ignore => error_answer(query, ErrorCode::ServerFailure),
+        }
     }
 
     async fn forward(&self, query: &[u8], transport: QueryTransport) -> Vec<u8> {
@@ -211,51 +297,30 @@ impl Resolver {
     }
 }
 
-/// The sockets on which the queries of one container arrive.
-#[derive(Debug)]
-pub(crate) struct DnsSockets {
-    udp: std::net::UdpSocket,
-    tcp: std::net::TcpListener,
-}
-
-impl DnsSockets {
-    /// Opens the sockets in the thread's network namespace, and redirects the DNS port to them.
-    pub(crate) fn open() -> io::Result<Self> {
-        let address = SocketAddr::from((DNS_ADDRESS, ALIAS.port));
-        let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
-        udp.set_nonblocking(true)?;
-        tcp.set_nonblocking(true)?;
-        add_port_alias(ALIAS, &[AliasChain::Ports])?;
-        Ok(Self { udp, tcp })
-    }
-}
-
 /// Answers UDP queries. Send errors are ignored, because the client retries.
 async fn serve_udp(resolver: Arc<Resolver>, socket: Arc<UdpSocket>) {
     let mut forwarded = JoinSet::new();
-    loop {
-        let Ok((query, client)) = receive(&socket).await else {
+    while let Some(received) = resolver.unless_finishing(receive(&socket)).await {
+        let Ok((query, client)) = received else {
             sleep(ERROR_DELAY).await;
             continue;
         };
         while forwarded.try_join_next().is_some() {}
         let answer = match resolver.resolve(&query, QueryTransport::Udp) {
-            Resolution::Answer { message, addresses } => {
-                resolver.prepare(addresses).await;
-                message
-            }
+            Resolution::Answer { message, .. } => message,
             Resolution::Ignore => continue,
             Resolution::Forward if forwarded.len() >= FORWARDED_MAX => error_answer(&query, ErrorCode::ServerFailure),
             Resolution::Forward => {
                 let (resolver, socket) = (Arc::clone(&resolver), Arc::clone(&socket));
                 forwarded.spawn(async move {
-                    drop(socket.send_to(&resolver.forward(&query, QueryTransport::Udp).await, client).await);
+                    drop(socket.send_to(&resolver.answer_unknown(&query, QueryTransport::Udp).await, client).await);
                 });
                 continue;
             }
         };
         drop(socket.send_to(&answer, client).await);
     }
+    while forwarded.join_next().await.is_some() {}
 }
 
 /// Waits for a datagram. The buffer is allocated only when a datagram has arrived, so an idle
@@ -269,8 +334,8 @@ async fn receive(socket: &UdpSocket) -> io::Result<(Vec<u8>, SocketAddr)> {
 
 async fn serve_tcp(resolver: Arc<Resolver>, listener: TcpListener) {
     let mut connections = JoinSet::new();
-    loop {
-        let Ok((stream, _)) = listener.accept().await else {
+    while let Some(accepted) = resolver.unless_finishing(listener.accept()).await {
+        let Ok((stream, _)) = accepted else {
             sleep(ERROR_DELAY).await;
             continue;
         };
@@ -279,17 +344,15 @@ async fn serve_tcp(resolver: Arc<Resolver>, listener: TcpListener) {
             connections.spawn(serve_connection(Arc::clone(&resolver), stream));
         }
     }
+    while connections.join_next().await.is_some() {}
 }
 
 async fn serve_connection(resolver: Arc<Resolver>, mut stream: TcpStream) -> io::Result<()> {
     loop {
         let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
         let answer = match resolver.resolve(&query, QueryTransport::Tcp) {
-            Resolution::Answer { message, addresses } => {
-                resolver.prepare(addresses).await;
-                message
-            }
-            Resolution::Forward => resolver.forward(&query, QueryTransport::Tcp).await,
+            Resolution::Answer { message, .. } => message,
+            Resolution::Forward => resolver.answer_unknown(&query, QueryTransport::Tcp).await,
             Resolution::Ignore => return Ok(()),
         };
         timeout(IDLE_TIMEOUT, write_message(&mut stream, &answer)).await??;

@@ -22,6 +22,9 @@ pub(crate) struct SwarmUpdateFlags {
     /// heartbeat
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     dispatcher_heartbeat: Option<Duration>,
+    /// Time for which a node keeps its tasks while only its daemon is away
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    daemon_grace_period: Option<Duration>,
     /// Task history retention limit: number of tasks to keep for each slot, including the current
     /// one (negative: all)
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
@@ -77,6 +80,7 @@ async fn change(daemon: &Daemon, flags: &SwarmUpdateFlags) -> anyhow::Result<()>
 impl SwarmUpdateFlags {
     fn changes_anything(&self) -> bool {
         self.dispatcher_heartbeat.is_some()
+            || self.daemon_grace_period.is_some()
             || self.task_history_limit.is_some()
             || self.cert_expiry.is_some()
             || self.autolock.is_some()
@@ -88,6 +92,9 @@ impl SwarmUpdateFlags {
     fn edit(&self, mut spec: pb::ClusterSpec) -> pb::ClusterSpec {
         if let Some(period) = self.dispatcher_heartbeat {
             spec.heartbeat_ms = millis(period);
+        }
+        if let Some(period) = self.daemon_grace_period {
+            spec.daemon_grace_ms = Some(millis(period));
         }
         if let Some(limit) = self.task_history_limit {
             spec.task_history_limit = limit;
@@ -130,6 +137,8 @@ mod tests {
         };
         let changed = flags("--dispatcher-heartbeat 10s").edit(spec());
         assert_eq!(changed, pb::ClusterSpec { heartbeat_ms: 10_000, ..spec() });
+        let changed = flags("--daemon-grace-period 0s").edit(spec());
+        assert_eq!(changed, pb::ClusterSpec { daemon_grace_ms: Some(0), ..spec() });
         let changed = flags("--task-history-limit -1").edit(spec());
         assert_eq!(changed, pb::ClusterSpec { task_history_limit: -1, ..spec() });
         let changed = flags("--cert-expiry 720h").edit(spec());

@@ -80,6 +80,7 @@ fn cluster_spec(request: &pb::SwarmInitRequest) -> Result<ClusterSpec, ConvertEr
     }
     (spec.raft_heartbeat_ms, spec.raft_election_ms) = (request.raft_heartbeat_ms, request.raft_election_ms);
     spec.autolock = request.autolock;
+    spec.daemon_grace_ms = request.daemon_grace_ms;
     spec.force_rotate = request.force_rotate;
     (spec.snapshot_interval, spec.kept_entries) = (request.snapshot_interval, request.kept_entries);
     spec.address_pools.clone_from(&request.address_pools);
@@ -269,6 +270,7 @@ fn with_swarm_status(mut reply: pb::InfoReply, swarm_status: SwarmStatus) -> pb:
                 reply.nodes = summary.nodes;
                 reply.manager_count = summary.managers;
                 reply.heartbeat_ms = pb::ClusterSpec::from(&summary.spec).heartbeat_ms;
+                reply.daemon_grace_ms = Some(millis(summary.spec.daemon_grace));
                 reply.task_history_limit = summary.spec.task_history_limit;
                 reply.autolock = summary.spec.autolock;
                 reply.root_rotating = summary.root_rotating;

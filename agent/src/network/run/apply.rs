@@ -225,6 +225,7 @@ impl SharedNetworks {
         failures.extend(mesh.apply().err().map(|error| chain(&error).to_string()));
         // Names come last, because a client may use a virtual address as soon as it knows it.
         failures.extend(names.into_iter().filter_map(|setting| self.set(setting).err()));
+        self.runtime.names().set_complete();
         let failure = failures.into_iter().next();
         if let Some(error) = failure.as_ref().filter(|_| failure != applied.failure) {
             tracing::warn!(error, "a part of the swarm's networks does not work on this node; will try again");

@@ -63,6 +63,7 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         // These calls concern only the calling node. They accept the worker role, so that a manager
         // that was just demoted can still ask about its membership.
         ("Membership", "Leave" | "Probe" | "GetRaftMembership" | "GetSeat") => Some(CallerKind::Worker),
+        ("Keeper", "ReportAbsence") => Some(CallerKind::Worker),
         ("TaskAccess", _) => Some(CallerKind::Worker),
         ("Tunnels", _) => Some(CallerKind::Manager),
         ("Control" | "Authority", _) | ("Membership", "Join") => Some(CallerKind::Manager),

@@ -313,7 +313,7 @@ fn start_network_services(
     if !connections.needs_listener() {
         return Ok(());
     }
-    let served = runtime.container_names.serve((id, spec), (netns, sockets), &connections.endpoints, mesh);
+    let served = runtime.container_names.serve((id, spec), (netns, sockets), &connections.endpoints);
     served.map_err(|source| RuntimeError::NameServer { id: id.clone(), source })
 }
 

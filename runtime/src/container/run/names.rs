@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 
 use crate::container::{ContainerId, ContainerSpec};
 use crate::dns::{DnsError, DnsListener, DnsNetwork, DnsSockets, DnsView, NameRecord, NameServer, Upstreams};
-use crate::network::Endpoint;
-use crate::network::mesh::Mesh;
+use crate::keeper::Keeper;
+use crate::network::{Endpoint, NetworkDriver};
 
 /// The DNS names of this node's containers.
 #[derive(Default)]
@@ -44,6 +44,10 @@ impl std::fmt::Debug for ContainerNames {
 }
 
 impl ContainerNames {
+    pub(crate) fn new(keeper: Option<Keeper>) -> Self {
+        Self { server: keeper.map(NameServer::in_keeper).unwrap_or_default(), ..Self::default() }
+    }
+
     pub(crate) fn server(&self) -> &NameServer {
         &self.server
     }
@@ -55,14 +59,17 @@ impl ContainerNames {
         (id, spec): (&ContainerId, &ContainerSpec),
         (netns, sockets): (BorrowedFd<'_>, Option<DnsSockets>),
         endpoints: &[Endpoint],
-        mesh: Option<&Mesh>,
     ) -> Result<(), DnsError> {
         let view = view(id, spec, endpoints);
+        if let Some(keeper) = self.server.keeper() {
+            let has_overlay = endpoints.iter().any(|endpoint| endpoint.network().driver == NetworkDriver::Overlay);
+            return Ok(keeper.listen(id, (netns, sockets), view, has_overlay)?);
+        }
         if let Some(listener) = self.listeners.lock().get(id) {
             listener.set_view(view);
             return Ok(());
         }
-        let listener = self.server.serve_on(netns, sockets, view, mesh.map(|mesh| mesh.member(id)))?;
+        let listener = self.server.serve_on(netns, sockets, view)?;
         self.listeners.lock().insert(id.clone(), listener);
         Ok(())
     }
@@ -95,6 +102,7 @@ impl ContainerNames {
     pub(crate) fn remove(&self, id: &ContainerId) {
         let listener = self.listeners.lock().remove(id);
         drop(listener);
+        self.server.keeper().into_iter().for_each(|keeper| keeper.close(id));
         self.publish(id, &[]);
     }
 }

@@ -48,6 +48,7 @@ impl Runtime {
         }
         *prepared = None;
         self.fork_server.close();
+        self.names().keeper().into_iter().for_each(crate::keeper::Keeper::stop);
         self.spares.clear();
         let results = [
             self.backend.remove_all(),

@@ -27,6 +27,7 @@ use crate::container::{
 };
 use crate::disk::BackgroundRemover;
 use crate::image::{Image, ImageStore};
+use crate::keeper::Keeper;
 use crate::logs::{LogItem, LogQuery};
 use crate::network::Network;
 use crate::network::mesh::Mesh;
@@ -82,7 +83,16 @@ impl Runtime {
     /// # Errors
     /// If the directories or the image store cannot be opened.
     pub async fn open(config: RuntimeConfig) -> Result<Arc<Self>, RuntimeError> {
-        Self::blocking(move || Self::open_with(Backend::full(&config)?, config)).await
+        Self::blocking(move || Self::open_with(Backend::full(&config)?, config, None)).await
+    }
+
+    /// Like [`Self::open`], but `keeper` answers the DNS queries. The runtime starts the keeper for
+    /// its first container.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::open`].
+    pub async fn open_with_keeper(config: RuntimeConfig, keeper: Keeper) -> Result<Arc<Self>, RuntimeError> {
+        Self::blocking(move || Self::open_with(Backend::full(&config)?, config, Some(keeper))).await
     }
 
     /// Opens a runtime for tests and measurements. All its containers use `image`, and have no
@@ -91,10 +101,10 @@ impl Runtime {
     /// # Errors
     /// Returns the same errors as [`Self::open`].
     pub async fn open_bare(config: RuntimeConfig, image: Image) -> Result<Arc<Self>, RuntimeError> {
-        Self::blocking(move || Self::open_with(Backend::Bare(Box::new(image)), config)).await
+        Self::blocking(move || Self::open_with(Backend::Bare(Box::new(image)), config, None)).await
     }
 
-    fn open_with(backend: Backend, config: RuntimeConfig) -> Result<Arc<Self>, RuntimeError> {
+    fn open_with(backend: Backend, config: RuntimeConfig, keeper: Option<Keeper>) -> Result<Arc<Self>, RuntimeError> {
         let hierarchies = cgroup::mounted().map_err(|source| RuntimeError::Cgroup { source })?;
         let boot = Path::new("/proc/sys/kernel/random/boot_id");
         let boot_id = fs::read_to_string(boot).map_err(create::file_error("read", boot))?.trim().to_owned();
@@ -121,10 +131,11 @@ impl Runtime {
             discarded: AtomicU64::new(0),
             remover,
             warned_no_dns: AtomicBool::new(false),
-            container_names: ContainerNames::default(),
+            container_names: ContainerNames::new(keeper),
             network_task: Mutex::default(),
         });
         adopt::adopt_all(&runtime)?;
+        runtime.names().keeper().into_iter().for_each(|keeper| keeper.end_adoption(!runtime.registry.is_empty()));
         // This task immediately restores the network of the adopted containers, and then checks it
         // regularly.
         *runtime.network_task.lock() = Some(tokio::spawn(backend::reconcile_network(Arc::downgrade(&runtime))));
@@ -140,6 +151,7 @@ impl Runtime {
             self.registry.forget(id);
             return Err(e);
         }
+        self.names().keeper().into_iter().for_each(Keeper::start);
         create::create(self, id, spec).map(|c| c.info())
     }
 

@@ -17,11 +17,11 @@ use crate::container::ContainerExit;
 use crate::shim::protocol::ProcessId;
 
 /// Exit code of a container whose shim was killed: 128 plus the number of SIGKILL.
-const KILLED: i32 = 137;
+pub(crate) const KILLED: i32 = 137;
 
 /// The error message that users see if the shim was killed. The message avoids the word "shim",
 /// because users do not know this term.
-const SHIM_KILLED: &str =
+pub(crate) const SHIM_KILLED: &str =
     "killed from outside: the machine lost power or was restarted, or something killed the container's processes";
 
 /// Starts a task that waits for the exit of the shim. The task holds only weak references, so that

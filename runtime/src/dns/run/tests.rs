@@ -12,6 +12,7 @@ use super::super::answer::is_server_failure;
 use super::super::answer::tests::{query, texts};
 use super::super::records::tests::{network, record};
 use super::*;
+use crate::network::in_namespace;
 
 const SERVER: (Ipv4Addr, u16) = (DNS_ADDRESS, DNS_PORT);
 
@@ -147,4 +148,31 @@ async fn bad_upstream_server_does_not_affect_other_containers() {
     other.send_to(&query("example.com", TYPE::A), SERVER).await.unwrap();
     working.send_to(&second, next_datagram(&working).await.1).await.unwrap();
     assert_eq!(next_datagram(&other).await.0, second);
+}
+
+#[tokio::test]
+async fn name_is_not_denied_before_the_names_of_overlays_are_loaded() {
+    let (server, namespace) = (NameServer::new(), new_namespace());
+    let upstreams = Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]);
+    let listener =
+        server.serve(namespace.as_fd(), DnsView { networks: vec![network("front")], upstreams }, None).unwrap();
+    listener.set_has_overlay(true);
+    let (upstream, client) = (udp_socket(&namespace, "127.0.0.3:53"), udp_socket(&namespace, "0.0.0.0:0"));
+    // The response code 3 is NXDOMAIN.
+    let ask_outside = async |name, code| {
+        client.send_to(&query(name, TYPE::A), SERVER).await.unwrap();
+        let (mut answer, sender) = next_datagram(&upstream).await;
+        (answer[2], answer[3]) = (answer[2] | 0x80, code);
+        upstream.send_to(&answer, sender).await.unwrap();
+        answer
+    };
+    ask_outside("web", 3).await;
+    let outside = ask_outside("example.com", 0).await;
+    assert_eq!(next_datagram(&client).await.0, outside);
+
+    server.set_records("front", "a", vec![record("web", &["10.0.0.2"])]);
+    server.parts.is_complete.send_replace(true);
+    assert_eq!(texts(&next_datagram(&client).await.0), ["10.0.0.2"]);
+    let denial = ask_outside("missing", 3).await;
+    assert_eq!(next_datagram(&client).await.0, denial);
 }
