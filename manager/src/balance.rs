@@ -8,7 +8,7 @@
 //!
 //! A move creates a new task on the target node, with the old task's id in its `replaces` field.
 //! The orchestrator stops the old task once the new task has run for the update's monitoring
-//! period.
+//! period. If the tasks must stop first, the new task waits for the end of the old one instead.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -64,9 +64,12 @@ pub fn obstacle(service: &Service) -> Option<&'static str> {
 }
 
 /// Returns how many tasks of the service may move at the same time. This is the same limit as for a
-/// rolling update.
+/// rolling update. Tasks that stop first move one by one, because a service stores only one result.
 #[must_use]
 pub fn moves_at_once(service: &Service) -> usize {
+    if service.moves_stop_first(&service.spec.task) {
+        return 1;
+    }
     usize::try_from(service.spec.update.parallelism)
         .ok()
         .filter(|limit| *limit != 0)
@@ -75,12 +78,21 @@ pub fn moves_at_once(service: &Service) -> usize {
 }
 
 /// Returns the number of unfinished moves. A move is unfinished while its old task should still
-/// run.
+/// run, or while it [awaits its result](awaits_result).
 #[must_use]
 pub fn unfinished(state: &State, service: &Service) -> usize {
     let is_wanted = |task: &Task| task.desired.is_live();
-    let has_old_task = |task: &&Task| task.replaces.and_then(|old| state.task(old)).is_some_and(is_wanted);
-    state.tasks_of(service.id).filter(|task| task.is_move && is_wanted(task)).filter(has_old_task).count()
+    let has_old_task = |task: &Task| task.replaces.and_then(|old| state.task(old)).is_some_and(is_wanted);
+    let moved = state.tasks_of(service.id).filter(|task| task.is_move && is_wanted(task));
+    moved.filter(|task| has_old_task(task) || awaits_result(service, task)).count()
+}
+
+/// Returns whether this is the new task of a move that stops first, and the service has no result of
+/// the move yet. A result is later than the creation of the task.
+#[must_use]
+pub fn awaits_result(service: &Service, new: &Task) -> bool {
+    let last = service.placement_status.last_move.as_ref();
+    service.moves_stop_first(&service.spec.task) && last.is_some_and(|last| last.at <= new.meta.created_at)
 }
 
 /// Returns at most `limit` moves, most important first. Nodes that became ready after the time
@@ -112,6 +124,7 @@ pub fn begin(state: &State, service: &Service, moves: &[Move<'_>], now: Moment, 
         meta: Meta { version: 0, created_at: at, updated_at: at },
         spec_version: service.spec_version,
         is_move: true,
+        desired: if service.moves_stop_first(&service.spec.task) { DesiredState::Ready } else { DesiredState::Running },
         node: Some(it.to),
         addresses: Box::default(),
         status: TaskStatus::new(TaskState::Pending, now, "pending task scheduling"),

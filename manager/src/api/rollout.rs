@@ -150,9 +150,11 @@ pub fn history(service: &Service) -> Vec<pb::SpecRecord> {
 /// reached the restart limit.
 #[must_use]
 pub fn next_step(state: &State, task: &Task, now: Moment) -> Option<String> {
-    if task.desired == DesiredState::Ready && !task.status.state.is_terminal() {
+    if task.desired == DesiredState::Ready {
         let seconds = task.start_after.filter(|at| *at > now)?.since(now).as_millis().div_ceil(1000);
         return Some(match task.failures.in_a_row {
+            // A node can reject a task during its delay. The successor comes when the delay is over.
+            _ if task.status.state.is_terminal() => format!("next try in {seconds}s"),
             0 | 1 => format!("starts in {seconds}s"),
             failures => format!("starts in {seconds}s; failed {failures} times"),
         });

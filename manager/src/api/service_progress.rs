@@ -203,6 +203,7 @@ impl<'a> ServiceProgressBuilder<'a> {
     fn slot_progress(&self, slot: Slot, task: &Task, slot_tasks: &[&Task]) -> pb::SlotProgress {
         let status = self.leader_state.status(task);
         let held = wait_reason(self.state, task).or_else(|| placement_reason(self.state, task));
+        let held = held.or_else(|| retry_reason(self.state, task).filter(|_| status.error.is_empty()));
         let error = held.as_deref().unwrap_or_else(|| self.error(task, slot_tasks));
         let slot = match slot {
             Slot::Replica(number) => number,
@@ -217,6 +218,20 @@ impl<'a> ServiceProgressBuilder<'a> {
             node_name: node_of(self.state, task).map(|node| node.description.hostname.clone()).unwrap_or_default(),
         }
     }
+}
+
+/// Returns a message if the task is the next try of a rollout that still ignores failures.
+fn retry_reason(state: &State, task: &Task) -> Option<String> {
+    let delay = task.start_after.filter(|_| task.desired == DesiredState::Ready)?.since(task.meta.created_at);
+    let service = state.service(task.service).filter(|it| it.update_status.is_some() && it.may_retry())?;
+    let ended = state.task(task.replaces?)?;
+    let why = match ended.status.state {
+        TaskState::Failed => &*ended.status.error,
+        TaskState::Complete => "task: exit code 0",
+        _ => return None,
+    };
+    let (delay, limit) = (delay.as_millis().div_ceil(1000), service.retry_time(ended).as_secs());
+    Some(format!("{why}; next try after {delay}s (new tasks are retried for up to {limit}s)"))
 }
 
 fn node_of<'a>(state: &'a State, task: &Task) -> Option<&'a Node> {

@@ -6,7 +6,8 @@
 //! - the replacement has found no node within [`PLACEMENT_TIME_MAX`], because every other node
 //!   lacks resources or ports;
 //! - an earlier replacement has failed;
-//! - the service has single-writer tasks, so two tasks must never run at the same time in a slot.
+//! - two tasks must not run at the same time in a slot. This applies to single-writer tasks, and to
+//!   tasks that mount anything writable, unless their update order is `start-first`.
 //!
 //! **Minimum running tasks.** An old task may stop before its replacement runs, but only if the
 //! service keeps its minimum number of running tasks. To check this, each plan counts the running
@@ -112,7 +113,7 @@ pub(super) fn successor_options(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, h
 
 /// Deletes a replacement that does not run yet, if the old task stays after all. This happens if the
 /// node of the old task has returned and both tasks have the same spec. It also happens if a
-/// single-writer task must keep running on its drained node, because of the minimum.
+/// task that must stop first has to keep running on its drained node, because of the minimum.
 pub(super) fn cancel_replacement(
     view: &PlannerView<'_>,
     tasks: &SlotTasks<'_>,
@@ -182,9 +183,11 @@ fn should_stop_old(
 }
 
 /// Returns whether this task and its replacement must not run at the same time, because one of them
-/// is configured as a single writer.
+/// is configured as a single writer or may write the files of the other one.
 fn is_exclusive(view: &PlannerView<'_>, task: &Task) -> bool {
-    view.service.is_single_writer(task) || view.service.current().task.is_single_writer()
+    let (service, current) = (view.service, view.service.current().as_ref());
+    let writes = view.revision(task).into_iter().chain([current]).any(|it| service.moves_stop_first(&it.task));
+    writes || service.is_single_writer(task) || current.task.is_single_writer()
 }
 
 /// Returns whether the task is still running on a drained node.

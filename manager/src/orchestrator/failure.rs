@@ -18,7 +18,7 @@
 //! The decision to pause or roll back is stored in its own transaction, before any task is changed
 //! because of the failure. So every later leader knows the decision. The failure action does not
 //! apply to an update that replaces no task, such as the start of a new service. Such an update
-//! only records its first failure.
+//! only records when its retries begin ([`monitor::is_retried`]), and its first failure after them.
 //!
 //! [`SlotFailures`]: skep_proto::model::SlotFailures
 
@@ -43,8 +43,21 @@ pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut
             (set_status(view, UpdateStatus { message, failure: Some(failure.clone()), ..begun }), failure)
         }),
     };
-    let Some((change, failure)) = decision else { return false };
+    let Some((change, failure)) = decision else { return status.is_none() && begin_retries(view, slots, draft) };
     draft.add_atomic(vec![change], || format!("task {} has failed: {}", failure.task, failure.reason));
+    true
+}
+
+/// Stores the update status at the first failure of a new task, because the retry time counts from
+/// there. Returns whether a change was added to the plan.
+fn begin_retries(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut PlanDraft) -> bool {
+    let ended = slots.iter().filter_map(SlotTasks::head).find(|head| {
+        head.status.state.is_terminal() && monitor::has_failed(view, head) && monitor::is_retried(view, head)
+    });
+    let Some(task) = ended else { return false };
+    let message = format!("task {} did not stay up, and is restarted", task.id);
+    let status = UpdateStatus { message: message.clone(), ..UpdateStatus::begun(false, 0, view.now) };
+    draft.add_atomic(vec![set_status(view, status)], || message);
     true
 }
 

@@ -5,10 +5,14 @@
 //! spec. A new leader restarts the monitor time of all tasks, because a task may have ended while
 //! there was no leader. In the code, this time is also called the *trial*.
 //!
-//! **Failure.** A task of the newest spec fails if it ends within its monitor time. It also fails
-//! if it ends later with an error and is not restarted. There are three exceptions. A task does not
+//! **Failure.** A task of the newest spec fails if it ends within its monitor time or the update
+//! delay. It also fails if it ends later with an error and is not restarted, or if its slot keeps an
+//! unfinished rollout from ending ([`keeps_ending`]). There are three exceptions. A task does not
 //! fail if it exits with code 0 and needs no restart, if it was moved, or if one node rejected it
 //! but another may accept it.
+//!
+//! **Retries.** A program often ends because another one is not ready yet. So a rollout that
+//! replaces no working task ignores failures for a limited time ([`is_retried`]).
 //!
 //! **Deadline.** A new task also fails if it should run but does not start within the deadline of
 //! the update. This can happen if the task fits on no node, if its image cannot be pulled, or if it
@@ -19,9 +23,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_proto::model::{DesiredState, Moment, NodeId, RestartCondition, Task, TaskFailure, TaskState, UpdateState};
+use skep_proto::model::{
+    Availability, DesiredState, Mode, Moment, Node, NodeId, NodeState, RestartCondition, Slot, Task, TaskFailure,
+    TaskState, UpdateState,
+};
 
 use super::restart;
+use super::slot::STOP_MARGIN;
 use super::update::under_way;
 use super::view::{NodeFit, PlannerView, SlotTasks};
 
@@ -65,7 +73,27 @@ pub(super) fn failure_in(view: &PlannerView<'_>, tasks: &SlotTasks<'_>) -> Optio
 
 /// Returns whether the end of this task shows that the newest spec does not work.
 pub(super) fn fails_the_update(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
-    has_failed(view, task) && !another_node_may_accept(view, tasks, task)
+    has_failed(view, task) && !another_node_may_accept(view, tasks, task) && !is_retried(view, task)
+}
+
+/// Returns whether the successor of an ended program starts within the retry time. This time begins
+/// with the update status. A rollout that replaces no task stores its status at its first failure.
+pub(super) fn is_retried(view: &PlannerView<'_>, task: &Task) -> bool {
+    let has_exited = matches!(task.status.state, TaskState::Failed | TaskState::Complete);
+    if !has_exited || !view.service.may_retry() || restart::is_finished(view, task) {
+        return false;
+    }
+    let ended_at = task.status.applied_at;
+    let since = if view.service.update_status.is_some() { began_at(view) } else { ended_at };
+    ended_at.since(since).saturating_add(restart::next_delay(view, task)) <= view.service.retry_time(task)
+}
+
+/// Returns when the rollout of the newest spec began. Ignores a time that a leader with a fast clock
+/// has stored.
+fn began_at(view: &PlannerView<'_>) -> Moment {
+    let service = view.service;
+    let stored = service.update_status.as_ref().map(|status| status.started_at).or(service.history.changed_at);
+    Some(stored.unwrap_or(service.meta.created_at)).filter(|at| !view.is_in_future(*at)).unwrap_or(view.led_since)
 }
 
 fn failure_of(task: &Task, reason: String) -> TaskFailure {
@@ -73,18 +101,25 @@ fn failure_of(task: &Task, reason: String) -> TaskFailure {
 }
 
 /// Returns the time by which a new task must be running. Returns `None` if the task is already
-/// running, must not start yet, or cannot start because of its node.
+/// running, or cannot start because of its node.
 pub(super) fn deadline(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
-    if task.status.state >= TaskState::Running || task.desired != DesiredState::Running || view.is_outdated(task) {
+    if task.status.state >= TaskState::Running || !task.desired.is_live() || view.is_outdated(task) {
         return None;
     }
-    if view.state.is_on_unavailable_node(task) {
+    // A paused node still starts the replicas that it already has.
+    let is_paused =
+        |node: &Node| node.spec.availability == Availability::Pause && node.status.state == NodeState::Ready;
+    let starts_there = || matches!(task.slot, Slot::Replica(_)) && view.node_of(task).is_some_and(is_paused);
+    if view.state.is_on_unavailable_node(task) && !starts_there() {
         return None;
     }
     // Ignore a timestamp in the future, which came from an earlier leader whose clock was fast.
     let resumed_at = under_way(view).map(|status| status.started_at);
     let starts = resumed_at.into_iter().chain([task.meta.updated_at]).filter(|at| !view.is_in_future(*at));
-    Some(starts.fold(view.led_since, Moment::max) + view.service.rollout().deadline)
+    let due = starts.fold(view.led_since, Moment::max) + view.service.rollout().deadline;
+    // A task that must not start yet gets the extra time that its predecessor may need to stop.
+    let graces = view.service.revisions.values().map(|revision| revision.task.container.stop_grace);
+    Some(if task.desired == DesiredState::Ready { due + graces.max().unwrap_or_default() + STOP_MARGIN } else { due })
 }
 
 /// Returns whether a new task has missed its deadline.
@@ -113,11 +148,35 @@ pub(super) fn has_failed(view: &PlannerView<'_>, task: &Task) -> bool {
     if view.is_outdated(task) || restart::was_moved(view, task) {
         return false;
     }
-    let is_early = task.status.running_since.is_none() || task.status.run_time() < view.service.rollout().monitor;
+    let (config, status) = (view.service.rollout(), view.service.update_status.as_ref());
+    let has_delay = status.is_some_and(|status| status.replaces && status.state != UpdateState::Completed);
+    let watched_for = if has_delay { config.monitor.max(config.delay) } else { config.monitor };
+    let is_early =
+        task.status.running_since.is_none() || task.status.run_time() < watched_for || keeps_ending(view, task);
     match task.status.state {
         TaskState::Complete => is_early && view.service.current().task.restart.condition == RestartCondition::Any,
         state => state.is_failure() && (is_early || restart::is_finished(view, task)),
     }
+}
+
+/// Returns whether a restarted task has ended too, although the rollout is still unfinished. Tasks
+/// that pass their monitor time and then end may never all run at once, so the rollout would not
+/// end. A second crash counts at once. Some programs end with code 0 by design, so this end counts
+/// only when the whole rollout is late by its deadline.
+fn keeps_ending(view: &PlannerView<'_>, task: &Task) -> bool {
+    let (service, config, began_at) = (view.service, view.service.rollout(), began_at(view));
+    let is_open = service.update_status.as_ref().is_none_or(|status| status.state != UpdateState::Completed);
+    if !is_open || task.start_after.is_none() || task.meta.created_at < began_at {
+        return false;
+    }
+    let slots = match service.spec.mode {
+        Mode::Replicated { replicas } => replicas,
+        _ => u32::try_from(view.state.nodes().count()).unwrap_or(u32::MAX),
+    };
+    let rounds = slots.checked_div(config.parallelism).unwrap_or(0).saturating_add(1);
+    let allowed = config.monitor.max(config.delay).saturating_mul(rounds).saturating_add(config.deadline);
+    let is_late = !view.is_paused() && task.status.applied_at.since(began_at) > allowed;
+    is_late || (task.status.state == TaskState::Failed && task.failures.in_a_row > 0)
 }
 
 /// Returns whether the slot's next task may succeed on another node. A node can reject a task
@@ -134,17 +193,20 @@ fn another_node_may_accept(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: 
     let refused: BTreeSet<NodeId> = refused.filter_map(|task| task.node).collect();
     let placement = &view.service.current().task.placement;
     let mut others = view.state.nodes().filter(|node| node.accepts_tasks() && !refused.contains(&node.id));
-    attempts < REFUSALS_MAX && others.any(|node| placement.allows(node))
+    let is_in_time = view.service.current().task.restart.delay < view.service.rollout().deadline;
+    attempts < REFUSALS_MAX && is_in_time && others.any(|node| placement.allows(node))
 }
 
 fn reason(task: &Task) -> String {
     let status = &task.status;
     let ended = match status.running_since {
+        None if status.exit_code.is_some() => "it ended during its start".to_owned(),
         None => "it did not start".to_owned(),
         Some(_) => format!("it ended after {}", seconds(status.run_time())),
     };
     if status.state == TaskState::Complete {
-        return format!("{ended} with exit code 0, but its restart condition is \"any\"");
+        let advice = "if it should run only once, use restart: \"no\" or --restart-condition none";
+        return format!("{ended} with exit code 0, but its restart condition is \"any\" ({advice})");
     }
     if status.error.is_empty() { ended } else { format!("{ended}: {}", status.error) }
 }

@@ -41,9 +41,21 @@ pub struct TaskPlan {
 /// this manager became the leader.
 #[must_use]
 pub fn plan(state: &State, service: ServiceId, (now, led_since): (Moment, Moment), seed: Seed) -> TaskPlan {
+    plan_after_arrival(state, service, (now, led_since), Moment(0), seed)
+}
+
+/// Does the same as [`plan`], for a leader that saw a node become available at `node_arrived_at`.
+pub(super) fn plan_after_arrival(
+    state: &State,
+    service: ServiceId,
+    (now, led_since): (Moment, Moment),
+    node_arrived_at: Moment,
+    seed: Seed,
+) -> TaskPlan {
     let service = state.service(service).filter(|service| !state.is_held_by_stack(service));
     let Some(service) = service else { return TaskPlan::default() };
-    let view = PlannerView::new(state, service, now, led_since);
+    let mut view = PlannerView::new(state, service, now, led_since);
+    view.node_arrived_at = node_arrived_at;
     let mut draft = PlanDraft::new(now, seed);
     if service.removing {
         reaper::remove_service(&view, &mut draft);

@@ -5,11 +5,12 @@
 //! The planner uses the wall clock, because all stored timestamps come from that clock. If the
 //! clock is set back, the planner resets its state, as after a leader change.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_proto::model::{Moment, Seed, ServiceId};
+use skep_proto::model::{Moment, NodeId, Seed, ServiceId};
 
-use super::plan::{PROPOSED_MAX, TaskPlan, plan};
+use super::plan::{PROPOSED_MAX, TaskPlan, plan_after_arrival};
 use super::reaper::plan_nodes;
 use super::view::CLOCK_TOLERANCE;
 use super::work_queue::WorkQueue;
@@ -32,6 +33,11 @@ pub struct Planner {
     /// add tasks, but accepts other changes. So while this flag is set, new tasks are proposed
     /// separately from other changes.
     is_disk_full: bool,
+    /// The nodes that accept tasks, or `None` before the first round.
+    available: Option<BTreeSet<NodeId>>,
+    /// The last time at which a node was added to `available`. It only shortens restart delays, so
+    /// the next leader does not need it.
+    node_arrived_at: Moment,
 }
 
 /// The changes that the planner has collected in one round.
@@ -69,6 +75,20 @@ impl Planner {
     /// Queues the services that are affected by these changes.
     pub fn enqueue_changes(&mut self, state: &State, touched: &ChangedObjects, now: Moment) {
         self.queue.add_changes(state, touched, now);
+        let Some(available) = &mut self.available else { return };
+        let all = touched.all.then(|| state.nodes().map(|node| node.id)).into_iter().flatten();
+        let mut has_arrived = false;
+        for id in touched.nodes.iter().copied().chain(all) {
+            if state.node(id).is_some_and(|node| node.accepts_tasks()) {
+                has_arrived |= available.insert(id);
+            } else {
+                available.remove(&id);
+            }
+        }
+        if has_arrived {
+            self.node_arrived_at = now;
+            self.queue.add_waiting(now);
+        }
     }
 
     /// Returns the time when the next round is due if no change wakes the loop earlier.
@@ -89,6 +109,8 @@ impl Planner {
         }
         self.last_round_at = self.last_round_at.max(now);
         self.led_since.get_or_insert(now);
+        self.available
+            .get_or_insert_with(|| state.nodes().filter(|node| node.accepts_tasks()).map(|node| node.id).collect());
         self.queue.add_due(state, now);
         let mut round = PlanningRound { separates_additional_tasks: self.is_disk_full, ..PlanningRound::default() };
         if self.queue.pop_nodes(now) {
@@ -111,7 +133,8 @@ impl Planner {
         round: &mut PlanningRound,
     ) -> Option<PlannedService> {
         let service = if round.changes < PROPOSED_MAX { self.queue.pop() } else { None }?;
-        let mut plan = plan(state, service, (now, self.led_since.unwrap_or(now)), seed);
+        let times = (now, self.led_since.unwrap_or(now));
+        let mut plan = plan_after_arrival(state, service, times, self.node_arrived_at, seed);
         if let Some(at) = plan.wake_at {
             self.queue.schedule(service, at);
         }
@@ -209,7 +232,7 @@ fn weight(change: &Change) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use skep_proto::model::{Mode, ServiceName, ServiceSpec, UpdateConfig, UpdateState};
+    use skep_proto::model::{Availability, Mode, ServiceName, ServiceSpec, TaskState, UpdateConfig, UpdateState};
 
     use super::*;
     use crate::fixture::{World, replicated};
@@ -241,6 +264,43 @@ mod tests {
         world.wait(update.monitor);
         run_round(&mut planner, &mut world);
         assert_eq!(world.service(service).update_status.as_ref().map(|it| it.state), Some(UpdateState::Completed));
+    }
+
+    #[test]
+    fn available_node_ends_the_backoff_after_rejections() {
+        for is_rejected_while_waiting in [false, true] {
+            let (mut world, mut planner) = (World::new(2), Planner::default());
+            world.create_cluster(5);
+            world.set_availability(1, Availability::Drain);
+            let service = world.create(replicated(1));
+            let mut run = |world: &mut World, seconds| {
+                world.wait(Duration::from_secs(seconds));
+                for _ in 0..4 {
+                    planner.enqueue_changes(&world.state.clone(), &std::mem::take(&mut world.changed), world.now);
+                    run_round(&mut planner, world);
+                    world.place();
+                }
+                world.state.tasks_of(service).max_by_key(|task| task.meta.created_at).unwrap().id
+            };
+            let mut task = run(&mut world, 0);
+            for _ in 0..5 {
+                world.report(task, TaskState::Rejected);
+                task = run(&mut world, 60);
+            }
+            if is_rejected_while_waiting {
+                world.report(task, TaskState::Rejected);
+            }
+            world.edit_node(2, |node| drop(node.spec.labels.insert("a".into(), "b".into())));
+            assert_eq!(run(&mut world, 1), task);
+            let step = crate::api::rollout::next_step(&world.state, world.state.task(task).unwrap(), world.now);
+            let expected = if is_rejected_while_waiting { "next try in 59s" } else { "starts in 59s; failed 5 times" };
+            assert_eq!(step.unwrap(), expected);
+
+            world.set_availability(1, Availability::Active);
+            run(&mut world, 1);
+            world.run_agents();
+            assert_eq!(world.running(service).len(), 1, "{is_rejected_while_waiting}");
+        }
     }
 
     #[test]

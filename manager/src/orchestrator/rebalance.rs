@@ -4,6 +4,10 @@
 //! A move is optional, so it must never reduce the number of running tasks. The old task stops only
 //! after the new one has run for the monitor time. If anything goes wrong before that, the new task
 //! is deleted.
+//!
+//! The exception is a service whose tasks must stop first, because they write files. Its old task
+//! stops as soon as the new one has a node. The usual rules then start the new task, and this module
+//! only records the result.
 
 use std::time::Duration;
 
@@ -60,14 +64,25 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
     // task has no node yet, the move is cancelled below and the new task is deleted. That task may
     // run only on the move's target node, so it could wait forever.
     if old.is_none() && new.status.state != TaskState::Pending {
-        return false;
+        return record_result(view, new, draft);
     }
-    let failure = if old.is_some() { failure(view, new, draft) } else { Some("the old task has stopped".to_owned()) };
+    let stops_first = new.desired == DesiredState::Ready;
+    let failure = match old {
+        None => Some("the old task has stopped".to_owned()),
+        Some(_) if stops_first && !draft.may_stop() => {
+            Some("the old task must stop first, but --min-available forbids that".to_owned())
+        }
+        Some(_) => failure(view, new, draft),
+    };
     if let Some(error) = failure {
         let status = MoveStatus { at: view.now, error };
         let record = Change::SetMoveStatus { service: view.service.id, if_version: 0, status };
         let changes = stop_task(new, DesiredState::Remove).into_iter().chain([record]).collect();
         draft.add_atomic(changes, || format!("{:?}: the move with task {} is given up", tasks.slot, new.id));
+    } else if stops_first && new.holds_resources() {
+        draft.count_stop();
+        let changes = old.and_then(|old| stop_task(old, DesiredState::Shutdown)).into_iter().collect();
+        draft.add_atomic(changes, || format!("{:?}: the old task stops before task {} starts", tasks.slot, new.id));
     } else if new.status.state == TaskState::Running {
         match monitor::end(view, new) {
             Some(end) => draft.wake_at(end),
@@ -77,6 +92,27 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
             }
         }
     }
+    true
+}
+
+/// Ends a move whose old task has stopped first, once the new task has failed or has run for the
+/// monitor time. Returns whether a change was added to the plan.
+fn record_result(view: &PlannerView<'_>, new: &Task, draft: &mut PlanDraft) -> bool {
+    if !balance::awaits_result(view.service, new) {
+        return false;
+    }
+    let error = failure(view, new, draft);
+    if error.is_none() && new.status.state != TaskState::Running {
+        return false;
+    }
+    if let Some(end) = monitor::end(view, new).filter(|_| error.is_none()) {
+        draft.wake_at(end);
+        return false;
+    }
+    let at = view.now.max(new.meta.created_at + Duration::from_millis(1));
+    let status = MoveStatus { at, error: error.unwrap_or_default() };
+    let record = Change::SetMoveStatus { service: view.service.id, if_version: 0, status };
+    draft.add_atomic(vec![record], || format!("{:?}: the move with task {} has ended", new.slot, new.id));
     true
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::{DesiredState, Mode, Mount, MountKind, NodeId, Revision, Slot, Task, TaskState, TaskStatus};
+use skep_proto::model::{DesiredState, Mode, NodeId, Revision, Slot, Task, TaskState, TaskStatus};
 
 use super::plan::{PlanDraft, stop_task};
 use super::slot::{self, SlotPhase};
@@ -96,8 +96,7 @@ fn reject_misplaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut P
 
 /// Returns whether a task writes files of its node, or has a host port or a generic resource.
 fn must_not_overlap(revision: &Revision) -> bool {
-    let writes = |mount: &Mount| !mount.read_only && matches!(mount.kind, MountKind::Volume(_) | MountKind::Bind(_));
-    revision.task.container.mounts.iter().any(writes)
+    revision.task.writable_mounts().next().is_some()
         || !revision.task.generic_reservations.is_empty()
         || !State::host_ports(&revision.ports).is_empty()
 }

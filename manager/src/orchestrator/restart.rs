@@ -8,6 +8,11 @@
 //! changes. The extra time from the back-off does not count towards the restart window. Otherwise
 //! growing delays would push restarts out of the window, and the slot would never reach its restart
 //! limit.
+//!
+//! **Rejections.** A node that becomes available may accept a task that the other nodes have
+//! rejected. So it ends the delay after a rejection, and the back-off begins again.
+
+use std::time::Duration;
 
 use skep_proto::model::rollout::BACKOFF_RESET_AFTER;
 use skep_proto::model::{Moment, RestartCondition, RestartPolicy, SlotFailures, Task, TaskState};
@@ -42,14 +47,31 @@ pub(super) fn decide(view: &PlannerView<'_>, task: &Task) -> RestartDecision {
     if denies_restart(policy, task, restarts.len()) {
         return RestartDecision::Finished;
     }
-    let failures = failures_after(view, task);
-    let delay = policy.delay_after(failures.in_a_row);
+    if has_new_chance(view, task, task) {
+        record_restart(policy, &mut restarts, view.now);
+        let options = successor_options(view, task, None, restarts);
+        let failures = SlotFailures { in_a_row: 0, ..options.failures };
+        return RestartDecision::Restart(SuccessorOptions { failures, ..options });
+    }
+    let (failures, delay) = (failures_after(view, task), next_delay(view, task));
     restarts.iter_mut().for_each(|at| *at = *at + delay.saturating_sub(policy.delay));
     record_restart(policy, &mut restarts, view.now + delay);
     // After a rollback, the successor need not wait, because the restored spec has not failed.
     let is_rolled_back = view.service.rollback().is_some() && view.is_outdated(task) && !view.is_paused();
     let start_after = (!is_rolled_back).then_some(view.now + delay);
     RestartDecision::Restart(SuccessorOptions { failures, ..successor_options(view, task, start_after, restarts) })
+}
+
+/// Returns the restart delay for the successor of a task that has ended by itself.
+pub(super) fn next_delay(view: &PlannerView<'_>, task: &Task) -> Duration {
+    view.next_revision(task).task.restart.delay_after(failures_after(view, task).in_a_row)
+}
+
+/// Returns whether a node has rejected the task `ended`, and a node has become available since the
+/// creation of `head`. `head` is the same task or its successor.
+pub(super) fn has_new_chance(view: &PlannerView<'_>, head: &Task, ended: &Task) -> bool {
+    let is_refused = ended.status.state == TaskState::Rejected && ended.status.running_since.is_none();
+    is_refused && head.meta.created_at < view.node_arrived_at && view.node_arrived_at <= view.now
 }
 
 /// Returns the slot's failure counts after this task has ended by itself.

@@ -346,6 +346,10 @@ fn start_at(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task) -> Momen
 /// `None` if the remaining delay is longer than the restart policy allows. Such a delay was set by
 /// a leader with a fast clock, and would make the task wait far too long.
 pub(super) fn delay_end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
+    let mut tried = [Some(task), task.replaces.and_then(|id| view.state.task(id))].into_iter().flatten();
+    if tried.any(|ended| restart::has_new_chance(view, task, ended)) {
+        return None;
+    }
     let longest = view.now + view.service.current().task.restart.delay_after(task.failures.in_a_row);
     task.start_after.filter(|due| *due > view.now && *due <= longest)
 }

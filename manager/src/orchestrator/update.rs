@@ -97,6 +97,15 @@ impl<'a> Rollout<'a> {
             }
             SlotPhase::Finished { failed: false, .. } => self.running += 1,
             SlotPhase::Vacant => self.slots -= 1,
+            // The minimum of running tasks can keep a new task on a drained node for any time.
+            SlotPhase::Converging if tasks.head().is_some_and(|head| drain::runs_on_drained_node(view, head)) => {
+                self.running += 1;
+                self.add_settled(
+                    view,
+                    tasks,
+                    tasks.head().and_then(|head| head.status.running_since).unwrap_or(view.now),
+                );
+            }
             SlotPhase::Converging | SlotPhase::Stuck | SlotPhase::Finished { .. } => self.add_open(view, tasks),
         }
     }
@@ -221,9 +230,7 @@ impl<'a> Rollout<'a> {
         // the monitor time. This needs its own check, because a failure does not pause a service's
         // first rollout. That rollout normally replaces no tasks, but a lost node can return with
         // an outdated task.
-        let has_failed = status.is_some_and(|status| {
-            status.state == UpdateState::Updating && !status.replaces && status.failure.is_some()
-        });
+        let has_failed = status.is_some_and(|status| status.state == UpdateState::Updating && !status.replaces);
         if view.is_paused() || (has_failed && !self.is_proven(draft)) {
             return;
         }
@@ -337,9 +344,10 @@ fn has_failed(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, phase: SlotPhase) -
 }
 
 /// Returns the time when the update delay ends, or `None` if the delay is over. The delay begins
-/// when this task starts. A task that was created before the update causes no delay.
+/// when this task starts. A task that was created before the update causes no delay. Neither does a
+/// failed slot, because each of its restarts would begin the delay again.
 fn delay_end(view: &PlannerView<'_>, task: &Task, since: Moment) -> Option<Moment> {
-    let status = under_way(view)?;
+    let status = under_way(view).filter(|status| task.failures.in_update != status.started_at)?;
     let until = since + view.service.rollout().delay;
     // Skip the delay if the start time is in the future. Such a time was written by a leader with a
     // fast clock.

@@ -40,6 +40,8 @@ pub(super) struct PlannerView<'a> {
     /// Time at which this manager became the leader. Reports of tasks that ended before then may
     /// still be missing.
     pub(super) led_since: Moment,
+    /// The last time at which this leader saw a node become available for tasks, or zero.
+    pub(super) node_arrived_at: Moment,
     /// Whether any revision of the service has placement constraints.
     pub(super) is_constrained: bool,
     /// Caches, for each spec version, whether another task fits on any node. A service can have
@@ -92,7 +94,8 @@ impl<'a> PlannerView<'a> {
         let constrained = |revision: &Arc<Revision>| revision.task.placement.is_constrained();
         let is_constrained = service.revisions.values().any(constrained);
         let (rooms, freshness) = (RefCell::default(), service.freshness());
-        Self { state, service, now, led_since, is_constrained, rooms, has_victims: OnceCell::new(), freshness }
+        let (node_arrived_at, has_victims) = Default::default();
+        Self { state, service, now, led_since, node_arrived_at, is_constrained, rooms, has_victims, freshness }
     }
 
     /// Returns whether a stored timestamp is so far ahead that it must come from an earlier leader

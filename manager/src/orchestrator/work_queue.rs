@@ -85,6 +85,13 @@ impl WorkQueue {
         self.cooling_down.retain(|_, until| *until > now);
     }
 
+    /// Adds the services that wait for a later time, such as the end of a restart delay.
+    pub(super) fn add_waiting(&mut self, now: Moment) {
+        for service in self.later.keys().copied().collect::<Vec<_>>() {
+            self.add_service(service, now);
+        }
+    }
+
     fn add_everything(&mut self, state: &State, now: Moment) {
         self.now.extend(state.services().map(|service| service.id));
         self.nodes_at = Some(now);

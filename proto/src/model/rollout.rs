@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::moment::Moment;
 use super::service::{Service, TaskFailure, UpdateState};
-use super::spec::{RestartPolicy, ServiceSpec, UpdateConfig};
+use super::spec::{RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig};
+use super::{Mount, MountKind, Task, TaskState};
 
 /// Default timeout for a new task to start running. It is long enough to pull a large image.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(600);
@@ -17,6 +18,14 @@ pub const RESTART_MAX_DELAY_DEFAULT: Duration = Duration::from_secs(60);
 
 /// The restart backoff of a slot is reset after a task has run for this long.
 pub const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);
+
+/// How long the tasks of a new service may be restarted before the service has failed. With the
+/// default delays, the fifth try starts after 75 seconds, when most databases have set themselves up.
+const RETRY_TIME: Duration = Duration::from_secs(90);
+
+/// The same limit for a program that ends with code 0. It is shorter, because such a program is
+/// usually meant to run once.
+const RETRY_TIME_AFTER_SUCCESS: Duration = Duration::from_secs(20);
 
 /// Minimum base for the exponential backoff. Without this minimum, a restart delay of zero would
 /// never grow.
@@ -139,7 +148,48 @@ impl RestartPolicy {
     }
 }
 
+impl TaskSpec {
+    /// Returns the volumes and host paths that a task may write, whether they are local or shared.
+    pub fn writable_mounts(&self) -> impl Iterator<Item = &Mount> {
+        let is_stored = |mount: &&Mount| matches!(mount.kind, MountKind::Volume(_) | MountKind::Bind(_));
+        self.container.mounts.iter().filter(is_stored).filter(|mount| !mount.read_only)
+    }
+}
+
 impl Service {
+    /// Returns whether a task with this spec must stop before its replacement starts on another
+    /// node. Otherwise both could write the same files.
+    #[must_use]
+    pub fn moves_stop_first(&self, task: &TaskSpec) -> bool {
+        !self.spec.update.start_first && task.writable_mounts().next().is_some()
+    }
+
+    /// Returns whether the service has its first spec, or no earlier spec has worked.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        let past = &self.history.past;
+        let has = |outcome| past.iter().any(|record| record.outcome == outcome);
+        let is_whole = past.len() as u64 + 1 == self.spec_version;
+        self.spec_version == 1 || (is_whole && has(SpecOutcome::Failed) && !has(SpecOutcome::Completed))
+    }
+
+    /// Returns whether the unfinished rollout lets the restart policy handle the first failures. It
+    /// does so if it replaces no task that has worked.
+    #[must_use]
+    pub fn may_retry(&self) -> bool {
+        self.update_status.as_ref().is_none_or(|status| {
+            let is_undecided = status.state == UpdateState::Updating && status.failure.is_none();
+            is_undecided && status.rollback.is_none() && (!status.replaces || self.is_new())
+        })
+    }
+
+    /// Returns how long such a rollout restarts a task that ends like this one.
+    #[must_use]
+    pub fn retry_time(&self, ended: &Task) -> Duration {
+        let time = if ended.status.state == TaskState::Complete { RETRY_TIME_AFTER_SUCCESS } else { RETRY_TIME };
+        time.min(self.rollout().deadline)
+    }
+
     /// Returns the rollback that has produced the current spec, if there was one.
     #[must_use]
     pub fn rollback(&self) -> Option<&Rollback> {

@@ -75,9 +75,9 @@ impl StackContent {
         self.revisions.last().is_some_and(|newest| newest.origin() == pb::StackOrigin::Rollback)
     }
 
-    /// Returns the newest revision if its state is "rolled back". This happens only if the stack's
-    /// first deploy was rolled back, so the stack has no services. Rolling back a later deploy adds
-    /// a new revision, which then becomes the newest one.
+    /// Returns the newest revision if its state is "rolled back". This happens only if a manager of
+    /// an older version has rolled back the stack's first deploy, so the stack has no services.
+    /// Rolling back a later deploy adds a new revision, which then becomes the newest one.
     #[must_use]
     pub fn undone_deploy(&self) -> Option<&pb::StackRevision> {
         self.revisions.last().filter(|newest| newest.state() == pb::StackState::RolledBack)

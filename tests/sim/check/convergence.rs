@@ -180,14 +180,15 @@ fn runs_on_available_node(state: &State, task: &Task) -> bool {
     is_running(task) && kept
 }
 
-/// Returns whether `min_available` keeps a single-writer task on its drained node. A single writer
-/// must stop before its replacement starts, but `min_available` can forbid this stop.
+/// Returns whether `min_available` keeps a task on its drained node. A single writer or a task with
+/// a writable mount must stop before its replacement starts, but `min_available` can forbid this stop.
 fn is_kept_by_minimum(state: &State, service: &Service, task: &Task) -> bool {
     let Mode::Replicated { replicas } = service.spec.mode else { return false };
     let node = task.node.and_then(|node| state.node(node));
     let drained = node.is_some_and(|n| n.status.state != NodeState::Down && n.spec.availability == Availability::Drain);
     let revision = service.revisions.get(&task.spec_version);
     let single = revision.is_none_or(|own| own.task.is_single_writer()) || service.current().task.is_single_writer();
+    let single = single || revision.into_iter().chain([service.current()]).any(|it| service.moves_stop_first(&it.task));
     let slots: Vec<Vec<&Task>> = state.slots(service.id).map(|(_, tasks)| tasks).collect();
     let finished = |tasks: &&Vec<&Task>| {
         !tasks.iter().any(|task| task.desired.is_live())

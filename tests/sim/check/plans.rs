@@ -11,7 +11,8 @@ use skep_manager::feature::WORKLOADS;
 use skep_manager::store::{Change, State};
 use skep_proto::model::rollout::BACKOFF_RESET_AFTER;
 use skep_proto::model::{
-    DesiredState, Mode, Moment, Node, RestartCondition, Service, Slot, SlotFailures, Task, TaskState, UpdateState,
+    Availability, DesiredState, Mode, Moment, Node, RestartCondition, Service, Slot, SlotFailures, Task, TaskState,
+    UpdateState,
 };
 
 use super::super::scenarios::Scenarios;
@@ -44,6 +45,7 @@ pub(crate) fn check_plan(state: &State, changes: &[Change], now: Moment, seen: &
         } else if !old.status.state.has_ended_by_itself() {
             seen.count_if(step.healthy_node(old).is_none(), "moves without an attempt");
             invariant_move_uses_no_restart_attempt(old, new)?;
+            step.invariant_drain_stops_a_writer_first(old, new)?;
         }
     }
     let updated = step.updated_slots();
@@ -189,6 +191,19 @@ impl<'a> PlannedStep<'a> {
             Some(old) => violated("start_first_keeps_the_old_task", format!("task {} is stopped", old.id)),
             None => Ok(()),
         }
+    }
+
+    /// With `stop-first`, a task that mounts anything writable must stop before its replacement
+    /// starts. Otherwise a drain would give shared storage two writers.
+    fn invariant_drain_stops_a_writer_first(&self, old: &Task, new: &Task) -> Verdict {
+        let node = old.node.and_then(|node| self.state.node(node));
+        let is_drained = node.is_some_and(|it| it.spec.availability == Availability::Drain && it.has_contact());
+        let writes = self.service.revision_of(old).is_some_and(|it| it.task.writable_mounts().next().is_some());
+        let stops_first = !self.service.spec.update.start_first && old.spec_version == new.spec_version;
+        if is_drained && writes && stops_first && old.holds_resources() && new.desired == DesiredState::Running {
+            return violated("drain_stops_a_writer_first", format!("task {} starts beside {}", new.id, old.id));
+        }
+        Ok(())
     }
 
     /// An update may be marked completed only after every task has run with the new spec for the

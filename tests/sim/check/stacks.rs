@@ -126,11 +126,12 @@ pub(super) fn invariant_stack_rollback_restores_a_completed_revision(stack: &Sta
 }
 
 /// A failed deploy must be rolled back, unless rollbacks are disabled or impossible. If the
-/// rollback itself fails, the message must say so.
+/// rollback itself fails, the message must say so. A deploy that only stalls is not rolled back.
 pub(super) fn invariant_failed_deploy_is_rolled_back(stack: &StackContent) -> Verdict {
     let failed = stack.revisions.last().filter(|newest| newest.state() == StackState::Failed);
     let failed = failed.filter(|_| stack.rollout.rolls_back && stack.rollback_target().is_some());
-    match failed.filter(|failed| !failed.message().contains("the rollback has failed")) {
+    let excuses = ["the rollback has failed", "has made no progress"];
+    match failed.filter(|failed| !excuses.iter().any(|excuse| failed.message().contains(excuse))) {
         Some(failed) => violated("failed_deploy_is_rolled_back", format!("{}: {}", failed.number, failed.message())),
         None => Ok(()),
     }

@@ -8,16 +8,17 @@ use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{FailureAction, Moment, Object, ObjectKind, Seed, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, StackState};
 
-use super::draft::{StackDraft, belongs_to, change_of, outcome, removal, services_of};
+use super::draft::{StackDraft, belongs_to, change_of, outcome, services_of};
 use super::objects::{KINDS, NAME_LABEL};
 use super::pre_start::due_updates;
 use super::progress::{failure, is_satisfied, require_completion, stored_progress};
 use super::revision::without_counters;
 use super::rollback::restore;
+use super::stall::stall;
 use crate::store::{Change, State};
 
-/// How long a stack object is kept if the stack's first deploy was rolled back. During this time,
-/// users can still read why the deploy failed.
+/// How long a stack object is kept if a manager of an older version has rolled back the stack's
+/// first deploy. During this time, users can still read why the deploy failed.
 const UNDONE_KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// The next step of a stack.
@@ -89,7 +90,11 @@ pub fn advance(state: &State, name: &str, now: Moment, seed: Seed) -> StackAdvan
     }
     let is_waiting = !rollout.waiting.is_empty() || !rollout.deferred.is_empty();
     let has_converged = failed.is_none() && !is_waiting && watched.iter().all(|(_, progress)| progress.converged);
-    let Some(newest) = stack.revisions.last().filter(|_| has_converged) else { return StackAdvance::default() };
+    let Some(newest) = stack.revisions.last().filter(|_| has_converged) else {
+        // No service has failed, so a rollback would not help. The revision can still complete.
+        let stalled = is_deploying.then(|| stall(state, (name, stack), now)).flatten();
+        return stalled.map(|why| StackAdvance::of(fail(object, stack, why))).unwrap_or_default();
+    };
     let draft = StackDraft::new(state, name, seed);
     if is_deploying {
         // Do not roll back after another command has interfered, because that would undo it.
@@ -136,12 +141,8 @@ fn handle_failure(
     message: String,
     now: Moment,
 ) -> StackAdvance {
-    if stack.rollout.rolls_back && is_first_deploy(&draft, stack) {
-        let outcome = outcome(StackState::RolledBack, &message);
-        let record = change_of(object, pb::StackChange { outcome, ..Default::default() });
-        let changes = draft.live.values().map(|service| removal(service)).chain([record]).collect();
-        return StackAdvance { cleanup: Vec::new(), changes, failure: Some(message) };
-    }
+    // A first deploy has no target, and its services stay. Their removal would delete the logs, and
+    // could interrupt a database while it sets up its volume.
     let Some(target) = stack.rollback_target().filter(|_| stack.rollout.rolls_back) else {
         return StackAdvance::of(fail(object, stack, message));
     };
@@ -150,14 +151,6 @@ fn handle_failure(
         Some(problem) => StackAdvance::of(fail(object, stack, without_rollback(&message, &problem.message))),
         None => StackAdvance { cleanup: Vec::new(), changes: rollback.changes, failure: Some(message) },
     }
-}
-
-/// Returns whether the newest revision is the stack's first deploy and created all the stack's
-/// services. Only then may a rollback remove all services. A service that existed before the deploy
-/// may be in use, even if the deploy that created it never completed.
-fn is_first_deploy(draft: &StackDraft<'_>, stack: &StackContent) -> bool {
-    let [only] = &stack.revisions[..] else { return false };
-    draft.live.values().all(|service| service.meta.created_at.0 >= only.created_at)
 }
 
 /// Returns the change that marks a deploy as failed. Call this when the store has refused the

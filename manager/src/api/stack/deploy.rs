@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
 use skep_proto::model::stack::{NAMESPACE_LABEL, PRE_START_LABEL, find_cycle, is_same_image_name, stack_of};
-use skep_proto::model::{Moment, RestartCondition, RunState, Seed, Service, ServiceName, ServiceSpec};
+use skep_proto::model::{Moment, RestartCondition, RunState, Seed, Service, ServiceName, ServiceSpec, UpdateState};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas, removal};
@@ -142,6 +142,7 @@ impl StackDraft<'_> {
     /// Makes an unchanged job run again if its last run has failed. Otherwise, no deploy of the same
     /// files could succeed. A job with a schedule waits for its next time. The same applies to a
     /// service that is meant to run once, if all its tasks have ended and one of them has failed.
+    /// It also applies to a new service that has failed, because the deploy may repair its database.
     fn retry_failed_job(&self, spec: &mut ServiceSpec) {
         let unchanged = self.live.get(&spec.name.folded()).filter(|live| live.spec == *spec);
         let last_run = unchanged.and_then(|live| live.job_status.as_ref()?.runs.last());
@@ -151,7 +152,11 @@ impl StackDraft<'_> {
             let progress = stored_progress(self.state, live);
             progress.ended > progress.done && progress.ended >= progress.desired && progress.leftover == 0
         };
-        if is_failed_job || (runs_once && unchanged.is_some_and(has_failed)) {
+        let never_started = |live: &&Service| {
+            let status = live.update_status.as_ref();
+            live.is_new() && status.is_some_and(|it| it.failure.is_some() && it.state != UpdateState::Completed)
+        };
+        if is_failed_job || unchanged.is_some_and(never_started) || (runs_once && unchanged.is_some_and(has_failed)) {
             spec.task.force_update = spec.task.force_update.wrapping_add(1);
         }
     }

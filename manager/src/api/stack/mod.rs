@@ -23,8 +23,8 @@
 //!
 //! [`draft`] collects the changes, [`objects`] matches networks, secrets and configs, [`progress`]
 //! finds failed and waiting services, [`pre_start`] orders the pre-start jobs, [`volumes`] keeps
-//! slots with their volumes, [`revision`] stores the specs, and [`advance`] decides the loop's next
-//! step.
+//! slots with their volumes, [`revision`] stores the specs, [`stall`] ends waits without
+//! progress, and [`advance`] decides the loop's next step.
 
 pub mod advance;
 pub mod deploy;
@@ -35,6 +35,7 @@ pub mod progress;
 mod revision;
 pub mod rollback;
 pub mod run;
+mod stall;
 #[cfg(test)]
 mod tests;
 mod volumes;

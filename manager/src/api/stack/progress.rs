@@ -60,7 +60,8 @@ pub(super) fn stored_progress(state: &State, service: &Service) -> pb::ServicePr
 
 /// Corrects the progress of a one-shot service, such as a migration, that the unfinished revision has
 /// changed. A service is one-shot if another service waits for its completion. It converges only when
-/// all its tasks have succeeded, and a crash is a failure even after the monitor time.
+/// all its tasks have succeeded, and a crash is a failure even after the monitor time. A new service
+/// first uses its retry time.
 pub(super) fn require_completion(
     state: &State,
     stack: &StackContent,
@@ -81,7 +82,8 @@ pub(super) fn require_completion(
     progress.converged = false;
     let has_crashed = |task: &&Task| {
         let is_new = task.spec_version == service.spec_version && task.meta.created_at.0 >= newest.created_at;
-        is_new && task.status.state == TaskState::Failed && task.status.exit_code.is_some()
+        let is_crash = task.status.state == TaskState::Failed && task.status.exit_code.is_some();
+        is_new && is_crash && !is_retried(state, service, task)
     };
     let crashed = state.slots(service.id).flat_map(|(_, tasks)| tasks).find(has_crashed);
     if let Some(task) = crashed.filter(|_| progress.failure.is_none()) {
@@ -90,6 +92,16 @@ pub(super) fn require_completion(
         progress.failure =
             Some(pb::SlotProgress { error: task.status.error.to_string(), node_name, ..Default::default() });
     }
+}
+
+/// Returns whether a crashed task of a new service gets its successor within the retry time.
+fn is_retried(state: &State, service: &Service, crashed: &Task) -> bool {
+    // Until the rollout is complete, the orchestrator decides.
+    let Some(status) = service.update_status.as_ref().filter(|_| !service.may_retry()) else { return true };
+    let until = status.started_at + service.retry_time(crashed);
+    let successor = state.slot(service.id, crashed.slot).skip_while(|task| task.id != crashed.id).nth(1);
+    let is_in_time = successor.map_or(crashed.desired.is_live(), |next| next.start_after.is_none_or(|at| at <= until));
+    service.is_new() && is_in_time
 }
 
 /// Returns why a service has failed to converge. A rollback of the service counts as a failure,

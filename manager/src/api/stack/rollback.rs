@@ -49,7 +49,7 @@ pub(super) fn restore(
     mut draft: StackDraft<'_>,
     target: &pb::StackRevision,
     now: Moment,
-    ended: Option<pb::StackOutcome>,
+    mut ended: Option<pb::StackOutcome>,
 ) -> StackTransaction {
     let state = draft.state;
     let specs = pb::StackSnapshot::decode(target.snapshot.clone()).map(|snapshot| snapshot.services);
@@ -85,6 +85,14 @@ pub(super) fn restore(
         draft.put_service(spec);
     }
     hold_new_services(&mut draft, &target.dependencies);
+    let is_repeated =
+        draft.history().and_then(|stack| stack.revisions.last()).is_some_and(|it| it.restores == target.number);
+    if ended.is_some() || is_repeated {
+        let kept = keep_new_writers(&mut draft);
+        if let Some(ended) = ended.as_mut().filter(|_| !kept.is_empty()) {
+            ended.message += &format!("; the rollback keeps the new services that write data: {}", kept.join(", "));
+        }
+    }
     draft.handle_other_services(true);
     let (origin, dependencies) = (pb::StackOrigin::Rollback.into(), target.dependencies.clone());
     let revision =
@@ -92,6 +100,34 @@ pub(super) fn restore(
     let mut transaction = draft.finish(revision, ended);
     transaction.changes.iter_mut().for_each(|change| use_rollback_settings(state, change));
     transaction
+}
+
+/// Keeps the added services that write data and have not failed, and returns their names. Their
+/// removal could interrupt a database while it sets up its volume. A service does not stay if a
+/// restored service uses one of its ports or writes its data, as after a rename.
+fn keep_new_writers(draft: &mut StackDraft<'_>) -> Vec<String> {
+    fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+        spec.task.writable_mounts().map(|mount| mount.source.as_str()).filter(|source| !source.is_empty())
+    }
+    let is_rival = |own: &ServiceSpec, other: &ServiceSpec| {
+        let mut ports = own.ports.iter().map(|port| port.published).filter(|port| *port != 0);
+        ports.any(|port| other.ports.iter().any(|it| it.published == port))
+            || sources(own).any(|source| sources(other).any(|it| it == source))
+    };
+    let stays = |(key, service): &(&String, &&Service)| {
+        !draft.wanted.contains_key(*key)
+            && sources(&service.spec).next().is_some()
+            && !service.spec.mode.is_job()
+            && service.update_status.as_ref().is_none_or(|status| status.failure.is_none())
+            && draft.state.tasks_of(service.id).any(|task| task.is_live() && task.holds_resources())
+            && !draft.wanted.values().any(|(_, restored)| is_rival(&service.spec, restored))
+    };
+    let kept: Vec<ServiceSpec> = draft.live.iter().filter(stays).map(|(_, service)| service.spec.clone()).collect();
+    let names = kept.iter().map(|spec| spec.name.to_string()).collect();
+    for spec in kept {
+        draft.put_service(spec);
+    }
+    names
 }
 
 /// Lets each service that the rollback creates wait for its dependencies, as in a deploy. It waits

@@ -4,6 +4,7 @@
 mod backoff;
 mod data;
 mod drain;
+mod ending;
 mod failure;
 mod global;
 mod job;
@@ -20,6 +21,7 @@ mod rollback;
 mod single;
 mod update;
 mod volumes;
+mod writers;
 
 use skep_proto::model::{DesiredState, ServiceId, ServiceSpec, Slot, Task, TaskState};
 

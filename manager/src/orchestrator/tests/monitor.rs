@@ -77,7 +77,8 @@ fn first_failed_task_of_a_new_service_is_recorded() {
         (TaskState::Shutdown, RestartCondition::None, false),
     ] {
         let mut spec = watched(2, false);
-        spec.task.restart.condition = condition;
+        // The delay leaves no time for a retry.
+        (spec.task.restart.condition, spec.task.restart.delay) = (condition, 3600 * SECOND);
         let (mut world, service) = World::up(2, spec);
         let task = world.head(service, 1).id;
         world.report(task, end);
@@ -89,7 +90,9 @@ fn first_failed_task_of_a_new_service_is_recorded() {
 
 #[test]
 fn service_converges_after_a_failed_task_was_restarted() {
-    let (mut world, service) = World::up(1, watched(1, false));
+    let mut spec = watched(1, false);
+    spec.update.deadline = 4 * SECOND;
+    let (mut world, service) = World::up(1, spec);
     let task = world.head(service, 1).id;
     world.report(task, TaskState::Failed);
     world.settle(service);
@@ -500,7 +503,8 @@ fn global_update_reaches_a_recovered_node_despite_a_task_failure() {
     world.report(crashed, TaskState::Failed);
     world.plan_all(service);
     let failed = status(&world, service);
-    assert_eq!((failed.state, failed.replaces, failed.failure.unwrap().task), (UpdateState::Updating, false, crashed));
+    assert_eq!((failed.state, failed.replaces), (UpdateState::Updating, false));
+    assert_eq!(failed.message, format!("task {crashed} did not stay up, and is restarted"));
     world.set_node_state(3, NodeState::Ready);
     world.settle(service);
     assert_eq!(serving(&world, service, 1), 1, "the new spec may not work");

@@ -158,7 +158,8 @@ fn single_replica_waits_for_its_stopping_task_after_a_short_drain() {
     }
     world.set_availability(1, Availability::Active);
     world.schedule_once();
-    assert_eq!(world.head(service, 1).node, None);
+    assert_eq!(world.plan_all(service).transactions, []);
+    assert_eq!(world.head(service, 1).desired, DesiredState::Ready);
     world.settle_with_scheduler(service);
     assert_eq!(world.head(service, 1).status.state, TaskState::Running);
 }

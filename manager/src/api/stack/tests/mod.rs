@@ -21,7 +21,7 @@ use skep_proto::pb::{self, StackState};
 
 use super::advance::{abandoned, advance};
 use super::deploy::{deploy, remove, service_problem};
-use super::draft::removal;
+use super::draft::{change_of, outcome, removal};
 use super::objects::NAME_LABEL;
 use super::rollback::rollback;
 use crate::api::changes::plan_version;
@@ -50,6 +50,11 @@ fn edited(mut service: pb::StackService, edit: impl FnOnce(&mut pb::ServiceSpec)
 
 fn with_port(service: pb::StackService, published: u16) -> pb::StackService {
     edited(service, |spec| spec.ports = vec![(&port(80, published, PublishMode::Ingress)).into()])
+}
+
+fn with_volume(service: pb::StackService) -> pb::StackService {
+    let mount = Mount { source: "data".to_owned(), target: "/data".to_owned(), ..Mount::default() };
+    edited(service, |spec| spec.task.as_mut().unwrap().container.as_mut().unwrap().mounts = vec![mount.into()])
 }
 
 fn request(services: Vec<pb::StackService>) -> pb::DeployStackRequest {
@@ -90,6 +95,10 @@ impl World {
     fn deploy(&mut self, request: &pb::DeployStackRequest) -> pb::StackPlan {
         let plan = self.begin_deploy(request);
         self.run_stack(40);
+        // A new service that fails needs more time, because it is retried.
+        if self.state.services().any(|service| service.update_status.is_some() && service.may_retry()) {
+            self.run_stack(90);
+        }
         plan
     }
 

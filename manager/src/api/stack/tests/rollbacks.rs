@@ -25,7 +25,39 @@ fn all_services_are_rolled_back_if_one_service_fails() {
 }
 
 #[test]
-fn rollback_of_the_first_deploy_keeps_existing_secrets() {
+fn failed_first_deploy_keeps_its_services_and_their_tasks() {
+    let mut world = world();
+    let files = request(vec![service("app", "bad"), service("db", "v1")]);
+    world.begin_deploy(&files);
+    world.run_stack(60);
+    let db = world.running(world.named("db").id)[0].id;
+    assert_eq!(world.stack_states(), [StackState::Deploying]);
+    world.run_stack(40);
+    assert_eq!(world.stack_states(), [StackState::Failed]);
+    assert!(world.state.tasks_of(world.named("app").id).any(|task| task.status.state == TaskState::Failed));
+
+    world.begin_deploy(&files);
+    world.run_stack(20);
+    assert_eq!(world.stack_states(), [StackState::Failed, StackState::Deploying], "the service is tried again");
+    assert_eq!(world.running(world.named("db").id)[0].id, db);
+}
+
+#[test]
+fn automatic_rollback_keeps_an_added_database_unless_it_was_renamed() {
+    for (earlier, running) in [(None, ["db=v1", "web=v1"]), (Some("old"), ["old=v1", "web=v1"])] {
+        let mut world = world();
+        let old = earlier.map(|name| with_volume(service(name, "v1")));
+        world.deploy(&request(old.into_iter().chain([service("web", "v1")]).collect()));
+        world.deploy(&request(vec![with_volume(service("db", "v1")), service("cache", "v1"), service("web", "bad")]));
+        assert_eq!(world.stack_states(), [StackState::Completed, StackState::RolledBack, StackState::Completed]);
+        assert_eq!(world.running_images(), running);
+        world.roll_stack_back(0);
+        assert_eq!(world.running_images(), running);
+    }
+}
+
+#[test]
+fn first_deploy_that_an_older_manager_has_undone_keeps_existing_secrets() {
     let mut world = world();
     let mut older = with_secret("older", "v1").spec.unwrap().objects.remove(0);
     older.name = "older".to_owned();
@@ -34,7 +66,11 @@ fn rollback_of_the_first_deploy_keeps_existing_secrets() {
     world.wait(Duration::from_secs(1));
     let mut failing = with_secret("one", "bad");
     failing.spec.as_mut().unwrap().services.push(service("db", "v1"));
-    world.deploy(&failing);
+    world.begin_deploy(&failing);
+    let undone = pb::StackChange { outcome: outcome(StackState::RolledBack, ""), ..Default::default() };
+    let record = change_of(world.state.stack("shop").unwrap().0, undone);
+    world.apply(world.state.services().map(|service| removal(service)).chain([record]).collect());
+    world.run_stack(5);
     assert_eq!((world.stack_states(), world.state.services().count()), (vec![StackState::RolledBack], 0));
     let secrets: Vec<&str> = world.state.objects(ObjectKind::Secret).map(|secret| secret.spec.name.as_str()).collect();
     assert_eq!((secrets, world.state.object_by_name(ObjectKind::Network, "net").is_none()), (vec!["older"], true));
@@ -159,7 +195,7 @@ proptest! {
             working.extend((!fails).then(|| (0..count).map(|position| format!("s{position}=v{number}")).collect::<Vec<_>>()));
             world.run_stack(rounds);
         }
-        world.run_stack(60);
+        world.run_stack(160);
         prop_assert_eq!(world.stack_states().pop(), Some(StackState::Completed));
         let candidates = if deploys.last().is_some_and(|last| last.1) { &working[..] } else { &working[working.len() - 1..] };
         prop_assert!(candidates.contains(&world.running_images()), "{:?}", world.running_images());

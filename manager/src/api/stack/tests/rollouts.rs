@@ -177,3 +177,72 @@ fn service_cannot_wait_for_the_completion_of_a_scheduled_job() {
     let error = deploy(&world.state, &request, world.now, seed).unwrap_err().to_string();
     assert!(error.contains("waits for the completion of backup"), "{error}");
 }
+
+#[test]
+fn new_migration_is_retried_for_a_limited_time() {
+    // The migration crashes before or after the end of its monitor time.
+    for (life, crashes, wanted) in
+        [(3, 2, StackState::Completed), (9, 2, StackState::Completed), (9, 9, StackState::Failed)]
+    {
+        let step = edited(service("step", "v1"), |spec| {
+            spec.update.as_mut().unwrap().monitor_ms = 5000;
+            spec.task.as_mut().unwrap().restart.as_mut().unwrap().set_condition(pb::RestartCondition::OnFailure);
+        });
+        let condition = pb::DependencyCondition::Completed.into();
+        let dependencies = vec![pb::Dependency { service: "step".to_owned(), condition, optional: false }];
+        let mut world = world();
+        world.begin_deploy(&request(vec![step, pb::StackService { dependencies, ..service("web", "v1") }]));
+        let (mut ends, mut has_failed) = (0, false);
+        for _ in 0..200 {
+            world.run_stack(1);
+            has_failed |= world.stack_states() == [StackState::Failed];
+            let running = world.running(world.named("step").id);
+            let due = running.iter().find(|task| world.now.since(task.status.applied_at).as_secs() >= life);
+            if let Some(task) = due.map(|task| task.id) {
+                let (state, code) = if ends < crashes { (TaskState::Failed, 1) } else { (TaskState::Complete, 0) };
+                world
+                    .report_status(task, TaskStatus { exit_code: Some(code), ..TaskStatus::new(state, world.now, "") });
+                ends += 1;
+            }
+        }
+        assert_eq!(
+            (world.stack_states(), has_failed),
+            (vec![wanted], wanted == StackState::Failed),
+            "{life} {crashes}"
+        );
+    }
+}
+
+#[test]
+fn deploy_ends_if_a_job_never_succeeds_but_waits_while_it_runs() {
+    for (image, wanted) in [("bad", StackState::Failed), ("slow", StackState::Failed), ("v1", StackState::Deploying)] {
+        let job = edited(service("step", image), |spec| {
+            let once = pb::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+            spec.mode = Some(pb::service_spec::Mode::ReplicatedJob(once));
+            spec.task.as_mut().unwrap().restart.as_mut().unwrap().set_condition(pb::RestartCondition::OnFailure);
+        });
+        let mut world = world();
+        world.begin_deploy(&request(vec![job]));
+        world.run_stack(590);
+        assert_eq!(world.stack_states(), [StackState::Deploying]);
+        world.run_stack(20);
+        assert_eq!(world.stack_states(), [wanted], "{image}");
+    }
+}
+
+#[test]
+fn deploy_ends_if_an_unchanged_dependency_never_runs() {
+    let mut world = world();
+    world.deploy(&request(vec![service("db", "v1")]));
+    world.set_availability(1, skep_proto::model::Availability::Pause);
+    world.set_availability(2, skep_proto::model::Availability::Pause);
+    world.report(world.running(world.named("db").id)[0].id, TaskState::Failed);
+    let dependencies = vec![pb::Dependency { service: "db".to_owned(), ..Default::default() }];
+    world.begin_deploy(&request(vec![service("db", "v1"), pb::StackService { dependencies, ..service("web", "v1") }]));
+    world.run_stack(610);
+    let newest = world.state.stack("shop").unwrap().1.revisions.last().unwrap();
+    assert_eq!((newest.state(), newest.message()), (StackState::Failed, "service db has made no progress for 600s"));
+    world.set_availability(1, skep_proto::model::Availability::Active);
+    world.run_stack(20);
+    assert_eq!(world.stack_states(), [StackState::Completed; 2]);
+}
