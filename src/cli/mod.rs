@@ -36,6 +36,7 @@ pub(crate) mod format;
 pub(crate) mod image;
 pub(crate) mod info;
 pub(crate) mod inspect;
+mod last_lines;
 pub(crate) mod list;
 pub(crate) mod log;
 pub(crate) mod login;

@@ -1,10 +1,10 @@
 //! Waits until a service has converged, which means that its running tasks match its spec.
 //!
 //! The wait succeeds when the daemon reports that the requested service version has converged. The
-//! managers watch each new task for the monitor time. If a task fails during this time, the command
-//! exits with code 1. If a task cannot be scheduled, the command prints the reason. It then keeps
-//! waiting until the task's deadline, `--timeout` or Ctrl-C. If the update is rolled back, the
-//! command waits for the end of the rollback and exits with code 3.
+//! managers watch each new task for the monitor time. If they report a failure, the command prints
+//! the task's last log lines and exits with code 1. If a task cannot be scheduled, the command
+//! prints the reason. It then keeps waiting until the task's deadline, `--timeout` or Ctrl-C. If the
+//! update is rolled back, the command waits for the end of the rollback and exits with code 3.
 //!
 //! After Ctrl-C, the command prints the same text as Docker. Unlike Docker, it exits with code 1
 //! instead of 0, because the service has not converged.
@@ -19,9 +19,10 @@ use tonic::{Code, Status};
 
 use super::connect::Daemon;
 use super::convergence::{self, ConvergenceTarget};
-use super::error::timed_out;
+use super::error::{exit, timed_out};
 use super::format::progress::{Screen, WaitPhase, lines};
 use super::format::units::{go_duration, parse_duration};
+use super::last_lines::LastLines;
 use super::output::{print, print_to_stderr, progress_output};
 use super::{outcome, service};
 use crate::exit::Exit;
@@ -76,6 +77,22 @@ pub(crate) async fn converge(daemon: &Daemon, service: &pb::Service, flags: &Wai
 /// # Errors
 /// Same as [`converge`].
 pub(crate) async fn converge_until(
+    daemon: &Daemon,
+    service: &pb::Service,
+    flags: &WaitFlags,
+    deadline: Instant,
+) -> anyhow::Result<Exit> {
+    let result = wait_for_version(daemon, service, flags, deadline).await;
+    if result.as_ref().is_err_and(|error| !error.is::<Status>() && exit(error) != Exit::TimedOut) {
+        let request = pb::ListTasksRequest { services: vec![service::id(service)], ..Default::default() };
+        let mut last_lines = LastLines::default();
+        last_lines.fetch(daemon, request, |_, task| task.spec_version == service.spec_version).await;
+        last_lines.print()?;
+    }
+    result
+}
+
+async fn wait_for_version(
     daemon: &Daemon,
     service: &pb::Service,
     flags: &WaitFlags,

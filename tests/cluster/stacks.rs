@@ -132,3 +132,35 @@ fn pre_start_steps_run_before_their_services() {
     machine.skep(&["stack", "rm", "--timeout", "2m", "app"]).ok();
     wait_for("all containers to be removed", SOON, || machine.skep(&["ps", "-aq"]).ok().is_empty().then_some(()));
 }
+
+/// The program of `app` fails at its first start. The program of `broken` always fails.
+const FIRST_STACK: &str = r#"
+services:
+  app:
+    image: busybox
+    command: [sh, -c, "test -f /data/tried || { touch /data/tried; exit 1; }; exec sleep 1000"]
+    stop_grace_period: 0s
+    healthcheck: {test: "pidof sleep", interval: 100ms, start_period: 1m, start_interval: 100ms}
+    volumes: ["data:/data"]
+    deploy: {restart_policy: {delay: 100ms}, update_config: {monitor: 1ms}}
+  broken:
+    image: busybox
+    command: [sh, -c, 'printf "no \033[2Jdatabase"; exit 3']
+    depends_on: [app]
+    deploy: {restart_policy: {delay: 100ms, max_attempts: 1}, update_config: {monitor: 1h}}
+volumes: {data: {}}
+"#;
+
+#[test]
+fn failed_first_deploy_keeps_its_services_and_prints_the_log() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = machine(&network);
+    let deploy = ["stack", "deploy", "-c", "-", "--timeout", "2m", "s"];
+    let text = machine.skep_with(&deploy, FIRST_STACK.as_bytes()).refused(1);
+    assert!(text.contains("service s_broken has failed") && text.contains("  | no \\u{1b}[2Jdatabase\n"), "{text}");
+    assert_eq!(machine.column(&["stack", "services", "s"], "{{.Name}} {{.Replicas}}"), ["s_app 1/1", "s_broken 0/1"]);
+    machine.skep(&["stack", "rm", "--timeout", "2m", "s"]).ok();
+}

@@ -41,11 +41,13 @@ fn creating_a_service_fails_if_its_program_exits_early() {
     let network = TestNetwork::new();
     let machine = machine(&network);
     for (name, script, reason) in [
-        ("at-once", "exit 7", "non-zero exit (7)"),
+        ("at-once", "echo the cause; exit 7", "non-zero exit (7)"),
         ("late", "sleep 1; exit 1", "non-zero exit (1)"),
         ("done", "sleep 1", "exit code 0"),
     ] {
-        let sentence = create(&machine, name, &[LONG_MONITOR, "--replicas", "3"], script).refused(1);
+        let options = [LONG_MONITOR, "--replicas=3", "--restart-max-attempts=1", "--restart-delay=100ms"];
+        let sentence = create(&machine, name, &options, script).refused(1);
+        assert_eq!(sentence.contains("  | the cause\n"), name == "at-once", "{sentence}");
         assert!(sentence.contains(&format!("task {name}.")) && sentence.contains(reason), "{sentence}");
         assert!(sentence.contains(&format!("skep service logs {name}")), "{sentence}");
     }

@@ -22,13 +22,11 @@ pub(crate) fn current_state(word: &str, age: Duration) -> String {
 }
 
 /// Returns the error of a task in quotes, for the column `Error`. Returns an empty string if there
-/// is no error. If `truncate` is set, a long error is shortened.
-pub(crate) fn task_error(text: &str, truncate: bool) -> String {
-    match (text.is_empty(), truncate) {
-        (true, _) => String::new(),
-        (_, true) => format!("\"{}\"", ellipsis(text, MAX_ERROR)),
-        _ => format!("\"{text}\""),
-    }
+/// is no error. If `truncate` is set, a long error is shortened. The next step always stays whole.
+pub(crate) fn task_error(error: &str, next_step: &str, truncate: bool) -> String {
+    let error = if truncate { ellipsis(error, MAX_ERROR) } else { error.to_owned() };
+    let parts: Vec<&str> = [&error, next_step].into_iter().filter(|part| !part.is_empty()).collect();
+    if parts.is_empty() { String::new() } else { format!("\"{}\"", parts.join("; ")) }
 }
 
 /// Returns the text for the column `Name` of `service ps`. If `is_history` is set, the task is not
@@ -120,11 +118,12 @@ mod tests {
 
     #[test]
     fn long_task_errors_are_shortened() {
-        assert_eq!(task_error("", true), "");
-        assert_eq!(task_error("task: non-zero exit (1)", true), "\"task: non-zero exit (1)\"");
+        assert_eq!(task_error("", "", true), "");
+        assert_eq!(task_error("task: non-zero exit (1)", "", true), "\"task: non-zero exit (1)\"");
         let long = "No such image: busybox:latest and more";
-        assert_eq!(task_error(long, true), "\"No such image: busybox:latest…\"");
-        assert_eq!(task_error(long, false), format!("\"{long}\""));
+        assert_eq!(task_error(long, "", true), "\"No such image: busybox:latest…\"");
+        assert_eq!(task_error(long, "next try in 9s", true), "\"No such image: busybox:latest…; next try in 9s\"");
+        assert_eq!(task_error(long, "", false), format!("\"{long}\""));
     }
 
     #[test]

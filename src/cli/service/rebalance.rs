@@ -77,7 +77,7 @@ async fn move_all(daemon: &Daemon, found: &pb::Service) -> anyhow::Result<()> {
             reply = ask(daemon, found, true).await?;
         }
         if let Some(failed) = reply.last_move.filter(|last| !last.error.is_empty()) {
-            bail!("rebalance service {name}: {}; the old task was not stopped for this move", failed.error);
+            bail!("rebalance service {name}: {}; see `skep service ps {name}`", failed.error);
         }
         if !reply.moves.is_empty() {
             sleep(Duration::from_millis(delay)).await;

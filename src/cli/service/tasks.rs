@@ -233,8 +233,6 @@ impl DisplayedTask {
         let id = self.id();
         let (status, displayed_state) = (self.task.status.clone().unwrap_or_default(), displayed_state(&self.entry));
         let image = if display.whole { &self.entry.image } else { without_digest(&self.entry.image) };
-        let notes: Vec<&str> =
-            [displayed_state.error.as_str(), &self.entry.next_step].into_iter().filter(|it| !it.is_empty()).collect();
         let own: Vec<_> = self.host_ports(&status).iter().map(port_words).collect();
         Row::new(json!({
             "ID": if display.whole { &id } else { short_id(&id) },
@@ -243,7 +241,7 @@ impl DisplayedTask {
             "Node": self.node,
             "DesiredState": state(desired_word(self.task.desired)),
             "CurrentState": current_state(displayed_state.word, age(display.now, displayed_state.at)),
-            "Error": task_error(&notes.join("; "), !display.whole),
+            "Error": task_error(&displayed_state.error, &self.entry.next_step, !display.whole),
             "Ports": ports(&own),
         }))
     }

@@ -26,6 +26,7 @@ pub(super) fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
     let find = |number| revisions.iter().find(|revision| revision.number == number);
     let (own, next) = (find(number), find(number + 1));
     let message = own.map_or("", pb::StackRevision::message).to_owned();
+    // Only managers of older versions remove a new stack again.
     if own.is_some_and(|own| own.state() == StackState::RolledBack) && next.is_none() {
         if !progress.services.is_empty() {
             return Verdict::Waiting;
@@ -42,6 +43,9 @@ pub(super) fn verdict(progress: &pb::StackProgress, number: u64) -> Verdict {
         StackState::Deploying => Verdict::Waiting,
         StackState::Completed if own.is_some() && next.is_some() => Verdict::Done,
         StackState::Completed => services_verdict(&progress.services),
+        StackState::Failed if revisions.len() == 1 => Verdict::Failed(format!(
+            "{message}; the services of the new stack stay until you deploy it again or remove it"
+        )),
         StackState::Failed => Verdict::Failed(message),
         StackState::Replaced => Verdict::Failed("another deploy has replaced this one".to_owned()),
         StackState::RolledBack => match verdict(progress, number + 1) {
@@ -136,7 +140,11 @@ mod tests {
             (&[Completed], false, Verdict::Waiting),
             (&[Completed], true, Verdict::Done),
             (&[Completed, Deploying], false, Verdict::Done),
-            (&[Failed], true, failed("cause 1")),
+            (
+                &[Failed],
+                true,
+                failed("cause 1; the services of the new stack stay until you deploy it again or remove it"),
+            ),
             (&[Replaced, Completed], true, failed("another deploy has replaced this one")),
             (&[RolledBack, Deploying], true, Verdict::Waiting),
             (&[RolledBack, Completed], false, Verdict::Waiting),

@@ -1,19 +1,28 @@
 //! Waits until the managers have finished changing a stack. If the command stops waiting early, the
 //! managers still finish the change.
 
+use std::cell::RefCell;
+use std::time::Duration;
+
 use anyhow::bail;
+use skep_proto::model::rollout::DEADLINE_DEFAULT;
+use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
 use super::verdict::{Verdict, first_unfinished, lines, verdict};
 use crate::cli::connect::Daemon;
-use crate::cli::error::{CommandError, timed_out};
+use crate::cli::error::{CommandError, exit, timed_out};
 use crate::cli::format::progress::Screen;
 use crate::cli::format::units::go_duration;
+use crate::cli::last_lines::LastLines;
 use crate::cli::output::{print, progress_output};
 use crate::cli::wait::{WaitFlags, retry_after_delay};
 use crate::exit::Exit;
+
+/// Interval at which the command fetches the log lines of failing services while it waits.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// Waits for the result of a deploy or a rollback. `verb` names this action in error messages.
 pub(super) async fn converge(
@@ -25,8 +34,10 @@ pub(super) async fn converge(
     let mut screen = Screen::new(progress_output());
     let is_orphan =
         |name: &str| applied.steps.iter().any(|step| step.action() == pb::StackAction::Orphan && step.name == name);
+    let last = RefCell::new(pb::StackProgress::default());
     let is_over = |progress: &mut pb::StackProgress| {
         progress.services.retain(|service| !is_orphan(&service.name));
+        last.borrow_mut().clone_from(progress);
         if !flags.quiet {
             print(&screen.draw(&lines(progress, applied.revision)))?;
         }
@@ -40,7 +51,74 @@ pub(super) async fn converge(
             }
         }
     };
-    until(daemon, name, (flags, flags.deadline()), is_over).await
+    let mut last_lines = LastLines::default();
+    let result = tokio::select! {
+        result = until(daemon, name, (flags, flags.deadline()), is_over) => result,
+        error = observe(daemon, (name, applied.revision), &last, &mut last_lines) => Err(error),
+    };
+    if result.as_ref().is_err_and(|error| !error.is::<Status>() && exit(error) != Exit::TimedOut) {
+        fetch_lines(daemon, (name, applied.revision), &last.take(), &mut last_lines).await;
+        last_lines.print()?;
+    }
+    result
+}
+
+/// Collects the log lines of failing services, because a rollback removes added services with their
+/// logs. Returns an error if the command waits too long for services that the revision has not
+/// changed, because the managers do not limit that time.
+async fn observe(
+    daemon: &Daemon,
+    (name, number): (&str, u64),
+    last: &RefCell<pb::StackProgress>,
+    last_lines: &mut LastLines,
+) -> anyhow::Error {
+    let mut active_at = Instant::now();
+    loop {
+        sleep(LOOK_EVERY).await;
+        let progress = last.borrow().clone();
+        let services = || progress.services.iter().filter(|it| it.waits_for.is_empty()).flat_map(|it| &it.progress);
+        if services().any(|service| !service.slots.is_empty()) {
+            fetch_lines(daemon, (name, number), &progress, last_lines).await;
+        }
+        let newest = progress.stack.as_ref().and_then(|stack| stack.revisions.last());
+        if newest.is_some_and(|newest| newest.state() == pb::StackState::Deploying) {
+            active_at = Instant::now();
+        } else if active_at.elapsed() >= DEADLINE_DEFAULT {
+            return unfinished_error(name, DEADLINE_DEFAULT, first_unfinished(&progress));
+        }
+    }
+}
+
+/// Fetches the log lines of the tasks that have failed since the revision `number` began.
+async fn fetch_lines(
+    daemon: &Daemon,
+    (name, number): (&str, u64),
+    progress: &pb::StackProgress,
+    last_lines: &mut LastLines,
+) {
+    let own = progress.stack.iter().flat_map(|stack| &stack.revisions).find(|revision| revision.number == number);
+    // After a rollback, the failed service has converged too.
+    let is_undone = own.is_some_and(|own| own.state() == pb::StackState::RolledBack);
+    let has_recovered = |name: &str| {
+        let service = progress.services.iter().find(|service| service.name == name);
+        !is_undone && service.and_then(|service| service.progress.as_ref()).is_some_and(|it| it.converged)
+    };
+    let is_relevant = |entry: &pb::TaskEntry, task: &pb::Task| {
+        task.meta.as_ref().map(|meta| meta.created_at) >= own.map(|own| own.created_at)
+            && !has_recovered(&entry.service_name)
+    };
+    let request =
+        pb::ListTasksRequest { service_labels: vec![format!("{NAMESPACE_LABEL}={name}")], ..Default::default() };
+    last_lines.forget(has_recovered);
+    last_lines.fetch(daemon, request, is_relevant).await;
+}
+
+fn unfinished_error(name: &str, waited: Duration, unfinished: Option<String>) -> anyhow::Error {
+    let (waited, state) = (go_duration(waited), unfinished.map(|line| format!(" ({line})")).unwrap_or_default());
+    timed_out(format!(
+        "failed to wait for stack {name}: it is not finished after {waited}{state}; the managers continue, see \
+         `skep stack ps {name}`"
+    ))
 }
 
 /// Calls `is_over` for each progress report. Stops when `is_over` returns true or an error.
@@ -58,14 +136,7 @@ pub(super) async fn until(
     };
     tokio::select! {
         done = follow(daemon, name, take) => done.map(|()| Exit::Done),
-        () = sleep_until(deadline) => {
-            let waited = go_duration(flags.timeout.unwrap_or_default());
-            let state = unfinished.map(|line| format!(" ({line})")).unwrap_or_default();
-            Err(timed_out(format!(
-                "failed to wait for stack {name}: it is not finished after {waited}{state}; the managers continue, see \
-                 `skep stack ps {name}`"
-            )))
-        }
+        () = sleep_until(deadline) => Err(unfinished_error(name, flags.timeout.unwrap_or_default(), unfinished)),
         _ = tokio::signal::ctrl_c() => {
             print(&format!("Operation continuing in background.\nUse `skep stack ps {name}` to check progress.\n"))?;
             Ok(Exit::Failed)
