@@ -1,5 +1,5 @@
 //! Reads and writes the files of containers from outside: for `docker cp`, `diff`, `export` and
-//! `commit`, and for the content of new volumes.
+//! `commit`, and for the content of new and moved volumes.
 //!
 //! **Input**: [`ContainerFiles`], which says where the files of a container are. **Output**:
 //! archives, changes and sizes. The component has no state of its own, and leaves no mounts or
@@ -36,6 +36,7 @@ mod model;
 mod run;
 
 pub use disk::size::size_bytes;
+pub use disk::transfer::{ReceivedTree, TransferMeter, measure_tree, receive_tree, send_tree};
 pub use error::FilesError;
 pub use model::{ChangeKind, ContainerFiles, PathChange, PathStat, WriteOptions};
 pub use run::{copy_from_image, move_content};

@@ -114,7 +114,7 @@ fn copy_content(file: &FileHandle, dir: BorrowedFd<'_>, name: &[u8]) -> io::Resu
 
 /// Returns the first range after `position` that contains data, or `None` if the rest of the file
 /// is a hole. If the filesystem cannot report holes, returns the rest of the file.
-fn next_data(file: &File, position: u64, size: u64) -> io::Result<Option<(u64, u64)>> {
+pub(super) fn next_data(file: &File, position: u64, size: u64) -> io::Result<Option<(u64, u64)>> {
     match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(position)) {
         Ok(start) => {
             let end = rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(start))?;

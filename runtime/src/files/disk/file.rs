@@ -112,7 +112,7 @@ pub(crate) fn magic_path(fd: impl AsFd) -> String {
 
 /// Reads a value of unknown size by calling the callback `read` with a growing buffer until the
 /// value fits.
-fn grow(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
+pub(super) fn grow(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
     let mut buffer = vec![0; 256];
     for _ in 0..TRIES_MAX {
         match read(&mut buffer) {
