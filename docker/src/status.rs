@@ -221,7 +221,10 @@ fn volume_error(error: &VolumeError) -> HttpError {
             "create {name}: error looking up volume plugin {driver}: plugin {driver:?} not found"
         )),
         VolumeError::InvalidOptions { name, reason } => HttpError::invalid(format!("create {name}: {reason}")),
-        VolumeError::Exists { .. } => other(StatusCode::CONFLICT, error),
+        VolumeError::Exists { .. }
+        | VolumeError::Old { .. }
+        | VolumeError::Leaving { .. }
+        | VolumeError::Arriving { .. } => other(StatusCode::CONFLICT, error),
         VolumeError::InUse { name, users } => {
             HttpError::conflict(format!("remove {name}: volume is in use - [{}]", users.join(", ")))
         }

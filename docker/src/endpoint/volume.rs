@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use http::StatusCode;
+use skep_engine::container::RemoveRequest;
 use skep_engine::event::EventKind;
 use skep_engine::volume::NewVolume;
 
@@ -12,10 +13,14 @@ use crate::model::{VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumesPrun
 use crate::request::ApiVersion;
 use crate::server::{Call, Reply};
 
+/// The label that marks the containers of swarm tasks.
+const TASK_LABEL: &str = "com.docker.swarm.task.id";
+
 routes! {
     GET "/volumes" => list,
     POST "/volumes/create" => create,
     POST "/volumes/prune" => prune,
+    POST "/volumes/{}/restore" => restore,
     GET "/volumes/{}" => inspect,
     PUT "/volumes/{}" => update,
     DELETE "/volumes/{}" => remove,
@@ -55,7 +60,21 @@ async fn update(_: Call) -> Answer {
 async fn remove(call: Call) -> Answer {
     let force = call.query.flag("force");
     let volumes = call.api.config.volumes.clone();
+    // The tasks that a move has stopped still refer to the old copy. They never start again.
+    let containers = &call.api.config.containers;
+    for id in volumes.get(&call.name).into_iter().filter(|volume| volume.is_old()).flat_map(|volume| volume.users) {
+        if containers.get(&id).is_ok_and(|container| container.config.spec.labels.contains_key(TASK_LABEL)) {
+            containers.remove(&id, RemoveRequest { force: false, volumes: true }).await?;
+        }
+    }
     blocking(move || volumes.remove(&call.name, force)).await?;
+    Ok(Reply::status(StatusCode::NO_CONTENT))
+}
+
+/// Lets containers use the old copy of a moved volume again. Docker has no such call.
+async fn restore(call: Call) -> Answer {
+    let volumes = call.api.config.volumes.clone();
+    blocking(move || volumes.restore(&call.name)).await?;
     Ok(Reply::status(StatusCode::NO_CONTENT))
 }
 

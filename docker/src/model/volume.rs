@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use skep_engine::volume::ANONYMOUS;
+use serde_json::{Value, json};
+use skep_engine::volume::{ANONYMOUS, MoveMark};
 
 use crate::request::{Filters, rfc3339_s};
 
@@ -22,6 +22,9 @@ pub(crate) struct Volume {
     name: String,
     options: Option<BTreeMap<String, String>>,
     scope: &'static str,
+    /// Docker's field for the details of a driver. Set only if the volume has the mark of a move.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     usage_data: Option<VolumeUsage>,
 }
@@ -43,6 +46,10 @@ impl From<skep_engine::volume::Volume> for Volume {
             name: volume.name,
             options: Some(volume.options).filter(|options| !options.is_empty()),
             scope: "local",
+            status: volume.mark.map(|mark| match mark {
+                MoveMark::Leaving { .. } => json!({"State": "moving"}),
+                MoveMark::Old { moved_to } => json!({"State": "old", "MovedTo": moved_to}),
+            }),
             usage_data: None,
         }
     }
@@ -104,6 +111,7 @@ mod tests {
 
     fn volume(name: &str, label: &str, users: &[&str]) -> skep_engine::volume::Volume {
         skep_engine::volume::Volume {
+            mark: None,
             name: name.to_owned(),
             driver: "local".to_owned(),
             options: BTreeMap::new(),

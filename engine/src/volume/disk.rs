@@ -15,8 +15,8 @@ use super::mount_table::mount_points_in;
 use super::record::VolumeRecord;
 
 /// Directory with the files of a volume.
-const DATA: &str = "_data";
-const RECORD: &str = "volume.json";
+pub(super) const DATA: &str = "_data";
+pub(super) const RECORD: &str = "volume.json";
 /// Directory for removed volumes. Its name begins with a dot, so no volume can have the same name.
 const TRASH: &str = ".trash";
 

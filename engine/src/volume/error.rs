@@ -70,6 +70,38 @@ pub enum VolumeError {
         /// The mount point.
         path: PathBuf,
     },
+    /// The volume is the copy that a move has left behind.
+    #[error(
+        "mount volume {name}: it was moved to node {moved_to}, and this copy is old; use it there, or move it back with `skep volume move`, or accept the old data with `skep volume restore {name}`"
+    )]
+    Old {
+        /// Name of the volume.
+        name: String,
+        /// Hostname of the machine that received the volume.
+        moved_to: String,
+    },
+    /// The volume is being copied to another machine.
+    #[error("use volume {name}: it is being moved to another node; wait until the move has ended")]
+    Leaving {
+        /// Name of the volume.
+        name: String,
+    },
+    /// A volume of this name is being copied to this machine.
+    #[error("use volume {name}: it is being moved to {} on this node; wait until the move has ended", path.display())]
+    Arriving {
+        /// Name of the volume.
+        name: String,
+        /// The directory of the copy.
+        path: PathBuf,
+    },
+    /// The volume cannot leave this machine, or cannot arrive on it.
+    #[error("copy volume {name}: {reason}")]
+    Immovable {
+        /// Name of the volume.
+        name: String,
+        /// Describes the obstacle and what the user can do.
+        reason: String,
+    },
     /// The address of a file server cannot be found.
     #[error("mount volume {name}: the address of {host} cannot be found")]
     NoAddress {

@@ -21,8 +21,11 @@
 //! **Hung mounts.** Only [`Volumes::mount`], [`Volumes::fill`] and [`Volumes::size_bytes`] access the
 //! filesystem of a volume. They first check that it responds.
 //!
-//! **Events**: `create`, `destroy` and `prune`. The component `container` publishes `mount` and
-//! `unmount`, because it knows the mount point.
+//! **Moves.** A volume that is leaving for another machine, or has left, has a mark and cannot be
+//! mounted. `run/moves.rs` has the steps of both machines.
+//!
+//! **Events**: `create`, `update` (of the mark), `destroy` and `prune`. The component `container`
+//! publishes `mount` and `unmount`, because it knows the mount point.
 //!
 //! **Removal.** The volume is first moved to `DATA/volumes/.trash`, and deleted there in the
 //! background.
@@ -46,7 +49,7 @@ mod record;
 mod run;
 
 pub use error::VolumeError;
-pub use model::{NewVolume, Volume};
+pub use model::{MoveMark, NewVolume, Volume};
 pub use mount_table::filesystems;
 pub use record::ANONYMOUS;
 pub use run::Volumes;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::{NewVolume, VolumeError};
+use super::{MoveMark, NewVolume, VolumeError};
 
 /// Name of the driver `local`. There is no other driver.
 pub(super) const LOCAL: &str = "local";
@@ -29,12 +29,42 @@ pub(super) struct VolumeRecord {
     pub(super) labels: BTreeMap<String, String>,
     /// Time of creation in Unix seconds.
     pub(super) created_s: u64,
+    /// Identifies the volume on all machines. Empty on the machine that has created the volume.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    origin: String,
+    /// The mark has a file of its own (`run/moves.rs`).
+    #[serde(skip)]
+    pub(super) mark: Option<MoveMark>,
 }
 
 impl VolumeRecord {
     pub(super) fn new(request: NewVolume, created_s: u64) -> Self {
         let NewVolume { options, labels, .. } = request;
-        Self { version: VERSION, driver: LOCAL.to_owned(), options, labels, created_s }
+        Self {
+            version: VERSION,
+            driver: LOCAL.to_owned(),
+            options,
+            labels,
+            created_s,
+            origin: String::new(),
+            mark: None,
+        }
+    }
+
+    /// Returns the stored record of a copy on another machine. `machine` identifies this machine.
+    pub(super) fn for_copy(&self, machine: &str) -> Vec<u8> {
+        let record = Self { origin: self.origin(machine), ..self.clone() };
+        serde_json::to_vec_pretty(&record).expect("a record can be written as JSON")
+    }
+
+    /// Returns whether an earlier move of the volume with the record `copy` has left this volume
+    /// behind.
+    pub(super) fn is_old_copy_of(&self, copy: &Self, machine: &str) -> bool {
+        matches!(self.mark, Some(MoveMark::Old { .. })) && self.origin(machine) == copy.origin
+    }
+
+    fn origin(&self, machine: &str) -> String {
+        if self.origin.is_empty() { format!("{machine}-{}", self.created_s) } else { self.origin.clone() }
     }
 
     /// Parses a stored record. Returns `None` if it is damaged or has a newer version.

@@ -17,6 +17,7 @@ use crate::event::{EventKind, Events};
 
 mod fill;
 mod mounts;
+mod moves;
 
 /// The volumes of this machine. Clones share the same state. Every call can block on disk I/O, or
 /// on the network if the volume is on a file server.
@@ -94,6 +95,7 @@ impl Volumes {
         let state = VolumesState { volumes, locked: BTreeSet::new() }.into();
         let (unlocked, changes) = Default::default();
         let opened = Self { inner: Arc::new(VolumesInner { dir, events, state, unlocked, changes }) };
+        opened.recover_moves();
         opened.complete_fillings();
         Ok(opened)
     }
@@ -118,6 +120,7 @@ impl Volumes {
                 Err(VolumeError::Exists { name })
             };
         }
+        self.check_not_arriving(&name)?;
         options::parse(&request.options)
             .map_err(|reason| VolumeError::InvalidOptions { name: name.clone(), reason })?;
         let record = VolumeRecord::new(request, now_s());
@@ -227,6 +230,7 @@ impl Volumes {
 
     fn discard(&self, name: &str) -> Result<(), VolumeError> {
         let _lock = self.lock(name);
+        self.check_not_leaving(name)?;
         let volume = {
             let mut state = self.inner.state.lock();
             let volume = state.volumes.get(name).ok_or_else(|| not_found(name))?;
@@ -272,9 +276,9 @@ impl Volumes {
     }
 
     fn describe(&self, name: &str, volume: &StoredVolume) -> Volume {
-        let VolumeRecord { driver, options, labels, created_s, .. } = VolumeRecord::clone(&volume.record);
+        let VolumeRecord { driver, options, labels, created_s, mark, .. } = VolumeRecord::clone(&volume.record);
         let (path, users) = (self.inner.dir.data(name), volume.users.iter().cloned().collect());
-        Volume { name: name.to_owned(), driver, options, labels, path, created_s, users }
+        Volume { name: name.to_owned(), driver, options, labels, path, created_s, users, mark }
     }
 
     fn publish(&self, action: &str, name: &str, volume: &StoredVolume) {

@@ -45,6 +45,7 @@ impl Volumes {
             check_responds(path, RESPONSE_TIME_MAX).map_err(hung)?;
         }
         let _lock = self.lock(name);
+        self.check_unmarked(name)?;
         if let Some(source) = self.source(name, &self.existing(name)?)? {
             mount_once(name, &source, &data)?;
             self.adopt(name, container);

@@ -422,6 +422,7 @@ impl MachineAccess for FakeMachine {
             let mut state = self.world.state.lock();
             state.volumes.entry(mount.name.clone()).or_default().insert(container.to_owned());
             Ok(Volume {
+                mark: None,
                 path: format!("/volumes/{}", mount.name).into(),
                 name: mount.name,
                 driver: "local".to_owned(),
