@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "local",
     "raft",
     "access",
+    "volumes",
 ];
 
 #[expect(clippy::disallowed_methods, reason = "a build script: writes the descriptors")]
@@ -47,6 +48,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".skep.v1.Change.change.create_service")
         .boxed(".skep.v1.Change.change.update_service")
         .boxed(".skep.v1.Change.change.change_stack")
+        .boxed(".skep.v1.Change.change.set_volume_move")
         // Box the spec, which has about two kilobytes. Otherwise, each layer of the gRPC server
         // would copy it.
         .boxed(".skep.v1.CreateServiceRequest.spec")

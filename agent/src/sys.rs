@@ -84,6 +84,10 @@ pub trait Executor: Send + Sync + 'static {
     /// The agent cancels the call when the session ends.
     async fn serve_session(&self, _channel: tonic::transport::Channel) {}
 
+    /// Receives the state of the agent, which has the certificate for connections to other nodes.
+    /// The agent calls this once, before its first session.
+    fn use_view(&self, _view: tokio::sync::watch::Receiver<crate::AgentView>) {}
+
     /// Accepts one page of changes to the node's overlay networks and ingress ports. Must not
     /// block.
     fn update_networks(&self, _page: pb::NetworkUpdate) {}

@@ -291,6 +291,10 @@ pub const REFUSAL_PRICE: Duration = Duration::from_millis(100);
 /// refused while the bucket is above [`ALLOWANCE`]. This allows a burst of 500, then 50 a second.
 pub const ATTACHMENT_PRICE: Duration = Duration::from_millis(20);
 
+/// Rate limit cost of a report about the move of a volume, which writes a Raft log entry. An agent
+/// sends about one a second. These reports have their own limit: a burst of 500, then 50 a second.
+pub const VOLUME_REPORT_PRICE: Duration = Duration::from_millis(20);
+
 /// Rate limit cost of a request to find or copy an image. A limit is needed because each copy is
 /// logged. These requests have their own limit: a burst of 100, and then 10 a second.
 pub const IMAGE_REQUEST_PRICE: Duration = Duration::from_millis(100);

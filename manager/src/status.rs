@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 use crate::access::AccessError;
 use crate::api::ApiError;
 use crate::api::lookup::LookupError;
+use crate::api::volumes::MoveError;
 use crate::ca::CaError;
 use crate::caller::CallerError;
 use crate::dispatcher::DispatchError;
@@ -138,6 +139,19 @@ impl From<ApiError> for Status {
             | ApiError::Replaced { .. }
             | ApiError::Demote { .. } => Code::FailedPrecondition,
             ApiError::Write(error) => propose_code(error),
+        };
+        status(code, &error)
+    }
+}
+
+impl From<MoveError> for Status {
+    fn from(error: MoveError) -> Self {
+        let code = match &error {
+            MoveError::Lookup(LookupError::None { .. }) => Code::NotFound,
+            MoveError::Lookup(_) => Code::InvalidArgument,
+            MoveError::TooFrequent => Code::ResourceExhausted,
+            MoveError::Refused { .. } | MoveError::NotMoving { .. } => Code::FailedPrecondition,
+            MoveError::Write(error) => propose_code(error),
         };
         status(code, &error)
     }

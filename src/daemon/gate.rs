@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use skep_manager::LocalApi;
-use skep_proto::pb::{authority_server, control_server, tunnels_server};
+use skep_proto::pb::{authority_server, control_server, tunnels_server, volumes_server};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
@@ -15,8 +15,12 @@ use tonic::codegen::{Service, http};
 use super::service::status::{closed, not_a_manager};
 
 /// The gRPC services of a manager that are available on the local socket.
-const SERVICES: [&str; 3] =
-    [control_server::SERVICE_NAME, authority_server::SERVICE_NAME, tunnels_server::SERVICE_NAME];
+const SERVICES: [&str; 4] = [
+    control_server::SERVICE_NAME,
+    authority_server::SERVICE_NAME,
+    tunnels_server::SERVICE_NAME,
+    volumes_server::SERVICE_NAME,
+];
 
 /// The future that returns the response of a call.
 pub(super) type ResponseFuture = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;

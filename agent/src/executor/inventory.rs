@@ -90,6 +90,7 @@ fn read(mut volumes: Vec<Volume>, paths: Vec<String>) -> NodeData {
 fn volume_kind(volume: &Volume, table: &MountTable) -> DataKind {
     let option = |key: &str| volume.options.get(key).map_or("", String::as_str);
     match volume_storage(option("type"), option("o"), option("device")) {
+        _ if volume.is_old() => DataKind::Old,
         VolumeStorage::Path(path) if path_kind(Path::new(path), table) == DataKind::Shared => DataKind::Shared,
         VolumeStorage::Own | VolumeStorage::Path(_) => DataKind::Local,
         VolumeStorage::Shared => DataKind::Shared,

@@ -18,6 +18,7 @@
 //! - Each pre-start step of a task has a container of its own (`run/pre_start.rs`).
 //! - The description of the machine lists its volumes and host paths (`inventory.rs`).
 //! - The logs of a task survive a reboot, and are removed with the task (`run/task_logs.rs`).
+//! - The executor sends and receives the volumes that move between nodes (`volume_moves`).
 //! - A task can share namespaces with another container of its node (`run/namespaces.rs`).
 //! - A task is ready after its post-start hooks and its first successful health check. If a hook
 //!   fails or the task becomes unhealthy, the executor first stops the task and then reports the
@@ -43,6 +44,7 @@ pub mod template;
 pub mod tunnel;
 pub mod units;
 mod usage;
+mod volume_moves;
 
 pub use run::RuntimeExecutor;
 pub use supervisor::{TaskSettings, remove_task_files};

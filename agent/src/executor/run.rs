@@ -30,6 +30,7 @@ use super::image_copy::ImageReceiver;
 use super::inventory::Inventory;
 use super::supervisor::{Supervisor, TaskSettings};
 use super::units::is_unstarted_with_units;
+use super::volume_moves::VolumeMover;
 use crate::order::{Exited, FaultKind, Recovered, Started, TaskOrder};
 use crate::sys::{ExecError, Executor, LogItem, LogLine, LogOptions, LogStream};
 use crate::task::RETRY_DELAY;
@@ -50,6 +51,7 @@ pub struct RuntimeExecutor {
     supervisor: Supervisor,
     networks: NodeNetworks,
     inventory: Inventory,
+    mover: VolumeMover,
 }
 
 impl RuntimeExecutor {
@@ -66,7 +68,8 @@ impl RuntimeExecutor {
         let supervisor = Supervisor::new(containers.clone(), settings);
         let receiver = ImageReceiver::new(runtime.images().clone());
         let inventory = Inventory::new(containers.volumes().clone());
-        Self { containers, runtime, registries, receiver, hostname, supervisor, networks, inventory }
+        let mover = VolumeMover::new(containers.clone());
+        Self { containers, runtime, registries, receiver, hostname, supervisor, networks, inventory, mover }
     }
 
     fn hostname(&self) -> String {
@@ -284,8 +287,13 @@ impl Executor for RuntimeExecutor {
         let (api, images) = (&self.supervisor.settings.api, self.runtime.images());
         tokio::select! {
             never = self.networks.serve_attachments(channel.clone()) => match never {},
+            never = self.mover.serve(channel.clone()) => match never {},
             never = self.supervisor.manager.serve(channel, api, images) => match never {},
         }
+    }
+
+    fn use_view(&self, view: tokio::sync::watch::Receiver<crate::AgentView>) {
+        self.mover.use_view(view);
     }
 
     fn update_networks(&self, page: pb::NetworkUpdate) {

@@ -203,7 +203,8 @@ impl Agent {
         connector: Arc<dyn Connect>,
     ) -> Result<Self, AgentError> {
         let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
-        let (driver, view) = Driver::open(config, executor, connector, inbox).await?;
+        let (driver, view) = Driver::open(config, Arc::clone(&executor), connector, inbox).await?;
+        executor.use_view(view.clone());
         Ok(Self { commands, view, driver: tokio::spawn(essential("the agent's loop", driver.run())) })
     }
 

@@ -17,7 +17,7 @@
 //! reached its requested state. [`single_writer`] has the rules for services that must never have
 //! two running tasks in one slot. [`service`] implements the RPCs.
 //! [`stack`] changes groups of services together. [`changes`] builds the changes for registry
-//! logins and for new versions of secrets and configs.
+//! logins and for new versions of secrets and configs. [`volumes`] moves volumes between nodes.
 
 pub mod changes;
 pub mod error;
@@ -31,6 +31,7 @@ pub mod single_writer;
 pub mod stack;
 pub mod tokens;
 pub mod validate;
+pub mod volumes;
 
 pub use error::ApiError;
 pub use service::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};

@@ -2,7 +2,7 @@
 //! forwards or refuses it.
 
 use skep_proto::model::{NodeId, NodeRole};
-use skep_proto::pb::{authority_server, ca_server, control_server, membership_server, tunnels_server};
+use skep_proto::pb::{authority_server, ca_server, control_server, membership_server, tunnels_server, volumes_server};
 
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::store::State;
@@ -49,6 +49,7 @@ pub fn needs_leader(path: &str) -> bool {
         control_server::SERVICE_NAME,
         membership_server::SERVICE_NAME,
         tunnels_server::SERVICE_NAME,
+        volumes_server::SERVICE_NAME,
     ];
     leaders.contains(&service) && !ANSWERED_BY_ALL.contains(&(service, method))
 }
@@ -75,7 +76,8 @@ pub fn allows_stale_read(path: &str) -> bool {
 /// checked against the caller's current rights.
 #[must_use]
 pub fn needs_linearizable_read(path: &str) -> bool {
-    [control_server::SERVICE_NAME, tunnels_server::SERVICE_NAME].contains(&parts(path).0) || is_read_only(path)
+    [control_server::SERVICE_NAME, tunnels_server::SERVICE_NAME, volumes_server::SERVICE_NAME].contains(&parts(path).0)
+        || is_read_only(path)
 }
 
 /// Returns whether the call's request is always a single small message. This is true for all
@@ -96,8 +98,13 @@ pub fn check_caller(caller: Caller, path: &str) -> Result<(), CallerError> {
     let (service, method) = parts(path);
     let is_open = service == ca_server::SERVICE_NAME && ["GetRoot", "Join", "Withdraw"].contains(&method);
     let renews = (service, method) == (ca_server::SERVICE_NAME, "Renew");
-    let is_managers =
-        [control_server::SERVICE_NAME, authority_server::SERVICE_NAME, tunnels_server::SERVICE_NAME].contains(&service);
+    let is_managers = [
+        control_server::SERVICE_NAME,
+        authority_server::SERVICE_NAME,
+        tunnels_server::SERVICE_NAME,
+        volumes_server::SERVICE_NAME,
+    ]
+    .contains(&service);
     match caller {
         Caller::Anonymous if !is_open => Err(CallerError::Anonymous),
         Caller::Expired(CertifiedNode { node, .. }) if !is_open && !renews => Err(CallerError::Expired { node }),

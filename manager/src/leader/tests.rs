@@ -60,6 +60,27 @@ fn scheduler_finishes_its_work_despite_any_interruption() {
 }
 
 #[test]
+fn move_of_a_volume_advances_despite_any_interruption() {
+    use skep_proto::model::{DataKind, MovePhase, VolumeMove, VolumeMoveId};
+
+    Trial::new("volume moves", |bed| crate::api::volumes::run(bed.store(), bed.stop()))
+        .given(|world| {
+            world.create_cluster(5);
+            let source = world.state.node(node_id(1)).unwrap();
+            let (status, mut description) = (source.status.clone(), Box::new(source.description.clone()));
+            description.data.volumes.insert("data".into(), DataKind::Local);
+            let new = VolumeMove::new(VolumeMoveId::new(1), node_id(1), node_id(2), vec!["data".into()]);
+            world.apply(vec![
+                Change::SetNodeStatus { node: node_id(1), status, description: Some(description) },
+                Change::SetVolumeMove(Box::new(new)),
+            ]);
+            let stopping = world.state.volume_moves().next().unwrap().in_phase(MovePhase::Stopping);
+            world.apply(vec![Change::SetVolumeMove(Box::new(stopping))]);
+        })
+        .run(|bed| bed.store.read().volume_moves().any(|it| it.phase == MovePhase::Copying));
+}
+
+#[test]
 fn orchestrator_finishes_its_work_despite_any_interruption() {
     Trial::new("orchestrator", |bed| orchestrator::run(bed.store(), bed.stop()))
         .given(|world| {

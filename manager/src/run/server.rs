@@ -13,6 +13,8 @@ use skep_proto::pb::log_broker_server::LogBrokerServer;
 use skep_proto::pb::membership_server::MembershipServer;
 use skep_proto::pb::task_access_server::TaskAccessServer;
 use skep_proto::pb::tunnels_server::TunnelsServer;
+use skep_proto::pb::volume_agent_server::VolumeAgentServer;
+use skep_proto::pb::volumes_server::VolumesServer;
 use skep_proto::sys::essential;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -80,7 +82,10 @@ impl ManagerServer {
         let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
         let ca = CaService::new(store.clone());
         let access = AccessService::new(store.clone(), *node, stop.clone());
+        let volumes = crate::api::volumes::VolumeService::new(store.clone(), stop.clone());
         let services = Services(Arc::new(ServiceSet {
+            volumes: VolumesServer::new(volumes.clone()),
+            volume_agent: VolumeAgentServer::new(volumes),
             access: TaskAccessServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
             tunnels: TunnelsServer::new(access).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
             authority: AuthorityServer::new(ca.clone()),

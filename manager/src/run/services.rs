@@ -20,12 +20,15 @@ use skep_proto::pb::membership_server::{self, MembershipServer};
 use skep_proto::pb::raft_server::{self, RaftServer};
 use skep_proto::pb::task_access_server::{self, TaskAccessServer};
 use skep_proto::pb::tunnels_server::{self, TunnelsServer};
+use skep_proto::pb::volume_agent_server::{self, VolumeAgentServer};
+use skep_proto::pb::volumes_server::{self, VolumesServer};
 use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
 use crate::access::AccessService;
 use crate::api::ControlService;
+use crate::api::volumes::VolumeService;
 use crate::ca::CaService;
 use crate::dispatcher::Dispatcher;
 use crate::forward::LocalCalls;
@@ -52,6 +55,8 @@ pub(super) struct ServiceSet {
     pub(super) keepers: KeeperServer<Dispatcher>,
     pub(super) logs: LogBrokerServer<LogBroker>,
     pub(super) membership: MembershipServer<MembershipService>,
+    pub(super) volumes: VolumesServer<VolumeService>,
+    pub(super) volume_agent: VolumeAgentServer<VolumeService>,
     /// The Raft service. `None` in some tests, where the manager has no Raft peers.
     pub(super) raft: Option<RaftServer<RaftService>>,
 }
@@ -68,7 +73,7 @@ impl Service<Request<Body>> for Services {
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        let ServiceSet { access, tunnels, authority, ca, control, dispatcher, keepers, logs, membership, raft } =
+        let ServiceSet { access, tunnels, authority, ca, control, dispatcher, keepers, logs, membership, raft, .. } =
             &*self.0;
         match (service_of(request.uri().path()), raft) {
             (control_server::SERVICE_NAME, _) => control.clone().call(request),
@@ -81,6 +86,8 @@ impl Service<Request<Body>> for Services {
             (membership_server::SERVICE_NAME, _) => membership.clone().call(request),
             (ca_server::SERVICE_NAME, _) => ca.clone().call(request),
             (authority_server::SERVICE_NAME, _) => authority.clone().call(request),
+            (volumes_server::SERVICE_NAME, _) => self.0.volumes.clone().call(request),
+            (volume_agent_server::SERVICE_NAME, _) => self.0.volume_agent.clone().call(request),
             (unknown, _) => {
                 let status = Status::unimplemented(format!("there is no service {unknown:?} here"));
                 Box::pin(std::future::ready(Ok(status.into_http())))

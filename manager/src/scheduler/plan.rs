@@ -105,6 +105,7 @@ const BUSY_VOLUMES: &str = "waits for a task of the removed service to release t
 const OTHER_WRITER: &str = "waits for the previous task of its slot to release the volumes";
 const NO_REPORTS: &str = "waits for the nodes to report which of them has its host paths";
 const PARTNER_FIRST: &str = "waits for the node of a service with the same data";
+const VOLUME_MOVES: &str = "waits for the move of its volumes; see `skep volume ls --cluster`";
 const ROOM_SOON: &str = "waits for other tasks to stop and free their resources";
 
 /// The tasks of one group that could not be placed. The tasks of a group have the same service and
@@ -200,7 +201,12 @@ impl<'a> PassBuilder<'a> {
             if let Some(end) = binding.and_then(|binding| binding.ends_at) {
                 self.wake_at(end);
             }
-            let Some(node) = task.node.or(binding.map(|binding| binding.node)) else {
+            let node = task.node.or(binding.map(|binding| binding.node));
+            if state.waits_for_move(task, node) {
+                left.blocked.insert(node, VOLUME_MOVES);
+                continue;
+            }
+            let Some(node) = node else {
                 free.push(task);
                 continue;
             };

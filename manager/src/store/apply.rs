@@ -140,6 +140,7 @@ impl<'a> ApplyContext<'a> {
             Change::SetRegistryLogin { service, login } => self.set_registry_login(service, *login),
             Change::AddObjectVersion { id, if_version, content } => self.add_object_version(id, if_version, content),
             Change::SetAttachment(node, container) => self.set_attachment(node, *container),
+            Change::SetVolumeMove(next) => self.set_volume_move(*next),
             Change::PutNode(node) => self.put_node(*node),
             Change::SetNodeSpec { node, if_version, spec } => self.set_node_spec(node, if_version, spec),
             Change::SetNodeStatus { node, status, description } => self.set_node_status(node, status, description),

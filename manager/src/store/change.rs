@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use skep_proto::model::{
     Cluster, DesiredState, FeatureLevel, JobStatus, Mode, Moment, MoveStatus, Node, NodeDescription, NodeId, NodeSpec,
     NodeStatus, ObjectId, ObjectSpec, PortConfig, ServiceId, ServiceSpec, Task, TaskId, TaskStatus, TokenText,
-    UpdateStatus,
+    UpdateStatus, VolumeMove,
 };
 
 use super::State;
@@ -62,6 +62,8 @@ impl Change {
             // A placement is always allowed, because a task that leaves its node needs a
             // replacement on another node.
             Self::Assign(_) => true,
+            // A move can free the disk, and stops tasks until it ends.
+            Self::SetVolumeMove(_) => true,
             Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => true,
             Self::SetNodeStatus { .. }
             | Self::RemoveNode { .. }
@@ -303,6 +305,9 @@ pub enum Change {
         /// The new revisions, and the new state.
         change: Box<skep_proto::pb::StackChange>,
     },
+    /// Creates a move of volumes if its version is 0. Replaces it otherwise. The step to the phase
+    /// `Committed` also binds the users of the volumes to the target.
+    SetVolumeMove(Box<VolumeMove>),
     /// Removes a named object.
     RemoveObject {
         /// The object.
@@ -318,6 +323,7 @@ impl Change {
     #[must_use]
     pub fn first_level(&self) -> FeatureLevel {
         match self {
+            Self::SetVolumeMove(_) => feature::LOCAL_DATA,
             Self::SetAttachment(..) => feature::WORKLOADS,
             Self::ChangeStack { .. } => feature::WORKLOADS,
             Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,

@@ -133,6 +133,7 @@ impl From<&Change> for Wire {
                 status: Some(status.into()),
             }),
             Change::PreemptTask { task, if_version } => Self::PreemptTask(new_ref(task.to_bytes(), *if_version)),
+            Change::SetVolumeMove(next) => Self::SetVolumeMove(Box::new((&**next).into())),
             Change::SetAttachment(node, container) => Self::SetAttachment(pb::NodeAttachment {
                 node: node.to_bytes(),
                 container: Some((&**container).into()),
@@ -176,6 +177,7 @@ impl TryFrom<Wire> for Change {
         Ok(match wire {
             Wire::PutCluster(cluster) => Self::PutCluster(Box::new((*cluster).try_into()?)),
             Wire::UseToken(wire) => Self::UseToken(TokenText(wire.token)),
+            Wire::SetVolumeMove(next) => Self::SetVolumeMove(Box::new((*next).try_into()?)),
             Wire::SetAttachment(change) => set_attachment(change)?,
             Wire::SetRegistryLogin(stored) => Self::SetRegistryLogin {
                 service: ServiceId::from_bytes(&stored.service)?,

@@ -29,6 +29,11 @@ impl State {
         } else {
             self.managers.remove(&id);
         }
+        if node.iter().flat_map(|node| &node.status.volume_moves).any(|it| !it.is_settled()) {
+            self.move_targets.insert(id);
+        } else {
+            self.move_targets.remove(&id);
+        }
         let entry = self.nodes.entry(id).or_default();
         entry.accepts_tasks = node.as_ref().is_some_and(|node| node.accepts_tasks());
         entry.resources = node.as_ref().map(|node| node.description.resources).unwrap_or_default();

@@ -144,6 +144,9 @@ pub enum Refusal {
         /// The current feature level of the cluster.
         level: FeatureLevel,
     },
+    /// The step does not fit the state of the move.
+    #[error("move the volume: {0}")]
+    VolumeMove(&'static str),
     /// The log entry contains a value that is not valid.
     #[error("read the change: {0}")]
     Unknown(String),

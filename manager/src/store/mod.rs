@@ -87,6 +87,7 @@ mod task_table;
 #[cfg(test)]
 mod tests;
 mod usage;
+mod volume_users;
 
 pub use backup::{BackupError, BackupReader};
 pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
@@ -110,3 +111,4 @@ pub use run::{
 };
 pub use state::State;
 pub use usage::{UsageAnswers, UsageRound};
+pub use volume_users::VolumeUser;

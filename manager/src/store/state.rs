@@ -48,6 +48,8 @@ pub struct State {
     pub(super) removing: BTreeSet<ServiceId>,
     /// The nodes that are managers.
     pub(super) managers: BTreeSet<NodeId>,
+    /// The nodes that are the target of a move that is not settled.
+    pub(super) move_targets: BTreeSet<NodeId>,
     /// The nodes that accept no tasks, including removed nodes that still have tasks.
     pub(super) unavailable: BTreeSet<NodeId>,
     /// Pairs of lower-case stack name and service id, for each service that belongs to a stack.

@@ -22,6 +22,7 @@ mod rollout;
 mod service;
 mod spec;
 mod task;
+mod volume_move;
 
 pub use cluster::raft_timing;
 pub use error::ConvertError;

@@ -86,6 +86,8 @@ impl TryFrom<pb::NodeStatus> for NodeStatus {
             containers,
             kept_volumes: status.kept_volumes.into_iter().map(Into::into).collect(),
             drained_since: (status.drained_since != 0).then_some(Moment(status.drained_since)),
+            volume_moves: super::fields::each(status.volume_moves)?,
+            moved_volumes: status.moved_volumes,
         })
     }
 }
@@ -108,6 +110,8 @@ impl From<&NodeStatus> for pb::NodeStatus {
             containers: status.containers.iter().map(Into::into).collect(),
             kept_volumes: status.kept_volumes.iter().cloned().map(Into::into).collect(),
             drained_since: status.drained_since.map_or(0, |since| since.0),
+            volume_moves: status.volume_moves.iter().map(Into::into).collect(),
+            moved_volumes: status.moved_volumes.clone(),
         }
     }
 }

@@ -159,6 +159,10 @@ typed_id!(
     /// Id of a session between an agent and the leader.
     SessionId
 );
+typed_id!(
+    /// Id of a move of volumes.
+    VolumeMoveId
+);
 
 impl TaskId {
     /// Returns the id of the task's container: the task id in hexadecimal. The container id must be

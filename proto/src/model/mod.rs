@@ -59,6 +59,7 @@ pub mod template;
 pub mod text;
 pub mod time;
 pub mod token;
+pub mod volume_move;
 
 pub use attempt::{ATTEMPT_LEN, JoinAttempt};
 pub use autoscale::{Autoscale, MetricTarget, ScaleEvent};
@@ -71,7 +72,7 @@ pub use data::{DataKind, DataMount, NodeData};
 pub use disconnect::OnDisconnect;
 pub use file::{FileReference, OnChange};
 pub use grant::{Grant, GrantError};
-pub use id::{ClusterId, NodeId, ObjectId, ParseIdError, ServiceId, SessionId, TaskId};
+pub use id::{ClusterId, NodeId, ObjectId, ParseIdError, ServiceId, SessionId, TaskId, VolumeMoveId};
 pub use job::{ConcurrencyPolicy, JOB_HISTORY_MAX, JobRun, JobSettings, JobStatus, RunCause, RunState};
 pub use lock::{Autolock, KeyId, KeyIdError, UnlockKey, UnlockKeyError};
 pub use login::{RegistryLogin, RegistryLogins};
@@ -96,6 +97,7 @@ pub use subnet::{OverlaySettings, Subnet};
 pub use task::{DesiredState, Slot, Task, TaskState, TaskStatus};
 pub use time::SteadyTime;
 pub use token::{JoinToken, RootDigest, TokenError, TokenSecret, TokenText};
+pub use volume_move::{MovePhase, VolumeMove};
 
 /// The metadata that all stored objects have, in addition to their id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

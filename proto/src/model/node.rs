@@ -14,6 +14,7 @@ use super::moment::Moment;
 use super::network::AttachedContainer;
 use super::placement::GenericResource;
 use super::spec::Resources;
+use super::volume_move::VolumeMove;
 
 /// A node and its state in the cluster.
 #[derive(Clone, Debug, PartialEq)]
@@ -194,6 +195,11 @@ pub struct NodeStatus {
     pub kept_volumes: Vec<KeptVolumes>,
     /// Time when the node was drained, or `None` if it is not drained. The store sets this field.
     pub drained_since: Option<Moment>,
+    /// The moves of volumes to this node, oldest first. The store sets this field.
+    pub volume_moves: Vec<VolumeMove>,
+    /// The volumes whose move the node's own description does not show yet. The value is whether the
+    /// volume has moved to this node. The store sets this field.
+    pub moved_volumes: BTreeMap<String, bool>,
 }
 
 impl NodeStatus {
@@ -210,6 +216,8 @@ impl NodeStatus {
             containers: Vec::new(),
             kept_volumes: Vec::new(),
             drained_since: None,
+            volume_moves: Vec::new(),
+            moved_volumes: BTreeMap::new(),
         }
     }
 }

@@ -11,6 +11,7 @@ mod rollback;
 mod service;
 mod stack;
 mod task;
+mod volume_move;
 
 use super::error::Refusal;
 

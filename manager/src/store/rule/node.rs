@@ -106,8 +106,9 @@ impl ApplyContext<'_> {
         status: NodeStatus,
         description: Option<Box<NodeDescription>>,
     ) -> Result<(), Refusal> {
+        let description = description.map(|told| self.with_committed_moves(id, *told));
         let before = self.node(id)?;
-        let description = description.map_or_else(|| before.description.clone(), |told| *told);
+        let description = description.unwrap_or_else(|| before.description.clone());
         let description = self.known_at_level(description);
         let NodeStatus { state, message, address, .. } = status;
         let status = NodeStatus { state, message, address, ..before.status.clone() };
@@ -128,6 +129,7 @@ impl ApplyContext<'_> {
         check_version("node", &id, before.meta.version, was)?;
         self.mark_services_changed(id);
         self.orphan_tasks_on(id);
+        self.release_moves_to(&before);
         self.write_node(id, None);
         self.effects.changed.assignments.insert(id);
         Ok(())
@@ -162,11 +164,22 @@ impl ApplyContext<'_> {
         let since = since.map_or(self.at, |was| was.since);
         let containers = before.map(|before| before.status.containers.clone()).unwrap_or_default();
         let kept_volumes = before.map(|before| before.status.kept_volumes.clone()).unwrap_or_default();
+        let (volume_moves, moved_volumes) =
+            before.map(|it| (it.status.volume_moves.clone(), it.status.moved_volumes.clone())).unwrap_or_default();
         let is_drained =
             after.spec.availability == Availability::Drain && self.state.feature_level() >= crate::feature::WORKLOADS;
         let drained_since = is_drained.then(|| before.and_then(|it| it.status.drained_since).unwrap_or(self.at));
         let number = self.node_number(id);
-        let status = NodeStatus { since, number, containers, kept_volumes, drained_since, ..after.status };
+        let status = NodeStatus {
+            since,
+            number,
+            containers,
+            kept_volumes,
+            drained_since,
+            volume_moves,
+            moved_volumes,
+            ..after.status
+        };
         self.write_node(id, Some(Node { meta, status, ..after }));
         if affects_decisions {
             self.mark_services_changed(id);

@@ -1,0 +1,131 @@
+//! The phases of a move: the leader's next step, the orders of the nodes, and the effect of their
+//! reports.
+
+use std::time::Duration;
+
+use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
+use skep_proto::model::{DesiredState, Moment, MovePhase, NodeId, NodeState, VolumeMove};
+use skep_proto::pb;
+
+use super::start::VolumeGroup;
+use crate::store::{Change, State};
+
+/// A move fails if it makes no progress for this long. The nodes notice a silent connection much
+/// sooner, so this limit only has to leave enough time for the sync of a slow disk.
+pub(super) const STALL_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// Returns the changes of the next step of a move, for one transaction. `led_since` is the time when
+/// this manager became the leader.
+pub(super) fn advance(state: &State, it: &VolumeMove, (now, led_since): (Moment, Moment)) -> Vec<Change> {
+    let set = |next| vec![Change::SetVolumeMove(Box::new(next))];
+    if it.has_ended() {
+        let is_removed = !it.is_source_done && state.node(it.source).is_none();
+        return if is_removed { set(VolumeMove { is_source_done: true, ..it.clone() }) } else { Vec::new() };
+    }
+    if let Err(reason) = check(state, it) {
+        return set(it.failed(reason));
+    }
+    let tasks = state.tasks_of_move(it);
+    let stop = |task: &&skep_proto::model::Task| Change::SetDesired {
+        task: task.id,
+        if_version: task.meta.version,
+        desired: DesiredState::Shutdown,
+    };
+    let graces =
+        tasks.iter().filter_map(|task| Some(state.service(task.service)?.revision_of(task)?.task.container.stop_grace));
+    let limit = STALL_MAX + graces.max().unwrap_or_default();
+    // A time in the future comes from a leader with a fast clock.
+    let since = if it.updated_at > now { led_since } else { it.updated_at.max(led_since) };
+    match it.phase {
+        MovePhase::Queued if state.volume_moves().any(|other| goes_first(other, it)) => Vec::new(),
+        MovePhase::Queued => set(it.in_phase(MovePhase::Checking)),
+        MovePhase::Checking if it.is_target_done => set(it.in_phase(MovePhase::Stopping)),
+        MovePhase::Stopping if tasks.is_empty() => set(it.in_phase(MovePhase::Copying)),
+        MovePhase::Stopping if tasks.iter().any(|task| task.desired.is_live()) => {
+            tasks.iter().filter(|task| task.desired.is_live()).map(stop).collect()
+        }
+        MovePhase::Copying if it.is_target_done => set(it.in_phase(MovePhase::Committed)),
+        _ if now.since(since) > limit => set(
+            it.failed(format!("it made no progress for {} minutes; see the logs of both nodes", limit.as_secs() / 60))
+        ),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns whether a queued move must wait for another one. A node works on one move at a time, so
+/// each user is down only while its own volumes are copied.
+fn goes_first(other: &VolumeMove, queued: &VolumeMove) -> bool {
+    let is_ahead = other.phase > MovePhase::Queued || (other.version, other.id) < (queued.version, queued.id);
+    is_ahead && !other.has_ended() && (other.occupies(queued.source) || other.occupies(queued.target))
+}
+
+/// Repeats the checks of the start, because nodes and services can change during a move.
+fn check(state: &State, it: &VolumeMove) -> Result<(), String> {
+    let node = |id| match state.node(id) {
+        Some(node) if node.status.state == NodeState::Down => {
+            Err(format!("node {} is down", node.description.hostname))
+        }
+        Some(node) => Ok(node),
+        None => Err(format!("node {id} was removed from the swarm")),
+    };
+    let (source, target) = (node(it.source)?, node(it.target)?);
+    let users = state.volume_users(source);
+    let group = VolumeGroup::of(state, &users, source, it.volumes.iter().cloned().collect());
+    if let Some(name) = group.volumes.iter().find(|name| !it.volumes.contains(name)) {
+        return Err(format!("a user has begun to mount volume {name}, too; repeat the command"));
+    }
+    group.check_source()?;
+    group.check_target(target)
+}
+
+/// Returns what a node must do. The orders do not change with the progress of a copy.
+pub(super) fn orders(state: &State, node: NodeId) -> pb::VolumeOrders {
+    let order = |it: &VolumeMove| {
+        let target = state.node(it.target);
+        let plain = VolumeMove::new(it.id, it.source, it.target, it.volumes.clone());
+        pb::VolumeOrder {
+            state: Some((&VolumeMove { phase: it.phase, port: it.port, ..plain }).into()),
+            target_name: target.map(|target| target.description.hostname.clone()).unwrap_or_default(),
+            target_address: target
+                .and_then(|target| target.status.address.parse().ok().or_else(|| target.data_path_address()))
+                .map(|address| address.to_canonical().to_string())
+                .unwrap_or_default(),
+        }
+    };
+    let moved = state.node(node).into_iter().flat_map(|node| &node.status.moved_volumes);
+    pb::VolumeOrders {
+        orders: state.volume_moves().filter(|it| it.occupies(node)).map(order).collect(),
+        usage_question: 0,
+        old_volumes: moved.filter(|(_, is_here)| !**is_here).map(|(name, _)| name.clone()).collect(),
+    }
+}
+
+/// Returns the move after a report of a node, or `None` if the report does not count.
+pub(super) fn after_report(state: &State, node: NodeId, report: &pb::VolumeMoveReport) -> Option<VolumeMove> {
+    let it = state.volume_moves().find(|it| it.id.to_bytes() == report.id && it.occupies(node))?;
+    // A complete copy does not need its source any more.
+    if report.phase() != it.phase.into() || (it.is_target_done && !it.has_ended()) {
+        return None;
+    }
+    if !report.error.is_empty() {
+        let host = &state.node(node)?.description.hostname;
+        let error = shorten(&format!("node {host} {}", report.error), REASON_BYTES_MAX).into_owned();
+        return match it.phase {
+            MovePhase::Failed => None,
+            MovePhase::Committed => Some(VolumeMove { error, ..it.clone() }),
+            _ => Some(it.failed(error)),
+        };
+    }
+    if node == it.source {
+        // The target's reports show the progress of a copy. The source measures the volumes alone.
+        let counts = if it.has_ended() { report.is_done } else { it.phase == MovePhase::Checking };
+        return counts.then(|| VolumeMove { is_source_done: report.is_done, ..it.clone() });
+    }
+    Some(VolumeMove {
+        is_target_done: report.is_done,
+        port: u16::try_from(report.port).ok()?,
+        total_bytes: it.total_bytes.max(report.total_bytes),
+        done_bytes: it.done_bytes.max(report.done_bytes),
+        ..it.clone()
+    })
+}

@@ -1,0 +1,32 @@
+//! Moves local volumes between nodes, and lists the volumes of the cluster.
+//!
+//! - **Owns** the moves, which are stored in the status of their target. The nodes copy the bytes.
+//! - **Phases.** A move waits for earlier moves of its nodes. Then both nodes check it, while the
+//!   users still run. The users stop, and their successors wait in the scheduler. The target reports a
+//!   verified copy, and the leader commits the move. The users start when the target has installed its
+//!   copy.
+//! - **Invariants.** The source has the current copy until the commit, and the target after it. The
+//!   commit is one change, which also rebinds the slots and corrects the inventories of both nodes
+//!   (`store/rule/volume_move.rs`). A move never fails after its commit. All volumes of a user move
+//!   together.
+//! - **Crash and leader change.** Every step follows from the stored state, and the nodes repeat their
+//!   reports to the next leader.
+//! - **Why is a move stored with its target?** It must last as long as the target has a copy that is
+//!   not installed, even if an operator removes the source.
+//! - **Why do the orders not come with the assignments?** An older agent ends its session when it
+//!   gets an unknown message.
+//!
+//! Read next: [`start`] for the refusals, then [`advance`] for the phases.
+
+mod advance;
+mod error;
+mod listing;
+mod run;
+mod service;
+mod start;
+#[cfg(test)]
+mod tests;
+
+pub use error::MoveError;
+pub use run::run;
+pub use service::VolumeService;

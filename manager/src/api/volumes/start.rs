@@ -1,0 +1,291 @@
+//! Decides which volumes move together, where they go, and why they cannot move.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::data::{is_path, source_text};
+use skep_proto::model::{Availability, DataKind, Node, NodeId, NodeState, Seed, Slot, VolumeMove, VolumeMoveId};
+use skep_proto::pb;
+
+use super::MoveError;
+use crate::api::lookup;
+use crate::feature;
+use crate::store::{State, VolumeUser, is_tied_to_data};
+
+/// The nodes whose agents accept orders for volumes.
+pub(super) type AbleNodes = BTreeSet<NodeId>;
+
+/// Returns the moves for a request. New moves have the version 0, and the others are already under
+/// way. Also returns the local volumes that a request for a whole node leaves there.
+pub(super) fn start(
+    state: &State,
+    request: &pb::MoveVolumesRequest,
+    able: &AbleNodes,
+    mut seed: Seed,
+) -> Result<(Vec<VolumeMove>, Vec<String>), MoveError> {
+    let node = |word: &str| (!word.is_empty()).then(|| lookup::node(state, word)).transpose();
+    let (is_whole_node, wanted) = (request.volume.is_empty(), node(&request.target)?);
+    let source = match node(&request.source)? {
+        Some(source) => source,
+        None if is_whole_node => lookup::node(state, "")?,
+        None => only_holder(state, &request.volume, wanted).map_err(refusal(&request.volume))?,
+    };
+    let users = state.volume_users(source);
+    if is_whole_node && !source.description.data.is_complete {
+        let reason = "it has not reported all its volumes; upgrade it and the managers, or move the volumes one by one";
+        return Err(refusal(&format!("data of node {}", source.description.hostname))(reason.to_owned()));
+    }
+    let (names, mut staying): (Vec<&String>, Vec<&String>) = match is_whole_node {
+        true => local_volumes(source).partition(|name| ties_a_service(state, &users, source, name)),
+        false => (vec![&request.volume], Vec::new()),
+    };
+    let mut moves: Vec<VolumeMove> = Vec::new();
+    for name in names {
+        if moves.iter().any(|it| it.volumes.contains(name)) {
+            continue;
+        }
+        let is_same = |it: &&VolumeMove| {
+            let has_same_nodes = it.source == source.id && wanted.is_none_or(|wanted| wanted.id == it.target);
+            has_same_nodes && !it.has_ended() && it.volumes.contains(name)
+        };
+        if let Some(same) = state.volume_moves().find(is_same) {
+            moves.push(same.clone());
+            continue;
+        }
+        let group = VolumeGroup::of(state, &users, source, [name.clone()].into());
+        let target = group.choose_target(wanted, able, &moves).map_err(refusal(name))?;
+        moves.push(VolumeMove::new(
+            VolumeMoveId::new(seed.draw()),
+            source.id,
+            target,
+            group.volumes.into_iter().collect(),
+        ));
+    }
+    staying.retain(|name| !moves.iter().any(|it| it.volumes.contains(name)));
+    Ok((moves, staying.into_iter().cloned().collect()))
+}
+
+fn refusal(volume: &str) -> impl FnOnce(String) -> MoveError + '_ {
+    move |reason| MoveError::Refused { volume: volume.to_owned(), reason }
+}
+
+fn kind(node: &Node, volume: &str) -> Option<DataKind> {
+    node.description.data.volumes.get(volume).copied()
+}
+
+fn local_volumes(node: &Node) -> impl Iterator<Item = &String> {
+    node.description.data.volumes.iter().filter(|(_, kind)| **kind == DataKind::Local).map(|(name, _)| name)
+}
+
+/// Returns the node that a request without a source means.
+fn only_holder<'a>(state: &'a State, volume: &str, target: Option<&Node>) -> Result<&'a Node, String> {
+    let having = |wanted| state.nodes().map(AsRef::as_ref).filter(move |node| kind(node, volume) == Some(wanted));
+    let mut holders: Vec<&Node> = having(DataKind::Local).collect();
+    if holders.len() > 1 {
+        holders.retain(|node| target.is_none_or(|target| target.id != node.id));
+    }
+    match holders[..] {
+        [only] => Ok(only),
+        [] => having(DataKind::Shared).chain(having(DataKind::Old)).next().ok_or_else(|| {
+            let is_known = state.feature_level() >= feature::LOCAL_DATA;
+            if is_known { "no node has it; see `skep volume ls --cluster`" } else { UPGRADE_MANAGERS }.to_owned()
+        }),
+        [first, second, ..] => Err(format!(
+            "nodes {} and {} each have a volume of this name; choose one with --from",
+            first.description.hostname, second.description.hostname
+        )),
+    }
+}
+
+const UPGRADE_MANAGERS: &str = "a manager runs an older version of skep; upgrade all managers first";
+
+/// Returns whether a drain must take the volume along. A volume of which each node has its own copy
+/// stays.
+fn ties_a_service(state: &State, users: &[VolumeUser<'_>], source: &Node, volume: &String) -> bool {
+    let is_only_copy =
+        || !state.nodes().any(|node| node.id != source.id && kind(node, volume) == Some(DataKind::Local));
+    let is_tied = |user: &VolumeUser<'_>| {
+        is_tied_to_data(user.service, user.service.current()) || (!user.service.spec.mode.is_global() && is_only_copy())
+    };
+    users.iter().any(|user| user.volumes.contains(volume) && is_tied(user))
+}
+
+/// Volumes of one node that must move together, and their users.
+#[derive(Debug)]
+pub(super) struct VolumeGroup<'a> {
+    state: &'a State,
+    source: &'a Node,
+    pub(super) volumes: BTreeSet<String>,
+    pub(super) users: Vec<&'a VolumeUser<'a>>,
+}
+
+impl<'a> VolumeGroup<'a> {
+    /// Adds the other local volumes of each user to `volumes`, until no more users are found.
+    pub(super) fn of(
+        state: &'a State,
+        all: &'a [VolumeUser<'a>],
+        source: &'a Node,
+        mut volumes: BTreeSet<String>,
+    ) -> Self {
+        loop {
+            let users: Vec<_> = all.iter().filter(|user| !user.volumes.is_disjoint(&volumes)).collect();
+            let count = volumes.len();
+            let mounted = users.iter().flat_map(|user| user.data_mounts(source)).map(|mount| mount.source);
+            volumes.extend(mounted.filter(|name| kind(source, name) == Some(DataKind::Local)));
+            if volumes.len() == count {
+                return Self { state, source, volumes, users };
+            }
+        }
+    }
+
+    /// Returns the requested target if it is suitable, or else the suitable node with the least work.
+    fn choose_target(&self, wanted: Option<&Node>, able: &AbleNodes, planned: &[VolumeMove]) -> Result<NodeId, String> {
+        self.check_source()?;
+        self.check_node(self.source, able)?;
+        let check = |node: &Node| {
+            self.check_target(node)?;
+            self.check_node(node, able)?;
+            self.check_room(node, planned).map(|()| node.id)
+        };
+        if let Some(wanted) = wanted {
+            return check(wanted);
+        }
+        let mut others: Vec<_> = self.state.nodes().filter(|node| node.id != self.source.id).collect();
+        let arrivals = |id| planned.iter().chain(self.state.volume_moves()).filter(|it| it.target == id).count();
+        others.sort_by_cached_key(|node| (!node.accepts_tasks(), arrivals(node.id), self.state.usage(node.id).active));
+        let nearest = check(others.first().ok_or("the swarm has no other node")?);
+        nearest.or_else(|reason| {
+            others
+                .iter()
+                .find_map(|node| check(node).ok())
+                .ok_or_else(|| format!("no other node can take it; {reason}"))
+        })
+    }
+
+    /// Checks the conditions on the source that must hold until the commit.
+    pub(super) fn check_source(&self) -> Result<(), String> {
+        let host = &self.source.description.hostname;
+        for name in &self.volumes {
+            match kind(self.source, name) {
+                Some(DataKind::Local) => {}
+                Some(DataKind::Shared) => {
+                    return Err("its data is not on a disk of the node, so it needs no move".into());
+                }
+                Some(DataKind::Old) => return Err(format!("node {host} has only an old copy of it")),
+                _ => return Err(format!("node {host} has no volume {name}")),
+            }
+        }
+        for user in &self.users {
+            let service = &user.service.spec.name;
+            if matches!(user.slot, Slot::Node(_)) {
+                return Err(format!("the global service {service} uses it, and its task cannot leave node {host}"));
+            }
+            let is_local_path =
+                |path: &str| is_path(path) && self.source.description.data.kind(path) != Some(DataKind::Shared);
+            if let Some(mount) = user.data_mounts(self.source).find(|it| it.is_written && is_local_path(&it.source)) {
+                let path = mount.source.escape_debug();
+                return Err(format!(
+                    "service {service} also writes to the path {path} of node {host}, which cannot move; put that data into a volume first"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the conditions on the target that must hold until the commit.
+    pub(super) fn check_target(&self, target: &Node) -> Result<(), String> {
+        let host = &target.description.hostname;
+        if target.id == self.source.id {
+            return Err(format!("it is already on node {host}"));
+        }
+        if let Some(name) = self.volumes.iter().find(|name| kind(target, name).is_some_and(|it| it != DataKind::Old)) {
+            return Err(format!(
+                "node {host} has a different volume {name}; remove it there with `skep volume rm`, or choose another node"
+            ));
+        }
+        if target.spec.availability != Availability::Active {
+            return Err(format!("node {host} accepts no tasks; run `skep node update --availability active {host}`"));
+        }
+        if !target.description.trouble.is_empty() {
+            return Err(format!("node {host} accepts no tasks: {}", target.description.trouble));
+        }
+        for user in &self.users {
+            let service = &user.service.spec.name;
+            if !user.service.current().task.placement.allows(target) {
+                return Err(format!(
+                    "the constraints or platforms of service {service} exclude node {host}; change them first"
+                ));
+            }
+            if let Some(name) = user.volumes.difference(&user.volumes_on(target)).find(|it| self.volumes.contains(*it))
+            {
+                return Err(format!(
+                    "service {service} would not mount {name} on node {host}, because that name depends on the node"
+                ));
+            }
+            let is_missing = |node: &Node, source: &str| node.description.data.kind(source) == Some(DataKind::Missing);
+            let mut staying =
+                user.data_mounts(target).map(|mount| mount.source).filter(|it| !self.volumes.contains(it));
+            if let Some(source) = staying.find(|it| is_missing(target, it) && !is_missing(self.source, it)) {
+                return Err(format!(
+                    "service {service} also mounts the {}; create it on node {host} first",
+                    source_text(&source)
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a node can begin a move of these volumes now.
+    fn check_node(&self, node: &Node, able: &AbleNodes) -> Result<(), String> {
+        let host = &node.description.hostname;
+        let overlaps =
+            |it: &VolumeMove| it.occupies(node.id) && it.volumes.iter().any(|name| self.volumes.contains(name));
+        if node.status.state != NodeState::Ready {
+            Err(format!("node {host} is not ready; try again when it is back"))
+        } else if self.state.volume_moves().any(overlaps) {
+            Err(format!("another move of it has not ended on node {host}; wait, or use --cancel"))
+        } else if !able.contains(&node.id) {
+            Err(format!(
+                "node {host} runs an older version of skep, or has only just connected; upgrade it, or try again"
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks that the running users fit on the target, beside the users of the `planned` moves.
+    fn check_room(&self, target: &Node, planned: &[VolumeMove]) -> Result<(), String> {
+        let (state, host) = (self.state, &target.description.hostname);
+        let (used, total) = (state.usage(target.id), target.description.resources);
+        let (mut cpus, mut memory) = (used.nano_cpus, used.memory_bytes);
+        let earlier = planned.iter().filter(|it| it.target == target.id).flat_map(|it| &it.volumes);
+        let arriving: BTreeSet<&String> = earlier.chain(&self.volumes).collect();
+        for task in state.tasks_on(self.source.id).filter(|task| task.is_live()) {
+            let Some(user) = state.volume_user(task, self.source) else { continue };
+            if !user.volumes.iter().any(|name| arriving.contains(name)) {
+                continue;
+            }
+            let (revision, service) = (user.service.current(), &user.service.spec.name);
+            cpus = cpus.saturating_add(revision.task.reservations.nano_cpus);
+            memory = memory.saturating_add(revision.task.reservations.memory_bytes);
+            if cpus > total.nano_cpus
+                || memory > total.memory_bytes
+                || state.room_for_units(target, revision, None) == 0
+            {
+                return Err(format!(
+                    "node {host} has too few free resources for the reservations of service {service}"
+                ));
+            }
+            let is_user = |id| self.users.iter().any(|user| Some(user.service.id) == id);
+            let rules = state.neighbors(user.service, &revision.task.placement);
+            if let Some(rule) =
+                rules.iter().find(|it| !it.is_soft && !is_user(it.service) && !state.satisfies(target.id, it))
+            {
+                return Err(format!(
+                    "the affinity between the services {service} and {} excludes node {host}",
+                    rule.name
+                ));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,119 @@
+//! Validates and applies the steps of a move of volumes.
+
+use std::time::Duration;
+
+use skep_proto::model::{DataKind, MovePhase, Node, NodeDescription, NodeId, Service, TaskId, VolumeMove, VolumeNode};
+
+use super::super::apply::ApplyContext;
+use super::super::data::is_tied_to_data;
+use super::super::error::Refusal;
+use super::check_version;
+
+/// A settled move is kept for at least this long, so that its client learns the result.
+const SETTLED_KEPT: Duration = Duration::from_secs(10 * 60);
+
+impl ApplyContext<'_> {
+    /// Creates a move or replaces it. The version of a node does not change, so a move causes no
+    /// conflict for a user's update.
+    pub(in super::super) fn set_volume_move(&mut self, next: VolumeMove) -> Result<(), Refusal> {
+        let target = self.state.node(next.target).ok_or(Refusal::NoNode(next.target))?;
+        let before = target.status.volume_moves.iter().find(|it| it.id == next.id);
+        check_version("move", &next.id, before.map_or(0, |it| it.version), next.version)?;
+        self.check_step(before, &next).map_err(Refusal::VolumeMove)?;
+        let is_commit = next.phase == MovePhase::Committed && before.is_some_and(|it| !it.has_ended());
+        self.effects.changed.scheduling |= before.is_some_and(VolumeMove::holds_users) && next.has_ended();
+        self.effects.changed.assignments.extend([next.source, next.target]);
+        if is_commit {
+            self.commit_move(&next);
+        }
+        let (at, next) = (self.at, VolumeMove { version: self.state.index, updated_at: self.at, ..next });
+        self.edit_node_quietly(next.target, |target| {
+            let moves = &mut target.status.volume_moves;
+            moves.retain(|it| !it.is_settled() || at.since(it.updated_at) < SETTLED_KEPT);
+            match moves.iter_mut().find(|it| it.id == next.id) {
+                Some(stored) => *stored = next,
+                None => moves.push(next),
+            }
+        });
+        Ok(())
+    }
+
+    /// Checks the conditions that another transaction may have changed since the step was planned.
+    fn check_step(&self, before: Option<&VolumeMove>, next: &VolumeMove) -> Result<(), &'static str> {
+        let overlaps = |other: &VolumeMove| {
+            let shares_a_node = other.occupies(next.source) || other.occupies(next.target);
+            shares_a_node && other.volumes.iter().any(|name| next.volumes.contains(name))
+        };
+        match (before, next.phase) {
+            (None, MovePhase::Queued) if self.state.volume_moves().any(overlaps) => {
+                Err("another move of it has just begun")
+            }
+            (None, MovePhase::Queued) => Ok(()),
+            (Some(before), phase) if phase == before.phase => Ok(()),
+            (Some(before), MovePhase::Committed) if before.phase == MovePhase::Copying && before.is_target_done => {
+                Ok(())
+            }
+            (None, _) | (_, MovePhase::Committed) => Err("the target has no complete copy"),
+            (Some(before), phase) if before.has_ended() || phase < before.phase => Err("a move never goes back"),
+            (_, MovePhase::Copying) if !self.state.tasks_of_move(next).is_empty() => Err("a task still uses it"),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes the target's copy the current one.
+    fn commit_move(&mut self, it: &VolumeMove) {
+        let users = self.state.node(it.source).map(|source| self.state.volume_users(source)).unwrap_or_default();
+        let slots: Vec<_> =
+            users.iter().filter(|user| user.uses(it)).map(|user| (user.service.id, user.slot)).collect();
+        for (id, slot) in slots {
+            let Some(service) = self.state.service(id) else { continue };
+            let key = self.state.volume_key(service, slot).filter(|_| is_tied_to_data(service, service.current()));
+            let mut after = Service::clone(service);
+            let status = &mut after.placement_status;
+            // No task has this id, so the slot always counts as having data on the target.
+            let binding = VolumeNode { node: it.target, first_task: TaskId::new(it.id.bits()) };
+            status.volume_nodes.extend(key.map(|key| (key, binding)));
+            status.last_node = status.last_node.map(|node| if node == it.source { it.target } else { node });
+            self.write_service(id, Some(after));
+        }
+        for (id, is_here) in [(it.source, false), (it.target, true)] {
+            self.edit_node_quietly(id, |node| {
+                for name in &it.volumes {
+                    node.description.data.volumes.insert(name.clone(), kind_after_move(is_here));
+                    node.status.moved_volumes.insert(name.clone(), is_here);
+                }
+            });
+        }
+    }
+
+    /// Corrects a description that the node has sent before it knew of a committed move. Once a
+    /// description shows a move, the later ones need no correction.
+    pub(super) fn with_committed_moves(&mut self, id: NodeId, mut description: NodeDescription) -> NodeDescription {
+        if self.state.node(id).is_some_and(|node| !node.status.moved_volumes.is_empty()) {
+            self.edit_node_quietly(id, |node| {
+                let (moved, volumes) = (&mut node.status.moved_volumes, &mut description.data.volumes);
+                moved.retain(|name, is_here| (volumes.get(name) == Some(&DataKind::Local)) != *is_here);
+                volumes.extend(moved.iter().map(|(name, is_here)| (name.clone(), kind_after_move(*is_here))));
+            });
+        }
+        description
+    }
+
+    /// Wakes the sources and the waiting users of the moves that vanish with their target.
+    pub(super) fn release_moves_to(&mut self, target: &Node) {
+        for it in target.status.volume_moves.iter().filter(|it| !it.is_settled()) {
+            self.effects.changed.assignments.insert(it.source);
+            self.effects.changed.scheduling = true;
+        }
+    }
+
+    fn edit_node_quietly(&mut self, id: NodeId, edit: impl FnOnce(&mut Node)) {
+        let Some(mut node) = self.state.node(id).map(|node| Node::clone(node)) else { return };
+        edit(&mut node);
+        self.write_node(id, Some(node));
+    }
+}
+
+fn kind_after_move(is_here: bool) -> DataKind {
+    if is_here { DataKind::Local } else { DataKind::Old }
+}
