@@ -177,7 +177,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
             NetworkGroup::Doctor(flags) => block_on(network::doctor(&host, &flags)),
         },
         Command::Stack(command) => block_on(stack::run(&host, command.into_inner())),
-        Command::Docker(command) => block_on(call_docker(&docker_client(&host)?, command)),
+        Command::Docker(command) => block_on(call_docker(&docker_client(&host)?, &host, command)),
         Command::Client(command) => block_on(call(&host, command)),
     }
 }
@@ -193,12 +193,12 @@ fn block_on(work: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<
     done
 }
 
-async fn call_docker(client: &DockerClient, command: DockerCommand) -> anyhow::Result<Exit> {
+async fn call_docker(client: &DockerClient, host: &str, command: DockerCommand) -> anyhow::Result<Exit> {
     match command {
         DockerCommand::Action(action) => container::act(client, action).await,
         DockerCommand::Ps(flags) => container::list(client, &flags).await,
         DockerCommand::Container(command) => container::run(client, command.into_inner()).await,
-        DockerCommand::Volume(command) => volume::run(client, command.into_inner()).await,
+        DockerCommand::Volume(command) => volume::run(client, host, command.into_inner()).await,
         DockerCommand::Events(flags) => system::events(client, &flags).await,
         DockerCommand::History(flags) => image::history(client, &flags).await,
         DockerCommand::Push(flags) => image::push(client, &flags).await,

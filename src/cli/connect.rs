@@ -9,6 +9,7 @@ use skep_proto::pb::authority_client::AuthorityClient;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::local_client::LocalClient;
 use skep_proto::pb::tunnels_client::TunnelsClient;
+use skep_proto::pb::volumes_client::VolumesClient;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
@@ -72,6 +73,11 @@ impl Daemon {
     /// Returns a client that opens tunnels to tasks.
     pub(crate) fn tunnels(&self) -> TunnelsClient<Channel> {
         TunnelsClient::new(self.channel.clone())
+    }
+
+    /// Returns a client for calls about the volumes of all nodes.
+    pub(crate) fn volumes(&self) -> VolumesClient<Channel> {
+        VolumesClient::new(self.channel.clone())
     }
 
     /// Returns a client for calls about this machine.

@@ -42,6 +42,11 @@ impl ListFlags {
         !self.quiet && matches!(Format::parse(self.format.as_deref()), Ok(Format::Table))
     }
 
+    /// Returns whether only the ids are shown.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.quiet
+    }
+
     /// Prints the listing.
     ///
     /// # Errors

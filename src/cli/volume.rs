@@ -1,4 +1,7 @@
-//! `skep volume`: manages the volumes on this machine.
+//! `skep volume`: manages the volumes on this machine, and lists and moves those of the swarm.
+
+mod cluster;
+pub(crate) mod moving;
 
 use std::collections::BTreeMap;
 
@@ -7,6 +10,8 @@ use hyper::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use self::moving::VolumeMoveFlags;
+use super::connect::Daemon;
 use super::docker::{ApiRequest, DockerClient, null_as_default};
 use super::error::{all, usage};
 use super::flags::labels::labels as parse_labels;
@@ -28,9 +33,17 @@ pub(crate) enum VolumeCommand {
     Inspect(VolumeInspectFlags),
     /// List volumes
     #[command(visible_alias = "list")]
-    Ls(ListFlags),
+    Ls(VolumeListFlags),
+    /// Move a volume and the services that use it to another node
+    Move(VolumeMoveFlags),
     /// Remove unused local volumes
     Prune(PruneAllFlags),
+    /// Let containers use the old copy of a moved volume again
+    Restore {
+        /// Name of the volume
+        #[arg(value_name = "VOLUME")]
+        volume: String,
+    },
     /// Remove one or more volumes
     #[command(visible_alias = "remove")]
     Rm(VolumeRemoveFlags),
@@ -54,6 +67,16 @@ pub(crate) struct VolumeCreateFlags {
     /// Name of the new volume (default: a random name)
     #[arg(value_name = "NAME")]
     name: Option<String>,
+}
+
+/// Flags of `volume ls`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct VolumeListFlags {
+    /// List the named volumes of all nodes, with their sizes and users
+    #[arg(long)]
+    cluster: bool,
+    #[command(flatten)]
+    list: ListFlags,
 }
 
 /// Flags of `volume inspect`.
@@ -97,6 +120,9 @@ pub(crate) struct Volume {
     mountpoint: String,
     #[serde(deserialize_with = "null_as_default")]
     labels: BTreeMap<String, String>,
+    /// Has the key `State` if the volume is old or is being moved.
+    #[serde(deserialize_with = "null_as_default")]
+    status: BTreeMap<String, Value>,
     /// Usage of the volume. The daemon sends it only in the response to `system df`.
     pub(crate) usage_data: Option<VolumeUsage>,
 }
@@ -119,14 +145,18 @@ impl VolumeUsage {
 
 const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
 
-const COLUMNS: [Column; 2] =
-    [Column { header: "DRIVER", field: "Driver" }, Column { header: "VOLUME NAME", field: "Name" }];
+/// Docker's columns, and one that is shown only if a volume has the mark of a move.
+static COLUMNS: [Column; 3] = [
+    Column { header: "DRIVER", field: "Driver" },
+    Column { header: "VOLUME NAME", field: "Name" },
+    Column { header: "STATE", field: "State" },
+];
 
 /// Runs a subcommand of `volume`.
 ///
 /// # Errors
 /// Returns the error of the subcommand.
-pub(crate) async fn run(client: &DockerClient, command: VolumeCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(client: &DockerClient, host: &str, command: VolumeCommand) -> anyhow::Result<Exit> {
     match command {
         VolumeCommand::Create(flags) => create(client, &flags).await,
         VolumeCommand::Inspect(flags) => {
@@ -137,10 +167,16 @@ pub(crate) async fn run(client: &DockerClient, command: VolumeCommand) -> anyhow
             flags.inspect.show(found, NullFields::Keep)?;
             Ok(Exit::Done)
         }
-        VolumeCommand::Ls(flags) => {
+        VolumeCommand::Ls(flags) if flags.cluster => cluster::list(&Daemon::connect(host).await?, &flags.list).await,
+        VolumeCommand::Ls(VolumeListFlags { list: flags, .. }) => {
             let filters = flags.filters(&FILTERS)?.to_json();
             flags.show(&listing(&list(client, &filters).await?))?;
             Ok(Exit::Done)
+        }
+        VolumeCommand::Move(flags) => moving::run(&Daemon::connect(host).await?, &flags).await,
+        VolumeCommand::Restore { volume } => {
+            client.call(ApiRequest::post("/volumes/{}/restore", &volume)).await?;
+            print(&format!("{volume}\n")).map(|()| Exit::Done)
         }
         VolumeCommand::Prune(flags) => prune_volumes(client, &flags).await,
         VolumeCommand::Rm(flags) => remove(client, &flags).await,
@@ -196,7 +232,8 @@ pub(crate) async fn list(client: &DockerClient, filters: &str) -> anyhow::Result
 }
 
 fn listing(volumes: &[Volume]) -> Listing {
-    Listing { columns: &COLUMNS, rows: volumes.iter().map(row).collect(), id_field: "Name" }
+    let columns = if volumes.iter().all(|volume| volume.status.is_empty()) { &COLUMNS[..2] } else { &COLUMNS };
+    Listing { columns, rows: volumes.iter().map(row).collect(), id_field: "Name" }
 }
 
 /// Returns the row of a volume. The fields of the row have Docker's names.
@@ -206,6 +243,7 @@ pub(crate) fn row(volume: &Volume) -> Row {
         "Name": volume.name,
         "Driver": volume.driver,
         "Scope": volume.scope,
+        "State": volume.status.get("State").and_then(Value::as_str).unwrap_or_default(),
         "Mountpoint": volume.mountpoint,
         "Labels": labels(&volume.labels),
         "Links": usage.map_or_else(|| "N/A".to_owned(), |usage| usage.ref_count.to_string()),

@@ -11,12 +11,13 @@ use super::inspect::get;
 use super::moving::TaskMoves;
 use super::role::{wait_for_role, warn_about_two_managers};
 use crate::cli::connect::{Daemon, TRIES_MAX};
-use crate::cli::error::timed_out;
+use crate::cli::error::{timed_out, usage};
 use crate::cli::flags::labels::labels;
 use crate::cli::format::progress::Screen;
 use crate::cli::format::units::go_duration;
 use crate::cli::json::meta_id;
 use crate::cli::output::{print, print_to_stderr, progress_output};
+use crate::cli::volume::moving::move_all_from;
 use crate::cli::wait::{WaitFlags, retry_after_delay};
 use crate::exit::Exit;
 
@@ -32,6 +33,9 @@ pub(crate) struct NodeUpdateFlags {
     /// Remove a node label if exists
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
+    /// Before a drain, move the volumes that tie services to the node
+    #[arg(long)]
+    move_volumes: bool,
     /// Role of the node
     #[arg(long, value_enum)]
     role: Option<RoleArg>,
@@ -65,6 +69,16 @@ impl RoleArg {
 /// If the change is rejected, or if the node has not reached its new state in time.
 pub(super) async fn run(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Result<Exit> {
     let deadline = flags.wait.deadline();
+    if flags.move_volumes {
+        if flags.availability.map(AvailabilityArg::to_proto) != Some(pb::Availability::Drain) {
+            return Err(usage("failed to update the node: --move-volumes needs --availability drain"));
+        }
+        // The volumes move first, so that their users can start again on this node after a failure.
+        match move_all_from(daemon, &flags.node, (&flags.wait, deadline)).await? {
+            Exit::Done => {}
+            other => return Ok(other),
+        }
+    }
     let id = change(daemon, flags).await?;
     print(&format!("{}\n", flags.node))?;
     if flags.wait.detach {

@@ -175,7 +175,8 @@ fn stage(name: &str) -> Option<u64> {
 }
 
 /// Returns a progress bar such as `[=====>     ]`, always with the same width.
-fn bar(done: u64, total: u64) -> String {
+/// Returns a progress bar. The bar must end its line.
+pub(crate) fn bar(done: u64, total: u64) -> String {
     let share = u128::from(done.min(total)) * 100 / u128::from(total.max(1));
     let filled = usize::try_from(share / 2).unwrap_or(BAR_WIDTH).min(BAR_WIDTH);
     format!("[{}>{}]", "=".repeat(filled), " ".repeat(BAR_WIDTH - filled))

@@ -15,5 +15,5 @@
 mod lines;
 mod screen;
 
-pub(crate) use lines::{Overall, ProgressSnapshot, SlotLine, SlotState, WaitPhase, lines, node_label, slot_label};
+pub(crate) use lines::{Overall, ProgressSnapshot, SlotLine, SlotState, WaitPhase, bar, lines, node_label, slot_label};
 pub(crate) use screen::{ProgressOutput, Screen};
