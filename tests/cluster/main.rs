@@ -37,3 +37,4 @@ mod tokens;
 mod traces;
 mod updates;
 mod upgrade;
+mod volume_moves;
