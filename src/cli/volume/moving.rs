@@ -169,7 +169,7 @@ fn lines(entry: &pb::VolumeMoveEntry) -> Vec<String> {
     let (state, source, target) = (state(entry), &entry.source_name, &entry.target_name);
     let (done, total) = (state.done_bytes, state.total_bytes);
     let step = match state.phase() {
-        Phase::Queued => "waiting for an earlier move".to_owned(),
+        Phase::Queued => "queued".to_owned(),
         Phase::Checking => format!("checking {source} and {target}"),
         Phase::Stopping => format!("stopping {}", entry.services.join(", ")).trim_end().to_owned(),
         Phase::Copying if done <= total => format!("copying {} from {source} to {target}", decimal_size(total)),
