@@ -41,8 +41,8 @@ fn replace(machine: &mut Machine, is_old: bool) {
 }
 
 /// Makes a change that needs the newest feature level.
-fn create_network(machine: &Machine, name: &str) -> crate::support::CommandResult {
-    machine.skep(&["network", "create", "--driver", "overlay", name])
+fn set_grace_period(machine: &Machine) -> crate::support::CommandResult {
+    machine.skep(&["swarm", "update", "--daemon-grace-period", "2m"])
 }
 
 /// Returns the highest Raft term of the managers.
@@ -118,13 +118,10 @@ fn upgrade(swarm: &mut Swarm, load: &Load) {
     let (first_term, mut stopped_leaders) = (term(swarm), 0);
     for (index, is_old) in [(0, false), (1, false), (1, true), (1, false), (2, false)] {
         // The command must fail, because at least one manager still runs the old version.
-        create_network(&swarm.machines[0], "early").refused(1);
+        set_grace_period(&swarm.machines[0]).refused(1);
         stopped_leaders += u64::from(replace_manager(swarm, load, index, is_old));
     }
-    wait_for("the new feature level", SOON, || {
-        let result = create_network(&swarm.machines[1], "late");
-        (result.code == 0 || result.err.contains("already exists")).then_some(())
-    });
+    wait_for("the new feature level", SOON, || (set_grace_period(&swarm.machines[1]).code == 0).then_some(()));
     for worker in &mut swarm.machines[3..] {
         replace(worker, false);
         load.wait_for_write("a write after a worker has returned");
@@ -151,7 +148,7 @@ fn acknowledged_changes_survive_the_rise_of_the_feature_level() {
     assert_eq!(before.iter().map(Vec::len).sum::<usize>(), 5);
 
     swarm.machines[0].skep_with(&["config", "create", "old", "-"], b"content").ok();
-    let refused = create_network(&swarm.machines[0], "early").refused(1);
+    let refused = set_grace_period(&swarm.machines[0]).refused(1);
     let level = format!("feature level {OLD_LEVEL}");
     assert!(refused.contains(&level) && refused.contains("on all managers"), "{refused}");
 

@@ -3,6 +3,7 @@
 //!
 //! The mount table decides whether a path is on shared storage. The check never touches a file on
 //! such a filesystem, so a dead file server cannot block it.
+#![expect(clippy::disallowed_methods, reason = "driver: reads the mount table, and looks at host paths")]
 
 use std::fs;
 use std::io;

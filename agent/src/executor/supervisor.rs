@@ -1,6 +1,5 @@
 //! Manages the features of a task's container that need more than one engine call: secrets,
 //! configs, mounts, hooks and the health check.
-#![expect(clippy::disallowed_methods, reason = "driver: creates the sources of mounts, and limits the time of hooks")]
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

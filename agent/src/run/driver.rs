@@ -46,10 +46,8 @@ pub(crate) enum DriverEvent {
     Link(LinkEvent),
     /// Result of a write of the task list.
     Written(Written),
-    /// The new description of the machine.
-    Described(Result<NodeDescription, ExecError>),
-    /// The volumes or the watched paths have changed.
-    DataChanged,
+    /// The new description of the machine, or `None` if its data has changed and must be read.
+    Described(Option<Result<NodeDescription, ExecError>>),
     /// Result of a certificate renewal.
     Renewed(Result<Identity, IdentityError>),
     /// A timer has expired.
@@ -179,7 +177,7 @@ impl Driver {
             (task, input) = self.steps.next() => DriverEvent::Task(task, input),
             event = self.link.next() => DriverEvent::Link(event),
             written = self.storage.next() => DriverEvent::Written(written),
-            description = self.describer.next() => description.map_or(DriverEvent::DataChanged, DriverEvent::Described),
+            description = self.describer.next() => DriverEvent::Described(description),
             renewed = self.renewal.next() => DriverEvent::Renewed(renewed),
             () = tokio::time::sleep(sleep) => DriverEvent::Tick,
         }
@@ -207,13 +205,13 @@ impl Driver {
             }
             DriverEvent::Link(event) => self.handle_link(now, event),
             DriverEvent::Written(result) => self.written(now, result),
-            DriverEvent::Described(result) => {
+            DriverEvent::Described(Some(result)) => {
                 if let Some(description) = self.describer.end(now, result) {
                     let effects = self.machine.set_description(self.config.override_description(description));
                     self.apply(now, effects);
                 }
             }
-            DriverEvent::DataChanged => self.describer.data_changed(now),
+            DriverEvent::Described(None) => self.describer.data_changed(now),
             DriverEvent::Renewed(result) => {
                 self.renewal.end(now, result, &*self.connector);
             }

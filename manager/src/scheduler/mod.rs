@@ -42,6 +42,7 @@ mod explain;
 mod failure;
 mod filter;
 mod node_set;
+mod pass;
 mod plan;
 mod preempt;
 mod run;
@@ -50,5 +51,6 @@ mod spread;
 mod tests;
 mod volumes;
 
-pub use plan::{FULL_SCAN_EVERY, PLACED_MAX, RETRY_AFTER, SchedulePass, SchedulePlan, Scheduler, plan};
+pub use pass::{FULL_SCAN_EVERY, RETRY_AFTER, SchedulePass, Scheduler};
+pub use plan::{PLACED_MAX, SchedulePlan, plan};
 pub use run::{TOPICS, run};

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use skep_proto::model::{Moment, NodeId, Seed, Service, ServiceId, Slot, Task};
 
@@ -14,7 +13,7 @@ use super::node_set::NodeSet;
 use super::preempt::Preemption;
 use super::spread::Spread;
 use super::volumes::{has_other_writer, report_deadline, waits_for_removed_service};
-use crate::store::{Change, ChangedObjects, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
+use crate::store::{Change, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
 /// applying it blocks readers of the state for a few milliseconds. The next pass follows
@@ -148,11 +147,8 @@ impl<'a> PassBuilder<'a> {
             let need = TaskRequirements { data, ..TaskRequirements::new(state, service, revision, &self.nodes) };
             let (waiting, placed_before) = (tasks.len(), self.plan.placed.len());
             let room = self.addresses.room(state, revision);
-            let left = self.place_group(
-                service,
-                &need,
-                tasks.take(if need.data.undecided.is_empty() { room } else { room.min(1) }),
-            );
+            let count = if need.data.undecided.is_empty() { room } else { room.min(1) };
+            let left = self.place_group(service, &need, tasks.take(count));
             if !need.data.undecided.is_empty() && self.plan.placed.len() > placed_before {
                 self.decided.extend(&need.data.undecided);
                 self.wake_at(self.now);
@@ -354,55 +350,5 @@ impl<'a> PassBuilder<'a> {
     fn add_to_plan(&mut self, task: &Task, index: usize) {
         let node = self.nodes.get(index).id;
         self.plan.placed.push(TaskPlacement { task: task.id, if_version: task.meta.version, node });
-    }
-}
-
-/// Maximum time between two passes, even if nothing changes. If the notification about a change is
-/// lost, tasks wait at most this long.
-pub const FULL_SCAN_EVERY: Duration = Duration::from_secs(30);
-
-/// Pause after a failed proposal.
-pub const RETRY_AFTER: Duration = Duration::from_millis(50);
-
-/// State that the scheduler keeps between two passes.
-#[derive(Debug, Default)]
-pub struct Scheduler {
-    /// The reasons why tasks wait, from the last complete pass.
-    reasons: Vec<(WaitingGroup, String)>,
-}
-
-/// The results of a pass, which the scheduler's loop must process.
-#[derive(Debug)]
-pub struct SchedulePass {
-    /// The reasons why tasks wait, if they have changed.
-    pub reasons: Option<Vec<(WaitingGroup, String)>>,
-    /// The transaction to propose, if any task was placed or preempted.
-    pub transaction: Option<Transaction>,
-    /// Maximum time until the next pass if nothing changes.
-    pub wait: Duration,
-}
-
-impl Scheduler {
-    /// Returns whether these changes could make a new placement possible.
-    #[must_use]
-    pub fn needs_pass(changes: &ChangedObjects) -> bool {
-        changes.all || changes.scheduling || !changes.nodes.is_empty()
-    }
-
-    /// Runs one pass.
-    pub fn run_pass(&mut self, state: &State, now: Moment, seed: Seed) -> SchedulePass {
-        let SchedulePlan { placed, waiting, complete, preempted, wake_at } = plan(state, now, seed);
-        let assign = (!placed.is_empty()).then_some(Change::Assign(placed));
-        let changes: Vec<Change> = assign.into_iter().chain(preempted).collect();
-        let wait = wake_at.map_or(FULL_SCAN_EVERY, |at| at.since(now).min(FULL_SCAN_EVERY));
-        let changed = complete && waiting != self.reasons;
-        if changed {
-            self.reasons.clone_from(&waiting);
-        }
-        SchedulePass {
-            reasons: changed.then_some(waiting),
-            transaction: (!changes.is_empty()).then_some(Transaction { changes, at: now }),
-            wait: if complete { wait } else { Duration::ZERO },
-        }
     }
 }

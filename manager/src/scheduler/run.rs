@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::plan::{RETRY_AFTER, SchedulePass, Scheduler};
+use super::pass::{RETRY_AFTER, SchedulePass, Scheduler};
 use crate::store::{ProposeError, Store, Topics};
 use crate::sys::{PlanningClock, StepTimer, seed};
 

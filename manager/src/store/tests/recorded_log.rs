@@ -27,10 +27,11 @@ use crate::fixture::network::create_network;
 
 /// The recorded feature levels. Each entry has the level, its Raft log and the expected digest. The
 /// digest covers the final state and all results.
-const RECORDED: [(u32, &[u8], &str); 3] = [
+const RECORDED: [(u32, &[u8], &str); 4] = [
     (1, include_bytes!("level-1.log"), "1aa292a00bdd85dec2bad2be0b13dcd2892c04ce42029f442719c1c30e5a8b17"),
     (2, include_bytes!("level-2.log"), "d9809c901600d795107e4d050ef194032366d4efa1338fd3af0e3cf84aee3a84"),
     (3, include_bytes!("level-3.log"), "57e9027a407813160427ad56a0297b561e0a60802df5e8369679d96368817773"),
+    (4, include_bytes!("level-4.log"), "28ec5f1b14280593eae21d54a129cf9679356d924239341bc5e4783b5a3dd5a5"),
 ];
 
 /// Number of transactions in a recorded log.

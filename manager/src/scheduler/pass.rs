@@ -1,0 +1,58 @@
+//! Turns the plan of a pass into a transaction, and decides when the next pass runs.
+
+use std::time::Duration;
+
+use skep_proto::model::{Moment, Seed};
+
+use super::plan::{SchedulePlan, plan};
+use crate::store::{Change, ChangedObjects, State, Transaction, WaitingGroup};
+
+/// Maximum time between two passes, even if nothing changes. If the notification about a change is
+/// lost, tasks wait at most this long.
+pub const FULL_SCAN_EVERY: Duration = Duration::from_secs(30);
+
+/// Pause after a failed proposal.
+pub const RETRY_AFTER: Duration = Duration::from_millis(50);
+
+/// State that the scheduler keeps between two passes.
+#[derive(Debug, Default)]
+pub struct Scheduler {
+    /// The reasons why tasks wait, from the last complete pass.
+    reasons: Vec<(WaitingGroup, String)>,
+}
+
+/// The results of a pass, which the scheduler's loop must process.
+#[derive(Debug)]
+pub struct SchedulePass {
+    /// The reasons why tasks wait, if they have changed.
+    pub reasons: Option<Vec<(WaitingGroup, String)>>,
+    /// The transaction to propose, if any task was placed or preempted.
+    pub transaction: Option<Transaction>,
+    /// Maximum time until the next pass if nothing changes.
+    pub wait: Duration,
+}
+
+impl Scheduler {
+    /// Returns whether these changes could make a new placement possible.
+    #[must_use]
+    pub fn needs_pass(changes: &ChangedObjects) -> bool {
+        changes.all || changes.scheduling || !changes.nodes.is_empty()
+    }
+
+    /// Runs one pass.
+    pub fn run_pass(&mut self, state: &State, now: Moment, seed: Seed) -> SchedulePass {
+        let SchedulePlan { placed, waiting, complete, preempted, wake_at } = plan(state, now, seed);
+        let assign = (!placed.is_empty()).then_some(Change::Assign(placed));
+        let changes: Vec<Change> = assign.into_iter().chain(preempted).collect();
+        let wait = wake_at.map_or(FULL_SCAN_EVERY, |at| at.since(now).min(FULL_SCAN_EVERY));
+        let changed = complete && waiting != self.reasons;
+        if changed {
+            self.reasons.clone_from(&waiting);
+        }
+        SchedulePass {
+            reasons: changed.then_some(waiting),
+            transaction: (!changes.is_empty()).then_some(Transaction { changes, at: now }),
+            wait: if complete { wait } else { Duration::ZERO },
+        }
+    }
+}
