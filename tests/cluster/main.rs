@@ -6,6 +6,7 @@ mod support;
 
 mod attacks;
 mod certificates;
+mod data;
 mod docker_swarm;
 mod dual_stack;
 mod environment;

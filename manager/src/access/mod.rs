@@ -9,7 +9,7 @@
 //! - **Attachable networks.** When a user connects a container to an attachable network, the node
 //!   asks for the container's addresses ([`attachment`]). The store keeps these addresses.
 //! - **Images.** If a node cannot reach a registry, it opens a tunnel to another node that may have
-//!   the image ([`images`]). Nodes cannot connect to each other directly, so the image also passes
+//!   the image ([`images`]). Workers do not listen for such requests, so the image also passes
 //!   through the leader.
 //! - **Invariants.** A node gets a task's data only if the task is assigned to that node, should
 //!   run, and has not ended. The manager logs each tunnel and the user who opened it. A slow tunnel
