@@ -2,6 +2,7 @@
 
 mod cluster;
 pub(crate) mod moving;
+mod users;
 
 use std::collections::BTreeMap;
 

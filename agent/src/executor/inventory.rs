@@ -5,6 +5,7 @@
 //! such a filesystem, so a dead file server cannot block it.
 #![expect(clippy::disallowed_methods, reason = "driver: reads the mount table, and looks at host paths")]
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -36,11 +37,13 @@ pub(super) struct Inventory {
     volumes: Volumes,
     paths: watch::Sender<Vec<String>>,
     reported: Mutex<NodeData>,
+    /// The watched paths that were on shared storage at some time.
+    shared: Mutex<BTreeSet<String>>,
 }
 
 impl Inventory {
     pub(super) fn new(volumes: Volumes) -> Self {
-        Self { volumes, paths: watch::Sender::default(), reported: Mutex::default() }
+        Self { volumes, paths: watch::Sender::default(), reported: Mutex::default(), shared: Mutex::default() }
     }
 
     pub(super) fn watch_paths(&self, paths: Vec<String>) {
@@ -72,7 +75,22 @@ impl Inventory {
 
     async fn read(&self) -> NodeData {
         let (volumes, paths) = (self.volumes.list(), self.paths.borrow().clone());
-        tokio::task::spawn_blocking(move || read(volumes, paths)).await.unwrap_or_default()
+        let mut data = tokio::task::spawn_blocking(move || read(volumes, paths)).await.unwrap_or_default();
+        hide_mount_points(&mut data.paths, &mut self.shared.lock());
+        data
+    }
+}
+
+/// Reports an empty directory as missing if shared storage was mounted there before. Otherwise tasks
+/// would write to the bare mount point.
+fn hide_mount_points(paths: &mut BTreeMap<String, DataKind>, shared: &mut BTreeSet<String>) {
+    shared.retain(|path| paths.contains_key(path));
+    for (path, kind) in paths {
+        match kind {
+            DataKind::Shared => drop(shared.insert(path.clone())),
+            DataKind::Empty if shared.contains(path) => *kind = DataKind::Missing,
+            _ => {}
+        }
     }
 }
 
@@ -159,6 +177,17 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     use super::*;
+
+    #[test]
+    fn mount_point_without_its_shared_storage_is_missing() {
+        let mut shared = BTreeSet::new();
+        let reports = [DataKind::Empty, DataKind::Shared, DataKind::Empty, DataKind::Local].map(|kind| {
+            let mut paths = BTreeMap::from([("/mnt/nfs".to_owned(), kind)]);
+            hide_mount_points(&mut paths, &mut shared);
+            paths["/mnt/nfs"]
+        });
+        assert_eq!(reports, [DataKind::Empty, DataKind::Shared, DataKind::Missing, DataKind::Local]);
+    }
 
     #[test]
     fn path_is_classified_by_its_filesystem_and_its_content() {

@@ -2,7 +2,7 @@
 //! which nodes these are, and what would help.
 
 use skep_proto::model::data::source_text;
-use skep_proto::model::{Availability, Node, NodeState};
+use skep_proto::model::{Availability, DataKind, Node, NodeState};
 
 use super::filter::{Rejection, TaskRequirements};
 use super::node_set::{NodeSet, Resource};
@@ -21,7 +21,7 @@ const FILTERS: [(&str, &str, &str); 8] = [
     ("insufficient resources on ", "", "reserve less or free resources"),
     ("host-mode port already in use on ", "", "use another port or add a node"),
     ("max replicas per node limit reached on ", "", "raise the limit or add a node"),
-    ("data missing on ", "", "create the path there, or move the volume with `skep volume move`"),
+    ("data missing on ", "", "mount or create the path there, or see `skep volume ls --cluster`"),
 ];
 
 fn filter_of(rejection: Rejection<'_>) -> usize {
@@ -72,7 +72,15 @@ fn detail(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, index: usize, reject
         Rejection::Unavailable => unavailable_reason(candidate.node),
         Rejection::Constraint(constraint) => format!("does not satisfy {constraint}"),
         Rejection::Platform => format!("is {}", candidate.node.description.platform),
-        Rejection::Data => format!("lacks {}", source_text(need.data.lacking(candidate.node).unwrap_or_default())),
+        Rejection::Data => {
+            let source = need.data.lacking(candidate.node).unwrap_or_default();
+            let what = match candidate.node.description.data.kind(source) {
+                Some(DataKind::Old) => "has only an old copy of",
+                Some(DataKind::Local | DataKind::Created) => "does not have the current copy of",
+                _ => "lacks",
+            };
+            format!("{what} {}", source_text(source))
+        }
         Rejection::Neighbor(rule) => format!("has {} task of {}", if rule.is_anti { "a" } else { "no" }, rule.name),
         Rejection::Cpus => format!("has {} CPUs free, {} needed", cpus(candidate.cpus_free), cpus(need.nano_cpus)),
         Rejection::Memory => {

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
+use futures_util::future::try_join_all;
 use skep_proto::pb::{self, VolumeMovePhase as Phase};
 use tokio::time::{Instant, sleep, sleep_until};
-use tonic::{Code, Status};
 
+use super::users::wait_until_stable;
 use crate::cli::connect::Daemon;
 use crate::cli::error::{all, silent, timed_out};
 use crate::cli::format::progress::{Screen, bar};
 use crate::cli::format::units::{decimal_size, go_duration};
 use crate::cli::output::{print, print_to_stderr, progress_output};
-use crate::cli::service;
-use crate::cli::wait::{WaitFlags, converge_until, retry_after_delay};
+use crate::cli::wait::{WaitFlags, retry_after_delay};
 use crate::exit::Exit;
 
 /// How often the command asks for the progress.
@@ -82,7 +82,7 @@ async fn wait(
         return Ok(Exit::Done);
     }
     tokio::select! {
-        done = follow(daemon, &mut moves, flags.quiet) => done?,
+        done = finish(daemon, &mut moves, flags.quiet) => done?,
         () = sleep_until(deadline) => {
             let waited = go_duration(flags.timeout.unwrap_or_default());
             return Err(timed_out(format!(
@@ -94,22 +94,21 @@ async fn wait(
             return Err(silent());
         }
     }
-    all(moves.iter().filter_map(failure).map(|sentence| anyhow!(sentence)).collect())?;
-    for name in moves.iter().flat_map(|entry| &entry.services).collect::<BTreeSet<_>>() {
-        let service = match service::get(daemon, name).await {
-            Err(error) if error.downcast_ref::<Status>().is_some_and(|status| status.code() == Code::NotFound) => {
-                continue;
-            }
-            service => service?,
-        };
-        if !service::job::wait::is_job(&service) {
-            match converge_until(daemon, &service, flags, deadline).await? {
-                Exit::Done => {}
-                other => return Ok(other),
-            }
-        }
-    }
     Ok(Exit::Done)
+}
+
+/// Waits for the end of the moves, and then until their services work.
+async fn finish(daemon: &Daemon, moves: &mut [pb::VolumeMoveEntry], is_quiet: bool) -> anyhow::Result<()> {
+    follow(daemon, moves, is_quiet).await?;
+    all(moves.iter().filter_map(failure).map(|sentence| anyhow!(sentence)).collect())?;
+    let names: BTreeSet<&str> = moves.iter().flat_map(|entry| &entry.services).map(String::as_str).collect();
+    if !is_quiet && !names.is_empty() {
+        print(&format!(
+            "verify: waiting until the tasks of {} are stable\n",
+            Vec::from_iter(names.clone()).join(", ")
+        ))?;
+    }
+    try_join_all(names.into_iter().map(|name| wait_until_stable(daemon, name))).await.map(drop)
 }
 
 /// Updates `moves` until all of them have ended.

@@ -93,7 +93,7 @@ impl Volumes {
             Some(there) => there.record.is_old_copy_of(&record, machine),
             None => !self.inner.dir.volume(name).exists(),
         };
-        let taken = "this node has a different volume of that name; remove it there with `skep volume rm` first";
+        let taken = "this node has a different volume of that name; remove it there if you do not need it";
         if is_free { Ok(()) } else { Err(immovable(name, taken)) }
     }
 

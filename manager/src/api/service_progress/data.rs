@@ -51,23 +51,25 @@ fn absence(
     }
     ways.push(match task.placement.volume_move_after {
         _ if !may_end => "create it on another node".to_owned(),
+        // The task does not wait for this node, so the scheduler has the real reason.
+        Some(after) if after.is_zero() => return None,
         Some(after) => format!("wait: after {}s, it starts on another node without this data", after.as_secs()),
         None => format!("start without this data with `skep service update --volume-move after=0s {}`", spec.name),
     });
     Some(format!(
         "waits for node {}, which has {} and {what}; {}",
-        name(state, node),
+        name_of(state, node),
         source_text(&source),
         ways.join(", or ")
     ))
 }
 
-fn name(state: &State, node: NodeId) -> String {
+fn name_of(state: &State, node: NodeId) -> String {
     state.node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
 }
 
 fn names(state: &State, nodes: &BTreeSet<NodeId>) -> String {
-    let mut names: Vec<String> = nodes.iter().take(NAMED_MAX).map(|node| name(state, *node)).collect();
+    let mut names: Vec<String> = nodes.iter().take(NAMED_MAX).map(|node| name_of(state, *node)).collect();
     names.sort();
     let more = if nodes.len() > NAMED_MAX { format!(" and {} more", nodes.len() - NAMED_MAX) } else { String::new() };
     format!("node{} {}{more}", if nodes.len() == 1 { "" } else { "s" }, names.join(", "))
@@ -192,7 +194,18 @@ impl DataCheck<'_> {
             });
         }
         let copies = self.view.copies(source);
-        if self.view.only_home().is_some() || holders.is_empty() || copies.len() == 1 {
+        if let Some((home, _)) = self.view.only_home() {
+            let is_choice = |node: &NodeId| {
+                *node != home && self.state.node(*node).is_some_and(|it| self.spec.task.placement.allows(it))
+            };
+            let others: BTreeSet<NodeId> =
+                holders.into_iter().filter(|node| !is_path(source) && is_choice(node)).collect();
+            return (!others.is_empty()).then(|| {
+                let (home, others) = (name_of(self.state, home), names(self.state, &others));
+                format!("service {name} uses {text} on node {home}, and not the other data with this name on {others}")
+            });
+        }
+        if holders.is_empty() || copies.len() == 1 {
             return None;
         }
         Some(if copies.is_empty() {
@@ -224,10 +237,7 @@ impl DataCheck<'_> {
             (both.iter().all(|spec| !spec.mode.is_single()), Some("both have several replicas")),
             (!self.view.fits_on_one_node() || !other_view.fits_on_one_node(), Some("the replicas need several nodes")),
             (self.view.avoids(other), Some("an anti-affinity forbids it")),
-            (
-                own_home.zip(other_home).is_some_and(|(a, b)| a != b),
-                Some("they have already written to different nodes"),
-            ),
+            (own_home.zip(other_home).is_some_and(|(a, b)| a != b), Some("their data is on different nodes")),
             (
                 !suits_both && both.iter().any(|spec| spec.task.placement.is_constrained()),
                 Some("their constraints differ"),

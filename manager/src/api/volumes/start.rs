@@ -199,7 +199,7 @@ impl<'a> VolumeGroup<'a> {
         }
         if let Some(name) = self.volumes.iter().find(|name| kind(target, name).is_some_and(|it| it != DataKind::Old)) {
             return Err(format!(
-                "node {host} has a different volume {name}; remove it there with `skep volume rm`, or choose another node"
+                "node {host} has a different volume {name}; compare the copies with `skep volume ls --cluster` and remove the one that you do not need, or choose another node"
             ));
         }
         if target.spec.availability != Availability::Active {

@@ -304,3 +304,46 @@ fn users_are_warned_if_a_service_does_not_get_one_copy_of_its_data() {
         assert!(found.contains(words), "{words}: {found}");
     }
 }
+
+#[test]
+fn task_waits_for_a_path_that_has_vanished() {
+    for kind in [Shared, Local] {
+        let mut world = cluster("/mnt/db", &[(4, kind)]);
+        let db = world.start(service("db", 1, &["/mnt/db"]));
+        world.report_data(4, &[("/mnt/db", Missing)]);
+        world.update(db, |spec| spec.task.force_update += 1);
+        world.settle_with_scheduler(db);
+        assert_eq!(world.nodes_of_slots(db), [None], "{kind:?}");
+        world.report_data(4, &[("/mnt/db", kind)]);
+        world.settle_with_scheduler(db);
+        assert_eq!(world.nodes_of(db), [4]);
+    }
+}
+
+#[test]
+fn reader_does_not_start_on_a_copy_that_the_writer_has_left() {
+    let mut world = cluster("data", &[(4, Local)]);
+    let [db, backup] =
+        [service("db", 1, &["data"]), service("backup", 1, &["data:ro", "own"])].map(|it| world.start(it));
+    world.report_data(4, &[("data", Local), ("own", Local)]);
+    world.update(db, |spec| spec.task.placement.volume_move_after = Some(Duration::ZERO));
+    world.lose_node(4, db);
+    world.wait(Duration::from_secs(1));
+    world.settle_with_scheduler(db);
+    world.report_data(world.first_node(db), &[("data", Local)]);
+    world.set_node_state(4, NodeState::Ready);
+    world.update(backup, |spec| spec.task.force_update += 1);
+    [db, backup].into_iter().for_each(|service| world.settle_with_scheduler(service));
+    assert_eq!(world.nodes_of_slots(backup), [None]);
+    let reasons = crate::scheduler::plan(&world.state, world.now, world.seed).waiting;
+    assert!(reasons[0].1.contains("n4 does not have the current copy of volume data"), "{reasons:?}");
+}
+
+#[test]
+fn user_is_warned_if_another_node_has_data_under_the_name_of_a_bound_volume() {
+    let mut world = cluster("data", &[(4, Local)]);
+    let db = world.start(service("db", 1, &["data"]));
+    world.report_data(2, &[("data", Local)]);
+    let warning = "service db uses volume data on node n4, and not the other data with this name on node n2";
+    assert_eq!(world.warnings_of(db), warning);
+}

@@ -2,6 +2,7 @@
 //!
 //! - **A source that exists is not invented.** A node gets no empty copy of a read-only source, an
 //!   external volume, shared storage, or a path that a user has filled.
+//! - **A path that has vanished is not invented either.** Its disk or file server may be unmounted.
 //! - **A single replica goes to the data that services write.** Services that share a source with it
 //!   run on its node. Services with several replicas alone have a copy on each node.
 
@@ -18,7 +19,7 @@ use super::DataView;
 pub struct DataNeed {
     /// The volume or path.
     pub source: String,
-    /// The nodes. The set is never empty.
+    /// The nodes. The set is empty if a path has vanished from all nodes.
     pub nodes: BTreeSet<NodeId>,
     /// Whether a node that has not reported on the source may try.
     admits_unknown: bool,
@@ -75,7 +76,7 @@ impl State {
             }
             let ends: Option<Vec<Moment>> =
                 need.nodes.iter().map(|node| view.gives_up_at(*node, task.meta.created_at)).collect();
-            let end = ends.and_then(|ends| ends.into_iter().max());
+            let end = ends.map(|ends| ends.into_iter().max().unwrap_or_default());
             all.ends_at = all.ends_at.into_iter().chain(end.filter(|end| *end > now)).min();
             !has_node && end.is_none_or(|end| end > now)
         });
@@ -110,13 +111,18 @@ impl<'a> DataView<'a> {
                     all.needs.push(DataNeed { source: source.clone(), nodes, admits_unknown, may_end });
                 }
             };
-            let is_at_home = home.is_some_and(|node| self.kind(node, &source) != Some(DataKind::Missing));
+            // A writer stays with its own copy, but a reader must not use a copy that the writer has left.
+            let is_at_home =
+                mount.is_written && home.is_some_and(|node| self.kind(node, &source) != Some(DataKind::Missing));
             if is_followed && !is_at_home {
                 add(self.copies(&source), false);
                 joins |= home.is_none();
             }
             if is_shared || self.must_exist(&mount, &source) {
                 add(self.nodes_with(&mount, &source, is_shared), true);
+            }
+            if self.has_vanished(&source) {
+                all.needs.push(DataNeed { source, nodes: BTreeSet::new(), admits_unknown: false, may_end });
             }
         }
         if joins {
@@ -136,6 +142,19 @@ impl<'a> DataView<'a> {
                     || (!mount.is_written && self.local_holders(source).any(|it| self.allows(it)))
             }
         }
+    }
+
+    /// Returns whether no node has a path on which a task of this service has run.
+    fn has_vanished(&self, source: &str) -> bool {
+        let has_lost = |task: &Task| {
+            task.status.running_since.is_some()
+                && task.node.is_some_and(|node| self.kind(node, source) == Some(DataKind::Missing))
+                && self.is_mounted_by(task, source)
+        };
+        is_path(source)
+            && !self.spec.mode.is_global()
+            && self.state.data_holders(source).next().is_none()
+            && self.state.tasks_of(self.id).any(has_lost)
     }
 
     /// Returns the nodes that have reported a source. A reader avoids an empty directory if it can.
@@ -183,8 +202,13 @@ impl<'a> DataView<'a> {
     /// writer, and a single replica among the users.
     fn follows(&self, source: &str) -> bool {
         let users = || self.partners(source).chain([*self]);
-        let writes = |user: Self| user.common_mounts().any(|(mount, own)| mount.is_written && own == source);
-        self.fits_on_one_node() && users().any(|user| user.spec.mode.is_single()) && users().any(writes)
+        self.fits_on_one_node()
+            && users().any(|user| user.spec.mode.is_single())
+            && users().any(|user| user.writes(source))
+    }
+
+    fn writes(&self, source: &str) -> bool {
+        self.common_mounts().any(|(mount, own)| mount.is_written && own == source)
     }
 
     /// Returns the nodes on which a service uses a source, or has used it as a single replica.
@@ -202,16 +226,24 @@ impl<'a> DataView<'a> {
         nodes
     }
 
-    /// Returns the nodes on which services use a source. If a partner is a single replica, the other
-    /// partners do not count, because they may have copies of their own.
+    /// Returns the nodes on which services use a source. A partner that writes as a single replica
+    /// decides alone, because the other users may have copies of their own. Only a service with several
+    /// replicas also keeps its own nodes.
     fn nodes_in_use(&self, source: &str) -> BTreeSet<NodeId> {
         let users = || self.state.data_users(source).filter(|user| !user.spec.mode.is_global());
         let of = |counts: &dyn Fn(&Service) -> bool| -> BTreeSet<NodeId> {
             let nodes = users().filter(|user| counts(user)).flat_map(|user| self.nodes_of(user, source));
             nodes.filter(|node| self.can_use(*node, source)).collect()
         };
-        let singles = of(&|user| user.spec.mode.is_single() && user.id != self.id);
-        if singles.is_empty() { of(&|_| true) } else { &singles | &of(&|user| user.id == self.id) }
+        let is_single = |user: &Service| user.spec.mode.is_single() && user.id != self.id;
+        let writes = |user: &Service| DataView::of(self.state, user, user.current()).writes(source);
+        let writers = of(&|user| is_single(user) && writes(user));
+        let singles = if writers.is_empty() { of(&is_single) } else { writers };
+        match (singles.is_empty(), self.spec.mode.is_single()) {
+            (true, _) => of(&|_| true),
+            (false, true) => singles,
+            (false, false) => &singles | &of(&|user| user.id == self.id),
+        }
     }
 
     /// Returns whether the placement rules let this service use the copy of a source on a node.
