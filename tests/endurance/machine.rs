@@ -162,6 +162,7 @@ impl Machine {
             // No process may see the end of another one and record it.
             left.iter().for_each(|pid| signal(*pid, Signal::Stop));
             left.iter().for_each(|pid| signal(*pid, Signal::Kill));
+            thaw(&self.cgroup);
             if left.is_empty() { remove_cgroups(&self.cgroup) } else { Err(format!("{left:?} run").into()) }
         })?;
         if let Some(mut daemon) = self.daemon.take() {
@@ -217,6 +218,14 @@ impl Drop for Machine {
             Ok(()) => drop(fs::remove_dir_all(self.dir.join("data"))),
             Err(error) => eprintln!("failed to remove {}: {error}", self.cgroup),
         }
+    }
+}
+
+/// Resumes the containers of a machine. The daemon freezes a container for a moment when it kills it,
+/// and with cgroup v1, a frozen process does not end.
+fn thaw(name: &str) {
+    for group in fs::read_dir(Path::new("/sys/fs/cgroup/freezer").join(name)).into_iter().flatten().flatten() {
+        drop(fs::write(group.path().join("freezer.state"), "THAWED"));
     }
 }
 
