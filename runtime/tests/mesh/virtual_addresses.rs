@@ -1,6 +1,8 @@
 //! Tests virtual addresses.
 
 use std::collections::BTreeSet;
+use std::net::TcpStream;
+use std::time::Duration;
 
 use skep_runtime::network::mesh::{Balancer, Mesh};
 
@@ -9,6 +11,9 @@ use crate::machines::{
     wait_for, wait_for_udp,
 };
 use crate::{balance, examine, pair};
+
+/// Time after which one attempt to connect is given up.
+const CONNECT_TIME: Duration = Duration::from_millis(200);
 
 #[test]
 fn single_machine_needs_no_vxlan_device_for_load_balancing() {
@@ -132,6 +137,19 @@ fn connections_survive_when_the_load_balancer_table_grows() {
         assert_eq!(a.namespace.ask([10, 5, 0, host], 80).unwrap(), "12 sees 10.5.0.11");
     }
     assert_eq!(examine(&alone).repairs, []);
+}
+
+#[test]
+fn new_connection_does_not_follow_an_unanswered_one_to_a_removed_backend() {
+    let Some([alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
+    let (a, _b) = pair(&alone, &alone);
+    // All connections of the client get the same source port.
+    a.namespace.inside(|| std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "40000 40000").unwrap());
+    let connect = || a.namespace.inside(|| TcpStream::connect_timeout(&([10, 5, 0, 2], 80).into(), CONNECT_TIME));
+    balance(&alone, 2, &[99]);
+    assert!(connect().is_err(), "no container has the address of this backend");
+    balance(&alone, 2, &[12]);
+    wait_for("the new backend", || connect().is_ok());
 }
 
 #[test]

@@ -1,8 +1,10 @@
-//! Reads and deletes the UDP flows in the kernel's connection tracking.
+//! Reads and deletes the flows in the kernel's connection tracking.
 //!
 //! A flow is a connection tracking entry that sends all UDP packets from one client port to the
 //! same backend. When a backend is removed, its flows must be deleted, or the clients would keep
-//! sending to that backend. *Source:* `linux/netfilter/nfnetlink_conntrack.h`.
+//! sending to that backend. A TCP connection that got no answer is a flow too: for two minutes, the
+//! kernel would send each new connection from the same client port to that backend.
+//! *Source:* `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -15,11 +17,14 @@ const IPCTNL_MSG_CT_DELETE: u16 = 0x102;
 const IPCTNL_MSG_CT_GET_STATS: u16 = 0x105;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
 const CTA_ZONE: u16 = 18;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
+const IPS_SEEN_REPLY: u32 = 2;
+const TCP: u8 = 6;
 const UDP: u8 = 17;
 
 /// The netlink attribute types for the source or the destination of a flow: IPv4 address, IPv6
@@ -27,13 +32,14 @@ const UDP: u8 = 17;
 const SOURCE: [u16; 3] = [1, 3, 2];
 const DESTINATION: [u16; 3] = [2, 4, 3];
 
-/// A UDP flow.
+/// A UDP flow, or a TCP connection without an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Flow {
     /// The destination to which the client sends its packets.
     pub(super) called: SocketAddr,
     /// The destination after address translation.
     pub(super) reached: SocketAddr,
+    pub(super) is_udp: bool,
 }
 
 /// Returns the request that lists all IPv4 and IPv6 connections.
@@ -52,11 +58,15 @@ pub(super) fn parse_count(body: &[u8]) -> Option<u32> {
     attribute(body.get(4..)?, CTA_STATS_GLOBAL_ENTRIES)?.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
 }
 
-/// If the connection in `body` is a stale UDP flow, returns the request that deletes the
+/// If the connection in `body` is a stale flow, returns the request that deletes the
 /// connection.
 pub(super) fn delete_if(body: &[u8], is_stale: impl Fn(Flow) -> bool) -> Option<Message> {
     let (original, reply) = tuples(body)?;
-    is_stale(Flow { called: side(original, DESTINATION)?, reached: side(reply, SOURCE)? }).then(|| delete(body))?
+    let protocol = *attribute(attribute(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)?.first()?;
+    let status = u32::from_be_bytes(*attribute(body.get(4..)?, CTA_STATUS)?.first_chunk()?);
+    let is_flow = protocol == UDP || (protocol == TCP && status & IPS_SEEN_REPLY == 0);
+    let flow = Flow { called: side(original, DESTINATION)?, reached: side(reply, SOURCE)?, is_udp: protocol == UDP };
+    (is_flow && is_stale(flow)).then(|| delete(body))?
 }
 
 /// Returns the addresses and ports of a connection, for the original and for the reply direction.
@@ -74,7 +84,6 @@ fn delete(body: &[u8]) -> Option<Message> {
 
 fn side(tuple: &[u8], kinds: [u16; 3]) -> Option<SocketAddr> {
     let ports = attribute(tuple, CTA_TUPLE_PROTO)?;
-    attribute(ports, CTA_PROTO_NUM).filter(|protocol| *protocol == [UDP])?;
     Some(SocketAddr::new(side_address(tuple, kinds)?, u16::from_be_bytes(*attribute(ports, kinds[2])?.first_chunk()?)))
 }
 

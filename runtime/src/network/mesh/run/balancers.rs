@@ -161,7 +161,7 @@ impl Balancers {
         result
     }
 
-    /// Returns the next container that can have UDP flows to removed backends.
+    /// Returns the next container that can have flows to removed backends.
     pub(super) fn take_stale_flows(&mut self) -> Option<StaleFlows> {
         let take = |id: ContainerId| Some((self.stale.remove(&id)?, self.namespaces.get(&id)?, id));
         let (addresses, netns, id) = std::iter::from_fn(|| self.waiting.pop_front()).find_map(take)?;
@@ -233,7 +233,7 @@ pub(super) struct StaleFlows {
 }
 
 impl StaleFlows {
-    /// Deletes the UDP flows that do not lead to a current backend. Call this without the lock. It
+    /// Deletes the flows that do not lead to a current backend. Call this without the lock. It
     /// takes several milliseconds, because the kernel scans the connections of all namespaces.
     pub(super) fn delete(&self) {
         let is_stale =
@@ -242,7 +242,7 @@ impl StaleFlows {
         if let Err(error) =
             socket.and_then(|mut it| delete_connections(&mut it, |body| flows::delete_if(body, is_stale)))
         {
-            tracing::warn!(container = %self.id, %error, "UDP flows to removed backends cannot be deleted");
+            tracing::warn!(container = %self.id, %error, "flows to removed backends cannot be deleted");
         }
     }
 }

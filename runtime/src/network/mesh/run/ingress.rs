@@ -236,7 +236,8 @@ impl Ingress {
         let own = socket.list(&routing::list_addresses(), routing::parse_address)?;
         self.main.0.delete_flows(|flow| {
             let called = flow.called;
-            ports.contains(&(called.port(), IpVersion::of(called.ip())))
+            flow.is_udp
+                && ports.contains(&(called.port(), IpVersion::of(called.ip())))
                 && (called.ip().is_loopback() || own.iter().any(|(_, address)| *address == called.ip()))
                 && !self.ports.is_current(flow)
         })
