@@ -52,7 +52,8 @@ impl Links {
                 }
             }
         }
-        self.has_lost_port |= before.iter().any(|(key, index)| self.attached.get(key) != Some(index));
+        // The ports of a bridge that could not be repaired are lost, and return with a later repair.
+        self.has_lost_port |= before != self.attached;
         result
     }
 
@@ -71,9 +72,9 @@ impl Links {
         }
     }
 
-    /// Returns whether a veth host end has disappeared since the last call. Host ends removed by
-    /// [`Self::release`] do not count. A host end can disappear because the kernel deletes the veth
-    /// pair when its container exits.
+    /// Returns whether a veth host end has disappeared or returned since the last call. Host ends
+    /// removed by [`Self::release`] do not count. A host end can disappear because the kernel deletes
+    /// the veth pair when its container exits.
     pub(super) fn take_lost_port(&mut self) -> bool {
         std::mem::take(&mut self.has_lost_port)
     }

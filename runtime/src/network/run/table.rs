@@ -114,7 +114,7 @@ impl Table {
 
     /// Repairs the tables. Returns `true` if the repair reverted another program's change. Needs
     /// only one netlink request if no table has changed since the last call. Set `has_lost_port` if
-    /// the anti-spoofing table may still list a deleted bridge port.
+    /// the anti-spoofing table may list a deleted bridge port, or lack one that has returned.
     pub(super) fn repair(
         &mut self,
         ports: &Ports,
