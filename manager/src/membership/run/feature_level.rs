@@ -31,6 +31,7 @@ async fn raise(store: &Store, consensus: &dyn Consensus) {
         }
         let next = next_level(&store.read(), &group.borrow_and_update());
         if next.is_some() && waits_for_workers(&store.read(), &store.leader_state()) {
+            // The loop subscribes to no event of the workers, so it looks again after a delay.
             sleep(RETRY).await;
             continue;
         }
