@@ -1,9 +1,15 @@
-//! Replaces files atomically.
+//! Replaces files atomically, and removes directory trees.
+
+mod remove;
+mod temporary;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+
+pub use self::remove::{remove_tree, remove_tree_at};
+pub use self::temporary::{BackgroundRemover, TempPath};
 
 /// Replaces the content of a file atomically. `mode` contains the permissions of the new file.
 ///

@@ -1,6 +1,12 @@
-//! Small functions that both the cluster and the container runtime need. These two parts of Skep
-//! must not depend on each other, so the functions have their own crate.
+//! Small pieces that several crates need. These crates must not depend on each other, so the pieces
+//! have their own crate.
 
+pub mod bpf;
+mod container_id;
 pub mod disk;
+pub mod kernel;
 pub mod label;
 pub mod name;
+pub mod sys;
+
+pub use container_id::ContainerId;

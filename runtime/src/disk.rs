@@ -1,22 +1,14 @@
 //! File operations that are shared by several parts of the runtime and by the engine.
 #![expect(clippy::disallowed_methods, reason = "driver: writes and removes files")]
 
-use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{self, Sender};
-use std::thread;
+use std::path::Path;
 
-mod remove;
 mod response;
-pub(crate) mod sysctl;
 
-pub use remove::remove_tree;
-pub(crate) use remove::remove_tree_at;
 pub(crate) use response::check_sources;
 pub use response::{RESPONSE_TIME_MAX, SHORT_RESPONSE_TIME, check_responds};
+pub use skep_common::disk::{BackgroundRemover, TempPath, remove_tree};
 
 /// Replaces a file in a run directory atomically. Does not sync the file to disk, because the files
 /// in run directories are not needed after a reboot.
@@ -35,77 +27,9 @@ pub fn replace_with_sync(path: &Path, content: &[u8], is_synced: bool) -> io::Re
     skep_common::disk::replace(path, content, 0o666, is_synced)
 }
 
-/// A temporary file or directory. It is removed with its content when this value is dropped.
-#[derive(Debug)]
-pub struct TempPath {
-    /// Path of the file or directory.
-    pub path: PathBuf,
-}
-
-impl Drop for TempPath {
-    fn drop(&mut self) {
-        match remove_tree(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(path = %self.path.display(), %error, "could not remove temporary files; the next start tries again");
-            }
-            _ => {}
-        }
-    }
-}
-
-/// Removes files on a background thread, because removing a directory with 100,000 files can take
-/// minutes. The queue stays short: it holds one path per removed layer or container. After the
-/// remover is dropped, the thread finishes the queued work and exits. If the process exits before
-/// the thread has finished, the caller must remove the leftover files at the next process start.
-#[derive(Debug)]
-pub struct BackgroundRemover {
-    queue: Sender<Vec<TempPath>>,
-    /// Number of removal requests in the queue, including the request that is in progress.
-    waiting: Arc<AtomicUsize>,
-}
-
-impl BackgroundRemover {
-    /// Starts the thread that removes files.
-    #[must_use]
-    pub fn start() -> Self {
-        let (queue, paths) = mpsc::channel();
-        let waiting = Arc::new(AtomicUsize::new(0));
-        let left = Arc::clone(&waiting);
-        thread::spawn(move || {
-            for removed in paths {
-                drop::<Vec<TempPath>>(removed);
-                left.fetch_sub(1, Ordering::Relaxed);
-            }
-        });
-        Self { queue, waiting }
-    }
-
-    /// Removes these files in the background.
-    pub fn remove(&self, paths: Vec<TempPath>) {
-        self.waiting.fetch_add(1, Ordering::Relaxed);
-        // `send` fails only if the background thread has crashed. The error then owns the paths, so
-        // dropping it removes the files on this thread.
-        drop(self.queue.send(paths));
-    }
-
-    /// Returns whether removals are still pending.
-    pub(crate) fn is_busy(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0
-    }
-
-    /// Removes the content of a directory in the background. The directory itself stays.
-    ///
-    /// # Errors
-    /// If the directory cannot be listed.
-    pub fn empty(&self, dir: &Path) -> io::Result<()> {
-        self.remove(fs::read_dir(dir)?.flatten().map(|entry| TempPath { path: entry.path() }).collect());
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
+    use std::fs;
 
     use super::*;
 
@@ -116,23 +40,5 @@ mod tests {
         replace(&path, b"first").unwrap();
         replace(&path, b"second").unwrap();
         assert_eq!((fs::read(&path).unwrap(), fs::read_dir(dir.path()).unwrap().count()), (b"second".to_vec(), 1));
-    }
-
-    #[test]
-    fn directory_content_is_deleted_in_the_background() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir_all(dir.path().join("a/b")).unwrap();
-        fs::write(dir.path().join("c"), b"").unwrap();
-        let remover = BackgroundRemover::start();
-        remover.empty(dir.path()).unwrap();
-        let begun = Instant::now();
-        while fs::read_dir(dir.path()).unwrap().count() > 0 {
-            assert!(begun.elapsed() < Duration::from_secs(20), "the files are still there");
-            thread::yield_now();
-        }
-        while remover.is_busy() {
-            assert!(begun.elapsed() < Duration::from_secs(20), "the remover does not notice its end");
-            thread::yield_now();
-        }
     }
 }

@@ -18,7 +18,6 @@
 //! The complete state of each container is in files. So a restarted daemon can find out which
 //! containers ended while the daemon was down.
 
-pub mod bpf;
 pub mod cgroup;
 pub mod container;
 pub mod disk;
@@ -26,7 +25,6 @@ pub mod dns;
 pub mod files;
 pub mod image;
 pub mod keeper;
-pub mod kernel;
 pub mod logs;
 pub mod network;
 pub mod rootfs;
@@ -38,4 +36,5 @@ pub use container::{
     ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Protocol, PublishedPort, Resources,
     Runtime, RuntimeConfig, RuntimeError, raise_open_files,
 };
+pub use skep_common::{bpf, kernel};
 pub use watchdog::Watchdog;

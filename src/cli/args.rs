@@ -165,7 +165,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
     // Treat an empty `SKEP_HOST` as unset.
     let host = if host.is_empty() { HOST_DEFAULT.to_owned() } else { host };
     match arguments.command {
-        Command::Daemon(options) => crate::daemon::run::main(&options),
+        Command::Daemon(options) => crate::daemon::run::main(&options).map(|()| Exit::Done),
         Command::Up(options) => block_on(crate::up::run::up(&options)),
         Command::Down(options) => block_on(crate::up::run::down(&options)),
         Command::Completion(flags) => completion::run(&flags),

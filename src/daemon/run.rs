@@ -40,7 +40,6 @@ use super::service::local::LocalService;
 use super::socket::{delay_after_error, listen, remove_socket};
 use super::swarm_events::SwarmEvents;
 use super::{disk, metrics, threads};
-use crate::exit::Exit;
 use crate::{KEEPER_WORD, SHIM_WORD, telemetry};
 
 /// Subdirectory of the run directory that holds the secrets and executor state of each task.
@@ -65,7 +64,7 @@ const NFT_TABLE: &str = "skep";
 ///
 /// # Errors
 /// If the daemon cannot start, or if its local socket closes.
-pub(crate) fn main(options: &DaemonOptions) -> anyhow::Result<Exit> {
+pub(crate) fn main(options: &DaemonOptions) -> anyhow::Result<()> {
     // Close inherited file descriptors first, before this process opens any of its own.
     skep_runtime::shim::sys::close_inherited(first_unneeded_descriptor());
     skep_runtime::shim::sys::close_on_exec();
@@ -108,7 +107,7 @@ fn mount_hidden_cgroups() {
     }
 }
 
-async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
+async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for signals")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for signals")?;
     let registry_settings = options.registry_settings()?;
@@ -174,7 +173,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<Exit> {
     if let Some(metrics) = metrics {
         metrics.abort();
     }
-    close_sockets(options, &keeper).map(|()| Exit::Done)
+    close_sockets(options, &keeper)
 }
 
 /// Removes the socket files. The Docker socket stays while containers run, because they may have

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::history::history;
 use crate::event::{EventKind, Events};
-use crate::registry::{Credentials, PullProgress, PushedImage, Registries, RegistryError};
+use crate::registry::{Credentials, PullListener, PullProgress, PushedImage, Registries, RegistryError};
 
 /// Interval between free disk space checks.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(60);
@@ -60,11 +60,17 @@ pub struct ImageHistoryEntry {
     pub comment: String,
 }
 
+impl PullListener for Events {
+    fn pulled(&self, name: &str, repository: &str, image: &Image) {
+        self.publish_image("pull", name, repository, &image.config.labels);
+    }
+}
+
 impl Images {
     /// Creates the component. From now on, `registries` also publishes an event for each pull.
     #[must_use]
     pub fn new(store: ImageStore, registries: Registries, events: Events) -> Self {
-        registries.publish_pulls(&events);
+        registries.report_pulls(events.clone());
         Self { store, registries, events }
     }
 

@@ -68,7 +68,7 @@ pub use error::{RegistryError, SearchError};
 pub use net::use_builtin_name_lookup;
 pub use progress::{LayerProgress, LayerState, PullProgress};
 pub use run::{
-    CredentialError, CredentialStore, PinnedImage, PullRequest, PulledImage, PushedImage, Registries, RemoteImage,
-    RunningPull,
+    CredentialError, CredentialStore, PinnedImage, PullListener, PullRequest, PulledImage, PushedImage, Registries,
+    RemoteImage, RunningPull,
 };
 pub use settings::{RegistrySettings, SettingsError};

@@ -3,9 +3,10 @@
 //! *Source:* the kernel's `admin-guide/cgroup-v2.rst`, "Device controller", and
 //! `bpf/standardization/instruction-set.rst`.
 
+use skep_common::bpf::Instruction;
+use skep_common::bpf::instruction::{EXIT, LOAD, RESULT};
+
 use super::devices::DeviceRule;
-use crate::bpf::Instruction;
-use crate::bpf::instruction::{EXIT, LOAD, RESULT};
 
 const COPY: u8 = 0xbc;
 const COPY_CONSTANT: u8 = 0xb4;

@@ -48,7 +48,10 @@ pub use options::{
     SeccompProfile, StdinMode, TerminalSize, Ulimit,
 };
 pub use run::{Runtime, Throttle, raise_open_files, read_logs, set_terminal_size};
+pub use skep_common::ContainerId;
 pub use spec::{
-    BlockLimit, BlockLimitKind, Confinement, ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus,
-    Protocol, PublishedPort, Resources, RuntimeConfig, STOP_GRACE_MAX, default_hostname,
+    BlockLimit, BlockLimitKind, Confinement, ContainerExit, ContainerInfo, ContainerSpec, ContainerStatus, Resources,
+    RuntimeConfig, STOP_GRACE_MAX, default_hostname,
 };
+
+pub use crate::network::{Protocol, PublishedPort};

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,9 +9,10 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
+use skep_common::ContainerId;
 
 use super::options::{Device, LogTarget, Mount, Namespaces, SeccompProfile, StdinMode, Ulimit};
-use crate::network::{Endpoint, EndpointSpec};
+use crate::network::{Endpoint, EndpointSpec, PublishedPort};
 use crate::security::selinux::{Relabel, SelinuxLabels};
 use crate::watchdog::Watchdog;
 
@@ -51,36 +51,6 @@ pub fn default_hostname(id: &str) -> &str {
     const USUAL_LENGTH: usize = 12;
     let with_letter = id.bytes().position(|byte| !byte.is_ascii_digit()).map_or(0, |position| position + 1);
     id.get(..with_letter.max(USUAL_LENGTH)).unwrap_or(id)
-}
-
-/// Id of a container, chosen by the caller: 1 to 64 characters of `[a-z0-9-]`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct ContainerId(String);
-
-impl ContainerId {
-    /// Creates an id. Checks its length and its characters.
-    ///
-    /// # Errors
-    /// Returns `text` as the error if it is not a valid id.
-    pub fn new(text: impl Into<String>) -> Result<Self, String> {
-        let text = text.into();
-        let fits = (1..=64).contains(&text.len());
-        let clean = text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
-        if fits && clean { Ok(Self(text)) } else { Err(text) }
-    }
-
-    /// Returns the id as text.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Display for ContainerId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
 }
 
 /// Describes a container. If a field is empty or `None`, the image's value is used. If the image
@@ -277,44 +247,6 @@ pub enum BlockLimitKind {
     ReadOperations,
     /// Write operations per second.
     WriteOperations,
-}
-
-/// Transport protocol of a port.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Protocol {
-    /// TCP.
-    #[default]
-    Tcp,
-    /// UDP.
-    Udp,
-    /// SCTP. Only ingress ports with this protocol answer on IPv6 addresses.
-    Sctp,
-}
-
-/// A host port that is forwarded to a container port. If several containers publish the same port
-/// on the same address, new connections are distributed among these containers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct PublishedPort {
-    /// Port of the machine. 0 means any free port.
-    pub published: u16,
-    /// Port in the container.
-    pub target: u16,
-    /// Transport protocol.
-    pub protocol: Protocol,
-    /// Address of the machine on which the port is published. `0.0.0.0` means all IPv4 addresses,
-    /// `::` means all IPv6 addresses, and `None` means all addresses.
-    #[serde(default)]
-    pub address: Option<IpAddr>,
-    /// Whether other containers are prevented from publishing the same port at the same time. This
-    /// is false for service tasks, which share their ports.
-    #[serde(default)]
-    pub is_exclusive: bool,
-    /// The last port of the range `published..=last_choice`. On each container start, the runtime
-    /// chooses the first free port in this range. The range is used only if `last_choice` is
-    /// greater than `published`.
-    #[serde(default)]
-    pub last_choice: u16,
 }
 
 /// State of a container.

@@ -23,7 +23,7 @@
 //!   Firewall rules in the container's namespace redirect queries for this server to that other
 //!   port (`network/port_alias.rs`).
 //!
-//! **Crash and restart.** On a node, the server runs in the [keeper](crate::keeper), so it does not
+//! **Crash and restart.** On a node, the server runs in the keeper process, so it does not
 //! need the daemon. If both processes are gone, the sockets are closed. UDP queries from a container
 //! on a network with DNS names are then dropped silently, so the client times out and retries. In all
 //! other containers, the client gets an error and immediately asks the next server in its
@@ -39,7 +39,7 @@ mod scope;
 
 pub use answer::{QueryTransport, Resolution, resolve};
 pub use records::{DnsNetwork, NameRecord, Records};
-pub use run::{DNS_ADDRESS, DnsError, DnsListener, DnsView, NameServer, Upstreams};
+pub use run::{DNS_ADDRESS, DnsError, DnsListener, DnsView, NameServer, RecordKeeper, Upstreams};
 pub(crate) use run::{DnsSockets, ServerParts};
 pub use scope::NameScope;
 pub(crate) use scope::with_scopes;

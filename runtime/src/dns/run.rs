@@ -21,7 +21,6 @@ pub(crate) use self::sockets::DnsSockets;
 use self::upstream::{read_message, write_message};
 use super::answer::{ErrorCode, QueryTransport, Resolution, UDP_BYTES_MAX, error_answer, is_success, resolve};
 use super::records::{DnsNetwork, NameRecord, Records};
-use crate::keeper::Keeper;
 use crate::network::mesh::MeshMember;
 
 /// The address of the name server in each container, as in Docker.
@@ -88,7 +87,18 @@ pub struct DnsError(#[from] io::Error);
 pub struct NameServer {
     parts: Arc<ServerParts>,
     /// The keeper, if it gets the records and answers instead of this process.
-    keeper: Option<Keeper>,
+    keeper: Option<Arc<dyn RecordKeeper>>,
+}
+
+/// Another process that stores the records and answers the queries. The methods do the same as
+/// those of [`NameServer`].
+pub trait RecordKeeper: std::fmt::Debug + Send + Sync {
+    /// Replaces all records that one owner has on one network.
+    fn set_records(&self, network: &str, owner: &str, records: Vec<NameRecord>);
+    /// Removes all records of a network.
+    fn remove_network(&self, network: &str);
+    /// Declares that the names of all overlay networks have been set.
+    fn set_complete(&self);
 }
 
 /// The data that the listeners of all containers share.
@@ -143,12 +153,8 @@ impl NameServer {
     }
 
     /// Creates a server whose records go to the keeper.
-    pub(crate) fn in_keeper(keeper: Keeper) -> Self {
-        Self { keeper: Some(keeper), ..Self::default() }
-    }
-
-    pub(crate) fn keeper(&self) -> Option<&Keeper> {
-        self.keeper.as_ref()
+    pub(crate) fn in_keeper(keeper: impl RecordKeeper + 'static) -> Self {
+        Self { keeper: Some(Arc::new(keeper)), ..Self::default() }
     }
 
     /// Replaces all records that one owner (such as a container) has on one network. An empty list
@@ -171,7 +177,7 @@ impl NameServer {
     /// Declares that the names of all overlay networks have been set. The records of the previous
     /// daemon stay until this call.
     pub fn set_complete(&self) {
-        self.keeper.iter().for_each(Keeper::set_complete);
+        self.keeper.iter().for_each(|keeper| keeper.set_complete());
     }
 
     /// Starts answering queries at [`DNS_ADDRESS`] in a network namespace. The namespace's loopback

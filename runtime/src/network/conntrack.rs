@@ -15,12 +15,12 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+use super::Protocol;
 use super::bridge::{FAMILY_IPV6, from_octets};
 use super::netlink::wire::AF_INET;
 use super::netlink::{Attributes, Message, attribute};
 use super::nftables::wire::head;
 use super::ports::{PortBackend, PortKey};
-use crate::container::Protocol;
 
 const NFNL_SUBSYS_CTNETLINK: u16 = 1;
 const IPCTNL_MSG_CT_GET: u16 = 1;

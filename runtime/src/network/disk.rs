@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use super::NetworkError;
 use super::bridge::Bridge;
 use super::firewall::{is_legacy_active, legacy_rules};
-use crate::disk::sysctl::{open_proc, write_below};
+use super::sysctl::{open_proc, write_below};
 
 /// With these settings, an interface ignores the routes and addresses that are announced by
 /// containers. Otherwise a malicious container could redirect the machine's traffic to itself.

@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use skep_common::ContainerId;
+
 use super::address::AddressPool;
 use super::bridge::{Bridge, hardware_address};
 use super::{Endpoint, EndpointSpec, NetworkError, NetworkSpec};
-use crate::container::ContainerId;
 
 /// A network that exists on this node.
 #[derive(Debug)]

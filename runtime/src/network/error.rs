@@ -1,11 +1,12 @@
 //! Errors of the network, with one variant for each operation.
 
-use std::fmt;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::{fmt, io};
 
-use crate::container::{ContainerId, Protocol};
+use skep_common::ContainerId;
+
+use super::Protocol;
 
 /// A network operation failed.
 #[derive(Debug, thiserror::Error)]

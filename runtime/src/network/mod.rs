@@ -105,6 +105,7 @@ mod disk;
 mod endpoints;
 mod error;
 mod fast_path;
+mod fingerprint;
 mod firewall;
 mod firewalld;
 mod forwarding;
@@ -120,6 +121,7 @@ mod run;
 mod spec;
 mod subnet_text;
 mod sys;
+pub(crate) mod sysctl;
 mod veth;
 
 pub use address::Lease;
@@ -132,6 +134,6 @@ pub(crate) use run::{SpareNetwork, can_use_spare_pairs, create_namespace};
 pub(crate) use spec::needs_gateway;
 pub use spec::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, MacvlanMode, NameLink, NetworkDriver, NetworkSpec,
-    Subnet, port_address,
+    Protocol, PublishedPort, Subnet, port_address,
 };
 pub(crate) use sys::in_namespace;

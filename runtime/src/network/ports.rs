@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::container::{ContainerId, Protocol, PublishedPort};
+use skep_common::ContainerId;
+
+use super::{Protocol, PublishedPort};
 
 /// Identifies a published port. The port is bound to one address of this machine, or to all
 /// addresses of one IP version.

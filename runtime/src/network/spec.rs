@@ -326,6 +326,44 @@ fn interface_name_problem(name: &str) -> Option<String> {
         .then(|| format!("{name:?} cannot be the name of an interface; use 1 to 15 letters, digits, '-', '_' and '.'"))
 }
 
+/// Transport protocol of a port.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Protocol {
+    /// TCP.
+    #[default]
+    Tcp,
+    /// UDP.
+    Udp,
+    /// SCTP. Only ingress ports with this protocol answer on IPv6 addresses.
+    Sctp,
+}
+
+/// A host port that is forwarded to a container port. If several containers publish the same port
+/// on the same address, new connections are distributed among these containers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct PublishedPort {
+    /// Port of the machine. 0 means any free port.
+    pub published: u16,
+    /// Port in the container.
+    pub target: u16,
+    /// Transport protocol.
+    pub protocol: Protocol,
+    /// Address of the machine on which the port is published. `0.0.0.0` means all IPv4 addresses,
+    /// `::` means all IPv6 addresses, and `None` means all addresses.
+    #[serde(default)]
+    pub address: Option<IpAddr>,
+    /// Whether other containers are prevented from publishing the same port at the same time. This
+    /// is false for service tasks, which share their ports.
+    #[serde(default)]
+    pub is_exclusive: bool,
+    /// The last port of the range `published..=last_choice`. On each container start, the runtime
+    /// chooses the first free port in this range. The range is used only if `last_choice` is
+    /// greater than `published`.
+    #[serde(default)]
+    pub last_choice: u16,
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;

@@ -19,7 +19,7 @@ use rustix::net::sockopt::{
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::container::Protocol;
+use super::Protocol;
 
 /// Maximum time to wait for the kernel's reply. The kernel normally replies immediately, so this
 /// limit is only for unexpected problems. After this time the operation fails, and the next

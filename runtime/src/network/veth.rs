@@ -4,6 +4,8 @@
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use skep_common::ContainerId;
+
 use super::bridge::{FAMILY_IPV6, octets};
 use super::link::{self, Link};
 use super::mesh::entry::{self, EntryKey, EntryValue};
@@ -16,8 +18,7 @@ use super::netlink::wire::{
 };
 use super::netlink::{Attributes, Message};
 use super::{Endpoint, MacvlanMode, NetworkDriver};
-use crate::container::ContainerId;
-use crate::image::digest::Digest;
+use crate::network::fingerprint::fingerprint;
 
 /// Index of the loopback interface, which is the first interface of every namespace.
 pub(crate) const LOOPBACK: u32 = 1;
@@ -41,7 +42,7 @@ pub(crate) const FORWARD_MASK: u16 = 0xfffd;
 /// Returns a name for the host end: `sk` followed by a hash of the container id, the network and
 /// the attempt number. The name has 13 bytes, and the kernel allows at most 15.
 pub(crate) fn host_name(id: &str, network: &str, attempt: u8) -> String {
-    format!("sk{}", &Digest::of(format!("{id} {network} {attempt}").as_bytes()).hex()[..11])
+    format!("sk{}", fingerprint(&format!("{id} {network} {attempt}"), 11))
 }
 
 /// Returns the alias of a host end. A restarted daemon uses the alias to find the container to

@@ -30,7 +30,7 @@ pub struct OverlayDirs {
 /// since version 6.5. `release` is a kernel release such as `6.1.0-56-amd64`.
 #[must_use]
 pub fn supports_lowerdir_append(release: &str) -> bool {
-    crate::kernel::version(release) >= (6, 5)
+    skep_common::kernel::version(release) >= (6, 5)
 }
 
 /// Options for the root filesystem.

@@ -15,7 +15,7 @@ pub use credential_store::{CredentialError, CredentialStore};
 pub use describe::RemoteImage;
 pub use pin::PinnedImage;
 pub use push::PushedImage;
-pub use registries::{PullRequest, PulledImage, Registries, RunningPull};
+pub use registries::{PullListener, PullRequest, PulledImage, Registries, RunningPull};
 
 #[cfg(test)]
 mod tests;

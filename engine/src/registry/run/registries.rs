@@ -14,7 +14,6 @@ use skep_runtime::image::{Digest, Image, ImageStore};
 use tokio::sync::{Semaphore, watch};
 
 use super::pull::pull;
-use crate::event::Events;
 use crate::registry::client::{HttpClient, RegistrySession, SharedTokens};
 use crate::registry::credentials::Credentials;
 use crate::registry::error::RegistryError;
@@ -35,8 +34,13 @@ pub struct Registries {
     /// Limits how many layers are downloaded at the same time.
     pub(super) layers: Arc<Semaphore>,
     running: Arc<Mutex<BTreeMap<PullKey, WeakPull>>>,
-    /// Receives an event after each pull.
-    events: Arc<OnceLock<Events>>,
+    listener: Arc<OnceLock<Box<dyn PullListener>>>,
+}
+
+/// Receives a call after each successful pull.
+pub trait PullListener: std::fmt::Debug + Send + Sync {
+    /// Reports a pull. `name` has the tag or the digest, and `repository` has neither.
+    fn pulled(&self, name: &str, repository: &str, image: &Image);
 }
 
 /// A request to pull an image.
@@ -129,15 +133,14 @@ impl Registries {
             tokens: SharedTokens::default(),
             layers: Arc::new(Semaphore::new(LAYERS_MAX)),
             running: Arc::default(),
-            events: Arc::default(),
+            listener: Arc::default(),
         }
     }
 
-    /// Enables pull events: each later pull publishes an event to `events`. This applies to all
-    /// clones. Only the first call has an effect.
-    pub(crate) fn publish_pulls(&self, events: &Events) {
-        // An error only means that an earlier call has already enabled the events. So ignore it.
-        let _ = self.events.set(events.clone());
+    /// Reports each later pull to `listener`. This applies to all clones. Only the first call has an
+    /// effect.
+    pub fn report_pulls(&self, listener: impl PullListener + 'static) {
+        let _ = self.listener.set(Box::new(listener));
     }
 
     /// Begins to pull an image, or joins a running pull of the same image.
@@ -155,9 +158,8 @@ impl Registries {
             let registries = self.clone();
             let work = async move {
                 let pulled = pull(&registries, &request, platform, &sender).await.map_err(Arc::new)?;
-                if let Some(events) = registries.events.get() {
-                    let (id, name) = (short_name(&request.name), request.name.repository());
-                    events.publish_image("pull", &id, &name, &pulled.image.config.labels);
+                if let Some(listener) = registries.listener.get() {
+                    listener.pulled(&short_name(&request.name), &request.name.repository(), &pulled.image);
                 }
                 Ok(pulled)
             };

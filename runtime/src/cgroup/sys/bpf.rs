@@ -5,8 +5,9 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
+use skep_common::bpf::sys::{attach, load};
+
 use super::{CgroupError, ControlGroup, create_dir};
-use crate::bpf::sys::{attach, load};
 use crate::cgroup::devices::{ALLOWED, DeviceRule};
 use crate::cgroup::program::program;
 

@@ -1,14 +1,14 @@
 //! Sends signals to containers, stops containers, and removes them.
 #![expect(clippy::disallowed_methods, reason = "driver: removes files")]
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use std::{fs, io};
 
 use rustix::process::{Signal, pidfd_send_signal};
+use skep_common::disk::TempPath;
 use tokio::sync::watch::error::RecvError;
 
 use super::create::file_error;
@@ -17,7 +17,6 @@ use super::runtime::Runtime;
 use super::{endpoints, limits, watch};
 use crate::cgroup::{self, ControlGroup};
 use crate::container::{ContainerExit, ContainerId, ContainerStatus, RuntimeError};
-use crate::disk::TempPath;
 use crate::shim::protocol::{ShimReply, ShimRequest};
 
 /// Maximum time to wait for killed processes to exit, in seconds. Processes that still exist after

@@ -8,11 +8,10 @@ use std::io::{self, Read};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2};
 
 use super::create::is_alive;
-use super::devices;
 use super::endpoints::Connections;
-use super::host_setup;
 use super::registry::containers_dir;
 use super::runtime::Runtime;
+use super::{devices, host_setup};
 use crate::cgroup::DeviceAccess;
 use crate::container::{
     ContainerId, ContainerSpec, ContainerStatus, Mount, MountAccess, MountSource, NamespaceMode, NetworkMode,
@@ -266,7 +265,7 @@ fn filter(spec: &ContainerSpec, capabilities: CapabilitySet) -> Result<FilterCho
         SeccompProfile::Default if !spec.privileged => FilterChoice::Default,
         SeccompProfile::Default | SeccompProfile::Unconfined => FilterChoice::Unconfined,
         SeccompProfile::Custom(text) => {
-            let kernel = crate::kernel::release();
+            let kernel = skep_common::kernel::release();
             let program = profile::compile(text, capabilities, &kernel);
             FilterChoice::Custom(program.map_err(|e| OptionError::Seccomp { reason: e.to_string() })?)
         }

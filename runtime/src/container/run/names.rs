@@ -20,6 +20,7 @@ use crate::network::{Endpoint, NetworkDriver};
 #[derive(Default)]
 pub(crate) struct ContainerNames {
     server: NameServer,
+    pub(super) keeper: Option<Keeper>,
     listeners: Mutex<BTreeMap<ContainerId, DnsListener>>,
     published: Mutex<PublishedNames>,
 }
@@ -45,7 +46,7 @@ impl std::fmt::Debug for ContainerNames {
 
 impl ContainerNames {
     pub(crate) fn new(keeper: Option<Keeper>) -> Self {
-        Self { server: keeper.map(NameServer::in_keeper).unwrap_or_default(), ..Self::default() }
+        Self { server: keeper.clone().map(NameServer::in_keeper).unwrap_or_default(), keeper, ..Self::default() }
     }
 
     pub(crate) fn server(&self) -> &NameServer {
@@ -61,7 +62,7 @@ impl ContainerNames {
         endpoints: &[Endpoint],
     ) -> Result<(), DnsError> {
         let view = view(id, spec, endpoints);
-        if let Some(keeper) = self.server.keeper() {
+        if let Some(keeper) = &self.keeper {
             let has_overlay = endpoints.iter().any(|endpoint| endpoint.network().driver == NetworkDriver::Overlay);
             return Ok(keeper.listen(id, (netns, sockets), view, has_overlay)?);
         }
@@ -102,7 +103,7 @@ impl ContainerNames {
     pub(crate) fn remove(&self, id: &ContainerId) {
         let listener = self.listeners.lock().remove(id);
         drop(listener);
-        self.server.keeper().into_iter().for_each(|keeper| keeper.close(id));
+        self.keeper.iter().for_each(|keeper| keeper.close(id));
         self.publish(id, &[]);
     }
 }

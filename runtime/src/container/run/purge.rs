@@ -9,10 +9,9 @@ use super::registry::containers_dir;
 use super::runtime::Runtime;
 use super::spares::spares_dir;
 use super::{adopt, devices, end, host_setup};
-use crate::cgroup;
 use crate::cgroup::device_access::own_rules_parent;
 use crate::container::RuntimeError;
-use crate::watchdog;
+use crate::{cgroup, watchdog};
 
 impl Runtime {
     /// Removes everything that the runtime created on this machine: all containers, the cgroup
@@ -48,7 +47,7 @@ impl Runtime {
         }
         *prepared = None;
         self.fork_server.close();
-        self.names().keeper().into_iter().for_each(crate::keeper::Keeper::stop);
+        self.container_names.keeper.iter().for_each(crate::keeper::Keeper::stop);
         self.spares.clear();
         let results = [
             self.backend.remove_all(),

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skep_common::disk::BackgroundRemover;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -25,7 +26,6 @@ use crate::container::{
     ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, RuntimeConfig, RuntimeError,
     STOP_GRACE_MAX,
 };
-use crate::disk::BackgroundRemover;
 use crate::image::{Image, ImageStore};
 use crate::keeper::Keeper;
 use crate::logs::{LogItem, LogQuery};
@@ -135,7 +135,7 @@ impl Runtime {
             network_task: Mutex::default(),
         });
         adopt::adopt_all(&runtime)?;
-        runtime.names().keeper().into_iter().for_each(|keeper| keeper.end_adoption(!runtime.registry.is_empty()));
+        runtime.container_names.keeper.iter().for_each(|keeper| keeper.end_adoption(!runtime.registry.is_empty()));
         // This task immediately restores the network of the adopted containers, and then checks it
         // regularly.
         *runtime.network_task.lock() = Some(tokio::spawn(backend::reconcile_network(Arc::downgrade(&runtime))));
@@ -151,7 +151,7 @@ impl Runtime {
             self.registry.forget(id);
             return Err(e);
         }
-        self.names().keeper().into_iter().for_each(Keeper::start);
+        self.container_names.keeper.iter().for_each(Keeper::start);
         create::create(self, id, spec).map(|c| c.info())
     }
 

@@ -137,7 +137,7 @@ pub(crate) fn exec(
 /// Starts a tokio task that waits for the exit code of a program started by [`exec`]. The task also
 /// ends when the receiver is dropped.
 fn watch_exit(socket: OwnedFd) -> io::Result<watch::Receiver<Option<i32>>> {
-    let socket = sys::watch_readable(socket)?;
+    let socket = skep_common::sys::watch_readable(socket)?;
     let (sender, receiver) = watch::channel(None);
     tokio::spawn(async move {
         tokio::select! {

@@ -1,6 +1,4 @@
-//! Registers descriptors with tokio, and prevents containers from overwriting the shim's
-//! executable.
-#![expect(unsafe_code, reason = "tokio needs a promise about the descriptor")]
+//! Prevents containers from overwriting the shim's executable.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -10,21 +8,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::CWD;
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 
 use crate::rootfs::sys::make_tree_readonly;
-
-/// Registers a descriptor with tokio, so that a task can wait until the descriptor is readable.
-///
-/// # Errors
-/// If tokio cannot register the descriptor.
-pub(crate) fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: an `OwnedFd` owns a valid descriptor. The result owns this `OwnedFd`, so nothing can
-    // close the descriptor while it is registered.
-    let registered = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };
-    Ok(registered?)
-}
 
 /// Converts the path `program`, which comes from another mount namespace, to a path in the current
 /// namespace. Fails if the result refers to a different file.

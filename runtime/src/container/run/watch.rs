@@ -44,7 +44,7 @@ pub(crate) fn watch_shim(runtime: &Arc<Runtime>, container: &Arc<Container>) {
 
 /// Waits until the shim has exited. Its pidfd then becomes readable.
 async fn wait_for(shim: OwnedFd) {
-    match sys::watch_readable(shim) {
+    match skep_common::sys::watch_readable(shim) {
         Ok(watched) => drop(watched.readable().await),
         Err(e) => tracing::error!(error = %e, "the exit of a container cannot be detected"),
     }

@@ -16,11 +16,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, linkat, makedev, mkdirat, mknodat, openat, symlinkat};
 use rustix::io::Errno;
+use skep_common::disk::remove_tree_at;
 
 use super::file::FileHandle;
 use super::resolve::open_in;
 use super::walk::shown;
-use crate::disk::remove_tree_at;
 use crate::files::{FilesError, WriteOptions};
 use crate::image::ImageError;
 use crate::image::archive::{ArchiveLimits, ArchiveRefusal, Budget, MemberPath, components};

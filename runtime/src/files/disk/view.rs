@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, fstat, open};
 use rustix::io::Errno;
+use skep_common::disk::remove_tree;
 
 use crate::container::Mount;
-use crate::disk::remove_tree;
 use crate::files::{ContainerFiles, FilesError};
 use crate::rootfs::OverlayDirs;
 use crate::rootfs::sys::{MountedRoot, mount_root, open_root_only};

@@ -8,12 +8,12 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use skep_common::disk::TempPath;
 use tar::{EntryType, Header};
 
 use super::skeleton::SkeletonWriter;
 use super::stream::CountingReader;
 use super::unpack::{BUFFER_BYTES, unpack};
-use crate::disk::TempPath;
 use crate::image::archive::Budget;
 use crate::image::catalogue::{ExecutableStamp, LayerSize};
 use crate::image::config::{ImageConfig, rfc3339};

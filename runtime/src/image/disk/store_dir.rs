@@ -14,7 +14,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::disk::{BackgroundRemover, TempPath};
+use skep_common::disk::{BackgroundRemover, TempPath};
+
 use crate::image::catalogue::{Catalogue, Index};
 use crate::image::digest::Digest;
 use crate::image::error::ImageError;

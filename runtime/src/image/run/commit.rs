@@ -4,8 +4,10 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::{ImageStore, store::ImageStoreState};
-use crate::disk::TempPath;
+use skep_common::disk::TempPath;
+
+use super::ImageStore;
+use super::store::ImageStoreState;
 use crate::image::archive::Budget;
 use crate::image::catalogue::{Catalogue, ImageRecord, LayerSize};
 use crate::image::config::{Image, OciConfig};

@@ -7,13 +7,13 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use parking_lot::Mutex;
+use skep_common::disk::TempPath;
 use skep_image_reference::ImageReference;
 
 use super::ImageStore;
 use super::commit::{NewImage, StagedBlob, StagedContent, StagedLayer};
 use super::load::{check_layer_count, inconsistent};
 use super::store::ContentLease;
-use crate::disk::TempPath;
 use crate::image::archive::{Budget, BudgetUsage};
 use crate::image::catalogue::{BlobTable, ImageRecord};
 use crate::image::config::{Image, OciConfig};

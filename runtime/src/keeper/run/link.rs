@@ -27,7 +27,7 @@ use super::super::state::{Descriptors, KeeperMessage, KeeperState, Pulse, Socket
 use super::stream::{self, MessageReader};
 use super::{SEND_STATE, SOCKET, containers};
 use crate::container::ContainerId;
-use crate::dns::{DnsSockets, DnsView, NameRecord};
+use crate::dns::{DnsSockets, DnsView, NameRecord, RecordKeeper};
 
 /// A keeper that neither reads nor writes for this time hangs, and is killed.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -159,24 +159,6 @@ impl Keeper {
         }
     }
 
-    pub(crate) fn set_records(&self, network: &str, owner: &str, records: Vec<NameRecord>) {
-        let (mut link, key) = (self.0.lock(), (network.to_owned(), owner.to_owned()));
-        link.inherited_records.remove(&key);
-        link.send(KeeperMessage::Records { network: key.0, owner: key.1, records });
-    }
-
-    pub(crate) fn remove_network(&self, network: &str) {
-        self.0.lock().send(KeeperMessage::RemoveNetwork(network.to_owned()));
-    }
-
-    pub(crate) fn set_complete(&self) {
-        let mut link = self.0.lock();
-        link.remove_inherited(|_| true);
-        if !link.state.is_complete {
-            link.send(KeeperMessage::Complete);
-        }
-    }
-
     /// Lets the keeper answer the queries of a container, or changes the container's view.
     pub(crate) fn listen(
         &self,
@@ -227,6 +209,26 @@ impl Keeper {
     /// Shows the keeper that the daemon works.
     pub fn pulse(&self, pulse: Pulse) {
         self.0.lock().send(KeeperMessage::Pulse(pulse));
+    }
+}
+
+impl RecordKeeper for Keeper {
+    fn set_records(&self, network: &str, owner: &str, records: Vec<NameRecord>) {
+        let (mut link, key) = (self.0.lock(), (network.to_owned(), owner.to_owned()));
+        link.inherited_records.remove(&key);
+        link.send(KeeperMessage::Records { network: key.0, owner: key.1, records });
+    }
+
+    fn remove_network(&self, network: &str) {
+        self.0.lock().send(KeeperMessage::RemoveNetwork(network.to_owned()));
+    }
+
+    fn set_complete(&self) {
+        let mut link = self.0.lock();
+        link.remove_inherited(|_| true);
+        if !link.state.is_complete {
+            link.send(KeeperMessage::Complete);
+        }
     }
 }
 

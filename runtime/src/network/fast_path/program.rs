@@ -1,8 +1,8 @@
 //! Builds the two eBPF filters of the fast path: one for the ports of containers, and one for
 //! uplinks. *Source:* bpf-helpers(7), and `struct __sk_buff` in `linux/bpf.h`.
 
-use crate::bpf::Instruction;
-use crate::bpf::instruction::{EXIT, LOAD, RESULT};
+use skep_common::bpf::Instruction;
+use skep_common::bpf::instruction::{EXIT, LOAD, RESULT};
 
 /// Opcodes. Operations whose name ends with `CONSTANT` take a constant instead of a second register.
 const LOAD_16: u8 = 0x69;

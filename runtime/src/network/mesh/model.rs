@@ -6,9 +6,8 @@ use std::ops::Range;
 
 use ipnet::Ipv4Net;
 
-use crate::container::Protocol;
-use crate::network::NetworkConfig;
 use crate::network::ipv6::own_address;
+use crate::network::{NetworkConfig, Protocol};
 
 /// The standard UDP port of VXLAN. *Source:* RFC 7348.
 pub const DEFAULT_PORT: u16 = 4789;

@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
+use skep_common::ContainerId;
+
 use super::claims::Claims;
 use super::tables::balancer;
 use super::tables::content::{ContentChanges, TableContent};
-use crate::container::ContainerId;
 
 /// The addresses of a container, by the id of their overlay.
 pub(super) type Interfaces = BTreeMap<String, Vec<IpAddr>>;

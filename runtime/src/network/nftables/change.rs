@@ -311,11 +311,12 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr};
 
     use proptest::prelude::*;
+    use skep_common::ContainerId;
 
     use super::super::super::bridge::Bridge;
     use super::super::super::ports::Publication;
     use super::*;
-    use crate::container::{ContainerId, PublishedPort};
+    use crate::network::PublishedPort;
 
     fn base() -> BTreeMap<String, Chain> {
         ruleset::base(&[Bridge::with_gateway("br0".into(), "10.9.0.1/24".parse().unwrap())], None)

@@ -10,8 +10,8 @@ use super::super::netlink::Attributes;
 use super::super::ports::{ANY, PortBackend, PortKey};
 use super::anti_spoofing::{AllowedFrame, PortRule};
 use super::wire::{self, NFTA_LIST_ELEM, value, verdict};
-use crate::container::Protocol;
-use crate::image::digest::Digest;
+use crate::network::Protocol;
+use crate::network::fingerprint::fingerprint;
 
 /// A map from ports to their balancing chains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -144,7 +144,7 @@ impl Rule {
     /// Returns the comment that the rule has in the kernel. The comment is a digest of the rule's
     /// content.
     pub(crate) fn tag(&self) -> String {
-        Digest::of(format!("{self:?}").as_bytes()).hex()[..16].to_owned()
+        fingerprint(&format!("{self:?}"), 16)
     }
 
     /// Encodes the rule as a list of expressions. For a balancing rule, `map` is the name of its

@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
+use skep_common::bpf::sys::{Map, load};
+use skep_common::kernel;
+
 use super::super::fast_path::program::{self, Delivery};
 use super::super::fast_path::{FastPort, MapKey, MapValue, requests};
 use super::super::link::Link;
 use super::super::netlink::Message;
 use super::super::veth;
 use super::machine_links::MachineLinks;
-use crate::bpf::sys::{Map, load};
-use crate::kernel;
 
 /// Maximum number of entries in the map. Each port needs two. If the map is full, the fast path is
 /// turned off.

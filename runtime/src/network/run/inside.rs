@@ -7,6 +7,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use skep_common::ContainerId;
 
 use super::super::net::{Socket, switch_on_loopback};
 use super::super::netlink::Message;
@@ -14,7 +15,6 @@ use super::super::spec::gateway_endpoint;
 use super::super::{Endpoint, NetworkError, NetworkSpec, Subnet, bridge, disk, link, sys, veth};
 use super::links::failed;
 use super::spare_pairs::SparePair;
-use crate::container::ContainerId;
 
 /// Maximum number of attempts to set up a macvlan or ipvlan interface. Retries are needed because
 /// the kernel removes the container's previous interface in the background, and that interface may

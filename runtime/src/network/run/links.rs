@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::BorrowedFd;
 
+use skep_common::ContainerId;
+
 use super::super::disk::Ipv6Settings;
 use super::super::link::{self, Link};
 use super::super::netlink::Message;
@@ -13,7 +15,6 @@ use super::bridges::{Bridges, FoundBridge};
 use super::link_remover::LinkRemover;
 use super::machine_links::MachineLinks;
 use super::spare_pairs::SparePair;
-use crate::container::ContainerId;
 
 /// The host ends of all veth pairs.
 #[derive(Debug, Default)]

@@ -5,6 +5,7 @@ use std::os::fd::BorrowedFd;
 
 use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
+use skep_common::ContainerId;
 
 use super::super::mesh::MeshReport;
 use super::super::ports::Publication;
@@ -15,7 +16,7 @@ use super::inside::{ContainerNetns, SpareNetwork};
 use super::machine_links::MachineLinks;
 use super::spare_pairs::SparePair;
 use super::state::NetworkState;
-use crate::container::{ContainerId, PublishedPort};
+use crate::network::PublishedPort;
 
 /// Names and addresses of the default network on this machine.
 #[derive(Clone, Debug)]

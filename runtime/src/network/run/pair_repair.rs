@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::BorrowedFd;
 
+use skep_common::ContainerId;
+
 use super::super::NetworkError;
 use super::inside::ContainerNetns;
 use super::network::Network;
-use crate::container::ContainerId;
 
 impl Network {
     /// Sets the MTUs of the overlays, by bridge name. The next reconcile applies them.

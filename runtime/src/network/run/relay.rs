@@ -24,6 +24,7 @@ use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use rustix::net::SendFlags;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle};
+use skep_common::sys::watch_readable;
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::runtime::{Builder, Runtime};
@@ -33,8 +34,7 @@ use tokio::time::{sleep, timeout};
 
 use super::super::ports::PortBackend;
 use super::super::sys::{self, DatagramPath};
-use crate::container::Protocol;
-use crate::container::run::sys::watch_readable;
+use crate::network::Protocol;
 
 /// Maximum number of open connections of one port. Further connections are closed immediately.
 const CONNECTIONS_MAX: usize = 4096;

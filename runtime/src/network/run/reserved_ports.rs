@@ -5,11 +5,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-use super::super::NetworkError;
 use super::super::ports::{ANY, PortBackend, PortKey, Ports};
-use super::super::sys;
+use super::super::{NetworkError, sys};
 use super::relay::{Relay, RelayedPort};
-use crate::container::{Protocol, PublishedPort};
+use crate::network::{Protocol, PublishedPort};
 
 /// Maximum number of attempts to find a port number that is free for both IPv4 and IPv6. After
 /// that, the caller gets a "port in use" error for the last port that was tried.

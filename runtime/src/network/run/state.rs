@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use skep_common::ContainerId;
+
 use super::super::bridge::Bridge;
 use super::super::conntrack::StaleConnections;
 use super::super::endpoints::EndpointTable;
@@ -17,7 +19,7 @@ use super::network::NetworkConfig;
 use super::repair_log::RepairLog;
 use super::reserved_ports::ReservedPorts;
 use super::table::Table;
-use crate::container::{ContainerId, Protocol};
+use crate::network::Protocol;
 
 mod interfaces;
 

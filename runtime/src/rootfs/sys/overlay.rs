@@ -23,7 +23,7 @@ use crate::security::selinux;
 pub(super) fn mount_overlay(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
     // Check the kernel version to see whether `lowerdir+` is supported. Simply trying it would make
     // older kernels log an error each time.
-    let release = crate::kernel::release();
+    let release = skep_common::kernel::release();
     if supports_lowerdir_append(&release) { mount_layers(overlay, label) } else { mount_in_one_call(overlay, label) }
 }
 

@@ -9,7 +9,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 
 use super::{DEVICE_MODE, DIRECTORY_MODE, is_dangling_link};
 use crate::cgroup::ControlGroup;
-use crate::disk::sysctl::{open_proc, write_below};
+use crate::network::sysctl::{open_proc, write_below};
 use crate::rootfs::RootStep;
 use crate::rootfs::mounts::MountRestrictions;
 use crate::rootfs::prepared::{default_steps, is_prepared};

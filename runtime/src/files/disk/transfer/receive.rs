@@ -14,11 +14,11 @@ use rustix::fs::{
     lsetxattr, mkdirat, mknodat, openat, symlinkat, syncfs, utimensat,
 };
 use rustix::io::Errno;
+use skep_common::disk::remove_tree;
 
 use super::send::checksum;
 use super::wire::{FileHeader, PART_BYTES_MAX, invalid, read_bytes, read_length, read_number};
 use super::{DEPTH_MAX, TransferMeter, enter, path_error, path_in, tree_error};
-use crate::disk::remove_tree;
 use crate::files::FilesError;
 
 /// The kernel is asked to write a large file to the disk after each of these many bytes. So the disk

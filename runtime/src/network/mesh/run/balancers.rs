@@ -10,6 +10,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
+use skep_common::ContainerId;
 
 use super::super::flows::{self, Flow};
 use super::super::tables::balancer;
@@ -18,7 +19,6 @@ use super::super::virtual_addresses::{Interfaces, UnsentChanges, VirtualAddresse
 use super::super::{MeshError, MeshRepair, MeshReport};
 use super::pass::{Depth, Pass};
 use super::table::{KernelTable, WantedTable, delete_connections};
-use crate::container::ContainerId;
 use crate::network::net::Socket;
 use crate::network::sys::{Family, in_namespace};
 

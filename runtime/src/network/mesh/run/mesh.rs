@@ -10,6 +10,7 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+use skep_common::ContainerId;
 
 use super::super::model::{Balancer, HostPort, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
 use super::super::{MeshError, MeshReport, entry};
@@ -17,9 +18,8 @@ use super::balancers::{Balancers, MeshMember};
 use super::pass::Depth;
 use super::probe;
 use super::state::{MeshState, RETRY_CHECKS};
-use crate::container::{ContainerId, Protocol};
 use crate::network::ipv6::IPV6_MTU_MIN;
-use crate::network::{Endpoint, Network, NetworkDriver};
+use crate::network::{Endpoint, Network, NetworkDriver, Protocol};
 
 /// Interval between periodic checks. It is short because a repair must finish within a second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

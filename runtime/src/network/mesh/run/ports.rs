@@ -16,11 +16,10 @@ use super::super::tables::layout::IpVersion;
 use super::super::tables::listing::Tally;
 use super::super::{MeshError, MeshPart};
 use super::pass::{PartStatus, Pass};
-use crate::container::Protocol;
 use crate::network::error::protocol_name;
 use crate::network::ports::PortBackend;
 use crate::network::run::relay::{Relay, RelayedPort};
-use crate::network::{NetworkError, sys};
+use crate::network::{NetworkError, Protocol, sys};
 
 /// The reservation of a port for one address family.
 #[derive(Debug, Default)]

@@ -32,7 +32,7 @@ use super::rule::{
     Compare, DESTINATION_HARDWARE, DESTINATION_PORT, DIRECTION, ICMP, INPUT_NAME, MARK, MeshRule, OUTPUT_NAME,
     PROTOCOL, PacketField, SOURCE_HARDWARE, STATE, TCP, UDP, destination, interface_bytes, rule, source,
 };
-use crate::container::Protocol;
+use crate::network::Protocol;
 use crate::network::error::protocol_name;
 
 const PORT: [PacketField; 2] = [PROTOCOL, DESTINATION_PORT];

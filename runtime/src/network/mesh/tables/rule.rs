@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::super::model::octets;
 use super::layout::{IpVersion, Set};
-use crate::image::digest::Digest;
+use crate::network::fingerprint::fingerprint;
 use crate::network::netlink::Attributes;
 use crate::network::nftables::wire::{NF_ACCEPT, NF_DROP, NFT_GOTO, NFTA_LIST_ELEM, value, verdict};
 
@@ -107,7 +107,7 @@ impl MeshRule {
     /// Returns the comment that the rule has in the kernel. The comment is a digest of the
     /// expressions.
     pub(super) fn tag(&self) -> String {
-        Digest::of(self.0.as_bytes()).hex()[..16].to_owned()
+        fingerprint(&self.0, 16)
     }
 
     fn then(self, name: &str, data: &Attributes) -> Self {

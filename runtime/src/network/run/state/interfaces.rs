@@ -3,11 +3,12 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 
+use skep_common::ContainerId;
+
 use super::super::bridges::FoundBridge;
 use super::super::inside::NewInterface;
 use super::super::spare_pairs::SparePair;
 use super::{NetworkState, port_addresses};
-use crate::container::ContainerId;
 use crate::network::bridge::MTU_DEFAULT;
 use crate::network::conntrack::StaleConnections;
 use crate::network::fast_path::FastPort;

@@ -3,6 +3,6 @@
 //! instructions. As a result, the build needs no eBPF compiler.
 
 pub mod instruction;
-pub(crate) mod sys;
+pub mod sys;
 
 pub use instruction::Instruction;

@@ -71,7 +71,7 @@ struct EntryAttributes {
 }
 
 /// Loads a program into the kernel. `program_type` is a value of `enum bpf_prog_type`.
-pub(crate) fn load(program_type: u32, name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
+pub fn load(program_type: u32, name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
     let attributes = LoadAttributes {
         program_type,
         length: to_u32(program.len())?,
@@ -86,7 +86,7 @@ pub(crate) fn load(program_type: u32, name: &str, program: &[Instruction]) -> io
 }
 
 /// Attaches a program to a cgroup. `attach_type` is a value of `enum bpf_attach_type`.
-pub(crate) fn attach(program: BorrowedFd<'_>, group: BorrowedFd<'_>, attach_type: u32, flags: u32) -> io::Result<()> {
+pub fn attach(program: BorrowedFd<'_>, group: BorrowedFd<'_>, attach_type: u32, flags: u32) -> io::Result<()> {
     let attributes = AttachAttributes { target: group.as_raw_fd(), program: program.as_raw_fd(), attach_type, flags };
     // SAFETY: the attributes belong to the command, and contain no address.
     unsafe { call(ATTACH, &attributes) }.map(drop)
@@ -94,11 +94,11 @@ pub(crate) fn attach(program: BorrowedFd<'_>, group: BorrowedFd<'_>, attach_type
 
 /// A hash map in the kernel. Its keys have `K` bytes, and its values have `V` bytes.
 #[derive(Debug)]
-pub(crate) struct Map<const K: usize, const V: usize>(OwnedFd);
+pub struct Map<const K: usize, const V: usize>(OwnedFd);
 
 impl<const K: usize, const V: usize> Map<K, V> {
     /// Creates an empty map. The kernel allocates each entry when the entry is added.
-    pub(crate) fn new(name: &str, entries_max: u32) -> io::Result<Self> {
+    pub fn new(name: &str, entries_max: u32) -> io::Result<Self> {
         const HASH: u32 = 1;
         const NO_PREALLOCATION: u32 = 1;
         let attributes = MapAttributes {
@@ -116,12 +116,12 @@ impl<const K: usize, const V: usize> Map<K, V> {
     }
 
     /// Returns the descriptor by which a program refers to the map.
-    pub(crate) fn descriptor(&self) -> RawFd {
+    pub fn descriptor(&self) -> RawFd {
         self.0.as_raw_fd()
     }
 
     /// Adds or replaces an entry.
-    pub(crate) fn insert(&self, key: &[u8; K], value: &[u8; V]) -> io::Result<()> {
+    pub fn insert(&self, key: &[u8; K], value: &[u8; V]) -> io::Result<()> {
         let entry = EntryAttributes { map: self.descriptor(), padding: 0, key: address(key), value: address(value) };
         // SAFETY: the attributes belong to the command. The kernel reads `K` bytes of the key and
         // `V` bytes of the value.
@@ -129,7 +129,7 @@ impl<const K: usize, const V: usize> Map<K, V> {
     }
 
     /// Removes an entry. Does nothing if there is no such entry.
-    pub(crate) fn remove(&self, key: &[u8; K]) -> io::Result<()> {
+    pub fn remove(&self, key: &[u8; K]) -> io::Result<()> {
         let entry = EntryAttributes { map: self.descriptor(), padding: 0, key: address(key), value: 0 };
         // SAFETY: the attributes belong to the command. The kernel reads `K` bytes of the key.
         match unsafe { call(MAP_DELETE, &entry) } {

@@ -22,7 +22,7 @@ pub fn release() -> String {
 }
 
 /// Returns the first two numbers of a release such as `6.1.0-56-amd64`. A missing number is 0.
-pub(crate) fn version(release: &str) -> (u32, u32) {
+pub fn version(release: &str) -> (u32, u32) {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|n| n.parse::<u32>().ok());
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }

@@ -15,26 +15,26 @@ pub struct Instruction {
 }
 
 /// The opcode that loads 32 bits from memory.
-pub(crate) const LOAD: u8 = 0x61;
+pub const LOAD: u8 = 0x61;
 /// The opcode that ends the program.
-pub(crate) const EXIT: u8 = 0x95;
+pub const EXIT: u8 = 0x95;
 
 /// The register that contains the result of a call, and the return value of the program.
-pub(crate) const RESULT: u8 = 0;
+pub const RESULT: u8 = 0;
 
 impl Instruction {
     /// Returns an operation on a register and a constant.
-    pub(crate) const fn with_constant(code: u8, register: u8, operand: i32) -> Self {
+    pub const fn with_constant(code: u8, register: u8, operand: i32) -> Self {
         Self { code, registers: register, offset: 0, operand }
     }
 
     /// Returns an operation on two registers.
-    pub(crate) const fn with_registers(code: u8, target: u8, source: u8) -> Self {
+    pub const fn with_registers(code: u8, target: u8, source: u8) -> Self {
         Self { code, registers: target | source << 4, offset: 0, operand: 0 }
     }
 
     /// Sets the offset of a load, a store or a jump.
-    pub(crate) const fn at(self, offset: i16) -> Self {
+    pub const fn at(self, offset: i16) -> Self {
         Self { offset, ..self }
     }
 }

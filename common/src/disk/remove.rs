@@ -50,7 +50,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Returns the same errors as [`remove_tree`].
-pub(crate) fn remove_tree_at(parent: BorrowedFd<'_>, name: impl Arg) -> io::Result<()> {
+pub fn remove_tree_at(parent: BorrowedFd<'_>, name: impl Arg) -> io::Result<()> {
     let name = name.into_c_str()?;
     match unlink(parent, &name, AtFlags::empty()) {
         Err(Errno::ISDIR) => {}
