@@ -1,27 +1,16 @@
 //! The `skep` binary. It contains the daemon, the command line, the shim of each container, the
 //! keeper, and the web server of `skep/hello`.
 
-mod cli;
-mod daemon;
-mod exit;
 mod hello;
-mod sys;
-mod telemetry;
-mod up;
 
 use std::env;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use skep_daemon::{Allocator, KEEPER_WORD, SHIM_WORD};
+
 #[global_allocator]
-static ALLOCATOR: sys::Allocator = sys::Allocator;
-
-/// First argument that starts the shim of a container. A shim must stay small and single-threaded.
-/// So `main` checks for this word before it touches the command line parser or the async runtime.
-pub(crate) const SHIM_WORD: &str = "shim";
-
-/// First argument that starts the keeper of a node.
-pub(crate) const KEEPER_WORD: &str = "keeper";
+static ALLOCATOR: Allocator = Allocator;
 
 /// First argument that starts the web server of `skep/hello`.
 pub(crate) const HELLO_WORD: &str = "hello";
@@ -32,6 +21,6 @@ fn main() -> ExitCode {
         Some(SHIM_WORD) => skep_runtime::shim::main(&arguments.collect::<Vec<OsString>>()),
         Some(KEEPER_WORD) => skep_agent::keeper::main(),
         Some(HELLO_WORD) => hello::main(),
-        _ => cli::main(),
+        _ => skep_cli::main(),
     }
 }

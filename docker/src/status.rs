@@ -11,15 +11,15 @@ use http::StatusCode;
 use skep_engine::container::ContainerError;
 use skep_engine::image::conflict_text;
 use skep_engine::network::NetworksError;
-use skep_engine::registry::{RegistryError, SearchError};
 use skep_engine::volume::VolumeError;
+use skep_image::ImageError;
+use skep_image::registry::{RegistryError, SearchError};
 use skep_image_reference::{ImageReference, is_hex};
+use skep_network::NetworkError;
 use skep_proto::chain::chain;
 use skep_proto::reason::Reason;
 use skep_runtime::RuntimeError;
 use skep_runtime::files::FilesError;
-use skep_runtime::image::ImageError;
-use skep_runtime::network::NetworkError;
 use tonic::{Code, Status};
 
 use crate::error::HttpError;
@@ -377,7 +377,7 @@ mod tests {
         let pull = RegistryError::Pull { image: "x/y:1".into(), source: Arc::new(unreachable) };
         check(pull, 500, "failed to reach x: refused");
         let other = SearchError::NoPlatform {
-            wanted: skep_runtime::image::oci::Platform::parse("linux/arm").unwrap(),
+            wanted: skep_image::oci::Platform::parse("linux/arm").unwrap(),
             present: "b".into(),
         };
         let pull = RegistryError::Pull { image: "y:1".into(), source: Arc::new(other.into()) };

@@ -13,5 +13,6 @@ pub mod container;
 pub mod event;
 pub mod image;
 pub mod network;
-pub mod registry;
 pub mod volume;
+
+pub use skep_image::registry;

@@ -1,5 +1,4 @@
 //! File operations that are shared by several parts of the runtime and by the engine.
-#![expect(clippy::disallowed_methods, reason = "driver: writes and removes files")]
 
 use std::io;
 use std::path::Path;

@@ -1,5 +1,4 @@
-//! Runs Linux containers: images, root filesystems, cgroups, networks, logs, and one shim process
-//! for each container.
+//! Runs Linux containers: root filesystems, cgroups, logs, and one shim process for each container.
 //!
 //! The crate contains no code for clusters or RPCs. [`Runtime`] creates, starts, stops and removes
 //! containers. [`image::ImageStore`] imports, loads, lists and removes images. The paths and names
@@ -7,7 +6,7 @@
 //! that the runtime has removed all of them.
 //!
 //! Life of a container:
-//! - [`container::run`] finds the image ([`image`]), leases an address ([`network`]), and starts a
+//! - [`lifecycle`] finds the image ([`image`]), leases an address ([`network`]), and starts a
 //!   shim ([`shim`]). The shim is a single-threaded process of the same binary.
 //! - The shim creates the namespaces, the root filesystem ([`rootfs`]) and the cgroups
 //!   ([`cgroup`]), and applies the security profile ([`security`]).
@@ -21,12 +20,10 @@
 pub mod cgroup;
 pub mod container;
 pub mod disk;
-pub mod dns;
 pub mod files;
-pub mod image;
 pub mod keeper;
+pub mod lifecycle;
 pub mod logs;
-pub mod network;
 pub mod rootfs;
 pub mod security;
 pub mod shim;
@@ -37,4 +34,7 @@ pub use container::{
     Runtime, RuntimeConfig, RuntimeError, raise_open_files,
 };
 pub use skep_common::{bpf, kernel};
+pub use skep_image as image;
+pub use skep_network as network;
+pub use skep_network::dns;
 pub use watchdog::Watchdog;

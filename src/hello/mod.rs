@@ -6,6 +6,6 @@
 //! actions to PID 1. So the server handles SIGTERM itself.
 
 mod page;
-mod run;
+mod server;
 
-pub(crate) use run::main;
+pub(crate) use server::main;

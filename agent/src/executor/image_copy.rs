@@ -6,12 +6,12 @@ use std::io;
 use std::os::unix::net::UnixStream as BlockingStream;
 use std::time::Duration;
 
+use skep_image::{Digest, ImageError, ImageStore};
 use skep_image_reference::ImageReference;
 use skep_proto::chain::chain;
 use skep_proto::model::TaskId;
 use skep_proto::pb;
 use skep_proto::pb::task_access_client::TaskAccessClient;
-use skep_runtime::image::{Digest, ImageError, ImageStore};
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::spawn_blocking;

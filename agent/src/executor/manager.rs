@@ -4,11 +4,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_engine::registry::Credentials;
+use skep_image::ImageStore;
+use skep_image::registry::Credentials;
 use skep_proto::model::TaskId;
 use skep_proto::pb;
 use skep_proto::pb::task_access_client::TaskAccessClient;
-use skep_runtime::image::ImageStore;
 use tokio::sync::{broadcast, watch};
 use tokio::time::sleep;
 use tonic::transport::Channel;

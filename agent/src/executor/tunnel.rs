@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use futures_util::future::BoxFuture;
+use skep_image::ImageStore;
 use skep_proto::pb;
 use skep_proto::pb::task_access_client::TaskAccessClient;
-use skep_runtime::image::ImageStore;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use skep_network::dns::{NameRecord, NameScope};
 use skep_proto::model::{ObjectId, ServiceId, TaskId};
 use skep_proto::pb;
 use skep_runtime::container::default_hostname;
-use skep_runtime::dns::{NameRecord, NameScope};
 
 use super::view::{NetworkView, addresses};
 

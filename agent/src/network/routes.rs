@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4, SocketAddrV6};
 
+use skep_network::mesh::{Balancer, HostPort, IngressPort, OverlayEndpoint};
+use skep_network::{EndpointSpec, NetworkDriver, NetworkSpec, Subnet, hardware_address};
 use skep_proto::model::{NetworkContent, ObjectId, PortConfig, Protocol, ServiceId, TaskId};
 use skep_proto::pb;
-use skep_runtime::network::mesh::{Balancer, HostPort, IngressPort, OverlayEndpoint};
-use skep_runtime::network::{EndpointSpec, NetworkDriver, NetworkSpec, Subnet, hardware_address};
 
 use super::view::{NetworkView, addresses};
 

@@ -3,13 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
+use skep_network::NetworkSpec;
+use skep_network::dns::NameRecord;
+use skep_network::mesh::{Balancer, HostPort, IngressNetwork, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
 use skep_proto::model::{ObjectId, Protocol, ServiceId, TaskId};
 use skep_proto::pb;
-use skep_runtime::dns::NameRecord;
-use skep_runtime::network::NetworkSpec;
-use skep_runtime::network::mesh::{
-    Balancer, HostPort, IngressNetwork, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer,
-};
 
 use super::routes::{LocalTask, host_ports};
 use super::view::NetworkView;

@@ -71,6 +71,9 @@ struct EntryAttributes {
 }
 
 /// Loads a program into the kernel. `program_type` is a value of `enum bpf_prog_type`.
+///
+/// # Errors
+/// If the kernel refuses the call.
 pub fn load(program_type: u32, name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
     let attributes = LoadAttributes {
         program_type,
@@ -86,6 +89,9 @@ pub fn load(program_type: u32, name: &str, program: &[Instruction]) -> io::Resul
 }
 
 /// Attaches a program to a cgroup. `attach_type` is a value of `enum bpf_attach_type`.
+///
+/// # Errors
+/// If the kernel refuses the call.
 pub fn attach(program: BorrowedFd<'_>, group: BorrowedFd<'_>, attach_type: u32, flags: u32) -> io::Result<()> {
     let attributes = AttachAttributes { target: group.as_raw_fd(), program: program.as_raw_fd(), attach_type, flags };
     // SAFETY: the attributes belong to the command, and contain no address.
@@ -98,6 +104,9 @@ pub struct Map<const K: usize, const V: usize>(OwnedFd);
 
 impl<const K: usize, const V: usize> Map<K, V> {
     /// Creates an empty map. The kernel allocates each entry when the entry is added.
+    ///
+    /// # Errors
+    /// If the kernel refuses the call.
     pub fn new(name: &str, entries_max: u32) -> io::Result<Self> {
         const HASH: u32 = 1;
         const NO_PREALLOCATION: u32 = 1;
@@ -121,6 +130,9 @@ impl<const K: usize, const V: usize> Map<K, V> {
     }
 
     /// Adds or replaces an entry.
+    ///
+    /// # Errors
+    /// If the kernel refuses the call.
     pub fn insert(&self, key: &[u8; K], value: &[u8; V]) -> io::Result<()> {
         let entry = EntryAttributes { map: self.descriptor(), padding: 0, key: address(key), value: address(value) };
         // SAFETY: the attributes belong to the command. The kernel reads `K` bytes of the key and
@@ -129,6 +141,9 @@ impl<const K: usize, const V: usize> Map<K, V> {
     }
 
     /// Removes an entry. Does nothing if there is no such entry.
+    ///
+    /// # Errors
+    /// If the kernel refuses the call.
     pub fn remove(&self, key: &[u8; K]) -> io::Result<()> {
         let entry = EntryAttributes { map: self.descriptor(), padding: 0, key: address(key), value: 0 };
         // SAFETY: the attributes belong to the command. The kernel reads `K` bytes of the key.

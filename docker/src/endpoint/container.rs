@@ -1,5 +1,4 @@
 //! Starts, stops, changes and removes containers.
-#![expect(clippy::disallowed_methods, reason = "driver: reads the users of the machine, and creates directories")]
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -4,10 +4,10 @@ use std::thread::available_parallelism;
 
 use http::StatusCode;
 use skep_engine::container::{ContainerConfig, ContainerError, NewContainer};
+use skep_image::Image;
+use skep_network::NetworkDriver;
 use skep_runtime::ContainerId;
 use skep_runtime::disk::{SHORT_RESPONSE_TIME, check_responds};
-use skep_runtime::image::Image;
-use skep_runtime::network::NetworkDriver;
 
 use super::network::FoundNetwork;
 use super::{Answer, blocking};

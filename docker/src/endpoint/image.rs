@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use http::StatusCode;
 use skep_engine::image::Images;
+use skep_image::Image;
+use skep_image::oci::{CONFIG_TYPES, Platform};
 use skep_image_reference::ImageReference;
-use skep_runtime::image::Image;
-use skep_runtime::image::oci::{CONFIG_TYPES, Platform};
 
 use super::container_create::check_platform;
 use super::{Answer, blocking};

@@ -1,7 +1,7 @@
 //! API endpoints about the daemon itself, for example for `docker info`.
 
 use skep_engine::container::ContainerState;
-use skep_engine::registry::registry_name;
+use skep_image::registry::registry_name;
 
 use super::{Answer, blocking, container_list, image, volume};
 use crate::error::HttpError;

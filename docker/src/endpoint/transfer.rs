@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use skep_engine::image::changes;
-use skep_engine::registry::{PullProgress, PullRequest, RegistryError};
+use skep_image::ImageConfig;
+use skep_image::oci::Platform;
+use skep_image::registry::{PullProgress, PullRequest, RegistryError};
 use skep_image_reference::ImageReference;
-use skep_runtime::image::ImageConfig;
-use skep_runtime::image::oci::Platform;
 use tokio::sync::watch;
 use tokio::time::Duration;
 

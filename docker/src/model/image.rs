@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use skep_engine::image::{ImageDetails, ImageHistoryEntry, RemovedImage};
-use skep_runtime::image::Image;
+use skep_image::Image;
 
 use crate::request::{ApiVersion, rfc3339_s};
 

@@ -1,7 +1,7 @@
 //! The filters that select images for `docker image ls` and `docker image prune`.
 
+use skep_image::Image;
 use skep_image_reference::ImageReference;
-use skep_runtime::image::Image;
 
 use super::image::unix_seconds;
 use crate::error::HttpError;
@@ -83,7 +83,7 @@ impl ImageFilter {
 
 #[cfg(test)]
 mod tests {
-    use skep_runtime::image::ImageConfig;
+    use skep_image::ImageConfig;
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use skep_engine::container::{ContainerDetails, ContainerState};
 use skep_engine::network::{LocalNetwork, driver_name};
-use skep_runtime::image::Digest;
-use skep_runtime::network::Subnet;
+use skep_image::Digest;
+use skep_network::Subnet;
 
 use super::container::{EndpointConfig, mac_text};
 use super::network_create::{ConfigFrom, Ipam, IpamConfig};

@@ -1,7 +1,7 @@
 //! The JSON lines that report the progress of pulls, pushes, loads and imports.
 
 use serde::Serialize;
-use skep_engine::registry::{LayerProgress, LayerState, PullProgress};
+use skep_image::registry::{LayerProgress, LayerState, PullProgress};
 
 /// The line that reports an error after other lines were sent. Clients look for the field `error`
 /// in every line.
@@ -163,7 +163,7 @@ impl PushedLine {
 
 #[cfg(test)]
 mod tests {
-    use skep_runtime::image::Digest;
+    use skep_image::Digest;
 
     use super::*;
 

@@ -208,7 +208,6 @@ fn has_room(terminal: &OwnedFd) -> io::Result<bool> {
 }
 
 #[cfg(test)]
-#[expect(clippy::disallowed_methods, reason = "a thread takes the part of the program")]
 mod tests {
     use std::io::Read;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::HeaderMap;
 use http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
 use serde::de::DeserializeOwned;
-use skep_engine::registry::Credentials;
+use skep_image::registry::Credentials;
 
 use super::api::ApiState;
 use super::client::ClientConnection;

@@ -1,5 +1,4 @@
 //! Reads facts about the machine for `/info` and `/version`.
-#![expect(clippy::disallowed_methods, reason = "driver: reads files of the kernel and the clock")]
 
 use std::fs;
 use std::num::NonZero;

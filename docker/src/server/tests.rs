@@ -1,5 +1,4 @@
 //! Tests the server over real sockets. The tests add some API endpoints of their own.
-#![expect(clippy::disallowed_methods, reason = "the tests start clients and programs")]
 
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
@@ -8,7 +7,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use skep_engine::container::ContainersConfig;
-use skep_engine::registry::{Registries, RegistrySettings};
+use skep_image::registry::{Registries, RegistrySettings};
 use skep_runtime::container::ProgramStreams;
 use skep_runtime::{Runtime, RuntimeConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

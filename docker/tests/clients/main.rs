@@ -7,7 +7,7 @@
 //!
 //! With `SKEP_TEST_DOCKERD=1`, the same tests run against the `dockerd` in the `PATH`. Each call of
 //! `TestEnv::is_skep` marks a place where Skep differs from Docker.
-#![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "tests touch files and wait; the runner prints")]
+#![expect(clippy::unwrap_used, reason = "tests touch files and wait; the runner prints")]
 
 mod containers;
 mod dockerd;

@@ -12,8 +12,8 @@ use skep_docker::{ApiConfig, DaemonSettings, DockerApi, NodeInfo, SwarmStatus};
 use skep_engine::container::{Containers, ContainersConfig};
 use skep_engine::event::Events;
 use skep_engine::image::Images;
-use skep_engine::registry::{Registries, RegistrySettings};
 use skep_engine::volume::Volumes;
+use skep_image::registry::{Registries, RegistrySettings};
 use skep_runtime::{Runtime, RuntimeConfig};
 use tokio::net::UnixListener;
 

@@ -3,8 +3,8 @@
 
 use serde::Deserialize;
 use serde::de::value::{Error as ValueError, StrDeserializer};
+use skep_image::ImageConfig;
 use skep_runtime::container::{command, signal};
-use skep_runtime::image::ImageConfig;
 use skep_runtime::security::CapabilitySet;
 use skep_runtime::{Protocol, PublishedPort, RuntimeError};
 
@@ -81,7 +81,7 @@ pub(super) fn check(config: &ContainerConfig, is_transient: bool, image: &ImageC
 mod tests {
     use std::collections::BTreeMap;
 
-    use skep_runtime::image::ImageHealthCheck;
+    use skep_image::ImageHealthCheck;
 
     use super::*;
     use crate::container::HealthTest;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use skep_network::Endpoint;
 use skep_runtime::PublishedPort;
 use skep_runtime::container::ExecSpec;
-use skep_runtime::network::Endpoint;
 
 use super::ContainerConfig;
 

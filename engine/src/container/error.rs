@@ -1,8 +1,8 @@
 //! Errors of containers.
 
+use skep_image::ImageError;
 use skep_runtime::RuntimeError;
 use skep_runtime::files::FilesError;
-use skep_runtime::image::ImageError;
 
 use crate::network::NetworksError;
 use crate::volume::VolumeError;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use skep_runtime::image::ImageHealthCheck;
+use skep_image::ImageHealthCheck;
 
 use super::{HealthCheck, HealthResult, HealthState, HealthStatus, HealthTest};
 

@@ -24,11 +24,11 @@
 //! **States** (`lifecycle.rs`): created → running ⇄ paused → exited → running …, and finally
 //! `Removing`. The state is `Restarting` while a restart policy waits before the next attempt.
 //!
-//! **Calls** (`run/containers.rs`). Each container has a lock, so two calls never change it at the
+//! **Calls** (`containers.rs`). Each container has a lock, so two calls never change it at the
 //! same time. A call holds the lock while it starts, signals or removes the container. It releases
 //! the lock while it waits for the program to exit, so `kill` can interrupt a slow `stop`. A change
 //! continues if its client disconnects. `get` and `list` read data in memory, so they never wait
-//! for the disk. No call holds the lock while it waits for a client (`run/transfer.rs`).
+//! for the disk. No call holds the lock while it waits for a client (`transfer.rs`).
 //!
 //! **Background tasks.** Each run has a tokio task that waits for the exit. This task records the
 //! exit, publishes the events in Docker's order, and asks `policy.rs` whether to restart the
@@ -58,36 +58,72 @@
 //! they start.
 //!
 //! Read next: `config.rs` for the configuration of a container, `lifecycle.rs`, `policy.rs` and
-//! `health.rs` for the decisions, and `run/mod.rs` for the calls.
+//! `health.rs` for the decisions, and `containers.rs` for the calls.
+//!
+//! - `containers.rs` has the public calls. `engine.rs` has the state that all calls share.
+//! - `create.rs`, `start.rs`, `stop.rs`, `change.rs` and `remove.rs` change containers. `follow.rs`
+//!   waits for the exit of each run, and applies the restart policies. `open.rs` continues the work
+//!   of the previous daemon.
+//! - `checks.rs` runs health checks. `exec_programs.rs` does the work of `docker exec`: it runs
+//!   additional programs in containers.
+//! - `connections.rs` connects containers to networks, and `cluster_networks.rs` to overlay
+//!   networks.
+//! - `instance.rs` defines a container in memory, and `record_files.rs` stores its record.
+//! - `machine.rs` connects the containers to the runtime, the images and the volumes.
+//! - `files.rs` reads and writes the files of containers. `access.rs` finds these files, and
+//!   `transfer.rs` keeps slow clients from blocking a container.
 
+mod access;
+mod change;
+mod checks;
+mod cluster_networks;
 mod config;
+mod connections;
+mod containers;
+mod create;
 mod defaults;
 mod details;
+mod engine;
 mod error;
+mod exec_programs;
 mod execs;
+mod files;
+mod follow;
 mod health;
 mod index;
+mod instance;
 mod lifecycle;
 mod log_driver;
+mod machine;
 mod mounts;
 mod name;
 mod networks;
+mod open;
 mod policy;
 mod record;
-mod run;
+mod record_files;
+mod remove;
+mod start;
+mod stop;
+mod supervision;
+#[cfg(test)]
+mod tests;
+mod transfer;
 
+pub use access::FoundFiles;
+pub use change::UpdateRequest;
+pub use cluster_networks::ClusterNetworks;
 pub use config::{ContainerConfig, HealthCheck, HealthTest, NewContainer, RestartPolicy, VolumeMount};
+pub use containers::{Containers, ContainersConfig, RemoveRequest, StopRequest, WaitCondition};
 pub use details::{
     ContainerDetails, ContainerState, ExecDetails, HealthResult, HealthState, HealthStatus, MountKind, MountPoint,
     WaitedExit,
 };
+use engine::blocking;
+pub(crate) use engine::random_id;
 pub use error::ContainerError;
+pub use files::{CommitRequest, WriteFilesOptions};
 pub use log_driver::{log_fields, log_target};
 pub use name::generated as generated_name;
 pub use networks::dns_names;
-pub(crate) use run::random_id;
-pub use run::{
-    ClusterNetworks, CommitRequest, Containers, ContainersConfig, FoundFiles, RemoveRequest, StopRequest,
-    UpdateRequest, WaitCondition, WriteFilesOptions,
-};
 pub use skep_runtime::files::{ChangeKind, PathStat};

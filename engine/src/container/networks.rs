@@ -2,9 +2,9 @@
 
 use std::net::Ipv4Addr;
 
+use skep_network::{DEFAULT_NETWORK, EndpointSpec, GATEWAY_NETWORK};
 use skep_runtime::ContainerSpec;
 use skep_runtime::container::{NetworkMode, default_hostname};
-use skep_runtime::network::{DEFAULT_NETWORK, EndpointSpec, GATEWAY_NETWORK};
 
 use super::ContainerConfig;
 use super::record::Record;

@@ -11,8 +11,8 @@
 //!
 //! **Crash**: events are only in memory, as in Docker.
 
+mod events;
 mod model;
-mod run;
 
+pub use events::{EventSubscription, Events};
 pub use model::{Event, EventKind, KEPT_EVENTS_MAX};
-pub use run::{EventSubscription, Events};

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use skep_image::{ImageConfig, ImageHealthCheck};
 use skep_runtime::container::signal;
-use skep_runtime::image::{ImageConfig, ImageHealthCheck};
 
 use super::words;
 

@@ -1,7 +1,7 @@
 //! Docker's error messages for images that cannot be removed, because they are still in use.
 //! Docker's clients show these messages to users.
 
-use skep_runtime::image::ImageError;
+use skep_image::ImageError;
 
 /// Number of characters of a container id that the messages show.
 const ID_LENGTH: usize = 12;

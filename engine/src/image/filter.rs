@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use skep_common::label::has_label;
-use skep_runtime::image::Image;
+use skep_image::Image;
 
 /// Selects the images that `prune` is allowed to remove. An empty filter matches all images.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub fn has_labels(labels: &BTreeMap<String, String>, filters: &[String]) -> bool
 
 #[cfg(test)]
 mod tests {
-    use skep_runtime::image::ImageConfig;
+    use skep_image::ImageConfig;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Converts the health check of an image to the health check of a container.
 
-use skep_runtime::image::ImageHealthCheck;
+use skep_image::ImageHealthCheck;
 
 use crate::container::{HealthCheck, HealthTest};
 

@@ -1,6 +1,6 @@
 //! Computes the history of an image from its configuration.
 
-use skep_runtime::image::{StoredImage, unix_seconds};
+use skep_image::{StoredImage, unix_seconds};
 
 use super::ImageHistoryEntry;
 
@@ -38,7 +38,7 @@ pub(super) fn history(image: &StoredImage, parents: &[StoredImage]) -> Vec<Image
 
 #[cfg(test)]
 mod tests {
-    use skep_runtime::image::{Digest, HistoryEntry, Image};
+    use skep_image::{Digest, HistoryEntry, Image};
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! User-facing image operations: history, archives, push and removal.
 //!
-//! The [`ImageStore`](skep_runtime::image::ImageStore) stores the images, and
-//! [`registry`](crate::registry) pulls them. This component adds the behaviour of Docker's image
+//! The [`ImageStore`](skep_image::ImageStore) stores the images, and
+//! [`registry`](skep_image::registry) pulls them. This component adds the behaviour of Docker's image
 //! commands, and publishes the events.
 //!
 //! [`Images`] has the public calls. [`changes`] applies Dockerfile instructions to the
@@ -13,10 +13,10 @@ mod conflict;
 mod filter;
 mod health;
 mod history;
-mod run;
+mod images;
 mod words;
 
 pub use conflict::conflict_text;
 pub use filter::{PruneFilter, has_labels};
-pub use run::{ImageDetails, ImageHistoryEntry, Images};
-pub use skep_runtime::image::{DiskWatermarks, ImageDiskUsage, ImageUsage, RemovedImage};
+pub use images::{ImageDetails, ImageHistoryEntry, Images};
+pub use skep_image::{DiskWatermarks, ImageDiskUsage, ImageUsage, RemovedImage};

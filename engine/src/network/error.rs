@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
-use skep_runtime::network::NetworkError;
+use skep_network::NetworkError;
 
 /// An error from an operation on networks.
 #[derive(Debug, thiserror::Error)]

@@ -22,19 +22,19 @@
 //! deleted. So a crash between the two steps leaves only a bridge without a record. The runtime
 //! cleans up such bridges.
 //!
-//! Read next: `model.rs`, then `plan.rs` for the rules, and `run.rs` for the calls.
+//! Read next: `model.rs`, then `plan.rs` for the rules, and `networks.rs` for the calls.
 
-mod disk;
 mod error;
 mod model;
+mod networks;
 mod plan;
+mod record_files;
 mod request;
-mod run;
 
 pub use error::NetworksError;
 pub use model::{LocalNetwork, NewNetwork, WantedSubnet, driver_name};
-pub use request::NetworkRequest;
-pub(crate) use run::NetworkHost;
-pub use run::Networks;
+pub(crate) use networks::NetworkHost;
+pub use networks::Networks;
 #[cfg(test)]
-pub(crate) use run::tests::FakeHost;
+pub(crate) use networks::tests::FakeHost;
+pub use request::NetworkRequest;

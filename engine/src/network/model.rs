@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use skep_runtime::network::{NetworkDriver, NetworkSpec};
+use skep_network::{NetworkDriver, NetworkSpec};
 
 /// Version of the stored records. A daemon skips records with a newer version.
 pub(super) const RECORD_VERSION: u32 = 1;

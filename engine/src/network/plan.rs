@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use skep_runtime::network::{MacvlanMode, NetworkDriver, NetworkSpec, Subnet};
+use skep_network::{MacvlanMode, NetworkDriver, NetworkSpec, Subnet};
 
 use super::model::RECORD_VERSION;
 use super::{LocalNetwork, NetworksError, NewNetwork, WantedSubnet};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
-use skep_runtime::network::{DEFAULT_NETWORK, EndpointSpec, NameLink, NetworkDriver, NetworkError, NetworkSpec};
+use skep_network::{DEFAULT_NETWORK, EndpointSpec, NameLink, NetworkDriver, NetworkError, NetworkSpec};
 
 use super::plan::DOCKER_OPTIONS;
 

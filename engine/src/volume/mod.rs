@@ -22,7 +22,7 @@
 //! filesystem of a volume. They first check that it responds.
 //!
 //! **Moves.** A volume that is leaving for another machine, or has left, has a mark and cannot be
-//! mounted. `run/moves.rs` has the steps of both machines.
+//! mounted. `volumes/moves.rs` has the steps of both machines.
 //!
 //! **Events**: `create`, `update` (of the mark), `destroy` and `prune`. The component `container`
 //! publishes `mount` and `unmount`, because it knows the mount point.
@@ -32,24 +32,24 @@
 //!
 //! **Crash**: a crash during the creation of a volume can leave a directory without a complete
 //! record. The next daemon removes this directory if it is empty, and otherwise keeps it and logs a
-//! warning. `run/fill.rs` explains what happens to an interrupted copy of an image's files.
+//! warning. `volumes/fill.rs` explains what happens to an interrupted copy of an image's files.
 //!
 //! Volume mounts stay in place after a daemon crash, because containers may still use them. The
 //! next daemon calls [`Volumes::adopt`] for each running container. Then
 //! [`Volumes::unmount_unused`] removes the mounts that no running container uses.
 //!
-//! Read next: `options.rs` for the options, and `run.rs` for the calls.
+//! Read next: `options.rs` for the options, and `volumes.rs` for the calls.
 
-mod disk;
+mod directories;
 mod error;
 mod model;
 mod mount_table;
 mod options;
 mod record;
-mod run;
+mod volumes;
 
 pub use error::VolumeError;
 pub use model::{MoveMark, NewVolume, Volume};
 pub use mount_table::filesystems;
 pub use record::ANONYMOUS;
-pub use run::Volumes;
+pub use volumes::Volumes;

@@ -32,7 +32,7 @@ pub(super) struct VolumeRecord {
     /// Identifies the volume on all machines. Empty on the machine that has created the volume.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     origin: String,
-    /// The mark has a file of its own (`run/moves.rs`).
+    /// The mark has a file of its own (`volumes/moves.rs`).
     #[serde(skip)]
     pub(super) mark: Option<MoveMark>,
 }

@@ -67,7 +67,6 @@ fn restart_policy_restarts_a_failed_program() {
     });
 }
 
-#[expect(clippy::disallowed_methods, reason = "the test writes a file into its containers")]
 fn restarted_daemon_adopts_all_containers() {
     with_env(async |env| {
         let Daemon { containers, runtime } = env.open().await;

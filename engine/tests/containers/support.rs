@@ -10,7 +10,7 @@ use nix::sched::{CloneFlags, unshare};
 use skep_engine::container::{ContainerConfig, ContainerState, Containers, ContainersConfig, NewContainer};
 use skep_engine::event::Events;
 use skep_engine::volume::Volumes;
-use skep_runtime::image::ImageConfig;
+use skep_image::ImageConfig;
 use skep_runtime::{ContainerSpec, Runtime, RuntimeConfig};
 
 pub(crate) const BUSYBOX: &str = "/usr/bin/busybox";

@@ -11,7 +11,7 @@
 //! - `versus`: compares the time for a full container lifecycle in Skep, crun and runc. All three
 //!   use the same root filesystem. See [`oci_runtime`].
 //! - `memory`: prints the proportional set size of the shims of COUNT running containers.
-#![expect(clippy::disallowed_methods, clippy::print_stdout, reason = "a measuring tool: owns a clock and prints")]
+#![expect(clippy::print_stdout, reason = "a measuring tool: owns a clock and prints")]
 
 mod cpu_meter;
 mod oci_runtime;
@@ -25,8 +25,8 @@ use std::time::{Duration, Instant};
 
 use cpu_meter::CpuMeter;
 use oci_runtime::OciRuntime;
+use skep_image::{Image, ImageConfig};
 use skep_runtime::container::{ExecSpec, StreamSelection};
-use skep_runtime::image::{Image, ImageConfig};
 use skep_runtime::{ContainerId, ContainerSpec, Runtime, RuntimeConfig};
 
 fn main() -> ExitCode {

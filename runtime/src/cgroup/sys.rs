@@ -1,6 +1,5 @@
 //! Creates, changes and removes groups in cgroupfs. All functions take the directory as an
 //! argument, so that tests can use a temporary directory.
-#![expect(clippy::disallowed_methods, reason = "driver: reads and writes cgroupfs")]
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use skep_image::ImageConfig;
+
 use super::ContainerSpec;
-use crate::image::ImageConfig;
 
 /// Default value of `PATH`. *Source:* Docker.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

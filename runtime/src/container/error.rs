@@ -3,13 +3,14 @@
 use std::io;
 use std::path::PathBuf;
 
+use skep_image::ImageError;
+use skep_network::NetworkError;
+use skep_network::dns::DnsError;
+use skep_network::mesh::MeshError;
+
 use super::{ContainerId, ContainerStatus, OptionError};
 use crate::cgroup::{CgroupError, InvalidLimit};
-use crate::dns::DnsError;
-use crate::image::ImageError;
 use crate::logs::LogOptionError;
-use crate::network::NetworkError;
-use crate::network::mesh::MeshError;
 use crate::security::UnknownCapability;
 
 /// An operation on a container failed.

@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use skep_network::dns::DNS_ADDRESS;
+use skep_network::{Endpoint, GATEWAY_NETWORK};
+
 use super::ContainerSpec;
-use crate::dns::DNS_ADDRESS;
-use crate::network::{Endpoint, GATEWAY_NETWORK};
 
 /// Returns the text of `/etc/hosts` for a container: the loopback names, the extra hosts from the
 /// spec, and the container's own name.

@@ -23,7 +23,7 @@
 //! **Locks.** Operations on different containers can run concurrently. Each operation runs on its
 //! own thread, and the registry lock is held only while a container is looked up.
 //!
-//! To learn more, read [`ContainerSpec`] first, then [`command`] and [`run`].
+//! To learn more, read [`ContainerSpec`] first, then [`command`] and [`crate::lifecycle`].
 
 pub mod command;
 pub mod error;
@@ -32,7 +32,6 @@ mod live;
 mod option_error;
 mod options;
 pub mod processes;
-pub mod run;
 pub mod signal;
 mod spec;
 pub mod sysctl;
@@ -47,11 +46,12 @@ pub use options::{
     Device, LogTarget, Mount, MountAccess, MountSource, NamespaceMode, Namespaces, NetworkMode, Propagation,
     SeccompProfile, StdinMode, TerminalSize, Ulimit,
 };
-pub use run::{Runtime, Throttle, raise_open_files, read_logs, set_terminal_size};
 pub use skep_common::ContainerId;
+pub use skep_network::{Protocol, PublishedPort};
 pub use spec::{
     BlockLimit, BlockLimitKind, Confinement, ContainerExit, ContainerInfo, ContainerSpec, ContainerStatus, Resources,
     RuntimeConfig, STOP_GRACE_MAX, default_hostname,
 };
 
-pub use crate::network::{Protocol, PublishedPort};
+pub use crate::lifecycle as run;
+pub use crate::lifecycle::{Runtime, Throttle, raise_open_files, read_logs, set_terminal_size};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use skep_common::ContainerId;
+use skep_network::{Endpoint, EndpointSpec, PublishedPort};
 
 use super::options::{Device, LogTarget, Mount, Namespaces, SeccompProfile, StdinMode, Ulimit};
-use crate::network::{Endpoint, EndpointSpec, PublishedPort};
 use crate::security::selinux::{Relabel, SelinuxLabels};
 use crate::watchdog::Watchdog;
 

@@ -53,7 +53,7 @@ pub(super) fn change(new: &Fingerprint, old: Option<&Fingerprint>) -> Option<Cha
 /// The mount points of a container. If the image lacks a mount point, the engine creates an empty
 /// file or directory there. These empty entries are not reported as changes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct MountPoints {
+pub(crate) struct MountPoints {
     /// Relative paths without a slash at the end.
     points: BTreeSet<Vec<u8>>,
 }

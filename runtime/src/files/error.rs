@@ -2,7 +2,8 @@
 
 use std::io;
 
-use crate::image::ImageError;
+use skep_image::ImageError;
+
 use crate::security::user::UnknownUser;
 
 /// An operation on the files of a container failed. Paths in this type are paths in the container,

@@ -18,7 +18,7 @@ const SIZE_MAX: u64 = 0o77_777_777_777;
 
 /// A member of a new archive.
 #[derive(Clone, Debug, Default)]
-pub(super) struct NewMember {
+pub(crate) struct NewMember {
     /// Name with `/` between its parts. The name of a directory ends with `/`.
     pub(super) name: Vec<u8>,
     pub(super) kind: NewMemberKind,

@@ -25,18 +25,36 @@
 //! **Crash**: if the process ends, the kernel removes all its mounts. Partly written files stay in
 //! the container, as in Docker.
 //!
-//! Read next: `run.rs` for the public functions, and `disk/view.rs` for the views.
+//! Read next: `operations.rs` for the public functions, and `view.rs` for the views.
+//!
+//! [`view`] opens the root filesystem of a container, and [`resolve`] finds paths in it. [`walk`]
+//! visits directory trees, and [`file`] reads single files through their descriptors. [`tree`] and
+//! [`tar_writer`] write archives, [`extract`] unpacks them, and [`upper`] reads the writable layer.
+//! [`copy`] copies directories, [`move_content`] moves their content, and [`size`] measures them.
+//! [`transfer`] copies a tree through a stream.
 
+mod attributes;
 mod compare;
-mod disk;
+pub(crate) mod copy;
 mod error;
+pub(crate) mod extract;
+pub(crate) mod file;
 mod hard_links;
 mod member;
 mod model;
-mod run;
+pub(crate) mod move_content;
+mod operations;
+pub(crate) mod resolve;
+pub(crate) mod size;
+pub(crate) mod tar_writer;
+pub(crate) mod transfer;
+pub(crate) mod tree;
+pub(crate) mod upper;
+pub(crate) mod view;
+pub(crate) mod walk;
 
-pub use disk::size::size_bytes;
-pub use disk::transfer::{ReceivedTree, TransferMeter, measure_tree, receive_tree, send_tree};
 pub use error::FilesError;
 pub use model::{ChangeKind, ContainerFiles, PathChange, PathStat, WriteOptions};
-pub use run::{copy_from_image, move_content};
+pub use operations::{copy_from_image, move_content};
+pub use size::size_bytes;
+pub use transfer::{ReceivedTree, TransferMeter, measure_tree, receive_tree, send_tree};

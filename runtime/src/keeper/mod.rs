@@ -18,10 +18,28 @@
 //!   Queries wait in their sockets meanwhile.
 //! - **Why not in the shims?** Each shim would need all records, and shims are never upgraded.
 //!
-//! Read next: `state.rs` (the messages), `run/link.rs` (the daemon's side), `run/process.rs`.
+//! Read next: `state.rs` (the messages), `link.rs` (the daemon's side), `process.rs`.
+//!
+//! `process.rs` and `api_socket.rs` run the keeper, and `link.rs` is the daemon's side of it. Both
+//! use `stream.rs` for their messages, and `containers.rs` to see which containers run.
 
-mod run;
+mod api_socket;
+mod containers;
+mod link;
+mod process;
 mod state;
+mod stream;
 
-pub use run::{Keeper, container_exit, kill, main};
+pub use containers::container_exit;
+pub use link::{Keeper, kill};
+pub use process::main;
 pub use state::Pulse;
+
+/// The keeper's socket in the run directory. A client sends one of the two bytes below.
+const SOCKET: &str = "keeper.sock";
+
+/// Asks for a copy of the state. The client then counts as a daemon until it disconnects.
+const SEND_STATE: u8 = b'S';
+
+/// Tells the keeper that another one has taken over.
+const RETIRE: u8 = b'R';

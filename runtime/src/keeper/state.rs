@@ -8,9 +8,9 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use skep_network::dns::{DnsView, NameRecord, Records};
 
 use crate::container::ContainerId;
-use crate::dns::{DnsView, NameRecord, Records};
 
 /// A sign that the daemon works. Both times are measured since boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

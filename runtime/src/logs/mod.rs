@@ -18,21 +18,24 @@
 //! container waits only if its output pipe is full.
 //!
 //! **Receivers.** The shim can also send the lines to a syslog server or to the journal of systemd
-//! ([`net`]). The shim still writes the log files, so that users can read the log in the usual way.
+//! ([`forward`]). The shim still writes the log files, so that users can read the log in the usual way.
 //! A slow receiver blocks the program for at most one second. While a receiver is unavailable, the
 //! shim sends no lines to it.
 //!
-//! To learn more, read [`codec`] first, then [`disk`].
+//! To learn more, read [`codec`] first, then [`mod@file`].
 
 pub mod codec;
 mod config;
-pub mod disk;
+pub mod file;
+pub mod forward;
 pub mod journal;
 mod line;
-pub mod net;
 pub mod syslog;
 pub mod tag;
 
 pub use codec::{FileLimits, LineSplitter};
 pub use config::{LogConfig, LogOptionError, ReceiverConfig, SyslogConfig, SyslogFormat, SyslogServer};
+pub use forward as net;
 pub use line::{LogItem, LogLine, LogQuery, Stream};
+
+pub use self::file as disk;

@@ -1,6 +1,5 @@
 //! Runs the steps that set up the root filesystem. This happens in the container's init process,
 //! which is single-threaded, still has all privileges, and has its own mount namespace.
-#![expect(clippy::disallowed_methods, reason = "driver: makes mounts and files")]
 
 use std::ffi::CString;
 use std::fs::{self, OpenOptions};
@@ -21,7 +20,7 @@ use rustix::process::{chdir, fchdir, getcwd, pivot_root};
 use super::mounts::{FILES, MountRestrictions};
 use super::{OverlayDirs, RootStep};
 use crate::cgroup::{ControlGroup, Version};
-use crate::security::disk::LABEL_ATTRIBUTE;
+use crate::security::modules::LABEL_ATTRIBUTE;
 use crate::security::selinux;
 
 mod attach;
@@ -33,12 +32,11 @@ mod prepare;
 mod terminal;
 mod view;
 
-pub use terminal::{attach_console, open_terminal};
-pub use view::{MountedRoot, mount_root, open_root_only};
-
 pub use attach::{MountSources, attach_tree};
 pub(crate) use attributes::make_tree_readonly;
 pub(crate) use prepare::prepare_filesystems;
+pub use terminal::{attach_console, open_terminal};
+pub use view::{MountedRoot, mount_root, open_root_only};
 
 /// Modes of the standard devices, and of directories that are created as mount points.
 const DEVICE_MODE: Mode = Mode::from_raw_mode(0o666);

@@ -25,7 +25,7 @@
 //! ARM, all calls of 32-bit programs fail with `ENOSYS`.
 //!
 //! **Security modules.** If the kernel has AppArmor, a container gets a default profile
-//! ([`apparmor`]). If it has SELinux, the container gets labels ([`selinux`]). `disk.rs` detects
+//! ([`apparmor`]). If it has SELinux, the container gets labels ([`selinux`]). `modules.rs` detects
 //! these modules. If a module cannot be used, containers run without it and the node shows a
 //! warning. This is better than refusing all containers, because the other restrictions still
 //! protect the machine.
@@ -38,8 +38,8 @@ pub mod call_numbers;
 pub mod capability;
 #[cfg(target_arch = "x86_64")]
 pub mod compat;
-pub(crate) mod disk;
 pub mod limits;
+pub(crate) mod modules;
 pub mod profile;
 pub mod seccomp;
 pub mod selinux;

@@ -62,13 +62,34 @@
 //! **Options.** [`options`] defines rarely used options. The steps for an option run only if the
 //! container uses the option, so other containers start faster.
 //!
-//! To learn more, read [`stages`] first, then [`protocol`] and [`run`].
+//! To learn more, read [`stages`] first, then [`protocol`].
+//!
+//! The files are best read in the order in which their code runs. `fork_server.rs` comes first,
+//! then `process.rs` with the start of the shim. After the clone of the init process, the shim runs
+//! `supervise.rs`, and the init process runs `init.rs`. The shim uses `output.rs` for the output
+//! streams, `log.rs` for the log, and `exec.rs` for programs that `docker exec` starts.
+//! `special_options.rs` contains the steps that only containers with special options need.
 
-pub mod net;
+pub mod datagram;
+mod exec;
+mod fork_server;
+mod init;
+mod log;
 pub mod options;
+mod output;
+mod process;
 pub mod protocol;
-pub mod run;
+mod special_options;
 pub mod stages;
+mod supervise;
 pub mod sys;
+mod watchdog;
 
-pub use run::main;
+pub use datagram as net;
+pub use process::main;
+pub(crate) use process::process_id;
+
+/// Another path to [`main`].
+pub mod run {
+    pub use super::main;
+}

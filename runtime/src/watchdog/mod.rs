@@ -21,7 +21,8 @@
 //! To learn more, read `policy.rs` first, then `runtime/src/shim/run/watchdog.rs`, which runs the
 //! timer.
 
-pub mod disk;
 mod policy;
+pub mod refresh_file;
 
 pub use policy::{Watchdog, WatchdogAction, WatchdogRefresh};
+pub use refresh_file as disk;

@@ -3,7 +3,7 @@
 //!
 //! The tests have their own main function, because the binary also runs itself as the shim. Run as
 //! root: `cargo test -p skep-runtime --test containers [NAME]`.
-#![expect(clippy::disallowed_methods, clippy::unwrap_used, reason = "tests touch files and wait; the runner prints")]
+#![expect(clippy::unwrap_used, reason = "tests touch files and wait; the runner prints")]
 
 mod adoption;
 mod apparmor;

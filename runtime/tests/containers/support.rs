@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use skep_runtime::image::{Image, ImageConfig};
+use skep_image::{Image, ImageConfig};
 use skep_runtime::logs::{LogItem, LogLine, LogQuery, Stream};
 use skep_runtime::{ContainerExit, ContainerId, ContainerSpec, Runtime, RuntimeConfig};
 

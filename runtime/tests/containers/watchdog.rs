@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skep_runtime::watchdog::disk::uptime;
+use skep_runtime::watchdog::refresh_file::uptime;
 use skep_runtime::{ContainerSpec, ContainerStatus, Watchdog};
 
 use crate::Test;

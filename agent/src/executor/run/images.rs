@@ -1,9 +1,9 @@
 //! Gets the images of a task: from this node, from their registry, or from another node.
 
-use skep_engine::registry::{PullRequest, RegistryError};
+use skep_image::registry::{PullRequest, RegistryError};
+use skep_image::{ImageError, parse_reference};
 use skep_image_reference::ImageReference;
 use skep_proto::model::{ContainerSpec, TaskId};
-use skep_runtime::image::{ImageError, parse_reference};
 
 use super::RuntimeExecutor;
 use crate::executor::image_copy::CopyError;

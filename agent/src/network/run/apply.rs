@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skep_network::NetworkSpec;
 use skep_proto::chain::chain;
 use skep_proto::model::{ObjectId, TaskId};
 use skep_proto::pb;
 use skep_runtime::Runtime;
-use skep_runtime::network::NetworkSpec;
 
 use super::containers::ContainerAttachments;
 use crate::executor::container::runtime_protocol;

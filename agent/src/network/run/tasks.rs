@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use skep_network::EndpointSpec;
 use skep_proto::model::network::overlays;
 use skep_proto::model::{NetworkContent, ObjectId, PortConfig, Protocol, PublishMode, ServiceId, TaskId};
 use skep_runtime::container::NetworkMode;
-use skep_runtime::network::EndpointSpec;
 use skep_runtime::{ContainerInfo, ContainerSpec};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::apply::{NodeNetworks, SharedNetworks};
 use super::listeners::Ipv6Listeners;
 use super::probe::SocketProbe;
-use crate::executor::container::PORTS_LABEL;
-use crate::executor::container::{container_id, host_port, published, runtime_protocol, service_id, task_id};
+use crate::executor::container::{
+    PORTS_LABEL, container_id, host_port, published, runtime_protocol, service_id, task_id,
+};
 use crate::network::drain::{OpenRequests, rest_of_grace};
 use crate::network::routes::LocalTask;
 use crate::order::TaskOrder;

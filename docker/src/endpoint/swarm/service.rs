@@ -3,7 +3,7 @@
 use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::container::generated_name;
-use skep_engine::registry::Credentials;
+use skep_image::registry::Credentials;
 use skep_proto::pb;
 use tonic::{Code, Status};
 

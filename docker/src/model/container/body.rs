@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use skep_engine::container::WaitedExit;
-use skep_runtime::image::ImageHealthCheck;
+use skep_image::ImageHealthCheck;
 
 use super::HostConfig;
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use skep_engine::container::{ContainerConfig, HealthCheck, HealthTest, RestartPolicy};
+use skep_image::ImageConfig;
 use skep_runtime::container::{STOP_GRACE_MAX, StdinMode};
-use skep_runtime::image::ImageConfig;
 use skep_runtime::security::CapabilitySet;
 use skep_runtime::{ContainerId, ContainerSpec};
 

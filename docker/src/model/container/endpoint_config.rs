@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use skep_engine::network::NetworkRequest;
-use skep_runtime::network::{DEFAULT_NETWORK, NameLink};
+use skep_network::{DEFAULT_NETWORK, NameLink};
 
 use super::ContainerBody;
 use super::body::EndpointConfig;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use skep_engine::container::{ContainerDetails, ContainerState, dns_names};
 use skep_engine::network::NetworkRequest;
+use skep_network::{NetworkDriver, Subnet};
 use skep_runtime::container::NetworkMode;
-use skep_runtime::network::{NetworkDriver, Subnet};
 
 use super::body::EndpointAddresses;
 use super::host_config::PortBinding;

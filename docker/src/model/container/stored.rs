@@ -5,8 +5,8 @@ use std::mem;
 
 use serde::{Deserialize, Serialize};
 use skep_engine::container::{ContainerConfig, ContainerDetails, HealthCheck, HealthTest};
+use skep_image::{ImageConfig, ImageHealthCheck};
 use skep_runtime::container::{NamespaceMode, NetworkMode, default_hostname};
-use skep_runtime::image::{ImageConfig, ImageHealthCheck};
 
 use super::body::{Empty, TextSet};
 use super::derived::{body_of, host_config_of};

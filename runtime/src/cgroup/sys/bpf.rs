@@ -1,5 +1,4 @@
 //! Loads the eBPF program with the device rules into the kernel, and attaches it to groups.
-#![expect(clippy::disallowed_methods, reason = "driver: opens cgroupfs")]
 
 use std::fs::File;
 use std::io;

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use rustix::fs::{AtFlags, FileType, Mode, chmodat, makedev, mkdirat, mknodat, symlinkat};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen};
+use skep_network::sysctl::{open_proc, write_below};
 
 use super::{DEVICE_MODE, DIRECTORY_MODE, is_dangling_link};
 use crate::cgroup::ControlGroup;
-use crate::network::sysctl::{open_proc, write_below};
 use crate::rootfs::RootStep;
 use crate::rootfs::mounts::MountRestrictions;
 use crate::rootfs::prepared::{default_steps, is_prepared};

@@ -4,14 +4,12 @@
 //! A short-lived thread mounts the layers and the volumes in a mount namespace of its own. Nothing
 //! on the machine changes. The namespace exists only while its descriptor is open, so the kernel
 //! removes the mounts even if the daemon is killed.
-#![expect(clippy::disallowed_methods, reason = "driver: makes mounts")]
 
 use std::fs::{self, File, Permissions};
-use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::thread;
+use std::{io, thread};
 
 use nix::sched::CloneFlags;
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, openat, openat2};

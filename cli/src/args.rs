@@ -1,0 +1,314 @@
+//! Defines all commands and subcommands, and runs them. Also creates the async runtime of the
+//! client.
+
+use anyhow::Context;
+use clap::{Parser, Subcommand};
+use skep_daemon::options::DaemonOptions;
+use skep_proto::model::ObjectKind;
+use tokio::runtime::Builder;
+
+use super::backup::{self, BackupFlags, RestoreFlags};
+use super::completion::{self, CompleteFlags, CompletionFlags};
+use super::connect::{Daemon, HOST_DEFAULT, docker_client};
+use super::container::{self, ContainerAction, ContainerCommand, ContainersFlags};
+use super::deferred::Deferred;
+use super::docker::DockerClient;
+use super::image::{
+    self, HistoryFlags, ImageCommand, ImageRemoveFlags, ImagesFlags, ImportFlags, LoadFlags, PullFlags, PushFlags,
+    SaveFlags, TagFlags,
+};
+use super::info::{self, InfoFlags};
+use super::inspect::{self, InspectArguments};
+use super::login::{self, LoginFlags, LogoutFlags};
+use super::network::{self, DoctorFlags, NetworkCommand};
+use super::node::{self, NodeCommand};
+use super::object::{self, ObjectCommand};
+use super::service::{self, ServiceCommand};
+use super::stack::{self, StackCommand};
+use super::swarm::{self, SwarmCommand};
+use super::system::{self, EventFlags, SystemCommand};
+use super::version::{self, VersionFlags};
+use super::volume::{self, VolumeCommand};
+use crate::exit::Exit;
+use crate::up::steps::{DownOptions, UpOptions};
+
+/// A cluster orchestrator in one binary, with the commands of Docker's swarm mode
+#[derive(Debug, Parser)]
+#[command(name = "skep", version, disable_help_subcommand = true)]
+pub(crate) struct Arguments {
+    /// Unix socket of the daemon
+    #[arg(short = 'H', global = true, env = "SKEP_HOST", default_value = HOST_DEFAULT, value_name = "unix://PATH")]
+    socket: String,
+    /// Same as -H, but allowed only before the command, because `service create` has its own
+    /// `--host`
+    #[arg(long, value_name = "unix://PATH")]
+    host: Option<String>,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run a node in the foreground
+    Daemon(Deferred<DaemonOptions>),
+    /// Start a swarm on this machine, with an example service
+    Up(UpOptions),
+    /// Remove everything that `up` created
+    Down(DownOptions),
+    /// Print a completion script for a shell
+    Completion(CompletionFlags),
+    /// Print the possible words at the cursor, for the completion script
+    #[command(name = "__complete", hide = true)]
+    Complete(CompleteFlags),
+    /// Log out from a registry
+    Logout(LogoutFlags),
+    /// Show the versions of the client and the daemon
+    Version(VersionFlags),
+    /// Manage networks
+    #[command(subcommand)]
+    Network(Deferred<NetworkGroup>),
+    /// Manage stacks: groups of services from Compose files
+    #[command(subcommand)]
+    Stack(Deferred<StackCommand>),
+    #[command(flatten)]
+    Docker(DockerCommand),
+    #[command(flatten)]
+    Client(ClientCommand),
+}
+
+/// The subcommands of `network`. Only `doctor` needs the gRPC API.
+#[derive(Debug, Subcommand)]
+enum NetworkGroup {
+    #[command(flatten)]
+    Docker(NetworkCommand),
+    /// Check the connections between the nodes
+    Doctor(DoctorFlags),
+}
+
+/// Commands that use only the Docker API of the daemon.
+#[derive(Debug, Subcommand)]
+enum DockerCommand {
+    #[command(flatten)]
+    Action(ContainerAction),
+    /// List containers
+    Ps(ContainersFlags),
+    /// Manage containers
+    #[command(subcommand)]
+    Container(Deferred<ContainerCommand>),
+    /// Manage volumes
+    #[command(subcommand)]
+    Volume(Deferred<VolumeCommand>),
+    /// Get real time events from the server
+    Events(EventFlags),
+    /// Show the history of an image
+    History(HistoryFlags),
+    /// Upload an image to a registry
+    Push(PushFlags),
+    /// Save one or more images to a tar archive (streamed to STDOUT by default)
+    Save(SaveFlags),
+}
+
+/// Commands that use the gRPC API of the daemon.
+#[derive(Debug, Subcommand)]
+enum ClientCommand {
+    /// Manage services
+    #[command(subcommand)]
+    Service(Deferred<ServiceCommand>),
+    /// Manage swarm nodes
+    #[command(subcommand)]
+    Node(Deferred<NodeCommand>),
+    /// Manage the swarm
+    #[command(subcommand)]
+    Swarm(Deferred<SwarmCommand>),
+    /// Manage configs
+    #[command(subcommand, mut_subcommands(object::help_for(ObjectKind::Config)))]
+    Config(ObjectCommand),
+    /// Manage secrets
+    #[command(subcommand, mut_subcommands(object::help_for(ObjectKind::Secret)))]
+    Secret(ObjectCommand),
+    /// Save the state of the swarm in an encrypted file
+    Backup(BackupFlags),
+    /// Restore a swarm from a backup, with this machine as its only manager
+    Restore(RestoreFlags),
+    /// Manage images
+    #[command(subcommand)]
+    Image(Deferred<ImageCommand>),
+    /// Manage this machine
+    #[command(subcommand)]
+    System(Deferred<SystemCommand>),
+    /// Return low-level information on objects
+    Inspect(InspectArguments),
+    /// List images
+    Images(ImagesFlags),
+    /// Download an image from a registry
+    Pull(PullFlags),
+    /// Load an image from a tar archive or STDIN
+    Load(LoadFlags),
+    /// Import the contents from a tarball to create a filesystem image
+    Import(ImportFlags),
+    /// Remove one or more images
+    Rmi(ImageRemoveFlags),
+    /// Create a tag TARGET_IMAGE that refers to SOURCE_IMAGE
+    Tag(TagFlags),
+    /// Authenticate to a registry
+    Login(LoginFlags),
+    /// Display system-wide information
+    Info(InfoFlags),
+}
+
+/// Runs a command.
+///
+/// # Errors
+/// Returns the error of the command.
+pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
+    let host = arguments.host.unwrap_or(arguments.socket);
+    // Treat an empty `SKEP_HOST` as unset.
+    let host = if host.is_empty() { HOST_DEFAULT.to_owned() } else { host };
+    match arguments.command {
+        Command::Daemon(options) => skep_daemon::lifecycle::main(&options).map(|()| Exit::Done),
+        Command::Up(options) => block_on(crate::up::steps::up(&options)),
+        Command::Down(options) => block_on(crate::up::steps::down(&options)),
+        Command::Completion(flags) => completion::run(&flags),
+        Command::Complete(flags) => block_on(completion::complete(&flags)),
+        Command::Logout(flags) => login::logout(&flags),
+        Command::Version(flags) => block_on(version::run(&host, &flags)),
+        Command::Network(group) => match group.into_inner() {
+            NetworkGroup::Docker(command) => block_on(network::run(&docker_client(&host)?, command)),
+            NetworkGroup::Doctor(flags) => block_on(network::doctor(&host, &flags)),
+        },
+        Command::Stack(command) => block_on(stack::run(&host, command.into_inner())),
+        Command::Docker(command) => block_on(call_docker(&docker_client(&host)?, &host, command)),
+        Command::Client(command) => block_on(call(&host, command)),
+    }
+}
+
+/// Runs a command on one thread. One thread is enough for a call to the daemon, and starts faster
+/// than several threads.
+fn block_on(work: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<Exit> {
+    let runtime = Builder::new_current_thread().enable_all().build().context("start the client's runtime")?;
+    let done = runtime.block_on(work);
+    // A thread may still wait for standard input. The command is finished and must exit, so do not
+    // wait for this thread.
+    runtime.shutdown_background();
+    done
+}
+
+async fn call_docker(client: &DockerClient, host: &str, command: DockerCommand) -> anyhow::Result<Exit> {
+    match command {
+        DockerCommand::Action(action) => container::act(client, action).await,
+        DockerCommand::Ps(flags) => container::list(client, &flags).await,
+        DockerCommand::Container(command) => container::run(client, command.into_inner()).await,
+        DockerCommand::Volume(command) => volume::run(client, host, command.into_inner()).await,
+        DockerCommand::Events(flags) => system::events(client, &flags).await,
+        DockerCommand::History(flags) => image::history(client, &flags).await,
+        DockerCommand::Push(flags) => image::push(client, &flags).await,
+        DockerCommand::Save(flags) => image::save(client, &flags).await,
+    }
+}
+
+async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
+    let daemon = &Daemon::connect(host).await?;
+    match command {
+        ClientCommand::Service(command) => service::run(daemon, command.into_inner()).await,
+        ClientCommand::Node(command) => node::run(daemon, command.into_inner()).await,
+        ClientCommand::Swarm(command) => swarm::run(daemon, command.into_inner()).await,
+        ClientCommand::Config(command) => object::run(daemon, ObjectKind::Config, command).await,
+        ClientCommand::Secret(command) => object::run(daemon, ObjectKind::Secret, command).await,
+        ClientCommand::Backup(flags) => backup::take(daemon, &flags).await,
+        ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await,
+        ClientCommand::Image(command) => image::run(daemon, command.into_inner()).await,
+        ClientCommand::System(command) => system::run(daemon, command.into_inner()).await,
+        ClientCommand::Inspect(flags) => inspect::run(daemon, &flags).await,
+        ClientCommand::Images(flags) => image::list(daemon, &flags).await,
+        ClientCommand::Pull(flags) => image::pull(daemon, &flags).await,
+        ClientCommand::Load(flags) => image::load(daemon, &flags).await,
+        ClientCommand::Import(flags) => image::import(daemon, &flags).await,
+        ClientCommand::Rmi(flags) => image::remove(daemon, &flags).await,
+        ClientCommand::Tag(flags) => image::tag(daemon, flags).await,
+        ClientCommand::Login(flags) => login::login(daemon, &flags).await,
+        ClientCommand::Info(flags) => info::run(daemon, &flags).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn all_command_definitions_are_valid() {
+        Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn host_option_works_before_and_after_the_command() {
+        for line in [
+            ["skep", "-H", "/a.sock", "info"],
+            ["skep", "--host", "/a.sock", "info"],
+            ["skep", "info", "-H", "/a.sock"],
+        ] {
+            let read = Arguments::try_parse_from(line).unwrap();
+            assert_eq!(read.host.unwrap_or(read.socket), "/a.sock", "{line:?}");
+        }
+    }
+
+    #[test]
+    fn docker_command_names_and_aliases_are_accepted() {
+        let lines = [
+            "service list",
+            "service remove web",
+            "service ps web",
+            "node ls -q",
+            "node ps",
+            "swarm join-token worker",
+            "image list",
+            "images busybox",
+            "rmi -f x",
+            "container ls -a",
+            "ps --no-trunc",
+            "logs -f -n 10 x",
+            "run --rm -it -h box -e A=1 -v /srv:/x:ro -p 8080:80 busybox sh -c ls -d",
+            "container run -d busybox",
+            "create --name c2 --pull never busybox sleep 1000",
+            "exec -it -w /tmp c1 sh -c ls",
+            "stop -t 1 a b",
+            "rm -fv a b",
+            "top c1 -ef",
+            "cp -a c1:/x -",
+            "container prune -f --filter until=24h",
+            "network connect --alias a,b --gw-priority -1 n1 c1",
+            "network ls -q --no-trunc -f driver=bridge",
+            "volume create v1",
+            "volume ls -q -f label=a",
+            "volume prune -af",
+            "system df -v",
+            "system prune -af --volumes",
+            "events --since 10m --until 0s",
+            "image save -o x.tar a b",
+            "push -q reg.io/a:1",
+            "history --no-trunc busybox",
+            "service logs --tail 3 web",
+            "import - x:1 -c CMD",
+            "load -i x.tar",
+            "pull -q --platform linux/arm64 busybox:1",
+            "login -u me --password-stdin localhost:5000",
+            "logout",
+            "inspect --type node self",
+            "service create --host db:10.0.0.1 x",
+            "service scale a=1 b=2",
+            "service update --force web",
+            "stack up -c a.yml,b.yml -c - --prune --detach=false --with-registry-auth --resolve-image changed s",
+            "stack down a b",
+            "config create -l a=b --template-driver golang site.conf -",
+            "secret create db-password",
+            "config list -f name=site",
+            "secret remove a b",
+            "config inspect --pretty site.conf",
+        ];
+        for line in lines {
+            let words = ["skep"].into_iter().chain(line.split_whitespace());
+            assert!(Arguments::try_parse_from(words).is_ok(), "{line}");
+        }
+    }
+}

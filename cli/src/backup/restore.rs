@@ -1,0 +1,152 @@
+//! The `restore` command.
+
+use std::fs::File;
+use std::io::BufReader;
+use std::path::PathBuf;
+
+use anyhow::{Context, bail};
+use clap::Args;
+use prost::Message as _;
+use skep_proto::pb;
+use skep_proto::pb::swarm_restore_request::Part;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::format::{BackupFileError, FileHeader, FrameReader};
+use super::key::{Secret, derive};
+use crate::connect::Daemon;
+use crate::exit::Exit;
+use crate::json::id_text;
+use crate::output::print;
+use crate::secret;
+use crate::swarm::AddressFlags;
+
+/// Maximum number of backup parts in the queue between the file reader and the daemon connection.
+/// The reader waits while the queue is full.
+const PARTS_MAX: usize = 4;
+
+/// Flags of `restore`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RestoreFlags {
+    /// Read the recovery key or passphrase from this file instead of asking for it
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    #[command(flatten)]
+    address: AddressFlags,
+    /// Restore even if managers of the swarm still run: they lose their role, and all changes since
+    /// the backup are lost
+    #[arg(short, long)]
+    force: bool,
+    /// Path of the backup file
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+}
+
+/// Restores the swarm from the backup. This machine becomes its only manager.
+///
+/// # Errors
+/// If the file is not a backup, is damaged or needs another key, or if the daemon is already part
+/// of a swarm. In all these cases, nothing is changed.
+pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result<Exit> {
+    let reading = || format!("read the backup {}", flags.file.display());
+    let mut file = BufReader::new(File::open(&flags.file).with_context(reading)?);
+    let header = FileHeader::read(&mut file).with_context(reading)?;
+    let info = daemon.local().info(pb::InfoRequest {}).await?.into_inner();
+    if info.swarm() != pb::SwarmState::Inactive {
+        bail!(
+            "restore a swarm on this node: it is already part of a swarm; run `skep swarm leave` first, or use another machine"
+        );
+    }
+    let secret = match &flags.key_file {
+        Some(path) => Secret::from_file(path)?,
+        None => {
+            Secret::checked(&secret::ask("Recovery key: ", "recovery key").await?).context("use the recovery key")?
+        }
+    };
+    let key = derive(&secret, &header.salt, header.rounds);
+    let reader = FrameReader::begin(file, &header, &key).with_context(reading)?;
+    let (out, parts) = mpsc::channel(PARTS_MAX);
+    out.try_send(request(Part::Options(flags.options()))).context("begin to restore")?;
+    let sending = tokio::task::spawn_blocking(move || send(reader, &out));
+    let mut local = daemon.local();
+    let answer = local.swarm_restore(ReceiverStream::new(parts)).await;
+    // If the file is damaged, report the damage instead of the daemon's error. The daemon would
+    // only say that parts are missing.
+    sending.await.context("read the backup")?.with_context(reading)?;
+    print(&restored(&answer?.into_inner()))?;
+    Ok(Exit::Done)
+}
+
+/// Reads the whole backup file and sends its parts to the daemon. Returns `Ok` even if the daemon
+/// stops receiving, because the caller gets that error from the daemon's response.
+fn send(
+    mut reader: FrameReader<BufReader<File>>,
+    out: &mpsc::Sender<pb::SwarmRestoreRequest>,
+) -> Result<(), BackupFileError> {
+    // Hold back each part until the next part is verified. This way, the daemon never gets the last
+    // part of a damaged file.
+    let mut found = None;
+    while let Some(frame) = reader.next()? {
+        let part = pb::BackupPart::decode(frame.as_slice()).map_err(|_| BackupFileError::NotABackup)?;
+        if let Some(before) = found.replace(part)
+            && out.blocking_send(request(Part::Backup(before))).is_err()
+        {
+            return Ok(());
+        }
+    }
+    let last = found.map(|last| out.blocking_send(request(Part::Backup(last))));
+    drop(last);
+    Ok(())
+}
+
+fn request(part: Part) -> pb::SwarmRestoreRequest {
+    pb::SwarmRestoreRequest { part: Some(part) }
+}
+
+impl RestoreFlags {
+    fn options(&self) -> pb::RestoreOptions {
+        pb::RestoreOptions {
+            listen_addr: self.address.listen_addr.clone(),
+            advertise_addr: self.address.advertise_addr.clone(),
+            availability: self.address.availability.to_proto().into(),
+            force: self.force,
+        }
+    }
+}
+
+fn restored(reply: &pb::SwarmInitReply) -> String {
+    let (node, address) = (id_text(&reply.node_id), &reply.advertise_addr);
+    let others = match reply.lost_managers.as_slice() {
+        [] => String::new(),
+        all => format!(
+            "Former managers: {}. A former manager joins this swarm again if it has kept its address or reaches a node of this swarm. \
+             Otherwise it continues with its old state: run 'skep swarm leave --force' on it, or keep it switched off.\n\n",
+            all.join(", ")
+        ),
+    };
+    format!(
+        "Swarm restored: this node ({node}), at {address}, is its only manager.\n\n{others}Nodes of the backup join again automatically \
+         if one of the managers that they know had this address. On every other node, run:\n\n    skep swarm join --token {} {address}\n\nTo \
+         add a manager to this swarm, run 'skep swarm join-token manager' and follow the instructions.\n\n",
+        reply.worker_token
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_of_the_restore_command_explains_how_nodes_rejoin() {
+        let reply = pb::SwarmInitReply {
+            worker_token: "TOKEN".into(),
+            advertise_addr: "10.0.0.9:2377".into(),
+            lost_managers: vec!["m1".into()],
+            ..Default::default()
+        };
+        let text = restored(&reply);
+        for part in ["at 10.0.0.9:2377, is its only manager", "Former managers: m1.", "--token TOKEN 10.0.0.9:2377"] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! The client of the daemon's Docker API. All commands for containers, volumes and disk space use
+//! it.
+//!
+//! *Files*: [`request`] builds a call, and [`client`] sends it. [`error`] turns the errors of the
+//! API into sentences. [`lines`] reads streams of JSON objects, and [`progress`] shows the progress
+//! of a pull or push. [`output`] separates the two output streams of a program. [`attach`] connects
+//! the terminal with a program in a container, with the help of [`terminal`] and [`signals`].
+//!
+//! *Invariants*: Each call has its own connection, because some calls upgrade the connection to a
+//! raw stream. A command always restores the terminal settings when it ends, unless it is killed
+//! with SIGKILL.
+//!
+//! *Why not reuse the API types of the `skep_docker` crate?* Those types contain every field that
+//! any client can send or read, but a command needs only a few fields. So each command defines its
+//! own small types.
+//!
+//! *Where to read next*: [`client`], then [`container`](super::container).
+
+pub(crate) mod attach;
+pub(crate) mod client;
+pub(crate) mod error;
+pub(crate) mod lines;
+pub(crate) mod output;
+pub(crate) mod progress;
+pub(crate) mod request;
+mod signals;
+mod terminal;
+pub(crate) mod tunnel;
+
+pub(crate) use client::DockerClient;
+pub(crate) use request::ApiRequest;
+use serde::{Deserialize, Deserializer};
+
+/// Deserializes null as the default value. Go clients and servers send null for an empty list.
+pub(crate) fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}

@@ -1,0 +1,126 @@
+//! Shows the progress of a pull or push.
+
+use serde::Deserialize;
+
+use super::error::DockerError;
+use super::lines::JsonLines;
+use super::null_as_default;
+use crate::format::progress::{ProgressOutput, Screen};
+use crate::image::progress_bar;
+use crate::output::{Sink, progress_output_on, write};
+
+/// Maximum number of layers that get their own lines on a terminal. More lines would scroll the
+/// first lines off the screen.
+const LAYER_LINES_MAX: usize = 20;
+
+/// A progress message from the daemon during a pull or push.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ProgressMessage {
+    /// Short id of a layer. It is empty in messages about the whole image.
+    id: String,
+    status: String,
+    #[serde(deserialize_with = "null_as_default")]
+    progress_detail: TransferredBytes,
+    /// Reason why the pull or push has failed. It is empty if there is no error.
+    error: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct TransferredBytes {
+    current: u64,
+    total: u64,
+}
+
+/// Shows the progress of a pull or push until it ends. Shows nothing if `sink` is `None`.
+///
+/// # Errors
+/// If the pull or push fails.
+pub(crate) async fn show_progress(mut messages: JsonLines, sink: Option<Sink>) -> anyhow::Result<()> {
+    let mut display = sink.map(|sink| (sink, TransferDisplay::new(progress_output_on(sink))));
+    while let Some(message) = messages.next::<ProgressMessage>().await? {
+        if !message.error.is_empty() {
+            let status = hyper::StatusCode::INTERNAL_SERVER_ERROR;
+            return Err(DockerError::new(status, message.error.as_bytes()).into());
+        }
+        if let Some((sink, display)) = &mut display {
+            write(*sink, display.add(&message).as_bytes())?;
+        }
+    }
+    Ok(())
+}
+
+/// The progress of a pull or push on the screen.
+struct TransferDisplay {
+    output: ProgressOutput,
+    screen: Screen,
+    /// The id and the displayed text of each layer, in order of first appearance.
+    layers: Vec<(String, String)>,
+}
+
+impl TransferDisplay {
+    fn new(output: ProgressOutput) -> Self {
+        Self { output, screen: Screen::new(output), layers: Vec::new() }
+    }
+
+    /// Adds a message to the display. Returns the text that updates the screen.
+    fn add(&mut self, message: &ProgressMessage) -> String {
+        if message.status.is_empty() {
+            return String::new();
+        }
+        if message.id.is_empty() {
+            // A message without a layer id is about the whole image, and must not be overwritten.
+            // Reset the display, so that later progress lines appear below the message.
+            *self = Self::new(self.output);
+            return format!("{}\n", message.status);
+        }
+        let bytes = &message.progress_detail;
+        let is_moving = bytes.current > 0 && bytes.total > 0;
+        if is_moving && self.output == ProgressOutput::Plain {
+            return String::new();
+        }
+        let bar = if is_moving { format!(" {}", progress_bar(bytes.current, bytes.total)) } else { String::new() };
+        let text = format!("{}: {}{bar}", message.id, message.status);
+        match self.layers.iter_mut().find(|(id, _)| *id == message.id) {
+            Some((_, old)) => *old = text,
+            None => self.layers.push((message.id.clone(), text)),
+        }
+        let shown = if self.output == ProgressOutput::Plain { usize::MAX } else { LAYER_LINES_MAX };
+        let lines: Vec<String> = self.layers.iter().rev().take(shown).rev().map(|(_, text)| text.clone()).collect();
+        self.screen.draw(&lines)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(output: ProgressOutput, messages: &[&str]) -> String {
+        let mut display = TransferDisplay::new(output);
+        messages.iter().map(|text| display.add(&serde_json::from_str(text).unwrap())).collect()
+    }
+
+    const PUSH: [&str; 6] = [
+        r#"{"status":"The push refers to repository [127.0.0.1:5000/me/bb]"}"#,
+        r#"{"status":"Preparing","progressDetail":{},"id":"45b8870c9542"}"#,
+        r#"{"status":"Pushing","progressDetail":{"current":1000000,"total":2000000},"id":"45b8870c9542"}"#,
+        r#"{"status":"Pushed","progressDetail":{},"id":"45b8870c9542"}"#,
+        r#"{"status":"1: digest: sha256:6f size: 528"}"#,
+        r#"{"progressDetail":{},"aux":{"Tag":"1","Digest":"sha256:6f","Size":528}}"#,
+    ];
+
+    #[test]
+    fn progress_written_to_a_file_has_no_progress_bars() {
+        let wanted = "The push refers to repository [127.0.0.1:5000/me/bb]\n45b8870c9542: Preparing\n\
+                      45b8870c9542: Pushed\n1: digest: sha256:6f size: 528\n";
+        assert_eq!(shown(ProgressOutput::Plain, &PUSH), wanted);
+    }
+
+    #[test]
+    fn layer_progress_is_updated_in_place_on_a_terminal() {
+        let text = shown(ProgressOutput::Terminal(120), &PUSH);
+        assert!(text.contains("45b8870c9542: Pushing [=") && text.contains("1MB/2MB"), "{text:?}");
+        assert_eq!(text.matches("\x1b[1A").count(), 2, "{text:?}");
+    }
+}

@@ -1,0 +1,102 @@
+//! The `image history` command.
+
+use clap::Args;
+use serde::Deserialize;
+use serde_json::json;
+use skep_proto::model::Moment;
+
+use super::created_at;
+use crate::docker::{ApiRequest, DockerClient, null_as_default};
+use crate::exit::Exit;
+use crate::format::table::{Column, Format, Listing};
+use crate::format::template::Row;
+use crate::format::units::{ago, decimal_size, ellipsis, short_id};
+use crate::output::{now, print};
+
+/// Maximum number of characters in the column `CREATED BY`, which shows the instruction of a build
+/// step.
+const CREATED_BY_MAX: usize = 45;
+
+/// Flags of `image history`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct HistoryFlags {
+    /// Format the output: 'table', 'table TEMPLATE', 'json' or a template
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<String>,
+    /// Don't truncate output
+    #[arg(long)]
+    no_trunc: bool,
+    /// Only show image IDs
+    #[arg(short, long)]
+    quiet: bool,
+    /// Name or id of the image
+    #[arg(value_name = "IMAGE")]
+    image: String,
+}
+
+const COLUMNS: [Column; 5] = [
+    Column { header: "IMAGE", field: "ID" },
+    Column { header: "CREATED", field: "CreatedSince" },
+    Column { header: "CREATED BY", field: "CreatedBy" },
+    Column { header: "SIZE", field: "Size" },
+    Column { header: "COMMENT", field: "Comment" },
+];
+
+/// One build step of an image.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct HistoryEntry {
+    id: String,
+    /// Time of the step in Unix seconds.
+    created: u64,
+    created_by: String,
+    size: u64,
+    comment: String,
+    #[serde(deserialize_with = "null_as_default")]
+    tags: Vec<String>,
+}
+
+/// Shows the build steps of an image, newest first.
+///
+/// # Errors
+/// If the image does not exist.
+pub(crate) async fn run(client: &DockerClient, flags: &HistoryFlags) -> anyhow::Result<Exit> {
+    let format = Format::parse(flags.format.as_deref())?;
+    let entries: Vec<HistoryEntry> = client.json(ApiRequest::get("/images/{}/history", &flags.image)).await?;
+    let rows = entries.iter().map(|entry| row(entry, flags.no_trunc, now())).collect();
+    print(&Listing { columns: &COLUMNS, rows, id_field: "ID" }.render(&format, flags.quiet)?)?;
+    Ok(Exit::Done)
+}
+
+fn row(entry: &HistoryEntry, whole: bool, now: Moment) -> Row {
+    let (created, instruction) = (Moment(entry.created.saturating_mul(1000)), entry.created_by.replace('\t', " "));
+    Row::new(json!({
+        "ID": if whole { &entry.id } else { short_id(&entry.id) },
+        "CreatedSince": ago(now.since(created)),
+        "CreatedAt": created_at(created),
+        "CreatedBy": if whole { instruction } else { ellipsis(&instruction, CREATED_BY_MAX) },
+        "Size": decimal_size(entry.size),
+        "Comment": entry.comment,
+        "Tags": entry.tags.join(","),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_looks_the_same_as_in_docker() {
+        let entries = r#"[
+            {"Comment": "", "Created": 1704067200, "CreatedBy": "/bin/sh -c #(nop)  CMD [\"sh\"]", "Id": "sha256:f03a487a172677f9", "Size": 0, "Tags": ["busybox:latest"]},
+            {"Comment": "", "Created": 1704067200, "CreatedBy": "/bin/sh -c #(nop) ADD file:0123456789 in /target", "Id": "<missing>", "Size": 1985987, "Tags": null}
+        ]"#;
+        let entries: Vec<HistoryEntry> = serde_json::from_str(entries).unwrap();
+        let rows = entries.iter().map(|entry| row(entry, false, Moment(1_704_067_500_000))).collect();
+        let table = Listing { columns: &COLUMNS, rows, id_field: "ID" }.render(&Format::Table, false).unwrap();
+        let wanted = "IMAGE          CREATED         CREATED BY                                      SIZE      COMMENT\n\
+                      f03a487a1726   5 minutes ago   /bin/sh -c #(nop)  CMD [\"sh\"]                   0B        \n\
+                      <missing>      5 minutes ago   /bin/sh -c #(nop) ADD file:0123456789 in /ta…   1.99MB    \n";
+        assert_eq!(table, wanted);
+    }
+}

@@ -1,0 +1,110 @@
+//! The command line of `skep`. It has the commands of Docker, and calls the daemon through a local
+//! socket.
+//!
+//! Each of these files and folders contains a group of commands: [`service`], [`node`], [`swarm`],
+//! [`object`] (for configs and secrets), [`image`], [`container`], [`volume`], [`system`],
+//! [`stack`], [`prune`], [`login`], [`info`], [`version`], [`inspect`], [`backup`], [`completion`]. A command
+//! converts its flags to a request and calls the daemon: through [`connect`] for the cluster, and
+//! through [`docker`] for the containers and volumes of this machine. Then it passes plain values
+//! to [`mod@format`], which creates the output. Each command returns an [`Exit`], which becomes the
+//! exit code of the program. Errors are printed only in this file, as one sentence on standard
+//! error.
+//!
+//! *Shared code*: [`flags`] parses the values of flags. [`json`] converts objects to the JSON of
+//! Docker's API. [`list`] contains the common flags of all listings. [`log`] contains the flags of
+//! all commands that print logs. [`usage_error`] describes errors in the command line. [`wait`] waits
+//! until a service has converged, and [`convergence`] interprets its progress. Only [`output`] uses
+//! the terminal and the clock.
+//!
+//! *Code without I/O*: [`flags`], [`json`], [`mod@format`], [`names`], [`usage_error`] and
+//! [`convergence`] do no I/O, and have unit tests. In the other files, only `run` and the async
+//! functions do I/O. To test these functions, `tests/cli` runs the program with a fake daemon.
+//!
+//! *Where to read next*: [`args`] for the command tree, then [`service`].
+
+pub(crate) mod args;
+pub(crate) mod backup;
+pub(crate) mod completion;
+pub(crate) mod connect;
+pub(crate) mod container;
+pub(crate) mod convergence;
+mod deferred;
+pub(crate) mod docker;
+pub(crate) mod error;
+mod exit;
+pub(crate) mod flags;
+pub(crate) mod format;
+pub(crate) mod image;
+pub(crate) mod info;
+pub(crate) mod inspect;
+mod last_lines;
+pub(crate) mod list;
+pub(crate) mod log;
+pub(crate) mod login;
+pub(crate) mod names;
+pub(crate) mod network;
+pub(crate) mod node;
+pub(crate) mod object;
+mod outcome;
+pub(crate) mod output;
+pub(crate) mod prune;
+pub(crate) mod secret;
+pub(crate) mod service;
+pub(crate) mod stack;
+pub(crate) mod swarm;
+pub(crate) mod system;
+mod up;
+pub(crate) mod usage_error;
+pub(crate) mod version;
+pub(crate) mod volume;
+pub(crate) mod wait;
+
+use std::env;
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::{CommandFactory, FromArgMatches};
+pub(crate) use skep_docker::json;
+
+pub use crate::exit::Exit;
+
+/// Parses the command line, runs the command, and prints any error. Returns the exit code.
+#[must_use]
+pub fn main() -> ExitCode {
+    let matches = usage_error::allow_hyphen_values(args::Arguments::command()).try_get_matches();
+    let arguments = match matches.and_then(|mut found| args::Arguments::from_arg_matches_mut(&mut found)) {
+        Ok(arguments) => arguments,
+        Err(error) => return usage(&error),
+    };
+    match args::run(arguments) {
+        Ok(exit) => exit.into(),
+        Err(error) => {
+            // If a command has several arguments, the message has one line for each argument that
+            // failed.
+            for line in error::message(&error).lines() {
+                eprintln!("skep: {line}");
+            }
+            error::exit(&error).into()
+        }
+    }
+}
+
+/// Prints the help, the version, or an error message about wrong usage. A group of commands, such
+/// as `skep node`, prints its help if the subcommand is missing.
+fn usage(error: &clap::Error) -> ExitCode {
+    use clap::error::ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand, DisplayVersion};
+    match error.kind() {
+        DisplayHelp | DisplayVersion | DisplayHelpOnMissingArgumentOrSubcommand => {
+            // Ignore errors. Printing fails only if the output is closed, and then there is nowhere
+            // to report the failure.
+            let _ = error.print();
+        }
+        _ => {
+            let (words, mut tree) = (env::args_os().skip(1).collect::<Vec<OsString>>(), args::Arguments::command());
+            tree.build();
+            eprintln!("skep: {}", usage_error::message(error, &tree, &words));
+            return usage_error::exit(&tree, &words).into();
+        }
+    }
+    if error.use_stderr() { Exit::Usage.into() } else { Exit::Done.into() }
+}

@@ -1,0 +1,144 @@
+//! Defines the subcommands of `node`, and implements the short ones.
+
+use clap::{Args, Subcommand, ValueEnum};
+use skep_proto::pb;
+
+use super::inspect::get;
+use super::{inspect, list, role, update};
+use crate::connect::Daemon;
+use crate::error::{all, split_results, usage};
+use crate::exit::Exit;
+use crate::json::id_text;
+use crate::output::print;
+use crate::service::tasks::{TasksFlags, run as run_tasks};
+
+/// Manage swarm nodes
+#[derive(Debug, Subcommand)]
+pub(crate) enum NodeCommand {
+    /// Demote one or more nodes from manager in the swarm
+    Demote(role::RoleFlags),
+    /// Display detailed information on one or more nodes
+    Inspect(inspect::NodeInspectFlags),
+    /// List nodes in the swarm
+    #[command(visible_alias = "list")]
+    Ls(list::NodesFlags),
+    /// Promote one or more nodes to manager in the swarm
+    Promote(role::RoleFlags),
+    /// List tasks running on one or more nodes, defaults to the current node
+    Ps(NodeTasksFlags),
+    /// Remove one or more nodes from the swarm
+    #[command(visible_alias = "remove")]
+    Rm(NodeRemoveFlags),
+    /// Update a node
+    Update(update::NodeUpdateFlags),
+}
+
+/// Flags of `node ps`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct NodeTasksFlags {
+    #[command(flatten)]
+    tasks: TasksFlags,
+    /// Names or ids of nodes
+    #[arg(value_name = "NODE", default_value = "self")]
+    nodes: Vec<String>,
+}
+
+/// Flags of `node rm`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct NodeRemoveFlags {
+    /// Remove a node that will never return, even if it is a manager that is down
+    #[arg(short, long)]
+    force: bool,
+    /// Names or ids of nodes
+    #[arg(required = true, value_name = "NODE")]
+    nodes: Vec<String>,
+}
+
+/// Availability of a node, as the value of a flag.
+#[derive(Clone, Copy, Debug, Default, PartialEq, ValueEnum)]
+pub(crate) enum AvailabilityArg {
+    /// The node accepts tasks
+    #[default]
+    Active,
+    /// The node gets no new tasks
+    Pause,
+    /// The node runs no tasks of services; they move to other nodes
+    Drain,
+}
+
+impl AvailabilityArg {
+    /// Converts the availability to its protobuf value.
+    pub(crate) fn to_proto(self) -> pb::Availability {
+        match self {
+            Self::Active => pb::Availability::Active,
+            Self::Pause => pb::Availability::Pause,
+            Self::Drain => pb::Availability::Drain,
+        }
+    }
+}
+
+/// Runs a subcommand of `node`.
+///
+/// # Errors
+/// Returns the error of the subcommand.
+pub(crate) async fn run(daemon: &Daemon, command: NodeCommand) -> anyhow::Result<Exit> {
+    match command {
+        NodeCommand::Demote(flags) => role::run(daemon, &flags, pb::NodeRole::Worker).await,
+        NodeCommand::Promote(flags) => role::run(daemon, &flags, pb::NodeRole::Manager).await,
+        NodeCommand::Inspect(flags) => inspect::run(daemon, &flags).await,
+        NodeCommand::Ls(flags) => list::run(daemon, &flags).await,
+        NodeCommand::Ps(flags) => tasks(daemon, &flags).await,
+        NodeCommand::Rm(flags) => remove(daemon, &flags).await,
+        NodeCommand::Update(flags) => update::run(daemon, &flags).await,
+    }
+}
+
+async fn tasks(daemon: &Daemon, flags: &NodeTasksFlags) -> anyhow::Result<Exit> {
+    let mut requests = Vec::new();
+    for word in &flags.nodes {
+        let node = resolve_self(daemon, word).await;
+        requests.push(node.map(|node| pb::ListTasksRequest { nodes: vec![node], ..Default::default() }));
+    }
+    run_tasks(daemon, &flags.tasks, requests).await
+}
+
+async fn remove(daemon: &Daemon, flags: &NodeRemoveFlags) -> anyhow::Result<Exit> {
+    let mut results = Vec::new();
+    for word in &flags.nodes {
+        results.push(remove_one(daemon, word, flags.force).await);
+    }
+    let (managers, errors) = split_results(results);
+    if managers.contains(&true) {
+        role::warn_about_two_managers(daemon).await?;
+    }
+    all(errors)?;
+    Ok(Exit::Done)
+}
+
+/// Removes a node and returns whether it was a manager. A manager is removed only if `force` is
+/// set.
+async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<bool> {
+    let r#ref = resolve_self(daemon, word).await?;
+    let was_manager = force && get(daemon, &r#ref).await?.node.is_some_and(|node| node.role() == pb::NodeRole::Manager);
+    daemon.control().remove_node(pb::RemoveNodeRequest { r#ref, force }).await?;
+    print(&format!("{word}\n"))?;
+    Ok(was_manager)
+}
+
+/// Replaces the keyword `self` with the node id of the connected daemon. Returns any other name or
+/// id unchanged.
+///
+/// # Errors
+/// If the argument is `self` and this machine is not part of a swarm.
+pub(crate) async fn resolve_self(daemon: &Daemon, word: &str) -> anyhow::Result<String> {
+    if word != "self" {
+        return Ok(word.to_owned());
+    }
+    let own = daemon.local().info(pb::InfoRequest {}).await?.into_inner().node_id;
+    if own.is_empty() {
+        return Err(usage(
+            "failed to find the node self: this machine is not part of a swarm; run `skep swarm init` or `skep swarm join`",
+        ));
+    }
+    Ok(id_text(&own))
+}

@@ -1,0 +1,227 @@
+//! The `node update` command.
+
+use anyhow::bail;
+use clap::{Args, ValueEnum};
+use skep_proto::pb;
+use tokio::time::sleep_until;
+use tonic::{Code, Status};
+
+use super::AvailabilityArg;
+use super::inspect::get;
+use super::moving::TaskMoves;
+use super::role::{wait_for_role, warn_about_two_managers};
+use crate::connect::{Daemon, TRIES_MAX};
+use crate::error::{timed_out, usage};
+use crate::exit::Exit;
+use crate::flags::labels::labels;
+use crate::format::progress::Screen;
+use crate::format::units::go_duration;
+use crate::json::meta_id;
+use crate::output::{print, print_to_stderr, progress_output};
+use crate::volume::moving::move_all_from;
+use crate::wait::{WaitFlags, retry_after_delay};
+
+/// Flags of `node update`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct NodeUpdateFlags {
+    /// Availability of the node
+    #[arg(long, value_enum)]
+    availability: Option<AvailabilityArg>,
+    /// Add or update a node label
+    #[arg(long, value_name = "KEY=VALUE")]
+    label_add: Vec<String>,
+    /// Remove a node label if exists
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    /// Before a drain, move the volumes that tie services to the node
+    #[arg(long)]
+    move_volumes: bool,
+    /// Role of the node
+    #[arg(long, value_enum)]
+    role: Option<RoleArg>,
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Name or id of the node
+    #[arg(value_name = "NODE")]
+    node: String,
+}
+
+/// Role of a node, as the value of a flag.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+pub(crate) enum RoleArg {
+    Worker,
+    Manager,
+}
+
+impl RoleArg {
+    pub(crate) fn to_proto(self) -> pb::NodeRole {
+        match self {
+            Self::Worker => pb::NodeRole::Worker,
+            Self::Manager => pb::NodeRole::Manager,
+        }
+    }
+}
+
+/// Updates the node. Then waits for the role change, and for all tasks that must move or start
+/// because of the new availability.
+///
+/// # Errors
+/// If the change is rejected, or if the node has not reached its new state in time.
+pub(super) async fn run(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Result<Exit> {
+    let deadline = flags.wait.deadline();
+    if flags.move_volumes {
+        if flags.availability.map(AvailabilityArg::to_proto) != Some(pb::Availability::Drain) {
+            return Err(usage("failed to update the node: --move-volumes needs --availability drain"));
+        }
+        // The volumes move first, so that their users can start again on this node after a failure.
+        match move_all_from(daemon, &flags.node, (&flags.wait, deadline)).await? {
+            Exit::Done => {}
+            other => return Ok(other),
+        }
+    }
+    let id = change(daemon, flags).await?;
+    print(&format!("{}\n", flags.node))?;
+    if flags.wait.detach {
+        return Ok(Exit::Done);
+    }
+    if let Some(role) = flags.role {
+        wait_for_role(daemon, &id, &flags.node, role.to_proto(), (&flags.wait, deadline)).await?;
+        warn_about_two_managers(daemon).await?;
+    }
+    if flags.availability.is_none() {
+        return Ok(Exit::Done);
+    }
+    let (mut moves, mut screen) = (TaskMoves::default(), Screen::new(progress_output()));
+    let done = tokio::select! {
+        done = follow(daemon, &id, &mut moves, (!flags.wait.quiet).then_some(&mut screen)) => done,
+        () = sleep_until(deadline) => {
+            let waited = go_duration(flags.wait.timeout.unwrap_or_default());
+            Err(timed_out(moves.timeout_message(&flags.node, &waited)))
+        }
+        _ = tokio::signal::ctrl_c() => {
+            print(&format!("Operation continuing in background.\nUse `skep node ps {id}` to check progress.\n"))?;
+            return Ok(Exit::Failed);
+        }
+    };
+    done?;
+    moves.warnings(&flags.node).into_iter().try_for_each(|warning| print_to_stderr(&warning))?;
+    Ok(Exit::Done)
+}
+
+/// Shows the progress until all tasks have moved or started. Starts a new watch if the connection
+/// is lost.
+async fn follow(
+    daemon: &Daemon,
+    id: &str,
+    moves: &mut TaskMoves,
+    mut screen: Option<&mut Screen>,
+) -> anyhow::Result<()> {
+    let mut tries = 0;
+    loop {
+        let lost = match daemon.control().watch_node(pb::RefRequest { r#ref: id.to_owned() }).await {
+            Err(status) => status,
+            Ok(stream) => {
+                let mut stream = stream.into_inner();
+                loop {
+                    match stream.message().await {
+                        Err(status) => break status,
+                        Ok(None) => break Status::unavailable("the daemon ended the watch of the node"),
+                        Ok(Some(progress)) => {
+                            // The retry limit applies to consecutive failures, so each received
+                            // message resets the counter.
+                            tries = 0;
+                            moves.update(progress);
+                            draw(moves, screen.as_deref_mut())?;
+                        }
+                    }
+                    if moves.is_done() {
+                        return Ok(());
+                    }
+                }
+            }
+        };
+        retry_after_delay(&mut tries, lost).await?;
+    }
+}
+
+fn draw(moves: &TaskMoves, screen: Option<&mut Screen>) -> anyhow::Result<()> {
+    screen.map_or(Ok(()), |screen| print(&screen.draw(&moves.lines())))
+}
+
+/// Changes the spec of the node and returns the node's id.
+async fn change(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Result<String> {
+    let mut tries = 1;
+    loop {
+        let node = get(daemon, &flags.node).await?.node.unwrap_or_default();
+        let id = meta_id(node.meta.as_ref());
+        let spec = flags.edit(node.spec.unwrap_or_default())?;
+        let version = node.meta.map_or(0, |meta| meta.version);
+        let request = pb::UpdateNodeRequest { r#ref: id.clone(), version, spec: Some(spec) };
+        match daemon.control().update_node(request).await {
+            Ok(_) => return Ok(id),
+            Err(status) if status.code() == Code::Aborted && tries < TRIES_MAX => tries += 1,
+            Err(status) => return Err(status.into()),
+        }
+    }
+}
+
+impl NodeUpdateFlags {
+    /// Applies the flags to the spec. As in Docker, it is an error to remove a node label that does
+    /// not exist. (For service labels, this is allowed.)
+    fn edit(&self, mut spec: pb::NodeSpec) -> anyhow::Result<pb::NodeSpec> {
+        for key in &self.label_rm {
+            if spec.labels.remove(key).is_none() {
+                let node = &self.node;
+                bail!("remove the label {key:?} of node {node}: the node has no such label");
+            }
+        }
+        spec.labels.extend(labels(&self.label_add)?);
+        if let Some(availability) = self.availability {
+            spec.availability = availability.to_proto().into();
+        }
+        if let Some(role) = self.role {
+            spec.role = role.to_proto().into();
+        }
+        Ok(spec)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct TestCommand {
+        #[command(flatten)]
+        flags: NodeUpdateFlags,
+    }
+
+    fn edited(line: &str) -> anyhow::Result<pb::NodeSpec> {
+        let words = ["update"].into_iter().chain(line.split_whitespace()).chain(["one"]);
+        let labels = [("a".to_owned(), "1".to_owned())].into();
+        let spec = pb::NodeSpec { name: String::new(), labels, availability: 1, role: 1 };
+        TestCommand::try_parse_from(words).unwrap().flags.edit(spec)
+    }
+
+    #[test]
+    fn node_update_leaves_unspecified_settings_unchanged() {
+        let spec = edited("--availability drain --label-rm a --label-add b=2").unwrap();
+        assert_eq!(
+            spec,
+            pb::NodeSpec {
+                name: String::new(),
+                labels: [("b".to_owned(), "2".to_owned())].into(),
+                availability: 3,
+                role: 1
+            }
+        );
+        assert_eq!(edited("--role manager").unwrap().role, 2);
+    }
+
+    #[test]
+    fn removing_a_missing_node_label_fails() {
+        assert!(edited("--label-rm z").is_err());
+    }
+}

@@ -1,0 +1,217 @@
+//! The `service logs` command.
+
+use std::time::Duration;
+
+use clap::Args;
+use skep_proto::pb;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
+
+use super::prefix::{PrefixStyle, Prefixes};
+use super::resume::PrintedLines;
+use crate::connect::Daemon;
+use crate::exit::Exit;
+use crate::log::{LineAssembler, LogFlags, Tail, formatted_line, sink};
+use crate::output::{Sink, now, print_to_stderr, write, zone};
+
+/// Maximum number of consecutive attempts to reconnect a log stream. In each attempt, the daemon
+/// waits a few seconds for a leader. After the last attempt, the user gets the daemon's error.
+const RETRIES_MAX: u32 = 10;
+/// Maximum time without a new message before the lines buffered for `--tail` are printed. Normally,
+/// they are printed when the manager reports that it has sent all existing lines. The timeout is
+/// needed for older managers, which never report this.
+const HOLD_MAX: Duration = Duration::from_secs(10);
+/// Delay between two attempts to restart a stream.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Flags of `service logs`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ServiceLogsFlags {
+    #[command(flatten)]
+    log: LogFlags,
+    /// Do not neatly format logs
+    #[arg(long)]
+    raw: bool,
+    /// Do not include task ids in output
+    #[arg(long)]
+    no_task_ids: bool,
+    /// Do not truncate output
+    #[arg(long)]
+    no_trunc: bool,
+    /// Do not map ids to names in output
+    #[arg(long)]
+    no_resolve: bool,
+    /// Names or ids of services or tasks
+    #[arg(required = true, value_name = "SERVICE|TASK")]
+    targets: Vec<String>,
+}
+
+/// Prints the log lines in chronological order. With `--follow`, the command continues with the
+/// next leader if the connection to the current leader is lost.
+///
+/// # Errors
+/// If a service or task does not exist, or if the stream ends with an error.
+pub(super) async fn run(daemon: &Daemon, flags: &ServiceLogsFlags) -> anyhow::Result<Exit> {
+    let now = now();
+    let options = flags.log.options(now, &zone())?;
+    let style = PrefixStyle {
+        raw: flags.raw,
+        no_task_ids: flags.no_task_ids,
+        no_trunc: flags.no_trunc,
+        no_resolve: flags.no_resolve,
+    };
+    let prefixes = Prefixes::new(style, slot_width(daemon, &flags.targets).await?);
+    let (lines, printed, tail) = (LineAssembler::default(), PrintedLines::new(options, now.0), tail(options, now.0));
+    let mut printer = LogPrinter { timestamps: flags.log.timestamps, prefixes, lines, printed, tail, tries: 0 };
+    let mut request = pb::ServiceLogsRequest { refs: flags.targets.clone(), options: Some(options) };
+    let mut is_resumed = false;
+    while let Err(error) = printer.read(daemon, request.clone(), is_resumed).await {
+        let code = error.downcast_ref::<Status>().map(Status::code);
+        if is_resumed && code == Some(Code::NotFound) {
+            // Some of the services or tasks were removed during the interruption. Continue with
+            // those that still exist.
+            request.refs = existing(daemon, &request.refs).await?;
+            if request.refs.is_empty() {
+                break;
+            }
+        } else if !options.follow || code != Some(Code::Unavailable) || printer.tries >= RETRIES_MAX {
+            printer.release()?;
+            return Err(error);
+        }
+        printer.tries += 1;
+        sleep(RETRY_DELAY).await;
+        request.options = Some(printer.printed.resume());
+        is_resumed = true;
+    }
+    printer.finish()
+}
+
+/// Returns the buffer for `--tail`, or `None` if no buffer is needed (for example, for `--tail 0`).
+/// Each task sends its own last lines, but `--tail` limits the combined log. So the command must
+/// buffer the lines of all tasks, and then keep only the last ones.
+fn tail(options: pb::LogOptions, now: u64) -> Option<Tail<(Sink, Vec<u8>)>> {
+    let most = usize::try_from(options.tail).ok().filter(|most| *most > 0)?;
+    Some(Tail::new(most, if options.follow { now } else { u64::MAX }))
+}
+
+/// Prints the log lines of the stream.
+struct LogPrinter {
+    timestamps: bool,
+    prefixes: Prefixes,
+    lines: LineAssembler,
+    printed: PrintedLines,
+    /// Lines that are held back until all existing lines have arrived.
+    tail: Option<Tail<(Sink, Vec<u8>)>>,
+    /// Number of consecutive attempts without a reply.
+    tries: u32,
+}
+
+impl LogPrinter {
+    async fn read(&mut self, daemon: &Daemon, request: pb::ServiceLogsRequest, is_resumed: bool) -> anyhow::Result<()> {
+        let follows = request.options.is_some_and(|options| options.follow);
+        let mut stream = daemon.control().service_logs(request).await?.into_inner();
+        loop {
+            let next = match timeout(HOLD_MAX, stream.message()).await {
+                Ok(next) => next?,
+                Err(_) if follows => {
+                    self.release()?;
+                    stream.message().await?
+                }
+                Err(_) => continue,
+            };
+            let Some(reply) = next else { return Ok(()) };
+            self.tries = 0;
+            self.handle(&reply, is_resumed)?;
+        }
+    }
+
+    fn handle(&mut self, reply: &pb::ServiceLogsReply, is_resumed: bool) -> anyhow::Result<()> {
+        reply.sources.iter().for_each(|source| self.prefixes.add(source));
+        if !reply.warning.is_empty() {
+            print_to_stderr(&format!("WARNING: {}", reply.warning))?;
+        }
+        for piece in &reply.lines {
+            if is_resumed && !self.printed.is_new(piece) {
+                continue;
+            }
+            if !is_resumed {
+                self.printed.record(piece);
+            }
+            if let Some(data) = self.lines.add(piece) {
+                self.show(piece.at, sink(piece.stderr), &self.prefixes.for_line(piece), &data)?;
+            }
+        }
+        if reply.caught_up {
+            self.printed.caught_up();
+            self.release()?;
+        }
+        Ok(())
+    }
+
+    fn show(&mut self, at: u64, sink: Sink, prefix: &str, data: &[u8]) -> anyhow::Result<()> {
+        let line = formatted_line(self.timestamps.then_some(at), prefix, data);
+        match &mut self.tail {
+            Some(tail) => tail.push(at, (sink, line)),
+            None => write(sink, &line)?,
+        }
+        Ok(())
+    }
+
+    /// Prints the buffered lines. Later lines are printed immediately.
+    fn release(&mut self) -> anyhow::Result<()> {
+        let held = self.tail.take().into_iter().flat_map(Tail::into_lines);
+        held.into_iter().try_for_each(|(sink, line)| write(sink, &line))
+    }
+
+    fn finish(mut self) -> anyhow::Result<Exit> {
+        for line in self.lines.rest() {
+            let prefix = self.prefixes.for_task(&line.task).unwrap_or_default();
+            self.show(line.at, sink(line.stderr), &prefix, &line.data)?;
+        }
+        self.release()?;
+        Ok(Exit::Done)
+    }
+}
+
+/// Filters a list of names or ids, and keeps those whose service or task still exists.
+async fn existing(daemon: &Daemon, words: &[String]) -> anyhow::Result<Vec<String>> {
+    let mut existing = Vec::new();
+    for word in words {
+        let request = pb::RefRequest { r#ref: word.clone() };
+        let service = daemon.control().get_service(request.clone()).await.map(drop);
+        let found = match service {
+            Err(status) if status.code() == Code::NotFound => daemon.control().get_task(request).await.map(drop),
+            other => other,
+        };
+        match found {
+            Ok(()) => existing.push(word.clone()),
+            Err(status) if status.code() == Code::NotFound => {}
+            Err(status) => return Err(status.into()),
+        }
+    }
+    Ok(existing)
+}
+
+/// Returns the width of the slot number in log prefixes. The width is the number of digits in the
+/// highest slot number. Returns 0 if none of the given services is replicated.
+async fn slot_width(daemon: &Daemon, words: &[String]) -> anyhow::Result<usize> {
+    let mut widest = 0;
+    for word in words {
+        let request = pb::RefRequest { r#ref: word.clone() };
+        match daemon.control().get_service(request).await {
+            Ok(reply) => widest = widest.max(widest_slot(&reply.into_inner())),
+            Err(status) if status.code() == Code::NotFound => {}
+            Err(status) => return Err(status.into()),
+        }
+    }
+    Ok(widest)
+}
+
+fn widest_slot(reply: &pb::ServiceReply) -> usize {
+    let mode = reply.service.as_ref().and_then(|service| service.spec.as_ref()).and_then(|spec| spec.mode);
+    match mode {
+        Some(pb::service_spec::Mode::Replicated(pb::Replicated { replicas })) => replicas.to_string().len(),
+        Some(pb::service_spec::Mode::ReplicatedJob(job)) => job.total_completions.to_string().len(),
+        _ => 0,
+    }
+}

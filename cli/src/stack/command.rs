@@ -1,0 +1,55 @@
+//! The subcommands of `skep stack`.
+
+use clap::Subcommand;
+
+use super::deploy::{self, DeployFlags, PlanFlags, StackRollbackFlags};
+use super::files::{self, ConfigFlags};
+use super::list::{self, StackHistoryFlags, StackServicesFlags, StackTasksFlags, StacksFlags};
+use super::remove::{self, StackRemoveFlags};
+use crate::connect::Daemon;
+use crate::exit::Exit;
+
+/// The commands for stacks.
+#[derive(Debug, Subcommand)]
+pub(crate) enum StackCommand {
+    /// Deploy a new stack or update an existing stack
+    #[command(visible_alias = "up")]
+    Deploy(DeployFlags),
+    /// Show what a deploy would change
+    Plan(PlanFlags),
+    /// Print the Compose files as one file, after merging and interpolation
+    Config(ConfigFlags),
+    /// List stacks
+    #[command(visible_alias = "list")]
+    Ls(StacksFlags),
+    /// List the tasks in the stack
+    Ps(StackTasksFlags),
+    /// List the services in the stack
+    Services(StackServicesFlags),
+    /// List the revisions of the stack
+    History(StackHistoryFlags),
+    /// Return all services of the stack to an earlier revision
+    Rollback(StackRollbackFlags),
+    /// Remove one or more stacks
+    #[command(visible_aliases = ["remove", "down"])]
+    Rm(StackRemoveFlags),
+}
+
+/// Runs a subcommand of `stack`. Only `stack config` works without a daemon.
+///
+/// # Errors
+/// If the command fails.
+pub(crate) async fn run(host: &str, command: StackCommand) -> anyhow::Result<Exit> {
+    let daemon = Daemon::connect(host);
+    match command {
+        StackCommand::Config(flags) => files::config(&flags),
+        StackCommand::Deploy(flags) => deploy::deploy(&daemon.await?, &flags).await,
+        StackCommand::Plan(flags) => deploy::plan(&daemon.await?, &flags).await,
+        StackCommand::Rollback(flags) => deploy::rollback(&daemon.await?, &flags).await,
+        StackCommand::Ls(flags) => list::stacks(&daemon.await?, &flags).await,
+        StackCommand::Ps(flags) => list::tasks(&daemon.await?, &flags).await,
+        StackCommand::Services(flags) => list::services(&daemon.await?, &flags).await,
+        StackCommand::History(flags) => list::history(&daemon.await?, &flags).await,
+        StackCommand::Rm(flags) => remove::run(&daemon.await?, &flags).await,
+    }
+}

@@ -1,0 +1,212 @@
+//! The `stack deploy`, `stack plan` and `stack rollback` commands.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::anyhow;
+use clap::{Args, ValueEnum};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use skep_compose::Stack;
+use skep_proto::model::stack::is_same_image_name;
+use skep_proto::pb;
+use tonic::{Code, Status};
+
+use super::files::{FileFlags, refuse_remarks};
+use super::{list, plan, wait};
+use crate::connect::Daemon;
+use crate::error;
+use crate::exit::Exit;
+use crate::output::{print, print_to_stderr};
+use crate::service::history::network_names;
+use crate::service::registry::{RegistryFlags, image_content};
+use crate::wait::WaitFlags;
+
+/// Maximum number of images that are looked up at the same time.
+const LOOKUPS_MAX: usize = 16;
+
+/// Common flags of `stack deploy` and `stack plan`.
+#[derive(Args, Clone, Debug)]
+struct RequestFlags {
+    #[command(flatten)]
+    files: FileFlags,
+    /// Remove the services that are no longer in the files
+    #[arg(long)]
+    prune: bool,
+    /// Query the registry to resolve image names to digests
+    #[arg(long, value_enum, default_value = "always")]
+    resolve_image: ResolveImage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+enum ResolveImage {
+    Always,
+    Changed,
+    Never,
+}
+
+/// Flags of `stack deploy`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct DeployFlags {
+    #[command(flatten)]
+    request: RequestFlags,
+    /// Send your registry logins to the nodes that run the services
+    #[arg(long)]
+    with_registry_auth: bool,
+    /// Do not roll the stack back if a service fails
+    #[arg(long)]
+    no_rollback: bool,
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Name of the stack
+    #[arg(value_name = "STACK")]
+    stack: String,
+}
+
+/// Flags of `stack plan`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct PlanFlags {
+    #[command(flatten)]
+    request: RequestFlags,
+    /// Name of the stack (default: COMPOSE_PROJECT_NAME, the key "name", or the folder of the first file)
+    #[arg(value_name = "STACK")]
+    stack: Option<String>,
+}
+
+/// Flags of `stack rollback`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StackRollbackFlags {
+    /// Revision from `skep stack history` (default: the last completed one before the current state)
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
+    to: Option<u64>,
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Name of the stack
+    #[arg(value_name = "STACK")]
+    stack: String,
+}
+
+pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Result<Exit> {
+    let stack = flags.request.files.stack(Some(&flags.stack))?;
+    refuse_remarks(&stack.remarks.missing)?;
+    let request = || pb::DeployStackRequest { no_rollback: flags.no_rollback, ..flags.request.of(&stack) };
+    // The plan has all problems, with their line numbers. The user must see them before any registry
+    // is contacted. Without a registry, the plan is needed only to explain a refusal.
+    let asks_registry = flags.request.resolve_image != ResolveImage::Never;
+    if asks_registry {
+        check(daemon, &stack, request()).await?;
+    }
+    let applied = send(daemon, flags, &stack, request()).await;
+    if !asks_registry && applied.as_ref().is_err_and(is_refusal) {
+        check(daemon, &stack, request()).await?;
+    }
+    follow(daemon, ("deploy", &flags.stack), &applied?, &flags.wait).await
+}
+
+/// Adds the image digests and the registry logins to the request, and sends it to the managers.
+async fn send(
+    daemon: &Daemon,
+    flags: &DeployFlags,
+    stack: &Stack,
+    mut request: pb::DeployStackRequest,
+) -> anyhow::Result<pb::StackPlan> {
+    resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
+    let registry = RegistryFlags { with_registry_auth: flags.with_registry_auth, no_resolve_image: false };
+    for service in &stack.spec.services {
+        let login = registry.login(image(service.spec.as_ref()))?;
+        request.registry_logins.extend(login.map(|login| (service.name().to_owned(), login)));
+    }
+    Ok(daemon.control().deploy_stack(request).await?.into_inner())
+}
+
+/// Returns whether the error comes from the content of the request, and not from the connection.
+fn is_refusal(error: &anyhow::Error) -> bool {
+    let code = error.downcast_ref::<Status>().map(Status::code);
+    !matches!(code, Some(Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown))
+}
+
+/// Fails if the managers find problems in the stack.
+async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) -> anyhow::Result<()> {
+    refuse_problems("deploy", stack, daemon.control().get_stack_plan(request).await?.get_ref().problems.iter())
+}
+
+pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
+    let stack = flags.request.files.stack(flags.stack.as_deref())?;
+    let mut request = flags.request.of(&stack);
+    resolve_images(daemon, &mut request, flags.request.resolve_image).await?;
+    let mut planned = daemon.control().get_stack_plan(request).await?.into_inner();
+    refuse_problems("plan", &stack, planned.problems.iter().filter(|problem| !problem.missing))?;
+    plan::name_networks(&mut planned, &stack.spec, &network_names(daemon).await?);
+    print(&plan::describe(&stack, &planned))?;
+    Ok(Exit::Done)
+}
+
+pub(super) async fn rollback(daemon: &Daemon, flags: &StackRollbackFlags) -> anyhow::Result<Exit> {
+    let request = pb::RollbackStackRequest { name: flags.stack.clone(), revision: flags.to.unwrap_or(0) };
+    let applied = daemon.control().rollback_stack(request).await?.into_inner();
+    follow(daemon, ("roll back", &flags.stack), &applied, &flags.wait).await
+}
+
+impl RequestFlags {
+    fn of(&self, stack: &Stack) -> pb::DeployStackRequest {
+        pb::DeployStackRequest { spec: Some(stack.spec.clone()), prune: self.prune, ..Default::default() }
+    }
+}
+
+fn refuse_problems<'a>(
+    verb: &str,
+    stack: &Stack,
+    problems: impl Iterator<Item = &'a pb::StackProblem>,
+) -> anyhow::Result<()> {
+    error::all(problems.map(|problem| anyhow!(plan::problem_text(verb, stack, problem))).collect())
+}
+
+/// Prints the changes that the managers have made. Then waits until the deploy has succeeded or
+/// failed.
+async fn follow(
+    daemon: &Daemon,
+    (verb, name): (&str, &str),
+    applied: &pb::StackPlan,
+    flags: &WaitFlags,
+) -> anyhow::Result<Exit> {
+    if !flags.quiet {
+        print(&plan::applied(name, applied))?;
+    }
+    for orphan in applied.steps.iter().filter(|step| step.action() == pb::StackAction::Orphan) {
+        print_to_stderr(&format!("NOTICE: the service {} is not in the files; --prune removes it", orphan.name))?;
+    }
+    for step in applied.steps.iter().filter(|step| !step.notice.is_empty()) {
+        print_to_stderr(&format!("NOTICE: {}", step.notice))?;
+    }
+    if flags.detach { Ok(Exit::Done) } else { wait::converge(daemon, (verb, name), applied, flags).await }
+}
+
+fn image(spec: Option<&pb::ServiceSpec>) -> &str {
+    spec.and_then(|spec| spec.task.as_ref()?.container.as_ref()).map_or("", |container| &container.image)
+}
+
+/// Resolves each image name to its current digest or id, and stores the result in the specs. If the
+/// lookup fails and the image name has not changed, the service keeps its previous digest.
+async fn resolve_images(
+    daemon: &Daemon,
+    request: &mut pb::DeployStackRequest,
+    when: ResolveImage,
+) -> anyhow::Result<()> {
+    let Some(stack) = &mut request.spec else { return Ok(()) };
+    let live = if when == ResolveImage::Always { Vec::new() } else { list::specs_of(daemon, &stack.name).await? };
+    let is_unchanged = |spec: &pb::ServiceSpec| {
+        let old = live.iter().find(|old| old.name == spec.name);
+        old.is_some_and(|old| is_same_image_name(&old.labels, image(Some(old)), image(Some(spec))))
+    };
+    let specs =
+        stack.services.iter_mut().filter_map(|service| service.spec.as_mut()).filter(|spec| !is_unchanged(spec));
+    let containers: Vec<&mut pb::ContainerSpec> =
+        specs.filter_map(|spec| spec.task.as_mut()?.container.as_mut()).collect();
+    let images: BTreeSet<String> = containers.iter().map(|container| container.image.clone()).collect();
+    let flags = &RegistryFlags { with_registry_auth: false, no_resolve_image: when == ResolveImage::Never };
+    let lookups = stream::iter(images)
+        .map(|image| async move { image_content(daemon, &image, flags).await.map(|content| (image.clone(), content)) });
+    let contents: BTreeMap<String, String> = lookups.buffer_unordered(LOOKUPS_MAX).try_collect().await?;
+    for container in containers {
+        container.image_digest = contents.get(&container.image).cloned().unwrap_or_default();
+    }
+    Ok(())
+}

@@ -1,0 +1,118 @@
+//! Reads Compose files from the local disk, and implements `stack config`.
+
+use std::env;
+use std::fs::File;
+use std::io::{self, Read};
+
+use anyhow::Context;
+use clap::Args;
+use skep_compose::{LoadOptions, Project, ProjectFiles, Remark, STANDARD_INPUT, Stack};
+use skep_manager::api::stack::deploy::service_problem;
+
+use crate::error;
+use crate::exit::Exit;
+use crate::output::{print, print_to_stderr};
+
+/// Maximum size of a file in bytes. The limit protects against endless input.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// Flags that choose the files of a stack.
+#[derive(Args, Clone, Debug)]
+pub(super) struct FileFlags {
+    /// Compose file, or - for standard input; later files override earlier ones (default: COMPOSE_FILE, or compose.yaml)
+    #[arg(short = 'c', long = "compose-file", value_name = "FILE|-", value_delimiter = ',')]
+    files: Vec<String>,
+    /// File with the values of variables (default: .env beside the first Compose file)
+    #[arg(long = "env-file", value_name = "FILE")]
+    env_files: Vec<String>,
+    /// Add the services of this profile
+    #[arg(long = "profile", value_name = "PROFILE")]
+    profiles: Vec<String>,
+}
+
+/// Flags of `stack config`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ConfigFlags {
+    #[command(flatten)]
+    files: FileFlags,
+    /// Only merge the files, and keep the variables
+    #[arg(long)]
+    skip_interpolation: bool,
+    /// Name of the stack (default: COMPOSE_PROJECT_NAME, the key "name", or the folder of the first file)
+    #[arg(value_name = "STACK")]
+    stack: Option<String>,
+}
+
+struct ThisMachine;
+
+impl ProjectFiles for ThisMachine {
+    fn read(&self, path: &str) -> io::Result<Vec<u8>> {
+        let source: Box<dyn Read> =
+            if path == STANDARD_INPUT { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+        let mut bytes = Vec::new();
+        if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+            return Err(io::Error::other(format!("it has more than {} MiB", FILE_BYTES_MAX >> 20)));
+        }
+        Ok(bytes)
+    }
+
+    fn time_zone_rule(&self, name: &str) -> Result<String, String> {
+        skep_proto::sys::time_zone(name).map(|zone| zone.rule().to_owned()).map_err(|error| error.to_string())
+    }
+}
+
+impl FileFlags {
+    fn project(&self, name: Option<&str>, keeps_variables: bool) -> anyhow::Result<Project> {
+        let variables =
+            env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let options = LoadOptions {
+            name: name.map(str::to_owned),
+            files: self.files.clone(),
+            env_files: self.env_files.clone(),
+            profiles: self.profiles.clone(),
+            working_directory: env::current_dir().context("find the working directory")?.to_string_lossy().into_owned(),
+            environment: variables.collect(),
+            keeps_variables,
+        };
+        Ok(skep_compose::load(&options, &ThisMachine)?)
+    }
+
+    /// Reads the stack from the Compose files, and prints any notices about them.
+    pub(super) fn stack(&self, name: Option<&str>) -> anyhow::Result<Stack> {
+        // Ignore invalid services here. The managers report them, together with the problems that
+        // the client cannot detect.
+        let (stack, _) = convert(&self.project(name, false)?)?;
+        Ok(stack)
+    }
+}
+
+/// Converts a Compose project to a stack, and prints any notices. Also returns the validation
+/// errors of its services.
+fn convert(project: &Project) -> anyhow::Result<(Stack, Vec<Remark>)> {
+    let mut stack = project.stack(&ThisMachine)?;
+    let problems = project.locate_problems(&ThisMachine, &mut stack, service_problem);
+    stack.remarks.notices.iter().try_for_each(|notice| print_to_stderr(&format!("NOTICE: {notice}")))?;
+    Ok((stack, problems))
+}
+
+/// Returns an error with one line for each problem in the Compose files, such as a missing file or
+/// variable. Returns `Ok` if there are no problems.
+pub(super) fn refuse_remarks(remarks: &[Remark]) -> anyhow::Result<()> {
+    error::all(remarks.iter().map(|remark| anyhow::anyhow!("read {remark}")).collect())
+}
+
+/// Validates the Compose files and prints them as one file. A missing env file or secret causes
+/// only a warning, because the output does not include their content.
+pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
+    let project = flags.files.project(flags.stack.as_deref(), flags.skip_interpolation)?;
+    if !flags.skip_interpolation {
+        let (Stack { remarks, .. }, problems) = convert(&project)?;
+        if remarks.lacks_variable {
+            refuse_remarks(&remarks.missing)?;
+        }
+        refuse_remarks(&problems)?;
+        remarks.missing.iter().try_for_each(|remark| print_to_stderr(&format!("WARNING: {remark}")))?;
+    }
+    print(&project.to_yaml())?;
+    Ok(Exit::Done)
+}

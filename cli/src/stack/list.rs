@@ -1,0 +1,156 @@
+//! The `stack ls`, `stack ps`, `stack services` and `stack history` commands.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, bail};
+use clap::Args;
+use serde_json::json;
+use skep_proto::model::Moment;
+use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
+use skep_proto::pb::{self, StackOrigin, StackState};
+
+use crate::connect::Daemon;
+use crate::exit::Exit;
+use crate::format::table::{Column, Listing};
+use crate::format::template::Row;
+use crate::format::units::{ago, natural_cmp};
+use crate::list::{ListFlags, collect};
+use crate::output::now;
+use crate::service;
+use crate::service::list::ServicesFlags;
+use crate::service::tasks::TasksFlags;
+
+/// Flags of `stack ls`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StacksFlags {
+    #[command(flatten)]
+    list: ListFlags,
+}
+
+/// Flags of `stack ps`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StackTasksFlags {
+    #[command(flatten)]
+    tasks: TasksFlags,
+    /// Name of the stack
+    #[arg(value_name = "STACK")]
+    stack: String,
+}
+
+/// Flags of `stack services`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StackServicesFlags {
+    #[command(flatten)]
+    services: ServicesFlags,
+    /// Name of the stack
+    #[arg(value_name = "STACK")]
+    stack: String,
+}
+
+/// Flags of `stack history`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StackHistoryFlags {
+    #[command(flatten)]
+    list: ListFlags,
+    /// Name of the stack
+    #[arg(value_name = "STACK")]
+    stack: String,
+}
+
+const STACK_COLUMNS: [Column; 2] =
+    [Column { header: "NAME", field: "Name" }, Column { header: "SERVICES", field: "Services" }];
+
+const HISTORY_COLUMNS: [Column; 5] = [
+    Column { header: "REVISION", field: "Revision" },
+    Column { header: "CREATED", field: "CreatedSince" },
+    Column { header: "STATE", field: "State" },
+    Column { header: "CHANGES", field: "Changes" },
+    Column { header: "ERROR", field: "Error" },
+];
+
+pub(super) fn belongs_to(labels: &BTreeMap<String, String>, name: &str) -> bool {
+    stack_of(labels).is_some_and(|stack| stack.eq_ignore_ascii_case(name))
+}
+
+async fn all_specs(daemon: &Daemon) -> anyhow::Result<impl Iterator<Item = pb::ServiceSpec>> {
+    let entries =
+        collect(daemon.control().list_services(pb::ListServicesRequest::default()).await?.into_inner()).await?;
+    Ok(entries.into_iter().filter_map(|entry| entry.service?.spec))
+}
+
+/// Returns the specs of the services of a stack.
+pub(super) async fn specs_of(daemon: &Daemon, name: &str) -> anyhow::Result<Vec<pb::ServiceSpec>> {
+    Ok(all_specs(daemon).await?.filter(|spec| belongs_to(&spec.labels, name)).collect())
+}
+
+/// Does the same as [`specs_of`], but fails if the stack does not exist.
+async fn existing_specs(daemon: &Daemon, name: &str) -> anyhow::Result<Vec<pb::ServiceSpec>> {
+    let specs = specs_of(daemon, name).await?;
+    if specs.is_empty() {
+        bail!("find stack {name}; see `skep stack ls`");
+    }
+    Ok(specs)
+}
+
+pub(super) async fn stacks(daemon: &Daemon, flags: &StacksFlags) -> anyhow::Result<Exit> {
+    let filters = flags.list.filters(&["name"])?;
+    let mut counts = BTreeMap::<String, usize>::new();
+    for name in all_specs(daemon).await?.filter_map(|mut spec| spec.labels.remove(NAMESPACE_LABEL)) {
+        *counts.entry(name).or_default() += 1;
+    }
+    let mut shown: Vec<_> = counts.into_iter().filter(|(name, _)| filters.is_prefix("name", name)).collect();
+    shown.sort_by(|(a, _), (b, _)| natural_cmp(a, b));
+    let rows =
+        shown.iter().map(|(name, count)| Row::new(json!({ "Name": name, "Services": count.to_string() }))).collect();
+    flags.list.show(&Listing { columns: &STACK_COLUMNS, rows, id_field: "Name" })?;
+    Ok(Exit::Done)
+}
+
+pub(super) async fn tasks(daemon: &Daemon, flags: &StackTasksFlags) -> anyhow::Result<Exit> {
+    let services = existing_specs(daemon, &flags.stack).await?.into_iter().map(|spec| spec.name).collect();
+    service::tasks::run(daemon, &flags.tasks, vec![Ok(pb::ListTasksRequest { services, ..Default::default() })]).await
+}
+
+pub(super) async fn services(daemon: &Daemon, flags: &StackServicesFlags) -> anyhow::Result<Exit> {
+    let names = existing_specs(daemon, &flags.stack).await?.into_iter().map(|spec| spec.name).collect();
+    service::list::run_for(daemon, &flags.services, names).await
+}
+
+pub(super) async fn history(daemon: &Daemon, flags: &StackHistoryFlags) -> anyhow::Result<Exit> {
+    flags.list.filters(&[])?;
+    let name = &flags.stack;
+    let mut reports = daemon.control().watch_stack(pb::RefRequest { r#ref: name.clone() }).await?.into_inner();
+    let stack = reports.message().await?.and_then(|progress| progress.stack);
+    // If the first deploy was rolled back, the stack has a history but no services.
+    let newest = stack.as_ref().and_then(|stack| stack.revisions.last());
+    if newest.is_none_or(|newest| newest.state() != StackState::RolledBack) {
+        existing_specs(daemon, name).await?;
+    }
+    let stack =
+        stack.with_context(|| format!("show the history of stack {name}: only `skep stack deploy` records one"))?;
+    let rows = stack.revisions.iter().map(|revision| revision_row(revision, now())).collect();
+    flags.list.show(&Listing { columns: &HISTORY_COLUMNS, rows, id_field: "Revision" })?;
+    Ok(Exit::Done)
+}
+
+fn revision_row(revision: &pb::StackRevision, now: Moment) -> Row {
+    let state = match revision.state() {
+        StackState::Deploying => "deploying",
+        StackState::Completed => "completed",
+        StackState::Failed => "failed",
+        StackState::RolledBack => "rolled back",
+        StackState::Replaced => "replaced",
+    };
+    let changes = match revision.origin() {
+        StackOrigin::Deploy => revision.summary.clone(),
+        StackOrigin::Rollback => format!("rollback to revision {}", revision.restores),
+        StackOrigin::Found => "made by other commands".to_owned(),
+    };
+    Row::new(json!({
+        "Revision": revision.number.to_string(),
+        "CreatedSince": ago(now.since(Moment(revision.created_at))),
+        "State": state,
+        "Changes": changes,
+        "Error": revision.message(),
+    }))
+}

@@ -1,0 +1,207 @@
+//! Describes the planned changes and the applied changes of a stack.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use skep_compose::Stack;
+use skep_proto::model::{Mode, PortConfig, PublishMode, ServiceSpec};
+use skep_proto::pb::{self, StackAction};
+
+use crate::service::conflict::{changes, short_text};
+use crate::service::list::without_digest;
+
+/// Returns the labels of an action: a symbol and a verb for `stack plan` (such as `+` and
+/// `create`), and a verb for `stack deploy` (such as `Creating`).
+fn words(action: StackAction) -> Option<(char, &'static str, &'static str)> {
+    match action {
+        StackAction::Create => Some(('+', "create", "Creating")),
+        StackAction::Update => Some(('~', "update", "Updating")),
+        StackAction::Replace => Some(('~', "replace", "Replacing")),
+        StackAction::Remove => Some(('-', "remove", "Removing")),
+        StackAction::Keep | StackAction::Orphan => None,
+    }
+}
+
+/// Returns one line for each change that the managers have made. The wording is the same as in
+/// Docker.
+pub(super) fn applied(name: &str, plan: &pb::StackPlan) -> String {
+    if !plan.changes {
+        return format!("Stack {name} is unchanged\n");
+    }
+    let line = |step: &pb::StackStep| Some(format!("{} {} {}\n", words(step.action())?.2, step.kind, step.name));
+    plan.steps.iter().filter_map(line).collect()
+}
+
+/// Replaces network ids with network names. Existing networks are looked up in the map `names`. A
+/// new network has no real id until it is deployed, so its name comes from the request.
+pub(super) fn name_networks(plan: &mut pb::StackPlan, request: &pb::StackSpec, names: &BTreeMap<String, String>) {
+    for step in &mut plan.steps {
+        let requested = request.services.iter().find(|service| service.name() == step.name);
+        let requested = requested.and_then(|service| service.spec.as_ref()?.task.as_ref());
+        for (spec, requested) in [(&mut step.before, None), (&mut step.after, requested)] {
+            let Some(task) = spec.as_mut().and_then(|spec| spec.task.as_mut()) else { continue };
+            for (position, attachment) in task.networks.iter_mut().enumerate() {
+                let new = requested.and_then(|task| task.networks.get(position)).map(|new| &new.network);
+                if let Some(name) = names.get(&attachment.network).or(new) {
+                    attachment.network.clone_from(name);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the output of `stack plan`.
+pub(super) fn describe(stack: &Stack, plan: &pb::StackPlan) -> String {
+    let mut lines = Vec::new();
+    for step in &plan.steps {
+        if let Some((sign, verb, _)) = words(step.action()) {
+            lines.push(format!("{sign} {verb} {} {}", step.kind, step.name));
+            lines.extend(details(step).into_iter().map(|detail| format!("    {detail}")));
+        } else if step.action() == StackAction::Orphan {
+            lines.push(format!("  keep service {}, which is not in the files; --prune removes it", step.name));
+        }
+        lines.extend((!step.notice.is_empty()).then(|| format!("! {}", step.notice)));
+    }
+    let count = |actions: &[StackAction]| plan.steps.iter().filter(|step| actions.contains(&step.action())).count();
+    lines.push(format!(
+        "Stack {}: {} to create, {} to update, {} to remove, {} unchanged",
+        stack.spec.name,
+        count(&[StackAction::Create]),
+        count(&[StackAction::Update, StackAction::Replace]),
+        count(&[StackAction::Remove]),
+        count(&[StackAction::Keep, StackAction::Orphan]),
+    ));
+    // List only the problems of services. Secrets and configs with missing data are already listed
+    // in `remarks.missing`.
+    let is_service = |name: &str| stack.spec.services.iter().any(|service| service.name() == name);
+    let external = plan.problems.iter().filter(|problem| is_service(&problem.subject));
+    let mut missing: Vec<String> = stack.remarks.missing.iter().map(|remark| format!("  {remark}")).collect();
+    missing.extend(external.map(|problem| format!("  {}: failed to {}", place(stack, problem), problem.message)));
+    if !missing.is_empty() {
+        lines.push("The plan is incomplete, and a deploy would be refused:".to_owned());
+    }
+    lines.into_iter().chain(missing).map(|line| line + "\n").collect()
+}
+
+/// Returns the changed fields of an existing service, or a summary of a new service.
+fn details(step: &pb::StackStep) -> Vec<String> {
+    let read = |spec: &Option<pb::ServiceSpec>| ServiceSpec::try_from(spec.clone()?).ok();
+    match (read(&step.before), read(&step.after)) {
+        (Some(before), Some(after)) => differences(&before, &after),
+        (None, Some(new)) => {
+            let count = if let Mode::Replicated { replicas } = new.mode {
+                format!("replicas {replicas}")
+            } else {
+                format!("mode {}", new.mode.name())
+            };
+            let mut facts = vec![format!("image {}", without_digest(&new.task.container.image)), count];
+            facts.extend(new.ports.iter().map(port_text));
+            vec![facts.join(", ")]
+        }
+        (_, None) => Vec::new(),
+    }
+}
+
+/// Describes a published port. `*` stands for a port number that Skep chooses.
+fn port_text(port: &PortConfig) -> String {
+    let published = match (port.bind_address, port.published) {
+        (None, 0) => "*".to_owned(),
+        (None, number) => number.to_string(),
+        (Some(address), 0) => format!("{address}:*"),
+        (Some(address), number) => SocketAddr::new(address, number).to_string(),
+    };
+    let mode = if port.mode == PublishMode::Host { " in host mode" } else { "" };
+    format!("port {published}:{}/{}{mode}", port.target, port.protocol)
+}
+
+/// Returns diff lines for the changed fields. Each field's old values come before its new values.
+fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
+    let mut values = Vec::new();
+    // A global mode has no fields, so the comparison of fields would not show it.
+    if before.mode.name() != after.mode.name() {
+        let mode = |is_new, spec: &ServiceSpec| ("Mode".to_owned(), is_new, spec.mode.name().to_owned());
+        values.extend([mode(false, before), mode(true, after)]);
+    }
+    for change in changes(before, after) {
+        let path = change.field();
+        let field = path.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.");
+        for (is_new, value) in [(false, &change.old), (true, &change.new)] {
+            values.extend(value.iter().map(|value| (field.to_owned(), is_new, short_text(value))));
+        }
+    }
+    values.sort();
+    values
+        .into_iter()
+        .map(|(field, is_new, text)| format!("{} {field}: {text}", if is_new { '+' } else { '-' }))
+        .collect()
+}
+
+fn place(stack: &Stack, problem: &pb::StackProblem) -> String {
+    let subject = &problem.subject;
+    stack.place_of(problem).map_or_else(|| subject.clone(), |place| format!("{subject} ({place})"))
+}
+
+/// Describes a problem. The caller puts "failed to" in front of the returned text. `verb`
+/// is the command, such as "plan".
+pub(super) fn problem_text(verb: &str, stack: &Stack, problem: &pb::StackProblem) -> String {
+    format!("{verb} {}: failed to {}", place(stack, problem), problem.message)
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::model::Protocol;
+
+    use super::*;
+
+    #[test]
+    fn plan_shows_the_address_and_mode_of_each_port() {
+        let port = |published, mode| PortConfig::new(Protocol::Tcp, 80, published, mode);
+        let local = PortConfig { bind_address: "::1".parse().ok(), ..port(81, PublishMode::Ingress) };
+        assert_eq!(
+            [port(0, PublishMode::Ingress), port(81, PublishMode::Host), local].each_ref().map(port_text),
+            ["port *:80/tcp", "port 81:80/tcp in host mode", "port [::1]:81:80/tcp"]
+        );
+    }
+
+    #[test]
+    fn plan_shows_the_old_and_new_values_of_changed_fields() {
+        let spec = |image: &str, variable: &str| {
+            let env = vec!["SAME=1".to_owned(), variable.to_owned()];
+            let container = Some(pb::ContainerSpec { image: image.to_owned(), env, ..Default::default() });
+            let task = Some(pb::TaskSpec { container, ..Default::default() });
+            let mode = Some(Mode::Global.into());
+            Some(pb::ServiceSpec { name: "web".to_owned(), task, mode, ..Default::default() })
+        };
+        let step = pb::StackStep { before: spec("web:2", "B=1"), after: spec("web:1", "A=1"), ..Default::default() };
+        assert_eq!(details(&step), ["- Env: B=1", "+ Env: A=1", "- Image: web:2", "+ Image: web:1"]);
+        let mode = Some(Mode::Replicated { replicas: 2 }.into());
+        let before = step.after.clone().map(|spec| pb::ServiceSpec { mode, ..spec });
+        assert_eq!(details(&pb::StackStep { before, ..step })[..2], ["- Mode: replicated", "+ Mode: global"]);
+    }
+
+    #[test]
+    fn plan_shows_the_names_of_networks() {
+        let spec = |networks: &[&str]| {
+            let attachment = |name: &&str| pb::NetworkAttachment { network: (*name).to_owned(), ..Default::default() };
+            let container = Some(pb::ContainerSpec { image: "web".to_owned(), ..Default::default() });
+            let networks = networks.iter().map(attachment).collect();
+            let task = Some(pb::TaskSpec { container, networks, ..Default::default() });
+            Some(pb::ServiceSpec {
+                name: "web".to_owned(),
+                task,
+                mode: Some(Mode::Global.into()),
+                ..Default::default()
+            })
+        };
+        let (before, after) = (spec(&["1"]), spec(&["1", "2"]));
+        let step = pb::StackStep { name: "web".to_owned(), before, after, ..Default::default() };
+        let mut plan = pb::StackPlan { steps: vec![step], ..Default::default() };
+        let service = pb::StackService { spec: spec(&["front", "back"]), dependencies: Vec::new() };
+        let request = pb::StackSpec { services: vec![service], ..Default::default() };
+        name_networks(&mut plan, &request, &[("1".to_owned(), "front".to_owned())].into());
+        assert_eq!(
+            details(&plan.steps[0]),
+            ["- Networks: {Target=front}", "+ Networks: {Target=front}, {Target=back}"]
+        );
+    }
+}

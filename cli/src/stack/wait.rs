@@ -1,0 +1,174 @@
+//! Waits until the managers have finished changing a stack. If the command stops waiting early, the
+//! managers still finish the change.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use anyhow::bail;
+use skep_proto::model::rollout::DEADLINE_DEFAULT;
+use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_proto::pb;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::Status;
+
+use super::verdict::{Verdict, first_unfinished, lines, verdict};
+use crate::connect::Daemon;
+use crate::error::{CommandError, exit, timed_out};
+use crate::exit::Exit;
+use crate::format::progress::Screen;
+use crate::format::units::go_duration;
+use crate::last_lines::LastLines;
+use crate::output::{print, progress_output};
+use crate::wait::{WaitFlags, retry_after_delay};
+
+/// Interval at which the command fetches the log lines of failing services while it waits.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+
+/// Waits for the result of a deploy or a rollback. `verb` names this action in error messages.
+pub(super) async fn converge(
+    daemon: &Daemon,
+    (verb, name): (&str, &str),
+    applied: &pb::StackPlan,
+    flags: &WaitFlags,
+) -> anyhow::Result<Exit> {
+    let mut screen = Screen::new(progress_output());
+    let is_orphan =
+        |name: &str| applied.steps.iter().any(|step| step.action() == pb::StackAction::Orphan && step.name == name);
+    let last = RefCell::new(pb::StackProgress::default());
+    let is_over = |progress: &mut pb::StackProgress| {
+        progress.services.retain(|service| !is_orphan(&service.name));
+        last.borrow_mut().clone_from(progress);
+        if !flags.quiet {
+            print(&screen.draw(&lines(progress, applied.revision)))?;
+        }
+        match verdict(progress, applied.revision) {
+            Verdict::Waiting => Ok(false),
+            Verdict::Done => Ok(true),
+            Verdict::Failed(why) => bail!("{verb} stack {name}: {why}; see `skep stack ps {name}`"),
+            Verdict::RolledBack(why) => {
+                Err(CommandError { exit: Exit::RolledBack, message: format!("failed to {verb} stack {name}: {why}") }
+                    .into())
+            }
+        }
+    };
+    let mut last_lines = LastLines::default();
+    let result = tokio::select! {
+        result = until(daemon, name, (flags, flags.deadline()), is_over) => result,
+        error = observe(daemon, (name, applied.revision), &last, &mut last_lines) => Err(error),
+    };
+    if result.as_ref().is_err_and(|error| !error.is::<Status>() && exit(error) != Exit::TimedOut) {
+        fetch_lines(daemon, (name, applied.revision), &last.take(), &mut last_lines).await;
+        last_lines.print()?;
+    }
+    result
+}
+
+/// Collects the log lines of failing services, because a rollback removes added services with their
+/// logs. Returns an error if the command waits too long for services that the revision has not
+/// changed, because the managers do not limit that time.
+async fn observe(
+    daemon: &Daemon,
+    (name, number): (&str, u64),
+    last: &RefCell<pb::StackProgress>,
+    last_lines: &mut LastLines,
+) -> anyhow::Error {
+    let mut active_at = Instant::now();
+    loop {
+        sleep(LOOK_EVERY).await;
+        let progress = last.borrow().clone();
+        let services = || progress.services.iter().filter(|it| it.waits_for.is_empty()).flat_map(|it| &it.progress);
+        if services().any(|service| !service.slots.is_empty()) {
+            fetch_lines(daemon, (name, number), &progress, last_lines).await;
+        }
+        let newest = progress.stack.as_ref().and_then(|stack| stack.revisions.last());
+        if newest.is_some_and(|newest| newest.state() == pb::StackState::Deploying) {
+            active_at = Instant::now();
+        } else if active_at.elapsed() >= DEADLINE_DEFAULT {
+            return unfinished_error(name, DEADLINE_DEFAULT, first_unfinished(&progress));
+        }
+    }
+}
+
+/// Fetches the log lines of the tasks that have failed since the revision `number` began.
+async fn fetch_lines(
+    daemon: &Daemon,
+    (name, number): (&str, u64),
+    progress: &pb::StackProgress,
+    last_lines: &mut LastLines,
+) {
+    let own = progress.stack.iter().flat_map(|stack| &stack.revisions).find(|revision| revision.number == number);
+    // After a rollback, the failed service has converged too.
+    let is_undone = own.is_some_and(|own| own.state() == pb::StackState::RolledBack);
+    let has_recovered = |name: &str| {
+        let service = progress.services.iter().find(|service| service.name == name);
+        !is_undone && service.and_then(|service| service.progress.as_ref()).is_some_and(|it| it.converged)
+    };
+    let is_relevant = |entry: &pb::TaskEntry, task: &pb::Task| {
+        task.meta.as_ref().map(|meta| meta.created_at) >= own.map(|own| own.created_at)
+            && !has_recovered(&entry.service_name)
+    };
+    let request =
+        pb::ListTasksRequest { service_labels: vec![format!("{NAMESPACE_LABEL}={name}")], ..Default::default() };
+    last_lines.forget(has_recovered);
+    last_lines.fetch(daemon, request, is_relevant).await;
+}
+
+fn unfinished_error(name: &str, waited: Duration, unfinished: Option<String>) -> anyhow::Error {
+    let (waited, state) = (go_duration(waited), unfinished.map(|line| format!(" ({line})")).unwrap_or_default());
+    timed_out(format!(
+        "failed to wait for stack {name}: it is not finished after {waited}{state}; the managers continue, see \
+         `skep stack ps {name}`"
+    ))
+}
+
+/// Calls `is_over` for each progress report. Stops when `is_over` returns true or an error.
+pub(super) async fn until(
+    daemon: &Daemon,
+    name: &str,
+    (flags, deadline): (&WaitFlags, Instant),
+    mut is_over: impl FnMut(&mut pb::StackProgress) -> anyhow::Result<bool>,
+) -> anyhow::Result<Exit> {
+    let mut unfinished = None;
+    let take = |mut progress: pb::StackProgress| {
+        let result = is_over(&mut progress);
+        unfinished = first_unfinished(&progress);
+        result
+    };
+    tokio::select! {
+        done = follow(daemon, name, take) => done.map(|()| Exit::Done),
+        () = sleep_until(deadline) => Err(unfinished_error(name, flags.timeout.unwrap_or_default(), unfinished)),
+        _ = tokio::signal::ctrl_c() => {
+            print(&format!("Operation continuing in background.\nUse `skep stack ps {name}` to check progress.\n"))?;
+            Ok(Exit::Failed)
+        }
+    }
+}
+
+/// Watches a stack. Restarts the watch if the leader changes.
+async fn follow(
+    daemon: &Daemon,
+    name: &str,
+    mut take: impl FnMut(pb::StackProgress) -> anyhow::Result<bool>,
+) -> anyhow::Result<()> {
+    let mut tries = 0;
+    loop {
+        let error = match daemon.control().watch_stack(pb::RefRequest { r#ref: name.to_owned() }).await {
+            Err(status) => status,
+            Ok(response) => {
+                let mut reports = response.into_inner();
+                loop {
+                    let progress = match reports.message().await {
+                        Ok(Some(progress)) => progress,
+                        Ok(None) => break Status::unavailable("the daemon ended the watch of the stack"),
+                        Err(status) => break status,
+                    };
+                    tries = 0;
+                    if take(progress)? {
+                        return Ok(());
+                    }
+                }
+            }
+        };
+        retry_after_delay(&mut tries, error).await?;
+    }
+}

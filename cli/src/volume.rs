@@ -1,0 +1,297 @@
+//! `skep volume`: manages the volumes on this machine, and lists and moves those of the swarm.
+
+mod cluster;
+pub(crate) mod moving;
+mod users;
+
+use std::collections::BTreeMap;
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use self::moving::VolumeMoveFlags;
+use super::connect::Daemon;
+use super::docker::{ApiRequest, DockerClient, null_as_default};
+use super::error::{all, usage};
+use super::flags::labels::labels as parse_labels;
+use super::format::table::{Column, Listing};
+use super::format::template::Row;
+use super::format::units::decimal_size;
+use super::format::words::labels;
+use super::list::{InspectFlags, ListFlags, NullFields};
+use super::output::print;
+use super::prune::{PruneAllFlags, prune_volumes};
+use crate::exit::Exit;
+
+/// Manage volumes
+#[derive(Debug, Subcommand)]
+pub(crate) enum VolumeCommand {
+    /// Create a volume
+    Create(VolumeCreateFlags),
+    /// Display detailed information on one or more volumes
+    Inspect(VolumeInspectFlags),
+    /// List volumes
+    #[command(visible_alias = "list")]
+    Ls(VolumeListFlags),
+    /// Move a volume and the services that use it to another node
+    Move(VolumeMoveFlags),
+    /// Remove unused local volumes
+    Prune(PruneAllFlags),
+    /// Let containers use the old copy of a moved volume again
+    Restore {
+        /// Name of the volume
+        #[arg(value_name = "VOLUME")]
+        volume: String,
+    },
+    /// Remove one or more volumes
+    #[command(visible_alias = "remove")]
+    Rm(VolumeRemoveFlags),
+}
+
+/// Flags of `volume create`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct VolumeCreateFlags {
+    /// Specify volume driver name
+    #[arg(short, long, default_value = "local")]
+    driver: String,
+    /// Set metadata for a volume
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    label: Vec<String>,
+    /// Set driver specific options
+    #[arg(short, long, value_name = "NAME=VALUE")]
+    opt: Vec<String>,
+    /// Same as the argument NAME
+    #[arg(long = "name", value_name = "NAME", hide = true)]
+    flag_name: Option<String>,
+    /// Name of the new volume (default: a random name)
+    #[arg(value_name = "NAME")]
+    name: Option<String>,
+}
+
+/// Flags of `volume ls`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct VolumeListFlags {
+    /// List the named volumes of all nodes, with their sizes and users
+    #[arg(long)]
+    cluster: bool,
+    #[command(flatten)]
+    list: ListFlags,
+}
+
+/// Flags of `volume inspect`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct VolumeInspectFlags {
+    #[command(flatten)]
+    inspect: InspectFlags,
+    /// Names of volumes
+    #[arg(required = true, value_name = "VOLUME")]
+    volumes: Vec<String>,
+}
+
+/// Flags of `volume rm`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct VolumeRemoveFlags {
+    /// Force the removal of one or more volumes
+    #[arg(short, long)]
+    force: bool,
+    /// Names of volumes
+    #[arg(required = true, value_name = "VOLUME")]
+    volumes: Vec<String>,
+}
+
+/// The request that creates a volume.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct VolumeCreateBody {
+    name: String,
+    driver: String,
+    driver_opts: BTreeMap<String, String>,
+    labels: BTreeMap<String, String>,
+}
+
+/// A volume, as reported by the daemon.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Volume {
+    pub(crate) name: String,
+    driver: String,
+    scope: String,
+    mountpoint: String,
+    #[serde(deserialize_with = "null_as_default")]
+    labels: BTreeMap<String, String>,
+    /// Has the key `State` if the volume is old or is being moved.
+    #[serde(deserialize_with = "null_as_default")]
+    status: BTreeMap<String, Value>,
+    /// Usage of the volume. The daemon sends it only in the response to `system df`.
+    pub(crate) usage_data: Option<VolumeUsage>,
+}
+
+/// Number of containers that use a volume, and the size of the volume in bytes. The size is -1 if
+/// it is unknown.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct VolumeUsage {
+    pub(crate) ref_count: i64,
+    pub(crate) size: i64,
+}
+
+impl VolumeUsage {
+    /// Returns the size in bytes, or 0 if it is unknown.
+    pub(crate) fn bytes(self) -> u64 {
+        u64::try_from(self.size).unwrap_or_default()
+    }
+}
+
+const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
+
+/// Docker's columns, and one that is shown only if a volume has the mark of a move.
+static COLUMNS: [Column; 3] = [
+    Column { header: "DRIVER", field: "Driver" },
+    Column { header: "VOLUME NAME", field: "Name" },
+    Column { header: "STATE", field: "State" },
+];
+
+/// Runs a subcommand of `volume`.
+///
+/// # Errors
+/// Returns the error of the subcommand.
+pub(crate) async fn run(client: &DockerClient, host: &str, command: VolumeCommand) -> anyhow::Result<Exit> {
+    match command {
+        VolumeCommand::Create(flags) => create(client, &flags).await,
+        VolumeCommand::Inspect(flags) => {
+            let mut found = Vec::new();
+            for name in &flags.volumes {
+                found.push(inspect(client, name).await);
+            }
+            flags.inspect.show(found, NullFields::Keep)?;
+            Ok(Exit::Done)
+        }
+        VolumeCommand::Ls(flags) if flags.cluster => cluster::list(&Daemon::connect(host).await?, &flags.list).await,
+        VolumeCommand::Ls(VolumeListFlags { list: flags, .. }) => {
+            let filters = flags.filters(&FILTERS)?.to_json();
+            flags.show(&listing(&list(client, &filters).await?))?;
+            Ok(Exit::Done)
+        }
+        VolumeCommand::Move(flags) => moving::run(&Daemon::connect(host).await?, &flags).await,
+        VolumeCommand::Restore { volume } => {
+            client.call(ApiRequest::post("/volumes/{}/restore", &volume)).await?;
+            print(&format!("{volume}\n")).map(|()| Exit::Done)
+        }
+        VolumeCommand::Prune(flags) => prune_volumes(client, &flags).await,
+        VolumeCommand::Rm(flags) => remove(client, &flags).await,
+    }
+}
+
+async fn create(client: &DockerClient, flags: &VolumeCreateFlags) -> anyhow::Result<Exit> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct CreatedVolume {
+        name: String,
+    }
+    if flags.name.is_some() && flags.flag_name.is_some() {
+        return Err(usage("failed to create the volume: the name is given twice"));
+    }
+    let created: CreatedVolume = client.json(ApiRequest::post("/volumes/create", "").json(&body(flags)?)).await?;
+    print(&format!("{}\n", created.name))?;
+    Ok(Exit::Done)
+}
+
+fn body(flags: &VolumeCreateFlags) -> anyhow::Result<VolumeCreateBody> {
+    Ok(VolumeCreateBody {
+        name: flags.name.clone().or_else(|| flags.flag_name.clone()).unwrap_or_default(),
+        driver: flags.driver.clone(),
+        driver_opts: parse_labels(&flags.opt)?,
+        labels: parse_labels(&flags.label)?,
+    })
+}
+
+/// Returns the daemon's description of a volume.
+///
+/// # Errors
+/// If the volume does not exist.
+pub(crate) async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result<Value> {
+    client.json(ApiRequest::get("/volumes/{}", name)).await
+}
+
+/// Returns the volumes that match the filters, sorted by name.
+///
+/// # Errors
+/// If the daemon returns an error.
+pub(crate) async fn list(client: &DockerClient, filters: &str) -> anyhow::Result<Vec<Volume>> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct VolumesReply {
+        #[serde(deserialize_with = "null_as_default")]
+        volumes: Vec<Volume>,
+    }
+    let VolumesReply { mut volumes } =
+        client.json(ApiRequest::get("/volumes", "").with_non_empty("filters", filters)).await?;
+    volumes.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(volumes)
+}
+
+fn listing(volumes: &[Volume]) -> Listing {
+    let columns = if volumes.iter().all(|volume| volume.status.is_empty()) { &COLUMNS[..2] } else { &COLUMNS };
+    Listing { columns, rows: volumes.iter().map(row).collect(), id_field: "Name" }
+}
+
+/// Returns the row of a volume. The fields of the row have Docker's names.
+pub(crate) fn row(volume: &Volume) -> Row {
+    let usage = volume.usage_data;
+    let fields = json!({
+        "Name": volume.name,
+        "Driver": volume.driver,
+        "Scope": volume.scope,
+        "State": volume.status.get("State").and_then(Value::as_str).unwrap_or_default(),
+        "Mountpoint": volume.mountpoint,
+        "Labels": labels(&volume.labels),
+        "Links": usage.map_or_else(|| "N/A".to_owned(), |usage| usage.ref_count.to_string()),
+        "Size": usage.map_or_else(|| "N/A".to_owned(), |usage| decimal_size(usage.bytes())),
+    });
+    Row::new(fields).with_lookup("Label", json!(volume.labels))
+}
+
+async fn remove(client: &DockerClient, flags: &VolumeRemoveFlags) -> anyhow::Result<Exit> {
+    let mut errors = Vec::new();
+    for name in &flags.volumes {
+        let request = ApiRequest::new(Method::DELETE, "/volumes/{}", name).with_flag("force", flags.force);
+        match client.call(request).await {
+            Ok(()) => print(&format!("{name}\n"))?,
+            Err(error) => errors.push(error),
+        }
+    }
+    all(errors)?;
+    Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::format::table::Format;
+
+    #[derive(Debug, Parser)]
+    struct TestCommand {
+        #[command(flatten)]
+        flags: VolumeCreateFlags,
+    }
+
+    #[test]
+    fn flags_for_creating_a_volume_are_converted_to_a_request() {
+        let line = ["create", "-l", "a=b", "-o", "type=tmpfs", "v1"];
+        let sent = serde_json::to_value(body(&TestCommand::try_parse_from(line).unwrap().flags).unwrap()).unwrap();
+        let wanted = json!({"Name": "v1", "Driver": "local", "DriverOpts": {"type": "tmpfs"}, "Labels": {"a": "b"}});
+        assert_eq!(sent, wanted);
+    }
+
+    #[test]
+    fn volume_table_looks_the_same_as_in_docker() {
+        let volumes = r#"[{"Driver": "local", "Labels": null, "Mountpoint": "/v", "Name": "sv", "Options": null, "Scope": "local"}]"#;
+        let listing = listing(&serde_json::from_str::<Vec<Volume>>(volumes).unwrap());
+        assert_eq!(listing.render(&Format::Table, false).unwrap(), "DRIVER    VOLUME NAME\nlocal     sv\n");
+        assert_eq!(listing.render(&Format::Table, true).unwrap(), "sv\n");
+    }
+}

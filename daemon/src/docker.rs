@@ -1,0 +1,322 @@
+//! Serves the Docker Engine API on a unix socket, and on TCP if the operator wants it.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use clap::Args;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
+use skep_agent::executor::tunnel::GuestApi;
+use skep_docker::{DockerApi, NodeInfo, RestrictedClient, SwarmStatus};
+use skep_network::mesh::Mesh;
+use skep_proto::model::TaskId;
+use skep_proto::pb;
+use skep_runtime::keeper::Keeper;
+use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::sync::watch;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::membership::Membership;
+use super::socket::{delay_after_error, listen};
+use crate::grpc::network::send_report;
+
+/// Maximum time for the TLS handshake of a client.
+const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The group whose members may use the Docker API, as with Docker.
+const DOCKER_GROUP: &str = "docker";
+
+/// Options of the Docker API.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct DockerOptions {
+    /// Unix socket of the Docker API, or none (default: docker.sock in the run directory)
+    #[arg(long, value_name = "PATH|none")]
+    pub docker_socket: Option<PathBuf>,
+    /// Also serve the Docker API over TCP, to clients with a certificate
+    #[arg(long, value_name = "tcp://IP:PORT", requires_all = ["tlsverify", "tlscacert", "tlscert", "tlskey"])]
+    pub docker_host: Option<String>,
+    /// Accept only clients with a certificate. This is required for --docker-host
+    #[arg(long)]
+    pub tlsverify: bool,
+    /// Certificate authority of the clients
+    #[arg(long, value_name = "FILE")]
+    pub tlscacert: Option<PathBuf>,
+    /// Certificate of this server
+    #[arg(long, value_name = "FILE")]
+    pub tlscert: Option<PathBuf>,
+    /// Private key of this server
+    #[arg(long, value_name = "FILE")]
+    pub tlskey: Option<PathBuf>,
+}
+
+/// The listening sockets of the Docker API. Clients can already connect, but their requests wait
+/// until [`DockerListeners::serve`] is called.
+pub(crate) struct DockerListeners {
+    unix: Option<UnixListener>,
+    tcp: Option<(TcpListener, TlsAcceptor)>,
+}
+
+/// The running Docker API.
+#[derive(Debug)]
+pub(crate) struct DockerServer {
+    api: DockerApi,
+    _tasks: Vec<AbortOnDropHandle<()>>,
+}
+
+/// Creates the handler for tunnel connections to tasks. Also returns a channel on which the caller
+/// must later send the Docker API to the handler. The API cannot be a parameter, because the agent
+/// needs the handler before the API exists. Tunnel connections wait until the API arrives.
+pub(crate) fn guest_api(mesh: Mesh) -> (watch::Sender<Option<DockerApi>>, GuestApi) {
+    let (sender, receiver) = watch::channel(None::<DockerApi>);
+    let api = GuestApi(Arc::new(move |stream: UnixStream, offer: pb::TunnelOffer| {
+        let (mut receiver, mesh) = (receiver.clone(), mesh.clone());
+        Box::pin(async move {
+            if offer.wants_network_report {
+                return send_report(stream, mesh).await;
+            }
+            let api = receiver.wait_for(Option::is_some).await.ok().and_then(|api| api.clone());
+            if let Some((api, task)) = api.zip(TaskId::from_bytes(&offer.task).ok()) {
+                let pb::TunnelOffer { user, denies_privileges, .. } = offer;
+                api.serve_guest(stream, RestrictedClient { task, user, denies_privileges }).await;
+            }
+        })
+    }));
+    (sender, api)
+}
+
+impl DockerOptions {
+    /// Returns the path of the unix socket, or `None` if the socket is disabled.
+    pub(crate) fn socket(&self, run_dir: &Path) -> Option<PathBuf> {
+        match &self.docker_socket {
+            None => Some(run_dir.join("docker.sock")),
+            Some(path) if path.as_os_str() == "none" => None,
+            Some(path) => Some(path.clone()),
+        }
+    }
+
+    /// Opens the sockets. Uses the unix socket of the previous daemon if `keeper` has held it open.
+    ///
+    /// # Errors
+    /// If an address or a certificate is invalid, or if a socket cannot be opened.
+    pub(crate) async fn listen(&self, run_dir: &Path, keeper: &Keeper) -> anyhow::Result<DockerListeners> {
+        let path = self.socket(run_dir);
+        let unix = path.as_ref().map(|path| listen_on_socket(path, run_dir, keeper)).transpose()?;
+        keeper
+            .hold_socket(path.as_deref().zip(unix.as_ref().map(AsFd::as_fd)))
+            .context("keep the Docker socket open")?;
+        let tcp = match &self.docker_host {
+            Some(host) => Some((listen_on_tcp(host).await?, self.acceptor()?)),
+            None => None,
+        };
+        Ok(DockerListeners { unix, tcp })
+    }
+
+    fn acceptor(&self) -> anyhow::Result<TlsAcceptor> {
+        let path = |file: &Option<PathBuf>, name| {
+            file.clone().with_context(|| format!("serve the Docker API: {name} is missing"))
+        };
+        let (ca, certificate, key) =
+            (path(&self.tlscacert, "--tlscacert")?, path(&self.tlscert, "--tlscert")?, path(&self.tlskey, "--tlskey")?);
+        let mut roots = RootCertStore::empty();
+        for root in certificates(&ca)? {
+            roots.add(root).with_context(|| format!("use the certificate in {}", ca.display()))?;
+        }
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();
+        let clients = clients.with_context(|| format!("use the certificate authority in {}", ca.display()))?;
+        let server_key =
+            PrivateKeyDer::from_pem_file(&key).with_context(|| format!("read the key {}", key.display()))?;
+        let config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(clients)
+            .with_single_cert(certificates(&certificate)?, server_key);
+        let config = config.with_context(|| format!("use the certificate {} with the key", certificate.display()))?;
+        Ok(TlsAcceptor::from(Arc::new(config)))
+    }
+}
+
+fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let found = read.with_context(|| format!("read the certificate {}", path.display()))?;
+    if found.is_empty() {
+        bail!("read the certificate {}: the file contains none", path.display());
+    }
+    Ok(found)
+}
+
+async fn listen_on_tcp(host: &str) -> anyhow::Result<TcpListener> {
+    let address = host.strip_prefix("tcp://").and_then(|text| text.parse::<SocketAddr>().ok());
+    let address = address.with_context(|| format!("serve the Docker API on {host:?}: write tcp://IP:PORT"))?;
+    TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))
+}
+
+/// Checks that a socket file can be replaced.
+///
+/// # Errors
+/// If the file is not a socket, or if another program listens on it, for example the Docker daemon.
+fn check_is_unused(path: &Path) -> anyhow::Result<()> {
+    match fs::metadata(path) {
+        Ok(file) if !file.file_type().is_socket() => {
+            bail!("listen on {}: this file is not a socket; use another --docker-socket", path.display())
+        }
+        Ok(_) if std::os::unix::net::UnixStream::connect(path).is_ok() => {
+            bail!(
+                "listen on {}: another program uses this socket; stop it, or use another --docker-socket",
+                path.display()
+            )
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Opens the unix socket. Members of the group `docker` may use it, if the machine has this group.
+/// Each user with access to the socket can control the whole machine.
+fn listen_on_socket(path: &Path, run_dir: &Path, keeper: &Keeper) -> anyhow::Result<UnixListener> {
+    let listener = match keeper.held_socket(path) {
+        Some(held) => UnixListener::from_std(held).with_context(|| format!("listen on {}", path.display()))?,
+        // Outside the run directory, another daemon may be using the socket. Inside it, no check is
+        // needed, because this daemon has locked the directory.
+        None if path.starts_with(run_dir) => listen(path)?,
+        None => check_is_unused(path).and_then(|()| listen(path))?,
+    };
+    if let Some(group) = group_id(&fs::read_to_string("/etc/group").unwrap_or_default(), DOCKER_GROUP) {
+        chown(path, None, Some(group)).with_context(|| format!("set the group of {}", path.display()))?;
+        fs::set_permissions(path, fs::Permissions::from_mode(0o660))
+            .with_context(|| format!("set the mode of {}", path.display()))?;
+    }
+    Ok(listener)
+}
+
+/// Looks up the id of a group in the content of `/etc/group`.
+fn group_id(groups: &str, name: &str) -> Option<u32> {
+    let mut lines = groups.lines().map(|line| line.split(':').collect::<Vec<_>>());
+    lines.find(|fields| fields.first() == Some(&name))?.get(2)?.parse().ok()
+}
+
+impl DockerListeners {
+    /// Serves clients until the server is closed.
+    pub(crate) fn serve(self, api: &DockerApi) -> DockerServer {
+        let mut tasks = Vec::new();
+        if let Some(listener) = self.unix {
+            tasks.push(AbortOnDropHandle::new(tokio::spawn(serve_unix(listener, api.clone()))));
+        }
+        if let Some((listener, acceptor)) = self.tcp {
+            tasks.push(AbortOnDropHandle::new(tokio::spawn(serve_tcp(listener, acceptor, api.clone()))));
+        }
+        DockerServer { api: api.clone(), _tasks: tasks }
+    }
+}
+
+impl DockerServer {
+    /// Ends all streams and waits for the calls in progress.
+    pub(crate) async fn close(self) {
+        self.api.close().await;
+    }
+}
+
+async fn serve_unix(listener: UnixListener, api: DockerApi) {
+    loop {
+        if let Ok((stream, _)) = delay_after_error(listener.accept().await).await {
+            let api = api.clone();
+            tokio::spawn(async move { api.serve(stream).await });
+        }
+    }
+}
+
+async fn serve_tcp(listener: TcpListener, acceptor: TlsAcceptor, api: DockerApi) {
+    loop {
+        let Ok((stream, client)) = delay_after_error(listener.accept().await).await else { continue };
+        let (api, acceptor) = (api.clone(), acceptor.clone());
+        tokio::spawn(async move {
+            match tokio::time::timeout(HANDSHAKE_TIME_MAX, acceptor.accept(stream)).await {
+                Ok(Ok(stream)) => api.serve(stream).await,
+                Ok(Err(error)) => tracing::info!(%client, %error, "refused a client of the Docker API"),
+                Err(_) => {}
+            }
+        });
+    }
+}
+
+/// Tells the Docker API about the swarm of this node.
+#[derive(Debug)]
+pub(crate) struct SwarmInfo {
+    membership: Arc<Membership>,
+    /// The last known swarm state. It is reported to the Docker API while an operation such as a
+    /// join is in progress.
+    last: parking_lot::Mutex<SwarmStatus>,
+}
+
+impl SwarmInfo {
+    /// Creates an instance that reads the swarm state from `membership`.
+    pub(crate) fn new(membership: Arc<Membership>) -> Self {
+        Self { membership, last: parking_lot::Mutex::default() }
+    }
+}
+
+impl NodeInfo for SwarmInfo {
+    fn swarm(&self) -> SwarmStatus {
+        let mut last = self.last.lock();
+        if let Some(status) = self.membership.docker_status() {
+            *last = status;
+        }
+        last.clone()
+    }
+
+    fn control_socket(&self) -> PathBuf {
+        self.membership.config().run_dir.join("skep.sock")
+    }
+
+    fn used_networks(&self) -> Vec<pb::Object> {
+        self.membership.config().tasks.networks.objects()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn docker_socket_can_be_moved_or_disabled() {
+        let options = |socket: Option<&str>| DockerOptions {
+            docker_socket: socket.map(PathBuf::from),
+            docker_host: None,
+            tlsverify: false,
+            tlscacert: None,
+            tlscert: None,
+            tlskey: None,
+        };
+        let of = |socket| options(socket).socket(Path::new("/run/skep"));
+        assert_eq!(of(None), Some("/run/skep/docker.sock".into()));
+        assert_eq!(of(Some("/var/run/docker.sock")), Some("/var/run/docker.sock".into()));
+        assert_eq!(of(Some("none")), None);
+    }
+
+    #[test]
+    fn socket_of_another_program_is_not_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let (socket, text) = (dir.path().join("docker.sock"), dir.path().join("text"));
+        check_is_unused(&socket).unwrap();
+        let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        assert!(check_is_unused(&socket).unwrap_err().to_string().contains("another program uses this socket"));
+        drop(listener);
+        check_is_unused(&socket).unwrap();
+        fs::write(&text, "").unwrap();
+        assert!(check_is_unused(&text).unwrap_err().to_string().contains("not a socket"));
+    }
+
+    #[test]
+    fn group_id_is_read_from_the_group_file() {
+        let groups = "root:x:0:\ndocker-old:x:7:\ndocker:x:998:ann,bob\n";
+        assert_eq!(group_id(groups, "docker"), Some(998));
+        assert_eq!(group_id("root:x:0:\n", "docker"), None);
+    }
+}

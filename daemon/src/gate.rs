@@ -1,0 +1,119 @@
+//! The cluster API on the local socket. It is available only while this node is a manager.
+//! Otherwise each call fails with an explanation.
+
+use std::convert::Infallible;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use skep_manager::LocalApi;
+use skep_proto::pb::{authority_server, control_server, tunnels_server, volumes_server};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+
+use crate::grpc::status::{closed, not_a_manager};
+
+/// The gRPC services of a manager that are available on the local socket.
+const SERVICES: [&str; 4] = [
+    control_server::SERVICE_NAME,
+    authority_server::SERVICE_NAME,
+    tunnels_server::SERVICE_NAME,
+    volumes_server::SERVICE_NAME,
+];
+
+/// The future that returns the response of a call.
+pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;
+
+/// Forwards calls to the manager of this node. The manager may start and stop while the socket
+/// stays open. If only the leader can answer a call, the manager forwards the call to the leader.
+#[derive(Clone, Debug)]
+pub(crate) struct Gate {
+    state: Arc<RwLock<GateState>>,
+}
+
+#[derive(Debug)]
+enum GateState {
+    Open(LocalApi),
+    Closed(Status),
+}
+
+impl Gate {
+    /// Returns a gate that refuses all calls with `reason`.
+    #[must_use]
+    pub(crate) fn closed(reason: &str) -> Self {
+        Self { state: Arc::new(RwLock::new(GateState::Closed(closed(reason)))) }
+    }
+
+    /// Forwards all further calls to the manager.
+    pub(crate) fn open(&self, manager: LocalApi) {
+        self.set(GateState::Open(manager));
+    }
+
+    /// Refuses all further calls. Calls in progress continue.
+    pub(crate) fn close(&self, reason: &str) {
+        self.set(GateState::Closed(closed(reason)));
+    }
+
+    /// Refuses all further calls, because this node is not a manager. Calls in progress continue.
+    pub(crate) fn close_without_manager(&self, reason: &str) {
+        self.set(GateState::Closed(not_a_manager(reason)));
+    }
+
+    fn set(&self, state: GateState) {
+        *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+    }
+
+    fn manager(&self) -> Result<LocalApi, Status> {
+        match &*self.state.read().unwrap_or_else(PoisonError::into_inner) {
+            GateState::Open(manager) => Ok(manager.clone()),
+            GateState::Closed(refusal) => Err(refusal.clone()),
+        }
+    }
+
+    /// Passes a call to the manager, or refuses it.
+    pub(crate) fn call(&self, request: http::Request<Body>) -> ResponseFuture {
+        if !SERVICES.iter().any(|service| is_call_of(service, request.uri().path())) {
+            return refuse(Status::unimplemented("the local socket has no such service"));
+        }
+        match self.manager() {
+            Ok(mut manager) => manager.call(request),
+            Err(refusal) => refuse(refusal),
+        }
+    }
+}
+
+/// Returns whether a request path refers to a method of this gRPC service.
+pub(crate) fn is_call_of(service: &str, path: &str) -> bool {
+    path.strip_prefix('/').and_then(|path| path.strip_prefix(service)).is_some_and(|rest| rest.starts_with('/'))
+}
+
+/// Returns a response that contains only this status.
+pub(crate) fn refuse(status: Status) -> ResponseFuture {
+    Box::pin(std::future::ready(Ok(status.into_http())))
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn daemon_forwards_only_user_api_calls_to_the_manager() {
+        let cases = [
+            ("/skep.v1.Control/ListTasks", true),
+            ("/skep.v1.Authority/Get", true),
+            ("/skep.v1.Tunnels/Open", true),
+            ("/skep.v1.Raft/Step", false),
+            ("/skep.v1.ControlX/ListTasks", false),
+            ("/", false),
+        ];
+        for (path, is_passed) in cases {
+            let request = http::Request::post(path).body(Body::empty()).unwrap();
+            let response = Gate::closed("the test has no manager").call(request).await.unwrap();
+            let code = Status::from_header_map(response.headers()).unwrap().code();
+            assert_eq!(code != Code::Unimplemented, is_passed, "{path}");
+        }
+    }
+}

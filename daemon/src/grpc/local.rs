@@ -1,0 +1,146 @@
+//! Implements the generated gRPC trait of the local socket. Each method only calls a function of a
+//! neighbouring module.
+
+use std::sync::Arc;
+
+use skep_engine::container::Containers;
+use skep_image::registry::Registries;
+use skep_proto::pb;
+use skep_proto::pb::local_server::Local;
+use skep_runtime::Runtime;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::image::ReplyStream;
+use super::{container, image, network, registry, swarm};
+use crate::membership::Membership;
+
+/// Serves the requests on the local socket that concern this machine. The `Gate` serves the
+/// requests that concern the cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalService {
+    /// Runs the containers and stores the images.
+    pub runtime: Arc<Runtime>,
+    /// The containers of users and of tasks.
+    pub containers: Containers,
+    /// Pulls images.
+    pub registries: Registries,
+    /// The role of this machine in a swarm.
+    pub membership: Arc<Membership>,
+}
+
+#[tonic::async_trait]
+impl Local for LocalService {
+    type ListContainersStream = ReplyStream<pb::Container>;
+    type ContainerLogsStream = ReplyStream<pb::ContainerLogsReply>;
+    type ListImagesStream = ReplyStream<pb::Image>;
+    type PullImageStream = ReplyStream<pb::PullImageReply>;
+
+    async fn info(&self, _: Request<pb::InfoRequest>) -> Result<Response<pb::InfoReply>, Status> {
+        Ok(Response::new(swarm::info(&self.membership, &self.runtime).await))
+    }
+
+    async fn swarm_init(&self, request: Request<pb::SwarmInitRequest>) -> Result<Response<pb::SwarmInitReply>, Status> {
+        swarm::init(&self.membership, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn swarm_join(&self, request: Request<pb::SwarmJoinRequest>) -> Result<Response<pb::SwarmJoinReply>, Status> {
+        swarm::join(&self.membership, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn swarm_leave(
+        &self,
+        request: Request<pb::SwarmLeaveRequest>,
+    ) -> Result<Response<pb::SwarmLeaveReply>, Status> {
+        swarm::leave(&self.membership, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn swarm_unlock(
+        &self,
+        request: Request<pb::SwarmUnlockRequest>,
+    ) -> Result<Response<pb::SwarmUnlockReply>, Status> {
+        swarm::unlock(&self.membership, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn swarm_restore(
+        &self,
+        request: Request<Streaming<pb::SwarmRestoreRequest>>,
+    ) -> Result<Response<pb::SwarmInitReply>, Status> {
+        swarm::restore(&self.membership, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn examine_network(&self, _: Request<pb::Empty>) -> Result<Response<pb::NetworkReport>, Status> {
+        network::examine(self.runtime.mesh().clone()).await.map(Response::new)
+    }
+
+    async fn list_containers(
+        &self,
+        request: Request<pb::ListContainersRequest>,
+    ) -> Result<Response<Self::ListContainersStream>, Status> {
+        Ok(Response::new(container::list(&self.containers, request.into_inner().all)))
+    }
+
+    async fn inspect_container(&self, request: Request<pb::ContainerRef>) -> Result<Response<pb::Container>, Status> {
+        container::inspect(&self.containers, &request.into_inner().r#ref).map(Response::new)
+    }
+
+    async fn container_logs(
+        &self,
+        request: Request<pb::ContainerLogsRequest>,
+    ) -> Result<Response<Self::ContainerLogsStream>, Status> {
+        container::logs(&self.containers, &request.into_inner()).map(Response::new)
+    }
+
+    async fn list_images(&self, _: Request<pb::ListImagesRequest>) -> Result<Response<ReplyStream<pb::Image>>, Status> {
+        image::list(self.runtime.images()).await.map(Response::new)
+    }
+
+    async fn inspect_image(&self, request: Request<pb::ImageRef>) -> Result<Response<pb::Image>, Status> {
+        image::inspect(self.runtime.images(), request.into_inner().r#ref).await.map(Response::new)
+    }
+
+    async fn remove_image(
+        &self,
+        request: Request<pb::RemoveImageRequest>,
+    ) -> Result<Response<pb::RemoveImageReply>, Status> {
+        image::remove(self.runtime.images(), request.into_inner()).await.map(Response::new)
+    }
+
+    async fn tag_image(&self, request: Request<pb::TagImageRequest>) -> Result<Response<pb::TagImageReply>, Status> {
+        image::tag(self.runtime.images(), request.into_inner()).await.map(Response::new)
+    }
+
+    async fn import_image(
+        &self,
+        request: Request<Streaming<pb::ImageUpload>>,
+    ) -> Result<Response<pb::ImageUploadReply>, Status> {
+        image::import(self.runtime.images(), request.into_inner()).await.map(Response::new)
+    }
+
+    async fn load_image(
+        &self,
+        request: Request<Streaming<pb::ImageUpload>>,
+    ) -> Result<Response<pb::ImageUploadReply>, Status> {
+        image::load(self.runtime.images(), request.into_inner()).await.map(Response::new)
+    }
+
+    async fn pull_image(
+        &self,
+        request: Request<pb::PullImageRequest>,
+    ) -> Result<Response<ReplyStream<pb::PullImageReply>>, Status> {
+        registry::pull(&self.registries, request.into_inner()).map(Response::new)
+    }
+
+    async fn resolve_image(
+        &self,
+        request: Request<pb::ResolveImageRequest>,
+    ) -> Result<Response<pb::ResolveImageReply>, Status> {
+        Ok(Response::new(registry::resolve(&self.registries, request.into_inner()).await))
+    }
+
+    async fn check_registry_login(
+        &self,
+        request: Request<pb::CheckRegistryLoginRequest>,
+    ) -> Result<Response<pb::CheckRegistryLoginReply>, Status> {
+        registry::check_login(&self.registries, request.into_inner()).await.map(Response::new)
+    }
+}

@@ -1,0 +1,286 @@
+//! Swarm commands on the local socket. This file converts the requests and resolves the addresses.
+//! The [`membership`](crate::membership) executes the commands.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use skep_agent::identity::client::JoinOptions;
+use skep_manager::store::BackupReader;
+use skep_proto::convert::ConvertError;
+use skep_proto::model::moment::millis;
+use skep_proto::model::{Availability, ClusterSpec, NodeRole, UnlockKey, UnlockKeyError};
+use skep_proto::pb;
+use skep_proto::pb::swarm_restore_request::Part;
+use skep_runtime::{ContainerStatus, Runtime};
+use tonic::{Status, Streaming};
+
+use super::status::{invalid, membership_status};
+use crate::address;
+use crate::address::NodeAddresses;
+use crate::lifecycle::candidates;
+use crate::membership::{AddressChange, InitOptions, Membership, RestoreOptions, SwarmStatus};
+
+/// Creates a swarm, or makes this manager the only manager of its swarm.
+pub(crate) async fn init(
+    membership: &Arc<Membership>,
+    request: pb::SwarmInitRequest,
+) -> Result<pb::SwarmInitReply, Status> {
+    let (advertise_addr, lost_managers) = if request.force_new_cluster {
+        if !request.data_path_addr.is_empty() {
+            return Err(Status::invalid_argument(
+                "failed to change the data path address: a node keeps it until it leaves the swarm; omit --data-path-addr",
+            ));
+        }
+        let addresses = AddressChange { listen: request.listen_addr, advertise: request.advertise_addr };
+        let sole_manager = membership.force_new_cluster(&addresses).await.map_err(|e| membership_status(&e))?;
+        (sole_manager.advertise, sole_manager.lost_managers)
+    } else {
+        let options = init_options(&request)?;
+        let advertise = options.advertise.to_string();
+        membership.init(options).await.map_err(|e| membership_status(&e))?;
+        (advertise, Vec::new())
+    };
+    Ok(reply(membership, advertise_addr, lost_managers).await)
+}
+
+/// Returns the reply for a machine that has become the only manager of a swarm.
+async fn reply(membership: &Membership, advertise_addr: String, lost_managers: Vec<String>) -> pb::SwarmInitReply {
+    let node_id = match membership.swarm_status().await {
+        SwarmStatus::Active { identity, .. } => identity.node.to_bytes(),
+        _ => Vec::new(),
+    };
+    let worker_token = membership.worker_token().await.unwrap_or_default();
+    let unlock_key = membership.unlock_key().await.map(|key| key.to_string()).unwrap_or_default();
+    pb::SwarmInitReply { node_id, worker_token, advertise_addr, unlock_key, lost_managers }
+}
+
+fn init_options(request: &pb::SwarmInitRequest) -> Result<InitOptions, Status> {
+    let listen = address::listen(&request.listen_addr).map_err(|e| membership_status(&e))?;
+    let advertise = candidates().and_then(|all| address::advertise(&request.advertise_addr, listen, &all));
+    Ok(InitOptions {
+        listen,
+        advertise: advertise.map_err(|e| membership_status(&e))?,
+        data_path: data_path(&request.data_path_addr)?,
+        availability: availability(request.availability())?,
+        spec: cluster_spec(request).map_err(|e| invalid(&e))?,
+    })
+}
+
+/// Returns the default cluster settings with the requested changes. The result is validated like
+/// any spec from a client.
+fn cluster_spec(request: &pb::SwarmInitRequest) -> Result<ClusterSpec, ConvertError> {
+    let mut spec = pb::ClusterSpec::from(&ClusterSpec::default());
+    if request.has_task_history_limit {
+        spec.task_history_limit = request.task_history_limit;
+    }
+    if request.heartbeat_ms != 0 {
+        spec.heartbeat_ms = request.heartbeat_ms;
+    }
+    if request.certificate_life_ms != 0 {
+        spec.certificate_life_ms = request.certificate_life_ms;
+    }
+    (spec.raft_heartbeat_ms, spec.raft_election_ms) = (request.raft_heartbeat_ms, request.raft_election_ms);
+    spec.autolock = request.autolock;
+    spec.daemon_grace_ms = request.daemon_grace_ms;
+    spec.force_rotate = request.force_rotate;
+    (spec.snapshot_interval, spec.kept_entries) = (request.snapshot_interval, request.kept_entries);
+    spec.address_pools.clone_from(&request.address_pools);
+    (spec.subnet_bits, spec.data_path_port) = (request.subnet_bits, request.data_path_port);
+    spec.try_into()
+}
+
+/// Joins a swarm.
+pub(crate) async fn join(
+    membership: &Arc<Membership>,
+    request: pb::SwarmJoinRequest,
+) -> Result<pb::SwarmJoinReply, Status> {
+    let listen = address::listen(&request.listen_addr).map_err(|e| membership_status(&e))?;
+    let advertise = match request.advertise_addr.as_str() {
+        // Leave the address empty, so that the manager uses the source address of the connection.
+        // That is more reliable than a guess by this node.
+        "" => String::new(),
+        asked => candidates()
+            .and_then(|all| address::advertise(asked, listen, &all))
+            .map(|address| address.ip().to_string())
+            .map_err(|e| membership_status(&e))?,
+    };
+    let remote = address::remote(&request.remote).map_err(|e| membership_status(&e))?;
+    let options = JoinOptions {
+        availability: availability(request.availability())?,
+        description: membership.description().await.map_err(|e| membership_status(&e))?,
+        ..membership.join_options(&remote, &request.token).await.map_err(|e| membership_status(&e))?
+    };
+    if let Some(met) = membership.reconnect(&options).await {
+        let identity = met.map_err(|e| membership_status(&e))?;
+        let (node_id, role) = (identity.node.to_bytes(), pb::NodeRole::from(identity.role).into());
+        return Ok(pb::SwarmJoinReply { node_id, role, already_member: true });
+    }
+    let addresses = NodeAddresses { listen, advertise, data_path: data_path(&request.data_path_addr)? };
+    let identity = membership.join(addresses, options).await.map_err(|e| membership_status(&e))?;
+    Ok(pb::SwarmJoinReply {
+        node_id: identity.node.to_bytes(),
+        role: pb::NodeRole::from(identity.role).into(),
+        already_member: false,
+    })
+}
+
+fn data_path(asked: &str) -> Result<Option<IpAddr>, Status> {
+    let address = || candidates().and_then(|all| address::data_path(asked, &all));
+    (!asked.is_empty()).then(address).transpose().map_err(|e| membership_status(&e))
+}
+
+fn availability(wire: pb::Availability) -> Result<Availability, Status> {
+    match wire {
+        pb::Availability::Unspecified => Ok(Availability::Active),
+        other => Availability::try_from(other).map_err(|e| invalid(&e)),
+    }
+}
+
+/// Leaves the swarm.
+pub(crate) async fn leave(
+    membership: &Membership,
+    request: pb::SwarmLeaveRequest,
+) -> Result<pb::SwarmLeaveReply, Status> {
+    let warning = membership.leave(request.force).await.map_err(|e| membership_status(&e))?;
+    Ok(pb::SwarmLeaveReply { warning: warning.unwrap_or_default().to_owned() })
+}
+
+/// Unlocks the manager of this node.
+pub(crate) async fn unlock(
+    membership: &Arc<Membership>,
+    request: pb::SwarmUnlockRequest,
+) -> Result<pb::SwarmUnlockReply, Status> {
+    let key: UnlockKey = request.key.parse().map_err(|e: UnlockKeyError| invalid(&e))?;
+    membership.unlock(&key).await.map_err(|e| membership_status(&e))?;
+    Ok(pb::SwarmUnlockReply {})
+}
+
+/// Restores a swarm from a backup, which the client sends in several messages. The restore starts
+/// only when the backup is complete.
+pub(crate) async fn restore(
+    membership: &Arc<Membership>,
+    mut parts: Streaming<pb::SwarmRestoreRequest>,
+) -> Result<pb::SwarmInitReply, Status> {
+    membership.require_free().await.map_err(|e| membership_status(&e))?;
+    let Some(Part::Options(options)) = next_part(&mut parts).await? else {
+        return Err(Status::invalid_argument(
+            "failed to restore: the first message of the request must contain the options",
+        ));
+    };
+    let options = restore_options(&options)?;
+    let mut backup = BackupReader::default();
+    while let Some(part) = next_part(&mut parts).await? {
+        let Part::Backup(part) = part else {
+            return Err(Status::invalid_argument("failed to restore: the request contains the options twice"));
+        };
+        backup.add(part).map_err(|e| invalid(&e))?;
+    }
+    let state = backup.finish().map_err(|e| invalid(&e))?;
+    let sole_manager = membership.restore(options, state).await.map_err(|e| membership_status(&e))?;
+    Ok(reply(membership, sole_manager.advertise, sole_manager.lost_managers).await)
+}
+
+async fn next_part(parts: &mut Streaming<pb::SwarmRestoreRequest>) -> Result<Option<Part>, Status> {
+    Ok(parts.message().await?.and_then(|request| request.part))
+}
+
+fn restore_options(options: &pb::RestoreOptions) -> Result<RestoreOptions, Status> {
+    let listen = address::listen(&options.listen_addr).map_err(|e| membership_status(&e))?;
+    let advertise = candidates().and_then(|all| address::advertise(&options.advertise_addr, listen, &all));
+    Ok(RestoreOptions {
+        listen,
+        advertise: advertise.map_err(|e| membership_status(&e))?,
+        availability: availability(options.availability())?,
+        force: options.force,
+    })
+}
+
+/// Returns the information about this daemon for `skep info`.
+pub(crate) async fn info(membership: &Membership, runtime: &Runtime) -> pb::InfoReply {
+    let config = membership.config();
+    let description = membership.description().await.unwrap_or_default();
+    let containers = runtime.list();
+    let running = containers.iter().filter(|info| info.status == ContainerStatus::Running).count();
+    let reply = pb::InfoReply {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        hostname: config.hostname.clone(),
+        pid: std::process::id().into(),
+        data_dir: config.data_dir.display().to_string(),
+        resources: Some(description.resources.into()),
+        platform: pb::NodeDescription::from(&description).platform,
+        kernel: skep_runtime::kernel::release(),
+        operating_system: operating_system(),
+        containers_running: count(running),
+        containers_stopped: count(containers.len() - running),
+        images: count(runtime.images().list().len()),
+        cgroup_version: runtime.cgroup_version().to_owned(),
+        labels: config.labels.clone(),
+        warnings: runtime.warnings(),
+        ..pb::InfoReply::default()
+    };
+    with_swarm_status(reply, membership.swarm_status().await)
+}
+
+fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// Returns the name of the Linux distribution.
+fn operating_system() -> String {
+    let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
+    let name = text.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    name.map_or_else(|| "Linux".to_owned(), |name| name.trim_matches('"').to_owned())
+}
+
+/// Returns the source address that this machine uses to reach one of the managers. Returns an empty
+/// string if there is no route. Sends no packet.
+fn route_to_managers(managers: &[String]) -> String {
+    let address = |manager: &String| address::route_source(manager).ok().map(|found| found.to_string());
+    managers.iter().find_map(address).unwrap_or_default()
+}
+
+fn with_swarm_status(mut reply: pb::InfoReply, swarm_status: SwarmStatus) -> pb::InfoReply {
+    match swarm_status {
+        SwarmStatus::Inactive => reply.set_swarm(pb::SwarmState::Inactive),
+        SwarmStatus::Failed(why) => {
+            reply.set_swarm(pb::SwarmState::Error);
+            reply.error = why;
+        }
+        SwarmStatus::Locked(locked) => {
+            reply.set_swarm(pb::SwarmState::Locked);
+            reply.node_id = locked.identity.node.to_bytes();
+            reply.cluster_id = locked.identity.cluster.to_bytes();
+            reply.address = locked.swarm.advertise;
+            reply.managers = locked.swarm.managers;
+            reply.unlock_key_id = locked.key.to_string();
+        }
+        SwarmStatus::Active { swarm, identity, summary, read_only, warning, trouble, managers, locked_with } => {
+            reply.set_swarm(pb::SwarmState::Active);
+            reply.node_id = identity.node.to_bytes();
+            reply.cluster_id = identity.cluster.to_bytes();
+            reply.manager = identity.role == NodeRole::Manager;
+            reply.unlock_key_id = locked_with.map(|key| key.to_string()).unwrap_or_default();
+            reply.read_only_reason = read_only.unwrap_or_default();
+            reply.warnings.extend(warning);
+            if !trouble.is_empty() {
+                reply.warnings.push(format!("this node accepts no new tasks: {trouble}"));
+            }
+            reply.address = if swarm.advertise.is_empty() { route_to_managers(&managers) } else { swarm.advertise };
+            reply.managers = managers;
+            if let Some(summary) = summary {
+                reply.nodes = summary.nodes;
+                reply.manager_count = summary.managers;
+                reply.heartbeat_ms = pb::ClusterSpec::from(&summary.spec).heartbeat_ms;
+                reply.daemon_grace_ms = Some(millis(summary.spec.daemon_grace));
+                reply.task_history_limit = summary.spec.task_history_limit;
+                reply.autolock = summary.spec.autolock;
+                reply.root_rotating = summary.root_rotating;
+                reply.feature_level = summary.levels.current.unwrap_or_default().0;
+                reply.newest_feature_level = summary.levels.newest.0;
+                reply.raft_heartbeat_ms = millis(summary.raft.heartbeat);
+                reply.raft_election_ms = millis(summary.raft.election);
+            }
+        }
+    }
+    reply
+}

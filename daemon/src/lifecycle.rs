@@ -1,0 +1,363 @@
+//! Starts and stops the daemon.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use ipnet::Ipv4Net;
+use skep_agent::executor::units::NodeUnits;
+use skep_agent::executor::{TaskSettings, remove_task_files};
+use skep_agent::network::NodeNetworks;
+use skep_docker::{ApiConfig, DaemonSettings, DockerApi};
+use skep_engine::container::{Containers, ContainersConfig};
+use skep_engine::event::Events;
+use skep_engine::image::{DiskWatermarks, Images};
+use skep_engine::volume::Volumes;
+use skep_image::registry::Registries;
+use skep_proto::pb::local_server::{self, LocalServer};
+use skep_proto::sys::essential;
+use skep_runtime::keeper::Keeper;
+use skep_runtime::{Runtime, RuntimeConfig};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::body::Body;
+
+use super::address::{self, AddressCandidate};
+use super::deadline::with_deadline;
+use super::docker::{SwarmInfo, guest_api};
+use super::gate::{Gate, is_call_of};
+use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
+use super::options::DaemonOptions;
+use super::socket::{delay_after_error, listen, remove_socket};
+use super::swarm_events::SwarmEvents;
+use super::{metrics, threads};
+use crate::grpc::local::LocalService;
+use crate::{KEEPER_WORD, SHIM_WORD, data_dir, telemetry};
+
+/// Subdirectory of the run directory that holds the secrets and executor state of each task.
+const TASKS_DIR: &str = "tasks";
+
+/// The running program. After an upgrade, its normal path may refer to another version.
+const OWN_PROGRAM: &str = "/proc/self/exe";
+
+/// Maximum size of a message on the local socket in bytes. A backup sends each object in one
+/// message, and an object can be large.
+const MESSAGE_LEN_MAX: usize = 72 << 20;
+
+/// Name, address and prefix length of the container bridge. Fixed values cause no conflict, because
+/// each daemon on a machine has its own network namespace.
+const BRIDGE_NAME: &str = "skep0";
+const BRIDGE_ADDRESS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 30, 0, 1), 16);
+
+/// The nftables table that the runtime owns.
+const NFT_TABLE: &str = "skep";
+
+/// Runs a node until it receives SIGTERM or SIGINT.
+///
+/// # Errors
+/// If the daemon cannot start, or if its local socket closes.
+pub fn main(options: &DaemonOptions) -> anyhow::Result<()> {
+    // Close inherited file descriptors first, before this process opens any of its own.
+    skep_runtime::shim::sys::close_inherited(first_unneeded_descriptor());
+    skep_runtime::shim::sys::close_on_exec();
+    if !nix::unistd::geteuid().is_root() {
+        bail!("run a node: namespaces and cgroups need root; run it as root, or with sudo");
+    }
+    skep_runtime::kernel::check_release(&skep_runtime::kernel::release())?;
+    if options.background {
+        // Detach from the terminal's session, so that the node survives when the terminal closes.
+        // Ignore errors: `setsid` fails only for a process group leader, which has already
+        // detached.
+        let _ = nix::unistd::setsid();
+    }
+    telemetry::install(options.log_format);
+    skep_image::registry::use_builtin_name_lookup();
+    mount_hidden_cgroups();
+    // Each connection of a node needs a file descriptor, and shells often allow only 1,024.
+    skep_runtime::raise_open_files();
+    threads::run(run(options)).context("start the async runtime")?
+}
+
+/// Returns the first file descriptor that this process does not need. The lower descriptors are the
+/// standard streams and the sockets from systemd. *Source*: `sd_listen_fds(3)`.
+fn first_unneeded_descriptor() -> u32 {
+    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
+    let sockets = number("LISTEN_FDS").filter(|_| number("LISTEN_PID") == Some(std::process::id()));
+    sockets.unwrap_or(0).saturating_add(3)
+}
+
+/// Mounts the cgroup hierarchies that are missing on this machine. If mounting fails, this node
+/// runs no containers and reports the error.
+fn mount_hidden_cgroups() {
+    match skep_runtime::cgroup::ensure_mounted() {
+        Ok(true) => tracing::info!("the machine shows no complete cgroup hierarchy; the daemon mounted its own"),
+        Ok(false) => {}
+        Err(error) => {
+            let error = skep_proto::chain::chain(&error).to_string();
+            tracing::warn!(%error, "cgroup hierarchies are missing and cannot be mounted");
+        }
+    }
+}
+
+async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
+    let mut terminate = signal(SignalKind::terminate()).context("listen for signals")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("listen for signals")?;
+    let registry_settings = options.registry_settings()?;
+    let units = NodeUnits::discover(&options.node_generic_resource, &options.cdi_spec_dir)?.into();
+    let _lock = data_dir::lock(&options.data_dir)?;
+    let _run_lock = data_dir::lock_run_dir(&options.run_dir)?;
+    let keeper = Keeper::take_over(&options.run_dir, vec![OWN_PROGRAM.into(), KEEPER_WORD.into()]);
+    let runtime = open_runtime(options, keeper.clone()).await?;
+    let registries = Registries::new(runtime.images().clone(), registry_settings);
+    let engine = LocalResources::open(options, &runtime, registries.clone()).await?;
+    let docker = options.docker.listen(&options.run_dir, &keeper).await?;
+    let gate = Gate::closed("this daemon is starting");
+    let (publish_api, api) = guest_api(runtime.mesh().clone());
+    let networks = NodeNetworks::new(Arc::clone(&runtime), options.run_dir.join("swarm-networks"));
+    engine.containers.set_cluster_networks(Arc::new(networks.clone()));
+    let config = MembershipConfig {
+        tasks: TaskSettings {
+            dir: options.run_dir.join(TASKS_DIR),
+            gateway: BRIDGE_ADDRESS.addr(),
+            api,
+            networks,
+            units,
+        },
+        data_dir: options.data_dir.clone(),
+        run_dir: options.run_dir.clone(),
+        hostname: options.node_name()?,
+        newest_level: options.newest_level()?,
+        labels: options.labels()?,
+        runtime: Arc::clone(&runtime),
+        containers: engine.containers.clone(),
+        registries: registries.clone(),
+        advertise: options.advertise_addr.clone(),
+        managers: options.manager.iter().map(|text| address::remote(text)).collect::<anyhow::Result<_>>()?,
+        gate: gate.clone(),
+        keeper: keeper.clone(),
+        events: SwarmEvents::new(engine.events.clone()),
+    };
+    let socket = listen(&options.run_dir.join("skep.sock"))?;
+    let stop = CancellationToken::new();
+    let membership = Membership::resume(config).await;
+    let metrics = match options.metrics_addr {
+        Some(address) => Some(metrics::serve(address, Arc::clone(&membership), stop.clone()).await?),
+        None => None,
+    };
+    let api = engine.api(options, &runtime, &membership)?;
+    let docker = docker.serve(&api);
+    publish_api.send_replace(Some(api));
+    let containers = engine.containers.clone();
+    let local =
+        LocalService { runtime: Arc::clone(&runtime), containers, registries, membership: Arc::clone(&membership) };
+    let mut serving = tokio::spawn(essential("the local socket", serve(socket, local, gate, stop.clone())));
+    tracing::info!(data_dir = %options.data_dir.display(), "the node is up");
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+        _ = &mut serving => bail!("serve the local socket: it is closed, so no command can reach this node"),
+    }
+    tracing::info!("the node is stopping; its containers continue to run");
+    docker.close().await;
+    engine.containers.close().await;
+    stop_all(&membership, &stop).await;
+    serving.abort();
+    if let Some(metrics) = metrics {
+        metrics.abort();
+    }
+    close_sockets(options, &keeper)
+}
+
+/// Removes the socket files. The Docker socket stays while containers run, because they may have
+/// mounted it.
+fn close_sockets(options: &DaemonOptions, keeper: &Keeper) -> anyhow::Result<()> {
+    remove_socket(&options.run_dir.join("skep.sock"))?;
+    let is_kept = keeper.stay_if_needed();
+    options.docker.socket(&options.run_dir).filter(|_| !is_kept).map_or(Ok(()), |path| remove_socket(&path))
+}
+
+/// The containers, images and volumes of users on this machine.
+struct LocalResources {
+    containers: Containers,
+    images: Images,
+    volumes: Volumes,
+    events: Events,
+    _garbage_collection: AbortOnDropHandle<()>,
+}
+
+impl LocalResources {
+    /// Opens the engine. The containers that the previous daemon started continue to run.
+    async fn open(options: &DaemonOptions, runtime: &Arc<Runtime>, registries: Registries) -> anyhow::Result<Self> {
+        let events = Events::default();
+        let images = Images::new(runtime.images().clone(), registries, events.clone());
+        let volumes = Volumes::open(&options.data_dir, events.clone()).context("open the volumes")?;
+        let config = ContainersConfig {
+            data_dir: options.data_dir.clone(),
+            run_dir: options.run_dir.clone(),
+            runtime: Arc::clone(runtime),
+            volumes: volumes.clone(),
+            events: events.clone(),
+        };
+        let containers = Containers::open(config).await.context("open the containers")?;
+        let collected = images.clone();
+        let collection = tokio::spawn(async move { collected.collect_garbage(DiskWatermarks::default()).await });
+        let _garbage_collection = AbortOnDropHandle::new(collection);
+        Ok(Self { containers, images, volumes, events, _garbage_collection })
+    }
+
+    fn api(
+        &self,
+        options: &DaemonOptions,
+        runtime: &Runtime,
+        membership: &Arc<Membership>,
+    ) -> anyhow::Result<DockerApi> {
+        let label = |(key, value): (String, String)| if value.is_empty() { key } else { format!("{key}={value}") };
+        let settings = DaemonSettings {
+            id: data_dir::daemon_id(&options.data_dir)?,
+            hostname: options.node_name()?,
+            data_dir: options.data_dir.clone(),
+            labels: options.labels()?.into_iter().map(label).collect(),
+            cgroup_version: runtime.cgroup_version().to_owned(),
+            bridge_name: BRIDGE_NAME.to_owned(),
+            bridge_address: BRIDGE_ADDRESS,
+            registry_mirrors: options.registry_mirror.clone(),
+            insecure_registries: options.insecure_registry.clone(),
+        };
+        Ok(DockerApi::new(ApiConfig {
+            containers: self.containers.clone(),
+            images: self.images.clone(),
+            volumes: self.volumes.clone(),
+            events: self.events.clone(),
+            node: Arc::new(SwarmInfo::new(Arc::clone(membership))),
+            settings,
+        }))
+    }
+}
+
+async fn open_runtime(options: &DaemonOptions, keeper: Keeper) -> anyhow::Result<Arc<Runtime>> {
+    let config = runtime_config(&options.data_dir, &options.run_dir, &options.checked_cgroup_parent()?)?;
+    let runtime = Runtime::open_with_keeper(config, keeper).await?;
+    if options.no_fast_path {
+        runtime.network().turn_off_fast_path();
+    }
+    Ok(runtime)
+}
+
+async fn stop_all(membership: &Membership, stop: &CancellationToken) {
+    let stopping = async {
+        membership.stop().await;
+        membership.config().tasks.networks.store_now().await;
+    };
+    if tokio::time::timeout(STOP_TIME_MAX, stopping).await.is_err() {
+        tracing::warn!("the clean stop took too long; the next start continues the unfinished work");
+    }
+    stop.cancel();
+}
+
+/// Returns the configuration of the runtime for these directories.
+fn runtime_config(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyhow::Result<RuntimeConfig> {
+    let executable = Path::new(OWN_PROGRAM);
+    Ok(RuntimeConfig {
+        data_dir: data_dir.to_owned(),
+        run_dir: run_dir.to_owned(),
+        cgroup_parent: cgroup_parent.to_owned(),
+        shim_command: vec![executable.into(), SHIM_WORD.into()],
+        builtin_executable: fs::canonicalize(executable).unwrap_or_else(|_| executable.to_owned()),
+        bridge_name: BRIDGE_NAME.to_owned(),
+        bridge_address: BRIDGE_ADDRESS,
+        nft_table: NFT_TABLE.to_owned(),
+    })
+}
+
+/// Removes everything that a node has created on this machine and in this network namespace. Keeps
+/// the data directory and the run directory themselves.
+///
+/// # Errors
+/// If something cannot be removed, or if a daemon uses one of the directories.
+pub fn purge_node(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyhow::Result<()> {
+    let config = runtime_config(data_dir, run_dir, cgroup_parent)?;
+    let tokio =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the async runtime")?;
+    tokio.block_on(async {
+        let _lock = data_dir::lock(data_dir)?;
+        let _run_lock = data_dir::lock_run_dir(run_dir)?;
+        skep_runtime::keeper::kill(run_dir);
+        Runtime::open(config).await?.purge().await.context("remove the containers")?;
+        remove_task_files(&run_dir.join(TASKS_DIR)).context("remove the secrets of tasks")?;
+        let volumes = Volumes::open(data_dir, Events::default()).context("open the volumes")?;
+        tokio::task::spawn_blocking(move || volumes.unmount_unused()).await.context("unmount the volumes")
+    })
+}
+
+/// Serves the local socket until the token `stop` is cancelled. Does not use tonic's server,
+/// because its router and middleware are slow: they take longer than validating a typical call.
+async fn serve(socket: UnixListener, local: LocalService, gate: Gate, stop: CancellationToken) {
+    let local = LocalServer::new(local).max_decoding_message_size(MESSAGE_LEN_MAX);
+    while let Some(accepted) = stop.run_until_cancelled(socket.accept()).await {
+        if let Ok((stream, _)) = delay_after_error(accepted).await {
+            tokio::spawn(serve_connection(stream, local.clone(), gate.clone(), stop.clone()));
+        }
+    }
+}
+
+/// Serves one client connection. After `stop` is cancelled, only in-flight calls continue.
+async fn serve_connection(stream: UnixStream, local: LocalServer<LocalService>, gate: Gate, stop: CancellationToken) {
+    let service = service_fn(move |request: hyper::Request<Incoming>| {
+        with_deadline(request.map(Body::new), |request| {
+            if is_call_of(local_server::SERVICE_NAME, request.uri().path()) {
+                tower::Service::call(&mut local.clone(), request)
+            } else {
+                gate.call(request)
+            }
+        })
+    });
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    // Do not limit the number of HTTP/2 streams. Only root can connect, and the Docker API shares
+    // one connection among all its clients.
+    builder.max_concurrent_streams(None).max_local_error_reset_streams(None).auto_date_header(false);
+    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let result = tokio::select! {
+        result = connection.as_mut() => result,
+        () = stop.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "a connection to the local socket has failed");
+    }
+}
+
+/// Returns the addresses of this machine, as seen from the daemon's network namespace.
+///
+/// # Errors
+/// If the kernel cannot list them.
+pub(crate) fn candidates() -> anyhow::Result<Vec<AddressCandidate>> {
+    let listed = nix::ifaddrs::getifaddrs().context("list this machine's addresses")?;
+    let address = |storage: nix::sys::socket::SockaddrStorage| {
+        let v4 = storage.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
+        v4.or_else(|| storage.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
+    };
+    let own = |name: &str| name == BRIDGE_NAME;
+    let found = listed.filter(|entry| !own(&entry.interface_name)).filter_map(|entry| {
+        let address = address(entry.address?)?;
+        Some(AddressCandidate { interface: entry.interface_name, address })
+    });
+    Ok(found.collect())
+}
+
+/// Returns the address of this machine, if it has exactly one that other machines can use.
+#[must_use]
+pub fn only_address() -> Option<IpAddr> {
+    let all = candidates().ok()?;
+    let any = address::listen("").ok()?;
+    address::advertise("", any, &all).ok().map(|address| address.ip())
+}

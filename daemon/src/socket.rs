@@ -1,0 +1,52 @@
+//! Opens and removes the unix sockets of the daemon.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use tokio::net::UnixListener;
+
+/// Pause after the daemon failed to accept a connection.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// Maximum length of a socket's path in bytes. *Source*: unix(7), `sun_path` without its zero byte.
+const SOCKET_PATH_MAX: usize = 107;
+
+/// Opens a unix socket that only root may use. Replaces an old socket file, which a crash may have
+/// left behind. This is safe in the run directory: this daemon has locked the directory, so no
+/// other daemon can be using the file.
+pub(crate) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
+    if path.as_os_str().len() > SOCKET_PATH_MAX {
+        bail!(
+            "listen on {}: the path of a socket has at most {SOCKET_PATH_MAX} bytes; use a shorter --run-dir",
+            path.display()
+        );
+    }
+    remove_socket(path)?;
+    let listener = UnixListener::bind(path).with_context(|| format!("listen on {}", path.display()))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600))
+        .with_context(|| format!("restrict access to {}", path.display()))?;
+    Ok(listener)
+}
+
+pub(crate) fn remove_socket(path: &Path) -> anyhow::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("remove {}", path.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Sleeps briefly if `accept` has failed, then returns the result unchanged. After an error such as
+/// "too many open files", an immediate retry would fail too.
+pub(crate) async fn delay_after_error<T>(accepted: std::io::Result<T>) -> std::io::Result<T> {
+    if let Err(error) = &accepted {
+        tracing::warn!(%error, "accept failed; trying again");
+        tokio::time::sleep(ACCEPT_RETRY).await;
+    }
+    accepted
+}

@@ -1,0 +1,162 @@
+//! Runs the health checks of containers.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use skep_runtime::container::{ExecSpec, RunningExec, StreamSelection};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe;
+
+use super::engine::{Engine, random_id};
+use super::exec_programs::KILLED;
+use super::instance::{Container, RunStage};
+use crate::container::health::{NO_EXIT_CODE, OUTPUT_BYTES_MAX};
+use crate::container::{ContainerState, HealthCheck, HealthResult};
+
+/// Maximum time to wait for more output after the end of a health check. The limit is needed
+/// because a background process of the check can keep the output open.
+const LAST_OUTPUT: Duration = Duration::from_millis(100);
+
+impl Engine {
+    /// Starts a background task that runs the health check regularly, until the current run ends.
+    /// Does nothing if the container has no health check.
+    pub(super) fn start_checks(self: &Arc<Self>, container: &Arc<Container>) {
+        let (stop, check, command) = {
+            let current = container.current();
+            let record = &current.record;
+            let (Some(command), Some(check)) = (record.check_command(), record.config.health.clone()) else { return };
+            (current.run.checks.clone(), check, command)
+        };
+        let (engine, container) = (Arc::clone(self), Arc::clone(container));
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(engine.check_regularly(&container, &check, &command)).await;
+        });
+    }
+
+    async fn check_regularly(&self, container: &Container, check: &HealthCheck, command: &[String]) {
+        loop {
+            let (status, started_ns) = {
+                let mut current = container.current();
+                (current.health.get_or_insert_default().status, current.lifecycle.started_ns)
+            };
+            let since_start = |at_ns: u64| Duration::from_nanos(at_ns.saturating_sub(started_ns));
+            tokio::time::sleep(check.next_delay(status, since_start(self.now_ns()))).await;
+            let state = container.current().lifecycle.state;
+            if state == ContainerState::Paused {
+                continue;
+            }
+            let result = self.check_once(container, command, check.time_limit()).await;
+            let since_start = since_start(result.start_ns);
+            let (record, changed) = {
+                let mut current = container.current();
+                let health = current.health.get_or_insert_default();
+                let changed = check.record(health, result, since_start).then_some(health.status);
+                (current.record.clone(), changed)
+            };
+            if let Some(status) = changed {
+                self.publish(&record, &format!("health_status: {}", status.name()), &[]);
+                self.save_health(container).await;
+                container.health_changed.notify_waiters();
+            }
+        }
+    }
+
+    /// Stores the health status of a running container, so that it survives a daemon restart.
+    async fn save_health(&self, container: &Container) {
+        let _change = container.change.lock().await;
+        let (record, state, is_running) = {
+            let current = container.current();
+            (current.record.clone(), current.stored(), current.run.stage == RunStage::Running)
+        };
+        let saved = match is_running {
+            true if record.is_transient => self.save(record, state).await,
+            true => {
+                let records = self.records.clone();
+                super::blocking(move || records.save_state(&record.id, &state, false)).await
+            }
+            false => Ok(()),
+        };
+        if let Err(error) = saved {
+            tracing::warn!(container.id = %container.id, %error, "the health of a container cannot be stored");
+        }
+    }
+
+    /// Runs the health check once. The check fails if it takes longer than `limit`.
+    async fn check_once(&self, container: &Container, command: &[String], limit: Duration) -> HealthResult {
+        let start_ns = self.now_ns();
+        let exec_id = random_id();
+        let publish = |action: &str, more: &[(&str, String)]| {
+            let attributes = [&[("execID", exec_id.clone())], more].concat();
+            self.publish(&container.current().record.clone(), action, &attributes);
+        };
+        publish(&exec_action("exec_create", command), &[]);
+        publish(&exec_action("exec_start", command), &[]);
+        let spec = ExecSpec { command: command.to_vec(), ..ExecSpec::default() };
+        let streams = StreamSelection { stdin: false, stdout: true, stderr: true };
+        let (exit_code, output) = match self.machine.exec(&container.id, spec, streams).await {
+            Ok(running) => {
+                let (exit_code, output) = finish(running, limit).await;
+                publish("exec_die", &[("exitCode", exit_code.unwrap_or(KILLED).to_string())]);
+                let late = format!("Health check exceeded timeout ({} s)", limit.as_secs_f64());
+                exit_code.map_or((NO_EXIT_CODE, late), |code| (code, output))
+            }
+            Err(error) => (NO_EXIT_CODE, error.to_string()),
+        };
+        HealthResult { start_ns, end_ns: self.now_ns(), exit_code, output }
+    }
+}
+
+/// Returns the `action` field of an exec event, for example `exec_start: /bin/sh -c true`.
+/// *Source:* Docker.
+pub(super) fn exec_action(action: &str, command: &[String]) -> String {
+    let (program, arguments) = command.split_first().map_or(("", &[][..]), |(first, rest)| (first.as_str(), rest));
+    format!("{action}: {program} {}", arguments.join(" "))
+}
+
+/// Waits for a health check to finish. Returns its exit code and the start of its output. On
+/// timeout, kills the check and returns `None` as the exit code.
+pub(super) async fn finish(running: RunningExec, limit: Duration) -> (Option<i32>, String) {
+    let RunningExec { pid, streams, mut exit, .. } = running;
+    let pidfd = pidfd(pid);
+    let output = Mutex::new(Vec::new());
+    let reading = async { tokio::join!(read_output(streams.stdout, &output), read_output(streams.stderr, &output)) };
+    let exited = async { exit.wait_for(Option::is_some).await.map_or(KILLED, |code| code.unwrap_or(KILLED)) };
+    let exited = tokio::time::timeout(limit, exited);
+    tokio::pin!(reading, exited);
+    let mut has_all_output = false;
+    let code = loop {
+        tokio::select! {
+            code = &mut exited => break code.ok(),
+            _ = &mut reading, if !has_all_output => has_all_output = true,
+        }
+    };
+    if let (None, Some(pidfd)) = (code, pidfd) {
+        let _ = pidfd_send_signal(pidfd, Signal::KILL);
+    }
+    if !has_all_output {
+        let _ = tokio::time::timeout(LAST_OUTPUT, reading).await;
+    }
+    let text = String::from_utf8_lossy(&output.lock()).into_owned();
+    (code, text)
+}
+
+/// Returns a pidfd for the process `pid`. Must be called directly after the process has started,
+/// because the kernel can reuse the id later.
+fn pidfd(pid: u32) -> Option<OwnedFd> {
+    pidfd_open(Pid::from_raw(i32::try_from(pid).ok()?)?, PidfdFlags::empty()).ok()
+}
+
+/// Reads a stream until EOF, so that the program never blocks on a full pipe. Stores only the first
+/// [`OUTPUT_BYTES_MAX`] bytes in `output`.
+async fn read_output(stream: Option<OwnedFd>, output: &Mutex<Vec<u8>>) {
+    let Some(mut pipe) = stream.and_then(|stream| pipe::Receiver::from_owned_fd(stream).ok()) else { return };
+    let mut buffer = [0; OUTPUT_BYTES_MAX];
+    while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
+        let mut output = output.lock();
+        let room = OUTPUT_BYTES_MAX - output.len();
+        output.extend_from_slice(&buffer[..length.min(room)]);
+    }
+}

@@ -1,0 +1,157 @@
+//! Manages the directories and records of volumes.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use skep_runtime::disk::{BackgroundRemover, TempPath};
+
+use super::VolumeError;
+use super::mount_table::mount_points_in;
+use super::record::VolumeRecord;
+
+/// Directory with the files of a volume.
+pub(super) const DATA: &str = "_data";
+pub(super) const RECORD: &str = "volume.json";
+/// Directory for removed volumes. Its name begins with a dot, so no volume can have the same name.
+const TRASH: &str = ".trash";
+
+/// The directory of all volumes.
+#[derive(Debug)]
+pub(super) struct VolumesDir {
+    root: PathBuf,
+    remover: BackgroundRemover,
+    /// A counter that gives each volume in the trash a unique name.
+    discarded: AtomicU64,
+}
+
+pub(super) fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> VolumeError + 'a {
+    move |source| VolumeError::File { action, path: path.to_owned(), source }
+}
+
+impl VolumesDir {
+    /// Creates the directory of all volumes if it is missing. Deletes the files that are still in
+    /// the trash.
+    pub(super) fn open(data_dir: &Path) -> Result<Self, VolumeError> {
+        let root = data_dir.join("volumes");
+        let trash = root.join(TRASH);
+        DirBuilder::new().recursive(true).mode(0o700).create(&trash).map_err(file_error("create", &trash))?;
+        // The mount table contains paths without symbolic links. So this path must not contain
+        // links either.
+        let root = root.canonicalize().map_err(file_error("open", &root))?;
+        let remover = BackgroundRemover::start();
+        remover.empty(&trash).map_err(file_error("list", &trash))?;
+        Ok(Self { root, remover, discarded: AtomicU64::new(0) })
+    }
+
+    /// Reads the records of all volumes. Also removes half-created volumes that contain no files.
+    pub(super) fn read_all(&self) -> Result<BTreeMap<String, VolumeRecord>, VolumeError> {
+        let mut volumes = BTreeMap::new();
+        let listed = fs::read_dir(&self.root).map_err(file_error("list", &self.root))?;
+        for entry in listed.flatten().filter(|entry| entry.path().is_dir()) {
+            let Some(name) = entry.file_name().to_str().filter(|name| !name.starts_with('.')).map(str::to_owned) else {
+                continue;
+            };
+            let content = fs::read(entry.path().join(RECORD));
+            if let Some(record) = content.as_deref().ok().and_then(VolumeRecord::parse) {
+                volumes.insert(name, record);
+                continue;
+            }
+            let was_interrupted = match content {
+                Ok(bytes) => VolumeRecord::is_incomplete(&bytes),
+                Err(error) => error.kind() == io::ErrorKind::NotFound,
+            };
+            if !was_interrupted || self.undo_creation(&name).is_err() {
+                tracing::warn!(volume = name, path = %entry.path().display(), "this volume cannot be used, because its record is missing, damaged or from a newer version; its files are kept");
+            }
+        }
+        Ok(volumes)
+    }
+
+    /// Returns the directory of a volume.
+    pub(super) fn volume(&self, name: &str) -> PathBuf {
+        self.root.join(name)
+    }
+
+    /// Returns the directory with the files of a volume.
+    pub(super) fn data(&self, name: &str) -> PathBuf {
+        self.volume(name).join(DATA)
+    }
+
+    /// Creates a volume. When this call returns, the volume survives a power loss.
+    pub(super) fn create(&self, name: &str, record: &VolumeRecord) -> Result<(), VolumeError> {
+        let volume = self.volume(name);
+        match DirBuilder::new().mode(0o700).create(&volume) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                return Err(VolumeError::Damaged { name: name.to_owned(), path: volume });
+            }
+            created => created.map_err(file_error("create", &volume))?,
+        }
+        self.write(name, record).inspect_err(|_| {
+            if let Err(error) = self.undo_creation(name) {
+                tracing::warn!(volume = name, %error, "could not remove an incomplete volume; the next start tries again");
+            }
+        })
+    }
+
+    fn write(&self, name: &str, record: &VolumeRecord) -> Result<(), VolumeError> {
+        let (volume, data, path) = (self.volume(name), self.data(name), self.volume(name).join(RECORD));
+        fs::create_dir(&data).map_err(file_error("create", &data))?;
+        // All users in containers must be able to open this directory. So its mode must not depend
+        // on the umask of the daemon.
+        fs::set_permissions(&data, Permissions::from_mode(0o755)).map_err(file_error("set the mode of", &data))?;
+        let text = serde_json::to_vec_pretty(record).expect("a record can be written as JSON");
+        let written = File::create_new(&path).and_then(|mut file| {
+            file.write_all(&text)?;
+            file.sync_all()
+        });
+        written.map_err(file_error("write", &path))?;
+        // Sync the directories too, because some filesystems do not persist them when the file is
+        // synced.
+        sync_directory(&volume).and_then(|()| sync_directory(&self.root))
+    }
+
+    /// Removes a half-created volume. Fails if the volume contains user files.
+    fn undo_creation(&self, name: &str) -> io::Result<()> {
+        let ignore_missing = |removed: io::Result<()>| match removed {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        };
+        ignore_missing(fs::remove_dir(self.data(name)))?;
+        ignore_missing(fs::remove_file(self.volume(name).join(RECORD)))?;
+        ignore_missing(fs::remove_dir(self.volume(name)))
+    }
+
+    /// Moves a volume to the trash and removes it there in the background. Fails if a filesystem is
+    /// mounted in the volume.
+    pub(super) fn discard(&self, name: &str, is_anonymous: bool) -> Result<(), VolumeError> {
+        let volume = self.volume(name);
+        if let Some(path) = mount_points(&volume)?.pop() {
+            return Err(VolumeError::Mounted { name: name.to_owned(), path });
+        }
+        let number = self.discarded.fetch_add(1, Ordering::Relaxed);
+        let path = self.root.join(TRASH).join(format!("{}-{number}", std::process::id()));
+        match fs::rename(&volume, &path) {
+            // The directory of the volume was already deleted, so there is nothing left to remove.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            moved => moved.map_err(file_error("remove", &volume))?,
+        }
+        self.remover.remove(vec![TempPath { path }]);
+        // An anonymous volume needs no sync, because it does no harm if it reappears after a power
+        // loss.
+        if is_anonymous { Ok(()) } else { sync_directory(&self.root) }
+    }
+}
+
+/// Returns the mount points at or below a directory.
+pub(super) fn mount_points(dir: &Path) -> Result<Vec<PathBuf>, VolumeError> {
+    let table = Path::new("/proc/self/mountinfo");
+    Ok(mount_points_in(&fs::read(table).map_err(file_error("read", table))?, dir))
+}
+
+pub(super) fn sync_directory(path: &Path) -> Result<(), VolumeError> {
+    File::open(path).and_then(|dir| dir.sync_all()).map_err(file_error("sync", path))
+}

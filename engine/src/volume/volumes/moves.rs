@@ -1,0 +1,390 @@
+//! Stores the steps of a move to another machine. The caller copies the files, and knows which
+//! machine has the current copy. Every step can be repeated, and survives a power loss.
+//!
+//! **The sender** marks a volume as leaving, and later as old. No container can mount a volume with a
+//! mark. The mark is a short symbolic link, because a full disk must not prevent a move.
+//!
+//! **The receiver** builds the copy in `.incoming/NAME`, which reserves the name. The link
+//! [`MOVE`] there names the move, and the record is written when the copy is complete. To install the
+//! copy, the receiver first points the link to [`COMMITTED`]. So the next daemon can finish the
+//! installation before a container creates an empty volume of that name.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::{StoredVolume, Volumes};
+use crate::volume::directories::{DATA, RECORD, file_error, mount_points, sync_directory};
+use crate::volume::record::{VolumeRecord, check};
+use crate::volume::{MoveMark, NewVolume, VolumeError};
+
+const INCOMING: &str = ".incoming";
+const MARK: &str = "mark";
+const MOVE: &str = "move";
+const COMMITTED: &str = "committed";
+
+/// Disk space that must stay free after a copy, so that the machine can still start containers.
+const SPARE_BYTES: u64 = 16 << 20;
+
+impl Volumes {
+    /// Returns the record with which the receiver creates its copy. `machine` identifies this machine.
+    ///
+    /// # Errors
+    /// If the volume is missing or old, or if it is or contains a mount.
+    pub fn record_to_send(&self, name: &str, machine: &str) -> Result<Vec<u8>, VolumeError> {
+        let volume = self.existing(name)?;
+        if matches!(volume.record.mark, Some(MoveMark::Old { .. })) {
+            return Err(immovable(name, "this node has only an old copy"));
+        }
+        if !volume.is_plain() {
+            return Err(immovable(name, "its options mount a device or a path, which must be copied by hand"));
+        }
+        if let Some(path) = mount_points(&self.inner.dir.volume(name))?.pop() {
+            return Err(immovable(name, &format!("a filesystem is mounted at {}; unmount it first", path.display())));
+        }
+        Ok(volume.record.for_copy(machine))
+    }
+
+    /// Keeps containers from mounting a volume, and users from removing it, until the move ends.
+    /// Running containers are not affected.
+    ///
+    /// # Errors
+    /// If the volume is missing or old, or if the mark cannot be stored.
+    pub fn mark_leaving(&self, name: &str, move_id: &str) -> Result<(), VolumeError> {
+        let _lock = self.lock(name);
+        match self.existing(name)?.record.mark {
+            Some(MoveMark::Old { .. }) => Err(immovable(name, "this node has only an old copy")),
+            _ => self.set_mark(name, Some(MoveMark::Leaving { move_id: move_id.to_owned() })),
+        }
+    }
+
+    /// Marks a volume as an old copy. Does nothing if the volume is missing.
+    ///
+    /// # Errors
+    /// If the mark cannot be stored.
+    pub fn mark_old(&self, name: &str, moved_to: &str) -> Result<(), VolumeError> {
+        let _lock = self.lock(name);
+        self.stored(name).map_or(Ok(()), |_| self.set_mark(name, Some(MoveMark::old(moved_to))))
+    }
+
+    /// Removes the mark of a volume, so that containers can use it again.
+    ///
+    /// # Errors
+    /// If the volume is missing, or if a move is about to replace it.
+    pub fn restore(&self, name: &str) -> Result<(), VolumeError> {
+        let _lock = self.lock(name);
+        self.existing(name)?;
+        self.check_not_arriving(name)?;
+        self.set_mark(name, None)
+    }
+
+    /// Checks that a copy with this record may take the name. It may only replace an old copy of the
+    /// same volume.
+    ///
+    /// # Errors
+    /// If the name or the record is invalid, or if another volume has the name.
+    pub fn check_arrival(&self, name: &str, record: &[u8], machine: &str) -> Result<(), VolumeError> {
+        check(&NewVolume { name: name.to_owned(), ..NewVolume::default() })?;
+        let record = VolumeRecord::parse(record).filter(|record| record.options.is_empty());
+        let record = record.ok_or_else(|| immovable(name, "its record is from a newer version; upgrade this node"))?;
+        let is_free = match self.stored(name) {
+            Some(there) => there.record.is_old_copy_of(&record, machine),
+            None => !self.inner.dir.volume(name).exists(),
+        };
+        let taken = "this node has a different volume of that name; remove it there if you do not need it";
+        if is_free { Ok(()) } else { Err(immovable(name, taken)) }
+    }
+
+    /// Returns how many bytes a move may bring to this machine.
+    ///
+    /// # Errors
+    /// If the filesystem does not answer.
+    pub fn room_bytes(&self) -> Result<u64, VolumeError> {
+        let root = self.inner.dir.volume("");
+        let disk = rustix::fs::statvfs(&root).map_err(|error| file_error("measure", &root)(error.into()))?;
+        Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(SPARE_BYTES))
+    }
+
+    /// Reserves the name for a move, and discards an earlier attempt. Returns the path at which the
+    /// caller creates the directory with the files.
+    ///
+    /// # Errors
+    /// See [`Self::check_arrival`]. Also if the directory cannot be created.
+    pub fn begin_arrival(
+        &self,
+        name: &str,
+        record: &[u8],
+        machine: &str,
+        move_id: &str,
+    ) -> Result<PathBuf, VolumeError> {
+        let _lock = self.lock(name);
+        self.check_arrival(name, record, machine)?;
+        self.discard_incoming(name)?;
+        let dir = self.incoming(name);
+        DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(file_error("create", &dir))?;
+        set_link(&dir, MOVE, move_id)?;
+        Ok(dir.join(DATA))
+    }
+
+    /// Records that the files of a copy are verified and synced.
+    ///
+    /// # Errors
+    /// If the record cannot be written.
+    pub fn complete_arrival(&self, name: &str, record: &[u8]) -> Result<(), VolumeError> {
+        let path = self.incoming(name).join(RECORD);
+        skep_common::disk::replace(&path, record, 0o644, true).map_err(file_error("write", &path))?;
+        self.sync_parents()
+    }
+
+    /// Returns whether a move has brought a complete copy that is not installed yet.
+    #[must_use]
+    pub fn has_arrived(&self, name: &str, move_id: &str) -> bool {
+        let dir = self.incoming(name);
+        read_link(&dir, MOVE).is_some_and(|id| id == move_id || id == COMMITTED) && dir.join(RECORD).exists()
+    }
+
+    /// Makes a complete copy the volume of that name, in place of an old copy. Does nothing if the
+    /// copy is already installed.
+    ///
+    /// # Errors
+    /// If a directory cannot be renamed. The call can be repeated.
+    pub fn install(&self, name: &str, move_id: &str) -> Result<(), VolumeError> {
+        let _lock = self.lock(name);
+        if !self.has_arrived(name, move_id) {
+            return Ok(());
+        }
+        let (from, to) = (self.incoming(name), self.inner.dir.volume(name));
+        let path = from.join(RECORD);
+        let record = VolumeRecord::parse(&fs::read(&path).map_err(file_error("read", &path))?);
+        let record = record.ok_or_else(|| VolumeError::Damaged { name: name.to_owned(), path: from.clone() })?;
+        set_link(&from, MOVE, COMMITTED)?;
+        self.inner.dir.discard(name, false)?;
+        fs::rename(&from, &to).map_err(file_error("rename", &from))?;
+        // Ended containers that refer to the old copy keep their reservations.
+        let volume = {
+            let mut state = self.inner.state.lock();
+            let volume = state.volumes.entry(name.to_owned()).or_insert_with(|| record.clone().into());
+            volume.record = Arc::new(record);
+            volume.clone()
+        };
+        self.publish("create", name, &volume);
+        self.sync_parents()
+    }
+
+    /// Undoes the steps of all moves except those for which `is_open` returns true: removes the marks
+    /// of leaving volumes, and discards incoming copies.
+    ///
+    /// # Errors
+    /// If a file cannot be removed. The call can be repeated.
+    pub fn abandon_moves(&self, is_open: &dyn Fn(&str) -> bool) -> Result<(), VolumeError> {
+        let is_left = |volume: &StoredVolume| matches!(&volume.record.mark, Some(MoveMark::Leaving { move_id }) if !is_open(move_id));
+        for name in self.names(is_left) {
+            let _lock = self.lock(&name);
+            if self.stored(&name).is_some_and(|volume| is_left(&volume)) {
+                self.set_mark(&name, None)?;
+            }
+        }
+        for name in self.incoming_names() {
+            let _lock = self.lock(&name);
+            if read_link(&self.incoming(&name), MOVE).is_none_or(|id| id != COMMITTED && !is_open(&id)) {
+                self.discard_incoming(&name)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the marks, finishes interrupted installations, and discards incomplete copies.
+    pub(super) fn recover_moves(&self) {
+        for name in self.names(|_| true) {
+            let mark = read_link(&self.inner.dir.volume(&name), MARK).map(|text| MoveMark::parse(&text));
+            self.remember_mark(&name, mark);
+        }
+        for name in self.incoming_names() {
+            let is_complete = self.incoming(&name).join(RECORD).exists();
+            let recovered = if is_complete { self.install(&name, COMMITTED) } else { self.discard_incoming(&name) };
+            if let Err(error) = recovered {
+                tracing::warn!(volume = name, %error, source = ?std::error::Error::source(&error), "an interrupted move of a volume cannot be cleaned up");
+            }
+        }
+    }
+
+    /// Refuses a volume that is old or leaving.
+    pub(super) fn check_unmarked(&self, name: &str) -> Result<(), VolumeError> {
+        match self.existing(name)?.record.mark.clone() {
+            Some(MoveMark::Old { moved_to }) => Err(VolumeError::Old { name: name.to_owned(), moved_to }),
+            _ => self.check_not_leaving(name),
+        }
+    }
+
+    pub(super) fn check_not_leaving(&self, name: &str) -> Result<(), VolumeError> {
+        match self.existing(name)?.record.mark {
+            Some(MoveMark::Leaving { .. }) => Err(VolumeError::Leaving { name: name.to_owned() }),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn check_not_arriving(&self, name: &str) -> Result<(), VolumeError> {
+        let path = self.incoming(name);
+        if path.exists() { Err(VolumeError::Arriving { name: name.to_owned(), path }) } else { Ok(()) }
+    }
+
+    /// Stores a mark. The caller must hold the lock of the volume.
+    fn set_mark(&self, name: &str, mark: Option<MoveMark>) -> Result<(), VolumeError> {
+        let (volume, dir) = (self.existing(name)?, self.inner.dir.volume(name));
+        match &mark {
+            _ if volume.record.mark == mark => return Ok(()),
+            Some(mark) => set_link(&dir, MARK, &mark.to_text())?,
+            None if read_link(&dir, MARK).is_none() => {}
+            None => fs::remove_file(dir.join(MARK)).map_err(file_error("remove the mark in", &dir))?,
+        }
+        sync_directory(&dir)?;
+        self.remember_mark(name, mark);
+        self.publish("update", name, &volume);
+        Ok(())
+    }
+
+    fn remember_mark(&self, name: &str, mark: Option<MoveMark>) {
+        if let Some(volume) = self.inner.state.lock().volumes.get_mut(name) {
+            Arc::make_mut(&mut volume.record).mark = mark;
+        }
+    }
+
+    fn incoming(&self, name: &str) -> PathBuf {
+        self.inner.dir.volume(INCOMING).join(name)
+    }
+
+    fn incoming_names(&self) -> Vec<String> {
+        let entries = fs::read_dir(self.inner.dir.volume(INCOMING)).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    }
+
+    fn discard_incoming(&self, name: &str) -> Result<(), VolumeError> {
+        self.inner.dir.discard(&format!("{INCOMING}/{name}"), false)
+    }
+
+    fn sync_parents(&self) -> Result<(), VolumeError> {
+        sync_directory(&self.inner.dir.volume(INCOMING)).and_then(|()| sync_directory(&self.inner.dir.volume("")))
+    }
+}
+
+fn immovable(name: &str, reason: &str) -> VolumeError {
+    VolumeError::Immovable { name: name.to_owned(), reason: reason.to_owned() }
+}
+
+fn read_link(dir: &Path, name: &str) -> Option<String> {
+    Some(fs::read_link(dir.join(name)).ok()?.to_string_lossy().into_owned())
+}
+
+/// Creates or replaces a symbolic link in one step, and syncs it.
+fn set_link(dir: &Path, name: &str, text: &str) -> Result<(), VolumeError> {
+    let (new, path) = (dir.join(format!("{name}.new")), dir.join(name));
+    // The link exists only after a crash. If it cannot be removed, the next call fails.
+    let _ = fs::remove_file(&new);
+    symlink(text, &new).and_then(|()| fs::rename(&new, &path)).map_err(file_error("write", &path))?;
+    sync_directory(dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::{TempDir, tempdir};
+
+    use super::*;
+    use crate::event::Events;
+
+    /// A machine whose daemon starts again before each step.
+    struct Disk(TempDir, &'static str);
+
+    impl Disk {
+        fn new(machine: &'static str) -> Self {
+            Self(tempdir().unwrap(), machine)
+        }
+
+        fn with_volume(machine: &'static str, content: &str) -> Self {
+            let disk = Self::new(machine);
+            fs::write(disk.open().create(request()).unwrap().path.join("file"), content).unwrap();
+            disk
+        }
+
+        fn open(&self) -> Volumes {
+            Volumes::open(self.0.path(), Events::default()).unwrap()
+        }
+
+        /// Returns what a container would read.
+        fn content(&self) -> Result<String, VolumeError> {
+            Ok(fs::read_to_string(self.open().mount("data", "c")?.join("file")).unwrap())
+        }
+
+        fn copy_to(&self, target: &Self, move_id: &str, content: &str) -> Result<(), VolumeError> {
+            self.open().mark_leaving("data", move_id)?;
+            let (record, volumes) = (self.open().record_to_send("data", self.1)?, target.open());
+            let root = volumes.begin_arrival("data", &record, target.1, move_id)?;
+            fs::create_dir(&root).and_then(|()| fs::write(root.join("file"), content)).unwrap();
+            volumes.complete_arrival("data", &record)
+        }
+
+        fn move_to(&self, target: &Self, move_id: &str, content: &str) {
+            self.copy_to(target, move_id, content).unwrap();
+            self.open().mark_old("data", target.1).unwrap();
+            target.open().install("data", move_id).unwrap();
+        }
+    }
+
+    fn request() -> NewVolume {
+        NewVolume { name: "data".to_owned(), labels: [("a".to_owned(), "b".to_owned())].into(), ..NewVolume::default() }
+    }
+
+    #[test]
+    fn no_copy_can_be_used_until_the_move_ends() {
+        let (a, b) = (Disk::with_volume("a", "1"), Disk::new("b"));
+        a.copy_to(&b, "m1", "1").unwrap();
+        assert!(matches!(a.content(), Err(VolumeError::Leaving { .. })));
+        assert!(matches!(a.open().remove("data", true), Err(VolumeError::Leaving { .. })));
+        assert!(matches!(b.open().create(request()), Err(VolumeError::Arriving { .. })));
+        assert!(b.open().list().is_empty());
+
+        [&a, &b].iter().for_each(|disk| disk.open().abandon_moves(&|id| id == "m1").unwrap());
+        assert!(a.content().is_err() && b.open().has_arrived("data", "m1"));
+        [&a, &b].iter().for_each(|disk| disk.open().abandon_moves(&|_| false).unwrap());
+        assert_eq!(a.content().unwrap(), "1");
+        b.open().create(request()).unwrap();
+    }
+
+    #[test]
+    fn old_copy_is_refused_until_a_user_restores_it() {
+        let (a, b) = (Disk::with_volume("a", "1"), Disk::new("b"));
+        a.move_to(&b, "m1", "2");
+        b.open().install("data", "m1").unwrap();
+        a.open().abandon_moves(&|_| false).unwrap();
+        assert_eq!((b.content().unwrap().as_str(), b.open().get("data").unwrap().labels), ("2", request().labels));
+        assert!(matches!(a.content(), Err(VolumeError::Old { moved_to, .. }) if moved_to == "b"));
+        a.open().restore("data").unwrap();
+        assert_eq!(a.content().unwrap(), "1");
+    }
+
+    #[test]
+    fn move_back_keeps_the_old_copy_until_the_installation_even_after_a_crash() {
+        let (a, b) = (Disk::with_volume("a", "1"), Disk::new("b"));
+        a.move_to(&b, "m1", "1");
+        b.copy_to(&a, "m2", "2").unwrap();
+        let volumes = a.open();
+        assert_eq!(fs::read_to_string(volumes.get("data").unwrap().path.join("file")).unwrap(), "1");
+        assert!(matches!(volumes.restore("data"), Err(VolumeError::Arriving { .. })));
+        // The daemon crashes in the middle of `install`.
+        set_link(&volumes.incoming("data"), MOVE, COMMITTED).unwrap();
+        volumes.inner.dir.discard("data", false).unwrap();
+        drop(volumes);
+        assert_eq!(a.content().unwrap(), "2");
+    }
+
+    #[test]
+    fn different_volume_of_the_same_name_is_never_replaced() {
+        let (a, b) = (Disk::with_volume("a", "1"), Disk::with_volume("b", "other"));
+        assert!(matches!(a.copy_to(&b, "m1", "1"), Err(VolumeError::Immovable { .. })));
+        assert_eq!(b.content().unwrap(), "other");
+        b.move_to(&Disk::new("c"), "m2", "other");
+        assert!(matches!(a.copy_to(&b, "m3", "1"), Err(VolumeError::Immovable { .. })), "even if it is old");
+        b.open().remove("data", false).unwrap();
+        a.copy_to(&b, "m4", "1").unwrap();
+    }
+}

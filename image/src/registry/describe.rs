@@ -1,0 +1,106 @@
+//! Describes an image in its registry without pulling it.
+
+use serde::Deserialize;
+use skep_image_reference::ImageReference;
+
+use super::registries::Registries;
+use crate::Digest;
+use crate::oci::{Document, INDEX_TYPES, MANIFEST_TYPES, OciIndex, OciManifest, Platform};
+use crate::registry::client::RegistrySession;
+use crate::registry::credentials::Credentials;
+use crate::registry::error::{RegistryError, SearchError};
+
+/// The operating system name that marks an index entry as a build attestation rather than an image.
+const UNKNOWN: &str = "unknown";
+
+/// The manifest or index that an image name refers to in its registry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteImage {
+    /// Digest of the document.
+    pub digest: Digest,
+    /// Media type of the document: an index or a manifest.
+    pub media_type: String,
+    /// Size of the document in bytes.
+    pub size_bytes: usize,
+    /// The platforms of the image.
+    pub platforms: Vec<Platform>,
+}
+
+/// The fields that distinguish an index from a manifest.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct DocumentMediaType {
+    media_type: String,
+    manifests: Option<serde::de::IgnoredAny>,
+}
+
+impl Registries {
+    /// Returns the digest and the platforms of an image in its registry.
+    ///
+    /// # Errors
+    /// If the registry has no such image, denies access or cannot be reached.
+    ///
+    /// # Panics
+    /// Never: the registry itself is always one of the servers.
+    pub async fn describe(
+        &self,
+        name: &ImageReference,
+        credentials: Option<&Credentials>,
+    ) -> Result<RemoteImage, RegistryError> {
+        let sessions = self.sessions(name, credentials);
+        let (registry, mirrors) = sessions.split_last().expect("the registry itself comes last");
+        for mirror in mirrors {
+            if let Ok(image) = describe(mirror, name).await {
+                return Ok(image);
+            }
+        }
+        describe(registry, name).await
+    }
+
+    /// Returns one image name for each tag in the repository of `name`. Mirrors are skipped,
+    /// because a mirror may know only some of the tags.
+    ///
+    /// # Errors
+    /// If the registry has no such repository, denies access or cannot be reached.
+    ///
+    /// # Panics
+    /// Never: the registry itself is always one of the servers.
+    pub async fn tags(
+        &self,
+        name: &ImageReference,
+        credentials: Option<&Credentials>,
+    ) -> Result<Vec<ImageReference>, RegistryError> {
+        let registry = self.sessions(name, credentials).pop().expect("the registry itself comes last");
+        let repository = name.repository();
+        // Skip invalid tags. A malicious registry could send a tag that makes the image name point
+        // to another repository.
+        let with_tag =
+            |tag: &String| ImageReference::parse(&format!("{repository}:{tag}")).ok().filter(|name| name.tag() == tag);
+        Ok(registry.tags().await?.iter().filter_map(with_tag).collect())
+    }
+}
+
+async fn describe(session: &RegistrySession, name: &ImageReference) -> Result<RemoteImage, RegistryError> {
+    let document = session.manifest(name.tag(), Digest::of_reference(name).as_ref()).await?;
+    let kind: DocumentMediaType = document.json()?;
+    let is_index = kind.manifests.is_some();
+    let platforms = if is_index { index_platforms(&document)? } else { vec![platform(session, &document).await?] };
+    let default = if is_index { INDEX_TYPES[0] } else { MANIFEST_TYPES[0] };
+    Ok(RemoteImage {
+        digest: document.digest().clone(),
+        media_type: if kind.media_type.is_empty() { default.to_owned() } else { kind.media_type },
+        size_bytes: document.bytes().len(),
+        platforms,
+    })
+}
+
+fn index_platforms(document: &Document) -> Result<Vec<Platform>, RegistryError> {
+    let platforms = document.json::<OciIndex>()?.manifests.into_iter().filter_map(|manifest| manifest.platform);
+    Ok(platforms.filter(|platform| platform.os != UNKNOWN).collect())
+}
+
+async fn platform(session: &RegistrySession, document: &Document) -> Result<Platform, RegistryError> {
+    let manifest: OciManifest = document.json()?;
+    let config = manifest.image_config().ok_or(SearchError::NotAnImage)?;
+    Ok(session.config(config).await?.json()?)
+}

@@ -1,0 +1,215 @@
+//! The public calls for registries. Callers that want the same image at the same time share one
+//! pull.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared, WeakShared};
+use parking_lot::Mutex;
+use skep_image_reference::ImageReference;
+use tokio::sync::{Semaphore, watch};
+
+use super::pull::pull;
+use crate::oci::Platform;
+use crate::registry::client::{HttpClient, RegistrySession, SharedTokens};
+use crate::registry::credentials::Credentials;
+use crate::registry::error::RegistryError;
+use crate::registry::progress::PullProgress;
+use crate::registry::settings::{RegistrySettings, registry_endpoint};
+use crate::{Digest, Image, ImageStore};
+
+/// Maximum number of layers that are downloaded and unpacked in parallel, across all pulls. A
+/// single layer uses only one CPU, and rarely saturates the network. With more than four, the
+/// layers would only compete for the disk.
+const LAYERS_MAX: usize = 4;
+
+/// Pulls images from registries. All clones share the running pulls, the tokens and the limits.
+#[derive(Clone, Debug)]
+pub struct Registries {
+    pub(super) images: ImageStore,
+    pub(super) settings: Arc<RegistrySettings>,
+    pub(super) tokens: SharedTokens,
+    /// Limits how many layers are downloaded at the same time.
+    pub(super) layers: Arc<Semaphore>,
+    running: Arc<Mutex<BTreeMap<PullKey, WeakPull>>>,
+    listener: Arc<OnceLock<Box<dyn PullListener>>>,
+}
+
+/// Receives a call after each successful pull.
+pub trait PullListener: fmt::Debug + Send + Sync {
+    /// Reports a pull. `name` has the tag or the digest, and `repository` has neither.
+    fn pulled(&self, name: &str, repository: &str, image: &Image);
+}
+
+/// A request to pull an image.
+#[derive(Clone, Debug)]
+pub struct PullRequest {
+    /// Name of the image. If it has a digest, the tag is ignored.
+    pub name: ImageReference,
+    /// The requested platform. `None` means the platform of this machine.
+    pub platform: Option<Platform>,
+    /// Credentials for the registry in `name`.
+    pub credentials: Option<Credentials>,
+}
+
+/// A pulled image.
+#[derive(Clone, Debug)]
+pub struct PulledImage {
+    /// The image in the store.
+    pub image: Image,
+    /// Digest of the document that the name refers to in the registry.
+    pub digest: Digest,
+    /// Whether the pull created the local image name, or moved the name to another image.
+    pub is_new: bool,
+}
+
+/// Identifies a pull by the image name, the platform, and a fingerprint of the credentials.
+/// Requests with the same key share one pull.
+type PullKey = (String, Platform, Option<Digest>);
+type PullResult = Result<PulledImage, Arc<RegistryError>>;
+type PullWork = BoxFuture<'static, PullResult>;
+
+/// A weak reference to a running pull. The pull is cancelled when the last [`RunningPull`] that
+/// shares it is dropped.
+struct WeakPull {
+    work: WeakShared<PullWork>,
+    progress: watch::Receiver<PullProgress>,
+}
+
+impl fmt::Debug for WeakPull {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("WeakPull")
+    }
+}
+
+/// A handle to a running pull. Several callers can share one pull. The pull makes progress only
+/// while at least one caller waits in [`Self::finish`]. If all handles are dropped, the pull is
+/// cancelled and leaves no files.
+pub struct RunningPull {
+    image: String,
+    work: Shared<PullWork>,
+    progress: watch::Receiver<PullProgress>,
+}
+
+impl fmt::Debug for RunningPull {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "RunningPull({})", self.image)
+    }
+}
+
+impl RunningPull {
+    /// Returns a receiver for progress updates. It can still be read after the pull has ended.
+    #[must_use]
+    pub fn progress(&self) -> watch::Receiver<PullProgress> {
+        self.progress.clone()
+    }
+
+    /// Waits for the image.
+    ///
+    /// # Errors
+    /// If the registry has no such image for the platform, denies access, cannot be reached or
+    /// sends wrong content, or if the disk is full.
+    pub async fn finish(self) -> Result<PulledImage, RegistryError> {
+        let Self { image, work, .. } = self;
+        work.await.map_err(|source| RegistryError::Pull { image, source })
+    }
+}
+
+/// Returns the name of an image for an event: with the digest, or with the tag if there is no
+/// digest.
+fn short_name(name: &ImageReference) -> String {
+    name.digest().map_or_else(|| name.familiar(), |digest| format!("{}@{digest}", name.repository()))
+}
+
+impl Registries {
+    /// Creates the shared state of all pulls. Pulled images are stored in `images`.
+    #[must_use]
+    pub fn new(images: ImageStore, settings: RegistrySettings) -> Self {
+        Self {
+            images,
+            settings: Arc::new(settings),
+            tokens: SharedTokens::default(),
+            layers: Arc::new(Semaphore::new(LAYERS_MAX)),
+            running: Arc::default(),
+            listener: Arc::default(),
+        }
+    }
+
+    /// Reports each later pull to `listener`. This applies to all clones. Only the first call has an
+    /// effect.
+    pub fn report_pulls(&self, listener: impl PullListener + 'static) {
+        let _ = self.listener.set(Box::new(listener));
+    }
+
+    /// Begins to pull an image, or joins a running pull of the same image.
+    #[must_use]
+    pub fn pull(&self, request: PullRequest) -> RunningPull {
+        let platform = request.platform.clone().unwrap_or_else(Platform::of_this_machine);
+        let fingerprint = request.credentials.as_ref().map(Credentials::fingerprint);
+        let image = request.name.to_string();
+        let key = (image.clone(), platform.clone(), fingerprint);
+        let mut running = self.running.lock();
+        let joined = running.get(&key).and_then(|pull| Some((pull.work.upgrade()?, pull.progress.clone())));
+        // Do not join a finished pull, because the tag may refer to another image now.
+        let (work, progress) = joined.filter(|(work, _)| work.peek().is_none()).unwrap_or_else(|| {
+            let (sender, progress) = watch::channel(PullProgress::default());
+            let registries = self.clone();
+            let work = async move {
+                let pulled = pull(&registries, &request, platform, &sender).await.map_err(Arc::new)?;
+                if let Some(listener) = registries.listener.get() {
+                    listener.pulled(&short_name(&request.name), &request.name.repository(), &pulled.image);
+                }
+                Ok(pulled)
+            };
+            (work.boxed().shared(), progress)
+        });
+        running.retain(|_, pull| pull.work.upgrade().is_some());
+        if let Some(weak) = work.downgrade() {
+            running.insert(key, WeakPull { work: weak, progress: progress.clone() });
+        }
+        RunningPull { image, work, progress }
+    }
+
+    /// Returns the digest of the document that an image name currently refers to in its registry.
+    ///
+    /// # Errors
+    /// If the registry has no such image, denies access or cannot be reached.
+    ///
+    /// # Panics
+    /// Never: the registry itself is always one of the servers.
+    pub async fn resolve(
+        &self,
+        name: &ImageReference,
+        credentials: Option<&Credentials>,
+    ) -> Result<Digest, RegistryError> {
+        let sessions = self.sessions(name, credentials);
+        let digest = Digest::of_reference(name);
+        let (registry, mirrors) = sessions.split_last().expect("the registry itself comes last");
+        for mirror in mirrors {
+            if let Ok(document) = mirror.manifest(name.tag(), digest.as_ref()).await {
+                return Ok(document.digest().clone());
+            }
+        }
+        Ok(registry.manifest(name.tag(), digest.as_ref()).await?.digest().clone())
+    }
+
+    /// Returns a session for each server that may have the image. The registry itself comes last.
+    pub(super) fn sessions(&self, name: &ImageReference, credentials: Option<&Credentials>) -> Vec<RegistrySession> {
+        let http = HttpClient::new(&self.settings);
+        let endpoints = self.settings.endpoints(name.registry()).into_iter();
+        endpoints
+            .map(|endpoint| RegistrySession::new(&http, &self.tokens, endpoint, name.path(), credentials))
+            .collect()
+    }
+
+    /// Checks credentials with their registry.
+    ///
+    /// # Errors
+    /// If the registry refuses the credentials or cannot be reached.
+    pub async fn log_in(&self, registry: &str, credentials: &Credentials) -> Result<(), RegistryError> {
+        let http = HttpClient::new(&self.settings);
+        RegistrySession::new(&http, &self.tokens, registry_endpoint(registry), "", Some(credentials)).log_in().await
+    }
+}

@@ -1,0 +1,223 @@
+//! Tokens for registries. Creates the requests for tokens, decides whether a token service may
+//! receive the credentials, and stores tokens until they expire.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use http::Uri;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+
+use super::credentials::Credentials;
+use super::url::{is_encrypted, same_host};
+use crate::Digest;
+
+/// Lifetime of a token if the token service does not specify one. *Source*: "Token Authentication
+/// Specification" of the distribution project.
+const LIFETIME_DEFAULT: Duration = Duration::from_secs(60);
+
+/// Safety margin that is subtracted from a token's lifetime, to allow for clock skew and request
+/// latency.
+const MARGIN: Duration = Duration::from_secs(10);
+
+/// Maximum number of cached tokens. Each token has a few kilobytes. A full cache evicts the token
+/// that expires first.
+const TOKENS_MAX: usize = 256;
+
+/// Characters that must be encoded in the query of a URL.
+const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
+/// A request to a token service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct TokenRequest {
+    pub(super) url: String,
+    /// Value of the header `Authorization`.
+    pub(super) authorization: Option<String>,
+    /// Body of a POST request, or `None` for a GET request.
+    pub(super) form: Option<String>,
+}
+
+/// Returns whether the token service at the URL `service` may receive a registry's credentials.
+/// `registry` is the URL of the registry that named this token service.
+///
+/// If the registry uses TLS, the token service must use TLS, too. If the registry is unencrypted,
+/// the token service must be unencrypted and on the same host. The host is restricted because an
+/// attacker can modify an unencrypted response. The attacker could then send the client to a
+/// malicious token service and steal the password (CVE-2026-33540).
+pub(super) fn may_get_credentials(registry: &Uri, service: &Uri) -> bool {
+    let is_trusted = is_encrypted(registry) && is_encrypted(service);
+    is_trusted || (same_host(registry, service) && is_encrypted(registry) == is_encrypted(service))
+}
+
+/// Builds the request for a token with the permissions in `scopes`. If `scopes` is empty, the
+/// request only checks the credentials.
+pub(super) fn request(
+    realm: &str,
+    service: &str,
+    scopes: &[String],
+    credentials: Option<&Credentials>,
+) -> TokenRequest {
+    let all_scopes = scopes.join(" ");
+    let mut fields = vec![("service", service)];
+    fields.retain(|(_, value)| !value.is_empty());
+    if let Some(Credentials::IdentityToken(token)) = credentials {
+        fields.extend(Some(("scope", all_scopes.as_str())).filter(|(_, value)| !value.is_empty()));
+        fields.extend([("client_id", "skep"), ("grant_type", "refresh_token"), ("refresh_token", token)]);
+        return TokenRequest { url: realm.to_owned(), authorization: None, form: Some(query(&fields)) };
+    }
+    fields.extend(scopes.iter().map(|scope| ("scope", scope.as_str())));
+    if let Some(Credentials::Password { username, .. }) = credentials {
+        fields.push(("account", username));
+    }
+    let separator = if realm.contains('?') { '&' } else { '?' };
+    let url = format!("{realm}{separator}{}", query(&fields));
+    TokenRequest { url, authorization: credentials.and_then(Credentials::basic), form: None }
+}
+
+fn query(fields: &[(&str, &str)]) -> String {
+    let pairs = fields.iter().map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, QUERY)));
+    pairs.collect::<Vec<_>>().join("&")
+}
+
+/// The response of a token service.
+#[derive(Debug, Deserialize)]
+pub(super) struct TokenReply {
+    #[serde(default)]
+    token: String,
+    #[serde(default)]
+    access_token: String,
+    expires_in: Option<u64>,
+}
+
+impl TokenReply {
+    /// Returns the value of the header `Authorization` and its lifetime, or `None` if the answer
+    /// has no token.
+    pub(super) fn authorization(self) -> Option<(String, Duration)> {
+        let token = if self.token.is_empty() { self.access_token } else { self.token };
+        let lifetime = self.expires_in.map_or(LIFETIME_DEFAULT, Duration::from_secs);
+        (!token.is_empty()).then(|| (format!("Bearer {token}"), lifetime))
+    }
+}
+
+/// The cache key of a token. It includes the credentials, so callers with different credentials
+/// never share a token.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TokenKey {
+    /// HOST or HOST:PORT of the registry.
+    pub(super) server: String,
+    /// The token's permission scopes, separated by spaces.
+    pub(super) scopes: String,
+    /// The [`Credentials::fingerprint`] of the credentials, if there are any.
+    pub(super) credentials: Option<Digest>,
+}
+
+/// Stores tokens until they expire. Times are durations since the start of the process.
+#[derive(Debug, Default)]
+pub(super) struct TokenCache {
+    tokens: BTreeMap<TokenKey, (String, Duration)>,
+}
+
+impl TokenCache {
+    /// Returns the value of the header `Authorization` if a valid token is stored.
+    pub(super) fn get(&self, key: &TokenKey, now: Duration) -> Option<String> {
+        self.tokens.get(key).filter(|(_, until)| now < *until).map(|(token, _)| token.clone())
+    }
+
+    /// Adds a token, and drops expired tokens.
+    pub(super) fn insert(&mut self, key: TokenKey, authorization: String, lifetime: Duration, now: Duration) {
+        self.tokens.retain(|_, (_, until)| now < *until);
+        if self.tokens.len() >= TOKENS_MAX {
+            let first = self.tokens.iter().min_by_key(|(_, (_, until))| *until).map(|(key, _)| key.clone());
+            first.iter().for_each(|key| drop(self.tokens.remove(key)));
+        }
+        self.tokens.insert(key, (authorization, now.saturating_add(lifetime).saturating_sub(MARGIN)));
+    }
+
+    /// Removes a token that the registry has refused.
+    pub(super) fn remove(&mut self, key: &TokenKey) {
+        self.tokens.remove(key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn password() -> Credentials {
+        Credentials::Password { username: "me & you".into(), password: "x".into() }
+    }
+
+    fn key(scopes: &str, credentials: Option<&Credentials>) -> TokenKey {
+        let credentials = credentials.map(Credentials::fingerprint);
+        TokenKey { server: "reg.io".into(), scopes: scopes.into(), credentials }
+    }
+
+    #[test]
+    fn credentials_are_not_sent_to_untrusted_token_services() {
+        let table = [
+            ("https://reg.io/v2/", "https://auth.io/token", true),
+            ("https://reg.io/v2/", "http://auth.io/token", false),
+            ("https://reg.io/v2/", "http://reg.io/token", false),
+            ("http://localhost:5000/v2/", "https://evil.io/token", false),
+            ("http://localhost:5000/v2/", "http://localhost:5001/token", true),
+        ];
+        for (registry, service, allowed) in table {
+            assert_eq!(
+                may_get_credentials(&registry.parse().unwrap(), &service.parse().unwrap()),
+                allowed,
+                "{service}"
+            );
+        }
+    }
+
+    #[test]
+    fn token_request_follows_the_registry_specification() {
+        let scopes = ["repository:a/b:pull,push", "repository:c:pull"].map(str::to_owned);
+        let asked = request("https://a.io/token", "reg.io", &scopes, Some(&password()));
+        let query =
+            "service=reg.io&scope=repository%3Aa%2Fb%3Apull%2Cpush&scope=repository%3Ac%3Apull&account=me%20%26%20you";
+        assert_eq!(asked.url, format!("https://a.io/token?{query}"));
+        assert!(asked.authorization.is_some() && asked.form.is_none());
+        assert_eq!(request("https://a.io/?x=1", "s", &[], None).url, "https://a.io/?x=1&service=s");
+        let token = Credentials::IdentityToken("a+b".into());
+        let asked = request("https://a.io/token", "s", &scopes, Some(&token));
+        let scope = "scope=repository%3Aa%2Fb%3Apull%2Cpush%20repository%3Ac%3Apull";
+        let form = format!("service=s&{scope}&client_id=skep&grant_type=refresh_token&refresh_token=a%2Bb");
+        assert_eq!(asked.form.unwrap(), form);
+        assert_eq!((asked.url.as_str(), asked.authorization), ("https://a.io/token", None));
+    }
+
+    #[test]
+    fn both_json_field_names_for_the_token_are_accepted() {
+        let read = |text: &str| serde_json::from_str::<TokenReply>(text).unwrap().authorization();
+        assert_eq!(read(r#"{"token":"a","expires_in":300}"#), Some(("Bearer a".into(), Duration::from_secs(300))));
+        assert_eq!(read(r#"{"access_token":"b"}"#), Some(("Bearer b".into(), LIFETIME_DEFAULT)));
+        assert_eq!(read("{}"), None);
+    }
+
+    #[test]
+    fn cache_does_not_return_expired_or_unrelated_tokens() {
+        let (mut cache, second) = (TokenCache::default(), Duration::from_secs(1));
+        cache.insert(key("a", Some(&password())), "Bearer a".into(), second * 60, second);
+        assert_eq!(cache.get(&key("a", Some(&password())), second * 50).as_deref(), Some("Bearer a"));
+        assert_eq!(cache.get(&key("a", Some(&password())), second * 51), None);
+        for other in
+            [key("a", None), key("b", Some(&password())), key("a", Some(&Credentials::IdentityToken("".into())))]
+        {
+            assert_eq!(cache.get(&other, second), None, "{other:?}");
+        }
+    }
+
+    #[test]
+    fn number_of_cached_tokens_is_limited() {
+        let mut cache = TokenCache::default();
+        for number in 0..1_000 {
+            let lifetime = Duration::from_secs(1_000 + number);
+            cache.insert(key(&number.to_string(), None), String::new(), lifetime, Duration::ZERO);
+        }
+        assert_eq!(cache.tokens.len(), TOKENS_MAX);
+        assert!(cache.get(&key("999", None), Duration::ZERO).is_some());
+        cache.insert(key("x", None), String::new(), Duration::MAX, Duration::from_secs(10_000));
+        assert_eq!(cache.tokens.len(), 1, "expired tokens are dropped");
+    }
+}

@@ -1,0 +1,271 @@
+//! Prepares an image for a push to a registry. The caller uploads the parts of the image.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::path::PathBuf;
+
+use flate2::{Compression, GzBuilder};
+use parking_lot::Mutex;
+use skep_image_reference::ImageReference;
+
+use super::ImageStore;
+use super::archive::check_archive;
+use super::commit::{StagedBlob, StagedContent};
+use super::directory::StagedPaths;
+use super::image_store::ContentLease;
+use crate::catalogue::Catalogue;
+use crate::digest::{Digest, Hasher};
+use crate::error::ImageError;
+use crate::layer::unpack::BUFFER_BYTES;
+use crate::oci::{Document, OciManifest, new_manifest};
+
+/// The gzip header value for "unknown operating system". It is used so that all machines create
+/// identical gzip files. *Source:* RFC 1952.
+const UNKNOWN_SYSTEM: u8 = 255;
+
+/// An image that is being sent to a registry. This value protects the image's content from removal
+/// until it is dropped.
+#[derive(Debug)]
+pub struct OutgoingImage {
+    store: ImageStore,
+    id: Digest,
+    config: Document,
+    /// The stored manifest of the image, from a pull or from an earlier push.
+    manifest: Option<Document>,
+    /// The index that a registry has sent together with the manifest.
+    index: Option<Digest>,
+    layers: Vec<OutgoingLayer>,
+    leases: Mutex<Vec<ContentLease>>,
+}
+
+/// A layer of an outgoing image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OutgoingLayer {
+    /// Digest of the unpacked layer.
+    pub diff_id: Digest,
+    /// Size of the unpacked layer in bytes.
+    pub size_bytes: u64,
+    /// Short names of the repositories that this layer was pulled from or pushed to.
+    pub repositories: BTreeSet<String>,
+    /// Digest of the compressed layer, or `None` if the layer is not compressed yet.
+    packed: Option<Digest>,
+}
+
+/// A compressed layer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PackedLayer {
+    /// Digest of the unpacked layer.
+    pub diff_id: Digest,
+    /// Digest of the compressed layer.
+    pub digest: Digest,
+    /// Size of the compressed layer in bytes.
+    pub size_bytes: u64,
+    /// Path of the file.
+    pub path: PathBuf,
+}
+
+impl ImageStore {
+    /// Begins to send an image. If the image came from a registry, its manifest and its compressed
+    /// layers are sent unchanged, so the digest stays the same.
+    ///
+    /// # Errors
+    /// If the image does not exist or is damaged.
+    pub fn send(&self, name: &ImageReference) -> Result<OutgoingImage, ImageError> {
+        let text = name.to_string();
+        self.refresh_builtin(&text)?;
+        let catalogue = self.catalogue();
+        let id = catalogue.resolve(&text)?;
+        let stored = self.stored_manifest(&catalogue, &id, &name.repository());
+        let mut packed = BTreeMap::new();
+        if let Some((_, manifest)) = &stored {
+            packed.extend(catalogue.diff_ids(&id).zip(manifest.layers.iter().map(|layer| &layer.digest)));
+        }
+        let (mut layers, mut leases): (Vec<OutgoingLayer>, Vec<ContentLease>) = (Vec::new(), Vec::new());
+        for layer in catalogue.diff_ids(&id) {
+            if layers.iter().any(|known| known.diff_id == *layer) {
+                continue;
+            }
+            leases.push(self.lease(layer).ok_or_else(|| ImageError::NoLayer { layer: layer.to_string() })?);
+            let known = packed.get(layer).copied().or_else(|| catalogue.packed(layer).next());
+            let packed = known.and_then(|blob| self.lease_packed(blob)).map(|[blob, unpacked]| {
+                let digest = blob.digest.clone();
+                leases.extend([blob, unpacked]);
+                digest
+            });
+            layers.push(OutgoingLayer {
+                diff_id: layer.clone(),
+                size_bytes: catalogue.size(layer).file_bytes,
+                repositories: packed.as_ref().map(|blob| catalogue.repositories_with(blob)).unwrap_or_default(),
+                packed,
+            });
+        }
+        let manifest = stored.map(|(document, _)| document);
+        let index = manifest.as_ref().and_then(|manifest| self.index_with(&catalogue, &id, manifest.digest()));
+        let config = self.inner.dir.read_config(&id)?;
+        Ok(OutgoingImage { store: self.clone(), id, config, manifest, index, layers, leases: leases.into() })
+    }
+
+    /// Returns a stored manifest of the image, or `None` if no manifest is usable. A manifest is
+    /// usable if the store has all its compressed layers. Prefers a manifest from `repository`.
+    fn stored_manifest(&self, catalogue: &Catalogue, id: &Digest, repository: &str) -> Option<(Document, OciManifest)> {
+        let record = &catalogue.entry(id)?.record;
+        let dir = &self.inner.dir;
+        let is_complete = |manifest: &OciManifest| {
+            let has_config = manifest.image_config().is_some_and(|config| config.digest == *id);
+            has_config
+                && manifest
+                    .layers
+                    .iter()
+                    .all(|layer| catalogue.blobs.contains_key(&layer.digest) && dir.has_blob(&layer.digest))
+        };
+        let documents = record.manifests.iter().filter(|digest| catalogue.blobs.contains_key(digest));
+        let mut manifests: Vec<(Document, OciManifest)> = documents
+            .filter_map(|digest| dir.read_manifest(digest).ok())
+            .filter_map(|document| document.json::<OciManifest>().ok().map(|manifest| (document, manifest)))
+            .filter(|(_, manifest)| is_complete(manifest))
+            .collect();
+        let belongs = |digest: &Digest| {
+            let index = self.index_with(catalogue, id, digest);
+            let named = |digest: &Digest| record.repo_digests.contains(&format!("{repository}@{digest}"));
+            named(digest) || index.as_ref().is_some_and(named)
+        };
+        manifests.sort_by_key(|(document, _)| !belongs(document.digest()));
+        manifests.into_iter().next()
+    }
+
+    /// Returns the digest of the stored index that contains this manifest.
+    fn index_with(&self, catalogue: &Catalogue, id: &Digest, manifest: &Digest) -> Option<Digest> {
+        let others = catalogue.entry(id)?.record.manifests.iter().filter(|other| *other != manifest);
+        let mut stored = others.filter(|other| catalogue.blobs.contains_key(other));
+        let lists = |other: &&Digest| {
+            let index =
+                self.inner.dir.read_manifest(other).and_then(|document| document.json::<crate::oci::OciIndex>());
+            index.is_ok_and(|index| index.manifests.iter().any(|entry| entry.digest == *manifest))
+        };
+        stored.find(lists).cloned()
+    }
+}
+
+impl OutgoingImage {
+    /// Returns the layers without duplicates, lowest first.
+    #[must_use]
+    pub fn layers(&self) -> &[OutgoingLayer] {
+        &self.layers
+    }
+
+    /// Returns the configuration of the image.
+    #[must_use]
+    pub fn config(&self) -> &Document {
+        &self.config
+    }
+
+    /// If the image was pulled as part of a multi-platform index, returns the digest of that index.
+    /// A push sends only this image, without the index's images for other platforms.
+    #[must_use]
+    pub fn index(&self) -> Option<&Digest> {
+        self.index.as_ref()
+    }
+
+    /// Returns the compressed copy of a layer. If no copy exists, compresses the layer and stores
+    /// the result for later pushes. The same layer always gives the same result. Blocks during the
+    /// compression.
+    ///
+    /// # Errors
+    /// If the layer is damaged, or if the disk is full.
+    pub fn pack(&self, layer: &OutgoingLayer) -> Result<PackedLayer, ImageError> {
+        let digest = match &layer.packed {
+            Some(digest) => digest.clone(),
+            None => self.compress(&layer.diff_id)?,
+        };
+        let dir = &self.store.inner.dir;
+        Ok(PackedLayer {
+            diff_id: layer.diff_id.clone(),
+            size_bytes: dir.blob_bytes(&digest),
+            path: dir.blob(&digest),
+            digest,
+        })
+    }
+
+    fn compress(&self, layer: &Digest) -> Result<Digest, ImageError> {
+        let store = &self.store;
+        let temp = store.inner.dir.temp_dir()?;
+        let path = temp.blob_file();
+        let failed = |error| ImageError::disk("write", &path, error);
+        let file = File::create_new(&path).map_err(failed)?;
+        let output = HashingWriter { output: BufWriter::with_capacity(BUFFER_BYTES, file), hasher: Hasher::new() };
+        let header = GzBuilder::new().mtime(0).operating_system(UNKNOWN_SYSTEM);
+        let mut encoder = header.write(output, Compression::default());
+        let mut archive = store.layer_archive(&store.catalogue(), layer)?;
+        io::copy(&mut archive, &mut encoder).map_err(failed)?;
+        check_archive(layer, archive)?;
+        let HashingWriter { output, hasher } = encoder.finish().map_err(failed)?;
+        let synced = output.into_inner().map_err(io::IntoInnerError::into_error).and_then(|file| file.sync_all());
+        synced.map_err(failed)?;
+        let digest = hasher.finish();
+        let staged =
+            StagedContent { blobs: vec![StagedBlob { digest: digest.clone(), path }], ..StagedContent::default() };
+        store.commit(&staged, |catalogue| {
+            catalogue.blobs.insert(digest.clone(), Some(layer.clone()));
+            Ok(())
+        })?;
+        self.leases.lock().extend(store.lease_packed(&digest).into_iter().flatten());
+        Ok(digest)
+    }
+
+    /// Returns the manifest of the image. `layers` are the results of [`Self::pack`] for all
+    /// layers.
+    #[must_use]
+    pub fn manifest(&self, layers: &[PackedLayer]) -> Document {
+        let new = || {
+            let catalogue = self.store.catalogue();
+            let packed = catalogue.diff_ids(&self.id).filter_map(|id| layers.iter().find(|layer| layer.diff_id == *id));
+            new_manifest(&self.config, packed.map(|layer| (&layer.digest, layer.size_bytes)))
+        };
+        self.manifest.clone().unwrap_or_else(new)
+    }
+
+    /// Stores the manifest after a successful push to the repository of `name`. The next push then
+    /// sends the same manifest, and users can find the image by the digest of the manifest.
+    ///
+    /// # Errors
+    /// If the disk is full.
+    pub fn finish(&self, name: &ImageReference, manifest: &Document, layers: &[PackedLayer]) -> Result<(), ImageError> {
+        let store = &self.store;
+        let temp = store.inner.dir.temp_dir()?;
+        let digest = manifest.digest().clone();
+        let path = temp.blob_file();
+        let written = File::create_new(&path).and_then(|mut file| {
+            file.write_all(manifest.bytes())?;
+            file.sync_all()
+        });
+        written.map_err(|error| ImageError::disk("write", &path, error))?;
+        let staged =
+            StagedContent { blobs: vec![StagedBlob { digest: digest.clone(), path }], ..StagedContent::default() };
+        let repo_digest = format!("{}@{digest}", name.repository());
+        store.commit(&staged, |catalogue| {
+            catalogue.add_manifest(&self.id, repo_digest, digest, layers.iter().map(|layer| &layer.digest));
+            catalogue.add_registry_tag(&self.id, name.familiar());
+            Ok(())
+        })?;
+        Ok(())
+    }
+}
+
+/// A writer that also computes the digest of the written bytes.
+struct HashingWriter<W> {
+    output: W,
+    hasher: Hasher,
+}
+
+impl<W: Write> Write for HashingWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.output.write(bytes)?;
+        self.hasher.update(&bytes[..count]);
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.output.flush()
+    }
+}

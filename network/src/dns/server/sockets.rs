@@ -1,0 +1,58 @@
+//! Opens the DNS sockets inside the network namespace of a container.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{BorrowedFd, OwnedFd};
+
+use super::{DNS_ADDRESS, DNS_PORT, DnsView};
+use crate::{AliasChain, PortAlias, add_port_alias, in_namespace};
+
+/// Redirects the standard DNS port to the port of the sockets. That port is above the kernel's
+/// range of ephemeral ports.
+const ALIAS: PortAlias = PortAlias { address: DNS_ADDRESS, alias: DNS_PORT, port: 61_053 };
+
+/// The sockets on which the queries of one container arrive.
+#[derive(Debug)]
+pub struct DnsSockets {
+    udp: std::net::UdpSocket,
+    tcp: std::net::TcpListener,
+}
+
+impl DnsSockets {
+    /// Opens the sockets in the thread's network namespace, and redirects the DNS port to them.
+    ///
+    /// # Errors
+    /// If the sockets or their firewall rules cannot be created.
+    pub fn open() -> io::Result<Self> {
+        let address = SocketAddr::from((DNS_ADDRESS, ALIAS.port));
+        let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
+        udp.set_nonblocking(true)?;
+        tcp.set_nonblocking(true)?;
+        add_port_alias(ALIAS, &[AliasChain::Ports])?;
+        Ok(Self { udp, tcp })
+    }
+
+    /// Redirects the DNS port again, in case the container has flushed its firewall.
+    ///
+    /// # Errors
+    /// If the firewall rules cannot be created.
+    pub fn restore_alias(netns: BorrowedFd<'_>) -> io::Result<()> {
+        in_namespace(netns, || add_port_alias(ALIAS, &[AliasChain::Ports]))
+    }
+
+    /// Returns a container's network namespace, its UDP socket and its TCP socket. Opens the sockets
+    /// unless they were `prepared`.
+    ///
+    /// # Errors
+    /// If the sockets or their firewall rules cannot be created.
+    pub fn descriptors(prepared: Option<Self>, netns: BorrowedFd<'_>, view: &DnsView) -> io::Result<[OwnedFd; 3]> {
+        let Self { udp, tcp } = prepared.map_or_else(|| in_namespace(netns, Self::open), Ok)?;
+        // While the sockets are closed, queries are normally dropped, so that clients retry. But a
+        // container without DNS names has fallback name servers. Its queries are refused, so that
+        // it asks these servers at once.
+        if view.networks.is_empty() {
+            in_namespace(netns, || add_port_alias(ALIAS, &[AliasChain::Refusals]))?;
+        }
+        Ok([netns.try_clone_to_owned()?, udp.into(), tcp.into()])
+    }
+}

@@ -1,0 +1,414 @@
+//! Manages the nftables tables in the kernel and our rules in the machine's firewall. Also deletes
+//! stale connections.
+
+mod foreign_traffic;
+mod port_addresses;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::{Duration, Instant};
+
+use crate::bridge::{Bridge, FAMILY_IPV6};
+use crate::conntrack::StaleConnections;
+use crate::firewall_cmd::Firewalld;
+use crate::forwarding::ForeignTraffic;
+use crate::mesh::MeshPart;
+use crate::netlink::Message;
+use crate::netlink::wire::AF_INET;
+use crate::netlink_socket::{Socket, is_missing, is_unsupported};
+use crate::nftables::anti_spoofing::{BRIDGE_FAMILY, PortAddress};
+use crate::nftables::change::TableChange;
+use crate::nftables::rule::PortMap;
+use crate::nftables::ruleset::Chain;
+use crate::nftables::snapshot::{ListedChain, Snapshot};
+use crate::nftables::{change, ruleset, snapshot};
+use crate::ports::{PortKey, Ports};
+use crate::sys::Family;
+use crate::{NetworkError, conntrack, firewall, firewalld, kernel_settings};
+
+/// Interval between checks of the legacy iptables rules. They rarely change, and each check starts
+/// two processes.
+const LEGACY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Manages the tables, and remembers their last known state in the kernel.
+#[derive(Debug, Default)]
+pub(crate) struct Table {
+    name: String,
+    bridges: Vec<Bridge>,
+    /// Names in `bridges` that are already taken by non-Skep interfaces.
+    refused: BTreeSet<String>,
+    /// Interfaces other than the bridges that also have accept rules in the machine's firewall.
+    allowed: BTreeSet<String>,
+    /// Interfaces whose rules must be removed from the machine's firewall.
+    forgotten: BTreeSet<String>,
+    foreign: Option<ForeignTraffic>,
+    foreign_ipv6: Option<ForeignTraffic>,
+    base_chains: BTreeMap<String, Chain>,
+    socket: Option<Socket>,
+    snapshot: Option<Snapshot>,
+    /// The value of the kernel's nftables change counter when `snapshot` was taken.
+    generation: u32,
+    /// Whether a batch was sent since the start of the last repair.
+    has_sent: bool,
+    legacy_checked: Option<Instant>,
+    /// The error of the last check of legacy iptables. Most repairs skip this check.
+    legacy_error: Option<String>,
+    firewalld: Firewalld,
+    /// Whether the last repair succeeded, and the desired state has not changed since then.
+    is_repaired: bool,
+    /// Whether the kernel lacks the module for the anti-spoofing table, which restricts containers
+    /// to their own addresses.
+    lacks_bridge_filter: bool,
+}
+
+impl Table {
+    pub(crate) fn new(name: String, main_bridge: String) -> Self {
+        Self { name, firewalld: Firewalld::new(main_bridge), ..Self::default() }
+    }
+
+    /// Replaces the bridges. The change takes effect at the next repair.
+    pub(crate) fn set_bridges(&mut self, bridges: Vec<Bridge>) {
+        let old = std::mem::replace(&mut self.bridges, bridges);
+        self.forget(old.into_iter().map(|bridge| bridge.name).collect());
+        self.legacy_checked = None;
+        self.update_chains();
+    }
+
+    /// Sets the bridge names that non-Skep interfaces already use. Skep never changes the machine's
+    /// firewall for these names, because a rule could expose the non-Skep interface.
+    pub(crate) fn set_refused(&mut self, names: BTreeSet<String>) {
+        if names != self.refused {
+            (self.refused, self.is_repaired, self.legacy_checked) = (names, false, None);
+        }
+    }
+
+    /// Lets the packets of an interface pass the machine's firewall. The change takes effect at the
+    /// next repair. Returns `false` if the interface was already allowed.
+    pub(crate) fn allow(&mut self, interface: &str) -> bool {
+        let is_new = self.allowed.insert(interface.to_owned());
+        if is_new {
+            (self.is_repaired, self.legacy_checked) = (false, None);
+        }
+        is_new
+    }
+
+    /// Marks the firewall rules of these interfaces for removal. The next repair removes the rules,
+    /// unless they are needed again by then.
+    pub(crate) fn forget(&mut self, mut interfaces: Vec<String>) {
+        interfaces.retain(|name| !self.refused.contains(name));
+        if !interfaces.is_empty() {
+            self.forgotten.extend(interfaces);
+            self.is_repaired = false;
+        }
+    }
+
+    fn update_chains(&mut self) {
+        (self.base_chains, self.is_repaired) = (ruleset::base(&self.bridges, self.foreign.as_ref()), false);
+    }
+
+    /// Returns the interfaces that need rules in the machine's firewall.
+    fn interfaces(&self) -> BTreeSet<String> {
+        let names = self.bridges.iter().map(|bridge| &bridge.name).chain(&self.allowed);
+        names.filter(|name| !self.refused.contains(*name)).cloned().collect()
+    }
+
+    /// Repairs the tables. Returns `true` if the repair reverted another program's change. Needs
+    /// only one netlink request if no table has changed since the last call. Set `has_lost_port` if
+    /// the anti-spoofing table may list a deleted bridge port, or lack one that has returned.
+    pub(crate) fn repair(
+        &mut self,
+        ports: &Ports,
+        has_lost_port: bool,
+        port_addresses: impl FnOnce() -> BTreeSet<PortAddress>,
+    ) -> Result<bool, NetworkError> {
+        let was_correct = self.is_repaired && self.snapshot.is_some() && !has_lost_port;
+        self.has_sent = false;
+        self.is_repaired &= !self.firewalld.is_due();
+        if has_lost_port || !self.is_repaired || self.snapshot.is_none() || self.read_generation()? != self.generation {
+            self.is_repaired = false;
+            self.rebuild(ports)?;
+            self.repair_port_addresses(&port_addresses())?;
+            self.repair_ipv6()?;
+            self.is_repaired = true;
+        }
+        self.repair_legacy().map(|()| was_correct && self.has_sent)
+    }
+
+    /// Returns the name under which the tables appear in reports.
+    pub(crate) fn part_name(&self) -> String {
+        format!("tables {}", self.name)
+    }
+
+    /// Returns the report for the tables. `problem` is the error from the last repair. The counts
+    /// in the report include network rules, but not rules for published ports.
+    pub(crate) fn report(&self, problem: Option<String>) -> MeshPart {
+        let wanted = self.base_chains.values().map(|chain| chain.rules.len()).sum();
+        let problem = problem.or_else(|| self.legacy_error.clone());
+        let problem = problem.map(|error| format!("failed to {error}: see the log of the daemon"));
+        let found = if problem.is_none() { wanted } else { 0 };
+        MeshPart { name: self.part_name(), network_id: None, wanted, found, problem }
+    }
+
+    /// Reads the tables and repairs all differences.
+    fn rebuild(&mut self, ports: &Ports) -> Result<(), NetworkError> {
+        let chains = self.read()?;
+        let snapshot = self.snapshot.get_or_insert_default();
+        let changes = change::diff(&self.base_chains, ports, snapshot);
+        self.apply(&changes)?;
+        self.repair_firewall(&chains)
+    }
+
+    /// Updates only the rules of the ports in `keys`.
+    pub(crate) fn update(&mut self, ports: &Ports, keys: &BTreeSet<PortKey>) -> Result<(), NetworkError> {
+        if self.snapshot.is_none() {
+            self.read()?;
+        }
+        if !self.snapshot.as_ref().is_some_and(Snapshot::has_maps) {
+            return self.rebuild(ports);
+        }
+        if self.apply_ports(ports, keys).is_ok() {
+            return Ok(());
+        }
+        // The update fails if another program has changed the table. So read the table again and
+        // retry once.
+        self.read()?;
+        match &self.snapshot {
+            Some(snapshot) if snapshot.has_maps() => self.apply_ports(ports, keys),
+            _ => self.rebuild(ports),
+        }
+    }
+
+    /// Deletes the stale connections in the kernel.
+    pub(crate) fn delete_connections(&mut self, stale: &StaleConnections) -> Result<(), NetworkError> {
+        if stale.is_empty() {
+            return Ok(());
+        }
+        let mut messages = Vec::new();
+        for family in stale.families() {
+            let list = conntrack::list(*family);
+            let found = self.socket().and_then(|s| s.list(&list, |body| conntrack::delete_if_stale(body, stale)));
+            messages.extend(found.map_err(|source| NetworkError::Conntrack { source })?);
+        }
+        for message in messages {
+            match self.socket().and_then(|socket| socket.request(&message)) {
+                Err(source) if !is_missing(&source) => return Err(NetworkError::Conntrack { source }),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the tables, and our rules in other tables.
+    pub(crate) fn remove_all(&mut self) -> Result<(), NetworkError> {
+        (self.snapshot, self.legacy_checked) = (None, None);
+        self.forgotten.extend(self.interfaces());
+        (self.bridges, self.allowed) = Default::default();
+        for family in [AF_INET, FAMILY_IPV6, BRIDGE_FAMILY] {
+            match self.replace(family, Vec::new(), &BTreeMap::new()) {
+                Err(error) if family == AF_INET || !is_unsupported(&error) => {
+                    return Err(self.change_error("delete everything", error));
+                }
+                _ => {}
+            }
+        }
+        let chains = self.read()?;
+        self.snapshot = None;
+        self.repair_firewall(&chains)
+    }
+
+    /// Atomically replaces the table of a family. The new table has the given sets and chains. If
+    /// there are no chains, the table is removed.
+    fn replace(&mut self, family: u8, sets: Vec<Message>, chains: &BTreeMap<String, Chain>) -> io::Result<()> {
+        // Create the table first, so that the following deletion succeeds even if the table did not
+        // exist before.
+        let mut messages = vec![change::new_table(&self.name), change::delete_table(&self.name)];
+        messages.extend((!chains.is_empty()).then(|| change::new_table(&self.name)));
+        messages.extend(sets);
+        let changes = change::diff_chains(chains, &Snapshot::default());
+        messages.extend(changes.iter().flat_map(|change| change::encode(&self.name, change, 0)));
+        self.send_all(messages.into_iter().map(|message| message.with_family(family)).collect())
+    }
+
+    /// Returns whether the kernel's table in `family` contains exactly the rules in `chains`.
+    fn has_rules(&mut self, family: u8, chains: &BTreeMap<String, Chain>) -> bool {
+        let list = snapshot::list_rules(&self.name, None).with_family(family);
+        let found = self.socket().and_then(|s| s.list(&list, snapshot::parse_rule)).unwrap_or_default();
+        let mut found: Vec<_> =
+            found.into_iter().filter(|r| r.table == self.name).map(|r| (r.chain, r.comment)).collect();
+        found.sort_by(|one, other| one.0.cmp(&other.0));
+        let wanted = chains.iter().flat_map(|(name, chain)| chain.rules.iter().map(|rule| (name.clone(), rule.tag())));
+        wanted.eq(found)
+    }
+
+    fn repair_ipv6(&mut self) -> Result<(), NetworkError> {
+        let chains = ruleset::ipv6(&self.bridges, self.foreign_ipv6.as_ref());
+        if self.has_rules(FAMILY_IPV6, &chains) {
+            return Ok(());
+        }
+        self.replace(FAMILY_IPV6, Vec::new(), &chains).map_err(|source| self.change_error("set the IPv6 rules", source))
+    }
+
+    fn send_all(&mut self, messages: Vec<Message>) -> io::Result<()> {
+        let numbered: Vec<(usize, Message)> = messages.into_iter().enumerate().collect();
+        self.send(&numbered).map_err(|(_, error)| error)
+    }
+
+    fn apply_ports(&mut self, ports: &Ports, keys: &BTreeSet<PortKey>) -> Result<(), NetworkError> {
+        let snapshot = self.snapshot.get_or_insert_default();
+        let changes: Vec<TableChange> = keys.iter().flat_map(|key| change::diff_port(ports, snapshot, *key)).collect();
+        self.apply(&changes)
+    }
+
+    /// Sends the changes as one batch. After an error, the snapshot is discarded.
+    fn apply(&mut self, changes: &[TableChange]) -> Result<(), NetworkError> {
+        let messages: Vec<(usize, Message)> = changes
+            .iter()
+            .zip(1_u32..)
+            .enumerate()
+            .flat_map(|(i, (change, set))| change::encode(&self.name, change, set).into_iter().map(move |m| (i, m)))
+            .collect();
+        if let Err((i, source)) = self.send(&messages) {
+            self.snapshot = None;
+            return Err(self.change_error(&changes[i].to_string(), source));
+        }
+        if let Some(snapshot) = &mut self.snapshot {
+            changes.iter().for_each(|change| snapshot.apply(change));
+        }
+        Ok(())
+    }
+
+    /// Sends a batch, and adds one to the expected value of the kernel's change counter. If the
+    /// real counter is higher, another program has changed a table.
+    fn send(&mut self, messages: &[(usize, Message)]) -> Result<(), (usize, io::Error)> {
+        if messages.is_empty() {
+            return Ok(());
+        }
+        self.socket().map_err(|error| (0, error))?.batch(messages)?;
+        (self.generation, self.has_sent) = (self.generation.wrapping_add(1), true);
+        Ok(())
+    }
+
+    /// Reads the table again, and returns the chains of all tables. Reads the change counter first,
+    /// so that the next call notices changes that happened during the read.
+    fn read(&mut self) -> Result<Vec<ListedChain>, NetworkError> {
+        (self.snapshot, self.is_repaired) = (None, false);
+        self.generation = self.read_generation()?;
+        let table = self.name.clone();
+        let chains = self.list(&snapshot::list_chains(), snapshot::parse_chain)?;
+        let rules = self.list(&snapshot::list_rules(&table, None), snapshot::parse_rule)?;
+        let mut maps = BTreeMap::new();
+        for map in PortMap::ALL {
+            let parse = |body: &[u8]| Some(snapshot::parse_elements(map, body));
+            match self.socket().and_then(|s| s.list(&snapshot::list_ports(&table, map), parse)) {
+                Ok(lists) => {
+                    maps.insert(map, lists.into_iter().flatten().collect());
+                }
+                Err(error) if is_missing(&error) => {}
+                Err(source) => return Err(NetworkError::ReadTable { table, source }),
+            }
+        }
+        self.snapshot = Some(snapshot::assemble(&table, chains.clone(), rules, maps));
+        Ok(chains)
+    }
+
+    fn read_generation(&mut self) -> Result<u32, NetworkError> {
+        let found = self.socket().and_then(|s| s.get(&snapshot::get_generation(), snapshot::parse_generation));
+        let table = self.name.clone();
+        found.map(Option::unwrap_or_default).map_err(|source| NetworkError::ReadTable { table, source })
+    }
+
+    /// Updates our rules in the machine's firewall. `chains` are the chains of the IPv4 family.
+    fn repair_firewall(&mut self, chains: &[ListedChain]) -> Result<(), NetworkError> {
+        let wanted = self.interfaces();
+        let unwanted: Vec<String> = self.forgotten.difference(&wanted).cloned().collect();
+        if firewall::has_forward_chain(chains) {
+            self.change_firewall(AF_INET, wanted.iter().cloned().collect(), &unwanted)?;
+        }
+        let with_ipv6 = self.bridges.iter().filter(|bridge| bridge.subnets.len() > 1 && wanted.contains(&bridge.name));
+        let routes_ipv6 = self.bridges.iter().any(Bridge::routes_ipv6);
+        let allowed = self.allowed.iter().filter(|_| routes_ipv6);
+        let with_ipv6: Vec<String> = with_ipv6.map(|bridge| &bridge.name).chain(allowed).cloned().collect();
+        if !with_ipv6.is_empty() || !unwanted.is_empty() {
+            let chains = self.list(&snapshot::list_chains().with_family(FAMILY_IPV6), snapshot::parse_chain)?;
+            if firewall::has_forward_chain(&chains) {
+                self.change_firewall(FAMILY_IPV6, with_ipv6, &unwanted)?;
+            }
+        }
+        let zoned = self.list(&firewalld::list(), firewalld::parse_interface)?;
+        self.firewalld.repair(&zoned.into_iter().collect(), &wanted, &unwanted);
+        unwanted.iter().try_for_each(|name| kernel_settings::remove_legacy(name).map_err(firewall_error(name)))?;
+        self.forgotten.clear();
+        Ok(())
+    }
+
+    fn change_firewall(&mut self, family: u8, wanted: Vec<String>, unwanted: &[String]) -> Result<(), NetworkError> {
+        let list = snapshot::list_rules(firewall::TABLE, Some(firewall::CHAIN)).with_family(family);
+        let rules = self.list(&list, snapshot::parse_rule)?;
+        let added = wanted.iter().map(|name| (name, firewall::repair(&rules, name)));
+        for (name, messages) in added.chain(unwanted.iter().map(|name| (name, firewall::remove(&rules, name)))) {
+            let messages = messages.into_iter().map(|message| message.with_family(family)).collect();
+            self.send_all(messages).map_err(firewall_error(name))?;
+        }
+        Ok(())
+    }
+
+    fn repair_legacy(&mut self) -> Result<(), NetworkError> {
+        let now = Instant::now();
+        if self.legacy_checked.is_some_and(|checked| now.duration_since(checked) < LEGACY_CHECK_INTERVAL) {
+            return Ok(());
+        }
+        self.legacy_checked = Some(now);
+        let result = self
+            .interfaces()
+            .iter()
+            .try_for_each(|name| kernel_settings::repair_legacy(name).map_err(firewall_error(name)));
+        self.legacy_error = result.as_ref().err().map(ToString::to_string);
+        result
+    }
+
+    fn list<T>(&mut self, message: &Message, parse: fn(&[u8]) -> Option<T>) -> Result<Vec<T>, NetworkError> {
+        let found = self.socket().and_then(|socket| socket.list(message, parse));
+        found.map_err(|source| NetworkError::ReadTable { table: self.name.clone(), source })
+    }
+
+    fn change_error(&self, change: &str, source: io::Error) -> NetworkError {
+        NetworkError::ChangeTable { change: change.to_owned(), table: self.name.clone(), source }
+    }
+
+    fn socket(&mut self) -> io::Result<&mut Socket> {
+        if self.socket.is_none() {
+            self.socket = Some(Socket::open(Family::Netfilter)?);
+        }
+        self.socket.as_mut().ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+}
+
+fn firewall_error(bridge: &str) -> impl FnOnce(io::Error) -> NetworkError {
+    move |source| NetworkError::Firewall { bridge: bridge.to_owned(), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn firewall_is_not_changed_for_a_non_skep_interface() {
+        let mut table = Table::default();
+        assert!(table.allow("eth0") && table.allow("lan"));
+        table.set_refused(BTreeSet::from(["eth0".to_owned()]));
+        table.forget(vec!["eth0".to_owned(), "old".to_owned()]);
+        assert_eq!(Vec::from_iter(table.interfaces()), ["lan"]);
+        assert_eq!(Vec::from_iter(table.forgotten), ["old"]);
+    }
+
+    #[test]
+    fn report_shows_an_error_of_legacy_iptables_until_the_next_check() {
+        let (legacy_checked, legacy_error) = (Some(Instant::now()), Some("add a rule".to_owned()));
+        let mut table = Table { legacy_checked, legacy_error, ..Table::default() };
+        table.repair_legacy().unwrap();
+        assert_eq!(table.report(None).problem.unwrap(), "failed to add a rule: see the log of the daemon");
+        table.legacy_checked = None;
+        table.repair_legacy().unwrap();
+        assert_eq!(table.report(None).problem, None);
+    }
+}

@@ -1,0 +1,186 @@
+//! Builds a tree from a stream, and verifies it.
+
+use std::ffi::{CStr, CString};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::num::NonZeroU64;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{
+    Advice, AtFlags, FileType, Gid, Mode, OFlags, Timestamps, Uid, XattrFlags, chmodat, chownat, fadvise, linkat,
+    lsetxattr, mkdirat, mknodat, openat, symlinkat, syncfs, utimensat,
+};
+use rustix::io::Errno;
+use skep_common::disk::remove_tree;
+
+use super::send::checksum;
+use super::wire::{FileHeader, PART_BYTES_MAX, invalid, read_bytes, read_length, read_number};
+use super::{DEPTH_MAX, TransferMeter, enter, path_error, path_in, tree_error};
+use crate::files::FilesError;
+
+/// The kernel is asked to write a large file to the disk after each of these many bytes. So the disk
+/// works while the stream arrives, and the sync at the end is short.
+const WRITE_BACK_BYTES: u64 = 8 << 20;
+
+/// A tree that has arrived, but is not verified yet.
+#[derive(Debug)]
+#[must_use]
+pub struct ReceivedTree {
+    root: PathBuf,
+    /// A directory with one more name for each file that has hard links.
+    links: PathBuf,
+    /// The sender's checksum.
+    checksum: u64,
+}
+
+/// Creates the directory `root` from the output of [`super::send_tree`]. The parent of `root` must be
+/// a directory that nothing else uses. After an error, the caller removes the parent.
+///
+/// # Errors
+/// If the stream is invalid or ends early, if a file cannot be written, or if `meter` is cancelled.
+pub fn receive_tree(root: &Path, input: &mut dyn Read, meter: &TransferMeter) -> Result<ReceivedTree, FilesError> {
+    let links = root.with_extension("links");
+    let parent = File::open(root.parent().unwrap_or(root)).map_err(|error| path_error("open", root, error))?;
+    // New files would inherit this list. Nearly always there is none, and the call fails.
+    let _ = rustix::fs::fremovexattr(&parent, "system.posix_acl_default");
+    let made = fs::create_dir(&links).and_then(|()| File::open(&links));
+    let links_dir = made.map_err(|error| path_error("create", &links, error))?;
+    let mut writer = TreeWriter { input, meter, path: Vec::new(), links: links_dir, part: vec![0; PART_BYTES_MAX] };
+    let name = CString::new(root.file_name().unwrap_or_default().as_bytes()).unwrap_or_default();
+    let checksum = writer.root(parent.as_fd(), &name).map_err(|error| tree_error("write", &writer.path, error))?;
+    Ok(ReceivedTree { root: root.to_owned(), links, checksum })
+}
+
+impl ReceivedTree {
+    /// Reads the tree again, compares it with the sender's checksum, and syncs it to the disk.
+    ///
+    /// # Errors
+    /// If the tree differs from the original, if the disk fails, or if `meter` is cancelled.
+    pub fn verify(self, meter: &TransferMeter) -> Result<(), FilesError> {
+        // The sync reports only the write errors that occur after the descriptor was opened, or that
+        // no program has seen yet.
+        let dir = File::open(&self.root).map_err(|error| path_error("open", &self.root, error))?;
+        if checksum(&self.root, meter)? != self.checksum {
+            return Err(path_error("verify", &self.root, io::Error::other("the copy differs from the original")));
+        }
+        remove_tree(&self.links).map_err(|error| path_error("remove", &self.links, error))?;
+        syncfs(&dir).map_err(|error| path_error("sync", &self.root, error))
+    }
+}
+
+struct TreeWriter<'a> {
+    input: &'a mut dyn Read,
+    meter: &'a TransferMeter,
+    /// Path of the current file, below the root.
+    path: Vec<u8>,
+    /// Has a link to each file with several names, named after the sender's inode. So the table of
+    /// hard links needs no memory.
+    links: File,
+    part: Vec<u8>,
+}
+
+impl TreeWriter<'_> {
+    /// Creates the whole tree, and returns the sender's checksum.
+    fn root(&mut self, parent: BorrowedFd<'_>, name: &CStr) -> io::Result<u64> {
+        self.next_name()?;
+        let header = FileHeader::read(self.input)?;
+        if header.kind() != FileType::Directory {
+            return Err(invalid("no directory"));
+        }
+        self.entry(parent, name, &header, 0)?;
+        read_number(self.input)
+    }
+
+    /// Returns the name of the next entry, or `None` at the end of a directory.
+    fn next_name(&mut self) -> io::Result<Option<CString>> {
+        let mut name = Vec::new();
+        read_bytes(self.input, &mut name)?;
+        if name.contains(&b'/') || matches!(&name[..], b"." | b"..") {
+            return Err(invalid("a path instead of a name"));
+        }
+        Ok(Some(CString::new(name)?).filter(|name| !name.is_empty()))
+    }
+
+    fn entry(&mut self, dir: BorrowedFd<'_>, name: &CStr, header: &FileHeader, depth: usize) -> io::Result<()> {
+        self.meter.count(0)?;
+        let link = header.inode.map(|(device, inode)| format!("{device}-{inode}"));
+        if let Some(link) = &link {
+            match linkat(&self.links, link, dir, name, AtFlags::empty()) {
+                Ok(()) if header.kind() == FileType::RegularFile => return self.content(None),
+                Err(Errno::NOENT) => {}
+                linked => return Ok(linked?),
+            }
+        }
+        self.create(dir, name, header, depth)?;
+        set_attributes(dir, name, header)?;
+        Ok(link.map_or(Ok(()), |link| linkat(dir, name, &self.links, link, AtFlags::empty()))?)
+    }
+
+    /// Creates a file with its content. Each call fails if the name exists.
+    fn create(&mut self, dir: BorrowedFd<'_>, name: &CStr, header: &FileHeader, depth: usize) -> io::Result<()> {
+        let (flags, private) = (OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
+        match header.kind() {
+            FileType::Directory if depth >= DEPTH_MAX => Err(invalid("more than 512 nested directories")),
+            FileType::Directory => {
+                mkdirat(dir, name, Mode::RWXU)?;
+                let new = openat(dir, name, flags | OFlags::PATH | OFlags::DIRECTORY, Mode::empty())?;
+                while let Some(name) = self.next_name()? {
+                    let length = enter(&mut self.path, &name);
+                    let header = FileHeader::read(self.input)?;
+                    self.entry(new.as_fd(), &name, &header, depth + 1)?;
+                    self.path.truncate(length);
+                }
+                Ok(())
+            }
+            FileType::RegularFile => {
+                let file =
+                    File::from(openat(dir, name, flags | OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, private)?);
+                self.content(Some(&file))?;
+                if file.metadata()?.len() == header.size { Ok(()) } else { file.set_len(header.size) }
+            }
+            FileType::Symlink => Ok(symlinkat(&header.target[..], dir, name)?),
+            FileType::Unknown => Err(invalid("an unknown type of file")),
+            kind => Ok(mknodat(dir, name, kind, private, header.size)?),
+        }
+    }
+
+    /// Writes the parts of a file, or skips them if `file` is `None`.
+    fn content(&mut self, file: Option<&File>) -> io::Result<()> {
+        let mut written_back = 0;
+        loop {
+            let (offset, length) = (read_number(self.input)?, read_length(self.input)?);
+            if length == 0 {
+                return Ok(());
+            }
+            self.input.read_exact(&mut self.part[..length])?;
+            self.meter.count(length)?;
+            let Some(file) = file else { continue };
+            file.write_all_at(&self.part[..length], offset)?;
+            if offset.saturating_sub(written_back) >= WRITE_BACK_BYTES {
+                // This advice starts the writing of changed pages, and does not drop them. It is
+                // only advice, so a failure does no harm.
+                let _ = fadvise(file, written_back, NonZeroU64::new(offset - written_back), Advice::DontNeed);
+                written_back = offset;
+            }
+        }
+    }
+}
+
+/// Sets the attributes of a new file. The owner comes first, because `chown` clears the setuid bit
+/// and the capabilities.
+fn set_attributes(dir: BorrowedFd<'_>, name: &CStr, header: &FileHeader) -> io::Result<()> {
+    chownat(dir, name, Some(Uid::from_raw(header.uid)), Some(Gid::from_raw(header.gid)), AtFlags::SYMLINK_NOFOLLOW)?;
+    if header.kind() != FileType::Symlink {
+        chmodat(dir, name, Mode::from_raw_mode(header.mode), AtFlags::empty())?;
+    }
+    for (key, value) in &header.xattrs {
+        lsetxattr(&path_in(dir, name)[..], &key[..], value, XattrFlags::empty()).map_err(|error| {
+            io::Error::other(format!("set the extended attribute {}: {error}", skep_image::printable(key)))
+        })?;
+    }
+    let times = Timestamps { last_access: header.accessed, last_modification: header.modified };
+    Ok(utimensat(dir, name, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}

@@ -1,0 +1,361 @@
+//! Creates containers. Their programs are started later.
+
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::{fs, io, iter};
+
+use parking_lot::Mutex;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use skep_image::Image;
+use skep_network::{DEFAULT_NETWORK, Lease};
+
+use super::endpoints::{self, Connections};
+use super::environment::Environment;
+use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState};
+use super::runtime::Runtime;
+use super::shim_connection::ShimConnection;
+use super::spares::SpareNamespace;
+use super::{confinement, devices, end, host_setup, limits, log_config, watch};
+use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
+use crate::container::{ContainerId, ContainerSpec, NamespaceMode, PublishedPort, RuntimeError, command, signal};
+use crate::disk::{RESPONSE_TIME_MAX, check_sources};
+use crate::logs::forward::check_receiver;
+use crate::rootfs::{OverlayDirs, targets};
+use crate::shim::options::ShimOptions;
+use crate::shim::protocol::{ProcessId, ShimConfig, ShimReply, ShimState, WatchdogConfig, file};
+use crate::watchdog::{self, Watchdog};
+
+/// Names of the writable layer, and of the working directory of overlayfs.
+const UPPER: &str = "upper";
+const WORK: &str = "work";
+
+/// A container that is being created.
+struct ContainerBuilder<'a> {
+    runtime: &'a Arc<Runtime>,
+    id: &'a ContainerId,
+    dirs: ContainerDirs,
+    groups: Vec<ControlGroup>,
+}
+
+/// Creates a container and registers it. If this fails, removes all parts of the container.
+pub(crate) fn create(
+    runtime: &Arc<Runtime>,
+    id: &ContainerId,
+    spec: ContainerSpec,
+) -> Result<Arc<Container>, RuntimeError> {
+    let groups = devices::groups(runtime, id.as_str(), &spec);
+    let dirs = ContainerDirs { home: spec.home.clone(), ..ContainerDirs::new(&runtime.config, id.as_str()) };
+    let builder = ContainerBuilder { runtime, id, dirs, groups };
+    let built = builder.build(spec);
+    runtime.spares.delay_refill();
+    match built {
+        Ok(container) => {
+            runtime.registry.put(Arc::clone(&container));
+            watch::watch_shim(runtime, &container);
+            Ok(container)
+        }
+        Err(e) => {
+            if let Err(leftover) = end::erase(runtime, id, &builder.dirs, &builder.groups) {
+                tracing::warn!(container.id = %id, error = %leftover, "could not remove the remains of a container that could not be created");
+            }
+            runtime.registry.forget(id);
+            Err(e)
+        }
+    }
+}
+
+impl ContainerBuilder<'_> {
+    fn build(&self, spec: ContainerSpec) -> Result<Arc<Container>, RuntimeError> {
+        let hung = |error: io::Error| RuntimeError::Make { id: self.id.clone(), reason: error.to_string() };
+        check_sources(&spec.mounts, RESPONSE_TIME_MAX).map_err(hung)?;
+        let image = self.runtime.backend.pin(&spec.image, self.id)?;
+        let connections = endpoints::lease(self.runtime, self.id, &spec)?;
+        let environment = Environment::new(self.runtime, self.id, &spec, &connections)?;
+        let device_access = environment.device_access.clone();
+        let shim_config = self.shim_config(&spec, &image, environment)?;
+        if let Some(receiver) = &shim_config.log.receiver {
+            check_receiver(receiver).map_err(|source| RuntimeError::Log { id: self.id.clone(), source })?;
+        }
+        let record = self.record(spec, &image, &shim_config, connections)?;
+        let (connection, shim_end) = ShimConnection::pair().map_err(|source| self.spawn_failed(source))?;
+        let network = self.runtime.backend.network().filter(|_| !record.connections.endpoints.is_empty());
+        // Use a spare (pre-created) network namespace only if the pid namespace is private. The
+        // init process starts in the machine's network namespace and enters the spare namespace
+        // later. Until then, other processes in a shared pid namespace could read the machine's
+        // `/proc/net` through the init process.
+        let network = network.filter(|_| record.spec.namespaces.pid == NamespaceMode::Own);
+        let endpoints = &record.connections.endpoints;
+        let netns = network.and_then(|network| self.runtime.spares.take_namespace(&self.groups, network, endpoints));
+        let prepared = netns.as_ref().map(|spare| spare.descriptors(&shim_config.options().root)).unwrap_or_default();
+        let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, &prepared);
+        spawned.map_err(|source| self.spawn_failed(source))?;
+        drop(shim_end);
+        match self.make_container((&connection, netns), &shim_config, &record, &device_access) {
+            Ok((live_state, pidfd)) => Ok(self.container(record, live_state, connection, pidfd)),
+            Err(e) => {
+                // Wait for the shim to exit, so that it cannot create files or cgroups after the
+                // caller has cleaned up. Kill the init process first, because the shim does not
+                // exit while the init process exists.
+                if let Ok(state) = read_state(&self.dirs.run) {
+                    watch::kill_process(state.init);
+                }
+                connection.abort_creation();
+                Err(e)
+            }
+        }
+    }
+
+    fn shim_config(
+        &self,
+        spec: &ContainerSpec,
+        image: &Image,
+        environment: Environment,
+    ) -> Result<ShimConfig, RuntimeError> {
+        let command = command::command(spec, &image.config);
+        if command.is_empty() {
+            return Err(RuntimeError::NoCommand { id: self.id.clone(), image: spec.image.clone() });
+        }
+        let mut groups = limits::limited_groups(self.runtime, self.id, &self.groups, &spec.resources)?;
+        device_access::add_settings(&mut groups, &environment.device_access);
+        let (hostname, options) = (environment.hostname, environment.options);
+        // An image volume needs no directory if the user mounts something at the same path.
+        let volumes = image.config.volumes.iter().filter(|path| !targets::is_covered(&spec.mounts, path));
+        Ok(ShimConfig {
+            overlay: OverlayDirs {
+                layers: iter::once(host_setup::base_layer(&self.runtime.config.data_dir))
+                    .chain(image.layers.iter().cloned())
+                    .collect(),
+                upper: self.dirs.files().join(UPPER),
+                work: self.dirs.files().join(WORK),
+                is_durable: self.dirs.home.is_some(),
+                target: self.dirs.run.clone(),
+            },
+            read_only: spec.read_only,
+            log_dir: self.dirs.logs(),
+            files: environment.files,
+            command,
+            env: command::environment(spec, &image.config, &hostname),
+            user: spec.user.clone().or_else(|| image.config.user.clone()).unwrap_or_default(),
+            workdir: command::workdir(spec, &image.config),
+            volumes: volumes.cloned().collect(),
+            hostname,
+            capabilities: environment.capabilities,
+            groups,
+            terminal: spec.terminal,
+            stdin: spec.stdin,
+            log: log_config::log_config(self.id, spec, image)?,
+            watchdog: spec.watchdog.map(|watchdog| self.watchdog_config(watchdog, spec, image)).transpose()?,
+            options: (options != ShimOptions::PLAIN).then(|| Box::new(options)),
+        })
+    }
+
+    fn watchdog_config(
+        &self,
+        watchdog: Watchdog,
+        spec: &ContainerSpec,
+        image: &Image,
+    ) -> Result<WatchdogConfig, RuntimeError> {
+        let path = watchdog::disk::file_path(&self.runtime.config.run_dir);
+        Ok(WatchdogConfig {
+            path,
+            boot_id: self.runtime.boot_id.clone(),
+            watchdog,
+            stop_signal: stop_signal(spec, image)?,
+        })
+    }
+
+    fn record(
+        &self,
+        spec: ContainerSpec,
+        image: &Image,
+        shim_config: &ShimConfig,
+        connections: Connections,
+    ) -> Result<ContainerRecord, RuntimeError> {
+        let bridge = self.runtime.config.bridge_address;
+        let default = connections.endpoints.iter().find(|endpoint| endpoint.network().id == DEFAULT_NETWORK);
+        let lease = default.map(|own| Lease { address: own.ipv4, prefix: bridge.prefix_len(), gateway: bridge.addr() });
+        Ok(ContainerRecord {
+            boot_id: self.runtime.boot_id.clone(),
+            stop_signal: stop_signal(&spec, image)?,
+            image_id: image.id.clone(),
+            command: shim_config.command.clone(),
+            lease,
+            connections,
+            confinement: shim_config.options().confinement(),
+            created_ms: watch::now_ms(),
+            spec: Arc::new(spec),
+        })
+    }
+
+    /// Creates the container, working in parallel with the shim. While the shim creates the
+    /// cgroups, the daemon creates the directories. While the shim sets up the container, the
+    /// daemon writes the container record. `netns` is the container's network namespace, if it
+    /// already exists.
+    fn make_container(
+        &self,
+        (connection, netns): (&ShimConnection, Option<SpareNamespace>),
+        shim_config: &ShimConfig,
+        record: &ContainerRecord,
+        device_access: &DeviceAccess,
+    ) -> Result<(LiveState, OwnedFd), RuntimeError> {
+        fs::create_dir(&self.dirs.run).map_err(file_error("create", &self.dirs.run))?;
+        self.runtime.spares.take_groups(&self.groups);
+        self.runtime.restrict_devices(&self.groups, device_access)?;
+        let text = serde_json::to_vec(shim_config).expect("a shim configuration can be written as JSON");
+        connection.send_config(&text).map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })?;
+        self.make_data_dirs()?;
+        if let Some(labels) = &record.confinement.selinux {
+            confinement::label_files(&record.spec, &shim_config.overlay, labels)?;
+        }
+        // Ignore errors. Sending fails if the shim has aborted, and the shim's reply then reports
+        // why.
+        let _ = connection.send_directories_ready();
+        let text = serde_json::to_vec(record).expect("a container record can be written as JSON");
+        let path = self.dirs.run.join("record.new");
+        fs::write(&path, &text).map_err(file_error("write", &path))?;
+        self.wait_until_created(connection, record, netns)?;
+        self.finish()
+    }
+
+    fn make_data_dirs(&self) -> Result<(), RuntimeError> {
+        let ContainerDirs { data, home, .. } = &self.dirs;
+        match home {
+            None if self.runtime.spares.take_directory(&self.runtime.config.data_dir, data) => Ok(()),
+            None => make_data_dir(data),
+            // If the `work` directory exists, an earlier container has used this writable layer.
+            // Keep the permissions of the root directory, because that container may have changed
+            // them.
+            Some(home) if home.join(WORK).exists() => Ok(()),
+            Some(home) => fs::create_dir_all(home).map_err(file_error("create", home)).and_then(|()| make_layer(home)),
+        }
+    }
+
+    fn spawn_failed(&self, source: io::Error) -> RuntimeError {
+        RuntimeError::Spawn { id: self.id.clone(), source }
+    }
+
+    /// Waits until the shim has created the container. Attaches the network as soon as its
+    /// namespace exists. If both the shim and the network setup fail, returns the error of the shim,
+    /// because that error describes the real cause.
+    fn wait_until_created(
+        &self,
+        connection: &ShimConnection,
+        record: &ContainerRecord,
+        spare: Option<SpareNamespace>,
+    ) -> Result<(), RuntimeError> {
+        let attach = |netns: &OwnedFd, parts| {
+            endpoints::attach(self.runtime, (self.id, &record.spec), netns, parts, &record.connections)
+        };
+        let mut attached = spare.map(|spare| attach(&spare.netns, Some(spare.parts)));
+        loop {
+            match connection.receive().map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })? {
+                ShimReply::Cloned(pid) if attached.is_none() && !record.connections.endpoints.is_empty() => {
+                    attached = Some(endpoints::open_namespace(pid).and_then(|netns| attach(&netns, None)));
+                }
+                ShimReply::Created => return attached.unwrap_or(Ok(())),
+                ShimReply::Failed(failure) => {
+                    return Err(RuntimeError::Make { id: self.id.clone(), reason: failure.text });
+                }
+                ShimReply::Cloned(_) | ShimReply::Done | ShimReply::Running(_) | ShimReply::Ended(_) => {}
+            }
+        }
+    }
+
+    /// Moves the container's record file to its final path. This must be the last step, because a
+    /// restarted daemon treats every container with that file as complete.
+    fn finish(&self) -> Result<(LiveState, OwnedFd), RuntimeError> {
+        let state = read_state(&self.dirs.run)?;
+        let ended = || RuntimeError::Shim { id: self.id.clone(), source: io::ErrorKind::UnexpectedEof.into() };
+        let pidfd = open_pidfd(state.shim).ok_or_else(ended)?;
+        let path = self.dirs.run.join(file::RECORD);
+        fs::rename(self.dirs.run.join("record.new"), &path).map_err(file_error("write", &path))?;
+        Ok((LiveState { init: Some(state.init), ..LiveState::default() }, pidfd))
+    }
+
+    fn container(
+        &self,
+        record: ContainerRecord,
+        live_state: LiveState,
+        connection: ShimConnection,
+        pidfd: OwnedFd,
+    ) -> Arc<Container> {
+        let live_state = LiveState { connections: record.connections.clone(), ..live_state };
+        Arc::new(Container {
+            id: self.id.clone(),
+            dirs: self.dirs.clone(),
+            record,
+            groups: self.groups.clone(),
+            live_state: live_state.into(),
+            connection: Some(connection).into(),
+            shim: Some(pidfd),
+            exit: tokio::sync::watch::Sender::new(None),
+            watcher: None.into(),
+            starting: Mutex::default(),
+            removal: tokio::sync::Mutex::new(()),
+        })
+    }
+}
+
+/// Creates a data directory with an empty writable layer.
+pub(super) fn make_data_dir(dir: &Path) -> Result<(), RuntimeError> {
+    fs::create_dir(dir).map_err(file_error("create", dir))?;
+    make_layer(dir)
+}
+
+fn make_layer(dir: &Path) -> Result<(), RuntimeError> {
+    let (upper, work) = (&dir.join(UPPER), &dir.join(WORK));
+    fs::create_dir_all(upper).map_err(file_error("create", upper))?;
+    // The container's root directory inherits the mode of this directory. So the mode must not
+    // depend on the daemon's umask.
+    let open = fs::Permissions::from_mode(0o755);
+    fs::set_permissions(upper, open).map_err(file_error("set the mode of", upper))?;
+    fs::create_dir(work).map_err(file_error("create", work))
+}
+
+/// Stores the published ports in a file if some port numbers were assigned automatically. A
+/// restarted daemon must publish the same port numbers again.
+pub(crate) fn save_ports(container: &Container, published: Vec<PublishedPort>) -> Result<(), RuntimeError> {
+    if published == container.record.spec.ports {
+        return Ok(());
+    }
+    let path = container.dirs.run.join(file::PORTS);
+    let text = serde_json::to_vec(&published).expect("ports can be written as JSON");
+    fs::write(&path, text).map_err(file_error("write", &path))?;
+    container.live_state.lock().ports = Some(published);
+    Ok(())
+}
+
+/// Converts a process id to the type that the rustix crate needs.
+pub(crate) fn pid(number: u32) -> Option<Pid> {
+    Pid::from_raw(i32::try_from(number).ok()?)
+}
+
+/// Opens a pidfd for a process, or returns `None` if the process has ended. To guard against pid
+/// reuse, the process start time is checked after the pidfd is opened.
+pub(crate) fn open_pidfd(process: ProcessId) -> Option<OwnedFd> {
+    let pidfd = pidfd_open(pid(process.pid)?, PidfdFlags::empty()).ok()?;
+    is_alive(process).then_some(pidfd)
+}
+
+/// Returns whether the process still runs.
+pub(crate) fn is_alive(process: ProcessId) -> bool {
+    crate::shim::process_id(process.pid).is_ok_and(|found| found == process)
+}
+
+pub(crate) fn read_state(run_dir: &Path) -> Result<ShimState, RuntimeError> {
+    let path = run_dir.join(file::STATE);
+    let bytes = fs::read(&path).map_err(file_error("read", &path))?;
+    serde_json::from_slice(&bytes).map_err(|e| file_error("read", &path)(e.into()))
+}
+
+pub(crate) fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> RuntimeError + 'a {
+    move |source| RuntimeError::File { action, path: path.to_owned(), source }
+}
+
+/// Returns the number of the signal that asks the program to stop.
+fn stop_signal(spec: &ContainerSpec, image: &Image) -> Result<i32, RuntimeError> {
+    let name = spec.stop_signal.as_deref().or(image.config.stop_signal.as_deref()).unwrap_or("SIGTERM");
+    signal::number(name).ok_or_else(|| RuntimeError::UnknownSignal { name: name.to_owned() })
+}

@@ -1,0 +1,198 @@
+//! Prepares the machine for containers: directories, the base layer, cgroups, device rules and name
+//! servers.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io;
+use std::net::{IpAddr, UdpSocket};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+
+use super::create::file_error;
+use super::endpoints::Connections;
+use super::registry::containers_dir;
+use super::runtime::Runtime;
+use super::spares::spares_dir;
+use crate::cgroup::device_access::{all_rules, own_rules_parent};
+use crate::cgroup::{self, CgroupError, ControlGroup, DeviceAccess, DeviceControl, DeviceProgram};
+use crate::container::{ContainerSpec, RuntimeConfig, RuntimeError, files};
+use crate::rootfs::mounts::{FILES, MOUNT_POINTS};
+
+/// Creates the directories for containers, and the base layer. Does nothing if they exist.
+pub(crate) fn make_directories(config: &RuntimeConfig) -> Result<(), RuntimeError> {
+    for dir in [containers_dir(&config.run_dir), containers_dir(&config.data_dir), spares_dir(&config.data_dir)] {
+        fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;
+        // Only root may enter this directory, because it contains the files of all containers.
+        // Programs in a container are not affected, because they access their files through the
+        // container's mounts.
+        fs::set_permissions(&dir, Permissions::from_mode(0o700)).map_err(file_error("set the mode of", &dir))?;
+        spread_directories(&dir);
+    }
+    let base = base_layer(&config.data_dir);
+    make_base_layer(&base).map_err(file_error("create", &base))
+}
+
+/// Asks the filesystem to spread the subdirectories of `dir` over the disk, to keep inode
+/// allocation fast. By default, ext4 searches one disk region for a free inode, and skips all
+/// recently freed inodes. This search is slow after many containers were removed. Errors are
+/// ignored, because other filesystems do not have this option.
+fn spread_directories(dir: &Path) {
+    let Ok(dir) = File::open(dir) else { return };
+    if let Ok(flags) = ioctl_getflags(&dir) {
+        let _ = ioctl_setflags(&dir, flags | IFlags::TOPDIR);
+    }
+}
+
+/// Returns the path of the base layer, the lowest layer of every container. The base layer provides
+/// the mount points that all containers need but most images lack. This saves time, because
+/// creating these mount points takes ten times as long as the mounts themselves. Files in the image
+/// override files in the base layer.
+pub(crate) fn base_layer(data_dir: &Path) -> PathBuf {
+    data_dir.join("base")
+}
+
+/// A marker file. Programs use it to detect that they run in a container. *Source:* Docker.
+const MARK: &str = "/.dockerenv";
+
+/// Programs read the list of mounts from this file.
+const MOUNTS: &str = "/etc/mtab";
+
+/// Creates the base layer. Sets the mode of each file explicitly, so that the mode does not depend
+/// on the umask.
+fn make_base_layer(base: &Path) -> io::Result<()> {
+    let below = |at: &str| base.join(at.trim_start_matches('/'));
+    for dir in MOUNT_POINTS.map(below) {
+        fs::create_dir_all(&dir)?;
+        fs::set_permissions(&dir, Permissions::from_mode(0o755))?;
+    }
+    for (file, mode) in FILES.map(|file| (file, 0o644)).into_iter().chain([(MARK, 0o755)]) {
+        let file = OpenOptions::new().create(true).append(true).open(below(file))?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+    }
+    match symlink("/proc/mounts", below(MOUNTS)) {
+        Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
+        _ => {}
+    }
+    fs::set_permissions(base, Permissions::from_mode(0o755))
+}
+
+impl Runtime {
+    /// Prepares the machine before the first container is created. On later calls, this function
+    /// only checks the parent cgroup, and repairs it if another program has deleted or replaced it.
+    pub(super) fn set_up_host(&self) -> Result<(), RuntimeError> {
+        let mut prepared = self.prepared.lock();
+        if prepared.is_none() {
+            make_directories(&self.config)?;
+            self.label_images()?;
+            self.load_device_rules()?;
+        }
+        let parents = cgroup::parents(&self.hierarchies, &self.config.cgroup_parent);
+        if prepared.is_none() || cgroup::inodes(&parents) != *prepared {
+            cgroup::ensure_parent(&parents, &self.mounts()).map_err(|source| RuntimeError::Cgroup { source })?;
+            *prepared = cgroup::inodes(&parents);
+        }
+        Ok(())
+    }
+
+    /// Loads the eBPF program with the device rules into the kernel, if the machine needs it
+    /// (cgroup v2). Returns an error if the machine has no way to restrict device access for
+    /// containers.
+    fn load_device_rules(&self) -> Result<(), RuntimeError> {
+        let parents = cgroup::parents(&self.hierarchies, &self.config.cgroup_parent);
+        let refused = |source| RuntimeError::Cgroup { source };
+        match cgroup::device_control(&parents).ok_or(CgroupError::NoDeviceControl).map_err(refused)? {
+            DeviceControl::Program(_) if self.device_program.get().is_none() => {
+                let _ = self.device_program.set(DeviceProgram::load().map_err(refused)?);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Applies the device rules to the new cgroup of a container. Does nothing if the cgroup
+    /// inherits the rules, or if the shim writes the rules.
+    pub(crate) fn restrict_devices(&self, groups: &[ControlGroup], access: &DeviceAccess) -> Result<(), RuntimeError> {
+        let restricted = match (cgroup::device_control(groups), access, self.device_program.get()) {
+            (Some(DeviceControl::Inherited), DeviceAccess::Standard, _) => Ok(()),
+            (Some(DeviceControl::Inherited), _, _) => self.ensure_own_rules_parent(),
+            (Some(DeviceControl::Program(_)), DeviceAccess::All, _) => Ok(()),
+            (Some(DeviceControl::Program(group)), DeviceAccess::Rules(rules), _) => {
+                DeviceProgram::load_rules(&all_rules(rules)).and_then(|device_program| device_program.attach(group))
+            }
+            (Some(DeviceControl::Program(group)), DeviceAccess::Standard, Some(device_program)) => {
+                device_program.attach(group)
+            }
+            _ => Err(CgroupError::NoDeviceControl),
+        };
+        restricted.map_err(|source| RuntimeError::Cgroup { source })
+    }
+
+    /// Creates the v1 parent group for containers with their own device rules.
+    fn ensure_own_rules_parent(&self) -> Result<(), CgroupError> {
+        let parents = cgroup::parents(&self.hierarchies, &self.config.cgroup_parent);
+        let Some((position, parent)) = own_rules_parent(&parents) else { return Ok(()) };
+        cgroup::ensure_parent(&[parent], &self.mounts()[position..=position])
+    }
+
+    /// Returns warnings about this machine, for example that it cannot run containers, or that
+    /// containers cannot resolve names.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let parents = cgroup::parents(&self.hierarchies, &self.config.cgroup_parent);
+        let no_device_control = cgroup::device_control(&parents).is_none();
+        let no_device_control = no_device_control
+            .then(|| format!("this node cannot run containers: failed to {}", CgroupError::NoDeviceControl));
+        no_device_control.into_iter().chain(dns_warning().map(str::to_owned)).chain(self.security.warning()).collect()
+    }
+}
+
+/// The files that list name servers: the machine's `resolv.conf`, and the upstream server list of
+/// systemd-resolved. The second file is needed because containers cannot reach systemd-resolved on
+/// its loopback address.
+const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+
+/// Warning for a machine without a name server.
+const NO_NAME_SERVER: &str = "containers on this node cannot resolve names outside their networks: /etc/resolv.conf has no working \
+                              name server; add a server there, or use --dns";
+
+fn resolver_texts() -> [String; 2] {
+    RESOLVER_FILES.map(|path| fs::read_to_string(path).unwrap_or_default())
+}
+
+/// Returns the text of `/etc/resolv.conf` for a container. If the machine has no name server, logs a
+/// warning, but only the first time.
+pub(super) fn resolv_conf(runtime: &Runtime, spec: &ContainerSpec, connections: &Connections) -> String {
+    let [own, upstream] = &resolver_texts();
+    let has_server = !spec.dns.is_empty() || files::has_name_server([own, upstream], is_listening);
+    if !has_server && !runtime.warned_no_dns.swap(true, Ordering::Relaxed) {
+        tracing::warn!("{NO_NAME_SERVER}");
+    }
+    if connections.has_name_server {
+        files::resolv_conf_with_names(spec, own)
+    } else if connections.endpoints.is_empty() {
+        files::resolv_conf(spec, [own, upstream])
+    } else {
+        files::resolv_conf_with_fallback(spec, [own, upstream])
+    }
+}
+
+/// Returns a warning if the machine has no name server for containers.
+fn dns_warning() -> Option<&'static str> {
+    let [own, upstream] = &resolver_texts();
+    (!files::has_name_server([own, upstream], is_listening)).then_some(NO_NAME_SERVER)
+}
+
+/// Returns whether a program listens on the DNS port of a loopback address. The function sends a
+/// test datagram. It does not wait for a reply, because the kernel rejects a datagram to a closed
+/// port before `send` returns.
+fn is_listening(address: IpAddr) -> bool {
+    let probe = || -> io::Result<Option<io::Error>> {
+        let socket = UdpSocket::bind((address, 0))?;
+        socket.connect((address, 53))?;
+        socket.send(&[])?;
+        socket.take_error()
+    };
+    matches!(probe(), Ok(None))
+}

@@ -1,0 +1,88 @@
+//! Keeps the logs of containers that a reboot has ended, so that users can read what led to a crash.
+//!
+//! The log files move to `DATA/logs/ID`. They stay there until the caller that has created the
+//! container removes them.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use tokio::sync::mpsc;
+
+use super::runtime::Runtime;
+use super::{adopt, end, log_stream};
+use crate::container::{ContainerId, RuntimeError};
+use crate::logs::file::file_numbers;
+use crate::logs::{LogItem, LogQuery, codec};
+
+/// Returns the directory that contains all kept logs.
+pub(super) fn kept_logs_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("logs")
+}
+
+/// Moves the log files in `home` behind the log files in `kept`. A second call completes an
+/// interrupted one.
+fn move_log(home: &Path, kept: &Path) -> io::Result<()> {
+    for number in file_numbers(home) {
+        // Only root may read logs.
+        DirBuilder::new().recursive(true).mode(0o700).create(kept)?;
+        let next = file_numbers(kept).last().map_or(1, |last| last + 1);
+        fs::rename(home.join(codec::file_name(number)), kept.join(codec::file_name(next)))?;
+    }
+    Ok(())
+}
+
+impl Runtime {
+    fn kept_log_dir(&self, id: &ContainerId) -> PathBuf {
+        kept_logs_dir(&self.config.data_dir).join(id.as_str())
+    }
+
+    /// Saves the log of a container that cannot be adopted. `home` is its data directory.
+    pub(super) fn keep_log(&self, id: &ContainerId, home: &Path) {
+        if let Err(error) = move_log(home, &self.kept_log_dir(id)) {
+            tracing::warn!(container.id = %id, %error, "the log of a lost container cannot be kept");
+        }
+    }
+
+    /// Returns the ids of the containers of which a reboot has left only the log.
+    #[must_use]
+    pub fn kept_logs(&self) -> Vec<ContainerId> {
+        let names = adopt::names(&kept_logs_dir(&self.config.data_dir));
+        names.into_iter().filter_map(|name| ContainerId::new(name).ok()).collect()
+    }
+
+    /// Reads a log of [`Self::kept_logs`], oldest line first. Must be called on a tokio runtime.
+    #[must_use]
+    pub fn read_kept_log(&self, id: &ContainerId, query: LogQuery) -> mpsc::Receiver<LogItem> {
+        log_stream::read_logs(self.kept_log_dir(id), query, std::future::ready(()))
+    }
+
+    /// Removes a log of [`Self::kept_logs`]. A missing log is not an error.
+    ///
+    /// # Errors
+    /// If the files cannot be removed.
+    pub fn remove_kept_log(&self, id: &ContainerId) -> Result<(), RuntimeError> {
+        end::discard_data(self, &self.kept_log_dir(id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_of_a_second_reboot_follows_the_kept_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let (home, kept) = (dir.path().join("home"), dir.path().join("logs/a"));
+        fs::create_dir_all(home.join("upper")).unwrap();
+        move_log(&home, &kept).unwrap();
+        assert!(!kept.exists(), "a container without output leaves nothing");
+        for files in [&[(9, "a"), (10, "b")][..], &[(1, "c")]] {
+            files.iter().for_each(|(number, text)| fs::write(home.join(codec::file_name(*number)), text).unwrap());
+            move_log(&home, &kept).unwrap();
+        }
+        let read = |number| fs::read_to_string(kept.join(codec::file_name(number))).unwrap();
+        assert_eq!(file_numbers(&kept).into_iter().map(read).collect::<String>(), "abc");
+    }
+}

@@ -1,0 +1,124 @@
+//! Public functions that act on a running container: connect to its streams, start exec programs,
+//! pause it, and change its limits.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rustix::termios::{Winsize, tcsetwinsize};
+use tokio::sync::mpsc;
+
+use super::runtime::Runtime;
+use super::{log_stream, streams};
+use crate::container::{
+    ContainerId, ExecSpec, ProcessInfo, ProgramStreams, ResourceUsage, Resources, RunningExec, RuntimeError,
+    StreamSelection, TerminalSize,
+};
+use crate::logs::{LogItem, LogQuery};
+
+impl Runtime {
+    /// Connects a client to the standard streams of the container's program. A client that connects
+    /// before the program starts misses no output. Several clients can be connected at the same
+    /// time, and each client gets all output.
+    ///
+    /// # Errors
+    /// If the container does not exist or has ended.
+    pub async fn attach(
+        self: &Arc<Self>,
+        id: &ContainerId,
+        streams: StreamSelection,
+    ) -> Result<ProgramStreams, RuntimeError> {
+        let container = self.registry.get(id)?;
+        Self::blocking(move || streams::attach(&container, streams)).await
+    }
+
+    /// Sets the size of the container's terminal. This also works before the program starts.
+    ///
+    /// # Errors
+    /// If the container does not exist, has ended or has no terminal.
+    pub async fn resize(self: &Arc<Self>, id: &ContainerId, size: TerminalSize) -> Result<(), RuntimeError> {
+        let container = self.registry.get(id)?;
+        Self::blocking(move || streams::resize(&container, size)).await
+    }
+
+    /// Starts an exec program in a running container, as `docker exec` does.
+    ///
+    /// # Errors
+    /// If the container is not running or is paused, if the user does not exist, or
+    /// [`RuntimeError::Execute`] if the program cannot be executed.
+    pub async fn exec(
+        self: &Arc<Self>,
+        id: &ContainerId,
+        spec: ExecSpec,
+        streams: StreamSelection,
+    ) -> Result<RunningExec, RuntimeError> {
+        let container = self.registry.get(id)?;
+        Self::blocking(move || streams::exec(&container, &spec, streams)).await
+    }
+
+    /// Suspends all processes of a running container.
+    ///
+    /// # Errors
+    /// If the container is not running or is already paused, or if the kernel cannot suspend the
+    /// processes.
+    pub async fn pause(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
+        let container = self.registry.get(id)?;
+        Self::blocking(move || super::limits::pause(&container)).await
+    }
+
+    /// Resumes all processes of a paused container.
+    ///
+    /// # Errors
+    /// If the container is not paused, or if the kernel cannot resume the processes.
+    pub async fn unpause(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
+        let container = self.registry.get(id)?;
+        Self::blocking(move || super::limits::unpause(&container)).await
+    }
+
+    /// Replaces the resource limits of a container.
+    ///
+    /// # Errors
+    /// If the container does not exist, or if the kernel refuses a limit. The container then keeps
+    /// its old limits.
+    pub async fn update(self: &Arc<Self>, id: &ContainerId, resources: Resources) -> Result<(), RuntimeError> {
+        let (runtime, container) = (Arc::clone(self), self.registry.get(id)?);
+        Self::blocking(move || super::limits::update(&runtime, &container, resources)).await
+    }
+
+    /// Returns the resource usage of a running container.
+    ///
+    /// # Errors
+    /// If the container is not running.
+    pub async fn usage(self: &Arc<Self>, id: &ContainerId) -> Result<ResourceUsage, RuntimeError> {
+        let container = self.registry.get(id)?;
+        Self::blocking(move || super::usage::usage(&container)).await
+    }
+
+    /// Returns the processes of a running container, sorted by process id.
+    ///
+    /// # Errors
+    /// If the container is not running.
+    pub async fn processes(self: &Arc<Self>, id: &ContainerId) -> Result<Vec<ProcessInfo>, RuntimeError> {
+        let container = self.registry.get(id)?;
+        Self::blocking(move || super::usage::processes(&container)).await
+    }
+}
+
+/// Reads the log files in `dir` and sends their lines to the returned receiver, oldest first. If
+/// `query.follow` is set, also sends all new lines that are written until the future `ended`
+/// completes. Must be called on a tokio runtime.
+pub fn read_logs(
+    dir: PathBuf,
+    query: LogQuery,
+    ended: impl Future<Output = ()> + Send + 'static,
+) -> mpsc::Receiver<LogItem> {
+    log_stream::read_logs(dir, query, ended)
+}
+
+/// Sets the size of a terminal.
+///
+/// # Errors
+/// If the descriptor is not a terminal.
+pub fn set_terminal_size(terminal: std::os::fd::BorrowedFd<'_>, size: TerminalSize) -> std::io::Result<()> {
+    let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };
+    Ok(tcsetwinsize(terminal, size)?)
+}

@@ -1,0 +1,82 @@
+//! Removes everything that the runtime has created on this machine.
+
+use std::fs;
+use std::sync::Arc;
+
+use super::kept_logs::kept_logs_dir;
+use super::registry::containers_dir;
+use super::runtime::Runtime;
+use super::spares::spares_dir;
+use super::{adopt, devices, end, host_setup};
+use crate::cgroup::device_access::own_rules_parent;
+use crate::container::RuntimeError;
+use crate::{cgroup, watchdog};
+
+impl Runtime {
+    /// Removes everything that the runtime created on this machine: all containers, the cgroup
+    /// parent, the directories, the bridge and the nftables table.
+    ///
+    /// # Errors
+    /// Returns the first error, but still removes all other parts.
+    pub async fn purge(self: &Arc<Self>) -> Result<(), RuntimeError> {
+        let mut result = Ok(());
+        for container in self.registry.all() {
+            result = result.and(self.remove(&container.id).await);
+        }
+        result.and(self.purge_unused().await)
+    }
+
+    /// If no container exists, removes the parent cgroup, the directories, the bridge and the
+    /// nftables table. The runtime creates these again for the next container.
+    ///
+    /// # Errors
+    /// Returns the first error, but still removes all other parts.
+    pub async fn purge_unused(self: &Arc<Self>) -> Result<(), RuntimeError> {
+        let runtime = Arc::clone(self);
+        Self::blocking(move || runtime.purge_machine()).await
+    }
+
+    fn purge_machine(&self) -> Result<(), RuntimeError> {
+        // The lock prevents a race with `create`, which registers its container before it takes the
+        // lock. So either this function sees the new container and stops, or `create` runs
+        // afterwards and prepares the machine again.
+        let mut prepared = self.prepared.lock();
+        if !self.registry.is_empty() {
+            return Ok(());
+        }
+        *prepared = None;
+        self.fork_server.close();
+        self.container_names.keeper.iter().for_each(crate::keeper::Keeper::stop);
+        self.spares.clear();
+        let results = [
+            self.backend.remove_all(),
+            self.remove_cgroup_parent(),
+            end::remove_dir(&containers_dir(&self.config.data_dir)),
+            end::remove_dir(&containers_dir(&self.config.run_dir)),
+            end::remove_dir(&kept_logs_dir(&self.config.data_dir)),
+            end::remove_dir(&spares_dir(&self.config.data_dir)),
+            end::remove_dir(&end::trash_dir(&self.config.data_dir)),
+            end::remove_dir(&host_setup::base_layer(&self.config.data_dir)),
+        ];
+        let _ = fs::remove_file(watchdog::disk::file_path(&self.config.run_dir));
+        // Ignore errors. Removal fails if the caller still has files in the directory, and those
+        // must stay.
+        let _ = fs::remove_dir(&self.config.run_dir);
+        results.into_iter().collect()
+    }
+
+    /// Removes the cgroup parent, unless it has containers of another daemon. Must be called after
+    /// all containers of this daemon were removed.
+    fn remove_cgroup_parent(&self) -> Result<(), RuntimeError> {
+        let parents = cgroup::parents(&self.hierarchies, &self.config.cgroup_parent);
+        if cgroup::children(&devices::all_parents(self)).iter().any(|name| adopt::belongs_to_other_daemon(self, name)) {
+            return Ok(());
+        }
+        let mounts = self.mounts();
+        let removed = match own_rules_parent(&parents) {
+            Some((position, parent)) => cgroup::remove_parent(&[parent], &mounts[position..=position]),
+            None => Ok(()),
+        };
+        removed.and(cgroup::remove_parent(&parents, &mounts)).map_err(|source| RuntimeError::Cgroup { source })
+    }
+}

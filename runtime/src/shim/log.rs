@@ -1,0 +1,90 @@
+//! Stores the output of the container's program.
+
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rustix::event::PollFd;
+
+use crate::logs::file::LogWriter;
+use crate::logs::forward::LogForwarder;
+use crate::logs::{LineSplitter, LogConfig, Stream};
+
+/// The log of a container.
+#[derive(Debug)]
+pub(super) struct ContainerLog {
+    /// One splitter for each output stream.
+    splitters: [LineSplitter; 2],
+    files: Option<LogWriter>,
+    receiver: Option<Box<LogForwarder>>,
+}
+
+impl ContainerLog {
+    pub(super) fn open(config: &LogConfig, dir: &Path) -> Self {
+        Self {
+            splitters: [Stream::Stdout, Stream::Stderr].map(LineSplitter::new),
+            files: config.files.map(|limits| LogWriter::open(dir, limits)),
+            receiver: config.receiver.clone().map(|to| Box::new(LogForwarder::new(to, std::process::id()))),
+        }
+    }
+
+    /// Stores a chunk of output. `stream` is 0 for standard output and 1 for standard error.
+    pub(super) fn write(&mut self, stream: usize, chunk: &[u8]) {
+        if self.files.is_none() && self.receiver.is_none() {
+            return;
+        }
+        let mut records = Vec::new();
+        self.splitters[stream].push(chunk, now_ns(), &mut records);
+        self.store(&records);
+    }
+
+    /// Stores the last line of each stream, even if the line has no final newline. Then waits a
+    /// short time for the log receiver to accept the remaining lines.
+    pub(super) fn finish(&mut self) {
+        let mut records = Vec::new();
+        self.splitters.iter_mut().for_each(|splitter| splitter.finish(now_ns(), &mut records));
+        self.store(&records);
+        if let Some(receiver) = &mut self.receiver {
+            receiver.finish();
+        }
+    }
+
+    fn store(&mut self, records: &[u8]) {
+        if let Some(files) = &mut self.files {
+            // If the disk is full, these lines are lost, and the container continues.
+            let _ = files.append(records);
+        }
+        if let Some(receiver) = &mut self.receiver {
+            receiver.push(records);
+        }
+    }
+
+    /// Returns whether the program must wait, because the log receiver has not accepted all lines
+    /// yet.
+    pub(super) fn is_busy(&self) -> bool {
+        self.receiver.as_ref().is_some_and(|receiver| receiver.is_busy())
+    }
+
+    /// Returns the socket of the log receiver if some lines could not be sent yet. The container's
+    /// program must then wait until this socket is writable again.
+    pub(super) fn waiting_for(&self) -> Option<PollFd<'_>> {
+        self.receiver.as_ref()?.waiting_for()
+    }
+
+    /// Returns the time until the shim must call [`Self::serve_receiver`], even if the socket is
+    /// not ready by then.
+    pub(super) fn time_left(&self) -> Option<Duration> {
+        self.receiver.as_ref()?.time_left()
+    }
+
+    /// Sends queued lines to the log receiver.
+    pub(super) fn serve_receiver(&mut self) {
+        if let Some(receiver) = &mut self.receiver {
+            receiver.flush();
+        }
+    }
+}
+
+fn now_ns() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}

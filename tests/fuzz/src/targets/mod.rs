@@ -1,0 +1,36 @@
+//! The fuzz targets. Each target gives arbitrary bytes to code that reads untrusted input, and
+//! panics if a property is broken.
+
+mod archive;
+mod dns;
+mod manifest;
+mod mount_options;
+mod reference;
+mod sandbox;
+mod shim;
+
+/// A fuzz target: one kind of input, and the properties to check for it.
+pub(crate) struct FuzzTarget {
+    pub(crate) name: &'static str,
+    /// Checks the properties for one input. Returns whether the code under test accepted the input.
+    pub(crate) check: fn(&[u8]) -> bool,
+    /// Returns valid inputs for the initial corpus.
+    pub(crate) seeds: fn() -> Vec<Vec<u8>>,
+    /// Whether the target changes the owners of files, or mounts filesystems.
+    #[cfg_attr(not(test), expect(dead_code, reason = "tests/fuzz/run always runs as root"))]
+    pub(crate) needs_root: bool,
+}
+
+/// All targets. `tests/fuzz/run` reads the names from these lines.
+pub(crate) static ALL: [FuzzTarget; 6] = [
+    FuzzTarget { name: "dns", check: dns::check, seeds: dns::seeds, needs_root: false },
+    FuzzTarget { name: "archive", check: archive::check, seeds: archive::seeds, needs_root: true },
+    FuzzTarget { name: "manifest", check: manifest::check, seeds: manifest::seeds, needs_root: true },
+    FuzzTarget { name: "reference", check: reference::check, seeds: reference::seeds, needs_root: false },
+    FuzzTarget { name: "mount-options", check: mount_options::check, seeds: mount_options::seeds, needs_root: false },
+    FuzzTarget { name: "shim", check: shim::check, seeds: shim::seeds, needs_root: false },
+];
+
+fn bytes_of(texts: &[&str]) -> Vec<Vec<u8>> {
+    texts.iter().map(|text| text.as_bytes().to_vec()).collect()
+}
