@@ -164,7 +164,8 @@ pub struct Task {
     pub service: ServiceId,
     /// The slot of the task.
     pub slot: Slot,
-    /// The spec version of the task's revision.
+    /// The spec version of the task's revision. A task refers to its revision and does not contain
+    /// it, so that it stays small. The service keeps each revision that its tasks still use.
     pub spec_version: u64,
     /// The number of the job run to which the task belongs. Zero if the service is not a job.
     pub job_iteration: u64,

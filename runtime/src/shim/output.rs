@@ -1,4 +1,7 @@
 //! Reads the output of a program and copies this output to the attached clients.
+//!
+//! The program does not write to the pipes of its clients directly, because it would then end when
+//! a client or the daemon ends.
 
 use std::io;
 use std::os::fd::OwnedFd;
