@@ -69,7 +69,7 @@ fn slot(name: &str) -> String {
     name.rsplit_once('.').unwrap().0.to_owned()
 }
 
-/// Swarm rule 40: after a leader change, nodes get extra time to reconnect, so no task moves.
+/// After a leader change, nodes get extra time to reconnect, so no task moves.
 #[test]
 fn tasks_on_healthy_nodes_keep_running_after_a_leader_change() {
     if !can_run() {

@@ -133,7 +133,7 @@ fn node_is_shown_as_down_immediately_after_leaving() {
     wait_for("all tasks to run on the manager", SOON, || (manager.container_pids().len() == 3).then_some(()));
 }
 
-/// Swarm rule 41: the managers tell the nodes the heartbeat period, so it can change at runtime.
+/// The managers tell the nodes the heartbeat period, so it can change at runtime.
 #[test]
 fn heartbeat_period_can_be_changed_at_runtime() {
     if !can_run() {

@@ -16,7 +16,7 @@ fn service(machine: &Machine, line: &str) -> CommandResult {
     machine.skep(&["service"].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
 }
 
-/// Docker Swarm exits with code 0 after an automatic rollback (weakness O22).
+/// Docker Swarm exits with code 0 after an automatic rollback.
 #[test]
 fn failed_update_is_rolled_back_and_the_command_exits_with_code_3() {
     if !can_run() {

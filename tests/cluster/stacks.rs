@@ -53,8 +53,7 @@ fn example_shop_stack_works() {
     assert_eq!(machine.skep(&["stack", "rm", "shop"]).err, "Nothing found in stack: shop\n");
 }
 
-/// In Docker Swarm, secrets are immutable, so redeploying a stack with a changed secret fails
-/// (weakness O20).
+/// In Docker Swarm, secrets are immutable, so redeploying a stack with a changed secret fails.
 #[test]
 fn services_and_secrets_of_a_stack_are_updated_together() {
     if !can_run() {

@@ -165,8 +165,7 @@ fn task_can_share_the_namespaces_of_another_container() {
     run(&machine, "rm -f vpn", &[]);
 }
 
-/// Swarm rule 11: a task is RUNNING only after a successful health check, and fails if it becomes
-/// unhealthy.
+/// A task is RUNNING only after a successful health check, and fails if it becomes unhealthy.
 #[test]
 fn health_check_keeps_working_after_a_daemon_restart() {
     if !can_run() {

@@ -113,7 +113,7 @@ fn unschedulable_task_does_not_block_the_update_of_other_tasks() {
     });
 }
 
-/// Swarm rule 48: for a host-mode port without a published number, the node chooses the number.
+/// For a host-mode port without a published number, the node chooses the number.
 #[test]
 fn node_chooses_a_host_port_if_the_user_gives_none() {
     if !can_run() {

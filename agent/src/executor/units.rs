@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(spec.labels[UNITS_LABEL], "gpu=example.com/gpu=1");
     }
 
-    /// Docker Swarm has no device or GPU flags for services (weakness S10).
+    /// Docker Swarm has no device or GPU flags for services.
     #[test]
     fn task_gets_only_gpus_that_are_not_in_use() {
         let (units, mut spec) = (units(&["licence=4"]).unwrap(), ContainerSpec::default());

@@ -135,7 +135,7 @@ fn new_task_is_prepared_before_it_is_started() {
     assert_eq!((task.status().exit_code, &*task.status().error), (Some(0), ""));
 }
 
-/// The desired state READY means "prepare, but do not start" (Swarm rule 4).
+/// The desired state READY means "prepare, but do not start".
 #[test]
 fn ready_task_waits_until_its_desired_state_is_running() {
     let mut task = TaskMachine::new(DesiredState::Ready, 1, NOW);

@@ -95,7 +95,7 @@ fn task_is_stopped_if_the_managers_consider_it_ended() {
     assert!(worker.receive(NOW, set).is_empty(), "it has ended");
 }
 
-/// Swarm rule 12: an agent stops a task that is no longer in its assignments.
+/// An agent stops a task that is no longer in its assignments.
 #[test]
 fn full_sync_removes_tasks_that_are_no_longer_assigned() {
     let mut worker = running(&[task(1, 1), task(2, 1), task(3, 1)]);

@@ -91,7 +91,7 @@ fn serving(millis: u64) -> pb::TaskUsage {
     pb::TaskUsage { metric_millis: Some(millis), ..pb::TaskUsage::default() }
 }
 
-/// Docker Swarm has no autoscaling (weakness O18).
+/// Docker Swarm has no autoscaling.
 #[test]
 fn scaling_up_is_faster_than_scaling_down() {
     let mut scaled = ScaledWorld::with_metric(2);

@@ -224,7 +224,7 @@ fn last_manager_cannot_be_demoted() {
     assert_eq!(store.state.node(node_id(2)).unwrap().spec.role, NodeRole::Manager);
 }
 
-/// In Docker Swarm, two concurrent requests can both pass the port conflict check (weakness O23).
+/// In Docker Swarm, two concurrent requests can both pass the port conflict check.
 #[test]
 fn two_services_cannot_have_the_same_ingress_port() {
     let mut store = TestStore::with_running_task();
@@ -289,7 +289,6 @@ fn name_of_a_removed_service_can_be_reused_immediately() {
     assert!(store.state.service(service_id(1)).is_none());
 }
 
-/// Swarm rule 8.
 #[test]
 fn service_revision_is_kept_while_in_use() {
     let mut store = TestStore::with_running_task();
@@ -368,7 +367,6 @@ fn outdated_placement_of_a_task_is_ignored() {
     }
 }
 
-/// Swarm rule 2.
 #[test]
 fn observed_task_state_never_moves_backwards() {
     let cases = [

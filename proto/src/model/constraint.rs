@@ -422,7 +422,7 @@ mod tests {
         }
     }
 
-    /// Docker Swarm's constraints support only `==` and `!=` (weakness S2).
+    /// Docker Swarm's constraints support only `==` and `!=`.
     #[test]
     fn every_constraint_operator_is_supported() {
         let table = [

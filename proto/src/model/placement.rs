@@ -251,7 +251,6 @@ impl NodeDescription {
 mod tests {
     use super::*;
 
-    /// Swarm rule 51.
     #[test]
     fn cpu_architecture_aliases_are_equivalent() {
         let node = Platform { os: "linux".into(), architecture: "x86_64".into() };

@@ -139,7 +139,7 @@ impl Drop for Client {
 }
 
 /// A service is updated while clients use it. Docker Swarm still routes some requests to tasks that
-/// have already stopped (weakness O14).
+/// have already stopped.
 #[test]
 fn no_request_fails_while_a_service_is_updated() {
     if !can_run() {

@@ -16,7 +16,6 @@ fn wait_for_replicas(manager: &Machine, wanted: &str) {
 
 /// A node is disconnected until its tasks are replaced, and then returns with the old tasks. In
 /// other orchestrators, old and new tasks run with the same addresses.
-/// Swarm rules 34 and 35.
 #[test]
 fn reconnected_node_stops_tasks_that_were_replaced() {
     if !can_run() {

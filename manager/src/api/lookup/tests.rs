@@ -24,8 +24,7 @@ fn lookup_does_not_find_removed_services() {
     assert!(service(&world.state, &id.to_string()).is_err());
 }
 
-/// Swarm rule 37: a machine that rejoins gets a new node id, so two nodes can have the same
-/// hostname.
+/// A machine that rejoins gets a new node id, so two nodes can have the same hostname.
 #[test]
 fn hostname_lookup_ignores_nodes_that_left_the_cluster() {
     let mut world = World::new(3);

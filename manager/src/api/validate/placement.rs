@@ -205,7 +205,7 @@ mod tests {
         }
     }
 
-    /// Docker Swarm ignores validation errors for generic resources (weakness S8).
+    /// Docker Swarm ignores validation errors for generic resources.
     #[test]
     fn invalid_generic_resource_reservations_are_refused() {
         let gpu = |count| GenericResource::counted("gpu", count);

@@ -49,8 +49,7 @@ fn malformed_image_reference_is_refused() {
     }
 }
 
-/// Docker Swarm restarts a task forever if the restart window is shorter than the delay (Swarm rule
-/// 26, weakness O9).
+/// Docker Swarm restarts a task forever if the restart window is shorter than the delay.
 #[test]
 fn restart_window_must_be_long_enough_for_all_restart_attempts() {
     let check = |delay_ms, attempts, window_ms| {

@@ -28,7 +28,7 @@ fn crash(world: &mut World, service: ServiceId) -> Option<u64> {
     delay_after(world, service, 1, TaskState::Failed)
 }
 
-/// Docker Swarm's restart delay is constant, with no exponential backoff (weakness O8).
+/// Docker Swarm's restart delay is constant, with no exponential backoff.
 #[test]
 fn restart_delay_doubles_until_a_task_is_stable() {
     let (mut world, service) = World::up_at_newest_level(1, replicated(1));
@@ -41,7 +41,7 @@ fn restart_delay_doubles_until_a_task_is_stable() {
     assert_eq!(crash(&mut world, service), Some(5), "a new spec resets the delay");
 }
 
-/// Swarm rule 27b. Docker Swarm counts a node failure as a restart (weakness O10b).
+/// Docker Swarm counts a node failure as a restart.
 #[test]
 fn restart_delay_stays_the_same_when_a_node_is_lost() {
     let (mut world, service) = World::up_at_newest_level(2, replicated(1));
@@ -54,8 +54,8 @@ fn restart_delay_stays_the_same_when_a_node_is_lost() {
     assert_eq!(crash(&mut world, service), Some(10));
 }
 
-/// Swarm rules 26 and 28. In Docker Swarm, the restart limit is never reached if the delay is
-/// longer than the restart window (weakness O9).
+/// In Docker Swarm, the restart limit is never reached if the delay is longer than the restart
+/// window.
 #[test]
 fn crashing_task_reaches_the_restart_limit_despite_the_backoff() {
     let mut spec = replicated(1);

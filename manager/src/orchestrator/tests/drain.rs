@@ -42,8 +42,7 @@ fn on_node(world: &World, node: u32) -> usize {
     world.state.tasks_on(node_id(node)).filter(|task| task.is_live() && task.holds_resources()).count()
 }
 
-/// Swarm rules 29 and 31. Docker Swarm stops all tasks of a drained node before it starts their
-/// replacements (weakness O13).
+/// Docker Swarm stops all tasks of a drained node before it starts their replacements.
 #[test]
 fn drain_stops_a_task_after_its_replacement_is_running() {
     let (mut world, service) = World::up(2, replicated(1));
@@ -61,8 +60,7 @@ fn drain_stops_a_task_after_its_replacement_is_running() {
     assert_eq!(world.running(service).iter().map(|task| task.node).collect::<Vec<_>>(), [Some(node_id(2))]);
 }
 
-/// Swarm rule 27b. Docker Swarm counts a drain as a restart, so it loses the replica if restarts
-/// are forbidden (weakness O10b).
+/// Docker Swarm counts a drain as a restart, so it loses the replica if restarts are forbidden.
 #[test]
 fn drain_moves_a_task_even_if_restarts_are_forbidden() {
     let mut spec = replicated(1);

@@ -60,7 +60,6 @@ pub(super) fn is_bad(image: &str, _: Slot) -> bool {
     image.starts_with("bad")
 }
 
-/// Swarm rule 19.
 #[test]
 fn update_finishes_despite_failures_if_the_failure_action_is_continue() {
     for condition in [RestartCondition::Any, RestartCondition::None] {
@@ -81,7 +80,7 @@ fn update_finishes_despite_failures_if_the_failure_action_is_continue() {
     }
 }
 
-/// Swarm rules 18 and 22. Docker Swarm can miss late failures in an update (weakness O5).
+/// Docker Swarm can miss late failures in an update.
 #[test]
 fn failure_action_is_triggered_when_the_failure_ratio_is_exceeded() {
     for (last_failing, expected) in [(2, UpdateState::Completed), (3, UpdateState::Paused)] {
@@ -114,7 +113,7 @@ fn nowhere(spec: &mut ServiceSpec) {
     spec.task.placement.constraints.push(Constraint::new("node.hostname", true, "nowhere"));
 }
 
-/// In Docker Swarm, an unschedulable task blocks the update forever (weakness O1).
+/// In Docker Swarm, an unschedulable task blocks the update forever.
 #[test]
 fn update_fails_if_a_task_has_no_node_by_the_deadline() {
     for (action, expected) in
@@ -140,7 +139,7 @@ fn update_fails_if_a_task_has_no_node_by_the_deadline() {
     }
 }
 
-/// In Docker Swarm, a task that hangs while starting blocks the update forever (weakness O1).
+/// In Docker Swarm, a task that hangs while starting blocks the update forever.
 #[test]
 fn task_fails_if_it_does_not_start_by_the_update_deadline() {
     let (mut world, service) = World::up_at_newest_level(1, reacting(1, FailureAction::Pause));
@@ -204,7 +203,7 @@ fn failed_update_stays_paused_while_the_service_has_no_replicas() {
     assert_eq!(world.serving_image(service, "good"), 3);
 }
 
-/// Docker Swarm has no command to resume a paused update (weakness O3).
+/// Docker Swarm has no command to resume a paused update.
 #[test]
 fn paused_update_replaces_no_task_until_resumed() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Pause));
@@ -239,7 +238,7 @@ fn manually_paused_update_stays_paused_after_scaling() {
     assert_eq!(world.serving_image(service, "newer"), 4);
 }
 
-/// Docker Swarm has no command to resume a paused update (weakness O3).
+/// Docker Swarm has no command to resume a paused update.
 #[test]
 fn resumed_update_retries_the_failed_slot() {
     for start_first in [false, true] {
@@ -257,8 +256,7 @@ fn resumed_update_retries_the_failed_slot() {
     }
 }
 
-/// Swarm rule 9. Docker Swarm uses the failed spec for a scale-up while the update is paused
-/// (weakness O2).
+/// Docker Swarm uses the failed spec for a scale-up while the update is paused.
 #[test]
 fn scale_up_during_a_failed_update_uses_the_last_working_spec() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(2, FailureAction::Pause));

@@ -15,7 +15,6 @@ fn nodes(world: &World, service: ServiceId) -> Vec<NodeId> {
     nodes
 }
 
-/// Swarm rule 53.
 #[test]
 fn global_service_has_one_task_on_every_eligible_node() {
     let mut spec = spec(Mode::Global);
@@ -25,7 +24,6 @@ fn global_service_has_one_task_on_every_eligible_node() {
     assert!(world.plan_once(service).transactions.is_empty());
 }
 
-/// Swarm rule 53.
 #[test]
 fn drained_node_gets_no_global_task_until_reactivated() {
     let (mut world, service) = World::up(2, spec(Mode::Global));
@@ -37,7 +35,6 @@ fn drained_node_gets_no_global_task_until_reactivated() {
     assert_eq!(nodes(&world, service), [node_id(1), node_id(2)]);
 }
 
-/// Swarm rules 31 and 53.
 #[test]
 fn paused_node_does_not_get_a_new_global_task() {
     let (mut world, service) = World::up(1, spec(Mode::Global));
@@ -53,7 +50,6 @@ fn paused_node_does_not_get_a_new_global_task() {
     assert_eq!(nodes(&world, service), [node_id(1)]);
 }
 
-/// Swarm rule 34.
 #[test]
 fn node_keeps_its_global_task_after_an_outage() {
     let (mut world, service) = World::up(2, spec(Mode::Global));
@@ -73,7 +69,6 @@ fn global_tasks_of_a_removed_node_are_deleted() {
     assert_eq!((nodes(&world, service), world.state.task_count()), (vec![node_id(2)], 1));
 }
 
-/// Swarm rule 24.
 #[test]
 fn update_of_a_global_service_replaces_one_task_at_a_time() {
     let (mut world, service) = World::up(3, spec(Mode::Global));

@@ -70,7 +70,6 @@ impl World {
     }
 }
 
-/// Swarm rules 54, 55 and 56.
 #[test]
 fn job_runs_each_slot_once_within_its_concurrency_limit() {
     let (mut world, service) = start(3, job(2, 5));
@@ -112,7 +111,6 @@ fn planner_skips_the_finished_slots_of_a_large_job() {
     assert!(world.job(service).run(1).is_none());
 }
 
-/// Swarm rule 54.
 #[test]
 fn updated_job_runs_again_after_the_old_tasks_have_stopped() {
     let (mut world, service) = start(1, job(1, 1));
@@ -125,7 +123,7 @@ fn updated_job_runs_again_after_the_old_tasks_have_stopped() {
     assert_eq!(world.running(service).iter().map(|task| task.job_iteration).collect::<Vec<_>>(), [2]);
 }
 
-/// Docker Swarm has no backoff for failed job tasks (weakness O15).
+/// Docker Swarm has no backoff for failed job tasks.
 #[test]
 fn failed_job_tasks_are_retried_up_to_the_backoff_limit() {
     let mut spec = job(1, 2);
@@ -145,7 +143,7 @@ fn failed_job_tasks_are_retried_up_to_the_backoff_limit() {
     assert_eq!((world.live_slots(service).len(), world.state.task_count()), (0, 1));
 }
 
-/// Docker Swarm gives a job slot a new task even after its restart limit (weakness O16).
+/// Docker Swarm gives a job slot a new task even after its restart limit.
 #[test]
 fn failed_slot_does_not_stop_the_other_job_slots() {
     let mut spec = job(1, 2);
@@ -199,7 +197,7 @@ fn ended_job_is_removed_after_the_configured_time() {
     assert!(world.state.service(service).is_none());
 }
 
-/// Docker Swarm's jobs do not react when a node is drained or goes down (weakness O15).
+/// Docker Swarm's jobs do not react when a node is drained or goes down.
 #[test]
 fn losing_a_node_is_not_a_job_failure() {
     let losses: [fn(&mut World); 3] = [
@@ -276,7 +274,7 @@ fn global_job_does_not_retry_on_a_removed_node() {
     }
 }
 
-/// Swarm rule 57. Unlike in Swarm, the job also runs on a node that returns.
+/// Unlike in Swarm, the job also runs on a node that returns.
 #[test]
 fn global_job_runs_once_on_every_node() {
     let (mut world, service) = start(3, spec(Mode::GlobalJob));
@@ -375,7 +373,7 @@ fn backward_clock_jump_does_not_disturb_the_job_schedule() {
     assert!(world.settle(service).wake_at.unwrap() <= world.now + 5 * MINUTE);
 }
 
-/// Docker Swarm has no scheduled jobs (weakness O17).
+/// Docker Swarm has no scheduled jobs.
 #[test]
 fn updating_a_scheduled_job_does_not_start_a_run() {
     let mut spec = scheduled(ConcurrencyPolicy::Forbid, MissedRuns::RunOnce);

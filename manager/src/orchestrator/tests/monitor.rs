@@ -64,8 +64,7 @@ fn new_service_converges_after_the_monitor_period() {
     assert_eq!((status.state, status.replaces), (UpdateState::Completed, false));
 }
 
-/// Swarm rule 18. Docker Swarm counts even a successful exit during the monitor time as a failure
-/// (weakness O4).
+/// Docker Swarm counts even a successful exit during the monitor time as a failure.
 #[test]
 fn first_failed_task_of_a_new_service_is_recorded() {
     for (end, condition, fails) in [
@@ -151,8 +150,7 @@ fn failed_update_is_rolled_back_even_without_task_history() {
     }
 }
 
-/// Swarm rule 9. Docker Swarm restarts tasks with the failed spec while the update is paused
-/// (weakness O2).
+/// Docker Swarm restarts tasks with the failed spec while the update is paused.
 #[test]
 fn restarted_tasks_keep_their_old_spec_while_an_update_is_paused() {
     let (mut world, service) = up_for_a_minute(2, watched(3, false));
@@ -191,7 +189,6 @@ fn new_update_can_replace_a_paused_update() {
     assert_eq!(status(&world, service).state, UpdateState::Completed);
 }
 
-/// Swarm rule 18.
 #[test]
 fn update_waits_for_the_monitor_period_between_tasks() {
     let (mut world, service) = up_for_a_minute(1, watched(3, false));
@@ -218,7 +215,6 @@ fn start_first_update_keeps_the_old_task_while_monitoring_the_new_one() {
     assert_eq!(status(&world, service).state, UpdateState::Completed);
 }
 
-/// Swarm rule 22.
 #[test]
 fn monitor_period_restarts_after_a_leader_change() {
     let (mut world, service) = World::up(1, watched(1, false));
@@ -450,7 +446,7 @@ fn update_stops_no_extra_tasks_after_a_node_is_lost() {
     }
 }
 
-/// In Docker Swarm, a `start-first` update can hang because of a host port (weakness O12).
+/// In Docker Swarm, a `start-first` update can hang because of a host port.
 #[test]
 fn start_first_update_falls_back_to_stop_first_if_the_host_port_is_in_use() {
     for (own_port, stops) in [(443, true), (444, false)] {
@@ -485,8 +481,7 @@ fn start_first_update_waits_for_a_slow_scheduler() {
     assert_eq!(serving(&world, service, 1), 1);
 }
 
-/// Swarm rule 24. Docker Swarm ignores the parallelism when it updates a global task on a returning
-/// node (weakness O19).
+/// Docker Swarm ignores the parallelism when it updates a global task on a returning node.
 #[test]
 fn global_update_reaches_a_recovered_node_despite_a_task_failure() {
     let (mut world, service) = up_for_a_minute(3, ServiceSpec { mode: Mode::Global, ..watched(1, false) });
@@ -529,8 +524,7 @@ fn update_of_a_global_service_pauses_if_a_new_task_fails() {
     assert_eq!(status(&world, service).state, UpdateState::Paused);
 }
 
-/// In Docker Swarm, a `start-first` update hangs if the new task does not fit beside the old one
-/// (weakness O12).
+/// In Docker Swarm, a `start-first` update hangs if the new task does not fit beside the old one.
 #[test]
 fn start_first_update_falls_back_to_stop_first_if_the_node_is_full() {
     for limits_the_count in [false, true] {

@@ -14,7 +14,6 @@ fn never_restarted() -> ServiceSpec {
     spec
 }
 
-/// Swarm rule 30.
 #[test]
 fn new_task_does_not_wait_forever_for_the_old_task_to_stop() {
     let (mut world, service) = World::up(2, never_restarted());
@@ -26,7 +25,6 @@ fn new_task_does_not_wait_forever_for_the_old_task_to_stop() {
     assert_eq!(world.head(service, 1).desired, DesiredState::Running);
 }
 
-/// Swarm rule 31.
 #[test]
 fn tasks_on_a_paused_node_continue_to_run() {
     let (mut world, service) = World::up(1, never_restarted());
@@ -34,7 +32,6 @@ fn tasks_on_a_paused_node_continue_to_run() {
     assert!(world.plan_once(service).transactions.is_empty());
 }
 
-/// Swarm rule 32.
 #[test]
 fn tasks_on_a_node_with_unknown_state_continue_to_run() {
     let (mut world, service) = World::up(2, never_restarted());
@@ -42,7 +39,6 @@ fn tasks_on_a_node_with_unknown_state_continue_to_run() {
     assert!(world.plan_once(service).transactions.is_empty());
 }
 
-/// Swarm rules 29 and 33.
 #[test]
 fn task_of_a_lost_node_is_kept_until_its_replacement_is_running() {
     let (mut world, service) = World::up(2, never_restarted());
@@ -58,7 +54,6 @@ fn task_of_a_lost_node_is_kept_until_its_replacement_is_running() {
     assert_eq!(world.running(service)[0].node, Some(node_id(2)));
 }
 
-/// Swarm rule 14.
 #[test]
 fn older_task_is_stopped_if_a_slot_has_two_outdated_tasks() {
     let mut spec = replicated(2);
@@ -123,7 +118,6 @@ fn task_is_rescheduled_again_if_the_second_node_also_goes_down() {
     assert_eq!((first, wanted), (Some(node_id(1)), vec![Some(node_id(3))]));
 }
 
-/// Swarm rule 36.
 #[test]
 fn tasks_of_a_removed_node_are_replaced_without_delay() {
     let (mut world, service) = World::up(2, never_restarted());
@@ -132,7 +126,6 @@ fn tasks_of_a_removed_node_are_replaced_without_delay() {
     assert_eq!(world.running(service)[0].node, Some(node_id(2)));
 }
 
-/// Swarm rules 5 and 33.
 #[test]
 fn tasks_become_orphaned_after_their_node_is_down_for_a_day() {
     let (mut world, service) = World::up(1, never_restarted());
@@ -156,7 +149,6 @@ fn removal_of_a_service_does_not_wait_for_a_node_that_is_down() {
     }
 }
 
-/// Swarm rules 3, 38 and 39.
 #[test]
 fn task_is_replaced_if_its_node_no_longer_satisfies_the_constraints() {
     let mut spec = never_restarted();

@@ -154,7 +154,6 @@ fn tasks_per_node(world: &World, service: ServiceId) -> [usize; 3] {
 }
 
 proptest! {
-    /// Swarm rule 7.
     #[test]
     fn scale_down_keeps_tasks_balanced_across_nodes(before in prop::array::uniform3(0u32..6), target in 0u32..15) {
         let (mut world, service) = start((Mode::Replicated { replicas: 0 }, RestartCondition::Any, None));
@@ -179,7 +178,6 @@ proptest! {
         }
     }
 
-    /// Swarm rule 16.
     #[test]
     fn update_never_stops_more_tasks_than_its_parallelism(
         (replicas, parallelism) in (1u32..7, 1u32..4),

@@ -28,7 +28,7 @@ fn counts(world: &World) -> Vec<u32> {
     world.state.nodes().map(|node| world.state.usage(node.id).active).collect()
 }
 
-/// Docker Swarm spreads tasks only when it places them, and never rebalances (weakness S3).
+/// Docker Swarm spreads tasks only when it places them, and never rebalances.
 #[test]
 fn automatic_rebalancing_moves_one_task_per_interval() {
     let (mut world, service) = uneven(3, replicated(4));
@@ -51,7 +51,6 @@ fn automatic_rebalancing_wakes_when_a_new_node_has_become_stable() {
     assert_eq!((world.settle(service).wake_at, counts(&world)), (Some(stable_at), vec![2, 0]));
 }
 
-/// Swarm rule 34.
 #[test]
 fn tasks_are_not_moved_if_rebalancing_is_disabled() {
     let (mut world, service) = uneven(2, replicated(4));

@@ -16,7 +16,6 @@ fn slots_of_a_replicated_service_are_numbered_from_one() {
     assert_eq!(world.running(service).len(), 3);
 }
 
-/// Swarm rule 52.
 #[test]
 fn service_has_no_tasks_before_its_ports_are_allocated() {
     let mut spec = replicated(2);
@@ -27,7 +26,6 @@ fn service_has_no_tasks_before_its_ports_are_allocated() {
     assert_eq!(world.state.task_count(), 0);
 }
 
-/// Swarm rule 7.
 #[test]
 fn tasks_stay_evenly_distributed_over_the_nodes_after_a_scale_down() {
     let (mut world, service) = World::up(3, replicated(6));
@@ -40,7 +38,6 @@ fn tasks_stay_evenly_distributed_over_the_nodes_after_a_scale_down() {
     assert_eq!(world.live_slots(service), [1, 2, 3, 4, 5, 6]);
 }
 
-/// Swarm rule 7.
 #[test]
 fn scale_down_removes_failed_tasks_first() {
     let (mut world, service) = World::up(1, replicated(3));
@@ -74,7 +71,6 @@ fn scaling_a_service_to_zero_deletes_all_its_tasks() {
     assert_eq!(world.state.task_count(), 0);
 }
 
-/// Swarm rule 5.
 #[test]
 fn ended_tasks_are_deleted_when_their_slot_is_removed() {
     let mut spec = replicated(4);

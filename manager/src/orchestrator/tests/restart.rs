@@ -25,7 +25,6 @@ fn runs_again(world: &mut World, service: skep_proto::model::ServiceId, state: T
     !world.running(service).is_empty()
 }
 
-/// Swarm rules 6 and 10.
 #[test]
 fn restart_condition_decides_whether_a_task_restarts() {
     use RestartCondition::{Any, None as Never, OnFailure};
@@ -46,7 +45,6 @@ fn restart_condition_decides_whether_a_task_restarts() {
     }
 }
 
-/// Swarm rules 1, 4 and 25.
 #[test]
 fn replacement_for_a_failed_task_starts_after_the_restart_delay() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, None, None));
@@ -62,7 +60,6 @@ fn replacement_for_a_failed_task_starts_after_the_restart_delay() {
     assert_eq!(world.running(service).len(), 1);
 }
 
-/// Swarm rule 10.
 #[test]
 fn restart_delay_also_applies_if_a_task_fails_before_it_starts() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, None, None));
@@ -95,7 +92,6 @@ fn backward_clock_jump_does_not_delay_a_restart() {
     assert_eq!(world.running(service).len(), 1);
 }
 
-/// Swarm rule 27.
 #[test]
 fn any_spec_change_resets_the_restart_counter() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, Some(2), None));
@@ -109,7 +105,6 @@ fn any_spec_change_resets_the_restart_counter() {
     assert_eq!(world.running(service).len(), 1);
 }
 
-/// Swarm rule 26.
 #[test]
 fn restart_limit_ignores_restarts_outside_the_time_window() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, Some(1), Some(Duration::from_secs(2))));
@@ -119,7 +114,6 @@ fn restart_limit_ignores_restarts_outside_the_time_window() {
     assert!(!runs_again(&mut world, service, TaskState::Failed), "the second restart is recent");
 }
 
-/// Swarm rule 6.
 #[test]
 fn completed_task_is_not_restarted_even_without_task_history() {
     for limit in [0, 1, 5, -1] {
@@ -166,7 +160,7 @@ fn task_history_stays_within_its_limit_during_a_crash_loop() {
     assert_eq!(world.running(service).len(), 1);
 }
 
-/// Swarm rule 28. Docker Swarm exceeds the history limit to count restarts (weakness O10).
+/// Docker Swarm exceeds the history limit to count restarts.
 #[test]
 fn restart_limit_works_without_task_history() {
     let mut world = World::new(1);

@@ -16,7 +16,6 @@ fn versions(world: &World, service: ServiceId) -> Vec<u64> {
     rollout::history(world.service(service)).iter().map(|record| record.spec_version).collect()
 }
 
-/// Swarm rule 20.
 #[test]
 fn previous_spec_is_restored_after_a_failed_update() {
     for mode in [Mode::Replicated { replicas: 3 }, Mode::Global] {
@@ -44,7 +43,6 @@ fn previous_spec_is_restored_after_a_failed_update() {
     }
 }
 
-/// Swarm rule 20.
 #[test]
 fn rollback_uses_its_own_parallelism() {
     let mut spec = reacting(4, FailureAction::Pause);
@@ -64,7 +62,7 @@ fn rollback_uses_its_own_parallelism() {
     }
 }
 
-/// Swarm rule 20. Docker Swarm can report a paused rollback as completed (weakness O6).
+/// Docker Swarm can report a paused rollback as completed.
 #[test]
 fn rollback_pauses_if_its_tasks_fail() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Rollback));
@@ -77,7 +75,7 @@ fn rollback_pauses_if_its_tasks_fail() {
     assert_eq!(world.serving_image(service, "new"), 3);
 }
 
-/// Docker Swarm can roll back only to the previous spec (weakness O7).
+/// Docker Swarm can roll back only to the previous spec.
 #[test]
 fn automatic_rollback_skips_failed_specs() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(2, FailureAction::Pause));
@@ -112,7 +110,7 @@ fn update_is_paused_if_rollback_is_impossible() {
     );
 }
 
-/// Docker Swarm has no command to abort a paused update (weakness O3).
+/// Docker Swarm has no command to abort a paused update.
 #[test]
 fn aborting_an_update_restores_the_last_working_spec() {
     let (mut world, service) = World::up_at_newest_level(2, reacting(3, FailureAction::Pause));
@@ -126,7 +124,7 @@ fn aborting_an_update_restores_the_last_working_spec() {
     assert_eq!(world.serving_image(service, "good"), 3);
 }
 
-/// Docker Swarm keeps only the previous spec, and scaling overwrites it (weakness O7).
+/// Docker Swarm keeps only the previous spec, and scaling overwrites it.
 #[test]
 fn scaling_does_not_push_older_specs_out_of_the_history() {
     let (mut world, service) = World::up_at_newest_level(1, reacting(1, FailureAction::Pause));

@@ -27,7 +27,6 @@ fn updated_slots(world: &World, service: ServiceId) -> usize {
     live.filter(|task| task.spec_version == current).count()
 }
 
-/// Swarm rules 13 and 23.
 #[test]
 fn update_replaces_only_the_tasks_that_the_change_affects() {
     let label = |spec: &mut ServiceSpec| drop(spec.labels.insert("a".to_owned(), "b".to_owned()));
@@ -55,7 +54,6 @@ fn update_replaces_only_the_tasks_that_the_change_affects() {
     }
 }
 
-/// Swarm rule 15.
 #[test]
 fn stop_first_update_waits_until_the_old_task_has_stopped() {
     let (mut world, service) = World::up(1, replicated(1));
@@ -69,7 +67,6 @@ fn stop_first_update_waits_until_the_old_task_has_stopped() {
     assert_eq!(states, [(DesiredState::Shutdown, TaskState::Shutdown), (DesiredState::Running, TaskState::Running)]);
 }
 
-/// Swarm rules 11 and 15.
 #[test]
 fn start_first_update_stops_the_old_task_once_the_new_task_is_running() {
     let (mut world, service) =
@@ -84,7 +81,6 @@ fn start_first_update_stops_the_old_task_once_the_new_task_is_running() {
     assert_eq!(states, [(DesiredState::Shutdown, TaskState::Shutdown), (DesiredState::Running, TaskState::Running)]);
 }
 
-/// Swarm rule 16.
 #[test]
 fn parallelism_limits_how_many_tasks_are_replaced_at_once() {
     for (parallelism, expected) in [(1, 1), (2, 2), (0, 5)] {
@@ -98,7 +94,6 @@ fn parallelism_limits_how_many_tasks_are_replaced_at_once() {
     }
 }
 
-/// Swarm rule 16.
 #[test]
 fn update_waits_for_the_configured_delay_between_tasks() {
     let delay = Duration::from_secs(30);
@@ -151,7 +146,6 @@ fn backward_clock_jump_does_not_delay_an_update() {
     assert_eq!(updated_slots(&world, service), 2);
 }
 
-/// Swarm rule 19.
 #[test]
 fn update_pauses_when_a_new_task_fails() {
     for condition in [RestartCondition::Any, RestartCondition::None] {
@@ -172,7 +166,6 @@ fn update_pauses_when_a_new_task_fails() {
     }
 }
 
-/// Swarm rule 17.
 #[test]
 fn scaling_up_does_not_wait_for_an_update_in_progress() {
     let (mut world, service) = World::up(1, replicated(2));
@@ -187,7 +180,6 @@ fn scaling_up_does_not_wait_for_an_update_in_progress() {
     assert_eq!(updated_slots(&world, service), 5);
 }
 
-/// Swarm rule 21.
 #[test]
 fn new_update_can_begin_during_another_update() {
     let (mut world, service) = World::up(1, replicated(3));
@@ -226,8 +218,7 @@ fn newest_task_is_found_after_a_backward_clock_jump() {
     }
 }
 
-/// Swarm rule 30. Docker Swarm waits at most one minute for the old task to stop, so two tasks can
-/// overlap (weakness O11).
+/// Docker Swarm waits at most one minute for the old task to stop, so two tasks can overlap.
 #[test]
 fn update_waits_for_the_long_stop_grace_period_of_the_old_task() {
     let mut spec = replicated(1);

@@ -25,7 +25,6 @@ fn explanation(mut world: World, spec: ServiceSpec) -> String {
     plan.waiting.into_iter().next().unwrap().1
 }
 
-/// Swarm rule 49.
 #[test]
 fn pending_task_shows_why_each_node_is_unsuitable() {
     let mut paused = World::new(1);
@@ -75,7 +74,7 @@ fn pending_task_shows_why_each_node_is_unsuitable() {
     }
 }
 
-/// Swarm rule 49. Docker Swarm only counts unsuitable nodes and does not name them (weakness S11).
+/// Docker Swarm only counts unsuitable nodes and does not name them.
 #[test]
 fn most_common_scheduling_failure_is_listed_first() {
     let mut world = World::new(6);
@@ -101,7 +100,6 @@ fn scheduler_does_not_reserve_a_resource_twice() {
     assert!(world.schedule().placed.is_empty());
 }
 
-/// Swarm rule 48.
 #[test]
 fn tasks_with_the_same_host_port_run_on_different_nodes() {
     let mut world = World::new(2);
@@ -117,7 +115,6 @@ fn tasks_with_the_same_host_port_run_on_different_nodes() {
     assert!(plan.waiting[0].1.contains("host-mode port already in use on 2 nodes"), "{}", plan.waiting[0].1);
 }
 
-/// Swarm rule 47.
 #[test]
 fn max_replicas_per_node_includes_existing_tasks() {
     let mut world = World::new(2);
@@ -130,7 +127,6 @@ fn max_replicas_per_node_includes_existing_tasks() {
     assert_eq!(world.schedule().placed.len(), 1);
 }
 
-/// Swarm rule 50.
 #[test]
 fn global_task_waits_if_its_node_is_full() {
     let mut world = World::new(3);

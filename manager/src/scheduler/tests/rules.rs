@@ -52,7 +52,7 @@ fn related(service: &str, is_anti: bool, is_soft: bool) -> impl FnOnce(&mut Serv
     move |spec| spec.task.placement.affinities = vec![Affinity { service: service.to_owned(), is_anti, is_soft }]
 }
 
-/// Swarm rule 42. Docker Swarm ranks nodes by task count, ignoring CPU and memory (weakness S1).
+/// Docker Swarm ranks nodes by task count, ignoring CPU and memory.
 #[test]
 fn task_that_reserves_cpu_goes_to_the_node_with_the_most_free_cpu() {
     let mut world = cluster(2);
@@ -63,7 +63,7 @@ fn task_that_reserves_cpu_goes_to_the_node_with_the_most_free_cpu() {
     assert_eq!([reserving, plain].map(|it| world.tasks_per_node(it)), [[(2, 1)].into(), [(1, 1)].into()]);
 }
 
-/// Docker Swarm has no bin-packing strategy (weakness S1).
+/// Docker Swarm has no bin-packing strategy.
 #[test]
 fn binpack_strategy_fills_the_fullest_node_first() {
     let mut world = cluster(3);
@@ -77,7 +77,7 @@ fn binpack_strategy_fills_the_fullest_node_first() {
     assert_eq!((counts[&2], counts.len()), (3, 2));
 }
 
-/// Docker Swarm has no soft constraints (weakness S2).
+/// Docker Swarm has no soft constraints.
 #[test]
 fn soft_constraint_is_ignored_when_the_preferred_node_is_full() {
     let mut world = cluster(2);
@@ -89,7 +89,7 @@ fn soft_constraint_is_ignored_when_the_preferred_node_is_full() {
     assert_eq!(world.tasks_per_node(service), BTreeMap::from([(1, 1), (2, 4)]));
 }
 
-/// Docker Swarm has no affinities between services (weakness S2).
+/// Docker Swarm has no affinities between services.
 #[test]
 fn each_kind_of_affinity_selects_the_right_node() {
     for (is_anti, is_soft, node) in [(false, false, 1), (false, true, 1), (true, false, 2), (true, true, 2)] {
@@ -131,7 +131,6 @@ fn task_is_scheduled_right_after_its_affinity_target() {
     assert_eq!((world.schedule().wake_at, world.tasks_per_node(web)), (None, world.tasks_per_node(db)));
 }
 
-/// Swarm rule 51.
 #[test]
 fn task_is_placed_only_on_a_supported_platform() {
     let mut world = cluster(2);
@@ -145,9 +144,8 @@ fn task_is_placed_only_on_a_supported_platform() {
     assert!(reason.contains("(unsupported platform on 2 nodes): n1 is linux/x86_64; n2 is linux/aarch64"), "{reason}");
 }
 
-/// Swarm rules 45 and 46. This test also relates to two weaknesses of Docker Swarm. Swarm accepts a
-/// node even if only one of the requested volumes fits (weakness S7). Swarm also has no flags for
-/// devices or GPUs (weakness S10).
+/// Docker Swarm accepts a node even if only one of the requested volumes fits. Swarm also has no
+/// flags for devices or GPUs.
 #[test]
 fn generic_resources_stay_reserved_until_the_task_ends() {
     let mut world = cluster(2);
@@ -164,8 +162,8 @@ fn generic_resources_stay_reserved_until_the_task_ends() {
     assert_eq!(world.tasks_per_node(service), BTreeMap::from([(2, 1)]));
 }
 
-/// Docker Swarm has no preemption (weakness S2). When it evicts tasks from a node, it ignores their
-/// size and priority (weakness S9).
+/// Docker Swarm has no preemption. When it evicts tasks from a node, it ignores their size and
+/// priority.
 #[test]
 fn preemption_stops_as_few_low_priority_tasks_as_necessary() {
     let mut world = cluster(2);
@@ -261,7 +259,7 @@ fn scheduler_postpones_a_move_after_reaching_its_task_limit() {
     assert_eq!(world.schedule().placed.iter().map(|placed| placed.task).collect::<Vec<_>>(), [id]);
 }
 
-/// Docker Swarm frees a host port even if a second task still uses it (weakness S6).
+/// Docker Swarm frees a host port even if a second task still uses it.
 #[test]
 fn host_port_stays_reserved_while_any_task_uses_it() {
     let mut world = cluster(1);

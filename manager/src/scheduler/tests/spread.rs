@@ -28,7 +28,6 @@ fn by_zone() -> ServiceSpec {
     spec
 }
 
-/// Swarm rule 42.
 #[test]
 fn scheduler_prefers_nodes_with_fewer_tasks_of_the_service() {
     let mut world = World::new(3);
@@ -66,7 +65,6 @@ fn scheduler_chooses_randomly_between_equal_nodes() {
     assert_eq!(chosen(3), chosen(3));
 }
 
-/// Swarm rule 44.
 #[test]
 fn spread_preference_distributes_tasks_evenly_over_label_values() {
     for key in ["node.labels.zone", "zone"] {
@@ -91,7 +89,6 @@ fn spreading_over_zones_counts_tasks_on_paused_nodes() {
     assert_eq!(world.tasks_per_node(service), BTreeMap::from([(1, 4), (3, 2), (4, 2)]));
 }
 
-/// Swarm rule 44.
 #[test]
 fn tasks_go_to_other_zones_when_one_zone_is_full() {
     let mut world = zones();
@@ -117,8 +114,8 @@ fn second_spread_preference_distributes_tasks_within_each_zone() {
     assert_eq!(world.tasks_per_node(service), BTreeMap::from([(1, 2), (2, 2), (3, 4), (4, 4)]));
 }
 
-/// Swarm rule 42. Docker Swarm forgets task failures after a leader change (weakness S4), and
-/// avoids a node only after five failures (weakness S5).
+/// Docker Swarm forgets task failures after a leader change, and avoids a node only after five
+/// failures.
 #[test]
 fn scheduler_temporarily_avoids_a_node_after_a_task_failure() {
     for (age, avoided) in [(0, true), (200, true), (240, false)] {
@@ -142,7 +139,6 @@ fn scheduler_temporarily_avoids_a_node_after_a_task_failure() {
     }
 }
 
-/// Swarm rule 43.
 #[test]
 fn number_of_tasks_per_scheduling_pass_is_limited() {
     let mut world = World::new(2);

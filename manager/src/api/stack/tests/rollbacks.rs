@@ -14,7 +14,7 @@ fn rollback_restores_the_number_of_replicas_that_the_autoscaler_had_chosen() {
     assert_eq!(world.running_images(), ["web=v1"; 3]);
 }
 
-/// In Docker Swarm, a stack deploy is not atomic and cannot be rolled back (weakness O21).
+/// In Docker Swarm, a stack deploy is not atomic and cannot be rolled back.
 #[test]
 fn all_services_are_rolled_back_if_one_service_fails() {
     let mut world = world();
