@@ -22,10 +22,12 @@
 //! *Source:* the Compose Specification, <https://compose-spec.io>.
 
 mod convert;
+mod field;
 mod load;
 mod remark;
 #[cfg(test)]
 mod tests;
+mod text;
 mod yaml;
 
 pub use convert::{ServiceCheck, Stack};

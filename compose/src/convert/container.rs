@@ -6,8 +6,8 @@ use skep_proto::model::ContainerSpec;
 use skep_proto::model::template::pieces;
 use skep_proto::pb;
 
-use super::field::{Field, Fields};
 use super::stack::Converter;
+use crate::field::{Field, Fields};
 use crate::remark::Result;
 
 impl Converter<'_> {
@@ -92,7 +92,7 @@ impl Converter<'_> {
             // than "has no image".
             let keys = service.own.entries()?;
             let similar =
-                keys.iter().find(|(key, _)| *key != "image" && super::text::similar(key, &["image"]).is_some());
+                keys.iter().find(|(key, _)| *key != "image" && crate::text::similar(key, &["image"]).is_some());
             return Err(match similar {
                 Some((_, field)) => field.error("is not a key of a service; write \"image\""),
                 None => service.own.error("has no image; add \"image: NAME\""),

@@ -7,8 +7,8 @@ use skep_proto::pb;
 use skep_proto::pb::DependencyCondition::{Completed, Healthy, Started};
 use skep_proto::pb::service_spec::Mode;
 
-use super::field::Fields;
 use super::stack::Converter;
+use crate::field::Fields;
 use crate::remark::{Remarks, Result};
 
 impl Converter<'_> {

@@ -4,8 +4,8 @@ use skep_proto::model::{Constraint, Platform, RestartPolicy, UpdateConfig};
 use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode;
 
-use super::field::{Field, Fields};
 use super::stack::Converter;
+use crate::field::{Field, Fields};
 use crate::remark::Result;
 
 impl Converter<'_> {

@@ -8,10 +8,10 @@ use skep_proto::pb;
 
 use super::container::unless_default;
 use super::deploy::constraints;
-use super::field::{Field, Fields};
 use super::stack::Converter;
-use super::text;
+use crate::field::{Field, Fields};
 use crate::remark::Result;
+use crate::text;
 
 pub(super) fn apply(
     converter: &Converter<'_>,

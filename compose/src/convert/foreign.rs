@@ -3,8 +3,8 @@
 //! Such a key causes a notice if the service works correctly without the key. Otherwise, the key
 //! causes an error.
 
-use super::field::Fields;
 use super::stack::Converter;
+use crate::field::Fields;
 use crate::remark::Result;
 
 /// Keys that have no effect, each with an explanation for the user.

@@ -8,8 +8,8 @@
 use skep_proto::model::ServiceSpec;
 use skep_proto::pb;
 
-use super::field::Field;
 use super::stack::{Converter, Stack};
+use crate::field::Field;
 use crate::load::{Project, ProjectFiles};
 use crate::remark::{Place, Remark};
 use crate::yaml::{Value, YamlNode};

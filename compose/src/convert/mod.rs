@@ -1,8 +1,8 @@
 //! Converts the merged tree of a project to the messages of the cluster's API.
 //!
 //! [`stack`] converts the whole project. Each group of keys has its own module. All modules read
-//! the YAML tree through [`field`], which checks the types and refuses keys that were never read.
-//! [`foreign`] lists the keys that a swarm does not support.
+//! the YAML tree through [`crate::field`], which checks the types and refuses keys that were never
+//! read. [`foreign`] lists the keys that a swarm does not support.
 //!
 //! Names and labels are the same as with `docker stack deploy`, so Docker and Skep see the same
 //! stacks. This module does not check the rules that apply to every service, such as valid
@@ -12,7 +12,6 @@ mod container;
 mod dependencies;
 mod deploy;
 mod extension;
-mod field;
 mod foreign;
 mod locate;
 mod mounts;
@@ -23,9 +22,7 @@ mod pre_start;
 mod privileges;
 mod resources;
 mod stack;
-mod text;
 mod volumes_from;
 
-pub(crate) use field::Field;
 pub use locate::ServiceCheck;
 pub use stack::Stack;

@@ -3,10 +3,10 @@
 use skep_proto::pb;
 
 use super::container::unless_default;
-use super::field::{Field, Fields};
 use super::stack::Converter;
-use super::text;
+use crate::field::{Field, Fields};
 use crate::remark::Result;
+use crate::text;
 
 /// The permissions of a secret or config, if the file sets none.
 const FILE_MODE_DEFAULT: u32 = 0o444;

@@ -3,8 +3,8 @@
 use skep_proto::model::container::CONTAINER_PREFIX;
 use skep_proto::pb;
 
-use super::field::{Field, Fields};
 use super::stack::Converter;
+use crate::field::{Field, Fields};
 use crate::remark::Result;
 
 /// The built-in networks that are local to each node.

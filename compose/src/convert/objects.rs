@@ -8,9 +8,9 @@ use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
 use skep_proto::pb::object_spec::Content;
 
-use super::field::{Field, Fields};
 use super::networks::NODE_NETWORKS;
 use super::stack::Converter;
+use crate::field::{Field, Fields};
 use crate::remark::{Place, Remarks, Result};
 
 /// The network options that overlay networks support.

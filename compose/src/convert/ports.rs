@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use skep_proto::pb;
 
-use super::field::Field;
+use crate::field::Field;
 use crate::remark::{Place, Remarks, Result};
 
 /// Maximum number of ports of a service. The managers have the same limit. This crate checks it

@@ -11,8 +11,8 @@ use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode;
 
 use super::container::{escape_braces, hook};
-use super::field::Field;
 use super::stack::Converter;
+use crate::field::Field;
 use crate::remark::Result;
 
 impl Converter<'_> {

@@ -4,8 +4,8 @@ use skep_proto::model::container::CONTAINER_PREFIX;
 use skep_proto::pb;
 
 use super::container::unless_default;
-use super::field::{Field, Fields};
 use super::stack::Converter;
+use crate::field::{Field, Fields};
 use crate::remark::Result;
 
 impl Converter<'_> {

@@ -6,12 +6,13 @@ use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
 use skep_proto::model::{ServiceName, ServiceSpec};
 use skep_proto::pb;
 
-use super::field::{Field, Fields};
 use super::objects::Declarations;
 use super::ports::PortPlaces;
-use super::{dependencies, extension, ports, text};
+use super::{dependencies, extension, ports};
+use crate::field::{Field, Fields};
 use crate::load::{Project, ProjectFiles};
 use crate::remark::{ComposeError, Place, Remarks, Result};
+use crate::text;
 
 /// A project, converted to the messages that the managers accept.
 #[derive(Clone, Debug)]

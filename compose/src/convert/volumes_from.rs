@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use skep_proto::pb;
 
-use super::field::{Field, Fields};
 use super::stack::Converter;
+use crate::field::{Field, Fields};
 use crate::remark::Result;
 
 /// An item of `volumes_from`.

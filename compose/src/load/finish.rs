@@ -6,7 +6,7 @@ use super::env_file::EnvFileReader;
 use super::include::VariableScopes;
 use super::interpolate::Variables;
 use super::project::Loader;
-use crate::convert::Field;
+use crate::field::Field;
 use crate::remark::Result;
 use crate::yaml::{Map, Value, YamlNode};
 

@@ -7,7 +7,7 @@ use super::interpolate::Variables;
 use super::merge::merge;
 use super::path::{absolute, parent};
 use super::project::{CHAIN_MAX, Loader};
-use crate::convert::Field;
+use crate::field::Field;
 use crate::remark::Result;
 use crate::yaml::{self, YamlNode};
 

@@ -11,7 +11,7 @@ use super::interpolate::{Interpolator, Variables};
 use super::merge::{merge, remove_resets};
 use super::name::NAME_VARIABLE;
 use super::path::{absolute, parent, shown};
-use crate::convert::Field;
+use crate::field::Field;
 use crate::remark::{ComposeError, Place, Remarks, Result};
 use crate::yaml::{self, Map, MemoryBudget, Value, YamlNode};
 

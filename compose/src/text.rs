@@ -1,7 +1,7 @@
 //! Parses durations, sizes and command lines.
 
 /// Parses a decimal number and multiplies it by `unit`. Rounds down.
-pub(super) fn scaled(text: &str, unit: u64) -> Option<u64> {
+pub(crate) fn scaled(text: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits = format!("{whole}{fraction}");
     let number: u128 = digits.parse().ok().filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()))?;
@@ -15,7 +15,7 @@ fn split_number(text: &str) -> (&str, &str) {
 }
 
 /// Reads a size such as `512m` or `1.5GiB`. All units are powers of 1024.
-pub(super) fn bytes(text: &str) -> Option<u64> {
+pub(crate) fn bytes(text: &str) -> Option<u64> {
     let (number, unit) = split_number(text);
     let unit = unit.trim().to_ascii_lowercase();
     let unit = unit.strip_suffix('b').unwrap_or(&unit);
@@ -24,7 +24,7 @@ pub(super) fn bytes(text: &str) -> Option<u64> {
 }
 
 /// Reads a duration such as `1m30s`. Returns milliseconds, rounded up.
-pub(super) fn duration_ms(text: &str) -> Option<u64> {
+pub(crate) fn duration_ms(text: &str) -> Option<u64> {
     const SECOND: u64 = 1_000_000_000;
     const UNITS: [(&str, u64); 8] = [
         ("ns", 1),
@@ -48,7 +48,7 @@ pub(super) fn duration_ms(text: &str) -> Option<u64> {
 
 /// Splits a command into words as a shell does. Returns `None` if a closing quotation mark is
 /// missing.
-pub(super) fn words(text: &str) -> Option<Vec<String>> {
+pub(crate) fn words(text: &str) -> Option<Vec<String>> {
     let (mut all, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut letters = text.chars();
     while let Some(letter) = letters.next() {
@@ -69,7 +69,7 @@ pub(super) fn words(text: &str) -> Option<Vec<String>> {
 }
 
 /// Returns the known word that is most similar to a misspelled word.
-pub(super) fn similar<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
+pub(crate) fn similar<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     let distances = known.iter().map(|candidate| (strsim::osa_distance(word, candidate), *candidate));
     distances.filter(|(distance, _)| *distance <= (word.len() / 3).clamp(1, 3)).min().map(|(_, candidate)| candidate)
 }
