@@ -22,6 +22,22 @@ use super::error::RaftError;
 use super::seal::{DataKeys, KEY_LEN};
 use crate::sys;
 
+/// Location of the raft directory, and the node key that encrypts the directory's data key.
+#[derive(Clone, Debug)]
+pub struct RaftHome {
+    /// The raft directory.
+    pub dir: PathBuf,
+    /// The node key if autolock is on, or `None` if autolock is off.
+    pub node_key: Option<NodeKey>,
+}
+
+impl From<&Path> for RaftHome {
+    /// Uses `dir` as the raft directory, with an unencrypted data key.
+    fn from(dir: &Path) -> Self {
+        Self { dir: dir.to_owned(), node_key: None }
+    }
+}
+
 /// How a Raft member starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartMode {

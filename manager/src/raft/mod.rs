@@ -101,6 +101,9 @@
 //! round of the thread), `net/` (streams between members), `record.rs` and `segment.rs` (file
 //! formats), `disk/` (file operations), `testing/` (members for the simulator).
 
+mod address_book;
+mod client;
+mod command;
 mod disk;
 mod error;
 mod log;
@@ -117,9 +120,10 @@ mod snapshot;
 pub mod testing;
 mod timing;
 
-pub use disk::StartMode;
+pub use client::RaftHandle;
 pub use disk::key::{is_sealed, set_sealed as set_key_sealed};
 pub use disk::new_epoch::{RecoveredState, archive_dir, has_archive, restore_archive, sibling_dirs};
+pub use disk::{RaftHome, StartMode};
 pub use error::RaftError;
 pub use net::{PeerConfig, RaftService};
-pub use run::{Raft, RaftHandle, RaftHome, RaftOptions, RaftStatus};
+pub use run::{Raft, RaftOptions, RaftStatus};

@@ -7,27 +7,24 @@ mod report;
 mod round;
 mod snapshots;
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use raft::eraftpb::{Message, SnapshotMetadata};
+use driver::{DriverChannels, RaftDriver};
 use skep_proto::model::RaftTiming;
-use skep_proto::seal::NodeKey;
 use skep_proto::sys::essential_thread;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 
+use super::address_book::AddressBook;
+pub use super::client::RaftHandle;
+use super::command::RaftCommand;
+pub use super::disk::RaftHome;
 use super::disk::{RaftDir, StartMode};
 use super::error::RaftError;
-use super::member::ChangeReply;
-use super::net::{AddressBook, PeerConfig, PeerStreams};
-use super::seal::DataKeys;
-use crate::group::{ChangeError, Group, Leadership, MemberChange};
-use crate::store::{Proposal, State, Store};
-use crate::sys::Consensus;
-use driver::{DriverChannels, RaftDriver};
+use super::net::{PeerConfig, PeerStreams};
+use crate::group::{Group, Leadership};
+use crate::store::{Proposal, Store};
 
 /// Maximum number of commands that wait for the Raft thread. If the queue is full, the streams of
 /// other members are not read, so the senders wait.
@@ -36,22 +33,6 @@ const COMMANDS_MAX: usize = 1024;
 /// Maximum time that a resigning leader waits for a new leader, as a multiple of the election
 /// timeout. This is enough, because the next leader usually has nearly all entries already.
 const RESIGN_ELECTIONS: u32 = 2;
-
-/// Location of the raft directory, and the node key that encrypts the directory's data key.
-#[derive(Clone, Debug)]
-pub struct RaftHome {
-    /// The raft directory.
-    pub dir: PathBuf,
-    /// The node key if autolock is on, or `None` if autolock is off.
-    pub node_key: Option<NodeKey>,
-}
-
-impl From<&Path> for RaftHome {
-    /// Uses `dir` as the raft directory, with an unencrypted data key.
-    fn from(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), node_key: None }
-    }
-}
 
 /// Heartbeat interval and election timeout of this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,69 +84,6 @@ pub struct Raft {
     leadership: watch::Receiver<Leadership>,
     status: watch::Receiver<RaftStatus>,
     thread: JoinHandle<()>,
-}
-
-/// Sends requests to the Raft thread. Clones are cheap.
-#[derive(Clone, Debug)]
-pub struct RaftHandle {
-    raft_id: u64,
-    commands: mpsc::Sender<RaftCommand>,
-    group: watch::Receiver<Group>,
-    addresses: AddressBook,
-    dir: Arc<RaftDir>,
-}
-
-/// A complete snapshot from another member. It is on disk, but under a temporary name.
-#[derive(Debug)]
-pub(super) struct ReceivedSnapshot {
-    /// The message that announced the snapshot.
-    pub(super) message: Message,
-    /// Path of the file.
-    pub(super) path: PathBuf,
-    /// The cluster state from the snapshot.
-    pub(super) state: Box<State>,
-    /// Size of the file.
-    pub(super) bytes: u64,
-    /// This member's data keys at the start of the transfer.
-    pub(super) keys: Arc<DataKeys>,
-}
-
-/// Commands for the Raft thread. Proposals use a separate queue.
-#[derive(Debug)]
-pub(super) enum RaftCommand {
-    /// Stops the thread.
-    Shutdown,
-    /// Handles messages of another member.
-    Step(Vec<Message>),
-    /// The stream from a member ended.
-    PeerDisconnected(u64),
-    /// Messages to a member were dropped.
-    PeerUnreachable(u64),
-    /// Reports whether a snapshot reached a member.
-    SnapshotSent { to: u64, arrived: bool },
-    /// A snapshot from another member is complete.
-    SnapshotReceived(Box<ReceivedSnapshot>),
-    /// The snapshot thread has finished or failed.
-    SnapshotWritten(Result<WrittenSnapshot, RaftError>),
-    /// Changes the membership of the Raft group.
-    ChangeGroup(MemberChange, ChangeReply),
-    /// Stores the data key. If the `bool` is `true`, the data key is encrypted with the given node
-    /// key. Otherwise it is stored unencrypted.
-    SetKeySealed(NodeKey, bool, oneshot::Sender<Result<(), RaftError>>),
-    /// Transfers leadership to the member with this Raft id. `None` means the most up-to-date
-    /// member.
-    Transfer(Option<u64>),
-    /// Makes the thread panic.
-    #[cfg(test)]
-    Panic,
-}
-
-/// A durable snapshot that this member has written.
-#[derive(Debug)]
-pub(super) struct WrittenSnapshot {
-    metadata: SnapshotMetadata,
-    index: u64,
-    bytes: u64,
 }
 
 impl Raft {
@@ -264,62 +182,6 @@ impl Raft {
         // The result can be ignored: a panic in the Raft thread ends the whole process, so `join`
         // never returns an error.
         drop(tokio::task::spawn_blocking(move || self.thread.join()).await);
-    }
-}
-
-impl RaftHandle {
-    /// If `sealed` is `true`, encrypts the data key with the node key. Otherwise stores the data
-    /// key unencrypted. When encryption is turned on, all new files get a new data key.
-    ///
-    /// # Errors
-    /// If a file operation fails.
-    pub async fn set_key_sealed(&self, node_key: NodeKey, sealed: bool) -> Result<(), RaftError> {
-        let (reply, answer) = oneshot::channel();
-        // It is not an error if the member stops before it answers, because the caller repeats the
-        // request after the next start.
-        drop(self.commands.send(RaftCommand::SetKeySealed(node_key, sealed, reply)).await);
-        answer.await.unwrap_or(Ok(()))
-    }
-
-    /// Returns the addresses of the members.
-    pub(super) fn addresses(&self) -> &AddressBook {
-        &self.addresses
-    }
-
-    /// Returns the command queue of the thread.
-    pub(super) fn commands(&self) -> &mpsc::Sender<RaftCommand> {
-        &self.commands
-    }
-
-    /// Returns the raft directory, for incoming snapshots.
-    pub(super) fn dir(&self) -> Arc<RaftDir> {
-        Arc::clone(&self.dir)
-    }
-}
-
-#[async_trait]
-impl Consensus for RaftHandle {
-    fn own_id(&self) -> u64 {
-        self.raft_id
-    }
-
-    fn group(&self) -> watch::Receiver<Group> {
-        self.group.clone()
-    }
-
-    async fn change(&self, change: MemberChange) -> Result<(), ChangeError> {
-        let (reply, answer) = oneshot::channel();
-        let sent = self.commands.send(RaftCommand::ChangeGroup(change, reply)).await;
-        sent.map_err(|_| ChangeError::NotLeader)?;
-        answer.await.unwrap_or(Err(ChangeError::NotLeader))
-    }
-
-    async fn transfer(&self, to: Option<u64>) {
-        drop(self.commands.send(RaftCommand::Transfer(to)).await);
-    }
-
-    fn add_address(&self, id: u64, address: &str) {
-        self.addresses.add_address(id, address);
     }
 }
 

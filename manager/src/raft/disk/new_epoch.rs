@@ -17,8 +17,7 @@ use rustix::io::Errno;
 
 use super::super::error::RaftError;
 use super::super::log::{Log, new_cluster_base};
-use super::super::run::RaftHome;
-use super::{RaftDir, StartMode, read_member, snapshot, sync_dir, wal};
+use super::{RaftDir, RaftHome, StartMode, read_member, snapshot, sync_dir, wal};
 use crate::feature::check_level;
 use crate::store::{State, Store, Transaction, codec};
 

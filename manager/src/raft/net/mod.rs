@@ -2,7 +2,7 @@
 //!
 //! - **Streams:** this module keeps two outgoing streams to each other member. One stream carries
 //!   small urgent messages (heartbeats, votes, acknowledgements), the other carries entries. So a
-//!   large message does not delay heartbeats. The module also sends snapshots and keeps the address
+//!   large message does not delay heartbeats. The module also sends snapshots and fills the address
 //!   book.
 //! - **Input and output:** the module sends the messages of the state machine. Each message from
 //!   another member becomes a command for the Raft thread.
@@ -22,16 +22,14 @@
 //!   failure much sooner than a heartbeat timeout does.
 //! - **Crash:** streams end and messages are lost, which Raft tolerates.
 //!
-//! Read [`address_book`] for addresses, [`streams`] for outgoing messages and snapshots,
+//! Read [`super::address_book`] for addresses, [`streams`] for outgoing messages and snapshots,
 //! [`service`] for incoming ones, and [`refusal`] for the errors that tell a sender why it was
 //! refused.
 
-pub(super) mod address_book;
 mod refusal;
 pub(super) mod service;
 mod streams;
 
-pub(super) use address_book::AddressBook;
 pub use service::RaftService;
 pub use streams::PeerConfig;
 pub(super) use streams::PeerStreams;

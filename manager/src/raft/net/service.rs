@@ -10,15 +10,16 @@ use skep_proto::pb::raft_server::{Raft, RaftServer};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::address_book::ReportedLevel;
 use super::refusal::{first_release, incompatible_levels, superseded};
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::feature::{ManagerLevels, check_peer};
 use crate::limits::{RAFT_MESSAGE_BYTES_MAX, RECEIVED_SNAPSHOTS_MAX};
 use crate::proof::{Claim, attached, proof};
+use crate::raft::address_book::ReportedLevel;
+use crate::raft::client::RaftHandle;
+use crate::raft::command::{RaftCommand, ReceivedSnapshot};
 use crate::raft::disk::{RaftDir, snapshot};
 use crate::raft::error::RaftError;
-use crate::raft::run::{RaftCommand, RaftHandle, ReceivedSnapshot};
 use crate::store::{EpochClaim, State, Store};
 use crate::sys::Consensus as _;
 

@@ -17,12 +17,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use super::address_book::AddressBook;
 use super::refusal::{epoch_of, incompatibility};
 use crate::net::Dialer;
 use crate::proof::{self, Claim};
+use crate::raft::address_book::AddressBook;
+use crate::raft::command::RaftCommand;
 use crate::raft::disk::{RaftDir, snapshot};
-use crate::raft::run::RaftCommand;
 use crate::store::Store;
 
 /// Maximum number of messages in the queue of one stream. Further messages are dropped. The limit

@@ -9,21 +9,22 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::super::disk::snapshot;
-use super::super::disk::{RaftDir, wal};
+use super::super::disk::{RaftDir, snapshot, wal};
 use super::super::error::RaftError;
 use super::super::log::Log;
 use super::super::member::LocalMember;
-use super::super::net::{AddressBook, PeerStreams};
+use super::super::net::PeerStreams;
 use super::super::pending::answer;
 use super::super::timing::SlowWriteCounter;
 use super::io::DriverIo;
 use super::recovery::{TICKS_PER_HEARTBEAT, cluster_options, install, logger, machine, recovered_log};
 use super::report::StatusReporter;
 use super::snapshots::SnapshotWriter;
-use super::{RaftCommand, RaftOptions, RaftStatus};
+use super::{RaftOptions, RaftStatus};
 use crate::feature::check_level;
 use crate::group::{Group, Leadership};
+use crate::raft::address_book::AddressBook;
+use crate::raft::command::RaftCommand;
 use crate::store::{Proposal, ProposeError, RetiredReason, Store};
 
 /// Minimum and maximum backoff after a failed write. The first delay is short, because many faults

@@ -11,7 +11,7 @@ use super::super::error::RaftError;
 use super::super::member::MemberIo;
 use super::super::net::PeerStreams;
 use super::super::record::LogRecord;
-use super::ReceivedSnapshot;
+use crate::raft::command::ReceivedSnapshot;
 use crate::store::State;
 
 /// Log files, snapshots and streams to other members.

@@ -3,11 +3,11 @@
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::super::net::AddressBook;
 use super::driver::MemberState;
 use super::round::DISK_FULL;
 use super::{RaftOptions, RaftStatus};
 use crate::group::{Group, Leadership, Predecessor};
+use crate::raft::address_book::AddressBook;
 use crate::store::Store;
 
 /// Tells the rest of the manager about the state of the Raft thread.

@@ -13,8 +13,8 @@ use super::super::error::RaftError;
 use super::super::machine::LogLoss;
 use super::super::pending::answer;
 use super::driver::{MemberState, RETRY_MAX, RaftDriver};
-use super::{RaftCommand, ReceivedSnapshot, WrittenSnapshot};
 use crate::group::ChangeError;
+use crate::raft::command::{RaftCommand, ReceivedSnapshot, WrittenSnapshot};
 use crate::store::{Proposal, ProposeError};
 
 /// Maximum number and total size in bytes of the proposals in one round. Further proposals wait for

@@ -16,7 +16,7 @@ use super::super::record::LogRecord;
 use super::super::snapshot::LogSinceSnapshot;
 use super::driver::MemberState;
 use super::io::DriverIo;
-use super::{RaftCommand, WrittenSnapshot};
+use crate::raft::command::{RaftCommand, WrittenSnapshot};
 use crate::raft::member::MemberIo;
 use crate::store::{SnapshotReader, Store};
 

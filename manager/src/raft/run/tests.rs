@@ -6,13 +6,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command as Process, Stdio};
 use std::time::Instant;
 
+use raft::eraftpb::SnapshotMetadata;
 use skep_proto::model::{Cluster, Meta, Node};
+use skep_proto::seal::NodeKey;
 
 use super::*;
 use crate::raft::disk::{snapshot, wal};
 use crate::raft::snapshot::index_of;
 use crate::store::fixture::{node, node_id, transaction};
-use crate::store::{Change, ProposeError, Transaction};
+use crate::store::{Change, ProposeError, State, Transaction};
 
 /// Maximum time that a test waits for an expected state.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -15,13 +15,12 @@
 #![expect(clippy::disallowed_methods, reason = "driver: runs the thread under test and copies its files")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
+use std::{fs, io};
 
 use raft::eraftpb::{ConfState, Message, MessageType, SnapshotMetadata};
 use raft::storage::Storage;
@@ -34,10 +33,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::SNAPSHOT_RETRY;
 use crate::fixture::World;
 use crate::fixture::run::watchdog::watched;
+use crate::raft::address_book::AddressBook;
+use crate::raft::command::{RaftCommand, ReceivedSnapshot};
 use crate::raft::disk::{FileCallHook, RaftDir, StartMode, snapshot};
-use crate::raft::net::AddressBook;
 use crate::raft::run::driver::{DriverChannels, MemberState, RaftDriver};
-use crate::raft::run::{COMMANDS_MAX, RaftCommand, RaftOptions, RaftStatus, ReceivedSnapshot};
+use crate::raft::run::{COMMANDS_MAX, RaftOptions, RaftStatus};
 use crate::raft::snapshot::{Frame, index_of};
 use crate::store::fixture::{create, node, service, task, task_id, transaction};
 use crate::store::{Change, Proposal, SnapshotReader, Store};

@@ -12,7 +12,7 @@ use crate::store::State;
 /// A guard for the feature level that a member has reported on an open stream. Dropping the guard
 /// removes the level from the address book.
 #[derive(Debug)]
-pub(in crate::raft) struct ReportedLevel {
+pub(super) struct ReportedLevel {
     addresses: AddressBook,
     id: u64,
     stream: StreamId,
@@ -42,7 +42,7 @@ impl StreamId {
 /// book stays small: it has at most one entry per member, including the members that were removed
 /// since this process started.
 #[derive(Clone, Debug, Default)]
-pub(in crate::raft) struct AddressBook {
+pub(super) struct AddressBook {
     addresses: Arc<Mutex<BTreeMap<u64, String>>>,
     /// The newest feature level that each member supports. There is one value for each open stream
     /// of the member.
@@ -54,7 +54,7 @@ pub(in crate::raft) struct AddressBook {
 
 impl AddressBook {
     /// Stores the address that a member has reported.
-    pub(in crate::raft) fn add_address(&self, id: u64, address: &str) {
+    pub(super) fn add_address(&self, id: u64, address: &str) {
         // Ignore an address without a host. A member reports only its port if it does not know its
         // own host.
         if !address.is_empty() && !address.starts_with(':') {
@@ -64,7 +64,7 @@ impl AddressBook {
 
     /// Stores the newest feature level that a member has reported on a new stream. Returns a guard:
     /// drop it when the stream ends, to remove the level.
-    pub(in crate::raft) fn add_stream(&self, id: u64, newest: FeatureLevel) -> ReportedLevel {
+    pub(super) fn add_stream(&self, id: u64, newest: FeatureLevel) -> ReportedLevel {
         let stream = StreamId::next();
         self.newest_levels.lock().entry(id).or_default().insert(stream, newest);
         ReportedLevel { addresses: self.clone(), id, stream }
@@ -74,25 +74,25 @@ impl AddressBook {
     /// stream. After a member has restarted with another version of Skep, its old stream may still
     /// be open for a short time. If the member's streams report different levels, the lowest level
     /// is returned.
-    pub(in crate::raft) fn newest_level(&self, id: u64) -> Option<FeatureLevel> {
+    pub(super) fn newest_level(&self, id: u64) -> Option<FeatureLevel> {
         self.newest_levels.lock().get(&id)?.values().min().copied()
     }
 
     /// Records that a member has an incompatible feature level. Returns `true` if this was not
     /// already recorded.
-    pub(in crate::raft) fn mark_incompatible(&self, id: u64) -> bool {
+    pub(super) fn mark_incompatible(&self, id: u64) -> bool {
         self.incompatible.lock().insert(id)
     }
 
     /// Records that a member has a compatible feature level.
-    pub(in crate::raft) fn mark_compatible(&self, id: u64) {
+    pub(super) fn mark_compatible(&self, id: u64) {
         self.incompatible.lock().remove(&id);
     }
 
     /// Returns the possible addresses of a member: first the address that the member has reported,
     /// then the address in the cluster state.
     #[must_use]
-    pub(in crate::raft) fn addresses(&self, id: u64, state: &State) -> Vec<String> {
+    pub(super) fn addresses(&self, id: u64, state: &State) -> Vec<String> {
         let reported = self.addresses.lock().get(&id).cloned();
         let stored = state.nodes().filter_map(|node| node.manager.as_ref()).find(|manager| manager.raft_id == id);
         let stored = stored.map(|manager| manager.address.clone()).filter(|address| reported.as_ref() != Some(address));
