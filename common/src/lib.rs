@@ -3,10 +3,13 @@
 
 pub mod bpf;
 mod container_id;
+pub mod decimal;
 pub mod disk;
+pub mod duration;
 pub mod kernel;
 pub mod label;
 pub mod name;
+pub mod size;
 pub mod sys;
 
 pub use container_id::ContainerId;

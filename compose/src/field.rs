@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 
+use skep_common::{decimal, size};
+
 use super::text;
 use crate::remark::{ComposeError, Place, Result};
 use crate::yaml::{Map, Value, YamlNode};
@@ -197,11 +199,11 @@ impl<'a> Field<'a> {
     }
 
     pub(crate) fn bytes(self) -> Result<Option<u64>> {
-        self.parsed("a size such as 512m or 2g", text::bytes)
+        self.parsed("a size such as 512m or 2g", size::parse)
     }
 
     pub(crate) fn nano_cpus(self) -> Result<Option<u64>> {
-        self.parsed("a number of CPUs such as 0.5", |text| text::scaled(text, 1_000_000_000))
+        self.parsed("a number of CPUs such as 0.5", |text| decimal::parse(text, 1_000_000_000))
     }
 
     /// Returns file permissions. As in Docker, a number without quotes and without a leading zero

@@ -155,8 +155,7 @@ pub(super) fn span(nanos: &Value) -> String {
 
 /// Converts billionths of a CPU to a decimal number.
 pub(crate) fn cpus(nanos: u64) -> String {
-    let text = format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000);
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+    skep_common::decimal::format(nanos, 9)
 }
 
 #[cfg(test)]

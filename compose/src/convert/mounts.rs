@@ -6,7 +6,6 @@ use super::container::unless_default;
 use super::stack::Converter;
 use crate::field::{Field, Fields};
 use crate::remark::Result;
-use crate::text;
 
 /// The permissions of a secret or config, if the file sets none.
 const FILE_MODE_DEFAULT: u32 = 0o444;
@@ -192,7 +191,7 @@ fn short_tmpfs(item: Field<'_>) -> Result<pb::Mount> {
         match option.split_once('=').unwrap_or((option, "")) {
             ("" | "rw", _) => {}
             ("ro", _) => mount.read_only = true,
-            ("size", size) => tmpfs.size_bytes = text::bytes(size).ok_or_else(invalid)?,
+            ("size", size) => tmpfs.size_bytes = skep_common::size::parse(size).ok_or_else(invalid)?,
             ("mode", mode) => set_mode(&mut tmpfs, u32::from_str_radix(mode, 8).map_err(|_| invalid())?),
             _ => tmpfs.options.push(option.to_owned()),
         }

@@ -146,7 +146,7 @@ pub(super) fn cgroup(service: &Fields<'_>) -> Result<Option<pb::CgroupSettings>>
     };
     block_io.finish()?;
     let swap = service.get("memswap_limit").parsed("a size such as 2g, or -1", |text| {
-        if text == "-1" { Some(-1) } else { crate::text::bytes(text)?.try_into().ok() }
+        if text == "-1" { Some(-1) } else { skep_common::size::parse(text)?.try_into().ok() }
     })?;
     Ok(unless_default(pb::CgroupSettings {
         cpu_shares: service.get("cpu_shares").number()?.unwrap_or(0),

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_common::size::parse_log_size;
 use skep_runtime::ContainerSpec;
 use skep_runtime::container::LogTarget;
 
@@ -68,7 +69,7 @@ fn files(options: &BTreeMap<String, String>) -> Result<LogTarget, ContainerError
     let LogTarget::Files { mut file_bytes, mut files } = LogTarget::default() else { return Ok(LogTarget::default()) };
     if let Some(text) = options.get("max-size") {
         let invalid = || invalid(format!("invalid value for max-size: {text:?}"));
-        file_bytes = parse_size(text).filter(|size| *size > 0).ok_or_else(invalid)?;
+        file_bytes = parse_log_size(text).filter(|size| *size > 0).ok_or_else(invalid)?;
         files = FILES;
     }
     if let Some(text) = options.get("max-file") {
@@ -76,23 +77,6 @@ fn files(options: &BTreeMap<String, String>) -> Result<LogTarget, ContainerError
         files = text.parse().ok().filter(|files| *files > 0).ok_or_else(invalid)?;
     }
     Ok(LogTarget::Files { file_bytes, files })
-}
-
-/// Parses a size such as `10m` or `1.5GiB`, and returns the number of bytes. *Source:* Docker's log
-/// options, whose units are always decimal.
-fn parse_size(text: &str) -> Option<u64> {
-    let text = text.trim().to_ascii_lowercase();
-    let text = text.strip_suffix("ib").or_else(|| text.strip_suffix('b')).unwrap_or(&text);
-    let (number, factor): (&str, u64) = match text.char_indices().next_back()? {
-        (end, 'k') => (&text[..end], 1_000),
-        (end, 'm') => (&text[..end], 1_000_000),
-        (end, 'g') => (&text[..end], 1_000_000_000),
-        _ => (text, 1),
-    };
-    let number = number.trim();
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let thousandths: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
-    whole.parse::<u64>().ok()?.checked_mul(factor)?.checked_add(thousandths * factor / 1_000)
 }
 
 /// Returns the labels and environment variables that are selected by the log options.

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use skep_common::duration;
 use skep_image::{ImageConfig, ImageHealthCheck};
 use skep_runtime::container::signal;
 
@@ -244,34 +245,8 @@ fn health_check(text: &str) -> Result<ImageHealthCheck, &'static str> {
 }
 
 fn health_time(text: &str) -> Result<Duration, &'static str> {
-    let time = duration(text).ok_or("a duration needs a unit, for example 30s or 1m30s")?;
+    let time = duration::parse(text).ok_or("a duration needs a unit, for example 30s or 1m30s")?;
     if time > Duration::ZERO && time < HEALTH_TIME_MIN { Err("a duration is below 1ms") } else { Ok(time) }
-}
-
-/// Parses a duration in the format of Go, for example `1m30s` or `1.5h`.
-fn duration(text: &str) -> Option<Duration> {
-    if text == "0" {
-        return Some(Duration::ZERO);
-    }
-    let (mut rest, mut total) = (text, Duration::ZERO);
-    while !rest.is_empty() {
-        let end = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
-        let number: f64 = rest[..end].parse().ok()?;
-        let unit = &rest[end..];
-        let unit = &unit[..unit.find(|letter: char| letter.is_ascii_digit() || letter == '.').unwrap_or(unit.len())];
-        let seconds = match unit {
-            "h" => 3_600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        total = total.checked_add(Duration::try_from_secs_f64(number * seconds).ok()?)?;
-        rest = &rest[end + unit.len()..];
-    }
-    (!text.is_empty()).then_some(total)
 }
 
 #[cfg(test)]
@@ -363,16 +338,6 @@ mod tests {
         ] {
             let error = change(ImageConfig::default(), &["USER x", bad]).unwrap_err();
             assert_eq!(error.line, bad);
-        }
-    }
-
-    #[test]
-    fn durations_are_parsed_in_go_format() {
-        for (text, expected) in [("1m30s", 90_000), ("1.5h", 5_400_000), ("250ms", 250), ("0", 0)] {
-            assert_eq!(duration(text), Some(Duration::from_millis(expected)), "{text}");
-        }
-        for text in ["", "5", "s", "-1s", "1d", "1..s", "9999999999999999999999h"] {
-            assert_eq!(duration(text), None, "{text}");
         }
     }
 

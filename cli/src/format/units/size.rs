@@ -1,5 +1,7 @@
 //! Parses and formats sizes in bytes. Also parses CPU counts.
 
+use skep_common::{decimal, size};
+
 use crate::format::error::FormatError;
 
 const DECIMAL: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
@@ -49,25 +51,8 @@ fn significant(amount: f64, digits: usize) -> String {
 /// # Errors
 /// [`FormatError::ReadSize`] if the text is not a size, or if the size does not fit in 63 bits.
 pub(crate) fn parse_size(text: &str) -> Result<u64, FormatError> {
-    read_size(text).ok_or_else(|| FormatError::ReadSize { text: text.to_owned() })
-}
-
-fn read_size(text: &str) -> Option<u64> {
-    let length = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(length);
-    let (whole, fraction) = split_decimal(number)?;
-    let unit = unit.strip_prefix(' ').unwrap_or(unit).to_ascii_lowercase();
-    let letter = unit.strip_suffix("ib").or_else(|| unit.strip_suffix('b')).unwrap_or(&unit);
-    let power = match letter {
-        "" if unit != "ib" => 0,
-        "k" => 10,
-        "m" => 20,
-        "g" => 30,
-        "t" => 40,
-        "p" => 50,
-        _ => return None,
-    };
-    scale(whole, fraction, 1 << power)
+    let bytes = size::parse(text).filter(|bytes| i64::try_from(*bytes).is_ok());
+    bytes.ok_or_else(|| FormatError::ReadSize { text: text.to_owned() })
 }
 
 /// Parses a number of CPUs. The result is in billionths of a CPU: 500,000,000 for `0.5`.
@@ -76,33 +61,9 @@ fn read_size(text: &str) -> Option<u64> {
 /// [`FormatError::ReadCpus`] if the text is not a decimal number, needs more than nine digits after
 /// the point, or does not fit in 63 bits.
 pub(crate) fn parse_cpus(text: &str) -> Result<u64, FormatError> {
-    let read = || {
-        let (whole, fraction) = split_decimal(text)?;
-        let fraction = fraction.trim_end_matches('0');
-        if fraction.len() > 9 { None } else { scale(whole, fraction, 1_000_000_000) }
-    };
-    read().ok_or_else(|| FormatError::ReadCpus { text: text.to_owned() })
-}
-
-/// Splits `1.5`, `.5` or `2` into the digits before and after the point. Returns `None` if the text
-/// is not a decimal number.
-pub(super) fn split_decimal(text: &str) -> Option<(&str, &str)> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
-    let some = !whole.is_empty() || !fraction.is_empty();
-    (some && digits(whole) && digits(fraction)).then_some((whole, fraction))
-}
-
-/// Returns `whole.fraction` times `unit`, rounded down, or `None` if it does not fit in 63 bits.
-pub(super) fn scale(whole: &str, fraction: &str, unit: u64) -> Option<u64> {
-    // Use only the first 18 digits of the fraction, so that the product fits in 128 bits. Further
-    // digits change the result by at most one byte or nanosecond.
-    let fraction = &fraction[..fraction.len().min(18)];
-    let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-    let part: u64 = if fraction.is_empty() { 0 } else { fraction.parse().ok()? };
-    let power = 10_u128.pow(u32::try_from(fraction.len()).ok()?);
-    let total = u128::from(whole) * u128::from(unit) + u128::from(part) * u128::from(unit) / power;
-    i64::try_from(total).ok().and_then(|total| u64::try_from(total).ok())
+    let places = text.split_once('.').map_or(0, |(_, fraction)| fraction.trim_end_matches('0').len());
+    let nanos = decimal::parse(text, 1_000_000_000).filter(|_| places <= 9).map(i64::cast_unsigned);
+    nanos.ok_or_else(|| FormatError::ReadCpus { text: text.to_owned() })
 }
 
 #[cfg(test)]
@@ -148,33 +109,9 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_accepted_with_all_units() {
-        let cases = [
-            ("0", 0),
-            ("1024", 1_024),
-            ("32b", 32),
-            ("100k", 102_400),
-            ("100KB", 102_400),
-            ("512m", 536_870_912),
-            ("1.5g", 1_610_612_736),
-            ("4GiB", 4_294_967_296),
-            ("4 gib", 4_294_967_296),
-            (".5k", 512),
-            ("1.k", 1_024),
-            ("1t", 1 << 40),
-            ("2P", 2 << 50),
-            ("0.1", 0),
-        ];
-        for (text, bytes) in cases {
-            assert_eq!(parse_size(text), Ok(bytes), "{text}");
-        }
-    }
-
-    #[test]
-    fn invalid_sizes_are_rejected() {
-        for text in
-            ["", ".", "k", "-1", "1e3", "1kk", "1ib", "1bb", "1x", "1  k", "1.2.3", "8192p", "99999999999999999999"]
-        {
+    fn sizes_above_63_bits_are_rejected_like_invalid_ones() {
+        assert_eq!(parse_size("8191p"), Ok(8191 << 50));
+        for text in ["8192p", "-1", "1x"] {
             assert_eq!(parse_size(text), Err(FormatError::ReadSize { text: text.to_owned() }), "{text}");
         }
     }

@@ -1,10 +1,13 @@
 //! Describes the state of a container in words, as `docker ps` shows it.
 
+use std::time::Duration;
+
+use skep_common::duration::human_duration;
 use skep_engine::container::{ContainerDetails, ContainerState, HealthStatus};
 
 /// Returns a text such as `Up 3 minutes (healthy)`.
 pub(super) fn status_text(container: &ContainerDetails, now_ns: u64) -> String {
-    let since = |at_ns: u64| duration_text(now_ns.saturating_sub(at_ns) / 1_000_000_000);
+    let since = |at_ns: u64| human_duration(Duration::from_nanos(now_ns.saturating_sub(at_ns)));
     let (code, up) = (container.exit_code, since(container.started_ns));
     match container.state {
         ContainerState::Created => "Created".to_owned(),
@@ -21,52 +24,11 @@ pub(super) fn status_text(container: &ContainerDetails, now_ns: u64) -> String {
     }
 }
 
-/// Returns a duration as text, for example `3 minutes`. *Source:* Docker, including the thresholds
-/// between the units.
-fn duration_text(seconds: u64) -> String {
-    let minutes = seconds / 60;
-    // Hours are rounded to the nearest number.
-    let hours = (seconds + 1800) / 3600;
-    match (seconds, minutes, hours) {
-        (0, ..) => "Less than a second".to_owned(),
-        (1, ..) => "1 second".to_owned(),
-        (2..60, ..) => format!("{seconds} seconds"),
-        (_, 1, _) => "About a minute".to_owned(),
-        (_, 2..60, _) => format!("{minutes} minutes"),
-        (.., 1) => "About an hour".to_owned(),
-        (.., 2..48) => format!("{hours} hours"),
-        (.., 48..336) => format!("{} days", hours / 24),
-        (.., 336..1440) => format!("{} weeks", hours / 24 / 7),
-        (.., 1440..17520) => format!("{} months", hours / 24 / 30),
-        _ => format!("{} years", hours / 24 / 365),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use skep_engine::container::HealthState;
 
     use super::*;
-
-    #[test]
-    fn durations_have_the_same_text_as_in_docker() {
-        const HOUR: u64 = 3600;
-        for (seconds, expected) in [
-            (0, "Less than a second"),
-            (1, "1 second"),
-            (59, "59 seconds"),
-            (60, "About a minute"),
-            (3599, "59 minutes"),
-            (HOUR, "About an hour"),
-            (47 * HOUR, "47 hours"),
-            (48 * HOUR, "2 days"),
-            (14 * 24 * HOUR, "2 weeks"),
-            (60 * 24 * HOUR, "2 months"),
-            (730 * 24 * HOUR, "2 years"),
-        ] {
-            assert_eq!(duration_text(seconds), expected);
-        }
-    }
 
     #[test]
     fn container_states_have_the_same_text_as_in_docker() {

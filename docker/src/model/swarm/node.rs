@@ -1,6 +1,9 @@
 //! Converts nodes to the JSON of Docker's API.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
+use skep_common::duration::go_duration;
 use skep_proto::pb;
 
 use super::parts::{map_or_null, text_or_null, true_or_null, with_meta};
@@ -59,15 +62,7 @@ fn manager(entry: &pb::NodeEntry, manager: &pb::ManagerStatus) -> Value {
 pub fn clock_skew(ahead_ms: i64) -> String {
     let tenths = (ahead_ms.unsigned_abs() + 50) / 100;
     let sign = if ahead_ms < 0 && tenths > 0 { '-' } else { '+' };
-    let (hours, minutes) = (tenths / 36_000, tenths / 600 % 60);
-    let fraction = if tenths.is_multiple_of(10) { String::new() } else { format!(".{}", tenths % 10) };
-    let seconds = format!("{}{fraction}s", tenths / 10 % 60);
-    match (hours, minutes) {
-        _ if (1..10).contains(&tenths) => format!("{sign}{}ms", tenths * 100),
-        (0, 0) => format!("{sign}{seconds}"),
-        (0, _) => format!("{sign}{minutes}m{seconds}"),
-        _ => format!("{sign}{hours}h{minutes}m{seconds}"),
-    }
+    format!("{sign}{}", go_duration(Duration::from_millis(tenths * 100)))
 }
 
 /// Returns the name of a role.

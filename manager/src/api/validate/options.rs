@@ -1,6 +1,7 @@
 //! Checks the kernel options, logging options and hooks of a container. The node checks them again,
 //! because only the node knows some facts, such as which devices exist.
 
+use skep_common::size::is_log_size;
 use skep_proto::model::container::{
     CgroupSettings, Device, Hook, LogDriver, PRE_START_STEPS_MAX, Privileges, UNCONFINED, Ulimit,
 };
@@ -233,7 +234,7 @@ fn log_driver(driver: &LogDriver) -> Result<(), Invalid> {
 fn log_option(key: &str, value: &str) -> Result<(), Invalid> {
     let is_one_of = |known: &str| value.is_empty() || known.split(' ').any(|known| known == value);
     let (is_valid, rule) = match key {
-        "max-size" => (is_size(value), "give a size, as in 10m"),
+        "max-size" => (is_log_size(value), "give a size, as in 10m"),
         "max-file" => (value.parse::<u32>().is_ok_and(|files| files > 0), "give a number above 0"),
         "syslog-format" => (is_one_of("rfc3164 rfc5424 rfc5424micro"), "write rfc3164, rfc5424 or rfc5424micro"),
         "syslog-address" => (
@@ -243,19 +244,6 @@ fn log_option(key: &str, value: &str) -> Result<(), Invalid> {
         _ => return Ok(()),
     };
     if is_valid { Ok(()) } else { refuse("a log option", &format!("{key}={value}"), rule) }
-}
-
-/// Returns whether the text is a positive number with an optional unit, as in `1.5m` or `10 MiB`.
-fn is_size(text: &str) -> bool {
-    let text = text.trim().to_ascii_lowercase();
-    let text = text.strip_suffix("ib").or_else(|| text.strip_suffix('b')).unwrap_or(&text);
-    let number = text.strip_suffix(['k', 'm', 'g']).unwrap_or(text);
-    // The smallest size is one byte, or 0.001 of a unit: nodes parse at most three decimal places.
-    let smallest = if number == text { 1.0 } else { 0.001 };
-    let number = number.trim();
-    number.starts_with(|first: char| first.is_ascii_digit())
-        && number.chars().all(|character| character.is_ascii_digit() || character == '.')
-        && number.parse::<f64>().is_ok_and(|number| (smallest..1e10).contains(&number))
 }
 
 fn hook(hook: &Hook) -> Result<(), Invalid> {

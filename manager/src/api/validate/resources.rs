@@ -59,8 +59,7 @@ fn fits(value: u64, min: u64, max: u64) -> bool {
 
 /// Formats an amount of CPU exactly, for example `0.5 CPUs`.
 fn cpus(nanos: u64) -> String {
-    let text = format!("{}.{:09}", nanos / NANO_CPUS_ONE, nanos % NANO_CPUS_ONE);
-    format!("{} CPUs", text.trim_end_matches('0').trim_end_matches('.'))
+    format!("{} CPUs", skep_common::decimal::format(nanos, 9))
 }
 
 /// Formats an amount of memory. Uses the largest unit that gives a whole number.
