@@ -18,8 +18,7 @@ use ipnet::IpNet;
 use super::Protocol;
 use super::bridge::{FAMILY_IPV6, from_octets};
 use super::netlink::wire::AF_INET;
-use super::netlink::{Attributes, Message, attribute};
-use super::nftables::wire::head;
+use super::netlink::{Attributes, Message, attribute, netfilter_head};
 use super::ports::{PortBackend, PortKey};
 
 const NFNL_SUBSYS_CTNETLINK: u16 = 1;
@@ -101,7 +100,8 @@ struct ConnectionTuple {
 
 /// Creates a request that lists all connections of an address family.
 pub(crate) fn list(family: u8) -> Message {
-    Message::new((NFNL_SUBSYS_CTNETLINK << 8) | IPCTNL_MSG_CT_GET, 0, &head(0), &Attributes::new()).with_family(family)
+    Message::new((NFNL_SUBSYS_CTNETLINK << 8) | IPCTNL_MSG_CT_GET, 0, &netfilter_head(0), &Attributes::new())
+        .with_family(family)
 }
 
 /// Returns a request that deletes the connection in the message `body`, or `None` if the connection
@@ -120,7 +120,8 @@ pub(crate) fn delete_if_stale(body: &[u8], stale: &StaleConnections) -> Option<M
     let kind = (NFNL_SUBSYS_CTNETLINK << 8) | IPCTNL_MSG_CT_DELETE;
     let family = if call.source.0.is_ipv4() { AF_INET } else { FAMILY_IPV6 };
     found.then(|| {
-        Message::new(kind, 0, &head(0), &Attributes::new().nest(CTA_TUPLE_ORIG, &nested(original))).with_family(family)
+        Message::new(kind, 0, &netfilter_head(0), &Attributes::new().nest(CTA_TUPLE_ORIG, &nested(original)))
+            .with_family(family)
     })
 }
 
@@ -167,7 +168,7 @@ mod tests {
         let call = one_way((CLIENT, 4000), (HOST, 53), protocol);
         let answer = one_way(answered_by, (CLIENT, 4000), protocol);
         let list = Attributes::new().nest(CTA_TUPLE_ORIG, &call).nest(CTA_TUPLE_REPLY, &answer);
-        [head(0).as_slice(), list.as_bytes()].concat()
+        [netfilter_head(0).as_slice(), list.as_bytes()].concat()
     }
 
     #[test]
@@ -216,7 +217,7 @@ mod tests {
         let list = Attributes::new().nest(CTA_TUPLE_ORIG, &one_way((CONTAINER, 4000), (CLIENT, 53), UDP));
         let list = list.nest(CTA_TUPLE_REPLY, &one_way((CLIENT, 53), (HOST, 4000), UDP));
         let stale = StaleConnections { new_ports: vec![DNS], ..Default::default() };
-        assert!(delete_if_stale(&[head(0).as_slice(), list.as_bytes()].concat(), &stale).is_none());
+        assert!(delete_if_stale(&[netfilter_head(0).as_slice(), list.as_bytes()].concat(), &stale).is_none());
     }
 
     #[test]
@@ -229,7 +230,7 @@ mod tests {
         let list = Attributes::new().nest(CTA_TUPLE_ORIG, &one_way("fd01::2", "fd09::1"));
         let list = list.nest(CTA_TUPLE_REPLY, &one_way("fd09::1", "fd01::2"));
         let list = list.bytes(CTA_STATUS, &0x188_u32.to_be_bytes());
-        let body = [head(0).as_slice(), list.as_bytes()].concat();
+        let body = [netfilter_head(0).as_slice(), list.as_bytes()].concat();
         let repaired =
             |subnet: &str| StaleConnections { repaired_subnets: vec![subnet.parse().unwrap()], ..Default::default() };
         assert!(delete_if_stale(&body, &repaired("fd01::1/64")).is_some());

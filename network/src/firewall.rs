@@ -7,15 +7,8 @@
 //! rules has a comment that identifies it. If another program flushes the chain, Skep adds the
 //! rules again. Skep removes the rules together with the bridge.
 
-use super::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE};
-use super::netlink::{Attributes, Message};
-use super::nftables::change::comment;
-use super::nftables::rule::Rule;
-use super::nftables::snapshot::{ListedChain, ListedRule};
-use super::nftables::wire::{
-    NF_INET_FORWARD, NFT_MSG_DELRULE, NFT_MSG_NEWRULE, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS, NFTA_RULE_HANDLE,
-    NFTA_RULE_POSITION, NFTA_RULE_TABLE, NFTA_RULE_USERDATA, message,
-};
+use super::netlink::Message;
+use super::nftables::{FORWARD, INPUT_NAME, ListedChain, ListedRule, OUTPUT_NAME, TableId, rule};
 
 /// The nftables table that is used by `iptables`.
 pub(crate) const TABLE: &str = "filter";
@@ -31,9 +24,9 @@ pub(crate) fn rule_comment(bridge: &str) -> String {
 
 /// Returns whether `chains` contains the FORWARD chain of `iptables`.
 pub(crate) fn has_forward_chain(chains: &[ListedChain]) -> bool {
-    chains.iter().any(|c| {
-        c.table == TABLE && c.name == CHAIN && c.hook.as_ref().is_some_and(|hook| hook.number == NF_INET_FORWARD)
-    })
+    chains
+        .iter()
+        .any(|c| c.table == TABLE && c.name == CHAIN && c.hook.as_ref().is_some_and(|hook| hook.number == FORWARD))
 }
 
 /// Returns the rules that Skep has added for this bridge. These rules are recognised by their
@@ -46,42 +39,20 @@ fn own_rules<'a>(rules: &'a [ListedRule], bridge: &str) -> impl Iterator<Item = 
 /// Returns the requests that add our two rules, or an empty list if both rules exist. Our rules go
 /// after the jump to the [`ADMINISTRATOR`] chain, because the administrator's rules must be checked
 /// first. Without such a jump, our rules go at the start of the FORWARD chain.
-pub(crate) fn repair(rules: &[ListedRule], bridge: &str) -> Vec<Message> {
+pub(crate) fn repair(table: &TableId, rules: &[ListedRule], bridge: &str) -> Vec<Message> {
     if own_rules(rules, bridge).count() == 2 {
         return Vec::new();
     }
     let after = rules.iter().find(|rule| rule.jumps_to == ADMINISTRATOR).map(|rule| rule.handle);
-    let both = [Rule::AcceptFrom { bridge: bridge.to_owned() }, Rule::AcceptTo { bridge: bridge.to_owned() }];
-    let add = both.iter().map(|rule| insert(rule, &rule_comment(bridge), after));
-    remove(rules, bridge).into_iter().chain(add).collect()
+    // Accepting all packets to containers is safe, because our own table drops forbidden packets.
+    let both = [INPUT_NAME, OUTPUT_NAME].map(|side| rule().interface(side, bridge).accept());
+    let add = both.iter().map(|rule| table.insert_rule(CHAIN, rule, &rule_comment(bridge), after));
+    remove(table, rules, bridge).into_iter().chain(add).collect()
 }
 
 /// Returns the requests that remove our rules.
-pub(crate) fn remove(rules: &[ListedRule], bridge: &str) -> Vec<Message> {
-    own_rules(rules, bridge)
-        .map(|rule| {
-            let chain = Attributes::new().text(NFTA_RULE_TABLE, TABLE).text(NFTA_RULE_CHAIN, CHAIN);
-            let attributes = chain.bytes(NFTA_RULE_HANDLE, &rule.handle.to_be_bytes());
-            message(NFT_MSG_DELRULE, 0, &attributes)
-        })
-        .collect()
-}
-
-/// Returns the request that inserts `rule` after the existing rule with the handle `after`. If
-/// `after` is `None`, the new rule becomes the first rule of the chain.
-fn insert(rule: &Rule, tag: &str, after: Option<u64>) -> Message {
-    let attributes = Attributes::new()
-        .text(NFTA_RULE_TABLE, TABLE)
-        .text(NFTA_RULE_CHAIN, CHAIN)
-        .nest(NFTA_RULE_EXPRESSIONS, &rule.expressions("", 0))
-        .bytes(NFTA_RULE_USERDATA, &comment(tag));
-    match after {
-        Some(handle) => {
-            let attributes = attributes.bytes(NFTA_RULE_POSITION, &handle.to_be_bytes());
-            message(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, &attributes)
-        }
-        None => message(NFT_MSG_NEWRULE, NLM_F_CREATE, &attributes),
-    }
+pub(crate) fn remove(table: &TableId, rules: &[ListedRule], bridge: &str) -> Vec<Message> {
+    own_rules(rules, bridge).map(|rule| table.delete_rule(CHAIN, rule.handle)).collect()
 }
 
 /// Returns whether legacy iptables (the variant without nf_tables) is active in this namespace.
@@ -104,25 +75,30 @@ pub(crate) fn legacy_rules(verb: &'static str, bridge: &str) -> [Vec<String>; 2]
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::nftables::TableFamily;
 
-    fn rule(handle: u64, comment: &str, jumps_to: &str) -> ListedRule {
-        let (table, chain) = (TABLE.to_owned(), CHAIN.to_owned());
-        ListedRule { table, chain, handle, comment: comment.to_owned(), jumps_to: jumps_to.to_owned() }
+    fn listed(handle: u64, comment: &str, jumps_to: &str) -> ListedRule {
+        ListedRule { handle, comment: comment.to_owned(), jumps_to: jumps_to.to_owned(), ..ListedRule::default() }
+    }
+
+    fn table() -> TableId {
+        TableId::new(TableFamily::Ip, TABLE)
     }
 
     #[test]
     fn missing_firewall_rules_are_added_again() {
-        let both = [rule(1, "skep br0", ""), rule(2, "skep br0", "")];
-        assert_eq!(repair(&both, "br0").len(), 0);
-        assert_eq!(repair(&both[..1], "br0").len(), 3);
-        assert_eq!(repair(&both, "br1").len(), 2);
+        let both = [listed(1, "skep br0", ""), listed(2, "skep br0", "")];
+        assert_eq!(repair(&table(), &both, "br0").len(), 0);
+        assert_eq!(repair(&table(), &both[..1], "br0").len(), 3);
+        assert_eq!(repair(&table(), &both, "br1").len(), 2);
     }
 
     #[test]
     fn skep_inserts_its_firewall_rules_after_the_user_rules() {
-        let rules = [rule(7, "", "DOCKER-USER"), rule(8, "", "DOCKER")];
-        let after = |handle| insert(&Rule::AcceptFrom { bridge: "br0".into() }, "skep br0", handle);
-        assert_eq!(repair(&rules, "br0")[0], after(Some(7)));
-        assert_eq!(repair(&rules[1..], "br0")[0], after(None));
+        let rules = [listed(7, "", "DOCKER-USER"), listed(8, "", "DOCKER")];
+        let accept = rule().interface(INPUT_NAME, "br0").accept();
+        let after = |handle| table().insert_rule(CHAIN, &accept, "skep br0", handle);
+        assert_eq!(repair(&table(), &rules, "br0")[0], after(Some(7)));
+        assert_eq!(repair(&table(), &rules[1..], "br0")[0], after(None));
     }
 }

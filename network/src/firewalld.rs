@@ -12,45 +12,19 @@
 
 use std::collections::BTreeSet;
 
-use super::netlink::{Message, attribute, attributes, text};
-use super::nftables::snapshot::list_rules;
-use super::nftables::wire::{NFTA_DATA_VALUE, NFTA_RULE_EXPRESSIONS, NFTA_RULE_TABLE};
+use super::netlink::text;
 use super::spec::BRIDGE_PREFIX;
 
-/// The name and the family (`inet`) of firewalld's nftables table.
-const TABLE: &str = "firewalld";
-const FAMILY: u8 = 1;
+/// The name of firewalld's nftables table, which is in the family `inet`.
+pub(crate) const TABLE: &str = "firewalld";
 
 /// At the end of an interface name, this character matches any text.
 const WILDCARD: char = '+';
 
-// Source: `linux/netfilter/nf_tables.h`.
-const NFTA_EXPR_NAME: u16 = 1;
-const NFTA_EXPR_DATA: u16 = 2;
-const NFTA_META_KEY: u16 = 2;
-const NFTA_CMP_DATA: u16 = 3;
-const NFT_META_IIFNAME: u32 = 6;
-
-/// Creates a request that lists the rules of firewalld.
-pub(crate) fn list() -> Message {
-    list_rules(TABLE, None).with_family(FAMILY)
-}
-
-/// Parses a rule of firewalld, and returns the input interface that the rule matches.
-pub(crate) fn parse_interface(body: &[u8]) -> Option<String> {
-    let rule = body.get(4..).filter(|rule| attribute(rule, NFTA_RULE_TABLE).map(text) == Some(TABLE))?;
-    let mut expressions = attributes(attribute(rule, NFTA_RULE_EXPRESSIONS)?).map(|(_, expression)| expression);
-    let key = NFT_META_IIFNAME.to_be_bytes();
-    expressions.find(|expression| field(expression, "meta", NFTA_META_KEY) == Some(key.as_slice()))?;
-    let name = attribute(field(expressions.next()?, "cmp", NFTA_CMP_DATA)?, NFTA_DATA_VALUE)?;
+/// Returns firewalld's name for the interface that one of its rules compares with these bytes.
+pub(crate) fn interface_name(bytes: &[u8]) -> String {
     // A name without a final zero byte is a wildcard: the kernel matches it as a prefix.
-    Some(if name.contains(&0) { text(name).to_owned() } else { format!("{}{WILDCARD}", text(name)) })
-}
-
-/// Returns the attribute `kind` of an nftables expression, if the expression is called `name`.
-fn field<'a>(expression: &'a [u8], name: &str, kind: u16) -> Option<&'a [u8]> {
-    attribute(expression, NFTA_EXPR_NAME).filter(|found| text(found) == name)?;
-    attribute(attribute(expression, NFTA_EXPR_DATA)?, kind)
+    if bytes.contains(&0) { text(bytes).to_owned() } else { format!("{}{WILDCARD}", text(bytes)) }
 }
 
 /// Returns the interface names and wildcards that must be added to the firewalld zone for
@@ -88,30 +62,16 @@ pub(crate) fn calls(
 
 #[cfg(test)]
 mod tests {
-    use super::super::netlink::Attributes;
-    use super::super::nftables::wire::message;
     use super::*;
 
     fn set(names: &str) -> BTreeSet<String> {
         names.split_whitespace().map(str::to_owned).collect()
     }
 
-    fn parse(table: &str, key: u32, name: &[u8]) -> Option<String> {
-        let expression =
-            |name: &str, data: &Attributes| Attributes::new().text(NFTA_EXPR_NAME, name).nest(NFTA_EXPR_DATA, data);
-        let meta = Attributes::new().bytes(NFTA_META_KEY, &key.to_be_bytes());
-        let compare = Attributes::new().nest(NFTA_CMP_DATA, &Attributes::new().bytes(NFTA_DATA_VALUE, name));
-        let both = Attributes::new().nest(1, &expression("meta", &meta)).nest(1, &expression("cmp", &compare));
-        let rule = Attributes::new().text(NFTA_RULE_TABLE, table).nest(NFTA_RULE_EXPRESSIONS, &both);
-        parse_interface(&message(0, 0, &rule).to_bytes(0, 0)[16..])
-    }
-
     #[test]
-    fn input_interfaces_are_parsed_from_firewalld_rules() {
-        assert_eq!(parse(TABLE, NFT_META_IIFNAME, b"lo\0\0\0\0").as_deref(), Some("lo"));
-        assert_eq!(parse(TABLE, NFT_META_IIFNAME, b"sk-").as_deref(), Some("sk-+"));
-        assert_eq!(parse(TABLE, NFT_META_IIFNAME + 1, b"sk-"), None);
-        assert_eq!(parse("filter", NFT_META_IIFNAME, b"sk-"), None);
+    fn interface_name_without_a_final_zero_is_a_wildcard() {
+        assert_eq!(interface_name(b"lo\0\0\0\0"), "lo");
+        assert_eq!(interface_name(b"sk-"), "sk-+");
     }
 
     #[test]

@@ -158,10 +158,9 @@ pub use address::Lease;
 pub use bridge::hardware_address;
 pub use error::NetworkError;
 pub use namespace::{SpareNetwork, create_namespace};
-pub(crate) use netlink_socket::add_port_alias;
 pub use netlink_socket::switch_on_loopback;
 pub use network::{Network, NetworkConfig};
-pub(crate) use port_alias::{AliasChain, PortAlias};
+pub(crate) use port_alias::{AliasChain, PortAlias, add_port_alias};
 pub use spare_pairs::can_use_spare_pairs;
 pub use spec::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, MacvlanMode, NameLink, NetworkDriver, NetworkSpec,

@@ -5,10 +5,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use super::changed_links::ChangedLinks;
-use super::netlink::wire::{NLM_F_ACK, NLM_F_DUMP};
-use super::netlink::{Message, replies};
-use super::nftables::wire::{NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END, batch_boundary};
-use super::port_alias::{AliasChain, AliasFamily, PortAlias};
+use super::netlink::wire::{NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END, NFNL_SUBSYS_NFTABLES, NLM_F_ACK, NLM_F_DUMP};
+use super::netlink::{Attributes, Message, netfilter_head, replies};
 use super::sys::{self, Family};
 use super::{link, veth};
 
@@ -75,19 +73,20 @@ impl Socket {
         Err(io::ErrorKind::Interrupted.into())
     }
 
-    /// Applies all messages atomically. The caller pairs each message with an index of its choice.
-    /// On failure, returns the index and the error of the first message that the kernel rejected.
-    pub(crate) fn batch(&mut self, messages: &[(usize, Message)]) -> Result<(), (usize, io::Error)> {
+    /// Applies all nftables messages atomically. On failure, returns the index and the error of the
+    /// first message that the kernel rejected.
+    pub(crate) fn batch(&mut self, messages: &[Message]) -> Result<(), (usize, io::Error)> {
+        let boundary = |kind| Message::new(kind, 0, &netfilter_head(NFNL_SUBSYS_NFTABLES), &Attributes::new());
         let first = self.sequence.wrapping_add(1);
-        let mut bytes = batch_boundary(NFNL_MSG_BATCH_BEGIN).to_bytes(self.next_sequence(), 0);
-        for (_, message) in messages {
+        let mut bytes = boundary(NFNL_MSG_BATCH_BEGIN).to_bytes(self.next_sequence(), 0);
+        for message in messages {
             bytes.extend(message.to_bytes(self.next_sequence(), 0));
         }
-        bytes.extend(batch_boundary(NFNL_MSG_BATCH_END).to_bytes(self.next_sequence(), 0));
+        bytes.extend(boundary(NFNL_MSG_BATCH_END).to_bytes(self.next_sequence(), 0));
         sys::send(&self.fd, &bytes).map_err(|error| (0, error))?;
         let Some((sequence, error)) = self.batch_error() else { return Ok(()) };
         let position = usize::try_from(sequence.wrapping_sub(first).saturating_sub(1)).unwrap_or(0);
-        Err((messages.get(position).map_or(0, |(change, _)| *change), error))
+        Err((if position < messages.len() { position } else { 0 }, error))
     }
 
     /// Returns the first error of a batch, and the sequence number of the failed message. An empty
@@ -140,23 +139,6 @@ impl Socket {
 /// If the kernel refuses the request.
 pub fn switch_on_loopback() -> io::Result<()> {
     Socket::open(Family::Route)?.request(&link::set_link_up(veth::LOOPBACK))
-}
-
-/// Creates the chains of a port alias in this thread's network namespace. Skips the chains that
-/// already exist.
-pub(crate) fn add_port_alias(alias: PortAlias, chains: &[AliasChain]) -> io::Result<()> {
-    let mut socket = Socket::open(Family::Netfilter)?;
-    let mut add = |chain: AliasChain, family| {
-        if socket.get(&chain.get(family), |_| Some(()))?.is_some() {
-            return Ok(());
-        }
-        let messages: Vec<_> = chain.create(family, alias).into_iter().enumerate().collect();
-        socket.batch(&messages).map_err(|(_, error)| error)
-    };
-    chains.iter().try_for_each(|chain| match add(*chain, AliasFamily::Netdev) {
-        Err(error) if is_unsupported(&error) => add(*chain, AliasFamily::Ip),
-        other => other,
-    })
 }
 
 /// Returns whether the error means that an interface, table or set does not exist. The kernel has

@@ -4,24 +4,22 @@
 mod foreign_traffic;
 mod port_addresses;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::time::{Duration, Instant};
 
-use crate::bridge::{Bridge, FAMILY_IPV6};
+use crate::bridge::Bridge;
 use crate::conntrack::StaleConnections;
 use crate::firewall_cmd::Firewalld;
 use crate::forwarding::ForeignTraffic;
 use crate::mesh::MeshPart;
 use crate::netlink::Message;
-use crate::netlink::wire::AF_INET;
 use crate::netlink_socket::{Socket, is_missing, is_unsupported};
-use crate::nftables::anti_spoofing::{BRIDGE_FAMILY, PortAddress};
-use crate::nftables::change::TableChange;
-use crate::nftables::rule::PortMap;
-use crate::nftables::ruleset::Chain;
-use crate::nftables::snapshot::{ListedChain, Snapshot};
-use crate::nftables::{change, ruleset, snapshot};
+use crate::nftables::anti_spoofing::PortAddress;
+use crate::nftables::change::{self, TableChange};
+use crate::nftables::ruleset::{self, Chains};
+use crate::nftables::snapshot::Snapshot;
+use crate::nftables::{ListedChain, TableFamily, TableId, read_chains, read_generation};
 use crate::ports::{PortKey, Ports};
 use crate::sys::Family;
 use crate::{NetworkError, conntrack, firewall, firewalld, kernel_settings};
@@ -43,7 +41,7 @@ pub(crate) struct Table {
     forgotten: BTreeSet<String>,
     foreign: Option<ForeignTraffic>,
     foreign_ipv6: Option<ForeignTraffic>,
-    base_chains: BTreeMap<String, Chain>,
+    base_chains: Chains,
     socket: Option<Socket>,
     snapshot: Option<Snapshot>,
     /// The value of the kernel's nftables change counter when `snapshot` was taken.
@@ -124,7 +122,11 @@ impl Table {
         let was_correct = self.is_repaired && self.snapshot.is_some() && !has_lost_port;
         self.has_sent = false;
         self.is_repaired &= !self.firewalld.is_due();
-        if has_lost_port || !self.is_repaired || self.snapshot.is_none() || self.read_generation()? != self.generation {
+        if has_lost_port
+            || !self.is_repaired
+            || self.snapshot.is_none()
+            || self.query(read_generation)? != self.generation
+        {
             self.is_repaired = false;
             self.rebuild(ports)?;
             self.repair_port_addresses(&port_addresses())?;
@@ -203,9 +205,9 @@ impl Table {
         (self.snapshot, self.legacy_checked) = (None, None);
         self.forgotten.extend(self.interfaces());
         (self.bridges, self.allowed) = Default::default();
-        for family in [AF_INET, FAMILY_IPV6, BRIDGE_FAMILY] {
-            match self.replace(family, Vec::new(), &BTreeMap::new()) {
-                Err(error) if family == AF_INET || !is_unsupported(&error) => {
+        for family in [TableFamily::Ip, TableFamily::Ip6, TableFamily::Bridge] {
+            match self.replace(&self.id(family), Vec::new(), &Chains::new()) {
+                Err(error) if family == TableFamily::Ip || !is_unsupported(&error) => {
                     return Err(self.change_error("delete everything", error));
                 }
                 _ => {}
@@ -216,41 +218,36 @@ impl Table {
         self.repair_firewall(&chains)
     }
 
-    /// Atomically replaces the table of a family. The new table has the given sets and chains. If
-    /// there are no chains, the table is removed.
-    fn replace(&mut self, family: u8, sets: Vec<Message>, chains: &BTreeMap<String, Chain>) -> io::Result<()> {
-        // Create the table first, so that the following deletion succeeds even if the table did not
-        // exist before.
-        let mut messages = vec![change::new_table(&self.name), change::delete_table(&self.name)];
-        messages.extend((!chains.is_empty()).then(|| change::new_table(&self.name)));
-        messages.extend(sets);
-        let changes = change::diff_chains(chains, &Snapshot::default());
-        messages.extend(changes.iter().flat_map(|change| change::encode(&self.name, change, 0)));
-        self.send_all(messages.into_iter().map(|message| message.with_family(family)).collect())
+    fn id(&self, family: TableFamily) -> TableId {
+        TableId::new(family, &self.name)
     }
 
-    /// Returns whether the kernel's table in `family` contains exactly the rules in `chains`.
-    fn has_rules(&mut self, family: u8, chains: &BTreeMap<String, Chain>) -> bool {
-        let list = snapshot::list_rules(&self.name, None).with_family(family);
-        let found = self.socket().and_then(|s| s.list(&list, snapshot::parse_rule)).unwrap_or_default();
-        let mut found: Vec<_> =
-            found.into_iter().filter(|r| r.table == self.name).map(|r| (r.chain, r.comment)).collect();
+    /// Atomically replaces a table. The new table has the given sets and chains. If there are no
+    /// chains, the table is removed.
+    fn replace(&mut self, table: &TableId, sets: Vec<Message>, chains: &Chains) -> io::Result<()> {
+        let mut messages = table.remove();
+        messages.extend((!chains.is_empty()).then(|| table.add()));
+        messages.extend(sets);
+        let changes = change::diff_chains(chains, &Snapshot::default());
+        messages.extend(changes.iter().zip(1..).flat_map(|(change, map_id)| change::encode(table, change, map_id)));
+        self.send(&messages).map_err(|(_, error)| error)
+    }
+
+    /// Returns whether the kernel's table contains exactly the rules in `chains`.
+    fn has_rules(&mut self, table: &TableId, chains: &Chains) -> bool {
+        let found = self.socket().and_then(|socket| table.read_rules(socket, None)).unwrap_or_default();
+        let mut found: Vec<_> = found.into_iter().map(|rule| (rule.chain, rule.comment)).collect();
         found.sort_by(|one, other| one.0.cmp(&other.0));
         let wanted = chains.iter().flat_map(|(name, chain)| chain.rules.iter().map(|rule| (name.clone(), rule.tag())));
         wanted.eq(found)
     }
 
     fn repair_ipv6(&mut self) -> Result<(), NetworkError> {
-        let chains = ruleset::ipv6(&self.bridges, self.foreign_ipv6.as_ref());
-        if self.has_rules(FAMILY_IPV6, &chains) {
+        let (table, chains) = (self.id(TableFamily::Ip6), ruleset::ipv6(&self.bridges, self.foreign_ipv6.as_ref()));
+        if self.has_rules(&table, &chains) {
             return Ok(());
         }
-        self.replace(FAMILY_IPV6, Vec::new(), &chains).map_err(|source| self.change_error("set the IPv6 rules", source))
-    }
-
-    fn send_all(&mut self, messages: Vec<Message>) -> io::Result<()> {
-        let numbered: Vec<(usize, Message)> = messages.into_iter().enumerate().collect();
-        self.send(&numbered).map_err(|(_, error)| error)
+        self.replace(&table, Vec::new(), &chains).map_err(|source| self.change_error("set the IPv6 rules", source))
     }
 
     fn apply_ports(&mut self, ports: &Ports, keys: &BTreeSet<PortKey>) -> Result<(), NetworkError> {
@@ -261,15 +258,14 @@ impl Table {
 
     /// Sends the changes as one batch. After an error, the snapshot is discarded.
     fn apply(&mut self, changes: &[TableChange]) -> Result<(), NetworkError> {
-        let messages: Vec<(usize, Message)> = changes
-            .iter()
-            .zip(1_u32..)
-            .enumerate()
-            .flat_map(|(i, (change, set))| change::encode(&self.name, change, set).into_iter().map(move |m| (i, m)))
-            .collect();
+        let (table, mut messages, mut origins) = (self.id(TableFamily::Ip), Vec::new(), Vec::new());
+        for (change, map_id) in changes.iter().zip(1..) {
+            messages.extend(change::encode(&table, change, map_id));
+            origins.resize(messages.len(), change);
+        }
         if let Err((i, source)) = self.send(&messages) {
             self.snapshot = None;
-            return Err(self.change_error(&changes[i].to_string(), source));
+            return Err(self.change_error(&origins[i].to_string(), source));
         }
         if let Some(snapshot) = &mut self.snapshot {
             changes.iter().for_each(|change| snapshot.apply(change));
@@ -279,7 +275,7 @@ impl Table {
 
     /// Sends a batch, and adds one to the expected value of the kernel's change counter. If the
     /// real counter is higher, another program has changed a table.
-    fn send(&mut self, messages: &[(usize, Message)]) -> Result<(), (usize, io::Error)> {
+    fn send(&mut self, messages: &[Message]) -> Result<(), (usize, io::Error)> {
         if messages.is_empty() {
             return Ok(());
         }
@@ -292,29 +288,11 @@ impl Table {
     /// so that the next call notices changes that happened during the read.
     fn read(&mut self) -> Result<Vec<ListedChain>, NetworkError> {
         (self.snapshot, self.is_repaired) = (None, false);
-        self.generation = self.read_generation()?;
-        let table = self.name.clone();
-        let chains = self.list(&snapshot::list_chains(), snapshot::parse_chain)?;
-        let rules = self.list(&snapshot::list_rules(&table, None), snapshot::parse_rule)?;
-        let mut maps = BTreeMap::new();
-        for map in PortMap::ALL {
-            let parse = |body: &[u8]| Some(snapshot::parse_elements(map, body));
-            match self.socket().and_then(|s| s.list(&snapshot::list_ports(&table, map), parse)) {
-                Ok(lists) => {
-                    maps.insert(map, lists.into_iter().flatten().collect());
-                }
-                Err(error) if is_missing(&error) => {}
-                Err(source) => return Err(NetworkError::ReadTable { table, source }),
-            }
-        }
-        self.snapshot = Some(snapshot::assemble(&table, chains.clone(), rules, maps));
+        self.generation = self.query(read_generation)?;
+        let table = self.id(TableFamily::Ip);
+        let chains = self.query(|socket| read_chains(socket, TableFamily::Ip))?;
+        self.snapshot = Some(self.query(|socket| Snapshot::read(socket, &table, &chains))?);
         Ok(chains)
-    }
-
-    fn read_generation(&mut self) -> Result<u32, NetworkError> {
-        let found = self.socket().and_then(|s| s.get(&snapshot::get_generation(), snapshot::parse_generation));
-        let table = self.name.clone();
-        found.map(Option::unwrap_or_default).map_err(|source| NetworkError::ReadTable { table, source })
     }
 
     /// Updates our rules in the machine's firewall. `chains` are the chains of the IPv4 family.
@@ -322,32 +300,38 @@ impl Table {
         let wanted = self.interfaces();
         let unwanted: Vec<String> = self.forgotten.difference(&wanted).cloned().collect();
         if firewall::has_forward_chain(chains) {
-            self.change_firewall(AF_INET, wanted.iter().cloned().collect(), &unwanted)?;
+            self.change_firewall(TableFamily::Ip, wanted.iter().cloned().collect(), &unwanted)?;
         }
         let with_ipv6 = self.bridges.iter().filter(|bridge| bridge.subnets.len() > 1 && wanted.contains(&bridge.name));
         let routes_ipv6 = self.bridges.iter().any(Bridge::routes_ipv6);
         let allowed = self.allowed.iter().filter(|_| routes_ipv6);
         let with_ipv6: Vec<String> = with_ipv6.map(|bridge| &bridge.name).chain(allowed).cloned().collect();
         if !with_ipv6.is_empty() || !unwanted.is_empty() {
-            let chains = self.list(&snapshot::list_chains().with_family(FAMILY_IPV6), snapshot::parse_chain)?;
+            let chains = self.query(|socket| read_chains(socket, TableFamily::Ip6))?;
             if firewall::has_forward_chain(&chains) {
-                self.change_firewall(FAMILY_IPV6, with_ipv6, &unwanted)?;
+                self.change_firewall(TableFamily::Ip6, with_ipv6, &unwanted)?;
             }
         }
-        let zoned = self.list(&firewalld::list(), firewalld::parse_interface)?;
-        self.firewalld.repair(&zoned.into_iter().collect(), &wanted, &unwanted);
+        let rules = self.query(|socket| TableId::new(TableFamily::Inet, firewalld::TABLE).read_rules(socket, None))?;
+        let zoned = rules.iter().filter_map(|rule| rule.input_name.as_deref()).map(firewalld::interface_name);
+        self.firewalld.repair(&zoned.collect(), &wanted, &unwanted);
         unwanted.iter().try_for_each(|name| kernel_settings::remove_legacy(name).map_err(firewall_error(name)))?;
         self.forgotten.clear();
         Ok(())
     }
 
-    fn change_firewall(&mut self, family: u8, wanted: Vec<String>, unwanted: &[String]) -> Result<(), NetworkError> {
-        let list = snapshot::list_rules(firewall::TABLE, Some(firewall::CHAIN)).with_family(family);
-        let rules = self.list(&list, snapshot::parse_rule)?;
-        let added = wanted.iter().map(|name| (name, firewall::repair(&rules, name)));
-        for (name, messages) in added.chain(unwanted.iter().map(|name| (name, firewall::remove(&rules, name)))) {
-            let messages = messages.into_iter().map(|message| message.with_family(family)).collect();
-            self.send_all(messages).map_err(firewall_error(name))?;
+    fn change_firewall(
+        &mut self,
+        family: TableFamily,
+        wanted: Vec<String>,
+        unwanted: &[String],
+    ) -> Result<(), NetworkError> {
+        let table = TableId::new(family, firewall::TABLE);
+        let rules = self.query(|socket| table.read_rules(socket, Some(firewall::CHAIN)))?;
+        let added = wanted.iter().map(|name| (name, firewall::repair(&table, &rules, name)));
+        for (name, messages) in added.chain(unwanted.iter().map(|name| (name, firewall::remove(&table, &rules, name))))
+        {
+            self.send(&messages).map_err(|(_, error)| firewall_error(name)(error))?;
         }
         Ok(())
     }
@@ -366,9 +350,8 @@ impl Table {
         result
     }
 
-    fn list<T>(&mut self, message: &Message, parse: fn(&[u8]) -> Option<T>) -> Result<Vec<T>, NetworkError> {
-        let found = self.socket().and_then(|socket| socket.list(message, parse));
-        found.map_err(|source| NetworkError::ReadTable { table: self.name.clone(), source })
+    fn query<T>(&mut self, read: impl FnOnce(&mut Socket) -> io::Result<T>) -> Result<T, NetworkError> {
+        self.socket().and_then(read).map_err(|source| NetworkError::ReadTable { table: self.name.clone(), source })
     }
 
     fn change_error(&self, change: &str, source: io::Error) -> NetworkError {

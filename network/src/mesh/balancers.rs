@@ -16,10 +16,11 @@ use super::flows::Flow;
 use super::pass::{Depth, Pass};
 use super::table::{KernelTable, WantedTable, delete_connections};
 use super::tables::balancer;
-use super::tables::layout::{LayoutCache, Set, TableFamily};
+use super::tables::layout::{LayoutCache, Set};
 use super::virtual_addresses::{Interfaces, UnsentChanges, VirtualAddresses};
 use super::{MeshError, MeshRepair, MeshReport, flows};
 use crate::netlink_socket::Socket;
+use crate::nftables::TableFamily;
 use crate::sys::{Family, in_namespace};
 
 /// Maximum number of containers whose tables are updated at once. If more containers need an

@@ -16,7 +16,7 @@ use super::routes::IngressRoutes;
 use super::table::{KernelTable, WantedTable};
 use super::tables::content::TableContent;
 use super::tables::ingress;
-use super::tables::layout::{IpVersion, LayoutCache, TableFamily};
+use super::tables::layout::LayoutCache;
 use super::underlay::Underlay;
 use super::vxlan::{LinkAccess, VxlanDevice};
 use super::{MeshError, MeshPart, routing};
@@ -24,6 +24,7 @@ use crate::Network;
 use crate::bridge::GROUP;
 use crate::ipv6::IPV6_MTU_MIN;
 use crate::netlink_socket::Socket;
+use crate::nftables::{IpVersion, TableFamily};
 
 /// The name under which IP forwarding for the ingress appears in logs and reports.
 const FORWARDING: &str = "ingress forwarding";

@@ -14,8 +14,8 @@ use super::routes::IngressRoutes;
 use super::table::KernelTable;
 use super::tables::content::TableContent;
 use super::tables::ingress;
-use super::tables::layout::{IpVersion, TableFamily};
 use crate::Network;
+use crate::nftables::{IpVersion, TableFamily};
 
 /// The forwarding and neighbour entries of the ingress device.
 type IngressEntries = Claims<EntryKey, Remote>;

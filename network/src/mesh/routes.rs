@@ -5,11 +5,11 @@ use std::path::Path;
 
 use super::model::LocalPeer;
 use super::pass::{Depth, PartStatus, Pass};
-use super::tables::layout::IpVersion;
 use super::tables::listing::Tally;
 use super::vxlan::LinkAccess;
 use super::{MeshError, MeshPart, routing};
 use crate::netlink_socket::{Socket, is_missing};
+use crate::nftables::IpVersion;
 
 /// IPv4 sysctls of the device. `route_localnet` lets local programs reach other peers through
 /// 127.0.0.1. `src_valid_mark` makes the reverse path filter respect packet marks, so that it finds

@@ -4,13 +4,13 @@
 use std::net::IpAddr;
 
 use super::model::{ANSWER_HOP, ANSWER_MARK, LocalPeer, address_from, answer_hop_ipv6, ingress_ipv6, octets};
-use super::tables::layout::IpVersion;
 use crate::ipv6::{OWN_RANGE, PREFIX_LEN};
 use crate::netlink::wire::{
     AF_INET, IFA_ADDRESS, IFA_LOCAL, NLM_F_CREATE, NLM_F_EXCL, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF,
     RTM_GETADDR, RTM_GETROUTE, RTM_NEWADDR, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT,
 };
 use crate::netlink::{Attributes, Message, attribute, number};
+use crate::nftables::IpVersion;
 
 pub(super) const AF_UNSPEC: u8 = 0;
 const AF_INET6: u8 = 10;

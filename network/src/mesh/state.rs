@@ -16,13 +16,14 @@ use super::pass::{Depth, Pass};
 use super::table::{KernelTable, WantedTable};
 use super::tables::content::TableContent;
 use super::tables::guard;
-use super::tables::layout::{LayoutCache, TableFamily};
+use super::tables::layout::LayoutCache;
 use super::tunnel::{Tunnel, TunnelSpec};
 use super::underlay::Underlay;
 use super::vxlan::LinkAccess;
 use super::{MeshError, MeshRepair, MeshReport, PeerPath};
 use crate::Network;
 use crate::netlink_socket::Socket;
+use crate::nftables::TableFamily;
 use crate::sys::Family;
 
 /// Placeholder settings for this machine, used until the caller sets the real values. No peer is

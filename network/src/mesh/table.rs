@@ -6,16 +6,15 @@ use std::sync::Arc;
 
 use super::flows::Flow;
 use super::pass::{Depth, PartStatus, Pass};
-use super::tables::batch::TableId;
+use super::tables::batch;
 use super::tables::content::{ContentChanges, TableContent};
-use super::tables::layout::{TableFamily, TableLayout};
-use super::tables::listing;
+use super::tables::layout::TableLayout;
 use super::tables::listing::{TableListing, Tally};
 use super::tables::set_sizes::SetSizes;
 use super::{MeshError, MeshPart, flows};
 use crate::netlink::Message;
 use crate::netlink_socket::{Socket, is_missing};
-use crate::nftables::snapshot;
+use crate::nftables::{TableFamily, TableId, read_generation};
 use crate::sys::{Family, in_namespace};
 
 /// The desired state of a table.
@@ -58,7 +57,7 @@ pub(super) struct KernelTable {
 impl KernelTable {
     /// Describes a table in the network namespace of the daemon.
     pub(super) fn new(family: TableFamily, name: String) -> Self {
-        let (part, id) = (format!("table {} {name}", family.name()), TableId { family, name });
+        let (part, id) = (format!("table {} {name}", family.name()), TableId::new(family, name));
         Self {
             id,
             part,
@@ -123,7 +122,7 @@ impl KernelTable {
     fn install(&mut self, wanted: &WantedTable<'_>, known: &Known, pass: &mut Pass<'_>) -> io::Result<()> {
         let fits = self.netns.is_none() || self.sizes.fit(&wanted.layout, wanted.contents);
         if fits && let Known::Installed(old) = known {
-            let damage = match self.send(self.id.update(old, &wanted.layout, wanted.changes, &self.sizes)) {
+            let damage = match self.send(batch::update(&self.id, old, &wanted.layout, wanted.changes, &self.sizes)) {
                 Ok(())
                     if pass.depth < Depth::Everything
                         && (self.can_own || self.read_generation()? == self.generation) =>
@@ -136,9 +135,9 @@ impl KernelTable {
             let Some(damage) = damage else { return Ok(()) };
             pass.repaired(&self.part, damage);
         }
-        match self.send(self.id.replace(&wanted.layout, wanted.contents, &self.sizes, self.can_own)) {
+        match self.send(batch::replace(&self.id, &wanted.layout, wanted.contents, &self.sizes, self.can_own)) {
             Err(error) if self.can_own && error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-                self.send(self.id.replace(&wanted.layout, wanted.contents, &self.sizes, false))?;
+                self.send(batch::replace(&self.id, &wanted.layout, wanted.contents, &self.sizes, false))?;
                 self.can_own = false;
                 Ok(())
             }
@@ -152,12 +151,9 @@ impl KernelTable {
         self.generation = self.read_generation()?;
         let (id, mut kernel) = (self.id.clone(), TableListing::default());
         let socket = self.socket()?;
-        kernel.add_rules(&socket.list(&listing::list_rules(&id), snapshot::parse_rule)?);
+        kernel.add_rules(&id.read_rules(socket, None)?);
         for set in wanted.layout.sets() {
-            match socket.list(&listing::list_elements(&id, set), listing::parse_elements) {
-                Err(error) if is_missing(&error) => {}
-                lists => kernel.add_elements(set, lists?.into_iter().flatten()),
-            }
+            kernel.add_elements(set, id.read_elements(socket, set)?.unwrap_or_default());
         }
         self.status.tally = TableListing::of(&wanted.layout, wanted.contents).compare(&kernel);
         Ok(self.status.tally)
@@ -171,15 +167,14 @@ impl KernelTable {
     /// Sends a batch. Each batch increases the kernel's change counter by one.
     fn send(&mut self, batch: Vec<Message>) -> io::Result<()> {
         if !batch.is_empty() {
-            let numbered: Vec<(usize, Message)> = batch.into_iter().enumerate().collect();
-            self.socket()?.batch(&numbered).map_err(|(_, error)| error)?;
+            self.socket()?.batch(&batch).map_err(|(_, error)| error)?;
             self.generation = self.generation.wrapping_add(1);
         }
         Ok(())
     }
 
     fn read_generation(&mut self) -> io::Result<u32> {
-        Ok(self.socket()?.get(&snapshot::get_generation(), snapshot::parse_generation)?.unwrap_or_default())
+        read_generation(self.socket()?)
     }
 
     fn socket(&mut self) -> io::Result<&mut Socket> {

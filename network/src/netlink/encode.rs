@@ -1,6 +1,6 @@
 //! Encodes netlink messages and their attributes.
 
-use super::wire::{NLA_F_NESTED, NLM_F_REQUEST};
+use super::wire::{AF_INET, NLA_F_NESTED, NLM_F_REQUEST};
 
 /// Length of a message header in bytes.
 pub(super) const HEADER: usize = 16;
@@ -102,4 +102,10 @@ impl Message {
         bytes.extend_from_slice(&self.body);
         bytes
     }
+}
+
+/// Returns the fixed part of a netfilter message: family IPv4, version 0, and the resource id.
+pub(crate) fn netfilter_head(resource: u16) -> [u8; 4] {
+    let [high, low] = resource.to_be_bytes();
+    [AF_INET, 0, high, low]
 }

@@ -18,4 +18,4 @@ mod encode;
 pub(crate) mod wire;
 
 pub(crate) use decode::{attribute, attributes, number, replies, text};
-pub(crate) use encode::{Attributes, Message};
+pub(crate) use encode::{Attributes, Message, netfilter_head};

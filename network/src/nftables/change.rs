@@ -1,32 +1,15 @@
 //! Computes the changes that turn the kernel's table into the desired table, and encodes them as
 //! messages. The changes are in an order that the kernel accepts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 
-use super::super::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE};
-use super::super::netlink::{Attributes, Message};
-use super::super::ports::{PortBackend, PortKey, Ports};
-use super::rule::{PortMap, Rule, backend_bytes, key_bytes};
-use super::ruleset::{self, Chain, NetfilterHook};
-use super::snapshot::{KernelChain, Snapshot};
-use super::wire::{
-    NFT_DATA_VERDICT, NFT_GOTO, NFT_MSG_DELCHAIN, NFT_MSG_DELRULE, NFT_MSG_DELSETELEM, NFT_MSG_DELTABLE,
-    NFT_MSG_NEWCHAIN, NFT_MSG_NEWRULE, NFT_MSG_NEWSET, NFT_MSG_NEWSETELEM, NFT_MSG_NEWTABLE, NFT_SET_ANONYMOUS,
-    NFT_SET_CONSTANT, NFT_SET_MAP, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY, NFTA_CHAIN_TABLE,
-    NFTA_CHAIN_TYPE, NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY, NFTA_LIST_ELEM, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS,
-    NFTA_RULE_TABLE, NFTA_RULE_USERDATA, NFTA_SET_DATA_LEN, NFTA_SET_DATA_TYPE, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY,
-    NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_SET_ID, NFTA_SET_ELEM_LIST_TABLE,
-    NFTA_SET_FLAGS, NFTA_SET_ID, NFTA_SET_KEY_LEN, NFTA_SET_KEY_TYPE, NFTA_SET_NAME, NFTA_SET_TABLE, NFTA_SET_USERDATA,
-    NFTA_TABLE_NAME, TYPE_ADDRESS_PORTS_KEY, TYPE_BACKEND, TYPE_INTEGER, TYPE_PORTS_KEY, message, value, verdict,
-};
-
-/// Maximum number of elements in one message. Each element has 36 bytes, so the list stays below
-/// the limit of 64 KiB for an attribute.
-const ELEMENTS_MAX: usize = 1000;
-
-/// Name of the backend map of a balancing rule. The kernel replaces `%d` with an unused number.
-const MAP_NAME: &str = "__map%d";
+use super::rule::{PortMap, Rule, backend_map, key_bytes};
+use super::ruleset::{self, Chains};
+use super::snapshot::Snapshot;
+use crate::netlink::Message;
+use crate::nftables::{Chain, ChainHook, TableId, socket_bytes};
+use crate::ports::{PortKey, Ports};
 
 /// A change of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +19,7 @@ pub(crate) enum TableChange {
     /// Creates a map of ports.
     AddMap { map: PortMap },
     /// Creates a chain.
-    AddChain { chain: String, hook: Option<NetfilterHook> },
+    AddChain { chain: String, hook: Option<ChainHook> },
     /// Removes all rules of a chain.
     Flush { chain: String },
     /// Appends a rule to a chain.
@@ -66,7 +49,7 @@ impl fmt::Display for TableChange {
 
 /// Returns the changes for the whole table. The changes add missing objects, replace wrong objects
 /// and remove unneeded objects.
-pub(crate) fn diff(base: &BTreeMap<String, Chain>, ports: &Ports, have: &Snapshot) -> Vec<TableChange> {
+pub(crate) fn diff(base: &Chains, ports: &Ports, have: &Snapshot) -> Vec<TableChange> {
     let mut changes = diff_base(base, have);
     let keys: BTreeSet<PortKey> = ports.keys().chain(have.ports.keys().copied()).collect();
     changes.extend(keys.iter().copied().flat_map(|key| diff_port(ports, have, key)));
@@ -78,7 +61,7 @@ pub(crate) fn diff(base: &BTreeMap<String, Chain>, ports: &Ports, have: &Snapsho
 
 /// Returns the changes for the table, its maps and its base chains. Maps are changed before chains,
 /// because the rules in the chains refer to the maps.
-fn diff_base(base: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<TableChange> {
+fn diff_base(base: &Chains, have: &Snapshot) -> Vec<TableChange> {
     let mut changes = Vec::new();
     if !have.has_maps() {
         changes.push(TableChange::AddTable);
@@ -91,7 +74,7 @@ fn diff_base(base: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<TableChange
 
 /// Returns the changes for these chains. Chains with a hook come last, because they jump to the
 /// chains without a hook.
-pub(crate) fn diff_chains(chains: &BTreeMap<String, Chain>, have: &Snapshot) -> Vec<TableChange> {
+pub(crate) fn diff_chains(chains: &Chains, have: &Snapshot) -> Vec<TableChange> {
     let (hooked, plain): (Vec<_>, Vec<_>) = chains.iter().partition(|(_, chain)| chain.hook.is_some());
     plain.into_iter().chain(hooked).flat_map(|(name, want)| diff_chain(name, want, have.chains.get(name))).collect()
 }
@@ -120,16 +103,16 @@ pub(crate) fn diff_port(ports: &Ports, have: &Snapshot, key: PortKey) -> Vec<Tab
     }
 }
 
-fn diff_chain(name: &str, want: &Chain, have: Option<&KernelChain>) -> Vec<TableChange> {
+fn diff_chain(name: &str, want: &Chain<Rule>, have: Option<&Chain<String>>) -> Vec<TableChange> {
     let chain = || name.to_owned();
     let has_same_hook = have.is_some_and(|h| h.hook == want.hook);
     let has_same_rules =
-        have.is_some_and(|h| h.tags.iter().eq(want.rules.iter().map(Rule::tag).collect::<Vec<_>>().iter()));
+        have.is_some_and(|h| h.rules.iter().eq(want.rules.iter().map(Rule::tag).collect::<Vec<_>>().iter()));
     if has_same_hook && has_same_rules {
         return Vec::new();
     }
     let mut changes = Vec::new();
-    if have.is_some_and(|h| !h.tags.is_empty()) {
+    if have.is_some_and(|h| !h.rules.is_empty()) {
         changes.push(TableChange::Flush { chain: chain() });
     }
     if !has_same_hook {
@@ -156,10 +139,12 @@ impl Snapshot {
                 self.maps.insert(*map);
             }
             TableChange::AddChain { chain, hook } => {
-                self.chains.insert(chain.clone(), KernelChain { hook: hook.clone(), tags: Vec::new() });
+                self.chains.insert(chain.clone(), Chain { hook: hook.clone(), rules: Vec::new() });
             }
-            TableChange::Flush { chain } => self.chains.entry(chain.clone()).or_default().tags.clear(),
-            TableChange::AddRule { chain, rule } => self.chains.entry(chain.clone()).or_default().tags.push(rule.tag()),
+            TableChange::Flush { chain } => self.chains.entry(chain.clone()).or_default().rules.clear(),
+            TableChange::AddRule { chain, rule } => {
+                self.chains.entry(chain.clone()).or_default().rules.push(rule.tag())
+            }
             TableChange::DeletePort { key } => {
                 self.ports.remove(key);
             }
@@ -173,137 +158,28 @@ impl Snapshot {
     }
 }
 
-/// Returns the messages for one change. If the change creates a map, the map gets the id `set`. The
-/// caller must pass a different `set` for each change in a batch.
-pub(crate) fn encode(table: &str, change: &TableChange, set: u32) -> Vec<Message> {
+/// Returns the messages for one change. A balancing rule needs its own map, which gets the id
+/// `map_id`. The caller must pass a different id for each change in a batch.
+pub(crate) fn encode(table: &TableId, change: &TableChange, map_id: u32) -> Vec<Message> {
     match change {
-        TableChange::AddTable => vec![new_table(table)],
-        TableChange::AddMap { map } => vec![new_map(table, *map, set)],
-        TableChange::AddChain { chain, hook } => vec![new_chain(table, chain, hook.as_ref())],
-        TableChange::Flush { chain } => {
-            let attributes = Attributes::new().text(NFTA_RULE_TABLE, table).text(NFTA_RULE_CHAIN, chain);
-            vec![message(NFT_MSG_DELRULE, 0, &attributes)]
+        TableChange::AddTable => vec![table.add()],
+        TableChange::AddMap { map } => vec![table.add_set(*map, None)],
+        TableChange::AddChain { chain, hook } => vec![table.add_chain(chain, hook.as_ref())],
+        TableChange::Flush { chain } => vec![table.empty_chain(chain)],
+        TableChange::AddRule { chain, rule } => {
+            let mut messages = Vec::new();
+            if let Rule::Balance { backends, .. } = rule {
+                let values = backends.iter().map(|backend| socket_bytes((backend.address, backend.port).into()));
+                messages.push(table.add_set(backend_map(map_id), None));
+                messages.extend(table.add_elements(backend_map(map_id), (0..).map(u32::to_ne_bytes).zip(values)));
+            }
+            messages.push(table.add_rule(chain, &rule.expressions(map_id), Some(&rule.tag())));
+            messages
         }
-        TableChange::AddRule { chain, rule } => new_rule(table, chain, rule, set),
-        TableChange::DeletePort { key } => vec![port_element(NFT_MSG_DELSETELEM, table, *key, None)],
-        TableChange::AddPort { key, chain } => vec![port_element(NFT_MSG_NEWSETELEM, table, *key, Some(chain))],
-        TableChange::DeleteChain { chain } => {
-            let attributes = Attributes::new().text(NFTA_CHAIN_TABLE, table).text(NFTA_CHAIN_NAME, chain);
-            vec![message(NFT_MSG_DELCHAIN, 0, &attributes)]
-        }
+        TableChange::DeletePort { key } => table.delete_elements(PortMap::of(*key), [key_bytes(*key)]),
+        TableChange::AddPort { key, chain } => table.add_elements(PortMap::of(*key), [(key_bytes(*key), chain)]),
+        TableChange::DeleteChain { chain } => vec![table.delete_chain(chain)],
     }
-}
-
-/// Returns the message that creates a table, unless the table already exists.
-pub(crate) fn new_table(table: &str) -> Message {
-    message(NFT_MSG_NEWTABLE, NLM_F_CREATE, &Attributes::new().text(NFTA_TABLE_NAME, table))
-}
-
-/// Returns the message that removes a table and its contents.
-pub(crate) fn delete_table(table: &str) -> Message {
-    message(NFT_MSG_DELTABLE, 0, &Attributes::new().text(NFTA_TABLE_NAME, table))
-}
-
-fn new_map(table: &str, map: PortMap, set: u32) -> Message {
-    let (key_type, key_length) = match map {
-        PortMap::AnyAddress => (TYPE_PORTS_KEY, 8),
-        PortMap::OneAddress => (TYPE_ADDRESS_PORTS_KEY, 12),
-    };
-    let attributes = Attributes::new()
-        .text(NFTA_SET_TABLE, table)
-        .text(NFTA_SET_NAME, map.name())
-        .be32(NFTA_SET_FLAGS, NFT_SET_MAP)
-        .be32(NFTA_SET_KEY_TYPE, key_type)
-        .be32(NFTA_SET_KEY_LEN, key_length)
-        .be32(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT)
-        .be32(NFTA_SET_ID, set);
-    message(NFT_MSG_NEWSET, NLM_F_CREATE, &attributes)
-}
-
-fn new_chain(table: &str, chain: &str, hook: Option<&NetfilterHook>) -> Message {
-    let attributes = Attributes::new().text(NFTA_CHAIN_TABLE, table).text(NFTA_CHAIN_NAME, chain);
-    let attributes = match hook {
-        None => attributes,
-        Some(hook) => {
-            let place = Attributes::new()
-                .be32(NFTA_HOOK_HOOKNUM, hook.number)
-                .be32(NFTA_HOOK_PRIORITY, hook.priority.cast_unsigned());
-            let attributes = attributes.nest(NFTA_CHAIN_HOOK, &place);
-            attributes.be32(NFTA_CHAIN_POLICY, u32::from(hook.accepts)).text(NFTA_CHAIN_TYPE, &hook.kind)
-        }
-    };
-    message(NFT_MSG_NEWCHAIN, NLM_F_CREATE, &attributes)
-}
-
-/// Returns the messages for a new rule. A balancing rule needs its own map, which the kernel
-/// removes together with the rule.
-fn new_rule(table: &str, chain: &str, rule: &Rule, set: u32) -> Vec<Message> {
-    let attributes = Attributes::new()
-        .text(NFTA_RULE_TABLE, table)
-        .text(NFTA_RULE_CHAIN, chain)
-        .nest(NFTA_RULE_EXPRESSIONS, &rule.expressions(MAP_NAME, set))
-        .bytes(NFTA_RULE_USERDATA, &comment(&rule.tag()));
-    let add = message(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, &attributes);
-    let mut messages = match rule {
-        Rule::Balance { backends, .. } => balance_map(table, set, backends),
-        _ => Vec::new(),
-    };
-    messages.push(add);
-    messages
-}
-
-fn balance_map(table: &str, set: u32, backends: &[PortBackend]) -> Vec<Message> {
-    // Describe the byte orders: 1 (host order) for the keys, and 2 (network order) for the data.
-    // Only the program `nft` uses this information, to print the map.
-    let byte_orders = [[0, 4], [1, 0], [0, 0], [1, 4], [2, 0], [0, 0]].concat();
-    let attributes = Attributes::new()
-        .text(NFTA_SET_TABLE, table)
-        .text(NFTA_SET_NAME, MAP_NAME)
-        .be32(NFTA_SET_FLAGS, NFT_SET_ANONYMOUS | NFT_SET_CONSTANT | NFT_SET_MAP)
-        .be32(NFTA_SET_KEY_TYPE, TYPE_INTEGER)
-        .be32(NFTA_SET_KEY_LEN, 4)
-        .be32(NFTA_SET_DATA_TYPE, TYPE_BACKEND)
-        .be32(NFTA_SET_DATA_LEN, 8)
-        .be32(NFTA_SET_ID, set)
-        .bytes(NFTA_SET_USERDATA, &byte_orders);
-    let numbered: Vec<(u32, PortBackend)> = (0..).zip(backends.iter().copied()).collect();
-    let elements = numbered.chunks(ELEMENTS_MAX).map(|chunk| balance_elements(table, set, chunk));
-    std::iter::once(message(NFT_MSG_NEWSET, NLM_F_CREATE, &attributes)).chain(elements).collect()
-}
-
-fn balance_elements(table: &str, set: u32, backends: &[(u32, PortBackend)]) -> Message {
-    let list = backends.iter().fold(Attributes::new(), |list, (number, backend)| {
-        let key = value(&number.to_ne_bytes());
-        let data = value(&backend_bytes(*backend));
-        let element = Attributes::new().nest(NFTA_SET_ELEM_KEY, &key).nest(NFTA_SET_ELEM_DATA, &data);
-        list.nest(NFTA_LIST_ELEM, &element)
-    });
-    let attributes = Attributes::new()
-        .text(NFTA_SET_ELEM_LIST_TABLE, table)
-        .text(NFTA_SET_ELEM_LIST_SET, MAP_NAME)
-        .nest(NFTA_SET_ELEM_LIST_ELEMENTS, &list)
-        .be32(NFTA_SET_ELEM_LIST_SET_ID, set);
-    message(NFT_MSG_NEWSETELEM, NLM_F_CREATE, &attributes)
-}
-
-fn port_element(kind: u16, table: &str, key: PortKey, chain: Option<&str>) -> Message {
-    let element = Attributes::new().nest(NFTA_SET_ELEM_KEY, &value(&key_bytes(key)));
-    let element = match chain {
-        Some(chain) => element.nest(NFTA_SET_ELEM_DATA, &verdict(NFT_GOTO, Some(chain))),
-        None => element,
-    };
-    let attributes = Attributes::new()
-        .text(NFTA_SET_ELEM_LIST_TABLE, table)
-        .text(NFTA_SET_ELEM_LIST_SET, PortMap::of(key).name())
-        .nest(NFTA_SET_ELEM_LIST_ELEMENTS, &Attributes::new().nest(NFTA_LIST_ELEM, &element));
-    message(kind, if chain.is_some() { NLM_F_CREATE } else { 0 }, &attributes)
-}
-
-/// Encodes `text` as the user data of a rule. `nft` and `iptables` show this data as a comment.
-pub(crate) fn comment(text: &str) -> Vec<u8> {
-    let length = u8::try_from(text.len() + 1).unwrap_or(u8::MAX);
-    let kept = &text.as_bytes()[..usize::from(length - 1)];
-    [&[0, length], kept, &[0]].concat()
 }
 
 #[cfg(test)]
@@ -318,7 +194,7 @@ mod tests {
     use super::*;
     use crate::PublishedPort;
 
-    fn base() -> BTreeMap<String, Chain> {
+    fn base() -> Chains {
         ruleset::base(&[Bridge::with_gateway("br0".into(), "10.9.0.1/24".parse().unwrap())], None)
     }
 
@@ -378,7 +254,7 @@ mod tests {
     fn missing_firewall_rule_is_added_again() {
         let mut have = Snapshot::default();
         repair(&mut have, &Ports::default());
-        have.chains.get_mut("postrouting").unwrap().tags.remove(1);
+        have.chains.get_mut("postrouting").unwrap().rules.remove(1);
         let changes = diff(&base(), &Ports::default(), &have);
         assert_eq!(changes.first(), Some(&TableChange::Flush { chain: "postrouting".into() }));
         assert_eq!(changes.len(), 4);
@@ -408,7 +284,7 @@ mod tests {
             repair(&mut have, &ports);
             for index in lost {
                 let name = have.chains.keys().nth(index.index(have.chains.len())).unwrap().clone();
-                have.chains.get_mut(&name).unwrap().tags.clear();
+                have.chains.get_mut(&name).unwrap().rules.clear();
             }
             after.iter().for_each(|(c, p)| publish(&mut ports, *c, p));
             repair(&mut have, &ports);

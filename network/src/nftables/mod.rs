@@ -1,9 +1,8 @@
 //! Manages the nftables table of one daemon. Compares the desired state of the table with the state
 //! in the kernel, and computes the necessary changes.
 //!
-//! [`ruleset`] computes chains of [`rule`]s from the published ports. [`snapshot`] parses the
-//! kernel's lists. [`change`] computes the differences and encodes them as one atomic batch. These
-//! modules do no I/O. `netlink_socket.rs` sends the messages.
+//! [`ruleset`] computes chains of [`rule`]s from the published ports. [`snapshot`] holds the state in
+//! the kernel. [`change`] computes the differences, which are sent as one atomic batch.
 //!
 //! The example below shows the table for the bridge `skep0`, partly in pseudocode. Two containers
 //! publish port 8080. A third container publishes port 8081, but only on 127.0.0.1.
@@ -63,8 +62,19 @@
 //! the relay (`relay.rs`) serves the IPv6 addresses of the machine.
 
 pub(crate) mod anti_spoofing;
+mod chain;
 pub(crate) mod change;
+mod expressions;
+mod listing;
+mod requests;
 pub(crate) mod rule;
 pub(crate) mod ruleset;
+mod set;
 pub(crate) mod snapshot;
-pub(crate) mod wire;
+mod wire;
+
+pub(crate) use chain::*;
+pub(crate) use expressions::*;
+pub(crate) use listing::{ListedChain, ListedRule, read_chains, read_generation};
+pub(crate) use requests::{TableFamily, TableId};
+pub(crate) use set::{Bytes, DataType, SetSpec, port_bytes, socket_bytes};

@@ -4,63 +4,32 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 
-use super::super::bridge::Bridge;
-use super::super::error::protocol_name;
-use super::super::forwarding::ForeignTraffic;
-use super::super::ports::{ANY, PortKey, Ports};
 use super::rule::Rule;
-use super::wire::{NF_INET_FORWARD, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
+use crate::bridge::Bridge;
+use crate::error::protocol_name;
+use crate::forwarding::ForeignTraffic;
+use crate::nftables::{Chain, DSTNAT, FILTER, FORWARD, INPUT, OUTPUT, POSTROUTING, PREROUTING, RAW, SRCNAT};
+use crate::ports::{ANY, PortKey, Ports};
 
-/// The hook of a base chain, which determines when the kernel runs the chain.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NetfilterHook {
-    /// Type of the chain: `nat` or `filter`.
-    pub(crate) kind: String,
-    /// Number of the netfilter hook.
-    pub(crate) number: u32,
-    /// Priority among the chains of the hook. Lower numbers run earlier.
-    pub(crate) priority: i32,
-    /// Whether the chain accepts a packet if none of its rules matches.
-    pub(crate) accepts: bool,
-}
-
-/// A chain and its rules.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Chain {
-    /// The hook, or `None` for a chain that runs only when another chain jumps to it.
-    pub(crate) hook: Option<NetfilterHook>,
-    /// The rules in their order.
-    pub(crate) rules: Vec<Rule>,
-}
-
-/// Number of the hook for packets that are addressed to this machine.
-const INPUT: u32 = 1;
-
-/// Priority of chains that run before connection tracking.
-const RAW: i32 = -300;
-/// Priority of chains that rewrite destination addresses.
-const DSTNAT: i32 = -100;
-/// Priority of chains that accept or drop packets.
-const FILTER: i32 = 0;
-/// Priority of chains that rewrite source addresses.
-const SRCNAT: i32 = 100;
+/// The chains of a table, by name.
+pub(crate) type Chains = BTreeMap<String, Chain<Rule>>;
 
 /// Returns the chains that the table always has, even if no port is published. `foreign` describes
 /// the allowed traffic between non-Skep interfaces. If it is `None`, the machine is a router, and
 /// all such traffic is allowed.
-pub(crate) fn base(bridges: &[Bridge], foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
+pub(crate) fn base(bridges: &[Bridge], foreign: Option<&ForeignTraffic>) -> Chains {
     let mut chains = for_bridges(bridges, false, foreign);
     let arriving = vec![Rule::IgnoreLoopback, Rule::DispatchAddress, Rule::Dispatch];
     chains.extend([
-        hooked("prerouting", "nat", (NF_INET_PRE_ROUTING, DSTNAT), arriving),
-        hooked("output", "nat", (NF_INET_LOCAL_OUT, DSTNAT), vec![Rule::DispatchAddress, Rule::Dispatch]),
+        ("prerouting".into(), Chain::hooked(PREROUTING, DSTNAT, arriving)),
+        ("output".into(), Chain::hooked(OUTPUT, DSTNAT, vec![Rule::DispatchAddress, Rule::Dispatch])),
     ]);
     chains
 }
 
 /// Returns the chains of the IPv6 table, or no chains if no bridge has an IPv6 address.
 /// `foreign` is `None` if the machine is an IPv6 router.
-pub(crate) fn ipv6(bridges: &[Bridge], foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
+pub(crate) fn ipv6(bridges: &[Bridge], foreign: Option<&ForeignTraffic>) -> Chains {
     if !bridges.iter().any(Bridge::routes_ipv6) {
         return BTreeMap::new();
     }
@@ -70,7 +39,7 @@ pub(crate) fn ipv6(bridges: &[Bridge], foreign: Option<&ForeignTraffic>) -> BTre
 /// Returns the chains that isolate and masquerade the networks, for one address family. A forwarded
 /// packet first passes the `from-` chain of its source bridge, which may drop it but never accepts
 /// it. Then the `to-` chain of the destination bridge accepts or drops it.
-fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffic>) -> BTreeMap<String, Chain> {
+fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffic>) -> Chains {
     let mut chains = BTreeMap::new();
     let (mut input, mut masquerade) = (Vec::new(), Vec::new());
     // The jumps for internal networks come first, so that no other rule accepts their packets.
@@ -87,11 +56,11 @@ fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffi
         if bridge.is_closed {
             let (chain, rules) = (format!("from-{}", bridge.name), vec![Rule::DropLeaving { bridge: name() }]);
             leaving.push(Rule::JumpFrom { bridge: name(), chain: chain.clone() });
-            chains.insert(chain, Chain { hook: None, rules });
+            chains.insert(chain, Chain::plain(rules));
         }
         let chain = format!("to-{}", bridge.name);
         arriving.push(Rule::JumpTo { bridge: name(), chain: chain.clone() });
-        chains.insert(chain, Chain { hook: None, rules: arrival_rules(bridge) });
+        chains.insert(chain, Chain::plain(arrival_rules(bridge)));
     }
     let mut forward = [internal.concat(), vec![Rule::AcceptTranslated], others.concat()].concat();
     if let Some(ForeignTraffic { before, bridges }) = foreign {
@@ -104,11 +73,11 @@ fn for_bridges(bridges: &[Bridge], is_ipv6: bool, foreign: Option<&ForeignTraffi
         }
     }
     chains.extend([
-        hooked("guard", "filter", (NF_INET_PRE_ROUTING, RAW), guard_rules(bridges, is_ipv6)),
-        hooked("postrouting", "nat", (NF_INET_POST_ROUTING, SRCNAT), masquerade),
-        hooked("forward", "filter", (NF_INET_FORWARD, FILTER), forward),
+        ("guard".into(), Chain::hooked(PREROUTING, RAW, guard_rules(bridges, is_ipv6))),
+        ("postrouting".into(), Chain::hooked(POSTROUTING, SRCNAT, masquerade)),
+        ("forward".into(), Chain::hooked(FORWARD, FILTER, forward)),
     ]);
-    chains.extend((!input.is_empty()).then(|| hooked("input", "filter", (INPUT, FILTER), input)));
+    chains.extend((!input.is_empty()).then(|| ("input".into(), Chain::hooked(INPUT, FILTER, input))));
     chains
 }
 
@@ -158,9 +127,9 @@ fn masquerade_rules(bridge: &Bridge, subnet: IpNet) -> Vec<Rule> {
 
 /// Returns the chain of a published port, or `None` if no container publishes the port. IPv6 ports
 /// have no chain, because the relay serves these ports.
-pub(crate) fn port(ports: &Ports, key: PortKey) -> Option<Chain> {
+pub(crate) fn port(ports: &Ports, key: PortKey) -> Option<Chain<Rule>> {
     let backends = if key.address.is_ipv4() { ports.backends(key) } else { Vec::new() };
-    (!backends.is_empty()).then(|| Chain { hook: None, rules: vec![Rule::Balance { key, backends }] })
+    (!backends.is_empty()).then(|| Chain::plain(vec![Rule::Balance { key, backends }]))
 }
 
 /// Returns the chain name for a published port, for example `tcp-8080` or `tcp-127.0.0.1-8080`.
@@ -168,9 +137,4 @@ pub(crate) fn chain_name(key: PortKey) -> String {
     let PortKey { protocol, port, address } = key;
     let protocol = protocol_name(protocol);
     if address == ANY { format!("{protocol}-{port}") } else { format!("{protocol}-{address}-{port}") }
-}
-
-fn hooked(name: &str, kind: &str, (number, priority): (u32, i32), rules: Vec<Rule>) -> (String, Chain) {
-    let hook = NetfilterHook { kind: kind.to_owned(), number, priority, accepts: true };
-    (name.to_owned(), Chain { hook: Some(hook), rules })
 }

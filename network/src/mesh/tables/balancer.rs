@@ -28,8 +28,8 @@ use std::net::IpAddr;
 
 use super::super::model::octets;
 use super::content::TableContent;
-use super::layout::{DSTNAT, IpVersion, MeshChain, OUTPUT, Set, TableLayout};
-use super::rule::{PacketField, destination, rule};
+use super::layout::{Set, TableLayout};
+use crate::nftables::{Chain, DSTNAT, IpVersion, OUTPUT, PacketField, destination, rule};
 
 /// Highest backend count for which the table keeps an unused rule. The table has one rule per
 /// backend count, and a new service needs the rules for 0, 1, 2, ... backends as its tasks start.
@@ -70,7 +70,7 @@ pub(crate) fn layout(sets: BTreeSet<Set>) -> TableLayout {
             rules.push(backend.translate(version));
         }
     }
-    layout.chains.insert("output", MeshChain::hooked(OUTPUT, DSTNAT, rules));
+    layout.chains.insert("output", Chain::hooked(OUTPUT, DSTNAT, rules));
     layout
 }
 

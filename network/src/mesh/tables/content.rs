@@ -3,11 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::layout::Set;
-use super::rule::MeshRule;
-
-/// The key or the value of a set element. The elements of a plain set have an empty value. In a
-/// verdict map, the value is the name of a chain.
-pub(crate) type Bytes = Vec<u8>;
+use crate::nftables::{Bytes, Expressions};
 
 /// The old and the new value of a changed set element or chain. `None` means that the element or
 /// chain does not exist.
@@ -17,7 +13,7 @@ pub(super) type Step<T> = (Option<T>, Option<T>);
 #[derive(Debug, Default)]
 pub(crate) struct ContentChanges {
     pub(super) elements: BTreeMap<(Set, Bytes), Step<Bytes>>,
-    pub(super) chains: BTreeMap<String, Step<MeshRule>>,
+    pub(super) chains: BTreeMap<String, Step<Expressions>>,
 }
 
 impl ContentChanges {
@@ -54,7 +50,7 @@ fn replace<K: Ord, T>(map: &mut BTreeMap<K, T>, key: K, value: Option<T>) -> Opt
 pub(crate) struct TableContent {
     /// The elements of each set. Empty sets are omitted.
     pub(super) elements: BTreeMap<Set, BTreeMap<Bytes, Bytes>>,
-    pub(super) chains: BTreeMap<String, MeshRule>,
+    pub(super) chains: BTreeMap<String, Expressions>,
     changes: ContentChanges,
 }
 
@@ -79,7 +75,7 @@ impl TableContent {
     }
 
     /// Sets the rule of a chain, or removes the chain.
-    pub(super) fn put_chain(&mut self, name: String, rule: Option<MeshRule>) {
+    pub(super) fn put_chain(&mut self, name: String, rule: Option<Expressions>) {
         let old = replace(&mut self.chains, name.clone(), rule.clone());
         record(&mut self.changes.chains, name, (old, rule));
     }
@@ -137,8 +133,8 @@ fn keep_places(old: &[Bytes], values: Vec<Bytes>) -> Vec<Bytes> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::layout::IpVersion;
     use super::*;
+    use crate::nftables::IpVersion;
 
     const BACKENDS: Set = Set::PortBackends(IpVersion::V4);
 

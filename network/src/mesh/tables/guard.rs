@@ -19,17 +19,15 @@ use std::net::IpAddr;
 
 use super::super::model::{LocalPeer, SOURCE_PORTS, octets};
 use super::content::TableContent;
-use super::layout::{FILTER, FORWARD, INPUT, IpVersion, MeshChain, OUTPUT, PREROUTING, RAW, Set, TableLayout};
-use super::rule::{
-    Compare, DESTINATION_PORT, INPUT_GROUP, INPUT_NAME, PROTOCOL, PacketField, SOURCE_PORT, UDP, destination, rule,
-    source,
-};
+use super::layout::{Set, TableLayout};
 use crate::bridge::GROUP;
+use crate::nftables::{
+    Chain, Compare, DESTINATION_PORT, FILTER, FORWARD, ICMPV6, INPUT, INPUT_GROUP, INPUT_NAME, IpVersion, OUTPUT,
+    PREROUTING, PROTOCOL, PacketField, RAW, SOURCE_PORT, UDP, destination, rule, source,
+};
 
 /// The VXLAN header field with the network identifier (24 bits) and the reserved byte after it.
 const VNI: PacketField = PacketField::Header(2, 12, 4);
-
-const ICMPV6: u8 = 58;
 
 /// Returns the table layout. `is_own_address` is false if this machine is behind NAT. `tunnel` is
 /// the name of the encrypted tunnel.
@@ -60,12 +58,12 @@ pub(crate) fn layout(local: LocalPeer, is_own_address: bool, tunnel: &str) -> Ta
     TableLayout {
         sets: [Set::Peers(IpVersion::V4), Set::Peers(IpVersion::V6), Set::UnencryptedVnis, Set::EncryptedVnis].into(),
         chains: [
-            ("arriving", MeshChain::hooked(PREROUTING, RAW, untracked())),
-            ("leaving", MeshChain::hooked(OUTPUT, RAW, untracked())),
-            ("input", MeshChain::hooked(INPUT, FILTER, input)),
-            ("forward", MeshChain::hooked(FORWARD, FILTER, vec![to_peer.discard()])),
-            ("clear", MeshChain::plain(clear)),
-            ("encrypted", MeshChain::plain(encrypted)),
+            ("arriving", Chain::hooked(PREROUTING, RAW, untracked())),
+            ("leaving", Chain::hooked(OUTPUT, RAW, untracked())),
+            ("input", Chain::hooked(INPUT, FILTER, input)),
+            ("forward", Chain::hooked(FORWARD, FILTER, vec![to_peer.discard()])),
+            ("clear", Chain::plain(clear)),
+            ("encrypted", Chain::plain(encrypted)),
         ]
         .into(),
     }

@@ -22,25 +22,24 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use ipnet::Ipv6Net;
+
 use super::super::model::{ANSWER_MARK, IngressPort, PortId, ingress_hardware, octets};
-use super::content::{Bytes, TableContent};
-use super::layout::{
-    ChainHook, DSTNAT, FILTER, FORWARD, INPUT, IpVersion, MANGLE, MeshChain, OUTPUT, POSTROUTING, PREROUTING, RAW,
-    REROUTE, SRCNAT, Set, TableLayout,
-};
-use super::rule::{
-    Compare, DESTINATION_HARDWARE, DESTINATION_PORT, DIRECTION, ICMP, INPUT_NAME, MARK, MeshRule, OUTPUT_NAME,
-    PROTOCOL, PacketField, SOURCE_HARDWARE, STATE, TCP, UDP, destination, interface_bytes, rule, source,
-};
+use super::content::TableContent;
+use super::layout::{Set, TableLayout};
 use crate::Protocol;
 use crate::error::protocol_name;
+use crate::nftables::{
+    Chain, ChainHook, Compare, DESTINATION_HARDWARE, DESTINATION_PORT, DIRECTION, DSTNAT, EGRESS, Expressions, FILTER,
+    FORWARD, ICMP, ICMP_TYPE, INPUT, INPUT_NAME, IpVersion, MANGLE, MARK, OUTPUT, OUTPUT_NAME, POSTROUTING, PREROUTING,
+    PROTOCOL, PacketField, RAW, REROUTE, SOURCE_HARDWARE, SRCNAT, destination, port_bytes, protocol_number, rule,
+    socket_bytes, source,
+};
 
 const PORT: [PacketField; 2] = [PROTOCOL, DESTINATION_PORT];
-const ICMP_TYPE: PacketField = PacketField::Header(2, 0, 1);
 const ECHO_REQUEST: u8 = 8;
 
-/// The conntrack state bits for "established" and "related".
-const KNOWN: u32 = 0x6;
+const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10);
 
 /// Maximum weight of a peer. The weight is how often the peer appears in a port's target list, and
 /// normally equals its backend count. If any peer exceeds this maximum, all weights are scaled
@@ -50,11 +49,11 @@ const SHARES_MAX: u32 = 8;
 /// The rules of the main table that are specific to one IP version. In each chain, they come before
 /// the rules that IPv4 and IPv6 share.
 struct VersionRules {
-    zone: Vec<MeshRule>,
-    arriving: Vec<MeshRule>,
-    leaving: Vec<MeshRule>,
-    input: Vec<MeshRule>,
-    masquerade: Vec<MeshRule>,
+    zone: Vec<Expressions>,
+    arriving: Vec<Expressions>,
+    leaving: Vec<Expressions>,
+    input: Vec<Expressions>,
+    masquerade: Vec<Expressions>,
     /// Combined size of the IP and TCP headers in bytes.
     headers: u32,
 }
@@ -82,9 +81,10 @@ fn ipv4_rules(device: &str) -> VersionRules {
 fn ipv6_rules(device: &str, own: IpAddr) -> VersionRules {
     // The kernel does not forward packets from loopback or link-local addresses, so let the relay
     // serve these clients.
-    let is_local = |field| [rule().equal(field, &Ipv6Addr::LOCALHOST.octets()), rule().link_local(field)];
+    let is_local =
+        |field| [rule().equal(field, &Ipv6Addr::LOCALHOST.octets()), rule().in_subnet(field, LINK_LOCAL.into())];
     let sides = [source(IpVersion::V6), destination(IpVersion::V6)];
-    let relayed: Vec<MeshRule> = sides.into_iter().flat_map(is_local).map(MeshRule::accept).collect();
+    let relayed: Vec<Expressions> = sides.into_iter().flat_map(is_local).map(Expressions::accept).collect();
     let to_own = || rule().sent_to(Compare::Equal, own);
     VersionRules {
         zone: Vec::new(),
@@ -94,7 +94,7 @@ fn ipv6_rules(device: &str, own: IpAddr) -> VersionRules {
             to_own().interface(INPUT_NAME, device).load(&PORT).within(Set::Relayed).accept(),
             // The relay also listens on this machine's ingress address. Only peers may connect
             // there.
-            to_own().load(&[INPUT_NAME]).compare(Compare::Different, &interface_bytes(device)).discard(),
+            to_own().other_interface(INPUT_NAME, device).discard(),
         ],
         masquerade: Vec::new(),
         headers: 60,
@@ -110,10 +110,8 @@ pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
     let from_peer = || rule().interface(INPUT_NAME, device);
     let to_peer = || rule().interface(OUTPUT_NAME, device);
     // Most packets are not from a peer, so they skip the other rules and the map lookup.
-    zone.insert(0, rule().load(&[INPUT_NAME]).compare(Compare::Different, &interface_bytes(device)).accept());
-    let mark = |rule: MeshRule| {
-        rule.load(&[PacketField::Zone]).compare(Compare::Different, &[0; 2]).map(Set::Marks).store(MARK)
-    };
+    zone.insert(0, rule().other_interface(INPUT_NAME, device).accept());
+    let mark = |rule: Expressions| rule.different(PacketField::Zone, &[0; 2]).map(Set::Marks).store(MARK);
     zone.push(from_peer().load(&[SOURCE_HARDWARE]).map(Set::Zones).store(PacketField::Zone));
     let address_and_port = [destination(version), PROTOCOL, DESTINATION_PORT];
     let dispatch = [
@@ -123,8 +121,7 @@ pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
     arriving.extend([from_peer().sent_to(Compare::Equal, own).load(&PORT).dispatch(Set::Served), from_peer().accept()]);
     arriving.extend(dispatch.clone());
     leaving.extend(dispatch);
-    let known = from_peer().any_bit(STATE, &KNOWN.to_ne_bytes());
-    input.extend([known.accept(), from_peer().reset(), from_peer().discard()]);
+    input.extend([from_peer().known().accept(), from_peer().reset(), from_peer().discard()]);
     let forward = vec![
         // Limit the TCP segment size, because many networks drop the ICMP errors that report a
         // smaller MTU.
@@ -142,16 +139,16 @@ pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
     TableLayout {
         sets: sets.into_iter().chain(with_addresses).chain(own.is_ipv6().then_some(Set::Relayed)).collect(),
         chains: [
-            ("set_zone", MeshChain::hooked(PREROUTING, RAW, zone)),
-            ("set_mark", MeshChain::hooked(PREROUTING, MANGLE, vec![mark(rule())])),
+            ("set_zone", Chain::hooked(PREROUTING, RAW, zone)),
+            ("set_mark", Chain::hooked(PREROUTING, MANGLE, vec![mark(rule())])),
             // Mark only packets in the reply direction. ICMP errors that are addressed to a backend
             // count as the original direction, and must stay on this machine.
-            ("mark_own_answers", MeshChain::hooked(OUTPUT, REROUTE, vec![mark(rule().equal(DIRECTION, &[1]))])),
-            ("prerouting", MeshChain::hooked(PREROUTING, DSTNAT, arriving)),
-            ("output", MeshChain::hooked(OUTPUT, DSTNAT, leaving)),
-            ("input", MeshChain::hooked(INPUT, FILTER, input)),
-            ("forward", MeshChain::hooked(FORWARD, FILTER, forward)),
-            ("postrouting", MeshChain::hooked(POSTROUTING, SRCNAT, masquerade)),
+            ("mark_own_answers", Chain::hooked(OUTPUT, REROUTE, vec![mark(rule().equal(DIRECTION, &[1]))])),
+            ("prerouting", Chain::hooked(PREROUTING, DSTNAT, arriving)),
+            ("output", Chain::hooked(OUTPUT, DSTNAT, leaving)),
+            ("input", Chain::hooked(INPUT, FILTER, input)),
+            ("forward", Chain::hooked(FORWARD, FILTER, forward)),
+            ("postrouting", Chain::hooked(POSTROUTING, SRCNAT, masquerade)),
         ]
         .into(),
     }
@@ -161,10 +158,9 @@ pub(crate) fn layout(device: &str, own: IpAddr, mtu: u32) -> TableLayout {
 /// connection. The table also clears the packet mark. Otherwise, the mark would affect the routing
 /// of the outer VXLAN packet.
 pub(crate) fn answers_layout(device: &str) -> TableLayout {
-    const EGRESS: u32 = 1;
     let addressed = rule().load(&[MARK]).map(Set::Hardware).store(DESTINATION_HARDWARE);
-    let hook = ChainHook { kind: "filter", number: EGRESS, priority: 0, device: Some(device.to_owned()) };
-    let chain = MeshChain { hook: Some(hook), rules: vec![addressed.constant(&[0; 4]).store(MARK)] };
+    let hook = ChainHook::new(EGRESS, FILTER).on_device(device);
+    let chain = Chain { hook: Some(hook), rules: vec![addressed.constant(&[0; 4]).store(MARK)] };
     TableLayout { sets: [Set::Hardware].into(), chains: [("answers", chain)].into() }
 }
 
@@ -230,7 +226,7 @@ pub(crate) fn set_port(
     old: Option<&PortRules>,
     new: Option<&PortRules>,
 ) {
-    let (key, chain) = (port_key(id), format!("{}-{}", protocol_name(id.0), id.1));
+    let (key, chain) = (port_bytes(id.0, id.1), format!("{}-{}", protocol_name(id.0), id.1));
     content.include(Set::Relayed, key.clone(), new.is_some_and(|rules| rules.is_relayed));
     let new = new.filter(|rules| version == IpVersion::V4 || !rules.targets.is_empty());
     for (rules, value) in [(old, None), (new, Some(chain.clone().into_bytes()))] {
@@ -244,13 +240,12 @@ pub(crate) fn set_port(
         }
         content.put(Set::Served, key.clone(), value.filter(|_| rules.is_served));
     }
-    let encode = |target: &SocketAddr| [&octets(target.ip())[..], &target.port().to_be_bytes(), &[0, 0]].concat();
-    let values = new.iter().flat_map(|rules| &rules.targets).map(encode).collect();
+    let values = new.iter().flat_map(|rules| &rules.targets).copied().map(socket_bytes).collect();
     content.put_list(Set::PortBackends(version), &key, values);
     content.put_chain(chain, new.map(|rules| choose(version, id.0, rules.targets.len())));
 }
 
-fn choose(version: IpVersion, protocol: Protocol, targets: usize) -> MeshRule {
+fn choose(version: IpVersion, protocol: Protocol, targets: usize) -> Expressions {
     match (u32::try_from(targets).unwrap_or(u32::MAX), protocol) {
         (0, Protocol::Tcp) => rule().reset(),
         (0, _) => rule().refuse(version),
@@ -259,19 +254,6 @@ fn choose(version: IpVersion, protocol: Protocol, targets: usize) -> MeshRule {
             let chosen = rule().equal(PROTOCOL, &[protocol_number(protocol)]).load(&key);
             chosen.map(Set::PortBackends(version)).translate_with_port(version)
         }
-    }
-}
-
-fn port_key((protocol, port): PortId) -> Bytes {
-    let [high, low] = port.to_be_bytes();
-    vec![protocol_number(protocol), 0, 0, 0, high, low, 0, 0]
-}
-
-const fn protocol_number(protocol: Protocol) -> u8 {
-    match protocol {
-        Protocol::Tcp => TCP,
-        Protocol::Udp => UDP,
-        Protocol::Sctp => 132,
     }
 }
 

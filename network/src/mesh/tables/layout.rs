@@ -1,78 +1,15 @@
 //! Defines the sets and chains of a table.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::rule::MeshRule;
-use crate::nftables::wire::NFT_DATA_VERDICT;
+use crate::nftables::{Chain, DataType, Expressions, IpVersion, SetSpec};
 
-/// The family of a table. Each variant has the number that the kernel uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TableFamily {
-    /// IPv4 and IPv6 packets.
-    Inet = 1,
-    /// IPv4 packets.
-    Ip = 2,
-    /// Frames of one device.
-    Netdev = 5,
-    /// IPv6 packets.
-    Ip6 = 10,
-}
-
-impl TableFamily {
-    /// Returns the name that the program `nft` uses.
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Inet => "inet",
-            Self::Ip => "ip",
-            Self::Netdev => "netdev",
-            Self::Ip6 => "ip6",
-        }
-    }
-}
-
-/// The version of an IP address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum IpVersion {
-    V4 = 4,
-    V6 = 6,
-}
-
-impl IpVersion {
-    pub(crate) const fn of(address: IpAddr) -> Self {
-        if address.is_ipv4() { Self::V4 } else { Self::V6 }
-    }
-
-    const fn address(self) -> DataType {
-        match self {
-            Self::V4 => IPV4,
-            Self::V6 => IPV6,
-        }
-    }
-}
-
-/// A data type: its number in the program `nft`, and the length of a value in bytes.
-pub(super) type DataType = (u32, u32);
-
-const IPV4: DataType = (7, 4);
-const IPV6: DataType = (8, 16);
-const HARDWARE: DataType = (9, 6);
-const PROTOCOL: DataType = (12, 1);
-const PORT: DataType = (13, 2);
 /// The data type for packet marks. Also used for plain numbers, because `nft` can print this type
 /// without extra metadata.
-const NUMBER: DataType = (19, 4);
+const NUMBER: DataType = DataType::MARK;
 /// The data type for conntrack zones. It reuses the port type, because both are 16-bit numbers.
-const ZONE: DataType = PORT;
-pub(super) const VERDICT: DataType = (NFT_DATA_VERDICT, 0);
-
-/// Returns the type of a concatenation. Each part is padded to four bytes.
-fn joined(parts: &[DataType]) -> DataType {
-    parts
-        .iter()
-        .fold((0, 0), |(kinds, total), (kind, length)| ((kinds << 6) | kind, total + length.next_multiple_of(4)))
-}
+const ZONE: DataType = DataType::PORT;
 
 /// A set or a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,7 +47,7 @@ pub(crate) enum Set {
 }
 
 impl Set {
-    pub(crate) fn name(self) -> String {
+    fn name(self) -> String {
         match self {
             Self::Peers(version) => format!("peers{}", version as u8),
             Self::UnencryptedVnis => "clear_vnis".into(),
@@ -130,73 +67,33 @@ impl Set {
         }
     }
 
-    /// Returns whether the keys (first flag) and the values (second flag) are numbers in host byte
-    /// order. The program `nft` needs this information to print them.
-    pub(super) const fn host_order(self) -> [bool; 2] {
-        [matches!(self, Self::Marks | Self::Hardware), matches!(self, Self::Zones | Self::Marks)]
-    }
-
     /// Returns the type of the keys, and for a map the type of the values.
-    pub(super) fn types(self) -> (DataType, Option<DataType>) {
+    fn types(self) -> (DataType, Option<DataType>) {
+        let (address, port) = (DataType::address, DataType::PROTOCOL.and(DataType::PORT));
         match self {
-            Self::Peers(version) | Self::Virtual(version, _) => (version.address(), None),
+            Self::Peers(version) | Self::Virtual(version, _) => (address(version), None),
             Self::UnencryptedVnis | Self::EncryptedVnis => (NUMBER, None),
-            Self::Zones => (HARDWARE, Some(ZONE)),
+            Self::Zones => (DataType::HARDWARE, Some(ZONE)),
             Self::Marks => (ZONE, Some(NUMBER)),
-            Self::Hardware => (NUMBER, Some(HARDWARE)),
-            Self::Returning(version) => (joined(&[version.address(), version.address()]), None),
-            Self::Relayed => (joined(&[PROTOCOL, PORT]), None),
-            Self::AnyAddress | Self::Served => (joined(&[PROTOCOL, PORT]), Some(VERDICT)),
-            Self::OneAddress(version) => (joined(&[version.address(), PROTOCOL, PORT]), Some(VERDICT)),
-            Self::PortBackends(version) => {
-                (joined(&[PROTOCOL, PORT, NUMBER]), Some(joined(&[version.address(), PORT])))
+            Self::Hardware => (NUMBER, Some(DataType::HARDWARE)),
+            Self::Returning(version) => (address(version).and(address(version)), None),
+            Self::Relayed => (port, None),
+            Self::AnyAddress | Self::Served => (port, Some(DataType::CHAIN)),
+            Self::OneAddress(version) => {
+                (address(version).and(DataType::PROTOCOL).and(DataType::PORT), Some(DataType::CHAIN))
             }
-            Self::Own(version) => (version.address(), Some(version.address())),
-            Self::Backends(version) => (joined(&[version.address(), NUMBER]), Some(version.address())),
+            Self::PortBackends(version) => (port.and(NUMBER), Some(address(version).and(DataType::PORT))),
+            Self::Own(version) => (address(version), Some(address(version))),
+            Self::Backends(version) => (address(version).and(NUMBER), Some(address(version))),
         }
     }
 }
 
-/// The netfilter hook at which the kernel runs a chain.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ChainHook {
-    /// `filter`, `nat` or `route`.
-    pub(super) kind: &'static str,
-    pub(super) number: u32,
-    pub(super) priority: i32,
-    /// The device to which the chain is attached. Used only in the family [`TableFamily::Netdev`].
-    pub(super) device: Option<String>,
-}
-
-pub(super) const PREROUTING: u32 = 0;
-pub(super) const INPUT: u32 = 1;
-pub(super) const FORWARD: u32 = 2;
-pub(super) const OUTPUT: u32 = 3;
-pub(super) const POSTROUTING: u32 = 4;
-
-/// Combinations of a chain type and a priority. The constants use the priority names from `nft`.
-pub(super) const RAW: (&str, i32) = ("filter", -300);
-pub(super) const MANGLE: (&str, i32) = ("filter", -150);
-pub(super) const REROUTE: (&str, i32) = ("route", -150);
-pub(super) const DSTNAT: (&str, i32) = ("nat", -100);
-pub(super) const FILTER: (&str, i32) = ("filter", 0);
-pub(super) const SRCNAT: (&str, i32) = ("nat", 100);
-
-/// A chain with its rules.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct MeshChain {
-    /// The hook, or `None` for a chain that runs only when another chain jumps to it.
-    pub(super) hook: Option<ChainHook>,
-    pub(super) rules: Vec<MeshRule>,
-}
-
-impl MeshChain {
-    pub(super) fn hooked(number: u32, (kind, priority): (&'static str, i32), rules: Vec<MeshRule>) -> Self {
-        Self { hook: Some(ChainHook { kind, number, priority, device: None }), rules }
-    }
-
-    pub(super) const fn plain(rules: Vec<MeshRule>) -> Self {
-        Self { hook: None, rules }
+impl From<Set> for SetSpec {
+    fn from(set: Set) -> Self {
+        let (key, value) = set.types();
+        let host_order = [matches!(set, Set::Marks | Set::Hardware), matches!(set, Set::Zones | Set::Marks)];
+        Self { host_order, ..Self::new(set.name(), key, value) }
     }
 }
 
@@ -204,7 +101,7 @@ impl MeshChain {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TableLayout {
     pub(super) sets: BTreeSet<Set>,
-    pub(super) chains: BTreeMap<&'static str, MeshChain>,
+    pub(super) chains: BTreeMap<&'static str, Chain<Expressions>>,
 }
 
 impl TableLayout {

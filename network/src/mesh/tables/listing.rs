@@ -1,16 +1,11 @@
-//! Reads a table from the kernel, and compares it with the desired table.
+//! Compares a table in the kernel with the desired table.
 
 use std::collections::BTreeSet;
 
-use super::batch::TableId;
-use super::content::{Bytes, TableContent};
+use super::content::TableContent;
 use super::layout::{Set, TableLayout};
-use crate::netlink::{Message, attribute, attributes, text};
-use crate::nftables::snapshot::ListedRule;
-use crate::nftables::wire::{
-    NFT_MSG_GETRULE, NFT_MSG_GETSETELEM, NFTA_DATA_VALUE, NFTA_DATA_VERDICT, NFTA_SET_ELEM_DATA, NFTA_SET_ELEM_KEY,
-    NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_SET_ELEM_LIST_SET, NFTA_VERDICT_CHAIN,
-};
+use crate::fingerprint::fingerprint;
+use crate::nftables::{Bytes, Expressions, ListedRule};
 
 /// The result of a comparison between desired objects and the objects in the kernel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,10 +43,10 @@ impl TableListing {
     pub(crate) fn of(layout: &TableLayout, contents: &[&TableContent]) -> Self {
         let mut listing = Self::default();
         for (name, chain) in &layout.chains {
-            listing.rules.extend(chain.rules.iter().enumerate().map(|(i, rule)| ((*name).to_owned(), i, rule.tag())));
+            listing.rules.extend(chain.rules.iter().enumerate().map(|(i, rule)| ((*name).to_owned(), i, tag(rule))));
         }
         for content in contents {
-            listing.rules.extend(content.chains.iter().map(|(name, rule)| (name.clone(), 0, rule.tag())));
+            listing.rules.extend(content.chains.iter().map(|(name, rule)| (name.clone(), 0, tag(rule))));
             for (set, elements) in &content.elements {
                 listing.add_elements(*set, elements.clone());
             }
@@ -79,24 +74,7 @@ impl TableListing {
     }
 }
 
-/// Returns the request that lists all rules of a table.
-pub(crate) fn list_rules(table: &TableId) -> Message {
-    table.request(NFT_MSG_GETRULE, 0, |list| list)
-}
-
-/// Returns the request that lists all elements of a set.
-pub(crate) fn list_elements(table: &TableId, set: Set) -> Message {
-    table.request(NFT_MSG_GETSETELEM, 0, |list| list.text(NFTA_SET_ELEM_LIST_SET, &set.name()))
-}
-
-/// Parses the keys and values from the body of one reply to [`list_elements`].
-pub(crate) fn parse_elements(body: &[u8]) -> Option<Vec<(Bytes, Bytes)>> {
-    let parse = |(_, element): (u16, &[u8])| {
-        let key = attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
-        let data = attribute(element, NFTA_SET_ELEM_DATA).unwrap_or_default();
-        let chain = attribute(data, NFTA_DATA_VERDICT).and_then(|verdict| attribute(verdict, NFTA_VERDICT_CHAIN));
-        let value = attribute(data, NFTA_DATA_VALUE).or(chain.map(|name| text(name).as_bytes()));
-        Some((key.to_vec(), value.unwrap_or_default().to_vec()))
-    };
-    Some(attributes(attribute(body.get(4..)?, NFTA_SET_ELEM_LIST_ELEMENTS)?).filter_map(parse).collect())
+/// Returns the comment that a rule has in the kernel. The comment is a digest of the expressions.
+pub(super) fn tag(rule: &Expressions) -> String {
+    fingerprint(rule.attributes().as_bytes(), 16)
 }

@@ -44,8 +44,8 @@ fn size_for(count: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::super::balancer;
-    use super::super::layout::IpVersion;
     use super::*;
+    use crate::nftables::IpVersion;
 
     #[test]
     fn nftables_table_is_rarely_replaced_when_its_sets_grow() {
