@@ -2,16 +2,11 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 
-use skep_network::{Network, NetworkSpec};
+use skep_network::NetworkSpec;
 
 use super::hostile::datagram_between;
 use super::networks::{Member, bridge, on};
-use super::support::{REPLY_TIMEOUT, enter_test_machine, network, run, send_frame, tcp};
-
-/// Runs the two reconciles after which new containers use the fast path.
-fn finish_setup(network: &Network) {
-    (0..2).for_each(|_| network.reconcile().unwrap());
-}
+use super::support::{REPLY_TIMEOUT, enter_test_machine, finish_setup, network, run, send_frame, tcp};
 
 /// Returns whether a request from `client` to `server` and its reply pass a bridge.
 fn takes_the_bridge(client: &Member, (server, name): (&Member, &str)) -> bool {

@@ -210,7 +210,10 @@ fn port_that_lets_link_local_frames_pass_is_repaired() {
     let is_protected = || run(&format!("ip -d link show {port}")).contains("group_fwd_mask 0xfffd");
     run(&format!("ip link set {port} type bridge_slave group_fwd_mask 0"));
     assert!(!is_protected());
-    wait_for("a repaired port", || network.reconcile().is_ok() && is_protected());
+    wait_for("a repaired port", || {
+        network.reconcile().unwrap();
+        is_protected()
+    });
     network.remove_all().unwrap();
 }
 

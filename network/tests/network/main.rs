@@ -1,15 +1,13 @@
-//! Tests the node-local network with the real kernel. Each test has its own network namespace (see
-//! `support.rs`).
+//! Tests the network with the real kernel. Each test has its own network namespace (see
+//! `support.rs`). The tests in `mesh` have several machines, and the others have one.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a test fails by panicking, and drives a real machine"
-)]
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking, and drives a real machine")]
 
 mod addresses;
 mod fast_path;
 mod forwarding;
 mod hostile;
+mod mesh;
 mod networks;
 mod support;
 
@@ -316,7 +314,7 @@ fn removing_the_network_restores_the_kernel_settings() {
 }
 
 /// Prints the time of each step. This test has no checks, so it runs only on request: `cargo test
-/// -p skep-runtime --test network -- --ignored --nocapture`.
+/// -p skep-network --test network -- --ignored --nocapture`.
 #[test]
 #[ignore = "prints how long each step takes"]
 fn benchmark_prints_the_duration_of_each_network_operation() {

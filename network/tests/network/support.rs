@@ -22,6 +22,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for a reply. It is long, because the server's thread may have to wait for a CPU.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A new namespace inherits the forwarding settings of the real machine. This command resets them.
+const STOP_FORWARDING: &str = "echo 0 | tee /proc/sys/net/ipv?/conf/*/forwarding";
+
 /// A lock that lets a test run alone. Such a test takes the write lock, and all other tests take
 /// the read lock.
 static TESTS: RwLock<()> = RwLock::new(());
@@ -40,8 +43,8 @@ pub(crate) fn enter_test_machine() -> bool {
 }
 
 /// Like [`enter_test_machine`], but also prevents other tests from running at the same time. Use
-/// this if a port must be free immediately after its socket is closed. A concurrent test could fork
-/// a process that inherits the socket and keeps the port in use for a moment.
+/// this if a port or an nftables table must be free immediately after its socket is closed. A
+/// concurrent test could fork a process that inherits the socket and keeps it open for a moment.
 pub(crate) fn enter_test_machine_alone() -> bool {
     GUARD.set(None);
     GUARD.set(Some(Box::new(TESTS.write().unwrap_or_else(PoisonError::into_inner))));
@@ -51,8 +54,7 @@ pub(crate) fn enter_test_machine_alone() -> bool {
 fn enter_namespace() -> bool {
     match unshare(CloneFlags::CLONE_NEWNET) {
         Ok(()) => {
-            // A new namespace inherits the forwarding settings of the real machine.
-            run("ip link set lo up && echo 0 | tee /proc/sys/net/ipv?/conf/*/forwarding");
+            run(&format!("ip link set lo up && {STOP_FORWARDING}"));
             true
         }
         Err(error) => {
@@ -88,6 +90,11 @@ pub(crate) fn network() -> Network {
     })
 }
 
+/// Runs the two reconciles after which new containers use the fast path.
+pub(crate) fn finish_setup(network: &Network) {
+    (0..2).for_each(|_| network.reconcile().unwrap());
+}
+
 /// Returns a published TCP port that is forwarded to port 80.
 pub(crate) fn tcp(published: u16) -> PublishedPort {
     PublishedPort { published, target: 80, ..PublishedPort::default() }
@@ -107,6 +114,7 @@ impl Netns {
     pub(crate) fn new() -> Self {
         let make = || {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            run(STOP_FORWARDING);
             File::open("/proc/thread-self/ns/net").unwrap()
         };
         Self(Arc::new(std::thread::spawn(make).join().unwrap()))
@@ -121,6 +129,11 @@ impl Netns {
             };
             scope.spawn(enter).join().unwrap()
         })
+    }
+
+    /// Runs a shell command in the namespace, and returns its output.
+    pub(crate) fn run(&self, line: &str) -> String {
+        self.inside(|| run(line))
     }
 
     /// Returns a path that other programs can use for the namespace.
@@ -229,10 +242,16 @@ pub(crate) fn probe_udp(socket: &UdpSocket, address: impl Into<IpAddr>, port: u1
     call_udp_within(socket, address.into(), port, Duration::from_millis(500))
 }
 
-fn call_udp_within(socket: &UdpSocket, address: IpAddr, port: u16, limit: Duration) -> Option<String> {
+/// Sends a datagram, and returns the next reply that arrives within `limit`.
+pub(crate) fn call_udp_within(socket: &UdpSocket, address: IpAddr, port: u16, limit: Duration) -> Option<String> {
+    socket.send_to(b"?", SocketAddr::new(address, port)).ok()?;
+    receive_udp(socket, limit)
+}
+
+/// Returns the next datagram that arrives within `limit`.
+pub(crate) fn receive_udp(socket: &UdpSocket, limit: Duration) -> Option<String> {
     let mut buffer = [0; 64];
     socket.set_read_timeout(Some(limit)).unwrap();
-    socket.send_to(b"?", SocketAddr::new(address, port)).ok()?;
     let count = socket.recv(&mut buffer).ok()?;
     Some(String::from_utf8_lossy(&buffer[..count]).into_owned())
 }

@@ -6,8 +6,11 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, socket};
 use skep_network::mesh::Peer;
 
-use crate::machines::{Container, Machine, announce, ask_udp, echo, ipv4, ipv6, machines, open, udp_socket, wait_for};
-use crate::{examine, forged};
+use super::machines::{
+    Container, Machine, announce, ask_udp, echo, ipv4, ipv6, machines, machines_alone, open, udp_socket,
+};
+use super::{examine, forged};
+use crate::support::wait_for;
 
 const SERVER: [u8; 4] = [10, 5, 0, 12];
 
@@ -62,7 +65,7 @@ fn encrypted_overlay_never_falls_back_to_plain_text() {
         for damage in ["true", "ip link set sk0-wg down", "ip link del sk0-wg"] {
             one.namespace.run(damage);
             wait_for(damage, || is_answered(&a));
-            one.wait_until_idle();
+            one.apply();
             echo(&a.namespace.inside(|| open(SERVER, 80)).unwrap().1);
             assert!(capture.check() > 0);
         }
@@ -91,7 +94,7 @@ fn unencrypted_packet_cannot_enter_an_encrypted_overlay() {
 
 #[test]
 fn encrypted_connection_survives_a_daemon_restart() {
-    let Some([one, mut two]) = machines(ipv4) else { return };
+    let Some([one, mut two]) = machines_alone(ipv4) else { return };
     give_key(&one, &two, ipv4);
     give_key(&two, &one, ipv4);
     let (a, _b) = pair(&one, &two);
@@ -102,10 +105,10 @@ fn encrypted_connection_survives_a_daemon_restart() {
         two.set_peers(&two.mesh);
         give_key(&two, &one, ipv4);
         two.set_overlay(true);
-        two.mesh.set_endpoints(crate::OVERLAY, "all", vec![a.endpoint.clone()]);
+        two.mesh.set_endpoints(super::OVERLAY, "all", vec![a.endpoint.clone()]);
         two.mesh.set_complete();
     });
-    two.wait_until_idle();
+    two.apply();
     echo(&stream);
     assert_eq!(two.mesh.public_key(), key);
     two.namespace.inside(|| two.mesh.remove_all()).unwrap();

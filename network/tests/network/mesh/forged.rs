@@ -4,8 +4,9 @@ use std::net::{IpAddr, UdpSocket};
 
 use skep_network::mesh::{DEFAULT_PORT, Peer};
 
-use crate::machines::{VNI, ipv4, machines, udp_socket, wait_for, wait_for_udp};
-use crate::pair;
+use super::machines::{VNI, ipv4, machines, udp_socket, wait_for_udp};
+use super::pair;
+use crate::support::wait_for;
 
 /// Returns a VXLAN packet with a UDP datagram from container 11 to port 7 of container 12. The
 /// datagram contains one byte.

@@ -9,11 +9,11 @@ use skep_common::ContainerId;
 use skep_network::mesh::{HostPort, IngressNetwork, IngressPort};
 use skep_network::{Protocol, PublishedPort};
 
-use crate::examine;
-use crate::machines::{
-    Container, Machine, ask, ask_udp, echo, ipv4, ipv6, is_refused, machines, open, run, udp_socket, wait_for,
-    wait_for_udp,
+use super::examine;
+use super::machines::{
+    Container, Machine, ask, ask_udp, echo, ipv4, ipv6, is_refused, machines, open, udp_socket, wait_for_udp,
 };
+use crate::support::{run, wait_for};
 
 const LOCALHOST: Ipv4Addr = Ipv4Addr::LOCALHOST;
 
@@ -263,7 +263,7 @@ fn ingress_is_repaired_after_its_kernel_objects_are_deleted() {
         let socket = udp_socket();
         socket.connect((entry, 8080)).unwrap();
         wait_for(damage, || ask_udp(&socket, entry, 8080).is_some());
-        machine.wait_until_idle();
+        machine.apply();
     }
     assert!(examine(&one).repairs.iter().any(|repair| repair.part == "ingress routes"));
 }

@@ -1,24 +1,25 @@
 //! Simulates machines and their containers with network namespaces. The namespace of the test acts
 //! as the switch between the machines, and also as an outside client.
 
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::{AsFd, AsRawFd};
-use std::process::Command;
+use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use nix::sched::{CloneFlags, setns, unshare};
 use skep_common::ContainerId;
-use skep_network::mesh::{DEFAULT_PORT, IngressNetwork, LocalPeer, Mesh, Overlay, OverlayEndpoint, Peer};
+use skep_network::mesh::{DEFAULT_PORT, IngressNetwork, LocalPeer, Mesh, MeshError, Overlay, OverlayEndpoint, Peer};
 use skep_network::{
-    Endpoint, EndpointSpec, Network, NetworkConfig, NetworkDriver, NetworkSpec, Subnet, hardware_address,
+    Endpoint, EndpointSpec, Network, NetworkConfig, NetworkDriver, NetworkError, NetworkSpec, Subnet, hardware_address,
 };
 use tempfile::TempDir;
 
+use crate::support::{
+    Netns, call_udp_within, enter_test_machine, enter_test_machine_alone, finish_setup, run, wait_for,
+};
+
 /// Timeout for events that a test expects.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum time to wait for one UDP answer.
 const UDP_WAIT: Duration = Duration::from_millis(200);
@@ -29,49 +30,7 @@ pub(crate) const OVERLAY: &str = "overlay";
 /// VXLAN network identifier of the test overlay.
 pub(crate) const VNI: u32 = 0x1001;
 
-/// Runs a shell command and returns its output. Panics if the command fails.
-pub(crate) fn run(line: &str) -> String {
-    let output = Command::new("sh").args(["-c", line]).output().unwrap();
-    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
-}
-
-/// Waits until the condition is true.
-pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < end, "timeout while waiting for {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
-/// A network namespace.
-pub(crate) struct Namespace(File);
-
-impl Namespace {
-    fn new() -> Self {
-        let make = || {
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            // A new namespace inherits the forwarding settings of the real machine.
-            run("echo 0 | tee /proc/sys/net/ipv?/conf/*/forwarding");
-            File::open("/proc/thread-self/ns/net").unwrap()
-        };
-        Self(std::thread::spawn(make).join().unwrap())
-    }
-
-    /// Runs `work` in the namespace.
-    pub(crate) fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let enter = || {
-            setns(self.0.as_fd(), CloneFlags::CLONE_NEWNET).unwrap();
-            work()
-        };
-        std::thread::scope(|scope| scope.spawn(enter).join().unwrap())
-    }
-
-    pub(crate) fn run(&self, line: &str) -> String {
-        self.inside(|| run(line))
-    }
-
+impl Netns {
     pub(crate) fn ask(&self, address: impl Into<IpAddr>, port: u16) -> io::Result<String> {
         let address = address.into();
         self.inside(|| ask(address, port))
@@ -82,17 +41,22 @@ impl Namespace {
 /// `address` returns the VXLAN address of a machine. Returns `None` if the test cannot create
 /// namespaces.
 pub(crate) fn machines<const N: usize>(address: fn(u8) -> IpAddr) -> Option<[Machine; N]> {
-    if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
-        assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "cannot create a network namespace: {error}");
-        println!("SKIP: cannot create a network namespace: {error}");
-        return None;
-    }
+    enter_test_machine().then(|| connect_machines(address))
+}
+
+/// Like [`machines`], but no other test runs at the same time. Use this if a new mesh needs the
+/// tables and the tunnel of an old one (see [`enter_test_machine_alone`]).
+pub(crate) fn machines_alone<const N: usize>(address: fn(u8) -> IpAddr) -> Option<[Machine; N]> {
+    enter_test_machine_alone().then(|| connect_machines(address))
+}
+
+fn connect_machines<const N: usize>(address: fn(u8) -> IpAddr) -> [Machine; N] {
     run(&format!("ip link add switch up type bridge mcast_snooping 0 && {}", add_addresses(CLIENT, "switch")));
     let count = u8::try_from(N).unwrap();
     let mut numbers = 1..;
     let all = [(); N].map(|()| Machine::new(numbers.next().unwrap(), (1..=count).map(address).collect()));
     all.iter().for_each(Machine::join);
-    Some(all)
+    all
 }
 
 /// The last number in the IP addresses of the outside client.
@@ -122,7 +86,7 @@ fn config() -> NetworkConfig {
 /// A machine with a mesh.
 pub(crate) struct Machine {
     pub(crate) number: u8,
-    pub(crate) namespace: Namespace,
+    pub(crate) namespace: Netns,
     pub(crate) mesh: Mesh,
     pub(crate) network: Arc<Network>,
     /// Temporary directory that stores the mesh key.
@@ -133,8 +97,8 @@ pub(crate) struct Machine {
 
 impl Machine {
     fn new(number: u8, addresses: Vec<IpAddr>) -> Self {
-        let (namespace, network) = (Namespace::new(), Arc::new(Network::new(config())));
-        let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.0.as_raw_fd());
+        let (namespace, network) = (Netns::new(), Arc::new(Network::new(config())));
+        let path = namespace.path();
         run(&format!("ip link add port{number} up master switch type veth peer name eth0 netns {path}"));
         namespace.run(&format!("ip link set lo up && ip link set eth0 up && {}", add_addresses(number, "eth0")));
         let directory = TempDir::new().unwrap();
@@ -165,26 +129,31 @@ impl Machine {
     /// Changes the desired state, and applies it.
     pub(crate) fn change(&self, change: impl FnOnce(&Mesh) + Send) {
         self.namespace.inside(|| change(&self.mesh));
-        self.wait_until_idle();
+        self.apply();
     }
 
-    /// Applies the mesh's desired state to the kernel, and retries until this succeeds. An attempt
-    /// can fail if another test has just forked, because the child process keeps the old sockets of
-    /// this test open until it calls `exec`.
-    pub(crate) fn wait_until_idle(&self) {
-        self.namespace.inside(|| {
-            wait_for("the desired state", || self.mesh.apply().inspect_err(|error| println!("{error:?}")).is_ok())
+    /// Applies the mesh's desired state to the kernel. Tries again only while a port is in use: the
+    /// mesh closes and binds a port when its address or its relay changes, and a child that another
+    /// test has just forked keeps the old socket open until it calls `exec`.
+    pub(crate) fn apply(&self) {
+        wait_for("the ports of the mesh", || match self.namespace.inside(|| self.mesh.apply()) {
+            Ok(()) => true,
+            Err(MeshError::Machine(NetworkError::PortInUse { .. })) => false,
+            Err(error) => panic!("{error:?}"),
         });
     }
 
     /// Runs the two reconciles after which new containers use the fast path.
     pub(crate) fn start_fast_path(&self) {
-        self.namespace.inside(|| (0..2).for_each(|_| self.network.reconcile().unwrap()));
+        self.namespace.inside(|| finish_setup(&self.network));
     }
 
     /// Simulates a daemon restart: replaces the mesh with a new, empty one.
     pub(crate) fn restart(&mut self) {
+        let users = Arc::strong_count(&self.network);
         self.mesh = Mesh::new(Arc::clone(&self.network), self.directory.path().join("key"));
+        // The repair thread keeps the old mesh, with its tables and ports, until its check ends.
+        wait_for("the end of the old mesh", || Arc::strong_count(&self.network) == users);
     }
 
     /// Adds the overlay to the mesh, and returns the overlay's network spec.
@@ -219,7 +188,7 @@ impl Machine {
     }
 
     fn start_on(&self, gateway: NetworkSpec, host: u8, is_encrypted: bool) -> Container {
-        let (id, namespace) = (ContainerId::new(format!("c{host}")).unwrap(), Namespace::new());
+        let (id, namespace) = (ContainerId::new(format!("c{host}")).unwrap(), Netns::new());
         let addresses @ [IpAddr::V4(ipv4), IpAddr::V6(ipv6)] = overlay_addresses(host) else { unreachable!() };
         let endpoints = self.namespace.inside(|| {
             let network = self.set_overlay(is_encrypted);
@@ -227,8 +196,7 @@ impl Machine {
             let gateway = EndpointSpec { network: gateway, ..EndpointSpec::default() };
             let endpoints = self.network.lease_endpoints(&id, &[overlay, gateway]).unwrap();
             self.network.attach_endpoints(&id, namespace.0.as_fd(), &endpoints).unwrap();
-            // Ignore the error, because some tests set up the rest of the mesh later.
-            let _ = self.mesh.apply();
+            self.apply();
             endpoints
         });
         namespace.inside(|| serve(host));
@@ -250,7 +218,7 @@ pub(crate) fn announce(machines: &[&Machine], containers: &[&Container]) {
 /// A container with TCP and UDP servers on port 80.
 pub(crate) struct Container {
     pub(crate) id: ContainerId,
-    pub(crate) namespace: Namespace,
+    pub(crate) namespace: Netns,
     pub(crate) endpoint: OverlayEndpoint,
     endpoints: Vec<Endpoint>,
     /// The container's address on the gateway network.
@@ -271,12 +239,14 @@ impl Container {
 /// Starts servers that reply with "`name` sees CLIENT", where CLIENT is the client's address. After
 /// that, the TCP server echoes all data.
 fn serve(name: u8) {
-    let answer = move |client: SocketAddr| format!("{name} sees {}\n", client.ip().to_canonical());
+    let answer = move |client: SocketAddr| format!("{name} sees {}", client.ip().to_canonical());
     let (listener, socket) = (TcpListener::bind("[::]:80").unwrap(), UdpSocket::bind("[::]:80").unwrap());
     std::thread::spawn(move || {
         while let Ok((stream, client)) = listener.accept() {
             std::thread::spawn(move || {
-                (&stream).write_all(answer(client).as_bytes()).and_then(|()| io::copy(&mut &stream, &mut &stream))
+                (&stream)
+                    .write_all((answer(client) + "\n").as_bytes())
+                    .and_then(|()| io::copy(&mut &stream, &mut &stream))
             });
         }
     });
@@ -316,19 +286,7 @@ pub(crate) fn echo(mut stream: &TcpStream) {
 
 /// Sends a datagram, and returns the next answer. Waits only for a short time.
 pub(crate) fn ask_udp(socket: &UdpSocket, address: impl Into<IpAddr>, port: u16) -> Option<String> {
-    let mut buffer = [0; 64];
-    socket.set_read_timeout(Some(UDP_WAIT)).unwrap();
-    socket.send_to(b"?", SocketAddr::new(address.into(), port)).ok()?;
-    let count = socket.recv(&mut buffer).ok()?;
-    Some(String::from_utf8_lossy(&buffer[..count]).trim_end().to_owned())
-}
-
-/// Waits for the next datagram.
-pub(crate) fn receive_udp(socket: &UdpSocket) -> String {
-    let mut buffer = [0; 64];
-    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let count = socket.recv(&mut buffer).unwrap();
-    String::from_utf8_lossy(&buffer[..count]).trim_end().to_owned()
+    call_udp_within(socket, address.into(), port, UDP_WAIT)
 }
 
 /// Sends datagrams until the expected answer arrives.

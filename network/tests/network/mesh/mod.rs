@@ -1,11 +1,6 @@
 //! Tests overlays, virtual addresses and ingress with the real kernel. Each test has its own
 //! machines, which are network namespaces (see `machines.rs`).
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a test fails by panicking, and drives a real machine"
-)]
-
 mod encryption;
 mod forged;
 mod ingress;
@@ -15,10 +10,12 @@ mod virtual_addresses;
 use std::net::IpAddr;
 
 use machines::{
-    Container, Machine, OVERLAY, announce, ask_udp, echo, ipv4, ipv6, machines, open, overlay_addresses, run,
-    udp_socket, wait_for,
+    Container, Machine, OVERLAY, announce, ask_udp, echo, ipv4, ipv6, machines, machines_alone, open,
+    overlay_addresses, udp_socket,
 };
 use skep_network::mesh::{Balancer, MeshReport};
+
+use crate::support::{run, wait_for};
 
 /// Starts one container on each machine. Their addresses end in 11 and 12.
 fn pair(one: &Machine, two: &Machine) -> (Container, Container) {
@@ -118,7 +115,7 @@ fn damaged_vxlan_device_is_repaired() {
         a.namespace.run("ip neigh flush all");
         let socket = a.namespace.inside(udp_socket);
         wait_for(damage, || ask_udp(&socket, [10, 5, 0, 12], 80).is_some());
-        one.wait_until_idle();
+        one.apply();
     }
     assert!(examine(&one).repairs.iter().any(|repair| repair.part == "device sk0-v1001"));
 }
@@ -133,7 +130,7 @@ fn changed_mtu_of_the_vxlan_device_is_repaired() {
 
 #[test]
 fn cleanup_after_a_restart_does_not_interrupt_overlay_traffic() {
-    let Some([mut one, two]) = machines(ipv4) else { return };
+    let Some([mut one, two]) = machines_alone(ipv4) else { return };
     let (a, b) = pair(&one, &two);
     balance(&one, 2, &[12]);
     let (_, stream) = a.namespace.inside(|| open([10, 5, 0, 2], 80)).unwrap();
@@ -148,8 +145,7 @@ fn cleanup_after_a_restart_does_not_interrupt_overlay_traffic() {
         one.mesh.set_endpoints(OVERLAY, "all", vec![b.endpoint.clone()]);
         one.mesh.set_complete();
     });
-    // The background thread of the old mesh may still own the nftables tables for a moment.
-    one.wait_until_idle();
+    one.apply();
     echo(&stream);
     assert_eq!(one.namespace.run("ip -o link show sk0-v1001 | cut -d: -f1"), device);
     assert!(!one.namespace.run("ip link").contains("sk0-v2002"));

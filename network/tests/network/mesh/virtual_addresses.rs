@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use skep_network::mesh::{Balancer, Mesh};
 
-use crate::machines::{
-    Container, OVERLAY, ask, echo, ipv4, is_refused, machines, open, overlay_addresses, receive_udp, udp_socket,
-    wait_for, wait_for_udp,
+use super::machines::{
+    Container, OVERLAY, TIMEOUT, ask, echo, ipv4, is_refused, machines, machines_alone, open, overlay_addresses,
+    udp_socket, wait_for_udp,
 };
-use crate::{balance, examine, pair};
+use super::{balance, examine, pair};
+use crate::support::{receive_udp, wait_for};
 
 /// Time after which one attempt to connect is given up.
 const CONNECT_TIME: Duration = Duration::from_millis(200);
@@ -87,14 +88,14 @@ fn first_datagram_to_an_unused_virtual_address_is_delivered() {
         for (client, balancer) in overlay_addresses(11).into_iter().zip(overlay_addresses(host)) {
             let socket = a.namespace.inside(udp_socket);
             socket.send_to(&vec![7; size], (balancer, 80)).unwrap();
-            assert_eq!(receive_udp(&socket), format!("12 sees {client}"));
+            assert_eq!(receive_udp(&socket, TIMEOUT).unwrap(), format!("12 sees {client}"));
         }
     }
 }
 
 #[test]
 fn restarted_mesh_gives_all_virtual_addresses_to_the_containers_that_it_finds() {
-    let Some([mut alone]) = machines(|_| [127, 0, 0, 1].into()) else { return };
+    let Some([mut alone]) = machines_alone(|_| [127, 0, 0, 1].into()) else { return };
     let (a, b) = pair(&alone, &alone);
     balance(&alone, 2, &[12]);
     assert_eq!(a.namespace.ask([10, 5, 0, 2], 80).unwrap(), "12 sees 10.5.0.11");
@@ -102,7 +103,6 @@ fn restarted_mesh_gives_all_virtual_addresses_to_the_containers_that_it_finds() 
     [&a, &b].into_iter().for_each(|container| container.attach(&alone.mesh));
     [2, 3].into_iter().for_each(|host| balance(&alone, host, &[11]));
     alone.change(Mesh::set_complete);
-    // The old mesh may still own the table for a moment. The new mesh then tries again.
     wait_for("the new backend", || a.namespace.ask([10, 5, 0, 2], 80).is_ok_and(|text| text.starts_with("11 sees")));
     wait_for("the new address", || b.namespace.ask([10, 5, 0, 3], 80).is_ok_and(|text| text.starts_with("11 sees")));
 }
