@@ -23,7 +23,7 @@
 //!
 //! **Calls.** Each call is for one container: lease, attach, publish, unpublish, detach and
 //! release. `endpoints` stores the networks and the endpoints, and `ports` stores the published
-//! ports. From this data, `nftables` computes the desired tables, and `bridge` and `veth` compute
+//! ports. From this data, `tables` computes the desired tables, and `bridge` and `veth` compute
 //! the desired links. The component compares this desired state with the state of the kernel and
 //! sends only the differences. [`Network::reconcile`] and the calls that add or remove a network
 //! compare everything. The other calls compare only the objects that they change.
@@ -94,7 +94,7 @@
 //!
 //! [`mesh`] connects the networks and ports of several machines. [`dns`] is the name server.
 //!
-//! To learn more, read `spec.rs`, then `network.rs` for the calls, then `nftables/mod.rs`
+//! To learn more, read `spec.rs`, then `network.rs` for the calls, then `tables.rs`
 //! for the table as text, then `veth.rs`.
 //!
 //! - `network` contains the public calls. `state` decides the order of the changes.
@@ -103,7 +103,7 @@
 //!   background. Both use `machine_links`.
 //! - `namespace` configures the network namespace of a container.
 //! - `tables` manages the nftables tables, and the rules in tables of other programs. It uses
-//!   `firewall_cmd` for the zones of firewalld.
+//!   `firewall_cmd` for the zones of firewalld. `nftables` encodes all requests for tables.
 //! - `reserved_ports` holds the sockets that reserve published ports. `relay` serves the ports on
 //!   IPv6 addresses.
 //! - `pair_repair` repairs the interface pairs of running containers. `repair_log` remembers all

@@ -13,7 +13,7 @@ use super::spare_pairs::SparePair;
 use crate::kernel_settings::Ipv6Settings;
 use crate::link::Link;
 use crate::netlink::Message;
-use crate::nftables::anti_spoofing;
+use crate::tables::anti_spoofing;
 use crate::{Endpoint, NetworkDriver, NetworkError, link, veth};
 
 /// The host ends of all veth pairs.

@@ -15,9 +15,9 @@ use crate::conntrack::StaleConnections;
 use crate::endpoints::EndpointTable;
 use crate::fast_path::filters::FastPath;
 use crate::mesh::MeshReport;
-use crate::nftables::anti_spoofing::PortAddress;
 use crate::ports::{PortKey, Ports, Publication, port_keys};
 use crate::tables::Table;
+use crate::tables::anti_spoofing::PortAddress;
 use crate::{Endpoint, GATEWAY_NETWORK, NetworkDriver, NetworkError, NetworkSpec, Protocol, kernel_settings};
 
 mod interfaces;

@@ -12,7 +12,7 @@ use crate::bridge::MTU_DEFAULT;
 use crate::conntrack::StaleConnections;
 use crate::fast_path::FastPort;
 use crate::namespace::NewInterface;
-use crate::nftables::anti_spoofing::PortAddress;
+use crate::tables::anti_spoofing::PortAddress;
 use crate::{Endpoint, NetworkDriver, NetworkError, NetworkSpec};
 
 impl NetworkState {

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::Table;
+use super::anti_spoofing::{self, OwnSet, PortAddress};
 use crate::NetworkError;
 use crate::netlink::Message;
 use crate::netlink_socket::{is_missing, is_unsupported};
-use crate::nftables::anti_spoofing::{self, OwnSet, PortAddress};
 use crate::nftables::{TableFamily, TableId};
 
 impl Table {
