@@ -7,6 +7,9 @@ use anyhow::{Context, bail};
 /// Default port for all traffic between nodes. Docker uses the same port.
 pub(crate) const PORT_DEFAULT: u16 = 2377;
 
+/// Name of the container bridge.
+pub(crate) const BRIDGE_NAME: &str = "skep0";
+
 /// An address of this machine, with its network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AddressCandidate {
@@ -26,6 +29,24 @@ pub(crate) struct NodeAddresses {
     pub advertise: String,
     /// Address for container traffic between nodes. If `None`, the advertised address is used.
     pub data_path: Option<IpAddr>,
+}
+
+/// Returns the addresses of this machine, as seen from the daemon's network namespace.
+///
+/// # Errors
+/// If the kernel cannot list them.
+pub(crate) fn candidates() -> anyhow::Result<Vec<AddressCandidate>> {
+    let listed = nix::ifaddrs::getifaddrs().context("list this machine's addresses")?;
+    let address = |storage: nix::sys::socket::SockaddrStorage| {
+        let v4 = storage.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
+        v4.or_else(|| storage.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
+    };
+    let own = |name: &str| name == BRIDGE_NAME;
+    let found = listed.filter(|entry| !own(&entry.interface_name)).filter_map(|entry| {
+        let address = address(entry.address?)?;
+        Some(AddressCandidate { interface: entry.interface_name, address })
+    });
+    Ok(found.collect())
 }
 
 /// Parses a listen address of the form `IP[:PORT]`. An empty string means all IPv4 and IPv6

@@ -8,11 +8,10 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use skep_manager::LocalApi;
 use skep_proto::pb::{authority_server, control_server, tunnels_server, volumes_server};
+use skep_proto::reason::Reason;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
-
-use crate::grpc::status::{closed, not_a_manager};
 
 /// The gRPC services of a manager that are available on the local socket.
 const SERVICES: [&str; 4] = [
@@ -91,6 +90,16 @@ pub(crate) fn is_call_of(service: &str, path: &str) -> bool {
 /// Returns a response that contains only this status.
 pub(crate) fn refuse(status: Status) -> ResponseFuture {
     Box::pin(std::future::ready(Ok(status.into_http())))
+}
+
+/// Returns the gRPC status for a cluster call while the cluster API is unavailable.
+fn closed(reason: &str) -> Status {
+    Status::failed_precondition(reason)
+}
+
+/// Returns the status for a call about the cluster on a node that is not a manager.
+fn not_a_manager(reason: &str) -> Status {
+    Reason::NotAManager.add_to(Status::failed_precondition(reason))
 }
 
 #[cfg(test)]

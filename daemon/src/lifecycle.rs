@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 
-use super::address::{self, AddressCandidate};
+use super::address::{self, BRIDGE_NAME, candidates};
 use super::deadline::with_deadline;
 use super::docker::{SwarmInfo, guest_api};
 use super::gate::{Gate, is_call_of};
@@ -52,9 +52,8 @@ const OWN_PROGRAM: &str = "/proc/self/exe";
 /// message, and an object can be large.
 const MESSAGE_LEN_MAX: usize = 72 << 20;
 
-/// Name, address and prefix length of the container bridge. Fixed values cause no conflict, because
-/// each daemon on a machine has its own network namespace.
-const BRIDGE_NAME: &str = "skep0";
+/// Address and prefix length of the container bridge. A fixed value causes no conflict, because each
+/// daemon on a machine has its own network namespace.
 const BRIDGE_ADDRESS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 30, 0, 1), 16);
 
 /// The nftables table that the runtime owns.
@@ -334,24 +333,6 @@ async fn serve_connection(stream: UnixStream, local: LocalServer<LocalService>, 
     if let Err(error) = result {
         tracing::debug!(%error, "a connection to the local socket has failed");
     }
-}
-
-/// Returns the addresses of this machine, as seen from the daemon's network namespace.
-///
-/// # Errors
-/// If the kernel cannot list them.
-pub(crate) fn candidates() -> anyhow::Result<Vec<AddressCandidate>> {
-    let listed = nix::ifaddrs::getifaddrs().context("list this machine's addresses")?;
-    let address = |storage: nix::sys::socket::SockaddrStorage| {
-        let v4 = storage.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
-        v4.or_else(|| storage.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
-    };
-    let own = |name: &str| name == BRIDGE_NAME;
-    let found = listed.filter(|entry| !own(&entry.interface_name)).filter_map(|entry| {
-        let address = address(entry.address?)?;
-        Some(AddressCandidate { interface: entry.interface_name, address })
-    });
-    Ok(found.collect())
 }
 
 /// Returns the address of this machine, if it has exactly one that other machines can use.

@@ -35,16 +35,6 @@ pub(crate) fn invalid(error: &(dyn Error + 'static)) -> Status {
     with_code(Code::InvalidArgument, error)
 }
 
-/// Returns the gRPC status for a cluster call while the cluster API is unavailable.
-pub(crate) fn closed(reason: &str) -> Status {
-    Status::failed_precondition(reason)
-}
-
-/// Returns the status for a call about the cluster on a node that is not a manager.
-pub(crate) fn not_a_manager(reason: &str) -> Status {
-    Reason::NotAManager.add_to(Status::failed_precondition(reason))
-}
-
 /// Converts an error of a container to a gRPC status.
 pub(crate) fn container_status(error: &ContainerError) -> Status {
     let code = match error {

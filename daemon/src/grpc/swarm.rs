@@ -16,8 +16,7 @@ use tonic::{Status, Streaming};
 
 use super::status::{invalid, membership_status};
 use crate::address;
-use crate::address::NodeAddresses;
-use crate::lifecycle::candidates;
+use crate::address::{NodeAddresses, candidates};
 use crate::membership::{AddressChange, InitOptions, Membership, RestoreOptions, SwarmStatus};
 
 /// Creates a swarm, or makes this manager the only manager of its swarm.

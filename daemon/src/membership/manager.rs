@@ -16,9 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::address::{self, NodeAddresses};
 use super::Membership;
+use crate::address::candidates;
 use crate::data_dir;
 use crate::data_dir::SwarmFile;
-use crate::lifecycle::candidates;
 
 /// Maximum number of stored manager addresses. The newest addresses are kept.
 const STORED_MANAGERS_MAX: usize = 16;

@@ -18,9 +18,8 @@ use tokio_util::sync::CancellationToken;
 use super::agent_watch::worker_settings;
 use super::manager::{listen_address, merge_managers};
 use super::{Active, Membership, MembershipState};
-use crate::address::NodeAddresses;
+use crate::address::{NodeAddresses, candidates};
 use crate::data_dir::SwarmFile;
-use crate::lifecycle::candidates;
 use crate::{address, data_dir};
 
 /// Delay before the daemon checks whether the swarm has a leader. A manager needs a few election
