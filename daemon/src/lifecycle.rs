@@ -140,13 +140,11 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
         registries: registries.clone(),
         advertise: options.advertise_addr.clone(),
         managers: options.manager.iter().map(|text| address::remote(text)).collect::<anyhow::Result<_>>()?,
-        gate: gate.clone(),
         keeper: keeper.clone(),
-        events: SwarmEvents::new(engine.events.clone()),
     };
     let socket = listen(&options.run_dir.join("skep.sock"))?;
     let stop = CancellationToken::new();
-    let membership = Membership::resume(config).await;
+    let membership = Membership::resume(config, gate.clone(), SwarmEvents::new(engine.events.clone())).await;
     let metrics = match options.metrics_addr {
         Some(address) => Some(metrics::serve(address, Arc::clone(&membership), stop.clone()).await?),
         None => None,

@@ -16,6 +16,8 @@ use hyper::header::CONTENT_TYPE;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use skep_manager::run::Manager;
+use skep_proto::model::NodeState;
 use skep_proto::sys::essential;
 use skep_runtime::ContainerStatus;
 use tokio::net::{TcpListener, TcpStream};
@@ -142,7 +144,28 @@ async fn sample(membership: &Membership) -> NodeMetrics {
         };
         *containers.entry(status).or_default() += 1;
     }
-    NodeMetrics { containers, cluster: membership.cluster_sample().await }
+    NodeMetrics { containers, cluster: membership.read_manager(cluster_sample).await }
+}
+
+/// Returns the cluster statistics. Each call counts all tasks. This is fast enough, because the
+/// metrics are read only a few times a minute.
+fn cluster_sample(manager: &Manager) -> ClusterSample {
+    let seen = manager.store().read();
+    let (leader, term) = (manager.leads(), manager.term());
+    let mut sample = ClusterSample { leader, term, applied_index: seen.index(), ..ClusterSample::default() };
+    seen.services().for_each(|_| sample.services += 1);
+    seen.nodes().for_each(|node| *sample.nodes.entry(node_state_name(node.status.state)).or_default() += 1);
+    seen.tasks().for_each(|task| *sample.tasks.entry(task.status.state.name()).or_default() += 1);
+    sample
+}
+
+fn node_state_name(state: NodeState) -> &'static str {
+    match state {
+        NodeState::Unknown => "unknown",
+        NodeState::Ready => "ready",
+        NodeState::Down => "down",
+        NodeState::Disconnected => "disconnected",
+    }
 }
 
 #[cfg(test)]

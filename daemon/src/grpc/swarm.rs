@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_agent::identity::client::JoinOptions;
+use skep_manager::run::Manager;
 use skep_manager::store::BackupReader;
 use skep_proto::convert::ConvertError;
-use skep_proto::model::moment::millis;
-use skep_proto::model::{Availability, ClusterSpec, NodeRole, UnlockKey, UnlockKeyError};
+use skep_proto::model::{Availability, ClusterSpec, UnlockKey, UnlockKeyError};
 use skep_proto::pb;
 use skep_proto::pb::swarm_restore_request::Part;
 use skep_runtime::{ContainerStatus, Runtime};
@@ -17,7 +17,7 @@ use tonic::{Status, Streaming};
 use super::status::{invalid, membership_status};
 use crate::address;
 use crate::address::{NodeAddresses, candidates};
-use crate::membership::{AddressChange, InitOptions, Membership, RestoreOptions, SwarmStatus};
+use crate::membership::{AddressChange, InitOptions, Membership, RestoreOptions};
 
 /// Creates a swarm, or makes this manager the only manager of its swarm.
 pub(crate) async fn init(
@@ -44,12 +44,11 @@ pub(crate) async fn init(
 
 /// Returns the reply for a machine that has become the only manager of a swarm.
 async fn reply(membership: &Membership, advertise_addr: String, lost_managers: Vec<String>) -> pb::SwarmInitReply {
-    let node_id = match membership.swarm_status().await {
-        SwarmStatus::Active { identity, .. } => identity.node.to_bytes(),
-        _ => Vec::new(),
-    };
-    let worker_token = membership.worker_token().await.unwrap_or_default();
-    let unlock_key = membership.unlock_key().await.map(|key| key.to_string()).unwrap_or_default();
+    let info = membership.info().await;
+    let node_id = if info.swarm() == pb::SwarmState::Active { info.node_id } else { Vec::new() };
+    let worker_token = membership.read_manager(Manager::worker_token).await.flatten().unwrap_or_default();
+    let unlock_key = membership.read_manager(|manager| manager.store().read().cluster()?.lock.key.clone()).await;
+    let unlock_key = unlock_key.flatten().map(|key| key.to_string()).unwrap_or_default();
     pb::SwarmInitReply { node_id, worker_token, advertise_addr, unlock_key, lost_managers }
 }
 
@@ -89,10 +88,7 @@ fn cluster_spec(request: &pb::SwarmInitRequest) -> Result<ClusterSpec, ConvertEr
 }
 
 /// Joins a swarm.
-pub(crate) async fn join(
-    membership: &Arc<Membership>,
-    request: pb::SwarmJoinRequest,
-) -> Result<pb::SwarmJoinReply, Status> {
+pub(crate) async fn join(membership: &Membership, request: pb::SwarmJoinRequest) -> Result<pb::SwarmJoinReply, Status> {
     let listen = address::listen(&request.listen_addr).map_err(|e| membership_status(&e))?;
     let advertise = match request.advertise_addr.as_str() {
         // Leave the address empty, so that the manager uses the source address of the connection.
@@ -157,7 +153,7 @@ pub(crate) async fn unlock(
 /// Restores a swarm from a backup, which the client sends in several messages. The restore starts
 /// only when the backup is complete.
 pub(crate) async fn restore(
-    membership: &Arc<Membership>,
+    membership: &Membership,
     mut parts: Streaming<pb::SwarmRestoreRequest>,
 ) -> Result<pb::SwarmInitReply, Status> {
     membership.require_free().await.map_err(|e| membership_status(&e))?;
@@ -200,7 +196,11 @@ pub(crate) async fn info(membership: &Membership, runtime: &Runtime) -> pb::Info
     let description = membership.description().await.unwrap_or_default();
     let containers = runtime.list();
     let running = containers.iter().filter(|info| info.status == ContainerStatus::Running).count();
-    let reply = pb::InfoReply {
+    let mut swarm = membership.info().await;
+    if swarm.swarm() == pb::SwarmState::Active && swarm.address.is_empty() {
+        swarm.address = route_to_managers(&swarm.managers);
+    }
+    pb::InfoReply {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         hostname: config.hostname.clone(),
         pid: std::process::id().into(),
@@ -214,10 +214,9 @@ pub(crate) async fn info(membership: &Membership, runtime: &Runtime) -> pb::Info
         images: count(runtime.images().list().len()),
         cgroup_version: runtime.cgroup_version().to_owned(),
         labels: config.labels.clone(),
-        warnings: runtime.warnings(),
-        ..pb::InfoReply::default()
-    };
-    with_swarm_status(reply, membership.swarm_status().await)
+        warnings: runtime.warnings().into_iter().chain(swarm.warnings).collect(),
+        ..swarm
+    }
 }
 
 fn count(number: usize) -> u32 {
@@ -236,50 +235,4 @@ fn operating_system() -> String {
 fn route_to_managers(managers: &[String]) -> String {
     let address = |manager: &String| address::route_source(manager).ok().map(|found| found.to_string());
     managers.iter().find_map(address).unwrap_or_default()
-}
-
-fn with_swarm_status(mut reply: pb::InfoReply, swarm_status: SwarmStatus) -> pb::InfoReply {
-    match swarm_status {
-        SwarmStatus::Inactive => reply.set_swarm(pb::SwarmState::Inactive),
-        SwarmStatus::Failed(why) => {
-            reply.set_swarm(pb::SwarmState::Error);
-            reply.error = why;
-        }
-        SwarmStatus::Locked(locked) => {
-            reply.set_swarm(pb::SwarmState::Locked);
-            reply.node_id = locked.identity.node.to_bytes();
-            reply.cluster_id = locked.identity.cluster.to_bytes();
-            reply.address = locked.swarm.advertise;
-            reply.managers = locked.swarm.managers;
-            reply.unlock_key_id = locked.key.to_string();
-        }
-        SwarmStatus::Active { swarm, identity, summary, read_only, warning, trouble, managers, locked_with } => {
-            reply.set_swarm(pb::SwarmState::Active);
-            reply.node_id = identity.node.to_bytes();
-            reply.cluster_id = identity.cluster.to_bytes();
-            reply.manager = identity.role == NodeRole::Manager;
-            reply.unlock_key_id = locked_with.map(|key| key.to_string()).unwrap_or_default();
-            reply.read_only_reason = read_only.unwrap_or_default();
-            reply.warnings.extend(warning);
-            if !trouble.is_empty() {
-                reply.warnings.push(format!("this node accepts no new tasks: {trouble}"));
-            }
-            reply.address = if swarm.advertise.is_empty() { route_to_managers(&managers) } else { swarm.advertise };
-            reply.managers = managers;
-            if let Some(summary) = summary {
-                reply.nodes = summary.nodes;
-                reply.manager_count = summary.managers;
-                reply.heartbeat_ms = pb::ClusterSpec::from(&summary.spec).heartbeat_ms;
-                reply.daemon_grace_ms = Some(millis(summary.spec.daemon_grace));
-                reply.task_history_limit = summary.spec.task_history_limit;
-                reply.autolock = summary.spec.autolock;
-                reply.root_rotating = summary.root_rotating;
-                reply.feature_level = summary.levels.current.unwrap_or_default().0;
-                reply.newest_feature_level = summary.levels.newest.0;
-                reply.raft_heartbeat_ms = millis(summary.raft.heartbeat);
-                reply.raft_election_ms = millis(summary.raft.election);
-            }
-        }
-    }
-    reply
 }

@@ -5,21 +5,17 @@ use skep_manager::run::Manager;
 use skep_proto::model::Cluster;
 use skep_proto::pb;
 
-use super::{Active, Membership, MembershipState};
+use super::state::{Active, MembershipState};
 
-impl Membership {
-    /// Returns the swarm state of this machine. Returns `None` while the state is being changed,
-    /// because the Docker API must not wait.
-    pub(crate) fn docker_status(&self) -> Option<SwarmStatus> {
-        let state = self.state.try_lock().ok()?;
-        Some(match &*state {
-            MembershipState::Inactive => SwarmStatus::default(),
-            MembershipState::Failed(why) => {
-                SwarmStatus { state: SwarmState::Error, error: why.clone(), ..SwarmStatus::default() }
-            }
-            MembershipState::Locked(_) => SwarmStatus { state: SwarmState::Locked, ..SwarmStatus::default() },
-            MembershipState::Active(active) => active_status(active),
-        })
+/// Returns the swarm state of this machine.
+pub(super) fn status(state: &MembershipState) -> SwarmStatus {
+    match state {
+        MembershipState::Inactive => SwarmStatus::default(),
+        MembershipState::Failed(why) => {
+            SwarmStatus { state: SwarmState::Error, error: why.clone(), ..SwarmStatus::default() }
+        }
+        MembershipState::Locked(_) => SwarmStatus { state: SwarmState::Locked, ..SwarmStatus::default() },
+        MembershipState::Active(active) => active_status(active),
     }
 }
 

@@ -16,22 +16,14 @@ use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 use skep_agent::identity::client::JoinOptions;
-use skep_agent::identity::{self, IdentityError};
 use skep_proto::disk::{replace, wipe};
 use skep_proto::model::{Availability, JoinAttempt};
-use tokio::time::timeout;
 
-use super::{Membership, MembershipState};
 use crate::address::NodeAddresses;
-
-/// Timeout for asking the managers to undo a failed join. It is short, because the user waits for
-/// the result. If the request fails, the managers remove the new node later.
-const WITHDRAWAL_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Content of `join.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,7 +52,7 @@ enum StoredAvailability {
 }
 
 /// Stores an unfinished join in `join.json` and `join-token`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct JoinStore {
     file: PathBuf,
     token: PathBuf,
@@ -72,7 +64,7 @@ impl JoinStore {
     }
 
     /// Writes both files. On return, `join.json` is on disk.
-    fn write(&self, addresses: &NodeAddresses, options: &JoinOptions) -> anyhow::Result<()> {
+    pub(super) fn write(&self, addresses: &NodeAddresses, options: &JoinOptions) -> anyhow::Result<()> {
         if let Some(token) = &options.token {
             let written = create_private(&self.token).and_then(|mut file| write!(file, "{token}"));
             written.with_context(|| format!("write {}", self.token.display()))?;
@@ -92,7 +84,7 @@ impl JoinStore {
     }
 
     /// Reads an unfinished join that was stored before the daemon restarted.
-    fn read(&self) -> anyhow::Result<Option<(NodeAddresses, JoinOptions)>> {
+    pub(super) fn read(&self) -> anyhow::Result<Option<(NodeAddresses, JoinOptions)>> {
         let Some(text) = read(&self.file)? else { return Ok(None) };
         let damaged = || {
             format!(
@@ -131,85 +123,6 @@ impl JoinStore {
         wipe_if_present(&self.token).with_context(|| format!("wipe {}", self.token.display()))?;
         remove(&self.token)
     }
-}
-
-impl Membership {
-    fn join_store(&self) -> JoinStore {
-        JoinStore::new(&self.config.data_dir, &self.config.run_dir)
-    }
-
-    /// Stores the join on disk, so that the daemon can finish it after a restart.
-    pub(super) fn store_join(&self, addresses: &NodeAddresses, options: &JoinOptions) -> anyhow::Result<()> {
-        self.join_store().write(addresses, options)
-    }
-
-    /// Removes the stored join, so that the next start does not try to finish it.
-    pub(super) fn forget_join(&self) -> anyhow::Result<()> {
-        self.join_store().forget()
-    }
-
-    /// Finishes a join that was interrupted because the daemon ended. If the managers refuse the
-    /// join permanently, removes everything that the join has created.
-    pub(super) async fn finish_interrupted_join(&self) -> anyhow::Result<MembershipState> {
-        let Some((addresses, options)) = self.join_store().read()? else { return Ok(MembershipState::Inactive) };
-        let options = JoinOptions { description: self.description().await?, ..options };
-        tracing::info!(manager = options.address, "this node finishes an interrupted join");
-        self.remove_identity().await?;
-        match self.join_swarm(&addresses, &options).await {
-            Ok((identity, state)) => {
-                tracing::info!(node.id = %identity.node, "the interrupted join is finished");
-                Ok(state)
-            }
-            Err(error) if is_settled(&error) => {
-                tracing::error!(error = %format!("{error:#}"), "the interrupted join has failed; this node is not part of a swarm");
-                self.remove_all().await?;
-                Ok(MembershipState::Inactive)
-            }
-            Err(error) => Err(error.context(
-                "finish the interrupted join; this node continues to try, and another `skep swarm join` replaces it",
-            )),
-        }
-    }
-
-    /// Cancels an unfinished join, so that the user can start a new join.
-    pub(super) async fn cancel_unfinished_join(&self, state: &mut MembershipState) -> anyhow::Result<()> {
-        if matches!(state, MembershipState::Failed(_)) && self.withdraw_unfinished_join().await {
-            self.remove_all().await?;
-            *state = MembershipState::Inactive;
-        }
-        Ok(())
-    }
-
-    /// Asks the managers to undo an unfinished join. Returns whether such a join existed.
-    pub(super) async fn withdraw_unfinished_join(&self) -> bool {
-        let Some((_, options)) = self.join_store().read().ok().flatten() else { return false };
-        self.withdraw(&options).await;
-        true
-    }
-
-    /// Asks the managers to undo a failed join, if the join request may have reached a manager.
-    pub(super) async fn withdraw_failed_join(&self, options: &JoinOptions, error: &anyhow::Error) {
-        let asked = error.downcast_ref::<IdentityError>().is_none_or(|error| !error.is_before_request());
-        if asked {
-            self.withdraw(options).await;
-        }
-    }
-
-    async fn withdraw(&self, options: &JoinOptions) {
-        let why = match timeout(WITHDRAWAL_TIME_MAX, identity::client::withdraw(options)).await {
-            Ok(Ok(())) => return,
-            Ok(Err(error)) => skep_proto::chain::chain(&error).to_string(),
-            Err(_) => format!("no manager has answered within {} s", WITHDRAWAL_TIME_MAX.as_secs()),
-        };
-        tracing::warn!(
-            why,
-            "the join could not be withdrawn; if it has created a node, the managers remove that after an hour"
-        );
-    }
-}
-
-fn is_settled(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<IdentityError>().is_some_and(IdentityError::is_final)
 }
 
 fn create_private(path: &Path) -> std::io::Result<fs::File> {

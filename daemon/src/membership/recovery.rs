@@ -1,6 +1,6 @@
 //! Recovery after a quorum loss. One manager forces a new cluster and becomes its only manager. The
-//! other managers rejoin that cluster later. On all of these nodes, the agent and its containers
-//! keep running.
+//! other managers rejoin that cluster later (`role.rs`). On all of these nodes, the agent and its
+//! containers keep running.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,17 +10,16 @@ use anyhow::{Context, anyhow, bail};
 use skep_manager::forward::quorum::LEFT_BEHIND;
 use skep_manager::group::{Group, quorum};
 use skep_manager::run::Manager;
-use skep_manager::store::RetiredReason;
 use skep_proto::model::{Node, NodeId, NodeRole};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::agent_watch::worker_settings;
-use super::manager::{listen_address, merge_managers};
-use super::{Active, Membership, MembershipState};
-use crate::address::{NodeAddresses, candidates};
+use super::autolock;
+use super::files::SwarmFiles;
+use super::manager::{self, advertised_for, listen_address};
+use super::state::{Active, MembershipState, SharedState};
+use crate::address::{self, NodeAddresses, candidates};
 use crate::data_dir::SwarmFile;
-use crate::{address, data_dir};
 
 /// Delay before the daemon checks whether the swarm has a leader. A manager needs a few election
 /// timeouts to notice that the leader has failed.
@@ -39,12 +38,8 @@ const ELECTION_TIMEOUTS_MAX: u32 = 6;
 /// Interval between checks for a quorum.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Error messages for cluster calls while the manager restarts.
+/// Error message for cluster calls while the manager restarts.
 const RECOVERING: &str = "this manager is becoming the only one of its swarm; try again in a moment";
-const JOINING_NEW_EPOCH: &str = "another manager has forced a new cluster, and this one joins it again; try again in \
-                                 a moment, or ask another manager";
-const JOINING_AFTER_REMOVAL: &str = "this node was removed from the managers while it was away, and joins them again if \
-                                     it must be one; try again in a moment, or ask another manager";
 
 /// New addresses of this machine. An empty string means no change.
 #[derive(Clone, Debug, Default)]
@@ -64,231 +59,139 @@ pub(crate) struct SoleManager {
     pub lost_managers: Vec<String>,
 }
 
-impl Membership {
-    /// Makes this manager the only manager of its swarm.
-    ///
-    /// # Errors
-    /// If this node is not a manager, if the managers still have a quorum, or if the state on disk
-    /// cannot be read or written. The swarm is then the same as before.
-    pub(crate) async fn force_new_cluster(self: &Arc<Self>, change: &AddressChange) -> anyhow::Result<SoleManager> {
-        self.wait_for_quorum_loss().await?;
-        let _no_join = self.cancel_manager_join().await;
-        let mut state = self.state.lock().await;
-        let MembershipState::Active(active) = &mut *state else {
-            bail!("force a new cluster: this node has just left its swarm")
-        };
-        active.cancel_join = CancellationToken::new();
-        let swarm = self.settings_after_move(&active.swarm, change)?;
-        let config = self.manager_config(&swarm, &active.identity)?;
-        if let Some(manager) = &active.manager
-            && manager.has_trust_mismatch().await
-        {
-            // Refuse, because the swarm still works. The only problem is that this manager trusts
-            // an outdated root certificate. Forcing a new cluster would create a second,
-            // conflicting copy of the swarm.
-            bail!("force a new cluster: {LEFT_BEHIND}");
-        }
-        active.autolock_task = None;
-        self.config.gate.close(RECOVERING);
-        let was_running = active.manager.is_some();
-        match active.manager.take() {
-            Some(manager) => manager.shutdown().await,
-            None => Manager::restore_archived_state(&config)
-                .await
-                .context("force a new cluster: restore the archived state")?,
-        }
-        let made = Manager::force_new_cluster(&config).await.context("force a new cluster; nothing was changed");
-        if let (Err(error), false) = (&made, was_running) {
-            tracing::error!(error = %format!("{error:#}"), "the archived state could not be used");
-            Manager::archive_state(&config).await?;
-            self.update_gate(&state);
-            return made.map(|()| SoleManager::default());
-        }
-        if made.is_ok() {
-            active.swarm = swarm;
-            self.store_swarm_file(&active.swarm);
-        }
-        // Always restart the manager. After a success, it starts as the only manager. After a
-        // failure, it starts with its old state.
-        let opened = self.open_manager(&active.swarm, &active.identity).await;
-        let advertise = active.swarm.advertise.clone();
-        let mut lost_managers = Vec::new();
-        match opened {
-            Ok(manager) => {
-                lost_managers = other_managers(&manager, active.identity.node);
-                active.manager = Some(manager);
-            }
-            Err(error) => self.fail_and_retry(&mut state, &error).await,
-        }
-        self.update_gate(&state);
-        self.start_autolock_task(&mut state);
-        made?;
-        tracing::warn!(?lost_managers, "this manager is now the only one of its swarm");
-        Ok(SoleManager { advertise, lost_managers })
+/// Makes this manager the only manager of its swarm. If the manager does not start again, stops the
+/// node and calls `retry_start`.
+///
+/// # Errors
+/// If this node is not a manager, if the managers still have a quorum, or if the state on disk
+/// cannot be read or written. The swarm is then the same as before.
+pub(super) async fn force_new_cluster(
+    files: &SwarmFiles,
+    shared: &Arc<SharedState>,
+    change: &AddressChange,
+    retry_start: impl FnOnce(),
+) -> anyhow::Result<SoleManager> {
+    wait_for_quorum_loss(files, shared).await?;
+    let _no_join = shared.cancel_manager_join().await;
+    let mut state = shared.state.lock().await;
+    let MembershipState::Active(active) = &mut *state else {
+        bail!("force a new cluster: this node has just left its swarm")
+    };
+    active.cancel_join = CancellationToken::new();
+    let swarm = settings_after_move(&active.swarm, change)?;
+    let config = manager::config(files, &swarm, &active.identity)?;
+    if let Some(manager) = &active.manager
+        && manager.has_trust_mismatch().await
+    {
+        // Refuse, because the swarm still works. The only problem is that this manager trusts
+        // an outdated root certificate. Forcing a new cluster would create a second,
+        // conflicting copy of the swarm.
+        bail!("force a new cluster: {LEFT_BEHIND}");
     }
-
-    /// Writes `swarm.json`. An error is only logged, because the next change of the settings writes
-    /// the whole file again.
-    fn store_swarm_file(&self, swarm: &SwarmFile) {
-        if let Err(error) = data_dir::write_swarm(&self.config.data_dir, swarm) {
-            tracing::error!(error = %format!("{error:#}"), "this node's swarm settings could not be stored");
+    active.autolock_task = None;
+    shared.gate.close(RECOVERING);
+    let was_running = active.manager.is_some();
+    match active.manager.take() {
+        Some(manager) => manager.shutdown().await,
+        None => {
+            Manager::restore_archived_state(&config).await.context("force a new cluster: restore the archived state")?
         }
     }
-
-    /// Stops the agent, and retries starting the node in the background. These are the same retries
-    /// as after a failure during daemon startup.
-    async fn fail_and_retry(self: &Arc<Self>, state: &mut MembershipState, error: &anyhow::Error) {
-        let failed = MembershipState::Failed(format!("failed to start in its swarm: {error:#}"));
-        if let MembershipState::Active(active) = std::mem::replace(state, failed)
-            && let Err(error) = active.agent.shutdown(false).await
-        {
-            tracing::error!(error = %skep_proto::chain::chain(&error), "the agent did not stop cleanly");
-        }
-        self.retry_start();
+    let made = Manager::force_new_cluster(&config).await.context("force a new cluster; nothing was changed");
+    if let (Err(error), false) = (&made, was_running) {
+        tracing::error!(error = %format!("{error:#}"), "the archived state could not be used");
+        Manager::archive_state(&config).await?;
+        shared.update_gate(&state);
+        return made.map(|()| SoleManager::default());
     }
+    if made.is_ok() {
+        active.swarm = swarm;
+        files.store_swarm_file(&active.swarm);
+    }
+    // Always restart the manager. After a success, it starts as the only manager. After a
+    // failure, it starts with its old state.
+    let opened = manager::open(files, &active.swarm, &active.identity).await;
+    let advertise = active.swarm.advertise.clone();
+    let mut lost_managers = Vec::new();
+    match opened {
+        Ok(manager) => {
+            lost_managers = other_managers(&manager, active.identity.node);
+            active.manager = Some(manager);
+        }
+        Err(error) => fail_and_retry(&mut state, &error, retry_start).await,
+    }
+    shared.update_gate(&state);
+    autolock::start_task(files, shared, &mut state);
+    made?;
+    tracing::warn!(?lost_managers, "this manager is now the only one of its swarm");
+    Ok(SoleManager { advertise, lost_managers })
+}
 
-    /// Waits until it is certain that the managers have lost their quorum.
-    async fn wait_for_quorum_loss(&self) -> anyhow::Result<()> {
-        let begun = Instant::now();
-        loop {
-            let check = match &*self.state.lock().await {
-                MembershipState::Active(active) => match &active.manager {
-                    Some(manager) => {
-                        let election = manager.summary().map_or(Duration::ZERO, |summary| summary.raft.election);
-                        check_quorum(&manager.group(), election, begun.elapsed())
-                    }
-                    None => self.check_archived(active, begun.elapsed())?,
-                },
-                MembershipState::Locked(locked) => bail!("force a new cluster: {}", locked.refusal()),
-                MembershipState::Failed(why) => {
-                    bail!("force a new cluster: this node has not started in its swarm ({why})")
+/// Stops the agent, and retries starting the node in the background. These are the same retries
+/// as after a failure during daemon startup.
+async fn fail_and_retry(state: &mut MembershipState, error: &anyhow::Error, retry_start: impl FnOnce()) {
+    let failed = MembershipState::Failed(format!("failed to start in its swarm: {error:#}"));
+    if let MembershipState::Active(active) = std::mem::replace(state, failed)
+        && let Err(error) = active.agent.shutdown(false).await
+    {
+        tracing::error!(error = %skep_proto::chain::chain(&error), "the agent did not stop cleanly");
+    }
+    retry_start();
+}
+
+/// Waits until it is certain that the managers have lost their quorum.
+async fn wait_for_quorum_loss(files: &SwarmFiles, shared: &SharedState) -> anyhow::Result<()> {
+    let begun = Instant::now();
+    loop {
+        let check = match &*shared.state.lock().await {
+            MembershipState::Active(active) => match &active.manager {
+                Some(manager) => {
+                    let election = manager.summary().map_or(Duration::ZERO, |summary| summary.raft.election);
+                    check_quorum(&manager.group(), election, begun.elapsed())
                 }
-                MembershipState::Inactive => bail!(
-                    "force a new cluster: this node is not part of a swarm; create a new one with `skep swarm init`, or restore a backup \
-                     with `skep restore`"
-                ),
-            };
-            match check {
-                QuorumCheck::Lost => return Ok(()),
-                QuorumCheck::Available(why) => return Err(why),
-                QuorumCheck::Unclear => sleep(CHECK_INTERVAL).await,
+                None => check_archived(files, active, begun.elapsed())?,
+            },
+            MembershipState::Locked(locked) => bail!("force a new cluster: {}", locked.refusal()),
+            MembershipState::Failed(why) => {
+                bail!("force a new cluster: this node has not started in its swarm ({why})")
             }
-        }
-    }
-
-    /// Like [`check_quorum`], but for a manager that has archived its Raft state and has not
-    /// rejoined yet. A manager archives its state when it is removed, or when another manager
-    /// forces a new cluster.
-    ///
-    /// # Errors
-    /// If the node has no archived state.
-    fn check_archived(&self, active: &Active, since: Duration) -> anyhow::Result<QuorumCheck> {
-        let config = self.manager_config(&active.swarm, &active.identity)?;
-        if active.identity.role != NodeRole::Manager || !Manager::has_archived_state(&config) {
-            bail!(
-                "force a new cluster: this node is a worker and has no copy of the swarm's state; run this on a manager, or restore a \
-                 backup with `skep restore`"
-            );
-        }
-        let election = Duration::from_millis(active.swarm.election_ms.unwrap_or(0));
-        let serves = active.agent.view().borrow().manager.clone();
-        Ok(match serves {
-            Some(manager) => QuorumCheck::Available(anyhow!(
-                "force a new cluster: the swarm has a leader, and the manager at {manager} is connected to it; this \
-                 node joins the managers again by itself"
-            )),
-            None if since < time_to_detect_leader_loss(election) => QuorumCheck::Unclear,
-            None => QuorumCheck::Lost,
-        })
-    }
-
-    /// Stops the local manager and archives its state. Call this when the manager is no longer a
-    /// Raft member. If the node's role is still "manager", the node then rejoins as a new manager.
-    /// Returns `false` only on failure.
-    pub(super) async fn retire_manager(&self, reason: RetiredReason) -> bool {
-        let mut state = self.state.lock().await;
-        let MembershipState::Active(active) = &mut *state else { return true };
-        let Some(manager) = active.manager.take() else { return true };
-        active.autolock_task = None;
-        self.config.gate.close(match reason {
-            RetiredReason::NewerEpoch { .. } => JOINING_NEW_EPOCH,
-            RetiredReason::Removed => JOINING_AFTER_REMOVAL,
-        });
-        let has_state = manager.store().epoch().is_some();
-        let election_ms = manager.summary().map(|summary| skep_proto::model::moment::millis(summary.raft.election));
-        active.swarm.election_ms = election_ms.or(active.swarm.election_ms);
-        manager.shutdown().await;
-        // Until the node has rejoined the managers, it runs as a worker, even after a restart.
-        active.swarm = worker_settings(&active.swarm);
-        let cleared = match reason {
-            RetiredReason::NewerEpoch { epoch, managers } => {
-                (active.known_epoch, active.has_new_managers) = (epoch, !managers.is_empty());
-                tracing::warn!(
-                    ?managers,
-                    "another manager has forced a new cluster; this one archives its state and joins again"
-                );
-                self.use_managers(active, managers).await;
-                self.archive_state(active).await
-            }
-            RetiredReason::Removed => {
-                tracing::warn!(
-                    "this node was removed from the managers while it was away; it archives its state and joins them \
-                     again if it must be one"
-                );
-                // If the manager never finished joining, it has no cluster state. Delete its files,
-                // because archiving them would overwrite an earlier archive.
-                if has_state { self.archive_state(active).await } else { self.remove_state().await }
-            }
+            MembershipState::Inactive => bail!(
+                "force a new cluster: this node is not part of a swarm; create a new one with `skep swarm init`, or restore a backup \
+                 with `skep restore`"
+            ),
         };
-        self.store_swarm_file(&active.swarm);
-        if let Err(error) = &cleared {
-            tracing::error!(error = %format!("{error:#}"), "the state of this manager could not be archived");
-        }
-        cleared.is_ok()
-    }
-
-    async fn archive_state(&self, active: &Active) -> anyhow::Result<()> {
-        let config = self.manager_config(&active.swarm, &active.identity)?;
-        Ok(Manager::archive_state(&config).await?)
-    }
-
-    /// Tells the agent the addresses of the managers in the new cluster epoch, because it may not
-    /// know them yet.
-    async fn use_managers(&self, active: &mut Active, managers: Vec<String>) {
-        for manager in managers.iter().rev() {
-            active.agent.add_manager(manager.clone()).await;
-        }
-        active.swarm.managers = merge_managers(&managers, &active.swarm);
-    }
-
-    /// Returns why this manager is no longer a Raft member, or `None` if it is still a member.
-    /// First tells the store which cluster epoch the agent has seen, because the agent can learn
-    /// about a newer epoch before the manager does.
-    pub(super) async fn retired_reason(&self) -> Option<RetiredReason> {
-        let state = self.state.lock().await;
-        let MembershipState::Active(active) = &*state else { return None };
-        let manager = active.manager.as_ref()?;
-        manager.store().accept_agent_epoch(active.agent.view().borrow().epoch);
-        manager.store().watch_retired().borrow().clone()
-    }
-
-    /// Returns a future that completes when the local manager learns that it has lost its Raft
-    /// membership. The future holds no lock.
-    pub(super) async fn watch_retired(&self) -> impl Future<Output = ()> + use<> {
-        let retired = match &*self.state.lock().await {
-            MembershipState::Active(active) => active.manager.as_ref().map(|manager| manager.store().watch_retired()),
-            _ => None,
-        };
-        async move {
-            let is_retired = match retired {
-                Some(mut retired) => retired.wait_for(Option::is_some).await.is_ok(),
-                None => false,
-            };
-            if !is_retired {
-                std::future::pending().await
-            }
+        match check {
+            QuorumCheck::Lost => return Ok(()),
+            QuorumCheck::Available(why) => return Err(why),
+            QuorumCheck::Unclear => sleep(CHECK_INTERVAL).await,
         }
     }
+}
+
+/// Like [`check_quorum`], but for a manager that has archived its Raft state and has not
+/// rejoined yet. A manager archives its state when it is removed, or when another manager
+/// forces a new cluster.
+///
+/// # Errors
+/// If the node has no archived state.
+fn check_archived(files: &SwarmFiles, active: &Active, since: Duration) -> anyhow::Result<QuorumCheck> {
+    let config = manager::config(files, &active.swarm, &active.identity)?;
+    if active.identity.role != NodeRole::Manager || !Manager::has_archived_state(&config) {
+        bail!(
+            "force a new cluster: this node is a worker and has no copy of the swarm's state; run this on a manager, or restore a \
+             backup with `skep restore`"
+        );
+    }
+    let election = Duration::from_millis(active.swarm.election_ms.unwrap_or(0));
+    let serves = active.agent.view().borrow().manager.clone();
+    Ok(match serves {
+        Some(manager) => QuorumCheck::Available(anyhow!(
+            "force a new cluster: the swarm has a leader, and the manager at {manager} is connected to it; this \
+             node joins the managers again by itself"
+        )),
+        None if since < time_to_detect_leader_loss(election) => QuorumCheck::Unclear,
+        None => QuorumCheck::Lost,
+    })
 }
 
 /// Result of a check for a quorum.
@@ -338,29 +241,27 @@ fn other_managers(manager: &Manager, own: NodeId) -> Vec<String> {
     hostnames(state.nodes().filter(|node| node.id != own && node.spec.role == NodeRole::Manager))
 }
 
-impl Membership {
-    /// Returns the `swarm.json` settings for this manager, with the address change applied.
-    fn settings_after_move(&self, swarm: &SwarmFile, change: &AddressChange) -> anyhow::Result<SwarmFile> {
-        let listen: SocketAddr = match change.listen.as_str() {
-            "" => listen_address(swarm)?,
-            asked => address::listen(asked)?,
-        };
-        let advertise = match change.advertise.as_str() {
-            "" if change.listen.is_empty() && swarm.manager => swarm.advertise.clone(),
-            // After a manager has archived its state, `swarm.json` describes it as a worker. A
-            // worker's stored address has no port.
-            "" if change.listen.is_empty() => {
-                let manager = swarm.managers.first().cloned().unwrap_or_default();
-                self.advertised_for(
-                    &NodeAddresses { listen, advertise: address::host(&swarm.advertise), data_path: swarm.data_path },
-                    &manager,
-                )?
-            }
-            asked => address::advertise(asked, listen, &candidates()?)?.to_string(),
-        };
-        let (listen, managers) = (listen.to_string(), vec![advertise.clone()]);
-        Ok(SwarmFile { manager: true, listen, managers, advertise, ..swarm.clone() })
-    }
+/// Returns the `swarm.json` settings for this manager, with the address change applied.
+fn settings_after_move(swarm: &SwarmFile, change: &AddressChange) -> anyhow::Result<SwarmFile> {
+    let listen: SocketAddr = match change.listen.as_str() {
+        "" => listen_address(swarm)?,
+        asked => address::listen(asked)?,
+    };
+    let advertise = match change.advertise.as_str() {
+        "" if change.listen.is_empty() && swarm.manager => swarm.advertise.clone(),
+        // After a manager has archived its state, `swarm.json` describes it as a worker. A
+        // worker's stored address has no port.
+        "" if change.listen.is_empty() => {
+            let manager = swarm.managers.first().cloned().unwrap_or_default();
+            advertised_for(
+                &NodeAddresses { listen, advertise: address::host(&swarm.advertise), data_path: swarm.data_path },
+                &manager,
+            )?
+        }
+        asked => address::advertise(asked, listen, &candidates()?)?.to_string(),
+    };
+    let (listen, managers) = (listen.to_string(), vec![advertise.clone()]);
+    Ok(SwarmFile { manager: true, listen, managers, advertise, ..swarm.clone() })
 }
 
 #[cfg(test)]

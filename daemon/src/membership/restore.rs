@@ -1,17 +1,14 @@
 //! Restores a swarm from a backup. The machine becomes its only manager.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
-use anyhow::bail;
-use skep_agent::identity::{self, Identity};
+use anyhow::ensure;
 use skep_manager::run::{Manager, RestoreConfig};
 use skep_manager::store::State as ClusterState;
 use skep_proto::model::Availability;
 
-use super::recovery::{SoleManager, hostnames};
-use super::{Membership, MembershipState};
-use crate::data_dir;
+use super::machine::Machine;
+use super::state::Active;
 use crate::data_dir::SwarmFile;
 
 /// Options of `skep restore`, with resolved addresses.
@@ -40,69 +37,32 @@ fn living_managers_refusal(managers: usize, living: &[String]) -> String {
     )
 }
 
-impl Membership {
-    /// Checks that this machine is not part of a swarm, which a restore requires.
-    ///
-    /// # Errors
-    /// If the machine is part of a swarm.
-    pub(crate) async fn require_free(&self) -> anyhow::Result<()> {
-        self.require_inactive(&*self.state.lock().await)
-    }
+/// Fails if a manager of the swarm in the backup still answers.
+pub(super) async fn refuse_living_managers(from: &ClusterState) -> anyhow::Result<()> {
+    let living = Manager::reachable_managers(from).await?;
+    ensure!(living.is_empty(), "{}", living_managers_refusal(from.managers().count(), &living));
+    Ok(())
+}
 
-    /// Restores the swarm from the given state. This machine becomes the only manager.
-    ///
-    /// # Errors
-    /// If the machine is already part of a swarm, if managers of the swarm still answer, if an
-    /// address or a key cannot be used, or if a disk operation fails. In these cases, nothing is
-    /// restored.
-    pub(crate) async fn restore(
-        self: &Arc<Self>,
-        options: RestoreOptions,
-        from: ClusterState,
-    ) -> anyhow::Result<SoleManager> {
-        let mut state = self.state.lock().await;
-        self.require_inactive(&state)?;
-        if !options.force {
-            let living = Manager::reachable_managers(&from).await?;
-            if !living.is_empty() {
-                bail!("{}", living_managers_refusal(from.managers().count(), &living));
-            }
-        }
-        self.remove_all().await?;
-        let lost_managers = hostnames(from.managers());
-        let made = self.take_over(options, from).await;
-        if made.is_err() {
-            self.remove_all().await?;
-        }
-        *state = made?;
-        self.apply_state(&mut state);
-        let sole_manager = SoleManager { advertise: options.advertise.to_string(), lost_managers };
-        let MembershipState::Active(active) = &*state else { return Ok(sole_manager) };
-        let node = active.identity.node;
-        drop(state);
-        tracing::warn!(lost_managers = ?sole_manager.lost_managers, "this node has restored a swarm from a backup");
-        self.wait_until_ready(node).await;
-        Ok(sole_manager)
+/// Starts this node as the only manager of the swarm in the backup.
+pub(super) async fn take_over(
+    machine: &Machine,
+    options: RestoreOptions,
+    from: ClusterState,
+) -> anyhow::Result<Box<Active>> {
+    if let Some(cluster) = from.cluster() {
+        machine.files.vault.apply_lock(&cluster.lock)?;
     }
-
-    async fn take_over(&self, options: RestoreOptions, from: ClusterState) -> anyhow::Result<MembershipState> {
-        if let Some(cluster) = from.cluster() {
-            self.vault.apply_lock(&cluster.lock)?;
-        }
-        let swarm = SwarmFile::sole_manager(options.listen, options.advertise);
-        let config = RestoreConfig {
-            state_dir: self.state_dir(),
-            listen: options.listen,
-            advertise: swarm.advertise.clone(),
-            availability: options.availability,
-            description: self.description().await?,
-            node_key: self.vault.node_key(),
-            newest_level: self.config.newest_level,
-        };
-        let (manager, pems) = Manager::restore(config, from).await?;
-        let identity = Identity::new(pems.certificate, pems.key, pems.root)?;
-        identity::disk::store(&self.vault, &identity)?;
-        data_dir::write_swarm(&self.config.data_dir, &swarm)?;
-        self.activate(swarm, identity, Some(manager)).await
-    }
+    let swarm = SwarmFile::sole_manager(options.listen, options.advertise);
+    let config = RestoreConfig {
+        state_dir: machine.files.state_dir(),
+        listen: options.listen,
+        advertise: swarm.advertise.clone(),
+        availability: options.availability,
+        description: machine.description().await?,
+        node_key: machine.files.vault.node_key(),
+        newest_level: machine.files.newest_level,
+    };
+    let (manager, pems) = Manager::restore(config, from).await?;
+    machine.activate_sole_manager(swarm, manager, pems).await
 }

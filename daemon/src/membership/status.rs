@@ -1,93 +1,61 @@
-//! Reports the state of the membership to `skep info` and to the metrics.
+//! Reports the state of the membership to `skep info`.
 
-use skep_agent::identity::Identity;
-use skep_manager::run::{ClusterSummary, Manager};
-use skep_proto::model::{KeyId, NodeState, UnlockKey};
+use skep_agent::vault::Vault;
+use skep_manager::run::Manager;
+use skep_proto::model::NodeRole;
+use skep_proto::model::moment::millis;
+use skep_proto::pb;
 
-use super::{Active, LockedManager, Membership, MembershipState};
-use crate::data_dir::SwarmFile;
-use crate::metrics::ClusterSample;
+use super::state::{Active, MembershipState};
 
-/// State of this machine in a swarm, for `skep info`.
-#[derive(Clone, Debug)]
-pub(crate) enum SwarmStatus {
-    /// The machine is not part of a swarm.
-    Inactive,
-    /// The machine is part of a swarm.
-    Active {
-        /// Addresses of the node and its managers.
-        swarm: Box<SwarmFile>,
-        /// Identity of the node.
-        identity: Box<Identity>,
-        /// Statistics of the cluster. `None` on a worker.
-        summary: Option<Box<ClusterSummary>>,
-        /// The reason why this manager is read-only. `None` if it accepts writes.
-        read_only: Option<String>,
-        /// Warning if the managers have lost their quorum, or if this node cannot reach a manager.
-        warning: Option<String>,
-        /// Reason why the node accepts no tasks. Empty if it accepts tasks.
-        trouble: String,
-        /// Addresses of all known managers.
-        managers: Vec<String>,
-        /// Id of the unlock key that encrypts this manager's keys, if autolock is on.
-        locked_with: Option<KeyId>,
-    },
-    /// The machine is a manager that waits for the unlock key.
-    Locked(Box<LockedManager>),
-    /// The machine is a member of a swarm, but the node could not be started. Contains the error
-    /// message.
-    Failed(String),
-}
-
-impl Membership {
-    /// Returns the state of this machine in a swarm.
-    pub(crate) async fn swarm_status(&self) -> SwarmStatus {
-        match &*self.state.lock().await {
-            MembershipState::Inactive => SwarmStatus::Inactive,
-            MembershipState::Failed(why) => SwarmStatus::Failed(why.clone()),
-            MembershipState::Locked(locked) => SwarmStatus::Locked(locked.clone()),
-            MembershipState::Active(active) => SwarmStatus::Active {
-                swarm: Box::new(active.swarm.clone()),
-                identity: Box::new(active.identity.clone()),
-                summary: active.manager.as_ref().and_then(Manager::summary).map(Box::new),
-                read_only: active.manager.as_ref().and_then(Manager::read_only),
-                warning: quorum_warning(active),
-                trouble: active.agent.view().borrow().trouble.clone(),
-                managers: manager_addresses(active),
-                locked_with: self.vault.unlock_key_id(),
-            },
+/// Returns the fields of `skep info` that describe the swarm.
+pub(super) fn info(state: &MembershipState, vault: &Vault) -> pb::InfoReply {
+    let mut reply = pb::InfoReply::default();
+    match state {
+        MembershipState::Inactive => reply.set_swarm(pb::SwarmState::Inactive),
+        MembershipState::Failed(why) => {
+            reply.set_swarm(pb::SwarmState::Error);
+            reply.error = why.clone();
+        }
+        MembershipState::Locked(locked) => {
+            reply.set_swarm(pb::SwarmState::Locked);
+            reply.node_id = locked.identity.node.to_bytes();
+            reply.cluster_id = locked.identity.cluster.to_bytes();
+            reply.address = locked.swarm.advertise.clone();
+            reply.managers = locked.swarm.managers.clone();
+            reply.unlock_key_id = locked.key.to_string();
+        }
+        MembershipState::Active(active) => {
+            let (identity, manager) = (&active.identity, active.manager.as_ref());
+            reply.set_swarm(pb::SwarmState::Active);
+            reply.node_id = identity.node.to_bytes();
+            reply.cluster_id = identity.cluster.to_bytes();
+            reply.manager = identity.role == NodeRole::Manager;
+            reply.unlock_key_id = vault.unlock_key_id().map(|key| key.to_string()).unwrap_or_default();
+            reply.read_only_reason = manager.and_then(Manager::read_only).unwrap_or_default();
+            reply.warnings.extend(quorum_warning(active));
+            let trouble = active.agent.view().borrow().trouble.clone();
+            if !trouble.is_empty() {
+                reply.warnings.push(format!("this node accepts no new tasks: {trouble}"));
+            }
+            reply.address = active.swarm.advertise.clone();
+            reply.managers = manager_addresses(active);
+            if let Some(summary) = manager.and_then(Manager::summary) {
+                reply.nodes = summary.nodes;
+                reply.manager_count = summary.managers;
+                reply.heartbeat_ms = pb::ClusterSpec::from(&summary.spec).heartbeat_ms;
+                reply.daemon_grace_ms = Some(millis(summary.spec.daemon_grace));
+                reply.task_history_limit = summary.spec.task_history_limit;
+                reply.autolock = summary.spec.autolock;
+                reply.root_rotating = summary.root_rotating;
+                reply.feature_level = summary.levels.current.unwrap_or_default().0;
+                reply.newest_feature_level = summary.levels.newest.0;
+                reply.raft_heartbeat_ms = millis(summary.raft.heartbeat);
+                reply.raft_election_ms = millis(summary.raft.election);
+            }
         }
     }
-
-    /// Returns the cluster statistics for the metrics, or `None` on a worker. Each call counts all
-    /// tasks. This is fast enough, because the metrics are read only a few times a minute.
-    pub(crate) async fn cluster_sample(&self) -> Option<ClusterSample> {
-        let state = self.state.lock().await;
-        let MembershipState::Active(active) = &*state else { return None };
-        let manager = active.manager.as_ref()?;
-        let seen = manager.store().read();
-        let (leader, term) = (manager.leads(), manager.term());
-        let mut sample = ClusterSample { leader, term, applied_index: seen.index(), ..ClusterSample::default() };
-        seen.services().for_each(|_| sample.services += 1);
-        seen.nodes().for_each(|node| *sample.nodes.entry(node_state_name(node.status.state)).or_default() += 1);
-        seen.tasks().for_each(|task| *sample.tasks.entry(task.status.state.name()).or_default() += 1);
-        Some(sample)
-    }
-
-    /// Returns the join token for workers. `None` on a worker.
-    pub(crate) async fn worker_token(&self) -> Option<String> {
-        match &*self.state.lock().await {
-            MembershipState::Active(active) => active.manager.as_ref().and_then(Manager::worker_token),
-            _ => None,
-        }
-    }
-
-    /// Returns the unlock key if autolock is on. `None` on a worker.
-    pub(crate) async fn unlock_key(&self) -> Option<UnlockKey> {
-        let state = self.state.lock().await;
-        let MembershipState::Active(active) = &*state else { return None };
-        active.manager.as_ref()?.store().read().cluster()?.lock.key.clone()
-    }
+    reply
 }
 
 /// Returns the addresses of all known managers. On a manager node, they come from the cluster
@@ -112,14 +80,5 @@ fn quorum_warning(active: &Active) -> Option<String> {
         None => {
             Some("no manager serves this node at the moment; its tasks continue to run, and it tries again".to_owned())
         }
-    }
-}
-
-fn node_state_name(state: NodeState) -> &'static str {
-    match state {
-        NodeState::Unknown => "unknown",
-        NodeState::Ready => "ready",
-        NodeState::Down => "down",
-        NodeState::Disconnected => "disconnected",
     }
 }
