@@ -22,7 +22,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::sched::{CloneFlags, setns};
+use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, setns};
 use nix::unistd::{Pid, gettid};
 use skep_agent::identity::{Identity, disk};
 use skep_agent::vault::Vault;
@@ -76,7 +76,8 @@ impl AttackTest {
     pub(crate) fn new() -> Self {
         let swarm = Swarm::on(TestNetwork::alone(), 3, 1, |machine| {
             machine.serve_metrics();
-            limit_files(machine, &format!("-n {FILES}"));
+            let processors = two_processors();
+            run_before_daemon(machine, &format!("ulimit -n {FILES}; taskset -pc {processors} $$ >/dev/null"));
         });
         Self { swarm }
     }
@@ -179,10 +180,18 @@ fn set_policy(thread: Pid, policy: &str) {
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Makes the machine run `ulimit` with these arguments before the daemon starts.
-fn limit_files(machine: &mut Machine, arguments: &str) {
+/// Returns a list of two processors for a daemon. The daemon has one thread for each processor, and
+/// each thread needs memory. So [`GROWTH_MAX`] holds only for a fixed number of processors.
+fn two_processors() -> String {
+    let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap();
+    let numbers = (0..CpuSet::count()).filter(|number| allowed.is_set(*number).unwrap());
+    numbers.take(2).map(|number| number.to_string()).collect::<Vec<_>>().join(",")
+}
+
+/// Makes the machine run these commands in the shell that then becomes the daemon.
+fn run_before_daemon(machine: &mut Machine, commands: &str) {
     let script = machine.scratch("skep");
-    write_script(&script, &format!("#!/bin/sh\nulimit {arguments}; exec {SKEP} \"$@\"\n"));
+    write_script(&script, &format!("#!/bin/sh -e\n{commands}; exec {SKEP} \"$@\"\n"));
     machine.binary = script;
 }
 
@@ -362,7 +371,7 @@ fn containers_do_not_inherit_a_low_file_descriptor_limit() {
         return;
     }
     let network = TestNetwork::new();
-    let machine = network.machine_with(|machine| limit_files(machine, "-Sn 999"));
+    let machine = network.machine_with(|machine| run_before_daemon(machine, "ulimit -Sn 999"));
     let limits = fs::read_to_string(format!("/proc/{}/limits", machine.pid())).unwrap();
     let files: Vec<&str> =
         limits.lines().find(|line| line.starts_with("Max open files")).unwrap().split_whitespace().collect();
