@@ -34,6 +34,7 @@ pub mod session;
 pub mod sim;
 pub mod sys;
 pub mod task;
+mod task_container;
 pub mod vault;
 pub mod worker;
 pub mod write_schedule;

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use skep_proto::model::disconnect::WATCHDOG_DELAY;
 use skep_proto::model::template::TemplateError;
-use skep_proto::model::{PortConfig, Protocol, PublishMode, Resources, ServiceId, TaskId, TaskSpec};
-use skep_runtime::{
-    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, PublishedPort, Runtime, Watchdog,
-};
+use skep_proto::model::{Resources, TaskSpec};
+use skep_runtime::{ContainerExit, ContainerInfo, ContainerSpec, ContainerStatus, Watchdog};
 
 use super::template::expand;
 use crate::order::{Exited, Recovered, Started, TaskOrder};
+use crate::task_container::{LABEL_PREFIX, host_port, published};
+pub use crate::task_container::{PORTS_LABEL, container_id, task_id};
 
 /// Maximum length of a hostname on Linux (`HOST_NAME_MAX`).
 const HOSTNAME_MAX: usize = 64;
@@ -30,43 +30,13 @@ pub enum SpecError {
     },
 }
 
-/// Prefix of the labels that Docker adds to the containers of tasks.
-const LABEL_PREFIX: &str = "com.docker.swarm.";
-
 /// The label that contains the named units of a container, as comma-separated `KIND=NAME` pairs.
 pub(super) const UNITS_LABEL: &str = "skep.units";
-
-/// The container label that contains a task's ingress ports, such as `8080:80/tcp,53:53/udp`. A
-/// service update can change the target ports, but old tasks still listen on the old ports. The
-/// label preserves the old ports across a daemon restart.
-pub const PORTS_LABEL: &str = "skep.ingress-ports";
 
 /// Label on the task's container that holds the number of pre-start steps. With this number, the
 /// executor can detect that a step's container is missing. It then fails the task instead of
 /// skipping the step.
 pub(super) const STEPS_LABEL: &str = "skep.pre-start-steps";
-
-/// Returns the id of a task's container. Checks the legacy format first: earlier Skep versions used
-/// the task id as the container id, and their containers keep running after an upgrade.
-///
-/// # Panics
-/// Never: the old and the new id format are both valid (at most 32 characters of 0-9 and a-z).
-#[must_use]
-pub fn container_id(runtime: &Runtime, task: TaskId) -> ContainerId {
-    let id = |text: String| ContainerId::new(text).expect("the id has only digits and letters");
-    let earlier = id(task.to_string());
-    if runtime.inspect(&earlier).is_ok() { earlier } else { id(task.container_id()) }
-}
-
-/// Returns the id of the task to which a container belongs. Returns `None` for all other
-/// containers. The agent must not touch those containers.
-#[must_use]
-pub fn task_id(info: &ContainerInfo) -> Option<TaskId> {
-    let task: TaskId = info.spec.labels.get(&format!("{LABEL_PREFIX}task.id"))?.parse().ok()?;
-    // Check the id as well as the label. A user can forge the label on a standalone container, but
-    // cannot choose the container id.
-    (info.id.as_str() == task.container_id() || info.id.as_str() == task.to_string()).then_some(task)
-}
 
 /// Returns the container specification for a task.
 ///
@@ -150,42 +120,12 @@ fn watchdog(spec: &TaskSpec) -> Option<Watchdog> {
     Some(Watchdog { after: after + WATCHDOG_DELAY, grace: spec.container.stop_grace })
 }
 
-/// Returns the service of a task's container.
-pub(crate) fn service_id(info: &ContainerInfo) -> Option<ServiceId> {
-    info.spec.labels.get(&format!("{LABEL_PREFIX}service.id"))?.parse().ok()
-}
-
-pub(crate) fn runtime_protocol(protocol: Protocol) -> skep_runtime::Protocol {
-    match protocol {
-        Protocol::Tcp => skep_runtime::Protocol::Tcp,
-        Protocol::Udp => skep_runtime::Protocol::Udp,
-        Protocol::Sctp => skep_runtime::Protocol::Sctp,
-    }
-}
-
-pub(crate) fn published(port: &PortConfig) -> PublishedPort {
-    let protocol = runtime_protocol(port.protocol);
-    let PortConfig { published, target, bind_address: address, .. } = *port;
-    PublishedPort { published, target, protocol, address, ..PublishedPort::default() }
-}
-
 /// Returns the status of a running container, with the port numbers that this node has chosen.
 #[must_use]
 pub fn started(info: &ContainerInfo) -> Started {
     let chosen = info.spec.ports.iter().zip(&info.ports).filter(|(asked, _)| asked.published == 0);
     let ports = chosen.map(|(_, port)| host_port(port)).collect();
     Started { pid: info.pid.unwrap_or(0), container_id: info.id.to_string(), ports }
-}
-
-/// Converts a published port that this node has allocated. The result is always a host-mode port,
-/// because the managers allocate all other ports.
-pub(crate) fn host_port(port: &PublishedPort) -> PortConfig {
-    let protocol = match port.protocol {
-        skep_runtime::Protocol::Tcp => Protocol::Tcp,
-        skep_runtime::Protocol::Udp => Protocol::Udp,
-        skep_runtime::Protocol::Sctp => Protocol::Sctp,
-    };
-    PortConfig::new(protocol, port.target, port.published, PublishMode::Host)
 }
 
 /// Converts the exit information of a container.
@@ -208,7 +148,8 @@ pub fn recovered(info: ContainerInfo) -> Recovered {
 pub(crate) mod tests {
     use std::sync::Arc;
 
-    use skep_proto::model::NodeId;
+    use skep_proto::model::{NodeId, PortConfig, Protocol, PublishMode, ServiceId, TaskId};
+    use skep_runtime::{ContainerId, PublishedPort};
 
     use super::*;
     use crate::order::Template;

@@ -16,10 +16,10 @@ use skep_proto::pb;
 use skep_runtime::Runtime;
 
 use super::containers::ContainerAttachments;
-use crate::executor::container::runtime_protocol;
 use crate::network::NetworkView;
 use crate::network::journal::{JournalWrite, ViewJournal, read_view};
 use crate::network::settings::{GivenSettings, LocalTasks, TrafficSetting};
+use crate::task_container::runtime_protocol;
 
 /// Delay between a change to the view and the file write. All changes during the delay are batched
 /// into one write.

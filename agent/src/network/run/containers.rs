@@ -23,7 +23,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::apply::NodeNetworks;
-use crate::executor::container::task_id;
+use crate::task_container::task_id;
 
 /// Timeout for attaching a container to a network. The timeout is long enough for a leader
 /// election. After a timeout, the container does not start.

@@ -14,12 +14,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::apply::{NodeNetworks, SharedNetworks};
 use super::listeners::Ipv6Listeners;
 use super::probe::SocketProbe;
-use crate::executor::container::{
-    PORTS_LABEL, container_id, host_port, published, runtime_protocol, service_id, task_id,
-};
 use crate::network::drain::{OpenRequests, rest_of_grace};
 use crate::network::routes::LocalTask;
 use crate::order::TaskOrder;
+use crate::task_container::{PORTS_LABEL, container_id, host_port, published, runtime_protocol, service_id, task_id};
 
 /// Maximum time to wait until a new task listens on a published port. After this time, the task is
 /// considered to be running anyway. A program that needs longer should have a health check.
