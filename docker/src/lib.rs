@@ -12,8 +12,9 @@
 //! **Folders**
 //! - `request` parses the parts of a request, without I/O: version, path, query, filters and JSON.
 //! - `model` has the JSON bodies of requests and responses.
-//! - `server` has the I/O: connections, streams and hijacked connections.
+//! - `call` has the input and the output of a handler: bodies, streams and hijacked connections.
 //! - `endpoint` has one function for each call, and the table of all paths.
+//! - `server` serves the connections, and passes each request to its endpoint.
 //! - `status.rs` is the only place that chooses HTTP statuses and messages for errors of the
 //!   engine.
 //!
@@ -24,6 +25,7 @@
 //!
 //! Read next: `endpoint/mod.rs` for the paths, and `server/mod.rs` for the life of a request.
 
+mod call;
 mod endpoint;
 mod error;
 mod model;
@@ -31,7 +33,10 @@ mod node;
 mod request;
 mod server;
 mod status;
+#[cfg(test)]
+mod tests;
 
+pub use call::{ApiConfig, ClientStream, RestrictedClient};
 pub use model::swarm as json;
 pub use node::{DaemonSettings, ManagerAddress, NodeInfo, SwarmState, SwarmStatus};
-pub use server::{ApiConfig, ClientStream, DockerApi, RestrictedClient};
+pub use server::DockerApi;

@@ -6,9 +6,9 @@ use skep_engine::image::changes;
 
 use super::Answer;
 use super::image::join_name;
+use crate::call::{Call, Reply, StreamSender};
 use crate::error::HttpError;
 use crate::model::{ContainerBody, ContainerCommitted, FileChange, StoredRequest, path_header};
-use crate::server::{Call, Reply, StreamSender};
 use crate::status::path_error;
 
 /// The response header that describes the requested file.

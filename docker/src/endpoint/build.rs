@@ -4,8 +4,8 @@
 //! has no BuildKit, so `buildx` runs BuildKit in a container.
 
 use super::Answer;
+use crate::call::{Call, Reply};
 use crate::error::HttpError;
-use crate::server::{Call, Reply};
 
 routes! {
     POST "/build" => build,

@@ -13,13 +13,13 @@ use skep_runtime::container::TerminalSize;
 use skep_runtime::disk::{RESPONSE_TIME_MAX, check_responds};
 
 use super::{Answer, blocking};
+use crate::call::{Call, Reply, now_ns, read_machine};
 use crate::error::HttpError;
 use crate::model::{
     HostConfig, ProcessTable, StoredRequest, TopContext, Updated, check_name, created_sources, resources,
     restart_policy, stop_timeout,
 };
 use crate::request::{ApiVersion, Query};
-use crate::server::{Call, Reply, now_ns, read_machine};
 
 routes! {
     GET "/containers/{}/top" => top,

@@ -11,11 +11,11 @@ use skep_runtime::disk::{SHORT_RESPONSE_TIME, check_responds};
 
 use super::network::FoundNetwork;
 use super::{Answer, blocking};
+use crate::call::{ApiConfig, Call, Reply};
 use crate::error::HttpError;
 use crate::model::{
     ContainerBody, ContainerCreated, CreateContext, Predefined, StoredRequest, check_name, container_config,
 };
-use crate::server::{ApiConfig, Call, Reply};
 
 routes! {
     POST "/containers/create" => create,

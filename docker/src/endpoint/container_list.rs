@@ -6,12 +6,12 @@ use skep_engine::container::{ContainerDetails, ContainerState, RemoveRequest};
 use skep_engine::event::EventKind;
 
 use super::{Answer, blocking};
+use crate::call::{ApiConfig, Call, Reply, now_ns};
 use crate::error::HttpError;
 use crate::model::{
     CONTAINER_FILTERS, ContainerFilter, ContainerInspect, ContainerSummary, ContainersPruned, FilterContext,
 };
 use crate::request::{Filters, parse_moment};
-use crate::server::{ApiConfig, Call, Reply, now_ns};
 
 routes! {
     GET "/containers/json" => list,

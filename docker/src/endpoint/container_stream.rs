@@ -16,12 +16,12 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::Answer;
+use crate::call::{
+    AttachEnd, AttachOptions, Call, ClientConnection, Reply, attach, now_ns, open_websocket, websocket_head,
+};
 use crate::error::HttpError;
 use crate::model::{Stats, StatsSample, StoredRequest, Waited, frame_header, log_details, log_text, stream_type};
 use crate::request::{ApiVersion, DetachKeys, Query, parse_event_time};
-use crate::server::{
-    AttachEnd, AttachOptions, Call, ClientConnection, Reply, attach, now_ns, open_websocket, websocket_head,
-};
 
 /// Content type of streams with one JSON object per line.
 const JSON: &str = "application/json";

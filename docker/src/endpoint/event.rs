@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 use super::Answer;
+use crate::call::{Call, now_ns};
 use crate::error::HttpError;
 use crate::model::{EventMessage, wants_event};
 use crate::request::{Filters, parse_event_time};
-use crate::server::{Call, now_ns};
 
 /// Maximum time for which a client can follow the events. Longer times would overflow the clock.
 const FOLLOW_TIME_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);

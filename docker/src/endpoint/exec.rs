@@ -9,10 +9,10 @@ use tokio::io::AsyncWriteExt;
 
 use super::Answer;
 use super::container::terminal_size;
+use crate::call::{AttachOptions, Call, ClientConnection, Reply, attach};
 use crate::error::HttpError;
 use crate::model::{ExecCreate, ExecCreated, ExecInspect, ExecStart, OutputStream, frame_header};
 use crate::request::DetachKeys;
-use crate::server::{AttachOptions, Call, ClientConnection, Reply, attach};
 
 /// Initial interval for polling whether a program has ended. It doubles after each poll, up to
 /// [`CHECK_INTERVAL_MAX`].

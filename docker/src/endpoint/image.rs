@@ -10,12 +10,12 @@ use skep_image_reference::ImageReference;
 
 use super::container_create::check_platform;
 use super::{Answer, blocking};
+use crate::call::{Call, Reply, now_ns};
 use crate::error::HttpError;
 use crate::model::{
     DeletedItem, Distribution, DistributionDescriptor, DistributionPlatform, ErrorLine, HistoryItem, ImageFilter,
     ImageInspect, ImageSummary, ImagesPruned, LIST_FILTERS, PRUNE_FILTERS, StreamLine, unix_seconds,
 };
-use crate::server::{Call, Reply, now_ns};
 use crate::status::bad_reference;
 
 routes! {
@@ -147,7 +147,7 @@ async fn save(call: Call) -> Answer {
     };
     check_platforms(&call, names.clone()).await?;
     let images = call.api.config.images.clone();
-    let work = |sender: crate::server::StreamSender| async move {
+    let work = |sender: crate::call::StreamSender| async move {
         let mut output = sender.writer();
         blocking(move || images.save(&names, &mut *output)).await.map_err(Into::into)
     };

@@ -13,9 +13,9 @@
 use futures_util::future::BoxFuture;
 use http::Method;
 
+use crate::call::{Call, Reply};
 use crate::error::HttpError;
 use crate::request::match_path;
-use crate::server::{Call, Reply};
 
 /// Defines the table `ROUTES` of a file. If several routes match a request, the first one is used.
 macro_rules! routes {
@@ -83,7 +83,7 @@ const TABLES: &[&[Route]] = &[
     swarm::ready::ROUTES,
     swarm::service::ROUTES,
     #[cfg(test)]
-    crate::server::tests::ROUTES,
+    crate::tests::ROUTES,
 ];
 
 /// Returns the handler for a request, and the object name from `path`. `path` must not contain the

@@ -8,6 +8,7 @@ use skep_engine::event::EventKind;
 use skep_engine::network::{LocalNetwork, NetworksError};
 
 use super::{Answer, blocking, swarm};
+use crate::call::{ApiConfig, Call, Reply, now_ns};
 use crate::error::HttpError;
 use crate::model::swarm::body::OverlayBody;
 use crate::model::{
@@ -15,7 +16,6 @@ use crate::model::{
     Predefined,
 };
 use crate::request::{Filters, parse_moment};
-use crate::server::{ApiConfig, Call, Reply, now_ns};
 
 routes! {
     GET "/networks" => list,

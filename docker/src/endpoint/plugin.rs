@@ -1,8 +1,8 @@
 //! API endpoints for plugins. Skep has no plugins.
 
 use super::Answer;
+use crate::call::{Call, Reply};
 use crate::error::HttpError;
-use crate::server::{Call, Reply};
 
 routes! {
     GET "/plugins" => list,

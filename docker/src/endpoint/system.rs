@@ -4,10 +4,10 @@ use skep_engine::container::ContainerState;
 use skep_image::registry::registry_name;
 
 use super::{Answer, blocking, container_list, image, volume};
+use crate::call::{Call, Reply, read_machine};
 use crate::error::HttpError;
 use crate::model::{AuthReply, DiskUsage, Info, ObjectCounts, VersionSummary};
 use crate::request::AuthConfig;
-use crate::server::{Call, Reply, read_machine};
 
 routes! {
     GET "/_ping" => ping,

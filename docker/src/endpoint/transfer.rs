@@ -12,9 +12,9 @@ use tokio::time::Duration;
 
 use super::image::{check_platforms, join_name, parse_name};
 use super::{Answer, blocking};
+use crate::call::{Call, Reply, StreamSender};
 use crate::error::HttpError;
 use crate::model::{Direction, LayerLines, ProgressLine, PushedLine};
-use crate::server::{Call, Reply, StreamSender};
 
 /// Minimum time between two progress reports of a transfer. Clients show the reports on a terminal.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);

@@ -8,10 +8,10 @@ use skep_engine::event::EventKind;
 use skep_engine::volume::NewVolume;
 
 use super::{Answer, blocking};
+use crate::call::{Call, Reply};
 use crate::error::HttpError;
 use crate::model::{VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumesPruned, is_prunable, wants_volume};
 use crate::request::ApiVersion;
-use crate::server::{Call, Reply};
 
 /// The label that marks the containers of swarm tasks.
 const TASK_LABEL: &str = "com.docker.swarm.task.id";

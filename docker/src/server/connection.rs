@@ -12,12 +12,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
-use super::api::ApiState;
-use super::client::{ClientConnection, ClientStream, hang_up};
 use super::dispatch::dispatch;
 use super::raw_quotes::QuoteEncoder;
-use super::reply::{Hijack, Reply, ReplyBody};
-use super::restricted::RestrictedClient;
+use crate::call::{ApiState, ClientConnection, ClientStream, Hijack, Reply, ReplyBody, RestrictedClient, hang_up};
 
 /// Maximum time to wait for the head of the next request. As in Docker, an idle connection is
 /// closed after this time. Clients then reconnect automatically.

@@ -5,11 +5,7 @@ use std::sync::Arc;
 use http::{HeaderValue, Request};
 use hyper::body::Incoming;
 
-use super::api::ApiState;
-use super::call::Call;
-use super::reply::Reply;
-use super::request_body::RequestBody;
-use super::restricted::RestrictedClient;
+use crate::call::{ApiState, Call, Reply, RequestBody, RestrictedClient};
 use crate::endpoint;
 use crate::error::HttpError;
 use crate::request::{NEWEST, Query, split_version};

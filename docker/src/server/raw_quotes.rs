@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::client::ClientStream;
+use crate::call::ClientStream;
 
 /// Path fragments of the calls that can hijack a connection without an `Upgrade` header.
 const HIJACKING_PATHS: [&str; 2] = ["/attach", "/exec/"];

@@ -6,13 +6,13 @@ use skep_proto::pb;
 use skep_proto::reason::Reason;
 
 use super::daemon::{DaemonConnection, refusal, requested_version};
+use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
 use crate::model::swarm::body::{ClusterSpecBody, InitBody, JoinBody, UnlockBody};
 use crate::model::swarm::cluster::cluster_with_tokens;
 use crate::model::swarm::id_text;
 use crate::node::SwarmState;
-use crate::server::{Call, Reply};
 use crate::status::out_of_sequence;
 
 const ALREADY_A_MEMBER: &str =

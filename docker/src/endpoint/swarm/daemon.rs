@@ -9,11 +9,11 @@ use tokio::net::UnixStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
 use crate::model::swarm::without_nulls;
 use crate::node::SwarmState;
-use crate::server::{Call, Reply};
 
 /// Maximum size of a message from the managers in bytes. A larger message makes the call fail. The
 /// largest message is a service with two specs.

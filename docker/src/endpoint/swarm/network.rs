@@ -9,6 +9,7 @@ use skep_proto::pb;
 use tonic::Code;
 
 use super::daemon::{DaemonConnection, collect, is_manager, refusal};
+use crate::call::{Call, Reply, now_ns};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
 use crate::model::network_containers;
@@ -19,7 +20,6 @@ use crate::model::swarm::network::{
 };
 use crate::model::swarm::task::NetworksById;
 use crate::request::{Filters, parse_moment};
-use crate::server::{Call, Reply, now_ns};
 use crate::status::lookup_error;
 
 /// Returns all networks of the swarm. Managers of an older version reject this request.

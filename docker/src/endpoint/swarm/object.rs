@@ -6,13 +6,13 @@ use skep_proto::pb;
 use tonic::Code;
 
 use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
+use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
 use crate::model::swarm::body::ObjectBody;
 use crate::model::swarm::filter::{OBJECT_FILTERS, wants_object};
 use crate::model::swarm::meta_id;
 use crate::model::swarm::object::object;
-use crate::server::{Call, Reply};
 use crate::status::lookup_error;
 
 const SECRET: bool = true;

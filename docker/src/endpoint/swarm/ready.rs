@@ -8,10 +8,10 @@ use skep_proto::pb;
 
 use super::daemon::{DaemonConnection, object_reply};
 use super::service;
+use crate::call::Call;
 use crate::endpoint::Answer;
 use crate::error::HttpError;
 use crate::model::swarm::{id_text, meta_id};
-use crate::server::Call;
 
 /// Default timeout for a call that waits for a change.
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);

@@ -8,6 +8,7 @@ use skep_proto::pb;
 use tonic::{Code, Status};
 
 use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
+use crate::call::{Call, Reply, now_ns};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
 use crate::model::swarm::body::ServiceBody;
@@ -15,7 +16,6 @@ use crate::model::swarm::filter::{service_filters, wants_service};
 use crate::model::swarm::service::{service, service_status};
 use crate::model::swarm::{meta_id, or_null};
 use crate::request::ApiVersion;
-use crate::server::{Call, Reply, now_ns};
 use crate::status::{lookup_error, out_of_sequence};
 
 /// Maximum number of attempts to write a spec. An attempt fails if the managers update the service

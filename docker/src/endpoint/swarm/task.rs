@@ -9,6 +9,7 @@ use tonic::{Code, Streaming};
 
 use super::daemon::{DaemonConnection, list_reply, object_reply};
 use super::{network, service};
+use crate::call::{Call, StreamSender, now_ns};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
 use crate::model::stream_type;
@@ -16,7 +17,6 @@ use crate::model::swarm::filter::{task_filters, task_request, wants_task};
 use crate::model::swarm::log::ServiceLogFormat;
 use crate::model::swarm::task::task_for_docker;
 use crate::model::swarm::{id_text, meta_id};
-use crate::server::{Call, StreamSender, now_ns};
 use crate::status::lookup_error;
 
 routes! {

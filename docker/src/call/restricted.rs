@@ -38,7 +38,7 @@ impl RestrictedClient {
     }
 
     /// Translates the task id in `name` to the container id. The client knows only the task id.
-    pub(super) fn container_for(&self, containers: &Containers, name: String) -> String {
+    pub(crate) fn container_for(&self, containers: &Containers, name: String) -> String {
         let id = self.task.container_id();
         // Keep `name` if no container has the new id: earlier Skep versions used the task id as the
         // container id.
@@ -46,7 +46,7 @@ impl RestrictedClient {
     }
 
     /// Authorizes and logs an API call from the client.
-    pub(super) fn admit(&self, containers: &Containers, method: &Method, path: &str) -> Result<(), HttpError> {
+    pub(crate) fn admit(&self, containers: &Containers, method: &Method, path: &str) -> Result<(), HttpError> {
         let (_, path) = split_version(path)?;
         let is_allowed = self.may_call(method, path, |exec| containers.exec(exec).ok().map(|exec| exec.container));
         tracing::info!(user = ?self.user, %method, path, is_allowed, "a user of a manager calls the API for a task");

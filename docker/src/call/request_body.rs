@@ -28,7 +28,7 @@ pub(crate) struct RequestBody {
 }
 
 impl RequestBody {
-    pub(super) fn new(incoming: Incoming, tasks: TaskTracker) -> Self {
+    pub(crate) fn new(incoming: Incoming, tasks: TaskTracker) -> Self {
         Self { incoming: Some(incoming), tasks }
     }
 

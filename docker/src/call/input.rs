@@ -7,11 +7,11 @@ use http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
 use serde::de::DeserializeOwned;
 use skep_image::registry::Credentials;
 
-use super::api::ApiState;
 use super::client::ClientConnection;
 use super::reply::Reply;
 use super::request_body::{ArchiveReader, RequestBody};
 use super::restricted::RestrictedClient;
+use super::state::ApiState;
 use crate::error::HttpError;
 use crate::model::stream_type;
 use crate::request::{ApiVersion, Query, parse_json, registry_credentials};

@@ -34,7 +34,7 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// request and close the socket without waiting for the response. That request must still run.
 const LAST_REQUEST_TIME: Duration = Duration::from_millis(200);
 
-/// A connection that [`super::DockerApi::serve`] accepts.
+/// A connection that [`crate::DockerApi::serve`] accepts.
 pub trait ClientStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// Returns the socket of the connection.
     fn socket(&self) -> BorrowedFd<'_>;
@@ -66,7 +66,7 @@ pub(crate) struct ClientConnection {
 }
 
 impl ClientConnection {
-    pub(super) fn new(stream: impl ClientStream, early: Bytes) -> Self {
+    pub(crate) fn new(stream: impl ClientStream, early: Bytes) -> Self {
         Self { stream: Box::new(stream), early }
     }
 
@@ -104,7 +104,7 @@ impl ClientConnection {
 /// ignores a half-close (the client has only stopped sending), because the client still waits for
 /// the response. Over TCP, the server can detect a full close only when the next write or keepalive
 /// probe fails.
-pub(super) fn hang_up(socket: BorrowedFd<'_>) -> impl Future<Output = ()> + Send + use<> {
+pub(crate) fn hang_up(socket: BorrowedFd<'_>) -> impl Future<Output = ()> + Send + use<> {
     // Ignore errors: only TCP sockets support and need these options.
     let _ = rustix::net::sockopt::set_socket_keepalive(socket, true);
     let _ = rustix::net::sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE);

@@ -20,7 +20,7 @@ const PLAIN: &str = "text/plain; charset=utf-8";
 /// The response to an API call.
 pub(crate) struct Reply {
     status: StatusCode,
-    pub(super) headers: HeaderMap,
+    pub(crate) headers: HeaderMap,
     content: Content,
 }
 
@@ -31,12 +31,12 @@ enum Content {
 }
 
 /// The response head and the handler for a hijacked connection.
-pub(super) struct Hijack {
+pub(crate) struct Hijack {
     /// The head of the HTTP response, which the server sends first.
-    pub(super) head: String,
+    pub(crate) head: String,
     /// The function that uses the connection after the head was sent. The connection closes when
     /// this function ends.
-    pub(super) run: Box<dyn FnOnce(ClientConnection) -> BoxFuture<'static, ()> + Send>,
+    pub(crate) run: Box<dyn FnOnce(ClientConnection) -> BoxFuture<'static, ()> + Send>,
 }
 
 impl Reply {
@@ -63,7 +63,7 @@ impl Reply {
     }
 
     /// Returns the error response for a failed call.
-    pub(super) fn error(error: &HttpError) -> Self {
+    pub(crate) fn error(error: &HttpError) -> Self {
         if error.is_plain {
             return Self::content(error.status, PLAIN, format!("{}\n", error.message));
         }
@@ -102,7 +102,7 @@ impl Reply {
 
     /// Converts the reply to a hyper response. Returns `Err` with the [`Hijack`] if the call takes
     /// over the connection instead.
-    pub(super) fn into_response(self) -> Result<Response<ReplyBody>, Hijack> {
+    pub(crate) fn into_response(self) -> Result<Response<ReplyBody>, Hijack> {
         let body = match self.content {
             Content::Whole(content) => ReplyBody::Whole(content),
             Content::Stream(stream) => ReplyBody::Stream(stream),
@@ -116,7 +116,7 @@ impl Reply {
 }
 
 /// The response body that is passed to hyper.
-pub(super) enum ReplyBody {
+pub(crate) enum ReplyBody {
     Whole(Bytes),
     Stream(StreamReceiver),
 }

@@ -14,7 +14,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::*;
+use crate::DockerApi;
+use crate::call::*;
 use crate::endpoint::{Answer, blocking, routes};
 use crate::error::HttpError;
 use crate::node::{DaemonSettings, NodeInfo, SwarmStatus};

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use super::call::Call;
+use super::input::Call;
 use super::reply::{JSON, Reply};
 use crate::error::HttpError;
 use crate::model::ErrorLine;
@@ -28,7 +28,7 @@ const TAR: &str = "application/x-tar";
 /// The error for a stream that ends too early. It aborts the connection, so that the client cannot
 /// mistake a truncated archive for a complete one.
 #[derive(Debug)]
-pub(super) struct Interrupted;
+pub(crate) struct Interrupted;
 
 impl fmt::Display for Interrupted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -91,7 +91,7 @@ impl Write for StreamWriter {
 }
 
 /// The receiving end of a stream, from which hyper reads the response body.
-pub(super) struct StreamReceiver {
+pub(crate) struct StreamReceiver {
     first: Option<Result<Bytes, Interrupted>>,
     rest: mpsc::Receiver<Result<Bytes, Interrupted>>,
 }
