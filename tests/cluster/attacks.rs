@@ -263,7 +263,7 @@ fn certificate_of_a_removed_manager_is_rejected() {
     let mut test = AttackTest::new();
     let (id, identity) = test.stolen_node("manager");
     wait_for("the stopped manager to be removed", SOON, || {
-        (test.swarm.machines[0].skep(&["node", "rm", "--force", &id]).code == 0).then_some(())
+        test.swarm.machines[0].skep(&["node", "rm", "--force", &id]).ok_unless(&["wait until it is down"])
     });
     // The followers apply the removal a moment after the leader.
     let index = test.managers().iter().map(Machine::applied_index).max().unwrap();
@@ -317,7 +317,7 @@ fn flood_of_network_attach_requests_does_not_block_other_workers() {
     let (_, identity) = test.stolen_node("worker");
     let attach = |swarm: &mut Swarm| {
         let run = ["run", "--rm", "--network", "open", "box", "true"];
-        wait_for("a container on the network", SOON, || (swarm.machines[3].skep(&run).code == 0).then_some(()));
+        swarm.machines[3].skep(&run).ok();
     };
     test.assert_withstands(async move |target| nodes::changing_attachments(target, &identity).await, attach);
 }

@@ -32,7 +32,7 @@ fn stack_runs_at_its_data_and_waits_for_it_during_a_drain() {
         stack("plan").err.contains("external volume old: no node has it").then_some(())
     });
     swarm.machines[2].skep(&["volume", "create", "old"]).ok();
-    wait_for("the report on the new volume", SOON, || (stack("plan").code == 0).then_some(()));
+    wait_for("the report on the new volume", SOON, || stack("plan").ok_unless(&["no node has it"]));
     stack("deploy").ok();
     assert_eq!([node_of("s_writer"), node_of("s_reader")], ["m3", "m3"]);
 

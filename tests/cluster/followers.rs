@@ -207,9 +207,7 @@ fn quorum_error_shows_which_managers_are_missing() {
     assert!(words.contains("2 of its 3 managers do not answer"), "{words}");
     assert_eq!(swarm.machines[3].container_pids(), before, "tasks must continue to run");
     swarm.machines[2].start();
-    wait_for("two managers to regain the quorum", SOON, || {
-        (swarm.machines[2].skep(&["service", "scale", "-d", "tick=2"]).code == 0).then_some(())
-    });
+    swarm.machines[2].skep_during_election(&["service", "scale", "-d", "tick=2"]).ok();
     wait_for("both tasks to run", SOON, || (swarm.machines[3].container_pids().len() == 2).then_some(()));
     assert!(swarm.machines[3].container_pids().contains(&before[0]), "the first task was not touched");
 }

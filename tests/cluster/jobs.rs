@@ -67,10 +67,10 @@ fn backup_example_in_the_docs_works() {
     let created = run(blocks[0]);
     assert!(created.status.success(), "{created:?}");
     // Retry, because `service run` is refused if a scheduled run happens to be active.
-    wait_for("a backup that contains the orders", SOON, || {
-        let tried = run(blocks[1]);
-        (tried.status.success() && String::from_utf8_lossy(&tried.stdout).contains("./orders")).then_some(())
+    let backup = wait_for("a run of the backup", SOON, || {
+        Some(run(blocks[1])).filter(|tried| !String::from_utf8_lossy(&tried.stderr).contains("has not ended"))
     });
+    assert!(backup.status.success() && String::from_utf8_lossy(&backup.stdout).contains("./orders"), "{backup:?}");
 }
 
 #[test]

@@ -183,7 +183,7 @@ fn manager_that_missed_a_key_rotation_accepts_the_old_unlock_key() {
     }
     unlock(&first, &new).ok();
     unlock(&second, &new).ok();
-    wait_for("two managers to elect a leader", SOON, || (second.skep(&["node", "ls"]).code == 0).then_some(()));
+    second.skep_during_election(&["node", "ls"]).ok();
     second.skep(&["swarm", "update", "--autolock=false"]).ok();
     wait_until_clear(&first);
     wait_until_clear(&second);

@@ -128,9 +128,7 @@ fn tasks_keep_running_after_quorum_loss() {
     let now = all[last].container_pids();
     assert!(!pids.is_empty() && pids.iter().all(|task| now.contains(task)), "tasks must continue: {pids:?} {now:?}");
     all[first].start();
-    wait_for("two of three managers to answer again", SOON, || {
-        (all[last].skep(&["service", "ls"]).code == 0).then_some(())
-    });
+    all[last].skep_during_election(&["service", "ls"]).ok();
     assert_eq!(names(&all[last]), ["one", "web"]);
 }
 

@@ -147,18 +147,19 @@ fn heartbeat_period_can_be_changed_at_runtime() {
     manager.skep(&["swarm", "update", "--dispatcher-heartbeat", "200ms", "--task-history-limit", "2"]).ok();
     let info = manager.skep(&["info"]).ok();
     assert!(info.contains("Task History Retention Limit: 2"), "{info}");
-    // Retry, because the old heartbeat timeout of 5.8 seconds may still apply to the first
-    // disconnection. After that, the new timeout of 0.6 seconds applies.
-    wait_for("the short time limit", SOON, || {
+    let status = || manager.column(&["node", "ls", "--filter", "name=m2"], "{{.Status}}");
+    let disconnect = || {
         network.cable(&workers[0], false);
-        let noticed = wait_for("the node to be down", SOON, || {
-            let rows = manager.column(&["node", "ls", "--filter", "name=m2"], "{{.Status}}");
-            (rows == ["Down"]).then(|| manager.log())
-        });
+        wait_for_value("the disconnected node", ["Down"], status);
+        let log = manager.log();
         network.cable(&workers[0], true);
-        wait_for("the node to be back", SOON, || {
-            (manager.column(&["node", "ls", "--filter", "name=m2"], "{{.Status}}") == ["Ready"]).then_some(())
-        });
-        noticed.contains("no heartbeat for 0.5 s").then_some(())
-    });
+        wait_for_value("the reconnected node", ["Ready"], status);
+        log
+    };
+    let mut log = disconnect();
+    // The old heartbeat timeout may still apply to the first disconnection, but to no later one.
+    if log.contains("no heartbeat for 5.8 s") {
+        log = disconnect();
+    }
+    assert!(log.contains("no heartbeat for 0.5 s"), "{log}");
 }

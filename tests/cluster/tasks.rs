@@ -201,7 +201,7 @@ fn health_check_keeps_working_after_a_daemon_restart() {
     fs::remove_file(shared.join("healthy")).unwrap();
     machine.start();
     // `service ls` fails until the restarted manager is the leader again.
-    wait_for("a leader", SOON, || (machine.skep(&["service", "ls"]).code == 0).then_some(()));
+    machine.skep_during_election(&["service", "ls"]).ok();
     let failed = wait_for_state(&machine, "db", "Failed");
     assert!(failed.contains("unhealthy container") && failed.contains("/shared/healthy"), "{failed}");
     assert_eq!((machine.container_pids(), read("hooks").as_str()), (Vec::new(), "started\nstopping\n"));

@@ -106,7 +106,7 @@ fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, is_old: bool) -
     load.wait_for_write("a write while a manager is down");
     install(machine, is_old);
     machine.start();
-    wait_for("the manager to answer", SOON, || (machine.skep(&["node", "ls"]).code == 0).then_some(()));
+    machine.skep_during_election(&["node", "ls"]).ok();
     swarm.wait_until("all managers to vote", |lines| voters(lines) == 3);
     load.wait_for_write("a write after the manager has returned");
     was_leader
@@ -121,7 +121,7 @@ fn upgrade(swarm: &mut Swarm, load: &Load) {
         set_grace_period(&swarm.machines[0]).refused(1);
         stopped_leaders += u64::from(replace_manager(swarm, load, index, is_old));
     }
-    wait_for("the new feature level", SOON, || (set_grace_period(&swarm.machines[1]).code == 0).then_some(()));
+    wait_for("the new feature level", SOON, || set_grace_period(&swarm.machines[1]).ok_unless(&["this needs level"]));
     for worker in &mut swarm.machines[3..] {
         replace(worker, false);
         load.wait_for_write("a write after a worker has returned");

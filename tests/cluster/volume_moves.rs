@@ -31,9 +31,11 @@ fn nft(machine: &Machine, command: &str) {
 fn begin_stalled_move(manager: &Machine, target: &Machine) {
     let rule = "type filter hook input priority 0; tcp dport 7946-7947 quota over 500 kbytes drop;";
     nft(target, &format!("table ip stall {{ chain input {{ {rule} }}; }}"));
-    // A node that has just started needs a moment until it accepts orders.
+    // A node that has just started needs a moment until it has undone its last move, and accepts
+    // orders.
+    let causes = ["has only just connected", "another move of it has not ended"];
     let begin = format!("volume move -d data --to {}", target.hostname);
-    wait_for("the move to begin", SOON, || (skep(manager, &begin).code == 0).then_some(()));
+    wait_for("the move to begin", SOON, || skep(manager, &begin).ok_unless(&causes));
     let big = target.data_dir().join("volumes/.incoming/data/_data/big");
     wait_for("the copy to begin", SOON, || big.exists().then_some(()));
 }

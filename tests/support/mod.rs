@@ -16,14 +16,13 @@ mod keeper;
 pub(crate) mod swarm;
 
 use std::fmt::Debug;
-use std::fs;
 use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 /// Time limit for steps that normally take milliseconds. It is long, because the machine may be
 /// busy.
@@ -236,6 +235,11 @@ pub(crate) struct Machine {
     daemon: Option<Child>,
 }
 
+/// Texts in the error of a command that has failed because the swarm had no leader, or because the
+/// leader changed.
+pub(crate) const ELECTION: &[&str] =
+    &["the leader of the swarm", "try again in a moment", "contact with it was lost", "does not lead"];
+
 /// Result of a command.
 #[derive(Debug)]
 pub(crate) struct CommandResult {
@@ -248,11 +252,15 @@ pub(crate) struct CommandResult {
 }
 
 impl CommandResult {
-    /// Returns whether the command failed because the swarm had no leader, or because the leader
-    /// changed.
-    fn missed_the_leader(&self) -> bool {
-        let signs = ["the leader of the swarm", "try again in a moment", "contact with it was lost", "does not lead"];
-        self.code != 0 && signs.iter().any(|sign| self.err.contains(sign))
+    fn failed_for(&self, causes: &[&str]) -> bool {
+        self.code != 0 && causes.iter().any(|cause| self.err.contains(cause))
+    }
+
+    /// Returns `None` if the command has failed with one of these texts in its error, so that the
+    /// caller can retry. Otherwise does the same as [`Self::ok`].
+    #[track_caller]
+    pub(crate) fn ok_unless(self, causes: &[&str]) -> Option<String> {
+        if self.failed_for(causes) { None } else { Some(self.ok()) }
     }
 
     /// Returns the output of a command that must have succeeded.
@@ -405,7 +413,7 @@ impl Machine {
     pub(crate) fn skep_during_election(&self, arguments: &[&str]) -> CommandResult {
         let begun = Instant::now();
         wait_for("a leader", SOON * 2, || {
-            Some(self.skep(arguments)).filter(|result| !result.missed_the_leader() || begun.elapsed() > SOON)
+            Some(self.skep(arguments)).filter(|result| !result.failed_for(ELECTION) || begun.elapsed() > SOON)
         })
     }
 

@@ -1,6 +1,6 @@
 //! Swarms of real daemons, with functions that most tests need.
 
-use super::{CommandResult, Machine, SOON, TestNetwork, wait_for};
+use super::{CommandResult, ELECTION, Machine, SOON, TestNetwork, wait_for};
 
 /// The machines of one swarm, managers first. The order of the fields matters, because the machines
 /// must be dropped before their network.
@@ -73,20 +73,22 @@ impl Swarm {
         })
     }
 
-    /// Writes to the cluster through the machine with this index, and retries until the write
-    /// succeeds.
+    /// Writes to the cluster through the machine with this index, and retries during an election.
     pub(crate) fn change(&self, at: usize, name: &str) {
         wait_for_change(&self.machines[at], name);
     }
 }
 
-/// Repeats a change until the swarm has accepted it.
+/// Makes a change, and repeats it if it fails because of an election.
 #[track_caller]
 pub(crate) fn wait_for_change(machine: &Machine, name: &str) {
     wait_for("a change to be made", SOON, || {
         let result = change(machine, name);
         // An earlier attempt may have succeeded although its response was lost.
-        (result.code == 0 || result.err.contains("is taken")).then_some(())
+        if result.failed_for(&["is taken"]) {
+            return Some(());
+        }
+        result.ok_unless(ELECTION).map(drop)
     });
 }
 

@@ -4,7 +4,10 @@ use std::fs;
 
 use crate::support::disk::Disk;
 use crate::support::swarm::{Swarm, join_as_manager, statuses, voters};
-use crate::support::{Machine, SOON, TestNetwork, can_run, repeat_until, wait_for};
+use crate::support::{ELECTION, Machine, SOON, TestNetwork, can_run, repeat_until, wait_for};
+
+/// Text in the error of a command that has failed because the disk of the leader is full.
+const DISK_FULL: &[&str] = &["No space left"];
 
 /// Creates a swarm of three managers. The first manager is the leader, and keeps its data on the
 /// file system that the callback creates. Returns `None` if the callback returns `None`.
@@ -55,7 +58,7 @@ fn leader_with_a_full_disk_is_replaced() {
         let result = swarm.machines[1].skep(&["service", "update", "-d", "--label-add", &label, "web"]);
         let lines = statuses(&swarm.machines[1]);
         let leads = lines.iter().any(|line| line.ends_with(" Leader") && !line.starts_with("m1 "));
-        (leads && result.code == 0).then_some(())
+        result.ok_unless(&[ELECTION, DISK_FULL].concat()).filter(|_| leads)
     });
     swarm.change(1, "while-full");
     let after: Vec<_> = swarm.machines.iter().map(Machine::container_pids).collect();
@@ -71,11 +74,8 @@ fn leader_with_a_full_disk_is_replaced() {
     swarm.machines[0].start();
     wait_until_first_votes(&swarm);
     swarm.machines[1].kill();
-    let names = wait_for("the two remaining managers to elect a leader", SOON, || {
-        let result = swarm.machines[0].skep(&["service", "ls", "--format", "{{.Name}}"]);
-        (result.code == 0).then_some(result.out)
-    });
-    assert_eq!(names.lines().collect::<Vec<_>>(), ["web", "while-full"]);
+    let names = swarm.machines[0].column(&["service", "ls"], "{{.Name}}");
+    assert_eq!(names, ["web", "while-full"]);
 }
 
 /// A container fills the disk of the only node. Services can still be scaled down and removed,
@@ -109,20 +109,14 @@ fn service_can_be_removed_after_it_has_filled_the_disk() {
     });
     assert!(refused.err.contains("No space left"), "{refused:?}");
     wait_for("a service to be scaled down", SOON, || {
-        let result = machine.skep(&["service", "scale", "-d", "spare=2"]);
-        assert!(result.code == 0 || result.err.contains("No space left"), "{result:?}");
-        (result.code == 0).then_some(())
+        machine.skep(&["service", "scale", "-d", "spare=2"]).ok_unless(DISK_FULL)
     });
     for command in [&["scale", "-d", "spare=3"][..], &["update", "-d", "--label-add", "a=b", "spare"]] {
         let refused = machine.skep(&[&["service"], command].concat()).refused(1);
         assert!(refused.contains("No space left"), "{refused}");
     }
-    wait_for("the service to be removed", SOON, || {
-        let result = machine.skep(&["service", "rm", "hog"]);
-        assert!(result.code == 0 || result.err.contains("No space left"), "{result:?}");
-        (result.code == 0).then_some(())
-    });
-    wait_for("room for new services", SOON, || (create("after", "true").code == 0).then_some(()));
+    wait_for("the service to be removed", SOON, || machine.skep(&["service", "rm", "hog"]).ok_unless(DISK_FULL));
+    wait_for("room for new services", SOON, || create("after", "true").ok_unless(DISK_FULL));
 }
 
 /// A program fills the disk and crashes. The space must become free without any command, and the

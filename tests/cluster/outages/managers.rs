@@ -190,7 +190,7 @@ fn swarm_with_two_managers_causes_a_warning() {
     let result = manager.skep(&["node", "demote", "m3"]);
     assert!(result.err.contains(warning), "{result:?}");
     // The demoted manager learns a moment later that it is no longer a voter.
-    wait_for("the demoted manager to leave", SOON, || (third.skep(&["swarm", "leave"]).code == 0).then_some(()));
+    wait_for("the demoted manager to leave", SOON, || third.skep(&["swarm", "leave"]).ok_unless(&["demote it first"]));
     let sentence = second.skep(&["swarm", "leave"]).refused(1);
     assert!(sentence.contains("1 of them remain, of which 1 must be reachable"), "{sentence}");
     second.skep(&["swarm", "leave", "--force"]).ok();
