@@ -291,14 +291,13 @@ impl Bridges {
         let others: Vec<Link> = links.iter().filter(|link| is_other(link)).cloned().collect();
         let restored = self.forwarding.restore(&others, &self.main).and(self.remove_unwanted(&mut links));
         let is_port = |link: &Link| veth::owner(link).is_some_and(|(of, _)| self.removed.iter().any(|name| name == of));
-        let is_spare = |link: &Link| veth::spare_owner(link) == Some(&self.main);
         let is_main = |link: &Link| link.name == self.main && link.kind == "bridge";
-        let ours = links.iter().filter(|link| is_port(link) || is_spare(link) || is_main(link));
+        let ours = links.iter().filter(|link| is_port(link) || is_main(link));
         self.delete(&ours.map(|link| link.index).collect()).and(restored)
     }
 }
 
 /// Returns true for all interfaces except loopback and the host ends of Skep's veth pairs.
 fn is_other(link: &Link) -> bool {
-    link.index != veth::LOOPBACK && veth::owner(link).is_none() && veth::spare_owner(link).is_none()
+    link.index != veth::LOOPBACK && veth::owner(link).is_none()
 }

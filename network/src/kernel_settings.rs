@@ -78,7 +78,7 @@ impl Ipv6Settings {
     }
 
     /// Disables IPv6 on an interface now. Ignores errors, because the interface may be gone.
-    pub(crate) fn disable(&mut self, interface: &str) {
+    fn disable(&mut self, interface: &str) {
         let open = || File::open("/proc/sys/net/ipv6/conf").map(OwnedFd::from).ok();
         self.directory = self.directory.take().or_else(open);
         let _ = self.directory.as_ref().map(|dir| write_below(dir, &format!("{interface}/disable_ipv6"), "1"));

@@ -12,7 +12,6 @@
 //! the daemon:
 //! - one bridge for each network (except macvlan and ipvlan networks), and the veth pairs on each
 //!   bridge,
-//! - spare veth pairs for the next containers (see `spare_pairs.rs`),
 //! - an eBPF filter on each veth pair, which lets most packets bypass the bridge (see `fast_path`),
 //! - up to three nftables tables: one for IPv4, one for frames on bridges, and one for IPv6 if a
 //!   network uses IPv6,
@@ -145,23 +144,20 @@ mod ports;
 mod relay;
 mod repair_log;
 mod reserved_ports;
-mod spare_pairs;
 mod spec;
 mod state;
 mod subnet_text;
 mod sys;
-pub mod sysctl;
+mod sysctl;
 mod tables;
 mod veth;
 
 pub use address::Lease;
 pub use bridge::hardware_address;
 pub use error::NetworkError;
-pub use namespace::{SpareNetwork, create_namespace};
 pub use netlink_socket::switch_on_loopback;
 pub use network::{Network, NetworkConfig};
 pub(crate) use port_alias::{AliasChain, PortAlias, add_port_alias};
-pub use spare_pairs::can_use_spare_pairs;
 pub use spec::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, MacvlanMode, NameLink, NetworkDriver, NetworkSpec,
     Protocol, PublishedPort, Subnet, needs_gateway, port_address,

@@ -9,7 +9,6 @@ use skep_common::ContainerId;
 use super::bridges::{Bridges, FoundBridge};
 use super::link_remover::LinkRemover;
 use super::machine_links::MachineLinks;
-use super::spare_pairs::SparePair;
 use crate::kernel_settings::Ipv6Settings;
 use crate::link::Link;
 use crate::netlink::Message;
@@ -63,7 +62,6 @@ impl Links {
     /// interface needs no repair if it is the host end of a veth pair, or is already deleted.
     pub(crate) fn is_intact(&mut self, index: u32, bridges: &Bridges) -> bool {
         match self.kernel.socket().and_then(|socket| socket.get(&link::get_index(index), link::parse)) {
-            Ok(Some(link)) if veth::spare_owner(&link).is_some() => true,
             Ok(Some(link)) => veth::owner(&link).is_some_and(|(name, id)| {
                 let fits = |bridge: FoundBridge| link.mtu == bridge.mtu && is_connected(&link, (name, bridge));
                 self.attached.get(&(id, name.to_owned())) != Some(&index) || bridges.found(name).is_some_and(fits)
@@ -90,52 +88,13 @@ impl Links {
         mtu: u32,
     ) -> Result<u32, NetworkError> {
         let bridge = endpoint.network().bridge();
-        let inside = (endpoint.interface.as_str(), Some(endpoint.mac));
-        let name = self.create(id.as_str(), &bridge, |name| veth::create(name, netns, inside, mtu));
+        let name = self.create(id.as_str(), &bridge, |name| veth::create(name, netns, endpoint, mtu));
         let name = name.map_err(failed("create the interfaces", id))?;
         let index = self.kernel.socket().and_then(|socket| socket.interface_index(&name));
         let index = index.map_err(failed("create the interfaces", id))?;
         self.ipv6_settings.add(name);
         self.remember(id, &bridge, index);
         Ok(index)
-    }
-
-    /// Creates a spare pair. Both ends are still down.
-    pub(crate) fn make_spare(
-        &mut self,
-        netns: BorrowedFd<'_>,
-        interface: &'static str,
-        mtu: u32,
-    ) -> io::Result<SparePair> {
-        // No two living namespaces have the same inode number.
-        let id = rustix::fs::fstat(netns)?.st_ino.to_string();
-        let host_name = self.create(&id, interface, |name| veth::create(name, netns, (interface, None), mtu))?;
-        Ok(SparePair { interface, host_index: self.kernel.socket()?.interface_index(&host_name)?, host_name })
-    }
-
-    /// Marks the host end of a spare pair, and brings it up. `main` is the name of the default
-    /// network's bridge.
-    pub(crate) fn start_spare(&mut self, pair: &SparePair, main: &str) -> io::Result<()> {
-        self.ipv6_settings.disable(&pair.host_name);
-        self.kernel.socket()?.request(&veth::start_spare(pair.host_index, main))
-    }
-
-    /// Gives a spare pair to a container, and returns the index of the host end. Returns `None` if
-    /// another program has deleted the pair.
-    pub(crate) fn use_spare(
-        &mut self,
-        id: &ContainerId,
-        pair: &SparePair,
-        (name, bridge): (&str, FoundBridge),
-    ) -> Result<Option<u32>, NetworkError> {
-        match self.kernel.socket().and_then(|socket| socket.request(&link::set_mtu(pair.host_index, bridge.mtu))) {
-            Err(error) if crate::netlink_socket::is_missing(&error) => return Ok(None),
-            changed => changed.map_err(failed("set the MTU of the interface", id))?,
-        }
-        // The kernel enables IPv6 again if the old MTU was too small for IPv6.
-        self.ipv6_settings.add(pair.host_name.clone());
-        self.remember(id, name, pair.host_index);
-        Ok(Some(pair.host_index))
     }
 
     /// Stores the index of a host end. This is needed because [`Self::repair`] finds only host ends

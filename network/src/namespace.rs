@@ -2,16 +2,15 @@
 //! needs no lock, so it does not delay other containers.
 
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use skep_common::ContainerId;
 
 use super::links::failed;
-use super::spare_pairs::SparePair;
 use crate::netlink::Message;
-use crate::netlink_socket::{Socket, switch_on_loopback};
+use crate::netlink_socket::Socket;
 use crate::spec::gateway_endpoint;
 use crate::{Endpoint, NetworkError, NetworkSpec, Subnet, bridge, kernel_settings, link, sys, veth};
 
@@ -21,36 +20,6 @@ use crate::{Endpoint, NetworkError, NetworkSpec, Subnet, bridge, kernel_settings
 /// use".
 const ATTEMPTS: u32 = 200;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(25);
-
-/// The network objects of a namespace that no container uses yet.
-#[derive(Debug)]
-pub struct SpareNetwork {
-    /// The netlink socket that configures the interfaces and routes.
-    pub(crate) socket: OwnedFd,
-    pub(crate) pairs: Vec<SparePair>,
-}
-
-/// An endpoint's interface that exists in the container's namespace, but is not configured yet.
-pub(crate) struct NewInterface {
-    /// The current name, which can differ from the final name.
-    pub(crate) name: String,
-    /// The MTU that the interface needs. `None` unless the interface comes from a spare pair.
-    pub(crate) spare_mtu: Option<u32>,
-}
-
-/// Creates a network namespace, and prepares it for the interfaces of a container. Then runs `more`
-/// in the new namespace.
-///
-/// # Errors
-/// If the kernel refuses a call.
-pub fn create_namespace<T>(more: impl FnOnce() -> io::Result<T>) -> io::Result<(OwnedFd, SpareNetwork, T)> {
-    let (namespace, prepared) = sys::new_namespace(|| {
-        kernel_settings::harden_namespace().map_err(io::Error::other)?;
-        switch_on_loopback()?;
-        io::Result::Ok((sys::netlink(sys::Family::Route)?, more()?))
-    })?;
-    prepared.map(|(socket, more)| (namespace, SpareNetwork { socket, pairs: Vec::new() }, more))
-}
 
 /// The network namespace of a container.
 pub(crate) struct ContainerNetns<'a> {
@@ -63,11 +32,7 @@ impl<'a> ContainerNetns<'a> {
     /// Opens a socket in the namespace.
     pub(crate) fn enter(id: &'a ContainerId, netns: BorrowedFd<'a>) -> Result<Self, NetworkError> {
         let socket = sys::in_namespace(netns, || sys::netlink(sys::Family::Route));
-        Ok(Self::new(id, netns, socket.map_err(failed("enter the network namespace", id))?))
-    }
-
-    pub(crate) fn new(id: &'a ContainerId, netns: BorrowedFd<'a>, socket: OwnedFd) -> Self {
-        Self { id, netns, socket: Socket::from_fd(socket) }
+        Ok(Self { id, netns, socket: Socket::from_fd(socket.map_err(failed("enter the network namespace", id))?) })
     }
 
     /// Prepares the namespace for new interfaces, and enables its loopback interface.
@@ -80,14 +45,11 @@ impl<'a> ContainerNetns<'a> {
         sys::in_namespace(self.netns, || Ok(change())).map_err(failed("enter the network namespace", self.id))?
     }
 
-    /// Configures a new interface for the endpoint: renames the interface, adds the addresses,
-    /// and brings the interface up.
-    pub(crate) fn configure(&mut self, endpoint: &Endpoint, new: &NewInterface) -> Result<(), NetworkError> {
-        let index = self.index(&new.name)?;
-        if let Some(mtu) = new.spare_mtu {
-            self.request("set the hardware address", &veth::adjust_spare(index, endpoint.mac, mtu))?;
-        }
-        if new.name != endpoint.interface {
+    /// Configures the new interface `name` for the endpoint: renames the interface, adds the
+    /// addresses, and brings the interface up.
+    pub(crate) fn configure(&mut self, endpoint: &Endpoint, name: &str) -> Result<(), NetworkError> {
+        let index = self.index(name)?;
+        if name != endpoint.interface {
             self.request("rename the interface", &veth::rename(index, &endpoint.interface))?;
         }
         if endpoint.ipv6.is_some() {
@@ -100,10 +62,6 @@ impl<'a> ContainerNetns<'a> {
         for address in &endpoint.spec.link_local {
             let net = IpNet::new(*address, if address.is_ipv4() { 16 } else { 64 }).unwrap_or((*address).into());
             self.request("add the link-local address", &bridge::add_any_address(index, net))?;
-        }
-        if new.spare_mtu.is_some() {
-            // A spare pair is already up.
-            return Ok(());
         }
         self.request("switch on the interface", &link::set_link_up(index))
     }

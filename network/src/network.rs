@@ -8,10 +8,9 @@ use parking_lot::Mutex;
 use skep_common::ContainerId;
 
 use super::machine_links::MachineLinks;
-use super::spare_pairs::SparePair;
 use super::state::NetworkState;
 use crate::mesh::MeshReport;
-use crate::namespace::{ContainerNetns, SpareNetwork};
+use crate::namespace::ContainerNetns;
 use crate::ports::Publication;
 use crate::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Lease, NetworkError, NetworkSpec, PublishedPort, Subnet,
@@ -223,44 +222,21 @@ impl Network {
     ) -> Result<(), NetworkError> {
         let mut inside = ContainerNetns::enter(id, netns)?;
         inside.prepare()?;
-        self.attach_inside((id, netns), inside, new, &[])
-    }
-
-    /// Like [`Self::attach_endpoints`], but for a namespace from [`create_namespace`](super::create_namespace).
-    ///
-    /// # Errors
-    /// If the kernel refuses a request.
-    pub fn attach_to_spare(
-        &self,
-        id: &ContainerId,
-        (netns, spare): (BorrowedFd<'_>, SpareNetwork),
-        new: &[Endpoint],
-    ) -> Result<(), NetworkError> {
-        self.attach_inside((id, netns), ContainerNetns::new(id, netns, spare.socket), new, &spare.pairs)
-    }
-
-    fn attach_inside(
-        &self,
-        (id, netns): (&ContainerId, BorrowedFd<'_>),
-        mut inside: ContainerNetns<'_>,
-        new: &[Endpoint],
-        spares: &[SparePair],
-    ) -> Result<(), NetworkError> {
         // Lock only once. Otherwise, the container would wait behind all other new containers for
         // each of its interfaces.
         let mut state = self.state.lock();
         let all = state.endpoints.of(id).to_vec();
         let mut made = Vec::new();
         let created =
-            new.iter().try_for_each(|it| state.make_interface(id, netns, it, spares).map(|new| made.push((it, new))));
+            new.iter().try_for_each(|it| state.make_interface(id, netns, it).map(|name| made.push((it, name))));
         drop(state);
         let is_old = |endpoint: &&Endpoint| new.iter().all(|new| new.interface != endpoint.interface);
         let old: Vec<Endpoint> = all.iter().filter(is_old).cloned().collect();
-        let attached = created.and_then(|()| made.iter().try_for_each(|(it, new)| inside.configure(it, new)));
+        let attached = created.and_then(|()| made.iter().try_for_each(|(it, name)| inside.configure(it, name)));
         let result = attached.and_then(|()| inside.move_routes(&old, &all));
         if result.is_err() {
             // Return the original error, even if the cleanup fails, too.
-            made.iter().flat_map(|(it, new)| [&new.name, &it.interface]).for_each(|name| drop(inside.remove(name)));
+            made.iter().flat_map(|(it, name)| [name, &it.interface]).for_each(|name| drop(inside.remove(name)));
             new.iter().for_each(|endpoint| drop(self.state.lock().release_interface(id, endpoint)));
             let _ = inside.move_routes(&all, &old);
         }

@@ -85,13 +85,6 @@ pub(crate) fn in_namespace<T: Send>(
     }
 }
 
-/// Creates a network namespace, and runs `work` in it. Returns the namespace and the result of `work`.
-pub(crate) fn new_namespace<T>(work: impl FnOnce() -> T) -> io::Result<(OwnedFd, T)> {
-    let _home = HomeNamespace::open()?;
-    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
-    Ok((own_namespace()?, work()))
-}
-
 /// Opens the network namespace of this thread.
 fn own_namespace() -> rustix::io::Result<OwnedFd> {
     rustix::fs::open("/proc/thread-self/ns/net", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())

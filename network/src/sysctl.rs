@@ -11,10 +11,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 ///
 /// Uses a temporary mount if possible. The machine's `/proc` caches the directories of all
 /// namespaces under the same names, so each container would make all lookups there slower.
-///
-/// # Errors
-/// If `/proc` can be neither mounted nor opened.
-pub fn open_proc() -> io::Result<OwnedFd> {
+pub(crate) fn open_proc() -> io::Result<OwnedFd> {
     mount_proc().or_else(|_| File::open("/proc").map(OwnedFd::from))
 }
 
@@ -26,9 +23,6 @@ fn mount_proc() -> io::Result<OwnedFd> {
 }
 
 /// Writes `value` to an existing file. `path` is relative to `directory`.
-///
-/// # Errors
-/// If the file is missing, or if the kernel refuses the value.
-pub fn write_below(directory: &OwnedFd, path: &str, value: &str) -> io::Result<()> {
+pub(crate) fn write_below(directory: &OwnedFd, path: &str, value: &str) -> io::Result<()> {
     File::from(openat(directory, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?).write_all(value.as_bytes())
 }

@@ -59,14 +59,8 @@ pub(crate) fn owner(link: &Link) -> Option<(&str, ContainerId)> {
 
 /// Returns the request that creates the interface pair. The container's end is created directly in
 /// the container's namespace, because moving it there later would take 16 ms. Both ends are down at
-/// first, because the driver cannot bring one end up before the other end exists. `interface` and
-/// `mac` describe the container's end. Without `mac`, the kernel chooses a hardware address.
-pub(crate) fn create(
-    name: &str,
-    netns: BorrowedFd<'_>,
-    (interface, mac): (&str, Option<[u8; 6]>),
-    mtu: u32,
-) -> Message {
+/// first, because the driver cannot bring one end up before the other end exists.
+pub(crate) fn create(name: &str, netns: BorrowedFd<'_>, endpoint: &Endpoint, mtu: u32) -> Message {
     // Request one queue. By default, the kernel creates one per CPU and then removes all but one.
     let end = |name| {
         Attributes::new()
@@ -75,10 +69,8 @@ pub(crate) fn create(
             .u32(IFLA_NUM_TX_QUEUES, 1)
             .u32(IFLA_NUM_RX_QUEUES, 1)
     };
-    let mut inside = end(interface).u32(IFLA_NET_NS_FD, netns.as_raw_fd().cast_unsigned());
-    if let Some(mac) = mac {
-        inside = inside.bytes(IFLA_ADDRESS, &mac);
-    }
+    let inside = end(&endpoint.interface).u32(IFLA_NET_NS_FD, netns.as_raw_fd().cast_unsigned());
+    let inside = inside.bytes(IFLA_ADDRESS, &endpoint.mac);
     let peer = [link::header(0, false).as_slice(), inside.as_bytes()].concat();
     let data = Attributes::new().bytes(VETH_INFO_PEER, &peer);
     let info = Attributes::new().text(IFLA_INFO_KIND, "veth").nest(IFLA_INFO_DATA, &data);
@@ -117,27 +109,6 @@ pub(crate) fn create_child(name: &str, netns: BorrowedFd<'_>, endpoint: &Endpoin
         &link::header(0, false),
         &attributes.nest(IFLA_LINKINFO, &info),
     )
-}
-
-/// The first part of the alias of a spare pair's host end.
-const SPARE_ALIAS: &str = "skep-spare ";
-
-/// Returns the request that marks a host end as spare, and brings it up. `main` is the name of the
-/// default network's bridge, which identifies the daemon.
-pub(crate) fn start_spare(index: u32, main: &str) -> Message {
-    let alias = Attributes::new().bytes(IFLA_IFALIAS, format!("{SPARE_ALIAS}{main}").as_bytes());
-    Message::new(RTM_NEWLINK, 0, &link::header(index, true), &alias)
-}
-
-/// Returns the bridge name that [`start_spare`] has stored, or `None` for other interfaces.
-pub(crate) fn spare_owner(link: &Link) -> Option<&str> {
-    link.alias.strip_prefix(SPARE_ALIAS).filter(|_| link.kind == "veth")
-}
-
-/// Returns the request that adjusts the container's end of a spare pair to its endpoint.
-pub(crate) fn adjust_spare(index: u32, mac: [u8; 6], mtu: u32) -> Message {
-    let attributes = Attributes::new().bytes(IFLA_ADDRESS, &mac).u32(IFLA_MTU, mtu);
-    Message::new(RTM_NEWLINK, 0, &link::header(index, false), &attributes)
 }
 
 /// Returns the request that renames an interface.

@@ -2,7 +2,6 @@
 //! another machine.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 
 use crate::support::swarm::Swarm;
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
@@ -100,38 +99,16 @@ fn program_that_ends_during_its_post_start_hook_keeps_its_exit_code() {
     run(&machine, "service rm once", &[]);
 }
 
-/// The first container of a daemon creates its own filesystems. Later containers get filesystems
-/// that the daemon has created in advance.
 #[test]
-fn prepared_filesystems_are_equal_to_new_ones() {
+fn only_a_privileged_container_can_write_to_sys() {
     if !can_run() {
         return;
     }
     let network = TestNetwork::new();
     let machine = network.machine();
     machine.import_busybox("box");
-    let script = "busybox stat -c %d /dev; busybox grep -v ' /  *overlay\\| /etc/' /proc/mounts; \
-        busybox stat -c '%N %A %u %g %t %T' /dev /dev/* /dev/pts/* /sys/fs/cgroup /sys/fs/cgroup/*; \
-        cd /proc/sys/net/ipv4; cat ping_group_range ip_unprivileged_port_start; echo /sys/class/net/*; \
-        echo /dev/shm/*; echo used >/dev/shm/file";
-    let describe = || {
-        let output = run(&machine, "run --rm box sh -c", &[script]);
-        let (device, rest) = output.split_once('\n').unwrap();
-        // Newer kernels list mounts in the order of their creation.
-        let mut lines: Vec<&str> = rest.lines().collect();
-        lines.sort_unstable();
-        (device.parse::<u64>().unwrap(), lines.join("\n"))
-    };
-    let (_, first) = describe();
-    assert!(first.contains("/dev/null crw-rw-rw-") && first.contains("sysfs /sys sysfs ro,"), "{first}");
-    wait_for("a container to use a prepared /dev", SOON, || {
-        let descriptors = fs::read_dir(format!("/proc/{}/fd", machine.pid())).unwrap().flatten();
-        let nulls = descriptors.filter_map(|descriptor| fs::metadata(descriptor.path().join("null")).ok());
-        let prepared: Vec<u64> = nulls.map(|null| null.dev()).collect();
-        let (device, later) = (!prepared.is_empty()).then(describe)?;
-        assert_eq!(later, first);
-        prepared.contains(&device).then_some(())
-    });
+    let plain = run(&machine, "run --rm box sh -c", &["cat /proc/mounts; busybox stat -c '%N %A' /dev/null"]);
+    assert!(plain.contains("/dev/null crw-rw-rw-") && plain.contains("sysfs /sys sysfs ro,"), "{plain}");
     let privileged = run(&machine, "run --rm --privileged box cat /proc/mounts", &[]);
     assert!(privileged.contains("sysfs /sys sysfs rw,"), "{privileged}");
 }

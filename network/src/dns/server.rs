@@ -194,20 +194,7 @@ impl NameServer {
         view: DnsView,
         _member: Option<MeshMember>,
     ) -> Result<DnsListener, DnsError> {
-        self.serve_on(net_namespace, None, view)
-    }
-
-    /// Like [`Self::serve`], but uses `sockets` if they were opened in advance.
-    ///
-    /// # Errors
-    /// See [`Self::serve`].
-    pub fn serve_on(
-        &self,
-        net_namespace: BorrowedFd<'_>,
-        sockets: Option<DnsSockets>,
-        view: DnsView,
-    ) -> Result<DnsListener, DnsError> {
-        Ok(self.parts.listen(DnsSockets::descriptors(sockets, net_namespace, &view)?, view)?)
+        Ok(self.parts.listen(DnsSockets::descriptors(net_namespace, &view)?, view)?)
     }
 }
 

@@ -6,51 +6,39 @@ use std::os::fd::BorrowedFd;
 use skep_common::ContainerId;
 
 use super::super::bridges::FoundBridge;
-use super::super::spare_pairs::SparePair;
 use super::{NetworkState, port_addresses};
-use crate::bridge::MTU_DEFAULT;
 use crate::conntrack::StaleConnections;
 use crate::fast_path::FastPort;
-use crate::namespace::NewInterface;
 use crate::tables::anti_spoofing::PortAddress;
-use crate::{Endpoint, NetworkDriver, NetworkError, NetworkSpec};
+use crate::{Endpoint, NetworkDriver, NetworkError};
 
 impl NetworkState {
-    /// Creates the interface of an endpoint in `netns`. Uses one of the namespace's `spares` if it
-    /// has the right name.
+    /// Creates the interface of an endpoint in `netns`. Returns its current name, which can differ
+    /// from the final name.
     pub(crate) fn make_interface(
         &mut self,
         id: &ContainerId,
         netns: BorrowedFd<'_>,
         endpoint: &Endpoint,
-        spares: &[SparePair],
-    ) -> Result<NewInterface, NetworkError> {
+    ) -> Result<String, NetworkError> {
         match &endpoint.network().driver {
             NetworkDriver::Macvlan { parent, .. } | NetworkDriver::Ipvlan { parent } => {
-                self.links.make_child(id, netns, endpoint, parent).map(|name| NewInterface { name, spare_mtu: None })
+                self.links.make_child(id, netns, endpoint, parent)
             }
             NetworkDriver::Bridge | NetworkDriver::Overlay => {
-                let spare = spares.iter().find(|spare| spare.interface == endpoint.interface);
-                let interface = self.make_pair(id, netns, endpoint, spare)?;
+                self.make_pair(id, netns, endpoint)?;
                 self.fast_port(id, endpoint).into_iter().for_each(|port| self.fast_path.add(port));
-                Ok(interface)
+                Ok(endpoint.interface.clone())
             }
         }
     }
 
     /// Creates an endpoint's veth pair. Adds the endpoint's addresses to the anti-spoofing table
     /// before the pair is connected to the bridge, so that even the first frame is checked.
-    fn make_pair(
-        &mut self,
-        id: &ContainerId,
-        netns: BorrowedFd<'_>,
-        endpoint: &Endpoint,
-        spare: Option<&SparePair>,
-    ) -> Result<NewInterface, NetworkError> {
+    fn make_pair(&mut self, id: &ContainerId, netns: BorrowedFd<'_>, endpoint: &Endpoint) -> Result<(), NetworkError> {
         let name = endpoint.network().bridge();
         let bridge = self.bridges.found(&name).map_or_else(|| self.find_again(&name), Ok)?;
-        let spare_port = spare.map_or(Ok(None), |spare| self.links.use_spare(id, spare, (&name, bridge)))?;
-        let port = spare_port.map_or_else(|| self.links.make_pair(id, netns, endpoint, bridge.mtu), Ok)?;
+        let port = self.links.make_pair(id, netns, endpoint, bridge.mtu)?;
         if !endpoint.network().isolates_containers {
             self.fast_path.prepare(port);
         }
@@ -65,22 +53,7 @@ impl NetworkState {
         if endpoint.network().driver == NetworkDriver::Overlay {
             self.links.announce(port, endpoint);
         }
-        Ok(NewInterface { name: endpoint.interface.clone(), spare_mtu: spare_port.map(|_| bridge.mtu) })
-    }
-
-    /// Creates a spare pair with the settings for the network `example`, and brings its host end up.
-    pub(crate) fn make_spare_pair(
-        &mut self,
-        netns: BorrowedFd<'_>,
-        interface: &'static str,
-        example: &NetworkSpec,
-    ) -> io::Result<SparePair> {
-        let mtu = self.bridges.found(&example.bridge()).map(|bridge| bridge.mtu).or(example.mtu);
-        let pair = self.links.make_spare(netns, interface, mtu.unwrap_or(MTU_DEFAULT))?;
-        if !example.isolates_containers {
-            self.fast_path.prepare(pair.host_index);
-        }
-        self.links.start_spare(&pair, &self.main.name).map(|()| pair)
+        Ok(())
     }
 
     /// Repairs all bridges, and returns the bridge called `name`.

@@ -4,8 +4,7 @@
 //! This module computes a container's groups ([`ControlGroup`]) from the kernel's mount table and
 //! [`crate::Resources`]. The shim creates the groups before it clones the init process. All
 //! containers share the group `PARENT`. The runtime creates this parent group for the first
-//! container, and recreates it if it was deleted. [`remove_parent`] removes the parent group. To
-//! save time, the daemon creates some v1 groups in advance, and renames them for new containers.
+//! container, and recreates it if it was deleted. [`remove_parent`] removes the parent group.
 //!
 //! **Limits** are checked first ([`check`]) and then converted to settings ([`limits`]). A limit
 //! causes an error if its whole controller is missing. But some limits, such as swappiness, exist
@@ -69,7 +68,6 @@ pub use error::CgroupError;
 pub use group::{ControlGroup, DeviceControl, Setting, SettingNeed, device_control, freezer, groups, parents};
 pub use hierarchy::{Hierarchy, Version, find_hierarchies};
 pub use limits::Limits;
-pub(crate) use sys::SpareGroups;
 pub use sys::{
     DeviceProgram, available_list, block_devices, children, create, end_all, ensure_mounted, ensure_parent, freeze,
     inodes, is_freeze_requested, join_file, kill_all, members, mounted, nested_group, oom_killed, open_dir, processes,

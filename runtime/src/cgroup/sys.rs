@@ -17,7 +17,6 @@ mod control;
 mod end;
 mod entry;
 mod mounted;
-mod spare;
 
 pub use bpf::DeviceProgram;
 pub use control::{
@@ -26,7 +25,6 @@ pub use control::{
 pub use end::end_all;
 pub use entry::{nested_group, open_dir};
 pub use mounted::{ensure_mounted, mounted};
-pub(crate) use spare::SpareGroups;
 
 /// Maximum number of attempts to [`remove`] a group that still contains processes. With
 /// [`REMOVE_PAUSE`] between the attempts, this takes two seconds in total. After that the caller

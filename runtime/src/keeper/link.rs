@@ -162,13 +162,12 @@ impl Keeper {
     pub(crate) fn listen(
         &self,
         container: &ContainerId,
-        (netns, prepared): (BorrowedFd<'_>, Option<DnsSockets>),
+        netns: BorrowedFd<'_>,
         view: DnsView,
         has_overlay: bool,
     ) -> io::Result<()> {
         let is_known = self.0.lock().state.listeners.contains_key(container);
-        let descriptors =
-            if is_known { Descriptors::default() } else { DnsSockets::descriptors(prepared, netns, &view)?.into() };
+        let descriptors = if is_known { Descriptors::default() } else { DnsSockets::descriptors(netns, &view)?.into() };
         let mut link = self.0.lock();
         let is_inherited = link.inherited_listeners.remove(container);
         link.send_with(KeeperMessage::Listen { container: container.clone(), view, has_overlay }, descriptors);

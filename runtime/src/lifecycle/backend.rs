@@ -39,7 +39,7 @@ impl Backend {
         }
     }
 
-    pub(crate) fn network(&self) -> Option<&Arc<Network>> {
+    pub(crate) fn network(&self) -> Option<&Network> {
         match self {
             Self::Full { network, .. } => Some(network),
             Self::Bare(_) => None,
@@ -84,7 +84,7 @@ impl Backend {
 
     pub(crate) fn remove_all(&self) -> Result<(), RuntimeError> {
         let mesh = self.mesh().map_or(Ok(()), Mesh::remove_all);
-        self.network().map_or(Ok(()), |network| network.remove_all())?;
+        self.network().map_or(Ok(()), Network::remove_all)?;
         Ok(mesh?)
     }
 }

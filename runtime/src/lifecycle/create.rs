@@ -16,10 +16,9 @@ use super::environment::Environment;
 use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState};
 use super::runtime::Runtime;
 use super::shim_connection::ShimConnection;
-use super::spares::SpareNamespace;
 use super::{confinement, devices, end, host_setup, limits, log_config, watch};
 use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
-use crate::container::{ContainerId, ContainerSpec, NamespaceMode, PublishedPort, RuntimeError, command, signal};
+use crate::container::{ContainerId, ContainerSpec, PublishedPort, RuntimeError, command, signal};
 use crate::disk::{RESPONSE_TIME_MAX, check_sources};
 use crate::logs::forward::check_receiver;
 use crate::rootfs::{OverlayDirs, targets};
@@ -48,9 +47,7 @@ pub(crate) fn create(
     let groups = devices::groups(runtime, id.as_str(), &spec);
     let dirs = ContainerDirs { home: spec.home.clone(), ..ContainerDirs::new(&runtime.config, id.as_str()) };
     let builder = ContainerBuilder { runtime, id, dirs, groups };
-    let built = builder.build(spec);
-    runtime.spares.delay_refill();
-    match built {
+    match builder.build(spec) {
         Ok(container) => {
             runtime.registry.put(Arc::clone(&container));
             watch::watch_shim(runtime, &container);
@@ -80,19 +77,9 @@ impl ContainerBuilder<'_> {
         }
         let record = self.record(spec, &image, &shim_config, connections)?;
         let (connection, shim_end) = ShimConnection::pair().map_err(|source| self.spawn_failed(source))?;
-        let network = self.runtime.backend.network().filter(|_| !record.connections.endpoints.is_empty());
-        // Use a spare (pre-created) network namespace only if the pid namespace is private. The
-        // init process starts in the machine's network namespace and enters the spare namespace
-        // later. Until then, other processes in a shared pid namespace could read the machine's
-        // `/proc/net` through the init process.
-        let network = network.filter(|_| record.spec.namespaces.pid == NamespaceMode::Own);
-        let endpoints = &record.connections.endpoints;
-        let netns = network.and_then(|network| self.runtime.spares.take_namespace(&self.groups, network, endpoints));
-        let prepared = netns.as_ref().map(|spare| spare.descriptors(&shim_config.options().root)).unwrap_or_default();
-        let spawned = self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end, &prepared);
-        spawned.map_err(|source| self.spawn_failed(source))?;
+        self.runtime.fork_server.spawn_shim(&self.dirs.run, &shim_end).map_err(|source| self.spawn_failed(source))?;
         drop(shim_end);
-        match self.make_container((&connection, netns), &shim_config, &record, &device_access) {
+        match self.make_container(&connection, &shim_config, &record, &device_access) {
             Ok((live_state, pidfd)) => Ok(self.container(record, live_state, connection, pidfd)),
             Err(e) => {
                 // Wait for the shim to exit, so that it cannot create files or cgroups after the
@@ -191,17 +178,15 @@ impl ContainerBuilder<'_> {
 
     /// Creates the container, working in parallel with the shim. While the shim creates the
     /// cgroups, the daemon creates the directories. While the shim sets up the container, the
-    /// daemon writes the container record. `netns` is the container's network namespace, if it
-    /// already exists.
+    /// daemon writes the container record.
     fn make_container(
         &self,
-        (connection, netns): (&ShimConnection, Option<SpareNamespace>),
+        connection: &ShimConnection,
         shim_config: &ShimConfig,
         record: &ContainerRecord,
         device_access: &DeviceAccess,
     ) -> Result<(LiveState, OwnedFd), RuntimeError> {
         fs::create_dir(&self.dirs.run).map_err(file_error("create", &self.dirs.run))?;
-        self.runtime.spares.take_groups(&self.groups);
         self.runtime.restrict_devices(&self.groups, device_access)?;
         let text = serde_json::to_vec(shim_config).expect("a shim configuration can be written as JSON");
         connection.send_config(&text).map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })?;
@@ -215,15 +200,14 @@ impl ContainerBuilder<'_> {
         let text = serde_json::to_vec(record).expect("a container record can be written as JSON");
         let path = self.dirs.run.join("record.new");
         fs::write(&path, &text).map_err(file_error("write", &path))?;
-        self.wait_until_created(connection, record, netns)?;
+        self.wait_until_created(connection, record)?;
         self.finish()
     }
 
     fn make_data_dirs(&self) -> Result<(), RuntimeError> {
         let ContainerDirs { data, home, .. } = &self.dirs;
         match home {
-            None if self.runtime.spares.take_directory(&self.runtime.config.data_dir, data) => Ok(()),
-            None => make_data_dir(data),
+            None => fs::create_dir(data).map_err(file_error("create", data)).and_then(|()| make_layer(data)),
             // If the `work` directory exists, an earlier container has used this writable layer.
             // Keep the permissions of the root directory, because that container may have changed
             // them.
@@ -239,22 +223,14 @@ impl ContainerBuilder<'_> {
     /// Waits until the shim has created the container. Attaches the network as soon as its
     /// namespace exists. If both the shim and the network setup fail, returns the error of the shim,
     /// because that error describes the real cause.
-    fn wait_until_created(
-        &self,
-        connection: &ShimConnection,
-        record: &ContainerRecord,
-        spare: Option<SpareNamespace>,
-    ) -> Result<(), RuntimeError> {
-        let attach = |netns: &OwnedFd, parts| {
-            endpoints::attach(self.runtime, (self.id, &record.spec), netns, parts, &record.connections)
-        };
-        let mut attached = spare.map(|spare| attach(&spare.netns, Some(spare.parts)));
+    fn wait_until_created(&self, connection: &ShimConnection, record: &ContainerRecord) -> Result<(), RuntimeError> {
+        let mut attached = Ok(());
         loop {
             match connection.receive().map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })? {
-                ShimReply::Cloned(pid) if attached.is_none() && !record.connections.endpoints.is_empty() => {
-                    attached = Some(endpoints::open_namespace(pid).and_then(|netns| attach(&netns, None)));
+                ShimReply::Cloned(pid) if !record.connections.endpoints.is_empty() => {
+                    attached = endpoints::attach(self.runtime, (self.id, &record.spec), pid, &record.connections);
                 }
-                ShimReply::Created => return attached.unwrap_or(Ok(())),
+                ShimReply::Created => return attached,
                 ShimReply::Failed(failure) => {
                     return Err(RuntimeError::Make { id: self.id.clone(), reason: failure.text });
                 }
@@ -296,12 +272,6 @@ impl ContainerBuilder<'_> {
             removal: tokio::sync::Mutex::new(()),
         })
     }
-}
-
-/// Creates a data directory with an empty writable layer.
-pub(super) fn make_data_dir(dir: &Path) -> Result<(), RuntimeError> {
-    fs::create_dir(dir).map_err(file_error("create", dir))?;
-    make_layer(dir)
 }
 
 fn make_layer(dir: &Path) -> Result<(), RuntimeError> {

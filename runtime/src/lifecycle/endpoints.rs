@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use skep_network::dns::{DnsSockets, NameServer};
+use skep_network::dns::NameServer;
 use skep_network::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Network, NetworkDriver, needs_gateway, port_address,
 };
@@ -16,7 +16,6 @@ use skep_network::{
 use super::create::{file_error, is_alive, save_ports};
 use super::registry::Container;
 use super::runtime::Runtime;
-use super::spares::NamespaceParts;
 use super::{host_setup, name_files};
 use crate::container::{ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, RuntimeError, files};
 
@@ -236,7 +235,7 @@ impl EndpointChange<'_> {
     /// Updates the DNS names and the network services after the endpoints have changed.
     fn announce(&self) -> Result<(), RuntimeError> {
         let (container, connections) = (self.container, self.container.connections());
-        start_network_services(self.runtime, (&container.id, &container.record.spec), self.netns, None, &connections)?;
+        start_network_services(self.runtime, (&container.id, &container.record.spec), self.netns, &connections)?;
         if container.status() == ContainerStatus::Running {
             self.runtime.container_names.publish(&container.id, &connections.endpoints);
         }
@@ -279,22 +278,17 @@ pub(crate) fn lease(runtime: &Runtime, id: &ContainerId, spec: &ContainerSpec) -
     Ok(connections)
 }
 
-/// Creates the interfaces of a new container in its network namespace. `parts` is set if the
-/// namespace was created in advance.
+/// Creates the interfaces of a new container in the network namespace of its init process.
 pub(crate) fn attach(
     runtime: &Runtime,
     (id, spec): (&ContainerId, &ContainerSpec),
-    netns: &OwnedFd,
-    parts: Option<NamespaceParts>,
+    init_pid: u32,
     connections: &Connections,
 ) -> Result<(), RuntimeError> {
     let Some(network) = runtime.backend.network() else { return Ok(()) };
-    let (spare, dns) = parts.map(|parts| (parts.network, parts.dns)).unzip();
-    match spare {
-        Some(spare) => network.attach_to_spare(id, (netns.as_fd(), spare), &connections.endpoints)?,
-        None => network.attach_endpoints(id, netns.as_fd(), &connections.endpoints)?,
-    }
-    start_network_services(runtime, (id, spec), netns.as_fd(), dns, connections)
+    let netns = open_namespace(init_pid)?;
+    network.attach_endpoints(id, netns.as_fd(), &connections.endpoints)?;
+    start_network_services(runtime, (id, spec), netns.as_fd(), connections)
 }
 
 /// Starts or updates two services for a container: the DNS listener in its network namespace, and
@@ -303,7 +297,6 @@ fn start_network_services(
     runtime: &Runtime,
     (id, spec): (&ContainerId, &ContainerSpec),
     netns: BorrowedFd<'_>,
-    sockets: Option<DnsSockets>,
     connections: &Connections,
 ) -> Result<(), RuntimeError> {
     let mesh = runtime.backend.mesh();
@@ -312,7 +305,7 @@ fn start_network_services(
     if !connections.needs_listener() {
         return Ok(());
     }
-    let served = runtime.container_names.serve((id, spec), (netns, sockets), &connections.endpoints);
+    let served = runtime.container_names.serve((id, spec), netns, &connections.endpoints);
     served.map_err(|source| RuntimeError::NameServer { id: id.clone(), source })
 }
 
@@ -369,7 +362,7 @@ fn namespace(container: &Container, action: &'static str) -> Result<OwnedFd, Run
 }
 
 /// Opens the network namespace of a process.
-pub(crate) fn open_namespace(pid: u32) -> Result<OwnedFd, RuntimeError> {
+fn open_namespace(pid: u32) -> Result<OwnedFd, RuntimeError> {
     let path = format!("/proc/{pid}/ns/net");
     File::open(&path).map(OwnedFd::from).map_err(file_error("open", Path::new(&path)))
 }

@@ -55,16 +55,14 @@ impl ForkServer {
     }
 
     /// Starts a shim for the container with this run directory. `control` is the shim's end of its
-    /// connection to the daemon. `prepared` is empty, or contains the container's network namespace
-    /// and then its prepared filesystems.
+    /// connection to the daemon.
     ///
     /// # Errors
     /// If the fork server cannot be started. Errors of the shim itself arrive on the `control`
     /// connection.
-    pub(crate) fn spawn_shim(&self, run_dir: &Path, control: &OwnedFd, prepared: &[&OwnedFd]) -> io::Result<()> {
-        let descriptors: Vec<_> = [&control].into_iter().chain(prepared).map(AsFd::as_fd).collect();
+    pub(crate) fn spawn_shim(&self, run_dir: &Path, control: &OwnedFd) -> io::Result<()> {
         let request = |process: &ForkServerProcess| {
-            datagram::send(&process.requests, run_dir.as_os_str().as_bytes(), &descriptors, SendFlags::empty())
+            datagram::send(&process.requests, run_dir.as_os_str().as_bytes(), &[control.as_fd()], SendFlags::empty())
         };
         let mut process = self.process.lock();
         if process.as_ref().is_some_and(|process| request(process).is_ok()) {

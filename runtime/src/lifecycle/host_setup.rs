@@ -14,7 +14,6 @@ use super::create::file_error;
 use super::endpoints::Connections;
 use super::registry::containers_dir;
 use super::runtime::Runtime;
-use super::spares::spares_dir;
 use crate::cgroup::device_access::{all_rules, own_rules_parent};
 use crate::cgroup::{self, CgroupError, ControlGroup, DeviceAccess, DeviceControl, DeviceProgram};
 use crate::container::{ContainerSpec, RuntimeConfig, RuntimeError, files};
@@ -22,7 +21,7 @@ use crate::rootfs::mounts::{FILES, MOUNT_POINTS};
 
 /// Creates the directories for containers, and the base layer. Does nothing if they exist.
 pub(crate) fn make_directories(config: &RuntimeConfig) -> Result<(), RuntimeError> {
-    for dir in [containers_dir(&config.run_dir), containers_dir(&config.data_dir), spares_dir(&config.data_dir)] {
+    for dir in [containers_dir(&config.run_dir), containers_dir(&config.data_dir)] {
         fs::create_dir_all(&dir).map_err(file_error("create", &dir))?;
         // Only root may enter this directory, because it contains the files of all containers.
         // Programs in a container are not affected, because they access their files through the

@@ -44,7 +44,6 @@ pub(crate) mod purge;
 pub(crate) mod registry;
 pub(crate) mod runtime;
 pub(crate) mod shim_connection;
-pub(crate) mod spares;
 pub(crate) mod steps;
 pub(crate) mod streams;
 pub(crate) mod sys;

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 
 use parking_lot::Mutex;
-use skep_network::dns::{DnsError, DnsListener, DnsNetwork, DnsSockets, DnsView, NameRecord, NameServer, Upstreams};
+use skep_network::dns::{DnsError, DnsListener, DnsNetwork, DnsView, NameRecord, NameServer, Upstreams};
 use skep_network::{Endpoint, NetworkDriver};
 
 use crate::container::{ContainerId, ContainerSpec};
@@ -58,19 +58,19 @@ impl ContainerNames {
     pub(crate) fn serve(
         &self,
         (id, spec): (&ContainerId, &ContainerSpec),
-        (netns, sockets): (BorrowedFd<'_>, Option<DnsSockets>),
+        netns: BorrowedFd<'_>,
         endpoints: &[Endpoint],
     ) -> Result<(), DnsError> {
         let view = view(id, spec, endpoints);
         if let Some(keeper) = &self.keeper {
             let has_overlay = endpoints.iter().any(|endpoint| endpoint.network().driver == NetworkDriver::Overlay);
-            return Ok(keeper.listen(id, (netns, sockets), view, has_overlay)?);
+            return Ok(keeper.listen(id, netns, view, has_overlay)?);
         }
         if let Some(listener) = self.listeners.lock().get(id) {
             listener.set_view(view);
             return Ok(());
         }
-        let listener = self.server.serve_on(netns, sockets, view)?;
+        let listener = self.server.serve(netns, view, None)?;
         self.listeners.lock().insert(id.clone(), listener);
         Ok(())
     }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use super::kept_logs::kept_logs_dir;
 use super::registry::containers_dir;
 use super::runtime::Runtime;
-use super::spares::spares_dir;
 use super::{adopt, devices, end, host_setup};
 use crate::cgroup::device_access::own_rules_parent;
 use crate::container::RuntimeError;
@@ -47,14 +46,12 @@ impl Runtime {
         *prepared = None;
         self.fork_server.close();
         self.container_names.keeper.iter().for_each(crate::keeper::Keeper::stop);
-        self.spares.clear();
         let results = [
             self.backend.remove_all(),
             self.remove_cgroup_parent(),
             end::remove_dir(&containers_dir(&self.config.data_dir)),
             end::remove_dir(&containers_dir(&self.config.run_dir)),
             end::remove_dir(&kept_logs_dir(&self.config.data_dir)),
-            end::remove_dir(&spares_dir(&self.config.data_dir)),
             end::remove_dir(&end::trash_dir(&self.config.data_dir)),
             end::remove_dir(&host_setup::base_layer(&self.config.data_dir)),
         ];

@@ -20,7 +20,6 @@ use super::backend::Backend;
 use super::fork_server::ForkServer;
 use super::names::ContainerNames;
 use super::registry::{Container, ContainerRegistry};
-use super::spares::{Spares, spares_dir};
 use super::throttle::Throttle;
 use super::{adopt, backend, create, end, host_setup, log_stream, sys};
 use crate::cgroup::{self, DeviceProgram, Hierarchy, Version};
@@ -54,7 +53,6 @@ pub struct Runtime {
     pub(super) security: SecurityModules,
     /// Starts shims.
     pub(crate) fork_server: ForkServer,
-    pub(crate) spares: Spares,
     creations: Throttle,
     /// Counter that generates unique names for directories in the trash.
     pub(crate) discarded: AtomicU64,
@@ -113,8 +111,6 @@ impl Runtime {
         let remover = BackgroundRemover::start();
         // Remove the files that the previous daemon left in the trash.
         remover.empty(&trash).map_err(create::file_error("list", &trash))?;
-        // Ignore the error, because the directory is missing at the first start and after a purge.
-        let _ = remover.empty(&spares_dir(&config.data_dir));
         let runtime = Arc::new(Self {
             config,
             backend,
@@ -125,7 +121,6 @@ impl Runtime {
             device_program: OnceLock::new(),
             security: SecurityModules::detect(Path::new("/")),
             fork_server,
-            spares: Spares::default(),
             creations: Throttle::per_processor(),
             discarded: AtomicU64::new(0),
             remover,

@@ -5,8 +5,7 @@
 //! [`mounts::root_steps`]. For example, these steps mount `/proc` and generated files such as
 //! `/etc/hosts`. [`sys`] makes the system calls for all of this. The machine needs no cleanup,
 //! because all mounts are in the container's mount namespace. The kernel removes them when the
-//! container's last process exits. To save time, the daemon runs some of the steps in advance
-//! ([`prepared`]).
+//! container's last process exits.
 //!
 //! **Images are untrusted.** In an image, `/etc` or `/proc` can be a symlink to any path. Each
 //! [`RootStep`] therefore runs after `pivot_root`, when a symlink can no longer lead out of the

@@ -72,7 +72,7 @@ pub enum RootStep {
         /// Restrictions of the mount.
         restrict: MountRestrictions,
     },
-    /// Attaches a filesystem that the daemon has created in advance.
+    /// Attaches a filesystem that the caller has created. [`root_steps`] never returns this step.
     Prepared {
         /// Mount point.
         at: String,
@@ -186,7 +186,7 @@ const NO_EXEC_NO_DEV: MountRestrictions = MountRestrictions { no_exec: true, no_
 const READONLY: MountRestrictions = MountRestrictions { no_exec: true, no_dev: true, read_only: true };
 
 /// Default size of `/dev/shm` in bytes. *Source:* Docker.
-pub(super) const SHM_BYTES: u64 = 64 << 20;
+const SHM_BYTES: u64 = 64 << 20;
 
 /// Standard devices. *Source:* OCI runtime specification, "Default Devices".
 const DEVICES: [(&str, (u32, u32)); 6] = [
@@ -226,7 +226,7 @@ const MASKED_PATHS: [&str; 12] = [
 
 /// Kernel parameters that let every user of the container send pings and listen on ports below
 /// 1024. This is safe, because the container has its own network. *Source:* Docker since 20.10.
-pub(super) const PARAMETERS: [(&str, &str); 2] =
+const PARAMETERS: [(&str, &str); 2] =
     [("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"), ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")];
 
 /// Kernel parameter that enables IP forwarding in the container. VPN servers require this setting,

@@ -28,13 +28,11 @@ mod attributes;
 mod devices;
 mod overlay;
 mod paths;
-mod prepare;
 mod terminal;
 mod view;
 
 pub use attach::{MountSources, attach_tree};
 pub(crate) use attributes::make_tree_readonly;
-pub(crate) use prepare::prepare_filesystems;
 pub use terminal::{attach_console, open_terminal};
 pub use view::{MountedRoot, mount_root, open_root_only};
 
@@ -89,7 +87,7 @@ pub struct DetachedMounts {
     pub files: Vec<OwnedFd>,
     /// The result of [`open_cgroups`].
     pub cgroups: Vec<OwnedFd>,
-    /// The filesystems that the daemon has created in advance. The list may be empty.
+    /// The filesystems for [`RootStep::Prepared`]. They have no effect on the steps of a container.
     pub prepared: Vec<OwnedFd>,
 }
 

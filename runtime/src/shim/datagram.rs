@@ -9,9 +9,8 @@ use rustix::net::{
     recvmsg, sendmsg,
 };
 
-/// Maximum number of descriptors in one datagram. The request to start a shim needs the most: a
-/// connection, a network namespace, and up to four filesystems. If a datagram has more descriptors,
-/// the kernel closes the extra descriptors.
+/// Maximum number of descriptors in one datagram. If a datagram has more descriptors, the kernel
+/// closes the extra descriptors.
 pub const DESCRIPTORS_MAX: usize = 6;
 
 /// Sends a datagram with descriptors.

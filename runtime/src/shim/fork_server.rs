@@ -24,16 +24,6 @@ pub(super) struct SpawnRequest {
     pub(super) dir: PathBuf,
     /// The shim's end of the connection to the daemon.
     pub(super) control: OwnedFd,
-    pub(super) prepared: PreparedParts,
-}
-
-/// The parts of a container that the daemon has created in advance, if any.
-#[derive(Default)]
-pub(super) struct PreparedParts {
-    /// The network namespace.
-    pub(super) network: Option<OwnedFd>,
-    /// The filesystems that [`crate::rootfs::prepared`] describes.
-    pub(super) filesystems: Vec<OwnedFd>,
 }
 
 /// Values that are the same for all shims. They are computed only once, when the fork server
@@ -103,8 +93,6 @@ pub(super) fn serve(requests: OwnedFd) -> Option<(SpawnRequest, ShimDefaults)> {
 fn receive(requests: &OwnedFd) -> io::Result<Option<SpawnRequest>> {
     let mut path = [0; DATAGRAM_MAX];
     let (length, descriptors) = datagram::receive(requests, &mut path, RecvFlags::empty())?;
-    let (dir, mut descriptors) = (PathBuf::from(OsStr::from_bytes(&path[..length])), descriptors.into_iter());
-    let control = descriptors.next();
-    let prepared = PreparedParts { network: descriptors.next(), filesystems: descriptors.collect() };
-    Ok(control.map(|control| SpawnRequest { dir, control, prepared }))
+    let dir = PathBuf::from(OsStr::from_bytes(&path[..length]));
+    Ok(descriptors.into_iter().next().map(|control| SpawnRequest { dir, control }))
 }

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use rustix::thread::UnshareFlags;
 
 use super::exec::{CREATE_PROCESS, explain};
-use super::fork_server::{PreparedParts, ShimDefaults};
+use super::fork_server::ShimDefaults;
 use super::special_options::OpenedMounts;
 use super::{datagram, special_options};
 use crate::container::{TerminalSize, set_terminal_size};
@@ -64,7 +64,6 @@ pub(super) struct Init {
     /// For an exec program, the pidfd of the container's init process. `None` in the init process
     /// itself.
     pub(super) container: Option<OwnedFd>,
-    pub(super) prepared: PreparedParts,
 }
 
 impl Init {
@@ -77,8 +76,8 @@ impl Init {
         pipes: [Option<OwnedFd>; 3],
         status: OwnedFd,
     ) -> Self {
-        let (terminal_size, detached, mounts, prepared) = Default::default();
-        Self { config, defaults, join_files, pipes, terminal_size, status, detached, mounts, container: None, prepared }
+        let (terminal_size, detached, mounts) = Default::default();
+        Self { config, defaults, join_files, pipes, terminal_size, status, detached, mounts, container: None }
     }
 
     /// Runs all steps and executes the program. If something fails, reports the error and returns
@@ -172,7 +171,7 @@ impl Init {
                 Ok(rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?)
             }
             InitStage::ChooseProfile => special_options::choose_profile(options),
-            InitStage::JoinNamespaces => special_options::join_namespaces(options, self.prepared.network.take()),
+            InitStage::JoinNamespaces => special_options::join_namespaces(options),
             InitStage::Hostname if options.namespaces.has_host_uts => Ok(()),
             InitStage::Hostname => Ok(nix::unistd::sethostname(&config.hostname)?),
             InitStage::OpenMounts => {
@@ -220,7 +219,7 @@ impl Init {
         let label = self.config.options().root.mount_label.as_deref();
         let files = rootfs::sys::make_files(&self.config.overlay.target, &self.config.files, label)?;
         let cgroups = rootfs::sys::open_cgroups(&self.config.groups, self.config.options().root.is_system_writable)?;
-        self.detached = DetachedMounts { files, cgroups, prepared: std::mem::take(&mut self.prepared.filesystems) };
+        self.detached = DetachedMounts { files, cgroups, ..DetachedMounts::default() };
         rootfs::sys::enter_root(&self.config.overlay, label)
     }
 
@@ -231,11 +230,7 @@ impl Init {
         let network_admin = self.config.capabilities.has("NET_ADMIN");
         let (groups, extras) = (&self.config.groups, &self.config.options().root);
         let options = RootOptions { read_only: self.config.read_only, network_admin, groups, extras };
-        let mut steps = rootfs::root_steps(&options);
-        if !self.detached.prepared.is_empty() {
-            steps = rootfs::prepared::remaining_steps(steps);
-        }
-        for step in steps {
+        for step in rootfs::root_steps(&options) {
             rootfs::sys::run_step(&step, &self.detached).map_err(|e| io::Error::other(format!("{step}: {e}")))?;
         }
         rustix::process::umask(Mode::from_raw_mode(0o022));

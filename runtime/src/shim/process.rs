@@ -12,7 +12,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 use rustix::pipe::{PipeFlags, pipe_with};
 
-use super::fork_server::{self, PreparedParts, ShimDefaults, SpawnRequest};
+use super::fork_server::{self, ShimDefaults, SpawnRequest};
 use super::init::Init;
 use super::output::{READ_MAX, output_pipe};
 use super::supervise::{InitProcess, Shim};
@@ -47,13 +47,13 @@ pub fn main(args: &[OsString]) -> ExitCode {
 }
 
 fn run_shim(request: SpawnRequest, mut defaults: ShimDefaults) -> ExitCode {
-    let SpawnRequest { dir, control, prepared } = request;
+    let SpawnRequest { dir, control } = request;
     sys::restore_child_exits();
     let _ = rustix::process::setsid();
     let _ = rustix::thread::set_name(c"skep:shim");
     match receive_config(&control, &mut defaults.buffer)
         .map_err(failed("receive the configuration"))
-        .and_then(|config| create_container((&dir, &control), config, defaults, prepared))
+        .and_then(|config| create_container((&dir, &control), config, defaults))
     {
         Ok(AfterClone::Init(init)) => init.run(),
         Ok(AfterClone::Shim(shim)) => supervise_container(*shim, control),
@@ -102,7 +102,6 @@ fn create_container(
     (dir, control): (&Path, &OwnedFd),
     config: ShimConfig,
     defaults: ShimDefaults,
-    prepared: PreparedParts,
 ) -> Result<AfterClone, Failure> {
     let created = config.groups.iter().try_for_each(cgroup::create).map_err(|e| cgroup_failure(&e));
     let cgroups = created.and_then(|()| open_cgroups(&config.groups));
@@ -115,12 +114,11 @@ fn create_container(
     special_options::lock_home(&config).map_err(failed("use the home directory of the container"))?;
     let streams = Streams::new(&config).map_err(failed("create the streams of the program"))?;
     let (near, far) = status_pair().map_err(failed("create a socket"))?;
-    let has_network = prepared.network.is_some();
-    let cloned = special_options::clone_init(config.options(), has_network, cgroups.unified.as_ref().map(AsFd::as_fd));
+    let cloned = special_options::clone_init(config.options(), cgroups.unified.as_ref().map(AsFd::as_fd));
     match cloned.map_err(failed("clone the container's init"))? {
         Cloned::Child => {
             let init = Init::new(config, defaults, cgroups.join_files, streams.program, far);
-            Ok(AfterClone::Init(Box::new(Init { prepared, ..init })))
+            Ok(AfterClone::Init(Box::new(init)))
         }
         Cloned::Parent(pid, pidfd) => {
             let child = InitProcess { pid, pidfd, outputs: streams.outputs, input: streams.input, status: near };

@@ -28,17 +28,12 @@ use crate::shim::sys::{self, Cloned};
 const SHARED_MEMORY: &str = "/dev/shm";
 
 /// Creates the init process with `clone`. The process starts in the new namespaces of its
-/// container, and in the v2 cgroup if the container has one. `has_network` is true if the
-/// container's network namespace already exists.
+/// container, and in the v2 cgroup if the container has one.
 ///
 /// If the pid namespace is shared, other containers can see the init process while it still has all
 /// privileges. To protect its memory and descriptors, this function clears the dumpable flag, and
 /// the init process inherits this setting. `execve` sets the flag again. *Source:* CVE-2016-9962.
-pub(super) fn clone_init(
-    options: &ShimOptions,
-    has_network: bool,
-    group: Option<BorrowedFd<'_>>,
-) -> io::Result<Cloned> {
+pub(super) fn clone_init(options: &ShimOptions, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
     if options.namespaces.pid != SharedNamespace::Own {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     }
@@ -47,8 +42,7 @@ pub(super) fn clone_init(
     if let SharedNamespace::Process(process) = options.namespaces.pid {
         join(process, "pid", LinkNameSpaceType::ProcessID)?;
     }
-    let existing = if has_network { libc::CLONE_NEWNET } else { 0 };
-    sys::clone_init(options.namespaces.clone_flags() & !existing, group)
+    sys::clone_init(options.namespaces.clone_flags(), group)
 }
 
 /// Moves this process into a namespace of another process.
@@ -63,13 +57,9 @@ fn join(process: ProcessId, name: &str, kind: LinkNameSpaceType) -> io::Result<(
     Ok(move_into_link_name_space(namespace.as_fd(), Some(kind))?)
 }
 
-/// Joins the namespaces that the container shares with other containers. Also joins `own_network`,
-/// the network namespace that the daemon has created in advance. Enables the loopback interface if
-/// the daemon does not set up the container's network.
-pub(super) fn join_namespaces(options: &ShimOptions, own_network: Option<OwnedFd>) -> io::Result<()> {
-    if let Some(namespace) = own_network {
-        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-    }
+/// Joins the namespaces that the container shares with other containers. Enables the loopback
+/// interface if the daemon does not set up the container's network.
+pub(super) fn join_namespaces(options: &ShimOptions) -> io::Result<()> {
     if let SharedNamespace::Process(process) = options.namespaces.network {
         join(process, "net", LinkNameSpaceType::Network)?;
     }

@@ -15,7 +15,6 @@ use skep_proto::model::TaskId;
 
 use super::lab::{ALL, Lab, check_service, of_service};
 use super::probe::eventually;
-use crate::spare_interfaces::SPARE_PAIRS;
 use crate::support::{Machine, SKEP};
 
 /// Number of tasks that fill a /24 subnet. The service's virtual address takes one more address.
@@ -73,11 +72,8 @@ pub(super) fn stack_can_be_deployed_and_removed_a_hundred_times(lab: &mut Lab) {
     });
 }
 
-/// Counts the interfaces, except for up to [`SPARE_PAIRS`] spare pairs. More would be a leak.
 fn count_interfaces(machine: &Machine) -> usize {
-    let links = machine.run(&["ip", "-o", "link"]).stdout;
-    let links = String::from_utf8_lossy(&links);
-    links.lines().count() - links.matches("skep-spare").count().min(SPARE_PAIRS)
+    String::from_utf8_lossy(&machine.run(&["ip", "-o", "link"]).stdout).lines().count()
 }
 
 /// Runs ten thousand tasks in one /24 subnet, in batches. In other orchestrators, some addresses

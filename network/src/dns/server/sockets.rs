@@ -20,10 +20,7 @@ pub struct DnsSockets {
 
 impl DnsSockets {
     /// Opens the sockets in the thread's network namespace, and redirects the DNS port to them.
-    ///
-    /// # Errors
-    /// If the sockets or their firewall rules cannot be created.
-    pub fn open() -> io::Result<Self> {
+    fn open() -> io::Result<Self> {
         let address = SocketAddr::from((DNS_ADDRESS, ALIAS.port));
         let (udp, tcp) = (std::net::UdpSocket::bind(address)?, std::net::TcpListener::bind(address)?);
         udp.set_nonblocking(true)?;
@@ -40,13 +37,12 @@ impl DnsSockets {
         in_namespace(netns, || add_port_alias(ALIAS, &[AliasChain::Ports]))
     }
 
-    /// Returns a container's network namespace, its UDP socket and its TCP socket. Opens the sockets
-    /// unless they were `prepared`.
+    /// Opens the sockets. Returns the container's network namespace, its UDP socket and its TCP socket.
     ///
     /// # Errors
     /// If the sockets or their firewall rules cannot be created.
-    pub fn descriptors(prepared: Option<Self>, netns: BorrowedFd<'_>, view: &DnsView) -> io::Result<[OwnedFd; 3]> {
-        let Self { udp, tcp } = prepared.map_or_else(|| in_namespace(netns, Self::open), Ok)?;
+    pub fn descriptors(netns: BorrowedFd<'_>, view: &DnsView) -> io::Result<[OwnedFd; 3]> {
+        let Self { udp, tcp } = in_namespace(netns, Self::open)?;
         // While the sockets are closed, queries are normally dropped, so that clients retry. But a
         // container without DNS names has fallback name servers. Its queries are refused, so that
         // it asks these servers at once.
