@@ -113,6 +113,22 @@ fn only_a_privileged_container_can_write_to_sys() {
     assert!(privileged.contains("sysfs /sys sysfs rw,"), "{privileged}");
 }
 
+/// The daemon creates `eth0`, and writes 0 to `accept_redirects`.
+#[test]
+fn sysctls_of_a_container_are_written_after_its_network_is_attached() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.import_busybox("box");
+    let options = "--sysctl net.ipv4.conf.eth0.arp_ignore=2 --sysctl net.ipv4.conf.all.accept_redirects=1";
+    let script = "cd /proc/sys/net/ipv4/conf; cat eth0/arp_ignore all/accept_redirects";
+    for _ in 0..20 {
+        assert_eq!(run(&machine, &format!("run --rm {options} box sh -c"), &[script]), "2\n1\n");
+    }
+}
+
 #[test]
 fn task_can_share_the_namespaces_of_another_container() {
     if !can_run() {

@@ -200,7 +200,7 @@ impl ContainerBuilder<'_> {
         let text = serde_json::to_vec(record).expect("a container record can be written as JSON");
         let path = self.dirs.run.join("record.new");
         fs::write(&path, &text).map_err(file_error("write", &path))?;
-        self.wait_until_created(connection, record)?;
+        self.wait_until_created(connection, shim_config, record)?;
         self.finish()
     }
 
@@ -223,18 +223,31 @@ impl ContainerBuilder<'_> {
     /// Waits until the shim has created the container. Attaches the network as soon as its
     /// namespace exists. If both the shim and the network setup fail, returns the error of the shim,
     /// because that error describes the real cause.
-    fn wait_until_created(&self, connection: &ShimConnection, record: &ContainerRecord) -> Result<(), RuntimeError> {
+    fn wait_until_created(
+        &self,
+        connection: &ShimConnection,
+        shim_config: &ShimConfig,
+        record: &ContainerRecord,
+    ) -> Result<(), RuntimeError> {
         let mut attached = Ok(());
         loop {
             match connection.receive().map_err(|source| RuntimeError::Shim { id: self.id.clone(), source })? {
-                ShimReply::Cloned(pid) if !record.connections.endpoints.is_empty() => {
-                    attached = endpoints::attach(self.runtime, (self.id, &record.spec), pid, &record.connections);
+                ShimReply::Cloned(pid) => {
+                    if !record.connections.endpoints.is_empty() {
+                        attached = endpoints::attach(self.runtime, (self.id, &record.spec), pid, &record.connections);
+                    }
+                    match (shim_config.waits_for_network(), &attached) {
+                        // Sending fails only if the shim has ended, which the next call reports.
+                        (true, Ok(())) => drop(connection.send_network_ready()),
+                        (true, Err(_)) => return attached,
+                        (false, _) => {}
+                    }
                 }
                 ShimReply::Created => return attached,
                 ShimReply::Failed(failure) => {
                     return Err(RuntimeError::Make { id: self.id.clone(), reason: failure.text });
                 }
-                ShimReply::Cloned(_) | ShimReply::Done | ShimReply::Running(_) | ShimReply::Ended(_) => {}
+                ShimReply::Done | ShimReply::Running(_) | ShimReply::Ended(_) => {}
             }
         }
     }

@@ -79,6 +79,11 @@ impl ShimConnection {
         datagram::send(&self.0, &protocol::DIRECTORIES_READY, &[], SendFlags::empty())
     }
 
+    /// Tells a new shim that the interfaces of its container exist.
+    pub(crate) fn send_network_ready(&self) -> io::Result<()> {
+        datagram::send(&self.0, &protocol::NETWORK_READY, &[], SendFlags::empty())
+    }
+
     /// Tells the shim to stop the creation of the container, and waits until the shim and the init
     /// process have ended. If these processes hang in the kernel, this function returns after
     /// [`ANSWER_MAX`]. The processes are then killed when the cgroups are removed.

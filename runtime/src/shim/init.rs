@@ -84,6 +84,11 @@ impl Init {
     /// the exit code.
     pub(super) fn run(mut self: Box<Self>) -> ExitCode {
         let _ = rustix::thread::set_name(c"skep:init");
+        if self.config.waits_for_network()
+            && let Err(e) = self.await_shim()
+        {
+            return self.report(format!("wait for the network: {e}"), None);
+        }
         let mut user_ids = UserIds { uid: 0, gid: 0, groups: Vec::new(), home: "/".to_owned() };
         for stage in stages::INIT_STAGES {
             if let Err(e) = self.run_stage(stage, &mut user_ids) {
@@ -282,6 +287,11 @@ impl Init {
 
     fn await_start(&self) -> io::Result<()> {
         rustix::io::write(&self.status, &InitReport::Ready.encode())?;
+        self.await_shim()
+    }
+
+    /// Waits for the next datagram of the shim.
+    fn await_shim(&self) -> io::Result<()> {
         let mut request = [0];
         match rustix::io::read(&self.status, &mut request)? {
             0 => Err(io::Error::other("the shim has ended")),

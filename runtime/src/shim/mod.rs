@@ -10,6 +10,8 @@
 //!
 //! **Configuration.** The daemon sends the [`protocol::ShimConfig`] as the first message on the
 //! connection. The shim then creates the cgroups, and waits for [`protocol::DIRECTORIES_READY`].
+//! The daemon attaches the network while the init process sets up the root filesystem. But an init
+//! process that must write kernel parameters of the network waits for the interfaces first.
 //!
 //! **Files.** The shim writes these files to the run directory of the container, so that a
 //! restarted daemon can read the files:

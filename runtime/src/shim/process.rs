@@ -91,11 +91,17 @@ fn receive_config(control: &OwnedFd, datagram: &mut [u8]) -> io::Result<ShimConf
     }
 }
 
-/// Waits until the daemon has created the directories of the container.
-fn wait_for_directories(control: &OwnedFd) -> io::Result<()> {
+/// Waits for the next datagram of the daemon, which must be `expected`.
+fn wait_for(control: &OwnedFd, expected: [u8; 1]) -> io::Result<()> {
     let mut datagram = [0];
     datagram::receive(control, &mut datagram, RecvFlags::empty())?;
-    if datagram == protocol::DIRECTORIES_READY { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    if datagram == expected { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+}
+
+/// Lets the init process continue when the daemon has attached the network.
+fn release_init(control: &OwnedFd, init: &InitProcess) -> io::Result<()> {
+    wait_for(control, protocol::NETWORK_READY)?;
+    datagram::send(&init.status, &protocol::NETWORK_READY, &[], SendFlags::empty())
 }
 
 fn create_container(
@@ -108,7 +114,7 @@ fn create_container(
     // Wait for the daemon's message even if the cgroup setup has failed. If the shim exited with
     // this message unread, the kernel would reset the connection, and the daemon would not receive
     // the cgroup error.
-    wait_for_directories(control).map_err(failed("wait for the directories of the container"))?;
+    wait_for(control, protocol::DIRECTORIES_READY).map_err(failed("wait for the directories of the container"))?;
     let cgroups = cgroups?;
     rustix::process::chdir(dir).map_err(io::Error::from).map_err(failed("enter the run directory"))?;
     special_options::lock_home(&config).map_err(failed("use the home directory of the container"))?;
@@ -194,7 +200,8 @@ fn cgroup_failure(error: &dyn std::error::Error) -> Failure {
 fn supervise_container(parts: (ShimConfig, ShimDefaults, InitProcess), control: OwnedFd) -> ExitCode {
     let (config, defaults, child) = parts;
     send(&control, &ShimReply::Cloned(child.pid));
-    let prepared = process_id(child.pid).and_then(|init| Ok((init, process_id(std::process::id())?, listen()?)));
+    let released = if config.waits_for_network() { release_init(&control, &child) } else { Ok(()) };
+    let prepared = released.and_then(|()| Ok((process_id(child.pid)?, process_id(std::process::id())?, listen()?)));
     match prepared {
         Ok((init, shim, listener)) => Shim::new((config, defaults), child, (shim, init), (control, listener)).run(),
         Err(e) => {

@@ -90,6 +90,12 @@ impl ShimConfig {
         static PLAIN: ShimOptions = ShimOptions::PLAIN;
         self.options.as_deref().unwrap_or(&PLAIN)
     }
+
+    /// Returns whether the init process must wait for [`NETWORK_READY`]. A kernel parameter of the
+    /// network can name an interface, or override a value that the daemon writes.
+    pub(crate) fn waits_for_network(&self) -> bool {
+        self.options().root.sysctls.iter().any(|(path, _)| path.starts_with("net/"))
+    }
 }
 
 impl ShimConfig {
@@ -241,6 +247,10 @@ pub const SPEC_MAX: usize = 8 << 20;
 /// The datagram that tells the shim that the container's directories exist. The daemon sends it
 /// after the configuration.
 pub const DIRECTORIES_READY: [u8; 1] = *b"R";
+
+/// The datagram that tells the shim that the container's interfaces exist. The shim passes it on to
+/// the init process. The daemon sends it only if [`ShimConfig::waits_for_network`].
+pub(crate) const NETWORK_READY: [u8; 1] = *b"N";
 
 /// Splits the serialized configuration into datagrams. The last datagram begins with `L`. All other
 /// datagrams begin with `M`.
@@ -395,8 +405,9 @@ pub fn start_ticks(stat: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn encoded_shim_messages_can_be_decoded() {
