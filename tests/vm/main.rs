@@ -21,13 +21,14 @@ use machine::{Guest, Transcript};
 
 /// Tests that need working cgroup controllers. Their results must appear in the output, which
 /// proves that they were not skipped.
-const CGROUP_TESTS: [&str; 6] = [
+const CGROUP_TESTS: [&str; 7] = [
     "program_is_killed_if_it_exceeds_the_memory_limit",
     "program_cannot_fork_if_the_process_limit_is_reached",
     "cpu_limit_is_written_to_the_cgroup",
     "program_runs_in_the_cgroups_of_its_container",
     "container_cannot_open_devices_of_the_machine",
     "ebpf_program_denies_access_to_devices",
+    "exec_works_if_the_container_has_created_cgroups",
 ];
 
 /// The tests of the whole product, in order. Later tests use the results of earlier tests.

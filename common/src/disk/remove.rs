@@ -194,6 +194,7 @@ mod tests {
     #[test]
     fn removal_does_not_enter_another_mount() {
         if !rustix::process::geteuid().is_root() {
+            assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "this test needs root");
             return println!("SKIP: needs root");
         }
         let dir = tempfile::tempdir().unwrap();

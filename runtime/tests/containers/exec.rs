@@ -7,7 +7,7 @@ use skep_runtime::{ContainerSpec, Runtime, RuntimeError};
 
 use crate::Test;
 use crate::streams::{ALL, OUTPUT, read_all, read_until, resize, write};
-use crate::support::{TIMEOUT, id, printed, scaled, shell, shims, spec, wait_for, with_env};
+use crate::support::{TIMEOUT, cgroup_v2, id, printed, scaled, shell, shims, spec, wait_for, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("exec_returns_output_and_exit_code", exec_returns_output_and_exit_code),
@@ -33,9 +33,12 @@ pub(crate) const TESTS: &[Test] = &[
     ("exec_programs_end_when_their_container_ends", exec_programs_end_when_their_container_ends),
     ("exec_needs_a_running_container", exec_needs_a_running_container),
     ("exec_works_if_dev_null_was_replaced", exec_works_if_dev_null_was_replaced),
-    ("exec_works_if_the_container_has_created_cgroups", exec_works_if_the_container_has_created_cgroups),
     ("shim_frees_all_resources_of_ended_exec_programs", shim_frees_all_resources_of_ended_exec_programs),
 ];
+
+/// The tests that exist only on a machine whose cgroup v2 has controllers. `tests/vm` requires them.
+pub(crate) const V2_CONTROLLER_TESTS: &[Test] =
+    &[("exec_works_if_the_container_has_created_cgroups", exec_works_if_the_container_has_created_cgroups)];
 
 fn command(command: &[&str]) -> ExecSpec {
     ExecSpec { command: command.iter().map(|word| (*word).to_owned()).collect(), ..ExecSpec::default() }
@@ -402,12 +405,8 @@ fn exec_works_if_dev_null_was_replaced() {
 /// controllers for the child cgroups. After that, the kernel refuses new processes in the
 /// container's top cgroup.
 fn exec_works_if_the_container_has_created_cgroups() {
-    let trees = skep_runtime::cgroup::mounted().unwrap();
-    let tree = trees.iter().find(|tree| tree.version == skep_runtime::cgroup::Version::V2);
-    let Some((tree, controller)) = tree.and_then(|tree| Some((tree, tree.controllers.first()?))) else {
-        println!("SKIP exec_works_if_the_container_has_created_cgroups: cgroup v2 has no controllers");
-        return;
-    };
+    let tree = cgroup_v2().unwrap();
+    let controller = &tree.controllers[0];
     with_env(async |env| {
         let runtime = env.open().await;
         running(&runtime, sleeping()).await;

@@ -29,6 +29,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("new_working_directory_belongs_to_root", new_working_directory_belongs_to_root),
     ("files_in_dev_of_the_image_are_ignored", files_in_dev_of_the_image_are_ignored),
     ("image_with_an_oversized_passwd_file_is_refused", image_with_an_oversized_passwd_file_is_refused),
+    #[cfg(target_arch = "x86_64")]
     ("container_can_run_32_bit_programs", container_can_run_32_bit_programs),
     ("container_cannot_change_the_skep_binary", container_cannot_change_the_skep_binary),
 ];
@@ -388,11 +389,8 @@ fn image_with_an_oversized_passwd_file_is_refused() {
     });
 }
 
+#[cfg(target_arch = "x86_64")]
 fn container_can_run_32_bit_programs() {
-    if cfg!(not(target_arch = "x86_64")) {
-        println!("SKIP container_can_run_32_bit_programs: only x86_64 runs programs of two kinds");
-        return;
-    }
     with_env(async |env| {
         let program = env.image.layers[0].join("bin/small");
         std::fs::write(&program, program_with_32_bits()).unwrap();
@@ -403,6 +401,7 @@ fn container_can_run_32_bit_programs() {
 }
 
 /// Returns a program for i386 that prints `32` and exits with 7. *Source:* elf(5).
+#[cfg(target_arch = "x86_64")]
 fn program_with_32_bits() -> Vec<u8> {
     let base: u32 = 0x0804_8000;
     let start = base + 84;

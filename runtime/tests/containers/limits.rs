@@ -6,7 +6,7 @@ use skep_runtime::container::{BlockLimit, BlockLimitKind};
 use skep_runtime::{Resources, Runtime};
 
 use crate::Test;
-use crate::support::{BUSYBOX, TestEnv, id, run, shell, spec, with_env};
+use crate::support::{BUSYBOX, TestEnv, cgroup_v2, id, run, shell, skip, spec, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("program_is_killed_if_it_exceeds_the_memory_limit", program_is_killed_if_it_exceeds_the_memory_limit),
@@ -160,8 +160,7 @@ fn limits_stay_unchanged_if_an_update_is_refused() {
         let before = spec.resources.clone();
         runtime.create(id("a"), spec).await.unwrap();
         if setting(&env, ["blkio.throttle.read_bps_device", "io.max"]).is_none() {
-            println!("limits_stay_unchanged_if_an_update_is_refused: this kernel cannot limit disks");
-            return;
+            return skip("this kernel cannot limit disks");
         }
         let device = env.path().join("disk");
         mknod(&device, SFlag::S_IFBLK, Mode::S_IRUSR, makedev(4000, 99)).unwrap();
@@ -229,11 +228,7 @@ fn container_cannot_open_devices_of_the_machine() {
 /// The test loads the eBPF program into its own v2 cgroup. So it also works on machines where the
 /// runtime uses cgroup v1 for device rules.
 fn ebpf_program_denies_access_to_devices() {
-    let trees = cgroup::mounted().unwrap();
-    let Some(tree) = trees.iter().find(|h| h.version == Version::V2) else {
-        println!("SKIP ebpf_program_denies_access_to_devices: no cgroup2 mount");
-        return;
-    };
+    let Some(tree) = &cgroup_v2() else { return skip("no cgroup2 mount") };
     let parent = format!("skep-guard-{}", std::process::id());
     let groups = cgroup::groups(std::slice::from_ref(tree), &parent, "");
     DeviceProgram::load().unwrap().attach(&groups[0]).unwrap();

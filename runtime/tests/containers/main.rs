@@ -43,6 +43,7 @@ fn main() -> ExitCode {
     skep_runtime::raise_open_files();
     let filter = args.iter().skip(1).find(|a| !a.to_string_lossy().starts_with('-'));
     let wanted = |name: &str| filter.is_none_or(|f| name.contains(&*f.to_string_lossy()));
+    let has_v2_controllers = support::cgroup_v2().is_some_and(|tree| !tree.controllers.is_empty());
     let groups = [
         life::TESTS,
         limits::TESTS,
@@ -54,6 +55,7 @@ fn main() -> ExitCode {
         volumes::TESTS,
         streams::TESTS,
         exec::TESTS,
+        if has_v2_controllers { exec::V2_CONTROLLER_TESTS } else { &[] },
         mounts::TESTS,
         namespaces::TESTS,
         privileges::TESTS,

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use skep_runtime::cgroup::{self, Version};
+use skep_runtime::cgroup::{self};
 use skep_runtime::{ContainerSpec, ContainerStatus, Runtime, RuntimeError};
 
 use crate::Test;
-use crate::support::{BUSYBOX, TIMEOUT, id, printed, shell, spec, wait_for, with_env};
+use crate::support::{BUSYBOX, TIMEOUT, cgroup_v2, id, printed, shell, skip, spec, wait_for, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("paused_container_does_not_run", paused_container_does_not_run),
@@ -106,11 +106,7 @@ fn only_a_running_container_can_be_paused() {
 /// This test also works on machines where the runtime suspends containers with cgroup v1, because a
 /// v2 cgroup needs no controller to suspend its processes.
 fn cgroup_v2_can_suspend_its_processes() {
-    let trees = cgroup::mounted().unwrap();
-    let Some(tree) = trees.iter().find(|tree| tree.version == Version::V2) else {
-        println!("SKIP cgroup_v2_can_suspend_its_processes: no cgroup2 mount");
-        return;
-    };
+    let Some(tree) = &cgroup_v2() else { return skip("no cgroup2 mount") };
     let groups = cgroup::groups(std::slice::from_ref(tree), &format!("skep-freeze-{}", std::process::id()), "");
     cgroup::create(&groups[0]).unwrap();
     let script = "echo 0 > $1/cgroup.procs && exec sleep 1000";

@@ -2,12 +2,12 @@
 
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use skep_runtime::cgroup::device_access::{all_rules, parse_rule};
-use skep_runtime::cgroup::{self, DeviceProgram, Version};
+use skep_runtime::cgroup::{self, DeviceProgram};
 use skep_runtime::container::{Device, SeccompProfile, Ulimit};
 use skep_runtime::{ContainerSpec, RuntimeError};
 
 use crate::Test;
-use crate::support::{BUSYBOX, TIMEOUT, id, printed, run, shell, spec, wait_for, with_env};
+use crate::support::{BUSYBOX, TIMEOUT, cgroup_v2, id, printed, run, shell, skip, spec, wait_for, with_env};
 
 pub(crate) const TESTS: &[Test] = &[
     ("privileged_container_has_all_privileges", privileged_container_has_all_privileges),
@@ -98,11 +98,7 @@ fn container_can_use_requested_devices() {
 /// The test loads the eBPF program into its own v2 cgroup. So it also works on machines where the
 /// runtime uses cgroup v1 for device rules.
 fn ebpf_program_allows_access_to_requested_devices() {
-    let trees = cgroup::mounted().unwrap();
-    let Some(tree) = trees.iter().find(|h| h.version == Version::V2) else {
-        println!("SKIP ebpf_program_allows_access_to_requested_devices: no cgroup2 mount");
-        return;
-    };
+    let Some(tree) = &cgroup_v2() else { return skip("no cgroup2 mount") };
     let groups = cgroup::groups(std::slice::from_ref(tree), &format!("skep-devices-{}", std::process::id()), "");
     let rules: Vec<_> = ["c 1:11 r", "a 7:* w"].iter().flat_map(|rule| parse_rule(rule).unwrap()).collect();
     DeviceProgram::load_rules(&all_rules(&rules)).unwrap().attach(&groups[0]).unwrap();

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use skep_image::{Image, ImageConfig};
+use skep_runtime::cgroup::{self, Hierarchy, Version};
 use skep_runtime::logs::{LogItem, LogLine, LogQuery, Stream};
 use skep_runtime::{ContainerExit, ContainerId, ContainerSpec, Runtime, RuntimeConfig};
 
@@ -133,6 +134,17 @@ pub(crate) fn with_env<F: Future<Output = ()>>(test: impl FnOnce(Arc<TestEnv>) -
     });
     drop(tokio);
     env.assert_clean();
+}
+
+/// Returns the cgroup v2 hierarchy. It has no controllers if they all use cgroup v1.
+pub(crate) fn cgroup_v2() -> Option<Hierarchy> {
+    cgroup::mounted().unwrap().into_iter().find(|tree| tree.version == Version::V2)
+}
+
+/// Reports that a test cannot run on this machine. Panics if `SKEP_REQUIRE_ALL` is set.
+pub(crate) fn skip(reason: &str) {
+    assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "{reason}");
+    println!("SKIP: {reason}");
 }
 
 pub(crate) fn id(name: &str) -> ContainerId {
