@@ -13,6 +13,7 @@ pub mod container;
 pub mod event;
 pub mod image;
 pub mod network;
+mod random;
 pub mod volume;
 
 pub use skep_image::registry;

@@ -11,10 +11,11 @@ use tokio::sync::{OwnedMutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 use tokio_util::sync::CancellationToken;
 
 use super::containers::Containers;
-use super::engine::{Engine, random_id};
+use super::engine::Engine;
 use super::instance::RunStage;
 use super::transfer::Transfer;
 use crate::container::{ContainerError, ContainerState};
+use crate::random::random_id;
 
 /// The locations of a container's files. While this value exists, a stopped container cannot be
 /// started.

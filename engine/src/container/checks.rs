@@ -10,11 +10,12 @@ use skep_runtime::container::{ExecSpec, RunningExec, StreamSelection};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
-use super::engine::{Engine, random_id};
+use super::engine::Engine;
 use super::exec_programs::KILLED;
 use super::instance::{Container, RunStage};
 use crate::container::health::{NO_EXIT_CODE, OUTPUT_BYTES_MAX};
 use crate::container::{ContainerState, HealthCheck, HealthResult};
+use crate::random::random_id;
 
 /// Maximum time to wait for more output after the end of a health check. The limit is needed
 /// because a background process of the check can keep the output open.

@@ -7,7 +7,7 @@ use skep_image::Image;
 use skep_runtime::container::command;
 use skep_runtime::{ContainerId, RuntimeError};
 
-use super::engine::{Engine, random, random_id};
+use super::engine::Engine;
 use super::instance::Container;
 use super::machine::anonymous_labels;
 use super::record_files::StoredState;
@@ -16,6 +16,7 @@ use crate::container::record::{RECORD_VERSION, Record};
 use crate::container::{
     ContainerConfig, ContainerDetails, ContainerError, NewContainer, VolumeMount, defaults, mounts, name,
 };
+use crate::random::{random, random_id};
 
 /// Maximum number of attempts to generate an unused name. If all attempts fail, the container's id
 /// is used as its name.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ring::rand::{SecureRandom, SystemRandom};
 use skep_runtime::container::Throttle;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
@@ -168,19 +167,4 @@ async fn value_of<T>(result: Result<T, JoinError>) -> T {
         // Tokio is shutting down and has cancelled the work, so no caller needs the result.
         Err(Err(_)) => std::future::pending().await,
     }
-}
-
-/// Returns random bytes.
-pub(super) fn random<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).expect("the kernel has random numbers");
-    bytes
-}
-
-/// Length of the result of [`random_id`].
-pub(super) const RANDOM_ID_DIGITS: usize = 64;
-
-/// Returns 64 random hex digits.
-pub(crate) fn random_id() -> String {
-    random::<{ RANDOM_ID_DIGITS / 2 }>().iter().map(|byte| format!("{byte:02x}")).collect()
 }

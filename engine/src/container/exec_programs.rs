@@ -11,10 +11,11 @@ use skep_runtime::container::{
 use tokio::sync::watch;
 
 use super::checks::exec_action;
-use super::engine::{Engine, random_id};
+use super::engine::Engine;
 use super::instance::Container;
 use crate::container::execs::{ExecEntry, ExecStage};
 use crate::container::{ContainerError, ContainerState, ExecDetails};
+use crate::random::random_id;
 
 /// Exit code of an exec program that was killed, for example because the container ended.
 pub(super) const KILLED: i32 = 137;

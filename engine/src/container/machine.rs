@@ -14,9 +14,9 @@ use skep_runtime::container::{
 };
 use skep_runtime::{ContainerExit, ContainerId, ContainerInfo, ContainerSpec, Resources, Runtime, RuntimeError};
 
-use super::engine::RANDOM_ID_DIGITS;
 use crate::container::VolumeMount;
 use crate::network::NetworkHost;
+use crate::random::RANDOM_ID_DIGITS;
 use crate::volume::{ANONYMOUS, NewVolume, Volume, VolumeError, Volumes};
 
 /// The host operations that the engine needs to run containers. The methods from `list` to

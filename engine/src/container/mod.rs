@@ -90,6 +90,7 @@ mod execs;
 mod files;
 mod follow;
 mod health;
+mod image_health;
 mod index;
 mod instance;
 mod lifecycle;
@@ -120,7 +121,6 @@ pub use details::{
     WaitedExit,
 };
 use engine::blocking;
-pub(crate) use engine::random_id;
 pub use error::ContainerError;
 pub use files::{CommitRequest, WriteFilesOptions};
 pub use log_driver::{log_fields, log_target};

@@ -11,7 +11,6 @@
 pub mod changes;
 mod conflict;
 mod filter;
-mod health;
 mod history;
 mod images;
 mod words;

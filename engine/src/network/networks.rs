@@ -14,8 +14,8 @@ use skep_runtime::Runtime;
 use super::plan::{UsedAddresses, plan};
 use super::record_files::NetworksDir;
 use super::{LocalNetwork, NetworksError, NewNetwork, driver_name};
-use crate::container::random_id;
 use crate::event::{EventKind, Events};
+use crate::random::random_id;
 
 /// Everything that networks need from the machine. Tests replace the runtime with a fake one.
 pub(crate) trait NetworkHost: Debug + Send + Sync {

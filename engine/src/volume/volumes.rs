@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Condvar, Mutex};
-use ring::rand::{SecureRandom, SystemRandom};
 use skep_runtime::disk::{SHORT_RESPONSE_TIME, check_responds};
 use tokio::sync::watch;
 
@@ -14,6 +13,7 @@ use super::directories::{VolumesDir, file_error};
 use super::record::{ANONYMOUS, VolumeRecord, check};
 use super::{NewVolume, Volume, VolumeError, options};
 use crate::event::{EventKind, Events};
+use crate::random::random_id;
 
 mod fill;
 mod mounts;
@@ -107,7 +107,7 @@ impl Volumes {
     /// If a value is invalid, or if the volume exists with other options.
     pub fn create(&self, mut request: NewVolume) -> Result<Volume, VolumeError> {
         if request.name.is_empty() {
-            request.name = random_name();
+            request.name = random_id();
             request.labels.insert(ANONYMOUS.to_owned(), String::new());
         }
         check(&request)?;
@@ -290,13 +290,6 @@ impl Volumes {
 
 fn not_found(name: &str) -> VolumeError {
     VolumeError::NotFound { name: name.to_owned() }
-}
-
-/// Returns a name with 64 hex digits, as in Docker.
-fn random_name() -> String {
-    let mut bytes = [0; 32];
-    SystemRandom::new().fill(&mut bytes).expect("the kernel has random numbers");
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn now_s() -> u64 {

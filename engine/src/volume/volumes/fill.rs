@@ -22,7 +22,8 @@ use skep_runtime::disk::remove_tree;
 use skep_runtime::files::{FilesError, copy_from_image, move_content};
 
 use super::mounts::is_mounted;
-use super::{StoredVolume, Volumes, random_name};
+use super::{StoredVolume, Volumes};
+use crate::random::random_id;
 use crate::volume::VolumeError;
 use crate::volume::directories::{file_error, sync_directory};
 
@@ -80,7 +81,7 @@ impl Volumes {
     /// If the volume does not exist, or if a file cannot be copied. The volume is then still empty.
     pub fn fill(&self, name: &str, layers: &[PathBuf], path: &str) -> Result<bool, VolumeError> {
         // A volume with options must be mounted while it is filled.
-        let user = format!("fill {}", random_name());
+        let user = format!("fill {}", random_id());
         let filled = self.mount(name, &user).and_then(|data| {
             let _lock = self.lock(name);
             self.fill_directory(name, &data, layers, path)
@@ -99,7 +100,7 @@ impl Volumes {
                 filled = Ok(false);
                 break;
             }
-            let copy = self.staging(name, data)?.join(format!("{INCOMPLETE}-{}", random_name()));
+            let copy = self.staging(name, data)?.join(format!("{INCOMPLETE}-{}", random_id()));
             fs::create_dir(&copy).map_err(file_error("create", &copy))?;
             filled = copy_if_empty(name, data, (layers, path), &copy);
             let has_lost = filled.is_err() && (is_missing(&copy) || FillListing::read(data)?.has_files);
@@ -190,7 +191,7 @@ fn complete(name: &str, staging: &Path, data: &Path) -> Result<(), VolumeError> 
 fn discard(copy: &Path) -> Result<(), VolumeError> {
     let mut discarded = copy.to_owned();
     if !copy.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DISCARDED)) {
-        discarded.set_file_name(format!("{DISCARDED}-{}", random_name()));
+        discarded.set_file_name(format!("{DISCARDED}-{}", random_id()));
         match fs::rename(copy, &discarded) {
             Err(_) if is_missing(copy) => return Ok(()),
             renamed => renamed.map_err(file_error("remove", copy))?,

@@ -2,7 +2,7 @@
 
 use skep_image::ImageHealthCheck;
 
-use crate::container::{HealthCheck, HealthTest};
+use super::{HealthCheck, HealthTest};
 
 impl From<&ImageHealthCheck> for HealthCheck {
     fn from(check: &ImageHealthCheck) -> Self {
