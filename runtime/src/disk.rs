@@ -5,7 +5,6 @@ use std::path::Path;
 
 mod response;
 
-pub(crate) use response::check_sources;
 pub use response::{RESPONSE_TIME_MAX, SHORT_RESPONSE_TIME, check_responds};
 pub use skep_common::disk::{BackgroundRemover, TempPath, remove_tree};
 

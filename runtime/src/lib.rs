@@ -31,8 +31,10 @@ pub mod watchdog;
 
 pub use container::{
     ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Protocol, PublishedPort, Resources,
-    Runtime, RuntimeConfig, RuntimeError, raise_open_files,
+    RuntimeConfig,
 };
+pub use lifecycle::{Runtime, RuntimeError};
+pub use security::sys::raise_open_files;
 pub use skep_common::{bpf, kernel};
 pub use skep_image as image;
 pub use skep_network as network;

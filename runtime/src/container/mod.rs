@@ -26,7 +26,6 @@
 //! To learn more, read [`ContainerSpec`] first, then [`command`] and [`crate::lifecycle`].
 
 pub mod command;
-pub mod error;
 pub mod files;
 mod live;
 mod option_error;
@@ -34,24 +33,25 @@ mod options;
 pub mod processes;
 pub mod signal;
 mod spec;
-pub mod sysctl;
 
-pub use error::RuntimeError;
 pub use live::{
     BlockUsage, ExecSpec, InterfaceUsage, MachineCpu, ProcessInfo, ProgramStreams, ResourceUsage, RunningExec,
     StreamSelection,
 };
 pub use option_error::OptionError;
 pub use options::{
-    Device, LogTarget, Mount, MountAccess, MountSource, NamespaceMode, Namespaces, NetworkMode, Propagation,
+    Device, LogTarget, Mount, MountAccess, MountSource, NamespaceMode, Namespaces, NetworkMode, Propagation, Relabel,
     SeccompProfile, StdinMode, TerminalSize, Ulimit,
 };
 pub use skep_common::ContainerId;
 pub use skep_network::{Protocol, PublishedPort};
 pub use spec::{
     BlockLimit, BlockLimitKind, Confinement, ContainerExit, ContainerInfo, ContainerSpec, ContainerStatus, Resources,
-    RuntimeConfig, STOP_GRACE_MAX, default_hostname,
+    RuntimeConfig, STOP_GRACE_MAX, SelinuxLabels, default_hostname,
 };
 
-pub use crate::lifecycle as run;
-pub use crate::lifecycle::{Runtime, Throttle, raise_open_files, read_logs, set_terminal_size};
+// Paths of earlier releases. The code of this crate does not use them.
+pub use crate::lifecycle::{self as run, Runtime, RuntimeError, Throttle, error, read_logs};
+pub use crate::security::sys::raise_open_files;
+pub use crate::shim::sys::set_terminal_size;
+pub use crate::shim::sysctl;

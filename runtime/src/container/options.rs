@@ -244,3 +244,13 @@ pub struct TerminalSize {
     /// Number of columns.
     pub columns: u16,
 }
+
+/// Selects which containers can use a mount source after it is relabeled for SELinux.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Relabel {
+    /// All containers (`:z`).
+    Shared,
+    /// Only this container (`:Z`).
+    Private,
+}

@@ -12,8 +12,7 @@ use serde::{Deserialize, Serialize};
 use skep_common::ContainerId;
 use skep_network::{Endpoint, EndpointSpec, PublishedPort};
 
-use super::options::{Device, LogTarget, Mount, Namespaces, SeccompProfile, StdinMode, Ulimit};
-use crate::security::selinux::{Relabel, SelinuxLabels};
+use super::options::{Device, LogTarget, Mount, Namespaces, Relabel, SeccompProfile, StdinMode, Ulimit};
 use crate::watchdog::Watchdog;
 
 /// Paths and names that the runtime uses on this machine. Two runtimes with different values are
@@ -174,6 +173,15 @@ pub struct Confinement {
     pub apparmor: Option<String>,
     /// The SELinux labels.
     pub selinux: Option<SelinuxLabels>,
+}
+
+/// The SELinux labels of one container.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SelinuxLabels {
+    /// Label of the processes.
+    pub process: String,
+    /// Label of the root filesystem and of the memory filesystems.
+    pub mount: String,
 }
 
 /// Resource limits. 0 or an empty string means no limit, unless the comment of the field says

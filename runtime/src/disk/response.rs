@@ -10,8 +10,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::container::{Mount, MountSource};
-
 /// Time for a filesystem to respond before the start of a container fails. It is long enough for an
 /// automounter, or for a disk that must spin up.
 pub const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -36,14 +34,6 @@ struct PendingProbe {
 pub fn check_responds(path: &Path, limit: Duration) -> io::Result<()> {
     // NFS and FUSE cache attributes, but always send `statfs` to their server.
     check_with(path, limit, |path| _ = rustix::fs::statfs(path))
-}
-
-/// Calls [`check_responds`] for each source that is a path of this machine.
-pub(crate) fn check_sources(mounts: &[Mount], limit: Duration) -> io::Result<()> {
-    mounts.iter().try_for_each(|mount| match &mount.source {
-        MountSource::Path { path, .. } => check_responds(path, limit),
-        MountSource::Tmpfs { .. } | MountSource::Layers { .. } => Ok(()),
-    })
 }
 
 fn check_with(path: &Path, limit: Duration, call: impl FnOnce(&Path) + Send + 'static) -> io::Result<()> {

@@ -25,7 +25,8 @@ use tokio::time::{sleep, timeout};
 use super::state::{KeeperMessage, KeeperState, Pulse};
 use super::stream::{self, MessageReader};
 use super::{RETIRE, SEND_STATE, SOCKET, api_socket, containers};
-use crate::container::{ContainerId, raise_open_files};
+use crate::container::ContainerId;
+use crate::security::sys::raise_open_files;
 use crate::shim::sys;
 
 /// Interval at which the keeper shows the daemon that it works.

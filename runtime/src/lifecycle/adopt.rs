@@ -13,14 +13,16 @@ use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::create::{open_pidfd, pid, read_state};
 use super::endpoints::{self, Connections};
-use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState, containers_dir};
+use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState};
 use super::runtime::Runtime;
 use super::shim_connection::ShimConnection;
-use super::{devices, end, host_setup, watch};
+use super::{RuntimeError, devices, end, host_setup, watch};
 use crate::cgroup;
-use crate::container::{ContainerId, PublishedPort, RuntimeError};
-use crate::disk::{SHORT_RESPONSE_TIME, check_sources};
+use crate::container::{ContainerId, PublishedPort};
+use crate::disk::SHORT_RESPONSE_TIME;
+use crate::rootfs::sys::check_sources;
 use crate::shim::protocol::{SHIM_NAME, file};
+use crate::shim::state::containers_dir;
 
 /// Adopts all complete containers, and cleans up the incomplete ones.
 pub(crate) fn adopt_all(runtime: &Arc<Runtime>) -> Result<(), RuntimeError> {

@@ -9,9 +9,9 @@ use skep_network::mesh::Mesh;
 use skep_network::{Network, NetworkConfig};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::endpoints;
 use super::runtime::Runtime;
-use crate::container::{ContainerId, PublishedPort, RuntimeConfig, RuntimeError};
+use super::{RuntimeError, endpoints};
+use crate::container::{ContainerId, PublishedPort, RuntimeConfig};
 
 /// Provides images and networking to containers. Normally, the backend consists of the image store
 /// and the real network. In tests and measurements, it has a single image and no network.

@@ -2,12 +2,11 @@
 
 use std::path::Path;
 
+use super::RuntimeError;
 use super::create::file_error;
 use super::host_setup::base_layer;
 use super::runtime::Runtime;
-use crate::container::{
-    Confinement, ContainerId, ContainerSpec, MountSource, NamespaceMode, OptionError, RuntimeError,
-};
+use crate::container::{Confinement, ContainerId, ContainerSpec, MountSource, NamespaceMode, OptionError};
 use crate::rootfs::{OverlayDirs, targets};
 use crate::security::apparmor::{DEFAULT_PROFILE, INIT_PROFILE};
 use crate::security::modules::{SelinuxSupport, relabel};

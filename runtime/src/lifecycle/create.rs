@@ -16,14 +16,16 @@ use super::environment::Environment;
 use super::registry::{Container, ContainerDirs, ContainerRecord, LiveState};
 use super::runtime::Runtime;
 use super::shim_connection::ShimConnection;
-use super::{confinement, devices, end, host_setup, limits, log_config, watch};
+use super::{RuntimeError, confinement, devices, end, host_setup, limits, log_config, watch};
 use crate::cgroup::{ControlGroup, DeviceAccess, device_access};
-use crate::container::{ContainerId, ContainerSpec, PublishedPort, RuntimeError, command, signal};
-use crate::disk::{RESPONSE_TIME_MAX, check_sources};
+use crate::container::{ContainerId, ContainerSpec, PublishedPort, command, signal};
+use crate::disk::RESPONSE_TIME_MAX;
 use crate::logs::forward::check_receiver;
+use crate::rootfs::sys::check_sources;
 use crate::rootfs::{OverlayDirs, targets};
 use crate::shim::options::ShimOptions;
 use crate::shim::protocol::{ProcessId, ShimConfig, ShimReply, ShimState, WatchdogConfig, file};
+use crate::shim::state::{self, is_alive, now_ms};
 use crate::watchdog::{self, Watchdog};
 
 /// Names of the writable layer, and of the working directory of overlayfs.
@@ -171,7 +173,7 @@ impl ContainerBuilder<'_> {
             lease,
             connections,
             confinement: shim_config.options().confinement(),
-            created_ms: watch::now_ms(),
+            created_ms: now_ms(),
             spec: Arc::new(spec),
         })
     }
@@ -322,15 +324,8 @@ pub(crate) fn open_pidfd(process: ProcessId) -> Option<OwnedFd> {
     is_alive(process).then_some(pidfd)
 }
 
-/// Returns whether the process still runs.
-pub(crate) fn is_alive(process: ProcessId) -> bool {
-    crate::shim::process_id(process.pid).is_ok_and(|found| found == process)
-}
-
 pub(crate) fn read_state(run_dir: &Path) -> Result<ShimState, RuntimeError> {
-    let path = run_dir.join(file::STATE);
-    let bytes = fs::read(&path).map_err(file_error("read", &path))?;
-    serde_json::from_slice(&bytes).map_err(|e| file_error("read", &path)(e.into()))
+    state::read(run_dir).map_err(file_error("read", &run_dir.join(file::STATE)))
 }
 
 pub(crate) fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> RuntimeError + 'a {

@@ -13,9 +13,9 @@ use tokio::sync::watch::error::RecvError;
 use super::create::file_error;
 use super::registry::{Container, ContainerDirs};
 use super::runtime::Runtime;
-use super::{endpoints, limits, watch};
+use super::{RuntimeError, endpoints, limits, watch};
 use crate::cgroup::{self, ControlGroup};
-use crate::container::{ContainerExit, ContainerId, ContainerStatus, RuntimeError};
+use crate::container::{ContainerExit, ContainerId, ContainerStatus};
 use crate::shim::protocol::{ShimReply, ShimRequest};
 
 /// Maximum time to wait for killed processes to exit, in seconds. Processes that still exist after

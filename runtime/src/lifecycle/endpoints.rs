@@ -13,11 +13,12 @@ use skep_network::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Network, NetworkDriver, needs_gateway, port_address,
 };
 
-use super::create::{file_error, is_alive, save_ports};
+use super::create::{file_error, save_ports};
 use super::registry::Container;
 use super::runtime::Runtime;
-use super::{host_setup, name_files};
-use crate::container::{ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, RuntimeError, files};
+use super::{RuntimeError, host_setup, name_files};
+use crate::container::{ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, files};
+use crate::shim::state::is_alive;
 
 /// Name of the file in the run directory that stores the [`Connections`] of a container. The file
 /// exists only if the connections have changed since the container was created.

@@ -6,21 +6,21 @@ use std::io::{self, Read};
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2};
 
-use super::create::is_alive;
 use super::endpoints::Connections;
-use super::registry::containers_dir;
 use super::runtime::Runtime;
-use super::{devices, host_setup};
+use super::{RuntimeError, devices, host_setup};
 use crate::cgroup::DeviceAccess;
 use crate::container::{
     ContainerId, ContainerSpec, ContainerStatus, Mount, MountAccess, MountSource, NamespaceMode, NetworkMode,
-    OptionError, Propagation, RuntimeError, SeccompProfile, default_hostname, files, sysctl,
+    OptionError, Propagation, SeccompProfile, default_hostname, files,
 };
 use crate::rootfs::mounts::FILES;
 use crate::rootfs::{RootExtras, targets};
 use crate::security::{CapabilitySet, ProcessLimit, profile};
 use crate::shim::options::{FilterChoice, SharedNamespace, SharedNamespaces, ShimOptions};
 use crate::shim::protocol::ProcessId;
+use crate::shim::state::{containers_dir, is_alive};
+use crate::shim::sysctl;
 
 /// Maximum length of a hostname in bytes. *Source:* gethostname(2).
 const HOSTNAME_MAX: usize = 64;

@@ -10,25 +10,8 @@ use std::process::{Child, Command, Stdio};
 
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, socketpair};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::shim::datagram;
-
-/// Initial size of the process's descriptor table, which is enough for some hundred containers. The
-/// kernel doubles a full table.
-const DESCRIPTOR_TABLE_SIZE: i32 = 4096;
-
-/// Raises this process's limit for open files to the maximum. Containers do not inherit this limit,
-/// because they have fixed limits.
-///
-/// Also enlarges the descriptor table, so call this before the first thread starts. In a process
-/// with threads, each growth of the table blocks all new descriptors for an RCU grace period.
-pub fn raise_open_files() {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    // Ignore errors, because the daemon also works with the original limit.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    drop(rustix::io::fcntl_dupfd_cloexec(io::stdin(), DESCRIPTOR_TABLE_SIZE - 1));
-}
 
 /// Starts shims through the fork server. The fork server process is started when the first shim is
 /// needed, and started again if it was killed.

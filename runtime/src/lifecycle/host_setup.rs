@@ -10,14 +10,15 @@ use std::sync::atomic::Ordering;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
+use super::RuntimeError;
 use super::create::file_error;
 use super::endpoints::Connections;
-use super::registry::containers_dir;
 use super::runtime::Runtime;
 use crate::cgroup::device_access::{all_rules, own_rules_parent};
 use crate::cgroup::{self, CgroupError, ControlGroup, DeviceAccess, DeviceControl, DeviceProgram};
-use crate::container::{ContainerSpec, RuntimeConfig, RuntimeError, files};
+use crate::container::{ContainerSpec, RuntimeConfig, files};
 use crate::rootfs::mounts::{FILES, MOUNT_POINTS};
+use crate::shim::state::containers_dir;
 
 /// Creates the directories for containers, and the base layer. Does nothing if they exist.
 pub(crate) fn make_directories(config: &RuntimeConfig) -> Result<(), RuntimeError> {

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use tokio::sync::mpsc;
 
 use super::runtime::Runtime;
-use super::{adopt, end, log_stream};
-use crate::container::{ContainerId, RuntimeError};
+use super::{RuntimeError, adopt, end, log_stream};
+use crate::container::ContainerId;
 use crate::logs::file::file_numbers;
 use crate::logs::{LogItem, LogQuery, codec};
 

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use super::RuntimeError;
 use super::create::file_error;
 use super::registry::{Container, ContainerRecord};
 use super::runtime::Runtime;
 use crate::cgroup::{self, CgroupError, ControlGroup, Limits};
-use crate::container::{ContainerId, ContainerStatus, Resources, RuntimeError};
+use crate::container::{ContainerId, ContainerStatus, Resources};
 use crate::disk;
 use crate::shim::protocol::file;
 

@@ -4,14 +4,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustix::termios::{Winsize, tcsetwinsize};
 use tokio::sync::mpsc;
 
 use super::runtime::Runtime;
-use super::{log_stream, streams};
+use super::{RuntimeError, log_stream, streams};
 use crate::container::{
-    ContainerId, ExecSpec, ProcessInfo, ProgramStreams, ResourceUsage, Resources, RunningExec, RuntimeError,
-    StreamSelection, TerminalSize,
+    ContainerId, ExecSpec, ProcessInfo, ProgramStreams, ResourceUsage, Resources, RunningExec, StreamSelection,
+    TerminalSize,
 };
 use crate::logs::{LogItem, LogQuery};
 
@@ -112,13 +111,4 @@ pub fn read_logs(
     ended: impl Future<Output = ()> + Send + 'static,
 ) -> mpsc::Receiver<LogItem> {
     log_stream::read_logs(dir, query, ended)
-}
-
-/// Sets the size of a terminal.
-///
-/// # Errors
-/// If the descriptor is not a terminal.
-pub fn set_terminal_size(terminal: std::os::fd::BorrowedFd<'_>, size: TerminalSize) -> std::io::Result<()> {
-    let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };
-    Ok(tcsetwinsize(terminal, size)?)
 }

@@ -4,7 +4,8 @@ use std::net::{SocketAddr, ToSocketAddrs};
 
 use skep_image::Image;
 
-use crate::container::{ContainerId, ContainerSpec, LogTarget, RuntimeError};
+use super::RuntimeError;
+use crate::container::{ContainerId, ContainerSpec, LogTarget};
 use crate::logs::syslog::{self, SyslogAddress};
 use crate::logs::tag::TagValues;
 use crate::logs::{FileLimits, LogConfig, LogOptionError, ReceiverConfig, SyslogConfig, SyslogServer, journal};

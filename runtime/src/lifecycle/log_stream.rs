@@ -10,9 +10,9 @@ use tokio::sync::mpsc;
 use super::end;
 use super::registry::Container;
 use super::runtime::Runtime;
-use super::watch::now_ms;
 use crate::logs::file::LogReader;
 use crate::logs::{LogItem, LogQuery};
+use crate::shim::state::now_ms;
 
 /// Maximum number of lines that are kept in memory for a slow reader. Later lines stay in the log
 /// files until the reader needs them.

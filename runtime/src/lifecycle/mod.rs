@@ -8,6 +8,7 @@
 //! - `adopt.rs` adopts the containers of the previous daemon, and cleans up partly created
 //!   containers.
 //! - `purge.rs` removes everything that the runtime has created on the machine.
+//! - `error.rs` defines the errors. They wrap those of all other components.
 //! - `registry.rs` stores the containers of this daemon.
 //! - `fork_server.rs` starts shims. `shim_connection.rs` sends requests to a shim.
 //! - `backend.rs` provides images and network. `host_setup.rs` prepares directories, device rules
@@ -31,6 +32,7 @@ pub(crate) mod devices;
 pub(crate) mod end;
 pub(crate) mod endpoints;
 pub(crate) mod environment;
+pub mod error;
 pub(crate) mod fork_server;
 pub(crate) mod host_setup;
 pub(crate) mod kept_logs;
@@ -51,7 +53,10 @@ pub(crate) mod throttle;
 pub(crate) mod usage;
 pub(crate) mod watch;
 
-pub use fork_server::raise_open_files;
-pub use live::{read_logs, set_terminal_size};
+pub use error::RuntimeError;
+pub use live::read_logs;
 pub use runtime::Runtime;
 pub use throttle::Throttle;
+
+pub use crate::security::sys::raise_open_files;
+pub use crate::shim::sys::set_terminal_size;

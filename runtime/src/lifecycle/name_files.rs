@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt;
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, fstatfs, openat, openat2};
 
-use super::create::is_alive;
 use super::registry::Container;
 use crate::rootfs::targets;
+use crate::shim::state::is_alive;
 
 /// Maximum size of a file in bytes. A larger file is not changed.
 const FILE_MAX: u64 = 1 << 20;

@@ -4,11 +4,10 @@ use std::fs;
 use std::sync::Arc;
 
 use super::kept_logs::kept_logs_dir;
-use super::registry::containers_dir;
 use super::runtime::Runtime;
-use super::{adopt, devices, end, host_setup};
+use super::{RuntimeError, adopt, devices, end, host_setup};
 use crate::cgroup::device_access::own_rules_parent;
-use crate::container::RuntimeError;
+use crate::shim::state::containers_dir;
 use crate::{cgroup, watchdog};
 
 impl Runtime {

@@ -11,14 +11,16 @@ use skep_network::Lease;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::RuntimeError;
 use super::endpoints::Connections;
 use super::shim_connection::ShimConnection;
 use crate::cgroup::ControlGroup;
 use crate::container::{
     Confinement, ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, PublishedPort,
-    Resources, RuntimeConfig, RuntimeError, default_hostname,
+    Resources, RuntimeConfig, default_hostname,
 };
 use crate::shim::protocol::{ProcessId, ShimReply, ShimRequest, file};
+use crate::shim::state::containers_dir;
 
 /// Data that a restarted daemon needs to adopt the container. It is written to a file when the
 /// container is fully created.
@@ -75,12 +77,6 @@ impl ContainerDirs {
     pub(crate) fn exit(&self) -> PathBuf {
         self.run.join(file::EXIT)
     }
-}
-
-/// Returns the directory that contains the directories of all containers. `root` is the run
-/// directory or the data directory of the runtime.
-pub(crate) fn containers_dir(root: &Path) -> PathBuf {
-    root.join("containers")
 }
 
 /// Data of a container that can change after the container was created.

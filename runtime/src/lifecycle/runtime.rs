@@ -21,11 +21,10 @@ use super::fork_server::ForkServer;
 use super::names::ContainerNames;
 use super::registry::{Container, ContainerRegistry};
 use super::throttle::Throttle;
-use super::{adopt, backend, create, end, host_setup, log_stream, sys};
+use super::{RuntimeError, adopt, backend, create, end, host_setup, log_stream, sys};
 use crate::cgroup::{self, DeviceProgram, Hierarchy, Version};
 use crate::container::{
-    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, RuntimeConfig, RuntimeError,
-    STOP_GRACE_MAX,
+    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, RuntimeConfig, STOP_GRACE_MAX,
 };
 use crate::keeper::Keeper;
 use crate::logs::{LogItem, LogQuery};

@@ -4,10 +4,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::end;
 use super::registry::ContainerDirs;
 use super::runtime::Runtime;
-use crate::container::{ContainerExit, ContainerId, RuntimeError};
+use super::{RuntimeError, end};
+use crate::container::{ContainerExit, ContainerId};
 
 impl Runtime {
     /// Returns the default directory for a container's writable layer and logs. It is used if

@@ -9,11 +9,12 @@ use rustix::net::RecvFlags;
 use rustix::pipe::{PipeFlags, pipe_with};
 use tokio::sync::watch;
 
+use super::RuntimeError;
 use super::create::read_state;
 use super::registry::Container;
 use super::shim_connection::ShimConnection;
 use crate::container::{
-    ContainerStatus, ExecSpec, ProgramStreams, RunningExec, RuntimeError, StdinMode, StreamSelection, TerminalSize,
+    ContainerStatus, ExecSpec, ProgramStreams, RunningExec, StdinMode, StreamSelection, TerminalSize,
 };
 use crate::shim::datagram;
 use crate::shim::protocol::{DATAGRAM_MAX, Failure, SPEC_MAX, ShimReply, ShimRequest, VERSION};

@@ -7,14 +7,14 @@ use std::sync::OnceLock;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::create::is_alive;
+use super::RuntimeError;
 use super::registry::Container;
 use super::runtime::Runtime;
-use super::watch;
 use crate::cgroup;
 use crate::container::processes::{self, ProcessFiles};
-use crate::container::{ContainerStatus, MachineCpu, NetworkMode, ProcessInfo, ResourceUsage, RuntimeError};
+use crate::container::{ContainerStatus, MachineCpu, NetworkMode, ProcessInfo, ResourceUsage};
 use crate::shim::protocol::ProcessId;
+use crate::shim::state::{is_alive, now_ms};
 
 /// Size of the buffer for a file in cgroupfs or `/proc`. One read is enough for almost all files.
 const FILE_BYTES: usize = 8 << 10;
@@ -120,5 +120,5 @@ fn machine_memory() -> u64 {
 fn boot_ms() -> u64 {
     let since_boot = clock_gettime(ClockId::Boottime);
     let since_boot_ms = since_boot.tv_sec.saturating_mul(1_000).saturating_add(since_boot.tv_nsec / 1_000_000);
-    watch::now_ms().saturating_sub(u64::try_from(since_boot_ms).unwrap_or(0))
+    now_ms().saturating_sub(u64::try_from(since_boot_ms).unwrap_or(0))
 }

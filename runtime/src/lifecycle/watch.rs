@@ -3,25 +3,17 @@
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use super::create::{is_alive, pid};
+use super::create::pid;
 use super::endpoints;
 use super::registry::Container;
 use super::runtime::Runtime;
 use crate::cgroup;
 use crate::container::ContainerExit;
 use crate::shim::protocol::ProcessId;
-
-/// Exit code of a container whose shim was killed: 128 plus the number of SIGKILL.
-pub(crate) const KILLED: i32 = 137;
-
-/// The error message that users see if the shim was killed. The message avoids the word "shim",
-/// because users do not know this term.
-pub(crate) const SHIM_KILLED: &str =
-    "killed from outside: the machine lost power or was restarted, or something killed the container's processes";
+use crate::shim::state::{is_alive, killed_exit, recorded_exit};
 
 /// Starts a task that waits for the exit of the shim. The task holds only weak references, so that
 /// the runtime can be dropped while the task waits.
@@ -52,8 +44,7 @@ async fn wait_for(shim: OwnedFd) {
 /// Records the exit of a container after its shim has ended. Normally, the shim has written the
 /// exit code to a file. If the file is missing, the shim was killed.
 pub(crate) fn record_exit(runtime: &Runtime, container: &Container) {
-    let recorded = fs::read(container.dirs.exit()).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-    let exit: ContainerExit = recorded.unwrap_or_else(|| exit_of_killed_shim(container));
+    let exit = recorded_exit(&container.dirs.run).unwrap_or_else(|| exit_of_killed_shim(container));
     container.connection.lock().take();
     if let Err(e) = endpoints::end(runtime, container) {
         tracing::warn!(container.id = %container.id, error = %e, "the ports or addresses of an ended container are still in use");
@@ -69,8 +60,7 @@ fn exit_of_killed_shim(container: &Container) -> ContainerExit {
         kill_process(init);
     }
     cgroup::kill_all(&container.groups);
-    let oom_killed = cgroup::oom_killed(&container.groups);
-    let exit = ContainerExit { code: KILLED, oom_killed, at_ms: now_ms(), error: Some(SHIM_KILLED.to_owned()) };
+    let exit = killed_exit(cgroup::oom_killed(&container.groups));
     let path = container.dirs.exit();
     let text = serde_json::to_vec(&exit).expect("an exit can be written as JSON");
     if let Err(e) = fs::write(&path, text) {
@@ -88,9 +78,4 @@ pub(crate) fn kill_process(process: ProcessId) {
     {
         let _ = pidfd_send_signal(pidfd, Signal::KILL);
     }
-}
-
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

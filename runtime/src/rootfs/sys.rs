@@ -31,6 +31,7 @@ mod paths;
 mod terminal;
 mod view;
 
+pub(crate) use attach::check_sources;
 pub use attach::{MountSources, attach_tree};
 pub(crate) use attributes::make_tree_readonly;
 pub use terminal::{attach_console, open_terminal};

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
+pub use crate::container::{Relabel, SelinuxLabels};
 
 /// The option that turns the labels of a container off.
 pub const DISABLE: &str = "disable";
@@ -22,25 +22,6 @@ const CATEGORIES_PER_CONTAINER: usize = 4;
 
 /// The level without categories. All containers can use files with this level.
 const SHARED_LEVEL: &str = "s0";
-
-/// Selects which containers can use a mount source after it is relabeled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Relabel {
-    /// All containers (`:z`).
-    Shared,
-    /// Only this container (`:Z`).
-    Private,
-}
-
-/// The labels of one container.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SelinuxLabels {
-    /// Label of the processes.
-    pub process: String,
-    /// Label of the root filesystem and of the memory filesystems.
-    pub mount: String,
-}
 
 impl SelinuxLabels {
     /// Returns the label for the source of a mount.

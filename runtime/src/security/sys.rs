@@ -1,5 +1,5 @@
-//! Applies capabilities, user ids and the system call filter to the calling thread. The process
-//! must have no other threads.
+//! Applies capabilities, user ids, limits and the system call filter to the calling thread. The
+//! process must have no other threads.
 #![expect(unsafe_code, reason = "seccomp(2) has no safe wrapper")]
 
 use std::io;
@@ -118,4 +118,20 @@ pub fn load_filter(program: &[FilterInstruction]) -> io::Result<()> {
         )
     };
     if code == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Initial size of the process's descriptor table, which is enough for some hundred containers. The
+/// kernel doubles a full table.
+const DESCRIPTOR_TABLE_SIZE: i32 = 4096;
+
+/// Raises this process's limit for open files to the maximum. Containers do not inherit this limit,
+/// because they have fixed limits.
+///
+/// Also enlarges the descriptor table, so call this before the first thread starts. In a process
+/// with threads, each growth of the table blocks all new descriptors for an RCU grace period.
+pub fn raise_open_files() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // Ignore errors, because the daemon also works with the original limit.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    drop(rustix::io::fcntl_dupfd_cloexec(io::stdin(), DESCRIPTOR_TABLE_SIZE - 1));
 }

@@ -18,7 +18,7 @@ use super::exec::{CREATE_PROCESS, explain};
 use super::fork_server::ShimDefaults;
 use super::special_options::OpenedMounts;
 use super::{datagram, special_options};
-use crate::container::{TerminalSize, set_terminal_size};
+use crate::container::TerminalSize;
 use crate::rootfs::sys::DetachedMounts;
 use crate::rootfs::{self, RootOptions};
 use crate::security::{self, UserIds, user};
@@ -276,7 +276,7 @@ impl Init {
     /// container's first program is also mounted at `/dev/console`.
     fn open_terminal(&self) -> io::Result<OwnedFd> {
         let (near, far) = rootfs::sys::open_terminal()?;
-        set_terminal_size(near.as_fd(), self.terminal_size)?;
+        sys::set_terminal_size(near.as_fd(), self.terminal_size)?;
         if self.container.is_none() {
             rootfs::sys::attach_console(far.as_fd())?;
             rustix::process::ioctl_tiocsctty(&far)?;

@@ -14,7 +14,7 @@
 //! process that must write kernel parameters of the network waits for the interfaces first.
 //!
 //! **Files.** The shim writes these files to the run directory of the container, so that a
-//! restarted daemon can read the files:
+//! restarted daemon can read the files (`state.rs`):
 //! - `state` contains the process id and start time of the shim and of the init process. The shim
 //!   writes this file again when the program starts.
 //! - `exit` contains the exit code of the program. The shim creates this file atomically, just
@@ -83,13 +83,14 @@ mod process;
 pub mod protocol;
 mod special_options;
 pub mod stages;
+pub(crate) mod state;
 mod supervise;
 pub mod sys;
+pub mod sysctl;
 mod watchdog;
 
 pub use datagram as net;
 pub use process::main;
-pub(crate) use process::process_id;
 
 /// Another path to [`main`].
 pub mod run {

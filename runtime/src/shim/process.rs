@@ -3,11 +3,10 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 use rustix::pipe::{PipeFlags, pipe_with};
@@ -15,20 +14,17 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use super::fork_server::{self, ShimDefaults, SpawnRequest};
 use super::init::Init;
 use super::output::{READ_MAX, output_pipe};
+use super::state::process_id;
 use super::supervise::{InitProcess, Shim};
 use super::{datagram, special_options};
 use crate::cgroup::{self, ControlGroup, Version};
 use crate::container::StdinMode;
-use crate::shim::protocol::{self, Failure, PIECE_MAX, ProcessId, ShimConfig, ShimReply, file, start_ticks};
+use crate::shim::protocol::{self, Failure, PIECE_MAX, ShimConfig, ShimReply, file};
 use crate::shim::sys::{self, Cloned};
 
 /// Maximum number of connections that wait to be accepted. The daemon uses a new connection for
 /// each exec program. If the queue is full, the daemon waits.
 const BACKLOG: i32 = 64;
-
-/// Maximum number of bytes to read from `/proc/PID/stat`. This is enough for the process name and
-/// the start time.
-const STAT_MAX: usize = 1024;
 
 /// Runs the fork server. The fork server receives its requests on standard input, which is a
 /// socket. This function returns after the daemon has disconnected.
@@ -212,14 +208,6 @@ fn supervise_container(parts: (ShimConfig, ShimDefaults, InitProcess), control: 
     }
 }
 
-/// Returns the id and the start time of a process.
-pub(crate) fn process_id(pid: u32) -> io::Result<ProcessId> {
-    let mut stat = [0; STAT_MAX];
-    let length = File::open(format!("/proc/{pid}/stat"))?.read(&mut stat)?;
-    let start_ticks = start_ticks(&String::from_utf8_lossy(&stat[..length])).ok_or(io::ErrorKind::InvalidData)?;
-    Ok(ProcessId { pid, start_ticks })
-}
-
 fn listen() -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
@@ -239,9 +227,4 @@ pub(super) fn send(to: &OwnedFd, reply: &ShimReply) {
 /// Sends a reply with descriptors to the daemon.
 pub(super) fn send_with(to: &OwnedFd, reply: &ShimReply, descriptors: &[BorrowedFd<'_>]) {
     let _ = datagram::send(to, &reply.encode(), descriptors, SendFlags::DONTWAIT);
-}
-
-pub(super) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

@@ -15,7 +15,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use skep_network;
 
 use super::fork_server::ShimDefaults;
-use super::process::process_id;
+use super::state::process_id;
 use crate::cgroup;
 use crate::rootfs::sys::{MountSources, attach_tree, make_private};
 use crate::security::seccomp::FilterInstruction;

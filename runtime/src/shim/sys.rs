@@ -1,11 +1,14 @@
-//! Wraps the system calls that the shim needs and that have no safe wrapper in a library.
+//! Wraps the system calls that the shim needs. Most have no safe wrapper in a library.
 #![expect(unsafe_code, reason = "clone3, signal dispositions and pidfd signals have no safe wrapper")]
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use libc::c_long;
+use rustix::termios::{Winsize, tcsetwinsize};
 use rustix::thread::UnshareFlags;
+
+use crate::container::TerminalSize;
 
 pub mod reaper;
 
@@ -225,4 +228,13 @@ pub fn unshare(flags: UnshareFlags) -> rustix::io::Result<()> {
     // SAFETY: the process has one thread, so no other thread is affected. Descriptors are not
     // unshared.
     unsafe { rustix::thread::unshare_unsafe(flags) }
+}
+
+/// Sets the size of a terminal.
+///
+/// # Errors
+/// If the descriptor is not a terminal.
+pub fn set_terminal_size(terminal: BorrowedFd<'_>, size: TerminalSize) -> io::Result<()> {
+    let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };
+    Ok(tcsetwinsize(terminal, size)?)
 }

@@ -1,13 +1,12 @@
 //! Finds the mounted cgroup hierarchies, and mounts missing hierarchies for the daemon.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::{fs, io};
 
+use nix::sched::{CloneFlags, unshare};
 use rustix::fs::statfs;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
-use rustix::thread::UnshareFlags;
 
 use super::CgroupError;
 use crate::cgroup::hidden::{HiddenHierarchy, hidden_hierarchies};
@@ -72,7 +71,7 @@ fn own_namespace() -> io::Result<()> {
     static OLD_NAMESPACE: OnceLock<fs::File> = OnceLock::new();
     let old = fs::File::open("/proc/thread-self/ns/mnt")?;
     OLD_NAMESPACE.get_or_init(|| old);
-    crate::shim::sys::unshare(UnshareFlags::NEWNS)?;
+    unshare(CloneFlags::CLONE_NEWNS)?;
     Ok(mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::DOWNSTREAM)?)
 }
 

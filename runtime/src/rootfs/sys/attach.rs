@@ -2,10 +2,10 @@
 //! opened before `pivot_root`. The targets are opened afterwards.
 
 use std::ffi::CString;
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
 
 use rustix::fs::{
     CWD, FileType, Mode, OFlags, ResolveFlags, StatVfsMountFlags, fstat, fstatfs, fstatvfs, openat, openat2,
@@ -20,6 +20,7 @@ use super::attributes::make_tree_readonly;
 use super::overlay::mount_overlay;
 use super::{DetachedMounts, mask, paths, run_step};
 use crate::container::{Mount, MountAccess, MountSource, Propagation};
+use crate::disk::check_responds;
 use crate::rootfs::{OverlayDirs, RootExtras, RootStep, targets, tmpfs};
 use crate::security::selinux;
 
@@ -277,4 +278,12 @@ fn make_top_readonly(tree: &OwnedFd) -> io::Result<()> {
     flags.set(MountFlags::NODEV, found.contains(StatVfsMountFlags::NODEV));
     flags.set(MountFlags::NOEXEC, found.contains(StatVfsMountFlags::NOEXEC));
     Ok(mount_remount(descriptor_path(tree), flags, "")?)
+}
+
+/// Calls [`check_responds`] for each source that is a path of this machine.
+pub(crate) fn check_sources(mounts: &[Mount], limit: Duration) -> io::Result<()> {
+    mounts.iter().try_for_each(|mount| match &mount.source {
+        MountSource::Path { path, .. } => check_responds(path, limit),
+        MountSource::Tmpfs { .. } | MountSource::Layers { .. } => Ok(()),
+    })
 }

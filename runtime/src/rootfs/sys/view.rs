@@ -17,9 +17,9 @@ use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mou
 
 use super::attributes::make_tree_readonly;
 use super::overlay::mount_overlay;
-use super::{enter_root, make_private, make_root_readonly, paths};
+use super::{check_sources, enter_root, make_private, make_root_readonly, paths};
 use crate::container::{Mount, MountAccess, MountSource};
-use crate::disk::{RESPONSE_TIME_MAX, check_sources};
+use crate::disk::RESPONSE_TIME_MAX;
 use crate::rootfs::OverlayDirs;
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);

@@ -7,10 +7,11 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::net::{RecvFlags, SocketFlags};
 
 use super::{EventSource, Phase, Shim};
-use crate::container::{StdinMode, StreamSelection, set_terminal_size};
+use crate::container::{StdinMode, StreamSelection};
 use crate::shim::exec::{ExecChild, ExecRequest, Execs, Spawned};
 use crate::shim::process::send_with;
 use crate::shim::protocol::{self, Failure, SPEC_MAX, ShimReply, ShimRequest};
+use crate::shim::sys::set_terminal_size;
 use crate::shim::watchdog::WatchdogTimer;
 use crate::shim::{datagram, sys};
 

@@ -8,8 +8,8 @@ use skep_network::NetworkError;
 use skep_network::dns::DnsError;
 use skep_network::mesh::MeshError;
 
-use super::{ContainerId, ContainerStatus, OptionError};
 use crate::cgroup::{CgroupError, InvalidLimit};
+use crate::container::{ContainerId, ContainerStatus, OptionError};
 use crate::logs::LogOptionError;
 use crate::security::UnknownCapability;
 

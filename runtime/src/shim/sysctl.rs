@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::OptionError;
+use crate::container::OptionError;
 use crate::shim::options::{SharedNamespace, SharedNamespaces};
 
 /// Parameters of the IPC namespace. *Source:* ipc_namespaces(7), runc.
