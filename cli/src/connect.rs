@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, bail};
 use hyper_util::rt::TokioIo;
+use skep_proto::pb;
 use skep_proto::pb::authority_client::AuthorityClient;
 use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::local_client::LocalClient;
@@ -15,6 +16,8 @@ use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
 use super::docker::DockerClient;
+use super::error::usage;
+use super::json::id_text;
 
 /// Default socket of the daemon.
 pub(crate) const HOST_DEFAULT: &str = "unix:///run/skep/skep.sock";
@@ -108,6 +111,24 @@ fn socket_path(host: &str) -> anyhow::Result<PathBuf> {
         bail!("use {host:?} as the host: write it as unix:///PATH/TO/skep.sock");
     }
     Ok(PathBuf::from(path))
+}
+
+/// Replaces the keyword `self` with the node id of the connected daemon. Returns any other name or
+/// id unchanged.
+///
+/// # Errors
+/// If the argument is `self` and this machine is not part of a swarm.
+pub(crate) async fn resolve_self(daemon: &Daemon, word: &str) -> anyhow::Result<String> {
+    if word != "self" {
+        return Ok(word.to_owned());
+    }
+    let own = daemon.local().info(pb::InfoRequest {}).await?.into_inner().node_id;
+    if own.is_empty() {
+        return Err(usage(
+            "failed to find the node self: this machine is not part of a swarm; run `skep swarm init` or `skep swarm join`",
+        ));
+    }
+    Ok(id_text(&own))
 }
 
 #[cfg(test)]

@@ -8,11 +8,10 @@ use skep_proto::model::ObjectKind;
 use skep_proto::pb;
 use tonic::{Code, Status};
 
-use super::connect::Daemon;
+use super::connect::{Daemon, resolve_self};
 use super::docker::ApiRequest;
 use super::docker::error::status;
 use super::list::{InspectFlags, NullFields};
-use super::node::resolve_self;
 use super::{container, error, image, json, object, volume};
 use crate::exit::Exit;
 

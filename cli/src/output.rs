@@ -1,5 +1,6 @@
-//! Access to standard output, the terminal and the clock.
+//! Access to standard output, the terminal, the environment and the clock.
 
+use std::env;
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -101,4 +102,9 @@ pub(crate) fn zone() -> TimeZone {
 /// Returns the current time of this machine's clock.
 pub(crate) fn now() -> Moment {
     Moment(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis))
+}
+
+/// Returns a variable of the client's environment.
+pub(crate) fn client_variable(name: &str) -> Option<String> {
+    env::var(name).ok()
 }

@@ -13,8 +13,8 @@ use clap::Args;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 
-use super::transfer::{archive_body, archive_reader};
 use crate::docker::error::status;
+use crate::docker::transfer::{archive_body, archive_reader, save};
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;
 use crate::exit::Exit;
@@ -162,7 +162,7 @@ async fn copy_out(
             ));
         }
         let answer = client.send(ApiRequest::get(ARCHIVE, container).with("path", &path)).await?;
-        return super::transfer::save(answer, None).await;
+        return save(answer, None).await;
     }
     let (target, is_dir) = (PathBuf::from(local), found.is_dir());
     if is_dir && !target.exists() {

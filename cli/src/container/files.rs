@@ -6,7 +6,7 @@ use clap::Args;
 use serde::Deserialize;
 use skep_image::parse_reference;
 
-use super::transfer::{check_output, save};
+use crate::docker::transfer::{check_output, save};
 use crate::docker::{ApiRequest, DockerClient, null_as_default};
 use crate::exit::Exit;
 use crate::output::print;

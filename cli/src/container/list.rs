@@ -13,11 +13,9 @@ use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, decimal_size, ellipsis, short_id};
-use crate::format::words::labels;
-use crate::image::created_at;
+use crate::format::words::{created_at, labels, without_digest};
 use crate::list::ListFlags;
 use crate::output::now;
-use crate::service::list::without_digest;
 
 /// Maximum number of characters of a container's command in the table. The quotes do not count.
 const COMMAND_MAX: usize = 20;

@@ -3,8 +3,8 @@
 //!
 //! All these commands are clients of the daemon's Docker API. [`create`] translates the flags of
 //! `run`. [`run`](mod@run) attaches the terminal to a container. [`life`] has the commands that
-//! change containers. [`copy`], [`files`] and [`transfer`] move files. The other modules show
-//! information about containers.
+//! change containers. [`copy`] and [`files`] move files. The other modules show information about
+//! containers.
 
 mod command;
 mod copy;
@@ -18,7 +18,6 @@ mod run;
 mod show;
 mod stats;
 mod task;
-pub(crate) mod transfer;
 
 pub(crate) use command::{ContainerAction, ContainerCommand, act, inspect, run};
 pub(crate) use list::{ContainerSummary, ContainersFlags, row as summary_row, run as list};

@@ -5,6 +5,7 @@
 //! API into sentences. [`lines`] reads streams of JSON objects, and [`progress`] shows the progress
 //! of a pull or push. [`output`] separates the two output streams of a program. [`attach`] connects
 //! the terminal with a program in a container, with the help of [`terminal`] and [`signals`].
+//! [`transfer`] streams archives.
 //!
 //! *Invariants*: Each call has its own connection, because some calls upgrade the connection to a
 //! raw stream. A command always restores the terminal settings when it ends, unless it is killed
@@ -25,6 +26,7 @@ pub(crate) mod progress;
 pub(crate) mod request;
 mod signals;
 mod terminal;
+pub(crate) mod transfer;
 pub(crate) mod tunnel;
 
 pub(crate) use client::DockerClient;

@@ -5,8 +5,7 @@ use serde::Deserialize;
 use super::error::DockerError;
 use super::lines::JsonLines;
 use super::null_as_default;
-use crate::format::progress::{ProgressOutput, Screen};
-use crate::image::progress_bar;
+use crate::format::progress::{ProgressOutput, Screen, transfer_bar};
 use crate::output::{Sink, progress_output_on, write};
 
 /// Maximum number of layers that get their own lines on a terminal. More lines would scroll the
@@ -80,7 +79,7 @@ impl TransferDisplay {
         if is_moving && self.output == ProgressOutput::Plain {
             return String::new();
         }
-        let bar = if is_moving { format!(" {}", progress_bar(bytes.current, bytes.total)) } else { String::new() };
+        let bar = if is_moving { format!(" {}", transfer_bar(bytes.current, bytes.total)) } else { String::new() };
         let text = format!("{}: {}{bar}", message.id, message.status);
         match self.layers.iter_mut().find(|(id, _)| *id == message.id) {
             Some((_, old)) => *old = text,

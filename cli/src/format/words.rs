@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use jiff::Timestamp;
+use skep_proto::model::Moment;
+
 use super::units::{ellipsis, human_duration};
 
 /// Maximum length of a task error in `service ps`, in characters. `--no-trunc` shows the whole
@@ -96,6 +99,21 @@ fn run_text(run: &[&DisplayPort]) -> Option<String> {
         Some(IpAddr::V6(address)) => format!("[{address}]"),
     };
     Some(format!("{address}:{published}->{target}/{}", first.protocol))
+}
+
+/// Removes the digest from an image name, because it is too long for a table. `inspect` shows the
+/// digest.
+pub(crate) fn without_digest(image: &str) -> &str {
+    match image.split_once('@') {
+        Some((name, _)) if !name.is_empty() => name,
+        _ => image,
+    }
+}
+
+/// Returns a time as Docker prints it for images: `2026-01-02 13:23:37 +0000 UTC`.
+pub(crate) fn created_at(moment: Moment) -> String {
+    let time = i64::try_from(moment.0).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or_default();
+    time.strftime("%Y-%m-%d %H:%M:%S +0000 UTC").to_string()
 }
 
 #[cfg(test)]

@@ -5,12 +5,12 @@ use serde::Deserialize;
 use serde_json::json;
 use skep_proto::model::Moment;
 
-use super::created_at;
 use crate::docker::{ApiRequest, DockerClient, null_as_default};
 use crate::exit::Exit;
 use crate::format::table::{Column, Format, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, decimal_size, ellipsis, short_id};
+use crate::format::words::created_at;
 use crate::output::{now, print};
 
 /// Maximum number of characters in the column `CREATED BY`, which shows the instruction of a build

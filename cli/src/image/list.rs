@@ -14,6 +14,7 @@ use crate::format::filter::ListFilters;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, decimal_size, short_id};
+use crate::format::words::created_at;
 use crate::list::{ListFlags, collect};
 use crate::output::now;
 
@@ -132,12 +133,6 @@ fn age(now: Moment, created: Moment) -> Duration {
 fn created(image: &pb::Image) -> Moment {
     let read = image.created.parse::<Timestamp>().ok().and_then(|time| u64::try_from(time.as_millisecond()).ok());
     Moment(read.unwrap_or(0))
-}
-
-/// Returns a time as Docker prints it for images: `2026-01-02 13:23:37 +0000 UTC`.
-pub(crate) fn created_at(moment: Moment) -> String {
-    let time = i64::try_from(moment.0).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or_default();
-    time.strftime("%Y-%m-%d %H:%M:%S +0000 UTC").to_string()
 }
 
 /// Strips Docker's default registry from an image name pattern, because images are stored without

@@ -14,7 +14,7 @@ mod upload;
 
 pub(crate) use command::{ImageCommand, ImageRemoveFlags, TagFlags, inspect, remove, run, tag};
 pub(crate) use history::{HistoryFlags, run as history};
-pub(crate) use list::{ImagesFlags, created_at, run as list};
+pub(crate) use list::{ImagesFlags, run as list};
 pub(crate) use load::{ImportFlags, LoadFlags, import, load};
-pub(crate) use pull::{PullFlags, bar as progress_bar, pull};
+pub(crate) use pull::{PullFlags, pull};
 pub(crate) use push::{PushFlags, SaveFlags, push, save};

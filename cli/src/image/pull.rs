@@ -12,18 +12,14 @@ use crate::docker::progress::show_progress;
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;
 use crate::exit::Exit;
-use crate::format::progress::{ProgressOutput, Screen};
-use crate::format::units::{decimal_size, short_id};
+use crate::format::progress::{ProgressOutput, Screen, transfer_bar};
+use crate::format::units::short_id;
 use crate::login::credentials_for;
 use crate::output::{Sink, print, progress_output};
 
 /// Maximum number of layers that get their own lines on a terminal. More lines would scroll the
 /// header off the screen. For a larger image, the display only counts the completed layers.
 const LAYER_LINES_MAX: usize = 20;
-
-/// Number of characters between the brackets of a progress bar. With this width, a line fits on a
-/// terminal with 80 columns.
-const BAR_WIDTH: u64 = 30;
 
 /// Flags of `image pull`.
 #[derive(Args, Clone, Debug)]
@@ -137,20 +133,12 @@ fn lines(layers: &[pb::LayerProgress], output: ProgressOutput) -> Vec<String> {
 fn line(layer: &pb::LayerProgress) -> String {
     let state = match layer.state() {
         LayerState::Waiting => "Waiting".to_owned(),
-        LayerState::Downloading => format!("Downloading {}", bar(layer.downloaded_bytes, layer.size_bytes)),
+        LayerState::Downloading => format!("Downloading {}", transfer_bar(layer.downloaded_bytes, layer.size_bytes)),
         LayerState::Unpacking => "Extracting".to_owned(),
         LayerState::Done => "Pull complete".to_owned(),
         LayerState::Exists => "Already exists".to_owned(),
     };
     format!("{}: {state}", short_id(&layer.digest))
-}
-
-/// Returns a progress bar with the number of transferred bytes.
-pub(crate) fn bar(done: u64, total: u64) -> String {
-    let filled = usize::try_from(done.min(total).saturating_mul(BAR_WIDTH) / total.max(1)).unwrap_or_default();
-    let empty = usize::try_from(BAR_WIDTH).unwrap_or_default().saturating_sub(filled);
-    let sizes = format!("{}/{}", decimal_size(done), decimal_size(total));
-    format!("[{}>{}] {sizes}", "=".repeat(filled), " ".repeat(empty))
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use clap::Args;
 use skep_image::parse_reference;
 
 use super::pull::has_version;
-use crate::container::transfer::{check_output, save as save_archive};
 use crate::docker::progress::show_progress;
+use crate::docker::transfer::{check_output, save as save_archive};
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;
 use crate::exit::Exit;

@@ -5,10 +5,9 @@ use skep_proto::pb;
 
 use super::inspect::get;
 use super::{inspect, list, role, update};
-use crate::connect::Daemon;
-use crate::error::{all, split_results, usage};
+use crate::connect::{Daemon, resolve_self};
+use crate::error::{all, split_results};
 use crate::exit::Exit;
-use crate::json::id_text;
 use crate::output::print;
 use crate::service::tasks::{TasksFlags, run as run_tasks};
 
@@ -123,22 +122,4 @@ async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<
     daemon.control().remove_node(pb::RemoveNodeRequest { r#ref, force }).await?;
     print(&format!("{word}\n"))?;
     Ok(was_manager)
-}
-
-/// Replaces the keyword `self` with the node id of the connected daemon. Returns any other name or
-/// id unchanged.
-///
-/// # Errors
-/// If the argument is `self` and this machine is not part of a swarm.
-pub(crate) async fn resolve_self(daemon: &Daemon, word: &str) -> anyhow::Result<String> {
-    if word != "self" {
-        return Ok(word.to_owned());
-    }
-    let own = daemon.local().info(pb::InfoRequest {}).await?.into_inner().node_id;
-    if own.is_empty() {
-        return Err(usage(
-            "failed to find the node self: this machine is not part of a swarm; run `skep swarm init` or `skep swarm join`",
-        ));
-    }
-    Ok(id_text(&own))
 }

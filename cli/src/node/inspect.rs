@@ -4,8 +4,7 @@ use clap::Args;
 use serde_json::Value;
 use skep_proto::pb;
 
-use super::command::resolve_self;
-use crate::connect::Daemon;
+use crate::connect::{Daemon, resolve_self};
 use crate::exit::Exit;
 use crate::format::units::binary_size;
 use crate::format::words::state;

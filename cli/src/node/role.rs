@@ -8,9 +8,8 @@ use skep_proto::reason::Reason;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::command::resolve_self;
 use super::inspect::get;
-use crate::connect::{Daemon, TRIES_MAX};
+use crate::connect::{Daemon, TRIES_MAX, resolve_self};
 use crate::error::{all, split_results, timed_out};
 use crate::exit::Exit;
 use crate::format::units::go_duration;

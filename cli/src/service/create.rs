@@ -1,6 +1,6 @@
 //! The `service create` command.
 
-use std::{env, fs};
+use std::fs;
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
@@ -20,7 +20,7 @@ use crate::flags::labels::labels;
 use crate::flags::placement::{capability, constraint, host, name_server, preference};
 use crate::flags::ports::ports;
 use crate::names;
-use crate::output::{print, print_to_stderr};
+use crate::output::{client_variable, print, print_to_stderr};
 use crate::wait::{WaitFlags, converge};
 
 /// Flags of `service create`.
@@ -189,11 +189,6 @@ pub(super) async fn run(daemon: &Daemon, flags: &ServiceCreateFlags) -> anyhow::
     let created = super::created(reply, spec)?;
     print(&format!("{}\n", super::id(&created)))?;
     converge(daemon, &created, &flags.wait).await
-}
-
-/// Returns a variable of the client's environment.
-pub(crate) fn client_variable(name: &str) -> Option<String> {
-    env::var(name).ok()
 }
 
 fn read_files(paths: &[String]) -> anyhow::Result<Vec<String>> {

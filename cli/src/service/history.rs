@@ -9,12 +9,12 @@ use skep_proto::model::{Moment, SpecOutcome, SpecRecord};
 use skep_proto::pb;
 
 use super::conflict::{FieldChange, changes, short_text};
-use super::list::without_digest;
 use crate::connect::Daemon;
 use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::ago;
+use crate::format::words::without_digest;
 use crate::json::id_text;
 use crate::list::{ListFlags, collect};
 use crate::output::{now, print};

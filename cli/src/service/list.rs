@@ -12,7 +12,7 @@ use crate::format::filter::ListFilters;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::{natural_cmp, short_id};
-use crate::format::words::{DisplayPort, job_replicas, ports, replicas};
+use crate::format::words::{DisplayPort, job_replicas, ports, replicas, without_digest};
 use crate::json::spec::ports_with_mode;
 use crate::list::{ListFlags, collect};
 
@@ -109,15 +109,6 @@ pub(crate) fn port_words(port: &PortConfig) -> DisplayPort {
         address: port.bind_address,
         published: port.published,
         target: port.target,
-    }
-}
-
-/// Removes the digest from an image name, because it is too long for a table. `inspect` shows the
-/// digest.
-pub(crate) fn without_digest(image: &str) -> &str {
-    match image.split_once('@') {
-        Some((name, _)) if !name.is_empty() => name,
-        _ => image,
     }
 }
 

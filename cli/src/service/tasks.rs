@@ -8,20 +8,19 @@ use serde_json::json;
 use skep_proto::model::{Moment, PortConfig, PublishMode};
 use skep_proto::pb;
 
-use super::list::{port_words, without_digest};
-use crate::connect::Daemon;
+use super::list::port_words;
+use crate::connect::{Daemon, resolve_self};
 use crate::error::all;
 use crate::exit::Exit;
 use crate::format::filter::ListFilters;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::{natural_cmp, short_id};
-use crate::format::words::{current_state, ports, state, task_error, task_name};
+use crate::format::words::{current_state, ports, state, task_error, task_name, without_digest};
 use crate::json::spec::ports_with_mode;
 use crate::json::task::{desired_word, displayed_state};
 use crate::json::{id_text, meta_id};
 use crate::list::{ListFlags, collect};
-use crate::node::resolve_self;
 use crate::output::now;
 
 /// Flags of `service ps`.

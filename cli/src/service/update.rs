@@ -9,7 +9,6 @@ use skep_proto::pb;
 use tonic::Code;
 
 use super::conflict::conflicting_field;
-use super::create::client_variable;
 use super::network::ServiceNetworkEdits;
 use super::option_lists::OptionEdits;
 use super::registry::{RegistryFlags, image_content};
@@ -17,7 +16,7 @@ use super::settings::{ServiceSettings, reject_ineffective};
 use super::{get, paused_scale};
 use crate::connect::{Daemon, TRIES_MAX};
 use crate::exit::Exit;
-use crate::output::{print, print_to_stderr};
+use crate::output::{client_variable, print, print_to_stderr};
 use crate::wait::{WaitFlags, converge};
 
 /// Flags of `service update`.

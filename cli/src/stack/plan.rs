@@ -7,8 +7,8 @@ use skep_compose::Stack;
 use skep_proto::model::{Mode, PortConfig, PublishMode, ServiceSpec};
 use skep_proto::pb::{self, StackAction};
 
+use crate::format::words::without_digest;
 use crate::service::conflict::{changes, short_text};
-use crate::service::list::without_digest;
 
 /// Returns the labels of an action: a symbol and a verb for `stack plan` (such as `+` and
 /// `create`), and a verb for `stack deploy` (such as `Creating`).

@@ -17,8 +17,7 @@ use crate::docker::{ApiRequest, DockerClient, null_as_default};
 use crate::error::usage;
 use crate::exit::Exit;
 use crate::login::credentials_for;
-use crate::output::{Sink, print, print_to_stderr};
-use crate::service::create::client_variable;
+use crate::output::{Sink, client_variable, print, print_to_stderr};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]

@@ -1,8 +1,8 @@
-//! Creates the lines of the progress display from a snapshot of a service.
+//! Creates the lines of the progress display from a snapshot of a service, and the bar of a transfer.
 
 use std::time::Duration;
 
-use crate::format::units::ellipsis;
+use crate::format::units::{decimal_size, ellipsis};
 
 /// Maximum number of tasks that get their own lines. If there are more tasks, the display shows
 /// only the totals. With more lines, the header would scroll off the screen.
@@ -11,6 +11,10 @@ const MAX_SLOTS: usize = 20;
 /// Maximum length of an error message, in characters. Errors from the managers are shorter, but
 /// errors from the nodes can have any length.
 const MAX_ERROR: usize = 400;
+
+/// Number of characters between the brackets of a transfer's progress bar. With this width, a line
+/// fits on a terminal with 80 columns.
+const TRANSFER_BAR_WIDTH: u64 = 30;
 
 /// States of a task from its creation until it runs, in order. Each state makes the progress bar
 /// longer by one ninth.
@@ -197,6 +201,14 @@ fn one_line(text: &str) -> String {
 
 fn cut(text: &str) -> String {
     ellipsis(text, MAX_ERROR)
+}
+
+/// Returns a progress bar with the number of transferred bytes.
+pub(crate) fn transfer_bar(done: u64, total: u64) -> String {
+    let filled = usize::try_from(done.min(total).saturating_mul(TRANSFER_BAR_WIDTH) / total.max(1)).unwrap_or_default();
+    let empty = usize::try_from(TRANSFER_BAR_WIDTH).unwrap_or_default().saturating_sub(filled);
+    let sizes = format!("{}/{}", decimal_size(done), decimal_size(total));
+    format!("[{}>{}] {sizes}", "=".repeat(filled), " ".repeat(empty))
 }
 
 #[cfg(test)]

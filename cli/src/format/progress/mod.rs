@@ -15,5 +15,7 @@
 mod lines;
 mod screen;
 
-pub(crate) use lines::{Overall, ProgressSnapshot, SlotLine, SlotState, WaitPhase, bar, lines, node_label, slot_label};
+pub(crate) use lines::{
+    Overall, ProgressSnapshot, SlotLine, SlotState, WaitPhase, bar, lines, node_label, slot_label, transfer_bar,
+};
 pub(crate) use screen::{ProgressOutput, Screen};

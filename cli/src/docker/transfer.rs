@@ -15,7 +15,7 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::docker::request::Body;
+use super::request::Body;
 use crate::error::usage;
 use crate::output::{Sink, write};
 
@@ -26,21 +26,21 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const CHUNKS_MAX: usize = 4;
 
 /// The thread that writes an archive into the body of a request.
-pub(super) struct SentArchive(JoinHandle<io::Result<u64>>);
+pub(crate) struct SentArchive(JoinHandle<io::Result<u64>>);
 
 impl SentArchive {
     /// Returns the size of the archive in bytes.
     ///
     /// # Errors
     /// If the archive could not be written completely.
-    pub(super) async fn finish(self) -> anyhow::Result<u64> {
+    pub(crate) async fn finish(self) -> anyhow::Result<u64> {
         self.0.await.map_err(io::Error::other).and_then(|written| written).context("read the files")
     }
 }
 
 /// Returns a request body that contains an archive. `pack` writes the archive on another thread. If
 /// `pack` fails, the request fails too, so that the daemon does not accept a truncated archive.
-pub(super) fn archive_body(
+pub(crate) fn archive_body(
     pack: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> (Body, SentArchive) {
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
@@ -91,7 +91,7 @@ impl Write for ChunkWriter {
 ///
 /// # Errors
 /// If the connection breaks, or if `unpack` fails.
-pub(super) async fn archive_reader(
+pub(crate) async fn archive_reader(
     mut body: Incoming,
     unpack: impl FnOnce(&mut dyn Read) -> anyhow::Result<()> + Send + 'static,
 ) -> anyhow::Result<u64> {
