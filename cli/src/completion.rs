@@ -12,17 +12,17 @@ use std::{env, io};
 
 use clap::{Args, CommandFactory, ValueEnum};
 use clap_complete::Shell;
+use skep_docker::model::ContainerSummary;
 use skep_proto::pb;
 use tokio::time::timeout;
 
 use self::cursor::{LookupKind, completions};
 use super::args::Arguments;
 use super::connect::{Daemon, HOST_DEFAULT};
-use super::container::ContainerSummary;
 use super::docker::ApiRequest;
 use super::list::collect;
 use super::output::print;
-use super::{network, object, service, volume};
+use super::{container, network, object, service, volume};
 use crate::exit::Exit;
 
 /// Timeout for fetching object names from the daemon. It is short, because the shell shows nothing
@@ -142,7 +142,7 @@ async fn names(host: &str, kind: LookupKind) -> anyhow::Result<Vec<String>> {
         LookupKind::Containers => {
             let request = ApiRequest::get("/containers/json", "").with("all", "1");
             let containers: Vec<ContainerSummary> = daemon.docker().json(request).await?;
-            containers.iter().map(ContainerSummary::name).collect()
+            containers.iter().map(container::name).collect()
         }
         LookupKind::Networks => network::names(daemon.docker()).await?,
         LookupKind::Volumes => volume::list(daemon.docker(), "").await?.into_iter().map(|volume| volume.name).collect(),

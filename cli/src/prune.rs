@@ -5,10 +5,10 @@ use std::io;
 
 use anyhow::Context;
 use clap::Args;
-use serde::Deserialize;
+use skep_docker::model::{CachesPruned, ContainersPruned, DeletedItem, ImagesPruned, NetworksPruned, VolumesPruned};
 use tokio::task::spawn_blocking;
 
-use super::docker::{ApiRequest, DockerClient, null_as_default};
+use super::docker::{ApiRequest, DockerClient};
 use super::format::filter::ListFilters;
 use super::format::units::decimal_size;
 use super::output::{print, prompt};
@@ -51,69 +51,74 @@ pub(crate) struct SystemPruneFlags {
     flags: PruneFlags,
 }
 
-/// The daemon's report about the removed objects. Each call removes objects of one kind, so only
-/// one of the lists is filled.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+/// The objects that one call has removed.
 struct Pruned {
-    #[serde(deserialize_with = "null_as_default")]
-    containers_deleted: Vec<String>,
-    #[serde(deserialize_with = "null_as_default")]
-    networks_deleted: Vec<String>,
-    #[serde(deserialize_with = "null_as_default")]
-    volumes_deleted: Vec<String>,
-    #[serde(deserialize_with = "null_as_default")]
-    images_deleted: Vec<RemovedImage>,
-    #[serde(deserialize_with = "null_as_default")]
-    caches_deleted: Vec<String>,
-    space_reclaimed: u64,
-}
-
-/// One entry of a prune report: either an image name that was untagged, or an image that was
-/// deleted. Only one of the two fields is set.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct RemovedImage {
-    untagged: String,
-    deleted: String,
+    title: &'static str,
+    names: Vec<String>,
+    reclaimed_bytes: u64,
 }
 
 impl Pruned {
-    /// Formats each non-empty list of removed objects, with a title.
-    fn lists(&self) -> String {
-        let image = |image: &RemovedImage| match image {
-            RemovedImage { untagged, .. } if !untagged.is_empty() => format!("untagged: {untagged}"),
-            RemovedImage { deleted, .. } => format!("deleted: {deleted}"),
+    fn new(title: &'static str, names: Option<Vec<String>>, reclaimed_bytes: u64) -> Self {
+        Self { title, names: names.unwrap_or_default(), reclaimed_bytes }
+    }
+
+    fn images(reply: ImagesPruned) -> Self {
+        let line = |item: &DeletedItem| match item {
+            DeletedItem::Untagged(name) => format!("untagged: {name}"),
+            DeletedItem::Deleted(id) => format!("deleted: {id}"),
         };
-        let lists = [
-            ("Containers", self.containers_deleted.clone()),
-            ("Networks", self.networks_deleted.clone()),
-            ("Volumes", self.volumes_deleted.clone()),
-            ("Images", self.images_deleted.iter().map(image).collect()),
-            ("build cache objects", self.caches_deleted.clone()),
-        ];
-        let lists = lists.into_iter().filter(|(_, list)| !list.is_empty());
-        lists.map(|(title, list)| format!("Deleted {title}:\n{}\n\n", list.join("\n"))).collect()
+        Self::new("Images", reply.images_deleted.map(|items| items.iter().map(line).collect()), reply.space_reclaimed)
+    }
+
+    /// Formats the removed objects with a title. Returns an empty text if there are none.
+    fn list(&self) -> String {
+        if self.names.is_empty() {
+            String::new()
+        } else {
+            format!("Deleted {}:\n{}\n\n", self.title, self.names.join("\n"))
+        }
     }
 }
 
 /// A call of the Docker API that removes the unused objects of one kind.
-struct PruneCall {
-    path: &'static str,
-    /// Filter that this program adds to the filters of the user.
-    filter: Option<(&'static str, &'static str)>,
+#[derive(Clone, Copy, PartialEq)]
+enum PruneCall {
+    Containers,
+    Networks,
+    Volumes { all: bool },
+    Images { all: bool },
+    BuildCache,
 }
 
-const CONTAINERS: PruneCall = PruneCall { path: "/containers/prune", filter: None };
-const NETWORKS: PruneCall = PruneCall { path: "/networks/prune", filter: None };
-const BUILD_CACHE: PruneCall = PruneCall { path: "/build/prune", filter: None };
-
-fn images(all: bool) -> PruneCall {
-    PruneCall { path: "/images/prune", filter: Some(("dangling", if all { "false" } else { "true" })) }
-}
-
-fn volumes(all: bool) -> PruneCall {
-    PruneCall { path: "/volumes/prune", filter: all.then_some(("all", "true")) }
+impl PruneCall {
+    async fn send(self, client: &DockerClient, mut filters: ListFilters) -> anyhow::Result<Pruned> {
+        match self {
+            Self::Volumes { all: true } => filters.add("all", "true"),
+            Self::Images { all } => filters.add("dangling", if all { "false" } else { "true" }),
+            _ => {}
+        }
+        let request = |path| ApiRequest::post(path, "").with_non_empty("filters", &filters.to_json());
+        Ok(match self {
+            Self::Containers => {
+                let reply: ContainersPruned = client.json(request("/containers/prune")).await?;
+                Pruned::new("Containers", reply.containers_deleted, reply.space_reclaimed)
+            }
+            Self::Networks => {
+                let reply: NetworksPruned = client.json(request("/networks/prune")).await?;
+                Pruned::new("Networks", reply.networks_deleted, 0)
+            }
+            Self::Volumes { .. } => {
+                let reply: VolumesPruned = client.json(request("/volumes/prune")).await?;
+                Pruned::new("Volumes", Some(reply.volumes_deleted), reply.space_reclaimed)
+            }
+            Self::Images { .. } => Pruned::images(client.json(request("/images/prune")).await?),
+            Self::BuildCache => {
+                let reply: CachesPruned = client.json(request("/build/prune")).await?;
+                Pruned::new("build cache objects", reply.caches_deleted, reply.space_reclaimed)
+            }
+        })
+    }
 }
 
 /// Removes all containers that are not running.
@@ -121,7 +126,7 @@ fn volumes(all: bool) -> PruneCall {
 /// # Errors
 /// If the user does not confirm, or if a filter is invalid.
 pub(crate) async fn prune_containers(client: &DockerClient, flags: &PruneFlags) -> anyhow::Result<Exit> {
-    prune(client, flags, &["all stopped containers"], &[CONTAINERS]).await
+    prune(client, flags, &["all stopped containers"], &[PruneCall::Containers]).await
 }
 
 /// Removes unused images. Unless `--all` is set, removes only unnamed images.
@@ -131,7 +136,7 @@ pub(crate) async fn prune_containers(client: &DockerClient, flags: &PruneFlags) 
 pub(crate) async fn prune_images(client: &DockerClient, flags: &PruneAllFlags) -> anyhow::Result<Exit> {
     let what =
         if flags.all { "all images without at least one container associated to them" } else { "all dangling images" };
-    prune(client, &flags.flags, &[what], &[images(flags.all)]).await
+    prune(client, &flags.flags, &[what], &[PruneCall::Images { all: flags.all }]).await
 }
 
 /// Removes the networks that no running container uses.
@@ -139,7 +144,7 @@ pub(crate) async fn prune_images(client: &DockerClient, flags: &PruneAllFlags) -
 /// # Errors
 /// Same as [`prune_containers`].
 pub(crate) async fn prune_networks(client: &DockerClient, flags: &PruneFlags) -> anyhow::Result<Exit> {
-    prune(client, flags, &["all custom networks not used by at least one container"], &[NETWORKS]).await
+    prune(client, flags, &["all custom networks not used by at least one container"], &[PruneCall::Networks]).await
 }
 
 /// Removes unused volumes. Unless `--all` is set, removes only anonymous volumes.
@@ -149,7 +154,7 @@ pub(crate) async fn prune_networks(client: &DockerClient, flags: &PruneFlags) ->
 pub(crate) async fn prune_volumes(client: &DockerClient, flags: &PruneAllFlags) -> anyhow::Result<Exit> {
     let what = if flags.all { "all" } else { "anonymous" };
     let what = format!("{what} local volumes not used by at least one container");
-    prune(client, &flags.flags, &[&what], &[volumes(flags.all)]).await
+    prune(client, &flags.flags, &[&what], &[PruneCall::Volumes { all: flags.all }]).await
 }
 
 /// Removes unused containers, networks, images and build cache. With `--volumes`, also removes
@@ -159,10 +164,10 @@ pub(crate) async fn prune_volumes(client: &DockerClient, flags: &PruneAllFlags) 
 /// Same as [`prune_containers`].
 pub(crate) async fn prune_system(client: &DockerClient, flags: &SystemPruneFlags) -> anyhow::Result<Exit> {
     let mut what = vec!["all stopped containers", "all networks not used by at least one container"];
-    let mut calls = vec![CONTAINERS, NETWORKS];
+    let mut calls = vec![PruneCall::Containers, PruneCall::Networks];
     if flags.volumes {
         what.push("all anonymous volumes not used by at least one container");
-        calls.push(volumes(false));
+        calls.push(PruneCall::Volumes { all: false });
     }
     what.push(if flags.all {
         "all images without at least one container associated to them"
@@ -170,7 +175,7 @@ pub(crate) async fn prune_system(client: &DockerClient, flags: &SystemPruneFlags
         "all dangling images"
     });
     what.push("unused build cache");
-    calls.extend([images(flags.all), BUILD_CACHE]);
+    calls.extend([PruneCall::Images { all: flags.all }, PruneCall::BuildCache]);
     prune(client, &flags.flags, &what, &calls).await
 }
 
@@ -181,16 +186,11 @@ async fn prune(client: &DockerClient, flags: &PruneFlags, what: &[&str], calls: 
     }
     let mut reclaimed = 0;
     for call in calls {
-        let mut filters = filters.clone();
-        if let Some((name, value)) = call.filter {
-            filters.add(name, value);
-        }
-        let request = ApiRequest::post(call.path, "").with_non_empty("filters", &filters.to_json());
-        let pruned: Pruned = client.json(request).await?;
-        print(&pruned.lists())?;
-        reclaimed += pruned.space_reclaimed;
+        let pruned = call.send(client, filters.clone()).await?;
+        print(&pruned.list())?;
+        reclaimed += pruned.reclaimed_bytes;
     }
-    if calls.iter().any(|call| call.path != NETWORKS.path) {
+    if calls != [PruneCall::Networks] {
         print(&format!("Total reclaimed space: {}\n", decimal_size(reclaimed)))?;
     }
     Ok(Exit::Done)
@@ -222,10 +222,10 @@ mod tests {
     #[test]
     fn list_of_removed_objects_looks_the_same_as_in_docker() {
         let pruned = r#"{"ImagesDeleted":[{"Untagged":"a:1"},{"Deleted":"sha256:ab"}],"SpaceReclaimed":5}"#;
-        let pruned: Pruned = serde_json::from_str(pruned).unwrap();
-        assert_eq!(pruned.lists(), "Deleted Images:\nuntagged: a:1\ndeleted: sha256:ab\n\n");
-        let nothing: Pruned = serde_json::from_str(r#"{"ContainersDeleted":null,"SpaceReclaimed":0}"#).unwrap();
-        assert_eq!(nothing.lists(), "");
+        let pruned = Pruned::images(serde_json::from_str(pruned).unwrap());
+        assert_eq!(pruned.list(), "Deleted Images:\nuntagged: a:1\ndeleted: sha256:ab\n\n");
+        let nothing = Pruned::images(serde_json::from_str(r#"{"ImagesDeleted":null,"SpaceReclaimed":0}"#).unwrap());
+        assert_eq!(nothing.list(), "");
     }
 
     #[test]

@@ -4,16 +4,14 @@ mod cluster;
 pub(crate) mod moving;
 mod users;
 
-use std::collections::BTreeMap;
-
 use clap::{Args, Subcommand};
 use hyper::Method;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use skep_docker::model::{Volume, VolumeCreate, VolumeList, VolumeUsage};
 
 use self::moving::VolumeMoveFlags;
 use super::connect::Daemon;
-use super::docker::{ApiRequest, DockerClient, null_as_default};
+use super::docker::{ApiRequest, DockerClient};
 use super::error::{all, usage};
 use super::flags::labels::labels as parse_labels;
 use super::format::table::{Column, Listing};
@@ -101,47 +99,9 @@ pub(crate) struct VolumeRemoveFlags {
     volumes: Vec<String>,
 }
 
-/// The request that creates a volume.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct VolumeCreateBody {
-    name: String,
-    driver: String,
-    driver_opts: BTreeMap<String, String>,
-    labels: BTreeMap<String, String>,
-}
-
-/// A volume, as reported by the daemon.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Volume {
-    pub(crate) name: String,
-    driver: String,
-    scope: String,
-    mountpoint: String,
-    #[serde(deserialize_with = "null_as_default")]
-    labels: BTreeMap<String, String>,
-    /// Has the key `State` if the volume is old or is being moved.
-    #[serde(deserialize_with = "null_as_default")]
-    status: BTreeMap<String, Value>,
-    /// Usage of the volume. The daemon sends it only in the response to `system df`.
-    pub(crate) usage_data: Option<VolumeUsage>,
-}
-
-/// Number of containers that use a volume, and the size of the volume in bytes. The size is -1 if
-/// it is unknown.
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct VolumeUsage {
-    pub(crate) ref_count: i64,
-    pub(crate) size: i64,
-}
-
-impl VolumeUsage {
-    /// Returns the size in bytes, or 0 if it is unknown.
-    pub(crate) fn bytes(self) -> u64 {
-        u64::try_from(self.size).unwrap_or_default()
-    }
+/// Returns the size of a volume in bytes, or 0 if it is unknown.
+pub(crate) fn used_bytes(usage: VolumeUsage) -> u64 {
+    u64::try_from(usage.size).unwrap_or_default()
 }
 
 const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
@@ -185,25 +145,21 @@ pub(crate) async fn run(client: &DockerClient, host: &str, command: VolumeComman
 }
 
 async fn create(client: &DockerClient, flags: &VolumeCreateFlags) -> anyhow::Result<Exit> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct CreatedVolume {
-        name: String,
-    }
     if flags.name.is_some() && flags.flag_name.is_some() {
         return Err(usage("failed to create the volume: the name is given twice"));
     }
-    let created: CreatedVolume = client.json(ApiRequest::post("/volumes/create", "").json(&body(flags)?)).await?;
+    let created: Volume = client.json(ApiRequest::post("/volumes/create", "").json(&body(flags)?)).await?;
     print(&format!("{}\n", created.name))?;
     Ok(Exit::Done)
 }
 
-fn body(flags: &VolumeCreateFlags) -> anyhow::Result<VolumeCreateBody> {
-    Ok(VolumeCreateBody {
+fn body(flags: &VolumeCreateFlags) -> anyhow::Result<VolumeCreate> {
+    Ok(VolumeCreate {
         name: flags.name.clone().or_else(|| flags.flag_name.clone()).unwrap_or_default(),
         driver: flags.driver.clone(),
         driver_opts: parse_labels(&flags.opt)?,
         labels: parse_labels(&flags.label)?,
+        cluster_volume_spec: None,
     })
 }
 
@@ -220,37 +176,31 @@ pub(crate) async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result
 /// # Errors
 /// If the daemon returns an error.
 pub(crate) async fn list(client: &DockerClient, filters: &str) -> anyhow::Result<Vec<Volume>> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct VolumesReply {
-        #[serde(deserialize_with = "null_as_default")]
-        volumes: Vec<Volume>,
-    }
-    let VolumesReply { mut volumes } =
+    let VolumeList { mut volumes, .. } =
         client.json(ApiRequest::get("/volumes", "").with_non_empty("filters", filters)).await?;
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(volumes)
 }
 
 fn listing(volumes: &[Volume]) -> Listing {
-    let columns = if volumes.iter().all(|volume| volume.status.is_empty()) { &COLUMNS[..2] } else { &COLUMNS };
+    let columns = if volumes.iter().all(|volume| volume.status.is_none()) { &COLUMNS[..2] } else { &COLUMNS };
     Listing { columns, rows: volumes.iter().map(row).collect(), id_field: "Name" }
 }
 
 /// Returns the row of a volume. The fields of the row have Docker's names.
 pub(crate) fn row(volume: &Volume) -> Row {
-    let usage = volume.usage_data;
+    let (usage, own_labels) = (volume.usage_data, volume.labels.clone().unwrap_or_default());
     let fields = json!({
         "Name": volume.name,
         "Driver": volume.driver,
         "Scope": volume.scope,
-        "State": volume.status.get("State").and_then(Value::as_str).unwrap_or_default(),
+        "State": volume.status.as_ref().and_then(|status| status["State"].as_str()).unwrap_or_default(),
         "Mountpoint": volume.mountpoint,
-        "Labels": labels(&volume.labels),
+        "Labels": labels(&own_labels),
         "Links": usage.map_or_else(|| "N/A".to_owned(), |usage| usage.ref_count.to_string()),
-        "Size": usage.map_or_else(|| "N/A".to_owned(), |usage| decimal_size(usage.bytes())),
+        "Size": usage.map_or_else(|| "N/A".to_owned(), |usage| decimal_size(used_bytes(usage))),
     });
-    Row::new(fields).with_lookup("Label", json!(volume.labels))
+    Row::new(fields).with_lookup("Label", json!(own_labels))
 }
 
 async fn remove(client: &DockerClient, flags: &VolumeRemoveFlags) -> anyhow::Result<Exit> {

@@ -11,7 +11,7 @@
 //!
 //! **Folders**
 //! - `request` parses the parts of a request, without I/O: version, path, query, filters and JSON.
-//! - `model` has the JSON bodies of requests and responses.
+//! - [`model`] has the JSON bodies of requests and responses. The `skep` command uses them too.
 //! - `call` has the input and the output of a handler: bodies, streams and hijacked connections.
 //! - `endpoint` has one function for each call, and the table of all paths.
 //! - `server` serves the connections, and passes each request to its endpoint.
@@ -28,7 +28,7 @@
 mod call;
 mod endpoint;
 mod error;
-mod model;
+pub mod model;
 mod node;
 mod request;
 mod server;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, anyhow};
 use clap::Args;
 use hyper::{Method, StatusCode};
-use serde::Deserialize;
+use skep_docker::model::PathHeader;
 
 use crate::docker::error::status;
 use crate::docker::transfer::{archive_body, archive_reader, save};
@@ -82,18 +82,8 @@ impl<'a> CopyEnd<'a> {
     }
 }
 
-/// The daemon's description of a file in a container.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct PathStat {
-    mode: u32,
-    link_target: String,
-}
-
-impl PathStat {
-    fn is_dir(&self) -> bool {
-        self.mode & MODE_DIR != 0
-    }
+fn is_directory(file: &PathHeader) -> bool {
+    file.mode & MODE_DIR != 0
 }
 
 /// Copies files between a container and this machine.
@@ -125,7 +115,7 @@ pub(super) async fn run(client: &DockerClient, flags: &CopyFlags) -> anyhow::Res
 }
 
 /// Returns the description of a file, or `None` if the file does not exist.
-async fn stat(client: &DockerClient, container: &str, path: &str) -> anyhow::Result<Option<PathStat>> {
+async fn stat(client: &DockerClient, container: &str, path: &str) -> anyhow::Result<Option<PathHeader>> {
     let answer = match client.send(ApiRequest::new(Method::HEAD, ARCHIVE, container).with("path", path)).await {
         Err(error) if status(&error) == Some(StatusCode::NOT_FOUND) => {
             // A 404 response to a HEAD request can mean a missing file or a missing container. To
@@ -164,7 +154,7 @@ async fn copy_out(
         let answer = client.send(ApiRequest::get(ARCHIVE, container).with("path", &path)).await?;
         return save(answer, None).await;
     }
-    let (target, is_dir) = (PathBuf::from(local), found.is_dir());
+    let (target, is_dir) = (PathBuf::from(local), is_directory(&found));
     if is_dir && !target.exists() {
         // The destination does not exist yet, and becomes a copy of the source directory. So
         // request only the directory's content, without its name.
@@ -222,7 +212,7 @@ async fn copy_in(
         path.clone_from(&link.link_target);
         found = stat(client, container, &path).await?;
     }
-    let is_dir = found.as_ref().is_some_and(PathStat::is_dir);
+    let is_dir = found.as_ref().is_some_and(is_directory);
     let request = |dir: &str| {
         let request = ApiRequest::new(Method::PUT, ARCHIVE, container).with("path", dir);
         request.with("noOverwriteDirNonDir", "true").with_flag("copyUIDGID", flags.archive)
@@ -336,8 +326,8 @@ mod tests {
     #[test]
     fn directory_information_from_the_daemon_is_decoded() {
         let header = b"eyJuYW1lIjoidG1wIiwic2l6ZSI6NDA5NiwibW9kZSI6MjE0ODUzMjczNSwibXRpbWUiOiIyMDI0LTAxLTAxVDAwOjAwOjAwWiIsImxpbmtUYXJnZXQiOiIifQ==";
-        let stat: PathStat = serde_json::from_slice(&from_base64(header).unwrap()).unwrap();
-        assert!(stat.is_dir() && stat.link_target.is_empty());
+        let stat: PathHeader = serde_json::from_slice(&from_base64(header).unwrap()).unwrap();
+        assert!(is_directory(&stat) && stat.link_target.is_empty());
         assert_eq!(from_base64(b"!"), None);
     }
 

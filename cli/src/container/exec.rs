@@ -1,7 +1,7 @@
 //! The `exec` command: runs a program in a running container.
 
 use clap::Args;
-use serde::{Deserialize, Serialize};
+use skep_docker::model::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
 
 use super::create::command::with_context;
 use super::create::environment;
@@ -49,34 +49,9 @@ pub(crate) struct ExecFlags {
     command: Vec<String>,
 }
 
-/// The request that creates the process.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ExecBody {
-    user: String,
-    privileged: bool,
-    tty: bool,
-    attach_stdin: bool,
-    attach_stdout: bool,
-    attach_stderr: bool,
-    detach_keys: String,
-    env: Vec<String>,
-    working_dir: String,
-    cmd: Vec<String>,
-}
-
-/// The request that starts the process.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ExecStart {
-    detach: bool,
-    tty: bool,
-    console_size: [u16; 2],
-}
-
 impl ExecFlags {
-    fn body(&self, env: Vec<String>) -> ExecBody {
-        ExecBody {
+    fn body(&self, env: Vec<String>) -> ExecCreate {
+        ExecCreate {
             user: self.user.clone(),
             privileged: self.privileged,
             tty: self.tty,
@@ -84,9 +59,10 @@ impl ExecFlags {
             attach_stdout: !self.detach,
             attach_stderr: !self.detach,
             detach_keys: self.detach_keys.clone(),
-            env,
+            env: Some(env),
             working_dir: self.workdir.clone(),
-            cmd: self.command.clone(),
+            cmd: Some(self.command.clone()),
+            ..ExecCreate::default()
         }
     }
 }
@@ -96,17 +72,12 @@ impl ExecFlags {
 /// # Errors
 /// If the container is not running, or if the connection breaks.
 pub(super) async fn run(client: &DockerClient, flags: &ExecFlags) -> anyhow::Result<Exit> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct CreatedExec {
-        id: String,
-    }
     if flags.tty && flags.interactive && !flags.detach {
         check_terminal()?;
     }
     let env = with_context(|context| environment(&flags.env_file, &flags.env, context))?;
     let request = ApiRequest::post("/containers/{}/exec", &flags.container).json(&flags.body(env));
-    let CreatedExec { id } = client.json(request).await?;
+    let ExecCreated { id } = client.json(request).await?;
     let (height, width) = terminal_size().filter(|_| flags.tty).unwrap_or_default();
     let start = ExecStart { detach: flags.detach, tty: flags.tty, console_size: [height, width] };
     let start = ApiRequest::post("/exec/{}/start", &id).json(&start);
@@ -133,14 +104,7 @@ pub(super) async fn run(client: &DockerClient, flags: &ExecFlags) -> anyhow::Res
 /// the program is still running and has no terminal. With a terminal, this is not an error, because
 /// the user may have detached from the program.
 async fn exit_code(client: &DockerClient, id: &str, has_terminal: bool) -> anyhow::Result<Exit> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct EndedExec {
-        exit_code: Option<i64>,
-        #[serde(default)]
-        running: bool,
-    }
-    let ended: EndedExec = client.json(ApiRequest::get("/exec/{}/json", id)).await?;
+    let ended: ExecInspect = client.json(ApiRequest::get("/exec/{}/json", id)).await?;
     if ended.running && !has_terminal {
         anyhow::bail!("wait for the program: the connection ended while it was running, so its output is incomplete");
     }
@@ -169,7 +133,7 @@ mod tests {
         let flags = TestCommand::try_parse_from(line).unwrap().flags;
         let wanted = json!({
             "User": "", "Privileged": false, "Tty": true, "AttachStdin": true, "AttachStderr": true, "AttachStdout": true,
-            "DetachKeys": "", "Env": ["X=1"], "WorkingDir": "/tmp", "Cmd": ["pwd", "-P"],
+            "DetachKeys": "", "Env": ["X=1"], "WorkingDir": "/tmp", "Cmd": ["pwd", "-P"], "ConsoleSize": [0, 0],
         });
         assert_eq!(serde_json::to_value(flags.body(vec!["X=1".to_owned()])).unwrap(), wanted);
     }

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use serde::Deserialize;
+use skep_docker::model::{ContainerCommitted, FileChange};
 use skep_image::parse_reference;
 
 use crate::docker::transfer::{check_output, save};
-use crate::docker::{ApiRequest, DockerClient, null_as_default};
+use crate::docker::{ApiRequest, DockerClient};
 use crate::exit::Exit;
 use crate::output::print;
 
@@ -53,27 +53,18 @@ pub(crate) struct CommitFlags {
     image: Option<String>,
 }
 
-/// A changed file of a container.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ChangedFile {
-    path: String,
-    kind: u8,
-}
-
 /// Lists the files that differ from the image.
 ///
 /// # Errors
 /// If the container does not exist.
 pub(super) async fn diff(client: &DockerClient, flags: &DiffFlags) -> anyhow::Result<Exit> {
-    #[derive(Deserialize)]
-    struct ChangedFileList(#[serde(deserialize_with = "null_as_default")] Vec<ChangedFile>);
-    let ChangedFileList(changes) = client.json(ApiRequest::get("/containers/{}/changes", &flags.container)).await?;
-    let line = |change: &ChangedFile| {
+    let changes: Option<Vec<FileChange>> =
+        client.json(ApiRequest::get("/containers/{}/changes", &flags.container)).await?;
+    let line = |change: &FileChange| {
         let letter = ["C", "A", "D"].get(usize::from(change.kind)).unwrap_or(&"?");
         format!("{letter} {}\n", change.path)
     };
-    print(&changes.iter().map(line).collect::<String>())?;
+    print(&changes.iter().flatten().map(line).collect::<String>())?;
     Ok(Exit::Done)
 }
 
@@ -93,11 +84,6 @@ pub(super) async fn export(client: &DockerClient, flags: &ExportFlags) -> anyhow
 /// # Errors
 /// If the name of the image or an instruction is invalid.
 pub(super) async fn commit(client: &DockerClient, flags: &CommitFlags) -> anyhow::Result<Exit> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct CommitReply {
-        id: String,
-    }
     let mut request = ApiRequest::post("/commit", "").with("container", &flags.container);
     if let Some(image) = &flags.image {
         let name = parse_reference(image)?;
@@ -108,7 +94,7 @@ pub(super) async fn commit(client: &DockerClient, flags: &CommitFlags) -> anyhow
     }
     request = request.with_non_empty("author", &flags.author).with_non_empty("comment", &flags.message);
     request = if flags.pause { request } else { request.with("pause", "0") };
-    let committed: CommitReply = client.json(request).await?;
+    let committed: ContainerCommitted = client.json(request).await?;
     print(&format!("{}\n", committed.id))?;
     Ok(Exit::Done)
 }

@@ -2,11 +2,11 @@
 
 use clap::Args;
 use futures_util::{StreamExt, stream};
-use serde::{Deserialize, Serialize};
+use skep_docker::model::{HostConfig, Updated, Waited};
 
-use super::create::{HostResources, ResourceFlags, RestartPolicy, restart_policy};
+use super::create::{ResourceFlags, restart_policy};
 use crate::docker::error::sentence;
-use crate::docker::{ApiRequest, DockerClient, null_as_default};
+use crate::docker::{ApiRequest, DockerClient};
 use crate::error::{all, usage};
 use crate::exit::Exit;
 use crate::output::{print, print_to_stderr};
@@ -151,13 +151,8 @@ pub(super) async fn rename(client: &DockerClient, flags: &RenameFlags) -> anyhow
 /// # Errors
 /// If a container does not exist. The errors of all containers are joined.
 pub(super) async fn wait(client: &DockerClient, names: &ContainerArguments) -> anyhow::Result<Exit> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct WaitReply {
-        status_code: i64,
-    }
     let calls =
-        names.containers.iter().map(|name| client.json::<WaitReply>(ApiRequest::post("/containers/{}/wait", name)));
+        names.containers.iter().map(|name| client.json::<Waited>(ApiRequest::post("/containers/{}/wait", name)));
     let (mut results, mut errors) = (stream::iter(calls).buffered(PARALLEL_MAX), Vec::new());
     while let Some(result) = results.next().await {
         match result {
@@ -169,20 +164,11 @@ pub(super) async fn wait(client: &DockerClient, names: &ContainerArguments) -> a
     Ok(Exit::Done)
 }
 
-/// The request body of the `update` command.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ContainerUpdateBody {
-    #[serde(flatten)]
-    resources: HostResources,
-    restart_policy: RestartPolicy,
-}
-
 impl UpdateFlags {
-    fn body(&self) -> anyhow::Result<ContainerUpdateBody> {
+    fn body(&self) -> anyhow::Result<HostConfig> {
         let restart_policy = self.restart.as_deref().map(restart_policy).transpose()?.unwrap_or_default();
-        let body = ContainerUpdateBody { resources: self.resources.resources(), restart_policy };
-        if body.resources == HostResources::default() && self.restart.is_none() {
+        let body = HostConfig { restart_policy, ..self.resources.resources() };
+        if body == HostConfig::default() {
             return Err(usage("failed to update the containers: give at least one flag with a new value"));
         }
         Ok(body)
@@ -194,21 +180,14 @@ impl UpdateFlags {
 /// # Errors
 /// If a limit is invalid. The errors of all containers are joined.
 pub(super) async fn update(client: &DockerClient, flags: &UpdateFlags) -> anyhow::Result<Exit> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct Updated {
-        #[serde(default, deserialize_with = "null_as_default")]
-        warnings: Vec<String>,
-    }
     let (body, mut errors) = (flags.body()?, Vec::new());
     for name in &flags.names.containers {
         match client.json::<Updated>(ApiRequest::post("/containers/{}/update", name).json(&body)).await {
             Ok(updated) => {
                 print(&format!("{name}\n"))?;
-                updated
-                    .warnings
-                    .iter()
-                    .try_for_each(|text| print_to_stderr(&format!("WARNING: {}", sentence(text))))?;
+                for text in updated.warnings.iter().flatten() {
+                    print_to_stderr(&format!("WARNING: {}", sentence(text)))?;
+                }
             }
             Err(error) => errors.push(error),
         }

@@ -1,14 +1,12 @@
 //! The `container ls` command. Its short form is `ps`.
 
-use std::collections::BTreeMap;
-
 use clap::Args;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
+use skep_docker::model::ContainerSummary;
 use skep_proto::model::Moment;
 
-use super::ports::{Port, port_text};
-use crate::docker::{ApiRequest, DockerClient, null_as_default};
+use super::ports::port_text;
+use crate::docker::{ApiRequest, DockerClient};
 use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
@@ -71,51 +69,9 @@ const COLUMNS: [Column; 8] = [
     Column { header: "SIZE", field: "Size" },
 ];
 
-/// One entry of the container list that the daemon returns.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct ContainerSummary {
-    pub(crate) id: String,
-    #[serde(deserialize_with = "null_as_default")]
-    pub(crate) names: Vec<String>,
-    pub(crate) image: String,
-    pub(crate) command: String,
-    /// Time of the creation, in Unix seconds.
-    pub(crate) created: u64,
-    #[serde(deserialize_with = "null_as_default")]
-    pub(crate) ports: Vec<Port>,
-    #[serde(deserialize_with = "null_as_default")]
-    pub(crate) labels: BTreeMap<String, String>,
-    pub(crate) state: String,
-    pub(crate) status: String,
-    /// Size of the files that the container has written, in bytes.
-    pub(crate) size_rw: u64,
-    pub(crate) size_root_fs: u64,
-    #[serde(deserialize_with = "null_as_default")]
-    pub(crate) mounts: Vec<MountSummary>,
-    pub(crate) network_settings: NetworkSettingsSummary,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct MountSummary {
-    name: String,
-    source: String,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct NetworkSettingsSummary {
-    #[serde(deserialize_with = "null_as_default")]
-    networks: BTreeMap<String, Value>,
-}
-
-impl ContainerSummary {
-    /// Returns the names of the container, separated by commas. The leading slash of each name is
-    /// removed.
-    pub(crate) fn name(&self) -> String {
-        self.names.iter().map(|name| name.trim_start_matches('/')).collect::<Vec<_>>().join(",")
-    }
+/// Returns the names of a container, separated by commas. The leading slash of each name is removed.
+pub(crate) fn name(container: &ContainerSummary) -> String {
+    container.names.iter().map(|name| name.trim_start_matches('/')).collect::<Vec<_>>().join(",")
 }
 
 /// Lists containers.
@@ -161,7 +117,7 @@ pub(crate) fn row(container: &ContainerSummary, whole: bool, now: Moment) -> Row
         "State": container.state,
         "Status": container.status,
         "Ports": port_text(&container.ports),
-        "Names": container.name(),
+        "Names": name(container),
         "Size": size(container),
         "Labels": labels(&container.labels),
         "LocalVolumes": volumes.to_string(),
@@ -172,8 +128,8 @@ pub(crate) fn row(container: &ContainerSummary, whole: bool, now: Moment) -> Row
 }
 
 fn size(container: &ContainerSummary) -> String {
-    let written = decimal_size(container.size_rw);
-    match container.size_root_fs {
+    let written = decimal_size(container.size_rw.unwrap_or_default());
+    match container.size_root_fs.unwrap_or_default() {
         0 => written,
         whole => format!("{written} (virtual {})", decimal_size(whole)),
     }

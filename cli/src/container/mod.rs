@@ -20,5 +20,5 @@ mod stats;
 mod task;
 
 pub(crate) use command::{ContainerAction, ContainerCommand, act, inspect, run};
-pub(crate) use list::{ContainerSummary, ContainersFlags, row as summary_row, run as list};
+pub(crate) use list::{ContainersFlags, name, row as summary_row, run as list};
 pub(crate) use show::seconds;

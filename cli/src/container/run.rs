@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use clap::Args;
-use serde::Deserialize;
+use skep_docker::model::{ContainerInspect, InspectedState, Waited};
 use tokio::time::timeout;
 
 use super::create::{CreateFlags, StreamName, command as create};
@@ -78,30 +78,6 @@ pub(crate) struct StartFlags {
     containers: Vec<String>,
 }
 
-/// The fields of a container that the commands `attach` and `start` need.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct AttachTarget {
-    id: String,
-    state: TargetState,
-    config: Config,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct TargetState {
-    running: bool,
-    paused: bool,
-    restarting: bool,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Config {
-    tty: bool,
-    open_stdin: bool,
-}
-
 /// Settings of the connection between the terminal and the program in a container.
 struct TerminalSession<'a> {
     client: &'a DockerClient,
@@ -121,7 +97,7 @@ impl<'a> TerminalSession<'a> {
     /// If input goes to a container with a TTY, but the user's standard input is not a terminal.
     fn with_output(
         client: &'a DockerClient,
-        container: &'a AttachTarget,
+        container: &'a ContainerInspect,
         flags: &'a SessionFlags,
         wants_input: bool,
     ) -> anyhow::Result<Self> {
@@ -231,18 +207,7 @@ impl TerminalSession<'_> {
 
 /// Waits until a container ends, and returns its exit code.
 async fn exit_of(mut ended: JsonLines) -> anyhow::Result<Exit> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct RunResult {
-        status_code: i64,
-        error: Option<Problem>,
-    }
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct Problem {
-        message: String,
-    }
-    let ended: RunResult = ended.next().await?.context("wait for the container: the daemon stopped answering")?;
+    let ended: Waited = ended.next().await?.context("wait for the container: the daemon stopped answering")?;
     if let Some(problem) = ended.error.filter(|problem| !problem.message.is_empty()) {
         return Err(DockerError::new(hyper::StatusCode::INTERNAL_SERVER_ERROR, problem.message.as_bytes()).into());
     }
@@ -252,7 +217,7 @@ async fn exit_of(mut ended: JsonLines) -> anyhow::Result<Exit> {
     })
 }
 
-async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result<AttachTarget> {
+async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result<ContainerInspect> {
     client.json(ApiRequest::get("/containers/{}/json", name)).await
 }
 
@@ -263,7 +228,7 @@ async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result<AttachTarg
 pub(super) async fn attach(client: &DockerClient, flags: &AttachCommandFlags) -> anyhow::Result<Exit> {
     let name = &flags.container;
     let container = inspect(client, name).await?;
-    let TargetState { running, paused, restarting } = container.state;
+    let InspectedState { running, paused, restarting, .. } = container.state;
     let problem = match (running, paused, restarting) {
         (false, ..) => "it does not run; start it first, or use `skep start --attach`",
         (_, true, _) => "it is paused; use `skep unpause` first",

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, anyhow};
 use clap::Args;
-use serde::Deserialize;
+use skep_docker::model::{ContainerInspect, PortBinding, ProcessTable};
 
 use crate::docker::output::print_body;
-use crate::docker::{ApiRequest, DockerClient, null_as_default};
+use crate::docker::{ApiRequest, DockerClient};
 use crate::exit::Exit;
 use crate::flags::since::since as parse_time;
 use crate::format::table::align_wide;
@@ -55,33 +55,15 @@ pub(crate) struct ContainerLogsFlags {
 
 /// The published ports of a container. The key is the port in the container. The value is the list
 /// of host addresses and host ports that are forwarded to it.
-type InspectedPorts = BTreeMap<String, Option<Vec<Binding>>>;
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Binding {
-    host_ip: String,
-    host_port: String,
-}
+type InspectedPorts = BTreeMap<String, Option<Vec<PortBinding>>>;
 
 /// Lists the published ports of a container.
 ///
 /// # Errors
 /// If the container does not exist, or if the given port is not published.
 pub(super) async fn port(client: &DockerClient, flags: &PortFlags) -> anyhow::Result<Exit> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct InspectedContainer {
-        network_settings: AttachedNetworks,
-    }
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct AttachedNetworks {
-        #[serde(deserialize_with = "null_as_default")]
-        ports: InspectedPorts,
-    }
     let name = &flags.container;
-    let container: InspectedContainer = client.json(ApiRequest::get("/containers/{}/json", name)).await?;
+    let container: ContainerInspect = client.json(ApiRequest::get("/containers/{}/json", name)).await?;
     let lines = port_lines(&container.network_settings.ports, flags.port.as_deref());
     match &flags.port {
         Some(port) if lines.is_empty() => {
@@ -98,7 +80,7 @@ fn port_lines(ports: &InspectedPorts, wanted: Option<&str>) -> String {
     let wanted = wanted.map(|port| if port.contains('/') { port.to_owned() } else { format!("{port}/tcp") });
     let mut lines = String::new();
     for (port, bindings) in ports.iter().filter(|(port, _)| wanted.as_ref().is_none_or(|wanted| wanted == *port)) {
-        for Binding { host_ip, host_port } in bindings.iter().flatten() {
+        for PortBinding { host_ip, host_port } in bindings.iter().flatten() {
             let address = if host_ip.contains(':') { format!("[{host_ip}]") } else { host_ip.clone() };
             let begin = if wanted.is_some() { String::new() } else { format!("{port} -> ") };
             lines.push_str(&format!("{begin}{address}:{host_port}\n"));
@@ -112,15 +94,8 @@ fn port_lines(ports: &InspectedPorts, wanted: Option<&str>) -> String {
 /// # Errors
 /// If the container is not running, or if a `ps` option is unknown.
 pub(super) async fn top(client: &DockerClient, flags: &TopFlags) -> anyhow::Result<Exit> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct TopReply {
-        titles: Vec<String>,
-        #[serde(deserialize_with = "null_as_default")]
-        processes: Vec<Vec<String>>,
-    }
     let request = ApiRequest::get("/containers/{}/top", &flags.container);
-    let table: TopReply = client.json(request.with_non_empty("ps_args", &flags.options.join(" "))).await?;
+    let table: ProcessTable = client.json(request.with_non_empty("ps_args", &flags.options.join(" "))).await?;
     let lines: Vec<Vec<String>> = [table.titles].into_iter().chain(table.processes).collect();
     print(&align_wide(&lines))?;
     Ok(Exit::Done)

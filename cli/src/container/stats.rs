@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
-use serde::Deserialize;
 use serde_json::json;
+use skep_docker::model::{ContainerSummary, NetworkStats, Stats};
 use tokio::sync::mpsc::{self, Sender};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::list::ContainerSummary;
-use crate::docker::{ApiRequest, DockerClient, null_as_default};
+use crate::docker::{ApiRequest, DockerClient};
 use crate::error::{all, split_results};
 use crate::exit::Exit;
 use crate::format::table::{Column, Format, Listing};
@@ -59,116 +58,49 @@ const COLUMNS: [Column; 8] = [
     Column { header: "PIDS", field: "PIDs" },
 ];
 
-/// The resource usage of a container.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct StatsSample {
-    id: String,
-    name: String,
-    cpu_stats: CpuStats,
-    precpu_stats: CpuStats,
-    memory_stats: MemoryStats,
-    #[serde(deserialize_with = "null_as_default")]
-    networks: BTreeMap<String, NetworkStats>,
-    blkio_stats: BlockStats,
-    pids_stats: ProcessStats,
+/// Returns the CPU usage since the previous measurement, in percent of one CPU.
+fn cpu_percent(sample: &Stats) -> f64 {
+    let (now, before) = (&sample.cpu_stats, &sample.precpu_stats);
+    let used = now.cpu_usage.total_usage.saturating_sub(before.cpu_usage.total_usage) as f64;
+    let machine = now.system_cpu_usage.saturating_sub(before.system_cpu_usage) as f64;
+    if machine > 0.0 { used / machine * now.online_cpus.max(1) as f64 * 100.0 } else { 0.0 }
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct CpuStats {
-    cpu_usage: CpuUsage,
-    system_cpu_usage: u64,
-    online_cpus: u32,
+/// Returns the memory usage. Cached files are not counted, because the kernel can drop them at
+/// any time.
+fn memory(sample: &Stats) -> u64 {
+    let stats = &sample.memory_stats.stats;
+    let cache = stats.get("total_inactive_file").or_else(|| stats.get("inactive_file")).copied().unwrap_or_default();
+    let usage = sample.memory_stats.usage;
+    if cache < usage { usage - cache } else { usage }
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct CpuUsage {
-    total_usage: u64,
+fn block_bytes(sample: &Stats, operation: &str) -> u64 {
+    let entries = sample.blkio_stats.io_service_bytes_recursive.iter().flatten();
+    entries.filter(|entry| entry.op.eq_ignore_ascii_case(operation)).map(|entry| entry.value).sum()
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct MemoryStats {
-    usage: u64,
-    limit: u64,
-    #[serde(deserialize_with = "null_as_default")]
-    stats: BTreeMap<String, u64>,
+fn row(sample: &Stats, whole: bool) -> Row {
+    let (memory, limit) = (memory(sample), sample.memory_stats.limit);
+    let memory_percent = if limit == 0 { 0.0 } else { memory as f64 / limit as f64 * 100.0 };
+    let networks = || sample.networks.iter().flat_map(BTreeMap::values);
+    let sum = |bytes: fn(&NetworkStats) -> u64| decimal_size(networks().map(bytes).sum());
+    let id = if whole { &sample.id } else { short_id(&sample.id) };
+    Row::new(json!({
+        "Container": id,
+        "ID": id,
+        "Name": sample.name.trim_start_matches('/'),
+        "CPUPerc": format!("{:.2}%", cpu_percent(sample)),
+        "MemUsage": format!("{} / {}", binary_size(memory), binary_size(limit)),
+        "MemPerc": format!("{memory_percent:.2}%"),
+        "NetIO": format!("{} / {}", sum(|it| it.rx_bytes), sum(|it| it.tx_bytes)),
+        "BlockIO": format!("{} / {}", decimal_size(block_bytes(sample, "read")), decimal_size(block_bytes(sample, "write"))),
+        "PIDs": sample.pids_stats.current.to_string(),
+    }))
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct NetworkStats {
-    rx_bytes: u64,
-    tx_bytes: u64,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct BlockStats {
-    #[serde(deserialize_with = "null_as_default")]
-    io_service_bytes_recursive: Vec<BlockEntry>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct BlockEntry {
-    op: String,
-    value: u64,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct ProcessStats {
-    current: u64,
-}
-
-impl StatsSample {
-    /// Returns the CPU usage since the previous measurement, in percent of one CPU.
-    fn cpu_percent(&self) -> f64 {
-        let (now, before) = (&self.cpu_stats, &self.precpu_stats);
-        let used = now.cpu_usage.total_usage.saturating_sub(before.cpu_usage.total_usage) as f64;
-        let machine = now.system_cpu_usage.saturating_sub(before.system_cpu_usage) as f64;
-        if machine > 0.0 { used / machine * f64::from(now.online_cpus.max(1)) * 100.0 } else { 0.0 }
-    }
-
-    /// Returns the memory usage. Cached files are not counted, because the kernel can drop them at
-    /// any time.
-    fn memory(&self) -> u64 {
-        let stats = &self.memory_stats.stats;
-        let cache =
-            stats.get("total_inactive_file").or_else(|| stats.get("inactive_file")).copied().unwrap_or_default();
-        let usage = self.memory_stats.usage;
-        if cache < usage { usage - cache } else { usage }
-    }
-
-    fn block_bytes(&self, operation: &str) -> u64 {
-        let entries = self.blkio_stats.io_service_bytes_recursive.iter();
-        entries.filter(|entry| entry.op.eq_ignore_ascii_case(operation)).map(|entry| entry.value).sum()
-    }
-
-    fn row(&self, whole: bool) -> Row {
-        let (memory, limit) = (self.memory(), self.memory_stats.limit);
-        let memory_percent = if limit == 0 { 0.0 } else { memory as f64 / limit as f64 * 100.0 };
-        let sum = |bytes: fn(&NetworkStats) -> u64| decimal_size(self.networks.values().map(bytes).sum());
-        let id = if whole { &self.id } else { short_id(&self.id) };
-        Row::new(json!({
-            "Container": id,
-            "ID": id,
-            "Name": self.name.trim_start_matches('/'),
-            "CPUPerc": format!("{:.2}%", self.cpu_percent()),
-            "MemUsage": format!("{} / {}", binary_size(memory), binary_size(limit)),
-            "MemPerc": format!("{memory_percent:.2}%"),
-            "NetIO": format!("{} / {}", sum(|it| it.rx_bytes), sum(|it| it.tx_bytes)),
-            "BlockIO": format!("{} / {}", decimal_size(self.block_bytes("read")), decimal_size(self.block_bytes("write"))),
-            "PIDs": self.pids_stats.current.to_string(),
-        }))
-    }
-}
-
-fn listing<'a>(samples: impl Iterator<Item = &'a StatsSample>, whole: bool) -> Listing {
-    Listing { columns: &COLUMNS, rows: samples.map(|sample| sample.row(whole)).collect(), id_field: "ID" }
+fn listing<'a>(samples: impl Iterator<Item = &'a Stats>, whole: bool) -> Listing {
+    Listing { columns: &COLUMNS, rows: samples.map(|sample| row(sample, whole)).collect(), id_field: "ID" }
 }
 
 /// Shows the resource usage of containers, once or until the user interrupts the command.
@@ -179,7 +111,7 @@ pub(super) async fn run(client: &DockerClient, flags: &StatsFlags) -> anyhow::Re
     let format = Format::parse(flags.format.as_deref())?;
     let names = if flags.containers.is_empty() { running(client, flags.all).await? } else { flags.containers.clone() };
     if flags.no_stream {
-        let calls = names.iter().map(|name| client.json::<StatsSample>(request(name).with("stream", "0")));
+        let calls = names.iter().map(|name| client.json::<Stats>(request(name).with("stream", "0")));
         let (samples, errors) = split_results(join_all(calls).await);
         print(&listing(samples.iter(), flags.no_trunc).render(&format, false)?)?;
         all(errors)?;
@@ -209,7 +141,7 @@ async fn follow(
 ) -> anyhow::Result<Exit> {
     let (sender, mut samples) = mpsc::channel(SAMPLES_MAX);
     // The newest sample of each container. `None` means that no sample has arrived yet.
-    let mut newest: BTreeMap<String, Option<StatsSample>> = BTreeMap::new();
+    let mut newest: BTreeMap<String, Option<Stats>> = BTreeMap::new();
     for name in names {
         watch(client, name, &sender, &mut newest).await?;
     }
@@ -247,14 +179,14 @@ async fn follow(
 async fn watch(
     client: &DockerClient,
     name: String,
-    sender: &Sender<(String, Option<StatsSample>)>,
-    newest: &mut BTreeMap<String, Option<StatsSample>>,
+    sender: &Sender<(String, Option<Stats>)>,
+    newest: &mut BTreeMap<String, Option<Stats>>,
 ) -> anyhow::Result<()> {
     let mut lines = client.lines(request(&name).with("stream", "1")).await?;
     newest.insert(name.clone(), None);
     let sender = sender.clone();
     tokio::spawn(async move {
-        while let Ok(Some(sample)) = lines.next::<StatsSample>().await {
+        while let Ok(Some(sample)) = lines.next::<Stats>().await {
             if sender.send((name.clone(), Some(sample))).await.is_err() {
                 return;
             }
@@ -280,7 +212,7 @@ mod tests {
 
     #[test]
     fn resource_usage_looks_the_same_as_in_docker() {
-        let sample: StatsSample = serde_json::from_str(SAMPLE).unwrap();
+        let sample: Stats = serde_json::from_str(SAMPLE).unwrap();
         let table = listing([&sample].into_iter(), false).render(&Format::Table, false).unwrap();
         let wanted = "CONTAINER ID   NAME      CPU %     MEM USAGE / LIMIT   MEM %     NET I/O         BLOCK I/O   PIDS\n\
                       635869feb77d   c1        2.70%     512KiB / 64MiB      0.78%     1.24kB / 126B   1kB / 0B    2\n";
@@ -289,7 +221,7 @@ mod tests {
 
     #[test]
     fn stopped_container_shows_zero_usage() {
-        let sample: StatsSample = serde_json::from_str(r#"{"id": "a", "memory_stats": {}, "networks": null}"#).unwrap();
-        assert_eq!((sample.cpu_percent(), sample.memory()), (0.0, 0));
+        let sample: Stats = serde_json::from_str(r#"{"id": "a", "memory_stats": {}, "networks": null}"#).unwrap();
+        assert_eq!((cpu_percent(&sample), memory(&sample)), (0.0, 0));
     }
 }

@@ -11,9 +11,7 @@
 //! raw stream. A command always restores the terminal settings when it ends, unless it is killed
 //! with SIGKILL.
 //!
-//! *Why not reuse the API types of the `skep_docker` crate?* Those types contain every field that
-//! any client can send or read, but a command needs only a few fields. So each command defines its
-//! own small types.
+//! *Types*: The bodies of requests and responses are those of the daemon, [`skep_docker::model`].
 //!
 //! *Where to read next*: [`client`], then [`container`](super::container).
 
@@ -31,11 +29,3 @@ pub(crate) mod tunnel;
 
 pub(crate) use client::DockerClient;
 pub(crate) use request::ApiRequest;
-use serde::{Deserialize, Deserializer};
-
-/// Deserializes null as the default value. Go clients and servers send null for an empty list.
-pub(crate) fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
-    deserializer: D,
-) -> Result<T, D::Error> {
-    Option::deserialize(deserializer).map(Option::unwrap_or_default)
-}

@@ -1,10 +1,10 @@
 //! Shows the progress of a pull or push.
 
 use serde::Deserialize;
+use skep_docker::model::{ErrorLine, ProgressLine};
 
 use super::error::DockerError;
 use super::lines::JsonLines;
-use super::null_as_default;
 use crate::format::progress::{ProgressOutput, Screen, transfer_bar};
 use crate::output::{Sink, progress_output_on, write};
 
@@ -13,23 +13,11 @@ use crate::output::{Sink, progress_output_on, write};
 const LAYER_LINES_MAX: usize = 20;
 
 /// A progress message from the daemon during a pull or push.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ProgressMessage {
-    /// Short id of a layer. It is empty in messages about the whole image.
-    id: String,
-    status: String,
-    #[serde(deserialize_with = "null_as_default")]
-    progress_detail: TransferredBytes,
-    /// Reason why the pull or push has failed. It is empty if there is no error.
-    error: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct TransferredBytes {
-    current: u64,
-    total: u64,
+#[derive(Debug, Deserialize)]
+#[serde(untagged)]
+enum ProgressMessage {
+    Failed(ErrorLine),
+    Progress(ProgressLine),
 }
 
 /// Shows the progress of a pull or push until it ends. Shows nothing if `sink` is `None`.
@@ -39,10 +27,13 @@ struct TransferredBytes {
 pub(crate) async fn show_progress(mut messages: JsonLines, sink: Option<Sink>) -> anyhow::Result<()> {
     let mut display = sink.map(|sink| (sink, TransferDisplay::new(progress_output_on(sink))));
     while let Some(message) = messages.next::<ProgressMessage>().await? {
-        if !message.error.is_empty() {
-            let status = hyper::StatusCode::INTERNAL_SERVER_ERROR;
-            return Err(DockerError::new(status, message.error.as_bytes()).into());
-        }
+        let message = match message {
+            ProgressMessage::Progress(line) => line,
+            ProgressMessage::Failed(line) => {
+                let status = hyper::StatusCode::INTERNAL_SERVER_ERROR;
+                return Err(DockerError::new(status, line.error.as_bytes()).into());
+            }
+        };
         if let Some((sink, display)) = &mut display {
             write(*sink, display.add(&message).as_bytes())?;
         }
@@ -64,26 +55,26 @@ impl TransferDisplay {
     }
 
     /// Adds a message to the display. Returns the text that updates the screen.
-    fn add(&mut self, message: &ProgressMessage) -> String {
+    fn add(&mut self, message: &ProgressLine) -> String {
         if message.status.is_empty() {
             return String::new();
         }
-        if message.id.is_empty() {
+        let Some(layer) = message.id.as_ref().filter(|id| !id.is_empty()) else {
             // A message without a layer id is about the whole image, and must not be overwritten.
             // Reset the display, so that later progress lines appear below the message.
             *self = Self::new(self.output);
             return format!("{}\n", message.status);
-        }
-        let bytes = &message.progress_detail;
-        let is_moving = bytes.current > 0 && bytes.total > 0;
+        };
+        let (current, total) = message.detail.as_ref().map_or((0, 0), |bytes| (bytes.current, bytes.total));
+        let is_moving = current > 0 && total > 0;
         if is_moving && self.output == ProgressOutput::Plain {
             return String::new();
         }
-        let bar = if is_moving { format!(" {}", transfer_bar(bytes.current, bytes.total)) } else { String::new() };
-        let text = format!("{}: {}{bar}", message.id, message.status);
-        match self.layers.iter_mut().find(|(id, _)| *id == message.id) {
+        let bar = if is_moving { format!(" {}", transfer_bar(current, total)) } else { String::new() };
+        let text = format!("{layer}: {}{bar}", message.status);
+        match self.layers.iter_mut().find(|(id, _)| id == layer) {
             Some((_, old)) => *old = text,
-            None => self.layers.push((message.id.clone(), text)),
+            None => self.layers.push((layer.clone(), text)),
         }
         let shown = if self.output == ProgressOutput::Plain { usize::MAX } else { LAYER_LINES_MAX };
         let lines: Vec<String> = self.layers.iter().rev().take(shown).rev().map(|(_, text)| text.clone()).collect();

@@ -9,6 +9,7 @@ use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, HeaderValue, UPG
 use hyper::{Method, Request};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
+use skep_docker::model::AuthConfig;
 use skep_proto::pb;
 
 use crate::json::base64;
@@ -119,17 +120,11 @@ impl ApiRequest {
 /// Encodes registry credentials as the value of an HTTP header. The value is JSON in URL-safe
 /// base64.
 fn registry_auth(credentials: Option<&pb::RegistryCredentials>) -> String {
-    #[derive(Serialize)]
-    struct RegistryAuth<'a> {
-        username: &'a str,
-        password: &'a str,
-        identitytoken: &'a str,
-    }
     let text = credentials.map_or_else(
         || "{}".to_owned(),
         |credentials| {
-            let pb::RegistryCredentials { username, password, identity_token, .. } = credentials;
-            let auth = RegistryAuth { username, password, identitytoken: identity_token };
+            let pb::RegistryCredentials { username, password, identity_token, .. } = credentials.clone();
+            let auth = AuthConfig { username, password, identitytoken: identity_token, ..AuthConfig::default() };
             serde_json::to_string(&auth).expect("a structure with texts is valid JSON")
         },
     );

@@ -1,11 +1,11 @@
 //! The `image history` command.
 
 use clap::Args;
-use serde::Deserialize;
 use serde_json::json;
+use skep_docker::model::HistoryItem;
 use skep_proto::model::Moment;
 
-use crate::docker::{ApiRequest, DockerClient, null_as_default};
+use crate::docker::{ApiRequest, DockerClient};
 use crate::exit::Exit;
 use crate::format::table::{Column, Format, Listing};
 use crate::format::template::Row;
@@ -42,34 +42,21 @@ const COLUMNS: [Column; 5] = [
     Column { header: "COMMENT", field: "Comment" },
 ];
 
-/// One build step of an image.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct HistoryEntry {
-    id: String,
-    /// Time of the step in Unix seconds.
-    created: u64,
-    created_by: String,
-    size: u64,
-    comment: String,
-    #[serde(deserialize_with = "null_as_default")]
-    tags: Vec<String>,
-}
-
 /// Shows the build steps of an image, newest first.
 ///
 /// # Errors
 /// If the image does not exist.
 pub(crate) async fn run(client: &DockerClient, flags: &HistoryFlags) -> anyhow::Result<Exit> {
     let format = Format::parse(flags.format.as_deref())?;
-    let entries: Vec<HistoryEntry> = client.json(ApiRequest::get("/images/{}/history", &flags.image)).await?;
+    let entries: Vec<HistoryItem> = client.json(ApiRequest::get("/images/{}/history", &flags.image)).await?;
     let rows = entries.iter().map(|entry| row(entry, flags.no_trunc, now())).collect();
     print(&Listing { columns: &COLUMNS, rows, id_field: "ID" }.render(&format, flags.quiet)?)?;
     Ok(Exit::Done)
 }
 
-fn row(entry: &HistoryEntry, whole: bool, now: Moment) -> Row {
-    let (created, instruction) = (Moment(entry.created.saturating_mul(1000)), entry.created_by.replace('\t', " "));
+fn row(entry: &HistoryItem, whole: bool, now: Moment) -> Row {
+    let created = Moment(u64::try_from(entry.created).unwrap_or_default().saturating_mul(1000));
+    let instruction = entry.created_by.replace('\t', " ");
     Row::new(json!({
         "ID": if whole { &entry.id } else { short_id(&entry.id) },
         "CreatedSince": ago(now.since(created)),
@@ -77,7 +64,7 @@ fn row(entry: &HistoryEntry, whole: bool, now: Moment) -> Row {
         "CreatedBy": if whole { instruction } else { ellipsis(&instruction, CREATED_BY_MAX) },
         "Size": decimal_size(entry.size),
         "Comment": entry.comment,
-        "Tags": entry.tags.join(","),
+        "Tags": entry.tags.as_deref().unwrap_or_default().join(","),
     }))
 }
 
@@ -91,7 +78,7 @@ mod tests {
             {"Comment": "", "Created": 1704067200, "CreatedBy": "/bin/sh -c #(nop)  CMD [\"sh\"]", "Id": "sha256:f03a487a172677f9", "Size": 0, "Tags": ["busybox:latest"]},
             {"Comment": "", "Created": 1704067200, "CreatedBy": "/bin/sh -c #(nop) ADD file:0123456789 in /target", "Id": "<missing>", "Size": 1985987, "Tags": null}
         ]"#;
-        let entries: Vec<HistoryEntry> = serde_json::from_str(entries).unwrap();
+        let entries: Vec<HistoryItem> = serde_json::from_str(entries).unwrap();
         let rows = entries.iter().map(|entry| row(entry, false, Moment(1_704_067_500_000))).collect();
         let table = Listing { columns: &COLUMNS, rows, id_field: "ID" }.render(&Format::Table, false).unwrap();
         let wanted = "IMAGE          CREATED         CREATED BY                                      SIZE      COMMENT\n\

@@ -1,16 +1,15 @@
 //! The subcommands of `skep network`.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use clap::{Args, Subcommand};
 use hyper::Method;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
+use skep_docker::model::{ConnectBody, EndpointAddresses, EndpointConfig, NetworkCreated, NetworkResource};
 
 use super::create::NetworkCreateFlags;
 use crate::docker::error::status;
-use crate::docker::{ApiRequest, DockerClient, null_as_default};
+use crate::docker::{ApiRequest, DockerClient};
 use crate::error::all;
 use crate::exit::Exit;
 use crate::flags::labels::labels as parse_labels;
@@ -120,24 +119,6 @@ pub(crate) struct NetworkRemoveFlags {
     networks: Vec<String>,
 }
 
-/// A network, as reported by the daemon.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct NetworkSummary {
-    id: String,
-    name: String,
-    driver: String,
-    scope: String,
-    created: String,
-    #[serde(rename = "EnableIPv4")]
-    enable_ipv4: bool,
-    #[serde(rename = "EnableIPv6")]
-    enable_ipv6: bool,
-    internal: bool,
-    #[serde(deserialize_with = "null_as_default")]
-    labels: BTreeMap<String, String>,
-}
-
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
 
 const COLUMNS: [Column; 4] = [
@@ -158,7 +139,7 @@ pub(crate) async fn run(client: &DockerClient, command: NetworkCommand) -> anyho
         }
         NetworkCommand::Create(flags) => {
             let request = ApiRequest::post("/networks/create", "").json(&flags.body()?);
-            print(&format!("{}\n", client.json::<NetworkSummary>(request).await?.id))?;
+            print(&format!("{}\n", client.json::<NetworkCreated>(request).await?.id))?;
         }
         NetworkCommand::Disconnect(flags) => {
             let body = json!({"Container": flags.container, "Force": flags.force});
@@ -183,16 +164,20 @@ pub(crate) async fn run(client: &DockerClient, command: NetworkCommand) -> anyho
 }
 
 impl NetworkConnectFlags {
-    fn body(&self) -> anyhow::Result<Value> {
-        let (ipv4, ipv6) = (self.ip.map(|ip| ip.to_string()), self.ip6.map(|ip| ip.to_string()));
-        let endpoint = json!({
-            "IPAMConfig": {"IPv4Address": ipv4.unwrap_or_default(), "IPv6Address": ipv6.unwrap_or_default()},
-            "Aliases": self.alias,
-            "Links": self.link,
-            "DriverOpts": parse_labels(&self.driver_opt)?,
-            "GwPriority": self.gw_priority,
-        });
-        Ok(json!({"Container": self.container, "EndpointConfig": endpoint}))
+    fn body(&self) -> anyhow::Result<ConnectBody> {
+        let endpoint_config = EndpointConfig {
+            ipam_config: EndpointAddresses {
+                ipv4_address: self.ip.map(|ip| ip.to_string()).unwrap_or_default(),
+                ipv6_address: self.ip6.map(|ip| ip.to_string()).unwrap_or_default(),
+                ..EndpointAddresses::default()
+            },
+            aliases: self.alias.clone(),
+            links: self.link.clone(),
+            driver_opts: parse_labels(&self.driver_opt)?,
+            gw_priority: self.gw_priority,
+            ..EndpointConfig::default()
+        };
+        Ok(ConnectBody { container: self.container.clone(), endpoint_config })
     }
 }
 
@@ -204,16 +189,16 @@ pub(crate) async fn names(client: &DockerClient) -> anyhow::Result<Vec<String>> 
     Ok(list(client, "").await?.into_iter().map(|network| network.name).collect())
 }
 
-async fn list(client: &DockerClient, filters: &str) -> anyhow::Result<Vec<NetworkSummary>> {
-    let mut networks: Vec<NetworkSummary> =
+async fn list(client: &DockerClient, filters: &str) -> anyhow::Result<Vec<NetworkResource>> {
+    let mut networks: Vec<NetworkResource> =
         client.json(ApiRequest::get("/networks", "").with_non_empty("filters", filters)).await?;
     networks.sort_by(|a, b| natural_cmp(&a.name, &b.name));
     Ok(networks)
 }
 
 /// Returns the table of networks. The field names are the same as in Docker.
-fn listing(networks: &[NetworkSummary], has_whole_ids: bool) -> Listing {
-    let row = |network: &NetworkSummary| {
+fn listing(networks: &[NetworkResource], has_whole_ids: bool) -> Listing {
+    let row = |network: &NetworkResource| {
         let fields = json!({
             "ID": if has_whole_ids { network.id.as_str() } else { short_id(&network.id) },
             "Name": network.name,
@@ -251,7 +236,7 @@ mod tests {
     fn network_table_looks_the_same_as_in_docker() {
         let networks =
             r#"[{"Name": "net1", "Id": "fabee1d50799e3d80a1a", "Scope": "local", "Driver": "bridge", "Labels": null}]"#;
-        let listing = listing(&serde_json::from_str::<Vec<NetworkSummary>>(networks).unwrap(), false);
+        let listing = listing(&serde_json::from_str::<Vec<NetworkResource>>(networks).unwrap(), false);
         let table = "NETWORK ID     NAME      DRIVER    SCOPE\nfabee1d50799   net1      bridge    local\n";
         assert_eq!(listing.render(&Format::Table, false).unwrap(), table);
     }

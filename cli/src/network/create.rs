@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use clap::{ArgAction, Args};
 use ipnet::IpNet;
-use serde_json::{Value, json};
+use skep_docker::model::{Ipam, IpamConfig, NetworkCreate};
 
 use crate::error::usage;
 use crate::flags::labels::labels;
@@ -67,45 +67,53 @@ impl NetworkCreateFlags {
     ///
     /// # Errors
     /// If a label or an option is invalid, or if an address belongs to no subnet.
-    pub(super) fn body(&self) -> anyhow::Result<Value> {
-        Ok(json!({
-            "Name": self.name,
-            "Driver": self.driver,
-            "Scope": self.scope.as_deref().unwrap_or_default(),
-            "EnableIPv4": self.ipv4,
-            "EnableIPv6": self.ipv6,
-            "IPAM": {"Driver": self.ipam_driver, "Options": labels(&self.ipam_opt)?, "Config": self.subnets()?},
-            "Internal": self.internal,
-            "Attachable": self.attachable,
-            "Ingress": self.ingress,
-            "Options": labels(&self.opt)?,
-            "Labels": labels(&self.label)?,
-        }))
+    pub(super) fn body(&self) -> anyhow::Result<NetworkCreate> {
+        let (options, config) = (Some(labels(&self.ipam_opt)?), Some(self.subnets()?));
+        Ok(NetworkCreate {
+            name: self.name.clone(),
+            driver: self.driver.clone(),
+            scope: self.scope.clone().unwrap_or_default(),
+            enable_ipv4: Some(self.ipv4),
+            enable_ipv6: self.ipv6,
+            ipam: Ipam { driver: self.ipam_driver.clone(), options, config },
+            internal: self.internal,
+            attachable: self.attachable,
+            ingress: self.ingress,
+            options: labels(&self.opt)?,
+            labels: labels(&self.label)?,
+            ..NetworkCreate::default()
+        })
     }
 
     /// Returns the subnets. Each subnet includes the gateway, the IP range and the reserved
     /// addresses that belong to it.
-    fn subnets(&self) -> anyhow::Result<Vec<Value>> {
-        let mut subnets: Vec<Value> = self.subnet.iter().map(|net| json!({"Subnet": net.to_string()})).collect();
+    fn subnets(&self) -> anyhow::Result<Vec<IpamConfig>> {
+        let config = |net: &IpNet| IpamConfig { subnet: net.to_string(), ..IpamConfig::default() };
+        let mut subnets: Vec<IpamConfig> = self.subnet.iter().map(config).collect();
         let position = |flag: &str, part: IpNet, text: &str| {
             let found = self.subnet.iter().position(|net| net.contains(&part));
             found.ok_or_else(|| usage(format!("failed to use {flag} {text}: no --subnet contains it")))
         };
-        let gateways =
-            self.gateway.iter().map(|address| ("--gateway", "Gateway", (*address).into(), address.to_string()));
-        let ranges = self.ip_range.iter().map(|range| ("--ip-range", "IPRange", *range, range.to_string()));
-        for (flag, field, part, text) in gateways.chain(ranges) {
-            let subnet = &mut subnets[position(flag, part, &text)?];
-            if !subnet[field].is_null() {
+        let set_once = |flag: &str, field: &mut String, text: String| {
+            if !field.is_empty() {
                 return Err(usage(format!("failed to use {flag} {text}: its subnet already has one")));
             }
-            subnet[field] = text.into();
+            *field = text;
+            Ok(())
+        };
+        for address in &self.gateway {
+            let at = position("--gateway", (*address).into(), &address.to_string())?;
+            set_once("--gateway", &mut subnets[at].gateway, address.to_string())?;
+        }
+        for range in &self.ip_range {
+            let at = position("--ip-range", *range, &range.to_string())?;
+            set_once("--ip-range", &mut subnets[at].ip_range, range.to_string())?;
         }
         for (name, text) in labels(&self.aux_address)? {
             let invalid = |_| usage(format!("failed to use --aux-address {name}={text}: write NAME=IP"));
             let address: IpAddr = text.parse().map_err(invalid)?;
             let at = position("--aux-address", address.into(), &text)?;
-            subnets[at]["AuxiliaryAddresses"][name] = text.into();
+            subnets[at].auxiliary_addresses.insert(name, text);
         }
         Ok(subnets)
     }
@@ -114,6 +122,7 @@ impl NetworkCreateFlags {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -124,7 +133,7 @@ mod tests {
     }
 
     fn body(line: &str) -> anyhow::Result<Value> {
-        TestCommand::try_parse_from(line.split(' ')).unwrap().flags.body()
+        TestCommand::try_parse_from(line.split(' ')).unwrap().flags.body().map(|body| json!(body))
     }
 
     #[test]

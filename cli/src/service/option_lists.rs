@@ -223,7 +223,8 @@ fn mount(text: &str) -> anyhow::Result<Mount> {
         }),
         "tmpfs" => {
             let options = parsed.tmpfs_options.unwrap_or_default();
-            MountKind::Tmpfs(TmpfsOptions { size_bytes: options.size_bytes, mode: options.mode, options: Vec::new() })
+            let size_bytes = u64::try_from(options.size_bytes)?;
+            MountKind::Tmpfs(TmpfsOptions { size_bytes, mode: options.mode, options: Vec::new() })
         }
         "image" => MountKind::Image,
         _ => return Err(usage(format!("failed to mount {text:?}: the type must be volume, bind, tmpfs or image"))),

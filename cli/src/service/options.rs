@@ -185,22 +185,26 @@ impl ContainerOptionFlags {
     }
 
     fn apply_health(&self, health: &mut HealthCheck) -> anyhow::Result<()> {
-        let Some(given) = self.health.check()? else { return Ok(()) };
-        match &given.test[..] {
-            [_, line] => health.test = HealthTest::Shell(line.clone()),
-            [_] => *health = HealthCheck { test: HealthTest::None, ..HealthCheck::default() },
+        let given = &self.health;
+        if !given.is_given()? {
+            return Ok(());
+        }
+        match &given.health_cmd {
+            Some(line) => health.test = HealthTest::Shell(line.clone()),
+            None if given.no_healthcheck => *health = HealthCheck { test: HealthTest::None, ..HealthCheck::default() },
             // As in Docker, any health flag except `--no-healthcheck` re-enables a disabled check.
-            _ if health.test == HealthTest::None => health.test = HealthTest::Inherit,
-            _ => {}
+            None if health.test == HealthTest::None => health.test = HealthTest::Inherit,
+            None => {}
         }
         // The spec stores milliseconds, and zero means the default. Round up, so that a time below
         // one millisecond does not become zero.
-        let span = |nanos: Option<u64>| nanos.map(|nanos| Duration::from_millis(nanos.div_ceil(1_000_000)));
-        set(&mut health.interval, span(given.interval));
-        set(&mut health.timeout, span(given.timeout));
-        set(&mut health.start_period, span(given.start_period));
-        set(&mut health.start_interval, span(given.start_interval));
-        set(&mut health.retries, given.retries);
+        let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        let span = |time: Option<Duration>| time.map(|time| Duration::from_millis(nanos(time).div_ceil(1_000_000)));
+        set(&mut health.interval, span(given.health_interval));
+        set(&mut health.timeout, span(given.health_timeout));
+        set(&mut health.start_period, span(given.health_start_period));
+        set(&mut health.start_interval, span(given.health_start_interval));
+        set(&mut health.retries, given.health_retries);
         Ok(())
     }
 }

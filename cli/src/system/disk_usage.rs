@@ -1,19 +1,19 @@
 //! The `system df` command.
 
 use clap::Args;
-use serde::Deserialize;
 use serde_json::json;
+use skep_docker::model::{ContainerSummary, DiskUsage, ImageSummary, Volume};
 use skep_proto::model::Moment;
 
-use crate::container::{ContainerSummary, summary_row};
-use crate::docker::{ApiRequest, DockerClient, null_as_default};
+use crate::container::summary_row;
+use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;
 use crate::exit::Exit;
 use crate::format::table::{Column, Format, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, decimal_size, short_id};
 use crate::output::{now, print};
-use crate::volume::{Volume, row as volume_row};
+use crate::volume::{row as volume_row, used_bytes};
 
 /// Flags of `system df`.
 #[derive(Args, Clone, Debug)]
@@ -60,48 +60,9 @@ const VOLUME_COLUMNS: [Column; 3] = [
     Column { header: "SIZE", field: "Size" },
 ];
 
-/// The disk usage that the daemon reports.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct DiskUsage {
-    /// Size of all layers in bytes. Images share layers, so this can be less than the sum of all
-    /// image sizes.
-    layers_size: u64,
-    #[serde(deserialize_with = "null_as_default")]
-    images: Vec<ImageUsageEntry>,
-    #[serde(deserialize_with = "null_as_default")]
-    containers: Vec<ContainerSummary>,
-    #[serde(deserialize_with = "null_as_default")]
-    volumes: Vec<Volume>,
-    #[serde(deserialize_with = "null_as_default")]
-    build_cache: Vec<CacheUsage>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ImageUsageEntry {
-    id: String,
-    #[serde(deserialize_with = "null_as_default")]
-    repo_tags: Vec<String>,
-    created: u64,
-    containers: i64,
-    size: u64,
-    shared_size: i64,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct CacheUsage {
-    in_use: bool,
-    shared: bool,
-    size: u64,
-}
-
-impl ImageUsageEntry {
-    /// Returns the size of the layers that are not shared with another image.
-    fn unique_size(&self) -> u64 {
-        self.size.saturating_sub(u64::try_from(self.shared_size).unwrap_or_default())
-    }
+/// Returns the size of the layers that an image does not share with another image.
+fn unique_size(image: &ImageSummary) -> u64 {
+    image.size.saturating_sub(u64::try_from(image.shared_size).unwrap_or_default())
 }
 
 /// The count and the disk usage for one kind of object, such as images.
@@ -127,68 +88,69 @@ impl KindUsage {
     }
 }
 
-impl DiskUsage {
-    fn summary(&self) -> [KindUsage; 4] {
-        let used: u64 = self.images.iter().filter(|it| it.containers > 0).map(ImageUsageEntry::unique_size).sum();
-        let runs = |it: &&ContainerSummary| ["running", "paused", "restarting"].contains(&it.state.as_str());
-        let usage = |volume: &Volume| volume.usage_data.unwrap_or_default();
-        let volume_size: u64 = self.volumes.iter().map(|volume| usage(volume).bytes()).sum();
-        let unused = self.volumes.iter().map(usage).filter(|usage| usage.ref_count <= 0);
-        let cache = |wanted: fn(&&CacheUsage) -> bool| self.build_cache.iter().filter(wanted);
-        [
-            KindUsage {
-                kind: "Images",
-                total: self.images.len(),
-                active: self.images.iter().filter(|image| image.containers > 0).count(),
-                size: self.layers_size,
-                reclaimable: self.layers_size.saturating_sub(used),
-            },
-            KindUsage {
-                kind: "Containers",
-                total: self.containers.len(),
-                active: self.containers.iter().filter(runs).count(),
-                size: self.containers.iter().map(|container| container.size_rw).sum(),
-                reclaimable: self.containers.iter().filter(|it| !runs(it)).map(|it| it.size_rw).sum(),
-            },
-            KindUsage {
-                kind: "Local Volumes",
-                total: self.volumes.len(),
-                active: self.volumes.iter().filter(|volume| usage(volume).ref_count > 0).count(),
-                size: volume_size,
-                reclaimable: unused.map(|usage| usage.bytes()).sum(),
-            },
-            KindUsage {
-                kind: "Build Cache",
-                total: self.build_cache.len(),
-                active: cache(|cache| cache.in_use).count(),
-                size: cache(|cache| !cache.shared).map(|cache| cache.size).sum(),
-                reclaimable: cache(|cache| !cache.in_use && !cache.shared).map(|cache| cache.size).sum(),
-            },
-        ]
-    }
-
-    /// Returns a table for each kind of objects.
-    fn tables(&self, now: Moment) -> [(&'static str, Listing); 3] {
-        let listing = |columns: &'static [Column], rows| Listing { columns, rows, id_field: "ID" };
-        let image = |image: &ImageUsageEntry| image_row(image, now);
-        let containers = self.containers.iter().map(|container| summary_row(container, false, now)).collect();
-        [
-            ("Images", listing(&IMAGE_COLUMNS, self.images.iter().map(image).collect())),
-            ("Containers", listing(&CONTAINER_COLUMNS, containers)),
-            ("Local Volumes", listing(&VOLUME_COLUMNS, self.volumes.iter().map(volume_row).collect())),
-        ]
-    }
+fn summary(disk: &DiskUsage) -> [KindUsage; 4] {
+    let (images, containers, volumes) = lists(disk);
+    let used_images = || images.iter().filter(|image| image.containers > 0);
+    let runs = |it: &&ContainerSummary| ["running", "paused", "restarting"].contains(&it.state.as_str());
+    let usages = || volumes.iter().map(|volume| volume.usage_data.unwrap_or_default());
+    [
+        KindUsage {
+            kind: "Images",
+            total: images.len(),
+            active: used_images().count(),
+            size: disk.layers_size,
+            reclaimable: disk.layers_size.saturating_sub(used_images().map(unique_size).sum()),
+        },
+        KindUsage {
+            kind: "Containers",
+            total: containers.len(),
+            active: containers.iter().filter(runs).count(),
+            size: containers.iter().filter_map(|container| container.size_rw).sum(),
+            reclaimable: containers.iter().filter(|it| !runs(it)).filter_map(|it| it.size_rw).sum(),
+        },
+        KindUsage {
+            kind: "Local Volumes",
+            total: volumes.len(),
+            active: usages().filter(|usage| usage.ref_count > 0).count(),
+            size: usages().map(used_bytes).sum(),
+            reclaimable: usages().filter(|usage| usage.ref_count == 0).map(used_bytes).sum(),
+        },
+        // Skep has no build cache. The row exists because Docker prints it.
+        KindUsage { kind: "Build Cache", total: 0, active: 0, size: 0, reclaimable: 0 },
+    ]
 }
 
-fn image_row(image: &ImageUsageEntry, now: Moment) -> Row {
-    let names = if image.repo_tags.is_empty() { "<none>".to_owned() } else { image.repo_tags.join(",") };
+/// Returns a table for each kind of objects.
+fn tables(disk: &DiskUsage, now: Moment) -> [(&'static str, Listing); 3] {
+    let (images, containers, volumes) = lists(disk);
+    let listing = |columns: &'static [Column], rows| Listing { columns, rows, id_field: "ID" };
+    let containers = containers.iter().map(|container| summary_row(container, false, now)).collect();
+    [
+        ("Images", listing(&IMAGE_COLUMNS, images.iter().map(|image| image_row(image, now)).collect())),
+        ("Containers", listing(&CONTAINER_COLUMNS, containers)),
+        ("Local Volumes", listing(&VOLUME_COLUMNS, volumes.iter().map(volume_row).collect())),
+    ]
+}
+
+fn lists(disk: &DiskUsage) -> (&[ImageSummary], &[ContainerSummary], &[Volume]) {
+    (
+        disk.images.as_deref().unwrap_or_default(),
+        disk.containers.as_deref().unwrap_or_default(),
+        disk.volumes.as_deref().unwrap_or_default(),
+    )
+}
+
+fn image_row(image: &ImageSummary, now: Moment) -> Row {
+    let tags = image.repo_tags.as_deref().unwrap_or_default();
+    let names = if tags.is_empty() { "<none>".to_owned() } else { tags.join(",") };
+    let created = Moment(u64::try_from(image.created).unwrap_or_default().saturating_mul(1000));
     Row::new(json!({
         "Names": names,
         "ID": short_id(&image.id),
-        "CreatedSince": ago(now.since(Moment(image.created.saturating_mul(1000)))),
+        "CreatedSince": ago(now.since(created)),
         "Size": decimal_size(image.size),
-        "SharedSize": decimal_size(image.size - image.unique_size()),
-        "UniqueSize": decimal_size(image.unique_size()),
+        "SharedSize": decimal_size(image.size - unique_size(image)),
+        "UniqueSize": decimal_size(unique_size(image)),
         "Containers": image.containers.to_string(),
     }))
 }
@@ -204,12 +166,12 @@ pub(super) async fn run(client: &DockerClient, flags: &DiskUsageFlags) -> anyhow
     let format = Format::parse(flags.format.as_deref())?;
     let disk: DiskUsage = client.json(ApiRequest::get("/system/df", "")).await?;
     if flags.verbose {
-        for (title, listing) in disk.tables(now()) {
+        for (title, listing) in tables(&disk, now()) {
             print(&format!("{title} space usage:\n\n{}\n", listing.render(&Format::Table, false)?))?;
         }
         return Ok(Exit::Done);
     }
-    let rows = disk.summary().iter().map(KindUsage::row).collect();
+    let rows = summary(&disk).iter().map(KindUsage::row).collect();
     print(&Listing { columns: &COLUMNS, rows, id_field: "Type" }.render(&format, false)?)?;
     Ok(Exit::Done)
 }
@@ -232,7 +194,7 @@ mod tests {
     #[test]
     fn disk_usage_looks_the_same_as_in_docker() {
         let disk: DiskUsage = serde_json::from_str(USAGE).unwrap();
-        let rows = disk.summary().iter().map(KindUsage::row).collect();
+        let rows = summary(&disk).iter().map(KindUsage::row).collect();
         let table = Listing { columns: &COLUMNS, rows, id_field: "Type" }.render(&Format::Table, false).unwrap();
         let wanted = "TYPE            TOTAL     ACTIVE    SIZE      RECLAIMABLE\n\
                       Images          2         1         1.99MB    1.99MB (100%)\n\
@@ -240,7 +202,7 @@ mod tests {
                       Local Volumes   1         1         0B        0B\n\
                       Build Cache     0         0         0B        0B\n";
         assert_eq!(table, wanted);
-        let [(_, images), ..] = disk.tables(Moment(0));
+        let [(_, images), ..] = tables(&disk, Moment(0));
         assert_eq!(images.rows[0].fields["UniqueSize"], "6B");
     }
 }

@@ -1,15 +1,13 @@
 //! The `events` command.
 
-use std::collections::BTreeMap;
-
 use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use serde::Deserialize;
 use serde_json::Value;
+use skep_docker::model::EventMessage;
 
 use crate::container::seconds;
-use crate::docker::{ApiRequest, DockerClient, null_as_default};
+use crate::docker::{ApiRequest, DockerClient};
 use crate::exit::Exit;
 use crate::flags::since::since;
 use crate::format::filter::ListFilters;
@@ -50,25 +48,6 @@ const FILTERS: [&str; 14] = [
     "volume",
 ];
 
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct EventMessage {
-    r#type: String,
-    action: String,
-    actor: Actor,
-    #[serde(rename = "timeNano")]
-    time_ns: i64,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Actor {
-    #[serde(rename = "ID")]
-    id: String,
-    #[serde(default, deserialize_with = "null_as_default")]
-    attributes: BTreeMap<String, String>,
-}
-
 /// Prints events until the time of `--until`, or until the user interrupts the command.
 ///
 /// # Errors
@@ -96,13 +75,13 @@ pub(crate) async fn run(client: &DockerClient, flags: &EventFlags) -> anyhow::Re
 
 /// Returns the text of an event in the format of Docker.
 fn line(event: &EventMessage, zone: &TimeZone) -> String {
-    let time = Timestamp::from_nanosecond(event.time_ns.into()).unwrap_or_default().to_zoned(zone.clone());
+    let time = Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or_default().to_zoned(zone.clone());
     let offset = if time.offset().seconds() == 0 { "Z".to_owned() } else { time.strftime("%:z").to_string() };
     let attributes: Vec<String> =
         event.actor.attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let attributes = if attributes.is_empty() { String::new() } else { format!(" ({})", attributes.join(", ")) };
     let time = time.strftime("%Y-%m-%dT%H:%M:%S%.9f");
-    format!("{time}{offset} {} {} {}{attributes}\n", event.r#type, event.action, event.actor.id)
+    format!("{time}{offset} {} {} {}{attributes}\n", event.kind, event.action, event.actor.id)
 }
 
 #[cfg(test)]

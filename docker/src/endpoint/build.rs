@@ -6,6 +6,7 @@
 use super::Answer;
 use crate::call::{Call, Reply};
 use crate::error::HttpError;
+use crate::model::CachesPruned;
 
 routes! {
     POST "/build" => build,
@@ -20,5 +21,5 @@ async fn build(_: Call) -> Answer {
 
 /// Skep has no build cache, so this call removes nothing.
 async fn prune(_: Call) -> Answer {
-    Ok(Reply::json(&serde_json::json!({"CachesDeleted": null, "SpaceReclaimed": 0})))
+    Ok(Reply::json(&CachesPruned::default()))
 }

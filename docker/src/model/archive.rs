@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use skep_engine::container::{ChangeKind, PathStat};
 
 use crate::request::rfc3339_ns;
@@ -22,24 +22,24 @@ const TYPE_MASK: u32 = 0o170_000;
 const SPECIAL: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
 /// The description of a file in a container. Clients receive it in a response header.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct PathHeader<'a> {
-    name: &'a str,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PathHeader {
+    name: String,
     size: u64,
-    mode: u32,
+    pub mode: u32,
     mtime: String,
-    link_target: &'a str,
+    pub link_target: String,
 }
 
 /// Returns the value of the response header `X-Docker-Container-Path-Stat`.
 pub(crate) fn path_header(stat: &PathStat) -> String {
     let header = PathHeader {
-        name: &stat.name,
+        name: stat.name.clone(),
         size: stat.size_bytes,
         mode: go_mode(stat.mode),
         mtime: rfc3339_ns(u64::try_from(stat.modified_ns).unwrap_or(0)),
-        link_target: &stat.link_target,
+        link_target: stat.link_target.clone(),
     };
     STANDARD.encode(serde_json::to_vec(&header).expect("the header has only text keys"))
 }
@@ -51,11 +51,11 @@ fn go_mode(mode: u32) -> u32 {
 }
 
 /// A difference between a container and its image.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct FileChange {
-    path: String,
-    kind: u8,
+pub struct FileChange {
+    pub path: String,
+    pub kind: u8,
 }
 
 impl From<(String, ChangeKind)> for FileChange {
@@ -70,10 +70,10 @@ impl From<(String, ChangeKind)> for FileChange {
 }
 
 /// The response body of `/commit`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct ContainerCommitted {
-    pub(crate) id: String,
+pub struct ContainerCommitted {
+    pub id: String,
 }
 
 #[cfg(test)]

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use skep_engine::event::{Event, EventKind};
 
+use crate::model::null_as_default;
 use crate::request::Filters;
 
 /// Actions that contain details after a colon, for example `health_status: healthy`. A filter can
@@ -12,49 +13,51 @@ use crate::request::Filters;
 const ACTIONS_WITH_DETAILS: [&str; 3] = ["health_status", "exec_create", "exec_start"];
 
 /// An event in the `/events` stream.
-#[derive(Debug, Serialize)]
-pub(crate) struct EventMessage<'a> {
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EventMessage {
     /// The fields `status`, `id` and `from` are from old versions of Docker. Only events of
     /// containers and images have them.
     #[serde(skip_serializing_if = "Option::is_none")]
-    status: Option<&'a str>,
+    status: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    id: Option<&'a str>,
+    id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    from: Option<&'a str>,
+    from: Option<String>,
     #[serde(rename = "Type")]
-    kind: &'static str,
+    pub kind: String,
     #[serde(rename = "Action")]
-    action: &'a str,
+    pub action: String,
     #[serde(rename = "Actor")]
-    actor: Actor<'a>,
-    scope: &'static str,
+    pub actor: Actor,
+    scope: String,
     time: u64,
     #[serde(rename = "timeNano")]
-    time_nano: u64,
+    pub time_nano: u64,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Actor<'a> {
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Actor {
     #[serde(rename = "ID")]
-    id: &'a str,
-    attributes: &'a BTreeMap<String, String>,
+    pub id: String,
+    #[serde(deserialize_with = "null_as_default")]
+    pub attributes: BTreeMap<String, String>,
 }
 
-impl<'a> EventMessage<'a> {
-    pub(crate) fn new(event: &'a Event) -> Self {
+impl EventMessage {
+    pub(crate) fn new(event: &Event) -> Self {
         let is_old_kind = matches!(event.kind, EventKind::Container | EventKind::Image);
-        let id = Some(event.id.as_str()).filter(|id| is_old_kind && !id.is_empty());
-        let image = event.attributes.get("image").map(String::as_str);
+        let id = Some(&event.id).filter(|id| is_old_kind && !id.is_empty()).cloned();
+        let image = event.attributes.get("image").cloned();
         Self {
-            status: is_old_kind.then_some(&event.action),
+            status: is_old_kind.then(|| event.action.clone()),
             id,
             from: image.filter(|_| event.kind == EventKind::Container),
-            kind: event.kind.name(),
-            action: &event.action,
-            actor: Actor { id: &event.id, attributes: &event.attributes },
-            scope: event.kind.scope(),
+            kind: event.kind.name().to_owned(),
+            action: event.action.clone(),
+            actor: Actor { id: event.id.clone(), attributes: event.attributes.clone() },
+            scope: event.kind.scope().to_owned(),
             time: event.at_ns / 1_000_000_000,
             time_nano: event.at_ns,
         }

@@ -7,21 +7,21 @@ use skep_runtime::container::{ExecSpec, StreamSelection, TerminalSize};
 use super::container::words;
 
 /// The body of `POST /containers/{id}/exec`.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct ExecCreate {
-    user: String,
-    privileged: bool,
-    tty: bool,
-    console_size: [u16; 2],
-    attach_stdin: bool,
-    attach_stdout: bool,
-    attach_stderr: bool,
-    pub(crate) detach_keys: String,
-    env: Option<Vec<String>>,
-    working_dir: String,
+pub struct ExecCreate {
+    pub user: String,
+    pub privileged: bool,
+    pub tty: bool,
+    pub console_size: [u16; 2],
+    pub attach_stdin: bool,
+    pub attach_stdout: bool,
+    pub attach_stderr: bool,
+    pub detach_keys: String,
+    pub env: Option<Vec<String>>,
+    pub working_dir: String,
     #[serde(deserialize_with = "words")]
-    cmd: Option<Vec<String>>,
+    pub cmd: Option<Vec<String>>,
 }
 
 impl ExecCreate {
@@ -49,20 +49,20 @@ fn terminal_size([rows, columns]: [u16; 2]) -> TerminalSize {
 }
 
 /// The response body of `POST /containers/{id}/exec`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct ExecCreated {
-    pub(crate) id: String,
+pub struct ExecCreated {
+    pub id: String,
 }
 
 /// The body of `POST /exec/{id}/start`.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct ExecStart {
-    pub(crate) detach: bool,
+pub struct ExecStart {
+    pub detach: bool,
     /// Whether the client expects raw terminal output instead of multiplexed frames.
-    pub(crate) tty: bool,
-    console_size: [u16; 2],
+    pub tty: bool,
+    pub console_size: [u16; 2],
 }
 
 impl ExecStart {
@@ -73,13 +73,13 @@ impl ExecStart {
 }
 
 /// The response body of `GET /exec/{id}/json`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct ExecInspect {
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ExecInspect {
     #[serde(rename = "ID")]
     id: String,
-    running: bool,
-    exit_code: Option<i32>,
+    pub running: bool,
+    pub exit_code: Option<i32>,
     process_config: ProcessConfig,
     open_stdin: bool,
     open_stderr: bool,
@@ -91,7 +91,8 @@ pub(crate) struct ExecInspect {
     pid: u32,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 struct ProcessConfig {
     tty: bool,
     entrypoint: String,

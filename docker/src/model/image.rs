@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use skep_engine::image::{ImageDetails, ImageHistoryEntry, RemovedImage};
 use skep_image::Image;
@@ -15,18 +15,18 @@ const OLD_CONFIG_FIELDS: [&str; 9] =
     ["AttachStderr", "AttachStdin", "AttachStdout", "Domainname", "Hostname", "Image", "OpenStdin", "StdinOnce", "Tty"];
 
 /// An image in the list of images.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct ImageSummary {
-    containers: i64,
-    created: i64,
-    id: String,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ImageSummary {
+    pub containers: i64,
+    pub created: i64,
+    pub id: String,
     labels: Option<BTreeMap<String, String>>,
     parent_id: String,
     repo_digests: Option<Vec<String>>,
-    repo_tags: Option<Vec<String>>,
-    shared_size: i64,
-    size: u64,
+    pub repo_tags: Option<Vec<String>>,
+    pub shared_size: i64,
+    pub size: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     virtual_size: Option<u64>,
 }
@@ -187,15 +187,15 @@ fn is_empty(value: &Value) -> bool {
 }
 
 /// A step in the history of an image.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct HistoryItem {
-    comment: String,
-    created: i64,
-    created_by: String,
-    id: String,
-    size: u64,
-    tags: Option<Vec<String>>,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HistoryItem {
+    pub comment: String,
+    pub created: i64,
+    pub created_by: String,
+    pub id: String,
+    pub size: u64,
+    pub tags: Option<Vec<String>>,
 }
 
 impl From<ImageHistoryEntry> for HistoryItem {
@@ -212,8 +212,8 @@ impl From<ImageHistoryEntry> for HistoryItem {
 }
 
 /// A name that was removed from an image, or an image that was deleted.
-#[derive(Debug, Serialize)]
-pub(crate) enum DeletedItem {
+#[derive(Debug, Serialize, Deserialize)]
+pub enum DeletedItem {
     Untagged(String),
     Deleted(String),
 }
@@ -228,11 +228,19 @@ impl From<RemovedImage> for DeletedItem {
 }
 
 /// The response body of `/images/prune`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct ImagesPruned {
-    pub(crate) images_deleted: Option<Vec<DeletedItem>>,
-    pub(crate) space_reclaimed: u64,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ImagesPruned {
+    pub images_deleted: Option<Vec<DeletedItem>>,
+    pub space_reclaimed: u64,
+}
+
+/// The response body of `/build/prune`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CachesPruned {
+    pub caches_deleted: Option<Vec<String>>,
+    pub space_reclaimed: u64,
 }
 
 /// The response body of `/distribution/{name}/json`.

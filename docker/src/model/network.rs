@@ -11,6 +11,7 @@ use skep_network::Subnet;
 
 use super::container::{EndpointConfig, mac_text};
 use super::network_create::{ConfigFrom, Ipam, IpamConfig};
+use crate::model::null_as_default;
 use crate::node::DaemonSettings;
 use crate::request::{Filters, rfc3339_ns};
 
@@ -71,36 +72,37 @@ pub(crate) fn endpoint_id(container: &str, network: &str) -> String {
 }
 
 /// A network in the response to `GET /networks`.
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct NetworkResource {
-    name: String,
-    id: String,
-    created: String,
-    scope: &'static str,
-    driver: &'static str,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkResource {
+    pub name: String,
+    pub id: String,
+    pub created: String,
+    pub scope: String,
+    pub driver: String,
     #[serde(rename = "EnableIPv4")]
-    enable_ipv4: bool,
+    pub enable_ipv4: bool,
     #[serde(rename = "EnableIPv6")]
-    enable_ipv6: bool,
+    pub enable_ipv6: bool,
     #[serde(rename = "IPAM")]
     ipam: Ipam,
-    internal: bool,
+    pub internal: bool,
     attachable: bool,
     ingress: bool,
     config_from: ConfigFrom,
     config_only: bool,
     containers: BTreeMap<String, NetworkContainer>,
     options: BTreeMap<String, String>,
-    labels: BTreeMap<String, String>,
+    #[serde(deserialize_with = "null_as_default")]
+    pub labels: BTreeMap<String, String>,
     /// Whether `docker network prune` would remove the network.
     #[serde(skip)]
     is_dangling: bool,
 }
 
 /// A running container in a network.
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 pub(crate) struct NetworkContainer {
     name: String,
     #[serde(rename = "EndpointID")]
@@ -132,8 +134,8 @@ impl NetworkResource {
             name: network.name().to_owned(),
             id: network.id(settings),
             created: rfc3339_ns(created_ns),
-            scope: "local",
-            driver: network.driver(),
+            scope: "local".to_owned(),
+            driver: network.driver().to_owned(),
             enable_ipv4: true,
             ipam: Ipam { driver: "default".to_owned(), options: None, config: is_bridge.then_some(config) },
             options: options.collect(),
@@ -157,8 +159,8 @@ impl NetworkResource {
             name: spec.name.clone(),
             id: spec.id.clone(),
             created: rfc3339_ns(network.created_ns),
-            scope: "local",
-            driver: driver_name(&spec.driver),
+            scope: "local".to_owned(),
+            driver: driver_name(&spec.driver).to_owned(),
             enable_ipv4: true,
             enable_ipv6: spec.ipv6.is_some(),
             ipam: Ipam { driver: "default".to_owned(), options, config: Some(spec.subnets().map(config).collect()) },
@@ -187,8 +189,8 @@ impl NetworkResource {
     /// removed, so it is never dangling.
     pub(crate) fn is_wanted(&self, filters: &Filters, dangling: Option<bool>) -> bool {
         dangling.is_none_or(|wanted| wanted == self.is_dangling)
-            && filters.allows("driver", self.driver)
-            && filters.allows("scope", self.scope)
+            && filters.allows("driver", &self.driver)
+            && filters.allows("scope", &self.scope)
             && filters.allows("type", if self.is_predefined() { "builtin" } else { "custom" })
             && filters.allows_prefix_of("id", &self.id)
             && filters.allows_pattern("name", &self.name)
@@ -219,16 +221,16 @@ pub(crate) fn network_containers(name: &str, all: &[ContainerDetails]) -> BTreeM
 }
 
 /// The body of `POST /networks/{id}/connect` and `/disconnect`.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct ConnectBody {
-    pub(crate) container: String,
-    pub(crate) endpoint_config: EndpointConfig,
+pub struct ConnectBody {
+    pub container: String,
+    pub endpoint_config: EndpointConfig,
 }
 
 /// The response body of `/networks/prune`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct NetworksPruned {
-    pub(crate) networks_deleted: Option<Vec<String>>,
+pub struct NetworksPruned {
+    pub networks_deleted: Option<Vec<String>>,
 }

@@ -9,62 +9,62 @@ use super::container::optional;
 use crate::error::HttpError;
 
 /// A request to create a network.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct NetworkCreate {
-    pub(crate) name: String,
-    pub(crate) driver: String,
-    pub(crate) scope: String,
+pub struct NetworkCreate {
+    pub name: String,
+    pub driver: String,
+    pub scope: String,
     #[serde(rename = "EnableIPv4")]
-    pub(crate) enable_ipv4: Option<bool>,
+    pub enable_ipv4: Option<bool>,
     #[serde(rename = "EnableIPv6")]
-    pub(crate) enable_ipv6: bool,
+    pub enable_ipv6: bool,
     #[serde(rename = "IPAM")]
-    pub(crate) ipam: Ipam,
-    pub(crate) internal: bool,
-    pub(crate) attachable: bool,
-    pub(crate) ingress: bool,
-    pub(crate) config_only: bool,
-    pub(crate) config_from: ConfigFrom,
-    pub(crate) options: BTreeMap<String, String>,
-    pub(crate) labels: BTreeMap<String, String>,
+    pub ipam: Ipam,
+    pub internal: bool,
+    pub attachable: bool,
+    pub ingress: bool,
+    pub config_only: bool,
+    pub config_from: ConfigFrom,
+    pub options: BTreeMap<String, String>,
+    pub labels: BTreeMap<String, String>,
 }
 
 /// The IP address settings of a network, in requests and responses.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Ipam {
-    pub(crate) driver: String,
-    pub(crate) options: Option<BTreeMap<String, String>>,
-    pub(crate) config: Option<Vec<IpamConfig>>,
+pub struct Ipam {
+    pub driver: String,
+    pub options: Option<BTreeMap<String, String>>,
+    pub config: Option<Vec<IpamConfig>>,
 }
 
 /// One subnet of a network.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct IpamConfig {
-    pub(crate) subnet: String,
+pub struct IpamConfig {
+    pub subnet: String,
     #[serde(rename = "IPRange", skip_serializing_if = "String::is_empty")]
-    pub(crate) ip_range: String,
+    pub ip_range: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) gateway: String,
+    pub gateway: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) auxiliary_addresses: BTreeMap<String, String>,
+    pub auxiliary_addresses: BTreeMap<String, String>,
 }
 
 /// The network from which a new network copies its settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct ConfigFrom {
-    pub(crate) network: String,
+pub struct ConfigFrom {
+    pub network: String,
 }
 
 /// The response body of `POST /networks/create`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct NetworkCreated {
-    pub(crate) id: String,
-    pub(crate) warning: String,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkCreated {
+    pub id: String,
+    pub warning: String,
 }
 
 impl NetworkCreate {

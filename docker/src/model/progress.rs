@@ -1,45 +1,48 @@
 //! The JSON lines that report the progress of pulls, pushes, loads and imports.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use skep_image::registry::{LayerProgress, LayerState, PullProgress};
 
 /// The line that reports an error after other lines were sent. Clients look for the field `error`
 /// in every line.
-#[derive(Debug, Serialize)]
-pub(crate) struct ErrorLine<'a> {
-    #[serde(rename = "errorDetail")]
-    detail: ErrorDetail<'a>,
-    error: &'a str,
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ErrorLine {
+    #[serde(rename = "errorDetail", default)]
+    detail: ErrorDetail,
+    pub error: String,
 }
 
-#[derive(Debug, Serialize)]
-struct ErrorDetail<'a> {
-    message: &'a str,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct ErrorDetail {
+    message: String,
 }
 
-impl<'a> ErrorLine<'a> {
-    pub(crate) fn new(error: &'a str) -> Self {
-        Self { detail: ErrorDetail { message: error }, error }
+impl ErrorLine {
+    pub(crate) fn new(error: &str) -> Self {
+        Self { detail: ErrorDetail { message: error.to_owned() }, error: error.to_owned() }
     }
 }
 
 /// A progress line about a layer or about the whole image.
-#[derive(Debug, PartialEq, Serialize)]
-pub(crate) struct ProgressLine {
-    status: String,
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProgressLine {
+    pub status: String,
     #[serde(rename = "progressDetail", skip_serializing_if = "Option::is_none")]
-    detail: Option<ProgressDetail>,
+    pub detail: Option<ProgressDetail>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    id: Option<String>,
+    pub id: Option<String>,
 }
 
 /// The transferred and the total number of bytes. Clients draw a progress bar from them.
-#[derive(Debug, Default, PartialEq, Serialize)]
-struct ProgressDetail {
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProgressDetail {
     #[serde(skip_serializing_if = "is_zero")]
-    current: u64,
+    pub current: u64,
     #[serde(skip_serializing_if = "is_zero")]
-    total: u64,
+    pub total: u64,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

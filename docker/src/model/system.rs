@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::swarm::cluster::Swarm;
 use super::{ContainerSummary, ImageSummary, Volume};
@@ -334,13 +334,13 @@ impl Info {
 }
 
 /// The response body of `/system/df`. A list is `null` if the client did not ask for it.
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct DiskUsage {
-    pub(crate) layers_size: u64,
-    pub(crate) images: Option<Vec<ImageSummary>>,
-    pub(crate) containers: Option<Vec<ContainerSummary>>,
-    pub(crate) volumes: Option<Vec<Volume>>,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DiskUsage {
+    pub layers_size: u64,
+    pub images: Option<Vec<ImageSummary>>,
+    pub containers: Option<Vec<ContainerSummary>>,
+    pub volumes: Option<Vec<Volume>>,
     pub(crate) build_cache: Option<[(); 0]>,
 }
 

@@ -6,34 +6,35 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skep_engine::volume::{ANONYMOUS, MoveMark};
 
+use crate::model::null_as_default;
 use crate::request::{Filters, rfc3339_s};
 
 /// The filters of `GET /volumes`.
 pub(crate) const VOLUME_FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
 
 /// A volume in API responses.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct Volume {
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Volume {
     created_at: String,
-    driver: String,
-    labels: Option<BTreeMap<String, String>>,
-    mountpoint: String,
-    name: String,
+    pub driver: String,
+    pub labels: Option<BTreeMap<String, String>>,
+    pub mountpoint: String,
+    pub name: String,
     options: Option<BTreeMap<String, String>>,
-    scope: &'static str,
+    pub scope: String,
     /// Docker's field for the details of a driver. Set only if the volume has the mark of a move.
     #[serde(skip_serializing_if = "Option::is_none")]
-    status: Option<Value>,
+    pub status: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    usage_data: Option<VolumeUsage>,
+    pub usage_data: Option<VolumeUsage>,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct VolumeUsage {
-    ref_count: usize,
-    size: i64,
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeUsage {
+    pub ref_count: usize,
+    pub size: i64,
 }
 
 impl From<skep_engine::volume::Volume> for Volume {
@@ -45,7 +46,7 @@ impl From<skep_engine::volume::Volume> for Volume {
             mountpoint: volume.path.display().to_string(),
             name: volume.name,
             options: Some(volume.options).filter(|options| !options.is_empty()),
-            scope: "local",
+            scope: "local".to_owned(),
             status: volume.mark.map(|mark| match mark {
                 MoveMark::Leaving { .. } => json!({"State": "moving"}),
                 MoveMark::Old { moved_to } => json!({"State": "old", "MovedTo": moved_to}),
@@ -79,30 +80,33 @@ pub(crate) fn is_prunable(filters: &Filters, all: bool, volume: &skep_engine::vo
 }
 
 /// The response body of `GET /volumes`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct VolumeList {
-    pub(crate) volumes: Vec<Volume>,
-    pub(crate) warnings: Option<Vec<String>>,
+pub struct VolumeList {
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub volumes: Vec<Volume>,
+    pub warnings: Option<Vec<String>>,
 }
 
 /// The body of `POST /volumes/create`.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct VolumeCreate {
-    pub(crate) name: String,
-    pub(crate) driver: String,
-    pub(crate) driver_opts: BTreeMap<String, String>,
-    pub(crate) labels: BTreeMap<String, String>,
-    pub(crate) cluster_volume_spec: Option<Value>,
+pub struct VolumeCreate {
+    pub name: String,
+    pub driver: String,
+    pub driver_opts: BTreeMap<String, String>,
+    pub labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_volume_spec: Option<Value>,
 }
 
 /// The response body of `/volumes/prune`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct VolumesPruned {
-    pub(crate) volumes_deleted: Vec<String>,
-    pub(crate) space_reclaimed: u64,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumesPruned {
+    #[serde(deserialize_with = "null_as_default")]
+    pub volumes_deleted: Vec<String>,
+    pub space_reclaimed: u64,
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use skep_image::registry::Credentials;
 
 use super::parse_json;
@@ -14,15 +14,19 @@ const LENIENT: GeneralPurposeConfig =
 
 /// The credentials that clients send in the header `X-Registry-Auth` and in the body of `POST
 /// /auth`.
-#[derive(Clone, Default, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", default)]
-pub(crate) struct AuthConfig {
-    username: String,
-    password: String,
+#[expect(missing_debug_implementations, reason = "it holds a password")]
+#[expect(missing_docs, reason = "Docker's API reference describes the fields")]
+pub struct AuthConfig {
+    pub username: String,
+    pub password: String,
     /// `username:password` in Base64.
-    auth: String,
-    pub(crate) serveraddress: String,
-    identitytoken: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub auth: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub serveraddress: String,
+    pub identitytoken: String,
 }
 
 impl AuthConfig {

@@ -5,27 +5,18 @@ use std::{env, fs};
 
 use anyhow::Context;
 use hyper::StatusCode;
-use serde::Deserialize;
+use skep_docker::model::{ContainerBody, ContainerCreated};
 use skep_image::parse_reference;
 
-use super::body::ContainerBody;
 use super::flags::{ContainerClientContext, CreateFlags, PullPolicy};
 use crate::docker::attach::terminal_size;
 use crate::docker::error::{DockerError, sentence, status};
 use crate::docker::progress::show_progress;
-use crate::docker::{ApiRequest, DockerClient, null_as_default};
+use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;
 use crate::exit::Exit;
 use crate::login::credentials_for;
 use crate::output::{Sink, client_variable, print, print_to_stderr};
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct CreatedContainer {
-    id: String,
-    #[serde(default, deserialize_with = "null_as_default")]
-    warnings: Vec<String>,
-}
 
 /// Creates a container and prints its id.
 ///
@@ -86,14 +77,14 @@ pub(in crate::container) async fn create(
     let name = flags.name.as_deref().unwrap_or_default();
     let request =
         || ApiRequest::post("/containers/create", "").with_non_empty("name", name).with_non_empty("platform", platform);
-    let created = client.json::<CreatedContainer>(request().json(body)).await;
+    let created = client.json::<ContainerCreated>(request().json(&body.as_request())).await;
     let created = match created {
         Err(error) if flags.image.pull == PullPolicy::Missing && is_missing_image(&error) => {
             if !flags.image.quiet {
                 print_to_stderr(&format!("Unable to find image '{}' locally", full_name(&body.image)))?;
             }
             pull(client, &body.image, platform, flags.image.quiet).await?;
-            client.json(request().json(body)).await?
+            client.json(request().json(&body.as_request())).await?
         }
         other => other?,
     };

@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args, ValueEnum};
+use skep_docker::model::{ContainerBody, Empty, HostConfig, LogConfig, RestartPolicy};
 
-use super::body::{ContainerBody, HostConfig, LogConfig, NoFields, RestartPolicy};
 use super::health::HealthFlags;
 use super::isolation::{IsolationFlags, some};
 use super::mounts::{absolute_source, mount};
@@ -226,12 +226,13 @@ impl CreateFlags {
             attach_stdout: !is_detached && attach.has(StreamName::Stdout),
             attach_stderr: !is_detached && attach.has(StreamName::Stderr),
             exposed_ports: ports.exposed,
-            volumes: anonymous.map(|target| (target.clone(), NoFields {})).collect(),
+            volumes: Some(anonymous.map(|target| (target.clone(), Empty {})).collect()),
             healthcheck: self.health.check()?,
-            stop_signal: program.stop_signal.clone(),
+            stop_signal: program.stop_signal.clone().unwrap_or_default(),
             stop_timeout: program.stop_timeout,
             host_config,
             networking_config,
+            ..ContainerBody::default()
         })
     }
 
@@ -259,12 +260,10 @@ impl CreateFlags {
                 r#type: self.log_driver.clone().unwrap_or_default(),
                 config: labels(&self.log_opt)?,
             },
-            console_size: [height, width],
+            console_size: [height.into(), width.into()],
             init: self.program.init.then_some(true),
             runtime: self.program.runtime.clone().unwrap_or_default(),
-            isolation: self.isolation.isolation()?,
-            resources: self.resources.resources(),
-            ..HostConfig::default()
+            ..self.isolation.apply(self.resources.resources())?
         })
     }
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
+use skep_image::ImageHealthCheck;
 
-use super::body::HealthCheck;
 use crate::error::usage;
 use crate::format::units::parse_duration;
 
@@ -13,51 +13,61 @@ use crate::format::units::parse_duration;
 pub(crate) struct HealthFlags {
     /// Command to run to check health
     #[arg(long, value_name = "COMMAND")]
-    health_cmd: Option<String>,
+    pub(crate) health_cmd: Option<String>,
     /// Time between running the check
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    health_interval: Option<Duration>,
+    pub(crate) health_interval: Option<Duration>,
     /// Maximum time to allow one check to run
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    health_timeout: Option<Duration>,
+    pub(crate) health_timeout: Option<Duration>,
     /// Start period for the container to initialize before starting health-retries countdown
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    health_start_period: Option<Duration>,
+    pub(crate) health_start_period: Option<Duration>,
     /// Time between running the check during the start period
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    health_start_interval: Option<Duration>,
+    pub(crate) health_start_interval: Option<Duration>,
     /// Consecutive failures needed to report unhealthy
     #[arg(long, value_name = "NUMBER")]
-    health_retries: Option<u32>,
+    pub(crate) health_retries: Option<u32>,
     /// Disable any container-specified HEALTHCHECK
     #[arg(long)]
-    no_healthcheck: bool,
+    pub(crate) no_healthcheck: bool,
 }
 
 impl HealthFlags {
+    /// Returns whether the user has given one of the flags.
+    ///
+    /// # Errors
+    /// If `--no-healthcheck` is used together with another flag.
+    pub(crate) fn is_given(&self) -> anyhow::Result<bool> {
+        let times = [self.health_interval, self.health_timeout, self.health_start_period, self.health_start_interval];
+        let has_setting = self.health_cmd.is_some() || self.health_retries.is_some() || times != [None; 4];
+        if self.no_healthcheck && has_setting {
+            return Err(usage(
+                "failed to set the health check: --no-healthcheck cannot be used together with --health flags",
+            ));
+        }
+        Ok(self.no_healthcheck || has_setting)
+    }
+
     /// Returns the health check that the flags describe. `None` means that the container uses the
     /// health check of its image.
     ///
     /// # Errors
-    /// If `--no-healthcheck` is used together with another flag.
-    pub(crate) fn check(&self) -> anyhow::Result<Option<HealthCheck>> {
-        let nanos = |time: Option<Duration>| time.map(|time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
-        let test = self.health_cmd.as_ref().map(|command| vec!["CMD-SHELL".to_owned(), command.clone()]);
-        let check = HealthCheck {
-            test: test.unwrap_or_default(),
-            interval: nanos(self.health_interval),
-            timeout: nanos(self.health_timeout),
-            start_period: nanos(self.health_start_period),
-            start_interval: nanos(self.health_start_interval),
-            retries: self.health_retries,
+    /// Same as [`HealthFlags::is_given`].
+    pub(crate) fn check(&self) -> anyhow::Result<Option<ImageHealthCheck>> {
+        let test = match &self.health_cmd {
+            Some(command) => vec!["CMD-SHELL".to_owned(), command.clone()],
+            None if self.no_healthcheck => vec!["NONE".to_owned()],
+            None => Vec::new(),
         };
-        match (self.no_healthcheck, check == HealthCheck::default()) {
-            (false, true) => Ok(None),
-            (false, false) => Ok(Some(check)),
-            (true, true) => Ok(Some(HealthCheck { test: vec!["NONE".to_owned()], ..check })),
-            (true, false) => Err(usage(
-                "failed to set the health check: --no-healthcheck cannot be used together with --health flags",
-            )),
-        }
+        Ok(self.is_given()?.then(|| ImageHealthCheck {
+            test,
+            interval: self.health_interval.unwrap_or_default(),
+            timeout: self.health_timeout.unwrap_or_default(),
+            start_period: self.health_start_period.unwrap_or_default(),
+            start_interval: self.health_start_interval.unwrap_or_default(),
+            retries: self.health_retries.unwrap_or_default(),
+        }))
     }
 }

@@ -1,11 +1,10 @@
 //! Flags that control how a container is isolated from the host. This file does no I/O.
 
-use std::collections::BTreeMap;
-
+use anyhow::Context;
 use clap::Args;
-use serde_json::{Value, json};
+use skep_docker::model::{DeviceMapping, HostConfig, ThrottleDevice, Ulimit, WeightDevice};
 
-use super::body::{Device, Isolation, Ulimit};
+use super::resources::signed;
 use crate::error::usage;
 use crate::flags::disks::DiskFlags;
 use crate::flags::labels::labels;
@@ -74,13 +73,13 @@ pub(super) struct IsolationFlags {
 }
 
 impl IsolationFlags {
-    /// Returns the settings for the request.
+    /// Adds the settings to `host`.
     ///
     /// # Errors
     /// If the value of a flag is invalid.
-    pub(super) fn isolation(&self) -> anyhow::Result<Isolation> {
+    pub(super) fn apply(&self, host: HostConfig) -> anyhow::Result<HostConfig> {
         let capabilities = |names: &[String]| some(names.iter().map(|name| capability(name)).collect());
-        Ok(Isolation {
+        Ok(HostConfig {
             privileged: self.privileged,
             readonly_rootfs: self.read_only,
             cap_add: capabilities(&self.cap_add),
@@ -93,41 +92,45 @@ impl IsolationFlags {
             uts_mode: self.uts.clone().unwrap_or_default(),
             userns_mode: self.userns.clone().unwrap_or_default(),
             sysctls: labels(&self.sysctl)?,
-            shm_size: self.shm_size.unwrap_or_default(),
+            shm_size: self.shm_size.map_or(0, signed),
             oom_score_adj: self.oom_score_adj.unwrap_or_default(),
             cgroup_parent: self.cgroup_parent.clone().unwrap_or_default(),
-            devices: self.device.iter().map(|text| device(text)).collect::<anyhow::Result<_>>()?,
+            devices: Some(self.device.iter().map(|text| device(text)).collect::<anyhow::Result<_>>()?),
             device_cgroup_rules: some(self.device_cgroup_rule.clone()),
-            ulimits: self.ulimit.iter().map(|text| ulimit(text)).collect::<anyhow::Result<_>>()?,
-            disks: disk_limits(&self.disks),
+            ulimits: Some(self.ulimit.iter().map(|text| ulimit(text)).collect::<anyhow::Result<_>>()?),
+            blkio_weight_device: weights(&self.disks.blkio_weight_device)?,
+            blkio_device_read_bps: rates(&self.disks.device_read_bps),
+            blkio_device_write_bps: rates(&self.disks.device_write_bps),
+            blkio_device_read_iops: rates(&self.disks.device_read_iops),
+            blkio_device_write_iops: rates(&self.disks.device_write_iops),
+            ..host
         })
     }
 }
 
-/// Returns the request fields for per-disk limits.
-fn disk_limits(flags: &DiskFlags) -> BTreeMap<&'static str, Vec<Value>> {
-    let mut fields: BTreeMap<_, Vec<Value>> = BTreeMap::new();
-    for (field, unit, limits) in [
-        ("BlkioWeightDevice", "Weight", &flags.blkio_weight_device),
-        ("BlkioDeviceReadBps", "Rate", &flags.device_read_bps),
-        ("BlkioDeviceWriteBps", "Rate", &flags.device_write_bps),
-        ("BlkioDeviceReadIOps", "Rate", &flags.device_read_iops),
-        ("BlkioDeviceWriteIOps", "Rate", &flags.device_write_iops),
-    ] {
-        for (path, value) in limits.iter().filter(|(_, value)| *value != 0) {
-            fields.entry(field).or_default().push(json!({"Path": path, unit: value}));
-        }
+/// Returns the weights of disks, without those that are zero.
+fn weights(given: &[(String, u64)]) -> anyhow::Result<Option<Vec<WeightDevice>>> {
+    let mut devices = Vec::new();
+    for (path, weight) in given.iter().filter(|(_, weight)| *weight != 0) {
+        let refusal = || format!("use {weight} as the weight of {path}: the maximum is 1000");
+        devices.push(WeightDevice { path: path.clone(), weight: u16::try_from(*weight).ok().with_context(refusal)? });
     }
-    fields
+    Ok(some(devices))
+}
+
+/// Returns the rate limits of disks, without those that are zero.
+fn rates(given: &[(String, u64)]) -> Option<Vec<ThrottleDevice>> {
+    let limited = given.iter().filter(|(_, rate)| *rate != 0);
+    some(limited.map(|(path, rate)| ThrottleDevice { path: path.clone(), rate: *rate }).collect())
 }
 
 /// Wraps a list in `Some`, or returns `None` if it is empty. For `None`, the API uses its default.
-pub(super) fn some(list: Vec<String>) -> Option<Vec<String>> {
+pub(super) fn some<T>(list: Vec<T>) -> Option<Vec<T>> {
     Some(list).filter(|list| !list.is_empty())
 }
 
 /// Parses a value of `--device`.
-pub(crate) fn device(text: &str) -> anyhow::Result<Device> {
+pub(crate) fn device(text: &str) -> anyhow::Result<DeviceMapping> {
     let parts: Vec<&str> = text.split(':').collect();
     let is_mode = |mode: &str| !mode.is_empty() && mode.chars().all(|letter| "rwm".contains(letter));
     let (host, inside, mode) = match parts[..] {
@@ -141,7 +144,7 @@ pub(crate) fn device(text: &str) -> anyhow::Result<Device> {
         return Err(usage(format!("failed to use {text:?} as a device: write /dev/NAME or /dev/NAME:/dev/OTHER:rwm")));
     }
     let [path_on_host, path_in_container, cgroup_permissions] = [host, inside, mode].map(str::to_owned);
-    Ok(Device { path_on_host, path_in_container, cgroup_permissions })
+    Ok(DeviceMapping { path_on_host, path_in_container, cgroup_permissions })
 }
 
 /// Parses a value of `--ulimit`.

@@ -1,12 +1,11 @@
 //! Converts the flags of `run` and `create` to the request that creates a container. Only [`run`]
 //! does I/O.
 //!
-//! [`flags`] defines the flags and translates them to the request in [`body`]. Groups of flags are
-//! in [`network`], [`isolation`], [`health`] and [`resources`]. [`ports`] and [`mounts`] parse the
+//! [`flags`] defines the flags and translates them to the request. Groups of flags are in
+//! [`network`], [`isolation`], [`health`] and [`resources`]. [`ports`] and [`mounts`] parse the
 //! values of `--publish`, `--volume` and `--mount`. [`run`] creates the container, and pulls its
 //! image if necessary.
 
-mod body;
 pub(super) mod command;
 mod flags;
 mod health;
@@ -18,7 +17,6 @@ mod resources;
 #[cfg(test)]
 mod tests;
 
-pub(super) use body::{HostResources, RestartPolicy};
 pub(super) use flags::{CreateFlags, StreamName, environment};
 pub(crate) use health::HealthFlags;
 pub(crate) use isolation::{device, ulimit};

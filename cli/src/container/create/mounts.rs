@@ -2,7 +2,9 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use super::body::{BindOptions, Mount, TmpfsOptions, VolumeDriver, VolumeOptions};
+use skep_docker::model::{BindOptions, MountRequest, TmpfsOptions, VolumeDriver, VolumeOptions};
+
+use super::resources::signed;
 use crate::error::usage;
 use crate::format::units::parse_size;
 
@@ -37,8 +39,8 @@ fn normalized(path: &Path) -> PathBuf {
 ///
 /// # Errors
 /// If an option is unknown, or if the target is missing.
-pub(crate) fn mount(text: &str) -> anyhow::Result<Mount> {
-    let mut mount = Mount { r#type: "volume".to_owned(), ..Mount::default() };
+pub(crate) fn mount(text: &str) -> anyhow::Result<MountRequest> {
+    let mut mount = MountRequest { r#type: "volume".to_owned(), ..MountRequest::default() };
     // As in a CSV file, an option in double quotes can contain commas.
     let mut is_quoted = false;
     let is_separator = move |letter| {
@@ -68,7 +70,7 @@ fn refusal(text: &str, problem: &str) -> anyhow::Error {
     usage(format!("failed to mount {text:?}: {problem}"))
 }
 
-fn set(mount: &mut Mount, key: &str, value: &str) -> Result<(), String> {
+fn set(mount: &mut MountRequest, key: &str, value: &str) -> Result<(), String> {
     match key {
         "type" => value.clone_into(&mut mount.r#type),
         "source" | "src" => value.clone_into(&mut mount.source),
@@ -96,7 +98,7 @@ fn set(mount: &mut Mount, key: &str, value: &str) -> Result<(), String> {
             let (name, value) = value.split_once('=').unwrap_or((value, ""));
             driver(mount).options.insert(name.to_owned(), value.to_owned());
         }
-        "tmpfs-size" => tmpfs(mount).size_bytes = parse_size(value).map_err(|error| error.to_string())?,
+        "tmpfs-size" => tmpfs(mount).size_bytes = parse_size(value).map(signed).map_err(|error| error.to_string())?,
         "tmpfs-mode" => {
             let mode = u32::from_str_radix(value, 8);
             tmpfs(mount).mode = mode.map_err(|_| format!("{value:?} is not an octal mode such as 1777"))?;
@@ -116,19 +118,19 @@ fn boolean(key: &str, value: &str) -> Result<bool, String> {
     }
 }
 
-fn bind(mount: &mut Mount) -> &mut BindOptions {
+fn bind(mount: &mut MountRequest) -> &mut BindOptions {
     mount.bind_options.get_or_insert_default()
 }
 
-fn volume(mount: &mut Mount) -> &mut VolumeOptions {
+fn volume(mount: &mut MountRequest) -> &mut VolumeOptions {
     mount.volume_options.get_or_insert_default()
 }
 
-fn driver(mount: &mut Mount) -> &mut VolumeDriver {
+fn driver(mount: &mut MountRequest) -> &mut VolumeDriver {
     volume(mount).driver_config.get_or_insert_default()
 }
 
-fn tmpfs(mount: &mut Mount) -> &mut TmpfsOptions {
+fn tmpfs(mount: &mut MountRequest) -> &mut TmpfsOptions {
     mount.tmpfs_options.get_or_insert_default()
 }
 

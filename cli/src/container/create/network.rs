@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use skep_docker::model::{EndpointConfig, HostConfig, NetworkingConfig};
 
-use super::body::{EndpointSettings, HostConfig, NetworkingConfig};
 use super::isolation::some;
 use super::ports::PublishedPorts;
 use crate::error::usage;
@@ -77,14 +77,14 @@ impl NetworkFlags {
     /// If a network or a host is invalid.
     pub(super) fn apply(&self, host: &mut HostConfig) -> anyhow::Result<NetworkingConfig> {
         host.publish_all_ports = self.publish_all;
-        host.links.clone_from(&self.link);
+        host.links = some(self.link.clone());
         host.dns.clone_from(&self.dns);
         host.dns_options.clone_from(&self.dns_option);
         host.dns_search.clone_from(&self.dns_search);
         host.extra_hosts = some(self.add_host.iter().map(|text| extra_host(text)).collect::<anyhow::Result<_>>()?);
         let mut networks = self.network.iter().map(|text| network(text)).collect::<anyhow::Result<Vec<_>>>()?;
         if networks.is_empty() {
-            networks.push((DEFAULT_NETWORK.to_owned(), EndpointSettings::default()));
+            networks.push((DEFAULT_NETWORK.to_owned(), EndpointConfig::default()));
         }
         // Flags such as `--ip` contain no network name. They apply to the first network.
         let (first, endpoint) = &mut networks[0];
@@ -94,41 +94,39 @@ impl NetworkFlags {
         Ok(NetworkingConfig { endpoints_config })
     }
 
-    fn complete(&self, endpoint: &mut EndpointSettings) {
-        if !self.network_alias.is_empty() {
-            endpoint.aliases.get_or_insert_default().extend(self.network_alias.iter().cloned());
-        }
+    fn complete(&self, endpoint: &mut EndpointConfig) {
+        endpoint.aliases.extend(self.network_alias.iter().cloned());
         if let Some(address) = &self.mac_address {
             endpoint.mac_address.clone_from(address);
         }
         if let Some(ip) = &self.ip {
-            endpoint.ipam_config.get_or_insert_default().ipv4_address.clone_from(ip);
+            endpoint.ipam_config.ipv4_address.clone_from(ip);
         }
         if let Some(ip) = &self.ip6 {
-            endpoint.ipam_config.get_or_insert_default().ipv6_address.clone_from(ip);
+            endpoint.ipam_config.ipv6_address.clone_from(ip);
         }
     }
 }
 
 /// Parses a value of `--network`: the name of a network, or `name=NET,alias=x,ip=10.0.0.9`.
-fn network(text: &str) -> anyhow::Result<(String, EndpointSettings)> {
+fn network(text: &str) -> anyhow::Result<(String, EndpointConfig)> {
     if !text.contains('=') {
-        return Ok((text.to_owned(), EndpointSettings::default()));
+        return Ok((text.to_owned(), EndpointConfig::default()));
     }
-    let (mut name, mut endpoint) = (String::new(), EndpointSettings::default());
+    let (mut name, mut endpoint) = (String::new(), EndpointConfig::default());
     for field in text.split(',') {
         let (key, value) = field.split_once('=').unwrap_or((field, ""));
         let (key, value) = (key.trim(), value.trim().to_owned());
         match key {
             "name" => name = value,
-            "alias" => endpoint.aliases.get_or_insert_default().push(value),
-            "ip" => endpoint.ipam_config.get_or_insert_default().ipv4_address = value,
-            "ip6" => endpoint.ipam_config.get_or_insert_default().ipv6_address = value,
+            "alias" => endpoint.aliases.push(value),
+            "ip" => endpoint.ipam_config.ipv4_address = value,
+            "ip6" => endpoint.ipam_config.ipv6_address = value,
             "mac-address" => endpoint.mac_address = value,
             "driver-opt" => endpoint.driver_opts.extend(labels(&[value])?),
             "gw-priority" => {
                 let invalid = |_| usage(format!("failed to use the network {text:?}: gw-priority must be a number"));
-                endpoint.gw_priority = Some(value.parse().map_err(invalid)?);
+                endpoint.gw_priority = value.parse().map_err(invalid)?;
             }
             _ => return Err(usage(format!("failed to use the network {text:?}: the option {key:?} is unknown"))),
         }
@@ -154,18 +152,16 @@ fn extra_host(text: &str) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::body::EndpointAddresses;
+    use skep_docker::model::EndpointAddresses;
+
     use super::*;
 
     #[test]
     fn network_flag_can_have_options() {
         let (name, endpoint) = network("name=net1,alias=x,alias=y,ip=10.0.0.9").unwrap();
         assert_eq!(name, "net1");
-        assert_eq!(endpoint.aliases, Some(vec!["x".to_owned(), "y".to_owned()]));
-        assert_eq!(
-            endpoint.ipam_config,
-            Some(EndpointAddresses { ipv4_address: "10.0.0.9".into(), ..Default::default() })
-        );
+        assert_eq!(endpoint.aliases, ["x", "y"]);
+        assert_eq!(endpoint.ipam_config, EndpointAddresses { ipv4_address: "10.0.0.9".into(), ..Default::default() });
         assert!(network("alias=x").is_err() && network("name=a,color=red").is_err());
     }
 
@@ -179,7 +175,7 @@ mod tests {
         let mut host = HostConfig::default();
         let config = flags.apply(&mut host).unwrap().endpoints_config;
         assert_eq!(host.network_mode, "a");
-        assert_eq!((config["a"].aliases.as_ref().map(Vec::len), &config["b"]), (Some(1), &EndpointSettings::default()));
+        assert_eq!((config["a"].aliases.len(), &config["b"]), (1, &EndpointConfig::default()));
     }
 
     #[test]

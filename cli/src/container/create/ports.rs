@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use super::body::{NoFields, PortBinding, TextSet};
+use skep_docker::model::{Empty, PortBinding, TextSet};
+
 use crate::error::usage;
 
 /// The exposed ports of a container, and the host ports on which they are published.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct PublishedPorts {
     pub(super) exposed: TextSet,
-    pub(super) bindings: BTreeMap<String, Vec<PortBinding>>,
+    pub(super) bindings: BTreeMap<String, Option<Vec<PortBinding>>>,
 }
 
 impl PublishedPorts {
@@ -34,7 +35,7 @@ impl PublishedPorts {
         let (ports, protocol) = with_protocol(text)
             .and_then(|(ports, protocol)| Ok((range(ports)?, protocol)))
             .map_err(|problem| usage(format!("failed to expose {text:?}: {problem}")))?;
-        self.exposed.extend(ports.map(|port| (format!("{port}/{protocol}"), NoFields {})));
+        self.exposed.extend(ports.map(|port| (format!("{port}/{protocol}"), Empty {})));
         Ok(())
     }
 
@@ -59,8 +60,9 @@ impl PublishedPorts {
                 Some(published) => published.clone().nth(place).unwrap_or_default().to_string(),
             };
             let port = format!("{target}/{protocol}");
-            self.exposed.insert(port.clone(), NoFields {});
-            self.bindings.entry(port).or_default().push(PortBinding { host_ip: ip.clone(), host_port });
+            self.exposed.insert(port.clone(), Empty {});
+            let bindings = self.bindings.entry(port).or_default().get_or_insert_default();
+            bindings.push(PortBinding { host_ip: ip.clone(), host_port });
         }
         Ok(())
     }
@@ -128,7 +130,7 @@ mod tests {
         ports.publish(text).unwrap();
         assert!(ports.exposed.keys().eq(ports.bindings.keys()), "every published port must be exposed");
         let lines = ports.bindings.iter().flat_map(|(port, bindings)| {
-            bindings.iter().map(move |binding| format!("{}|{}>{port}", binding.host_ip, binding.host_port))
+            bindings.iter().flatten().map(move |binding| format!("{}|{}>{port}", binding.host_ip, binding.host_port))
         });
         lines.collect::<Vec<_>>().join(" ")
     }

@@ -2,8 +2,8 @@
 //! these flags. This file does no I/O.
 
 use clap::Args;
+use skep_docker::model::{HostConfig, RestartPolicy};
 
-use super::body::{HostResources, RestartPolicy};
 use crate::error::usage;
 use crate::format::error::FormatError;
 use crate::format::units::{parse_cpus, parse_size};
@@ -47,15 +47,14 @@ pub(crate) struct ResourceFlags {
 }
 
 impl ResourceFlags {
-    /// Returns the limits for the request.
-    pub(crate) fn resources(&self) -> HostResources {
-        HostResources {
-            memory: self.memory.unwrap_or_default(),
-            memory_reservation: self.memory_reservation.unwrap_or_default(),
+    /// Returns a host configuration that has only the limits. For a new container, zero and null
+    /// mean "no limit". For `update`, they mean "no change".
+    pub(crate) fn resources(&self) -> HostConfig {
+        HostConfig {
+            memory: self.memory.map_or(0, signed),
+            memory_reservation: self.memory_reservation.map_or(0, signed),
             memory_swap: self.memory_swap.unwrap_or_default(),
-            memory_swappiness: None,
-            oom_kill_disable: None,
-            nano_cpus: self.cpus.unwrap_or_default(),
+            nano_cpus: self.cpus.map_or(0, signed),
             cpu_shares: self.cpu_shares.unwrap_or_default(),
             cpu_period: self.cpu_period.unwrap_or_default(),
             cpu_quota: self.cpu_quota.unwrap_or_default(),
@@ -63,6 +62,7 @@ impl ResourceFlags {
             cpuset_mems: self.cpuset_mems.clone().unwrap_or_default(),
             blkio_weight: self.blkio_weight.unwrap_or_default(),
             pids_limit: self.pids_limit,
+            ..HostConfig::default()
         }
     }
 }
@@ -72,8 +72,13 @@ pub(crate) fn parse_swap(text: &str) -> Result<i64, FormatError> {
     if text == "-1" {
         return Ok(-1);
     }
-    // `parse_size` accepts at most 63 bits, so this conversion always succeeds.
-    parse_size(text).map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX))
+    parse_size(text).map(signed)
+}
+
+/// Converts an amount to the signed type of the API. A size always fits, because `parse_size`
+/// accepts at most 63 bits.
+pub(crate) fn signed(amount: u64) -> i64 {
+    i64::try_from(amount).unwrap_or(i64::MAX)
 }
 
 /// Parses a value of `--restart`: `no`, `always`, `unless-stopped` or `on-failure[:RETRIES]`.
@@ -82,10 +87,10 @@ pub(crate) fn parse_swap(text: &str) -> Result<i64, FormatError> {
 /// If the text is none of these.
 pub(crate) fn restart_policy(text: &str) -> anyhow::Result<RestartPolicy> {
     let (name, retries) = text.split_once(':').unwrap_or((text, ""));
-    let count = if retries.is_empty() { Some(0) } else { retries.parse().ok().filter(|_| name == "on-failure") };
+    let count = if retries.is_empty() { Some(0) } else { retries.parse::<u32>().ok().filter(|_| name == "on-failure") };
     match count {
-        Some(maximum_retry_count) if ["no", "always", "unless-stopped", "on-failure"].contains(&name) => {
-            Ok(RestartPolicy { name: name.to_owned(), maximum_retry_count })
+        Some(count) if ["no", "always", "unless-stopped", "on-failure"].contains(&name) => {
+            Ok(RestartPolicy { name: name.to_owned(), maximum_retry_count: count.into() })
         }
         _ => Err(usage(format!(
             "failed to use {text:?} as a restart policy: write no, always, unless-stopped, on-failure or on-failure:RETRIES"

@@ -20,7 +20,7 @@ fn body(is_detached: bool, line: &[&str]) -> anyhow::Result<Value> {
         current_dir: Path::new("/home/me"),
         terminal_size: (24, 80),
     };
-    Ok(serde_json::to_value(flags.body(is_detached, &context)?)?)
+    Ok(serde_json::to_value(flags.body(is_detached, &context)?.as_request())?)
 }
 
 /// Returns whether the daemon treats this value like a missing field. Docker's client sends such
@@ -126,11 +126,12 @@ fn values_on_the_command_line_replace_values_from_files() {
 
 #[test]
 fn conflicting_flags_are_refused() {
-    let lines: [&[&str]; 4] = [
+    let lines: [&[&str]; 5] = [
         &["--rm", "--restart", "always", "x"],
         &["--no-healthcheck", "--health-cmd", "true", "x"],
         &["-p", "x", "x"],
         &["--pull", "sometimes", "x"],
+        &["--blkio-weight-device", "/dev/sda:65636", "x"],
     ];
     for line in lines {
         assert!(body(false, line).is_err(), "{line:?}");

@@ -10,221 +10,221 @@ use super::body::words;
 /// The host-specific settings of a container, for example mounts, ports and limits.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct HostConfig {
-    pub(crate) binds: Option<Vec<String>>,
+pub struct HostConfig {
+    pub binds: Option<Vec<String>>,
     #[serde(rename = "ContainerIDFile")]
-    pub(crate) container_id_file: String,
-    pub(crate) log_config: LogConfig,
-    pub(crate) network_mode: String,
-    pub(crate) port_bindings: BTreeMap<String, Option<Vec<PortBinding>>>,
-    pub(crate) restart_policy: RestartPolicy,
-    pub(crate) auto_remove: bool,
-    pub(crate) volume_driver: String,
-    pub(crate) volumes_from: Option<Vec<String>>,
-    pub(crate) console_size: [u64; 2],
+    pub container_id_file: String,
+    pub log_config: LogConfig,
+    pub network_mode: String,
+    pub port_bindings: BTreeMap<String, Option<Vec<PortBinding>>>,
+    pub restart_policy: RestartPolicy,
+    pub auto_remove: bool,
+    pub volume_driver: String,
+    pub volumes_from: Option<Vec<String>>,
+    pub console_size: [u64; 2],
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) annotations: BTreeMap<String, String>,
+    pub annotations: BTreeMap<String, String>,
     #[serde(deserialize_with = "words")]
-    pub(crate) cap_add: Option<Vec<String>>,
+    pub cap_add: Option<Vec<String>>,
     #[serde(deserialize_with = "words")]
-    pub(crate) cap_drop: Option<Vec<String>>,
-    pub(crate) cgroupns_mode: String,
-    pub(crate) dns: Vec<String>,
-    pub(crate) dns_options: Vec<String>,
-    pub(crate) dns_search: Vec<String>,
-    pub(crate) extra_hosts: Option<Vec<String>>,
-    pub(crate) group_add: Option<Vec<String>>,
-    pub(crate) ipc_mode: String,
-    pub(crate) cgroup: String,
-    pub(crate) links: Option<Vec<String>>,
-    pub(crate) oom_score_adj: i32,
-    pub(crate) pid_mode: String,
-    pub(crate) privileged: bool,
-    pub(crate) publish_all_ports: bool,
-    pub(crate) readonly_rootfs: bool,
-    pub(crate) security_opt: Option<Vec<String>>,
+    pub cap_drop: Option<Vec<String>>,
+    pub cgroupns_mode: String,
+    pub dns: Vec<String>,
+    pub dns_options: Vec<String>,
+    pub dns_search: Vec<String>,
+    pub extra_hosts: Option<Vec<String>>,
+    pub group_add: Option<Vec<String>>,
+    pub ipc_mode: String,
+    pub cgroup: String,
+    pub links: Option<Vec<String>>,
+    pub oom_score_adj: i32,
+    pub pid_mode: String,
+    pub privileged: bool,
+    pub publish_all_ports: bool,
+    pub readonly_rootfs: bool,
+    pub security_opt: Option<Vec<String>>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) storage_opt: BTreeMap<String, String>,
+    pub storage_opt: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) tmpfs: BTreeMap<String, String>,
+    pub tmpfs: BTreeMap<String, String>,
     #[serde(rename = "UTSMode")]
-    pub(crate) uts_mode: String,
-    pub(crate) userns_mode: String,
-    pub(crate) shm_size: i64,
+    pub uts_mode: String,
+    pub userns_mode: String,
+    pub shm_size: i64,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) sysctls: BTreeMap<String, String>,
-    pub(crate) runtime: String,
-    pub(crate) isolation: String,
-    pub(crate) cpu_shares: i64,
-    pub(crate) memory: i64,
-    pub(crate) nano_cpus: i64,
-    pub(crate) cgroup_parent: String,
-    pub(crate) blkio_weight: u16,
-    pub(crate) blkio_weight_device: Option<Vec<WeightDevice>>,
-    pub(crate) blkio_device_read_bps: Option<Vec<ThrottleDevice>>,
-    pub(crate) blkio_device_write_bps: Option<Vec<ThrottleDevice>>,
+    pub sysctls: BTreeMap<String, String>,
+    pub runtime: String,
+    pub isolation: String,
+    pub cpu_shares: i64,
+    pub memory: i64,
+    pub nano_cpus: i64,
+    pub cgroup_parent: String,
+    pub blkio_weight: u16,
+    pub blkio_weight_device: Option<Vec<WeightDevice>>,
+    pub blkio_device_read_bps: Option<Vec<ThrottleDevice>>,
+    pub blkio_device_write_bps: Option<Vec<ThrottleDevice>>,
     #[serde(rename = "BlkioDeviceReadIOps")]
-    pub(crate) blkio_device_read_iops: Option<Vec<ThrottleDevice>>,
+    pub blkio_device_read_iops: Option<Vec<ThrottleDevice>>,
     #[serde(rename = "BlkioDeviceWriteIOps")]
-    pub(crate) blkio_device_write_iops: Option<Vec<ThrottleDevice>>,
-    pub(crate) cpu_period: i64,
-    pub(crate) cpu_quota: i64,
-    pub(crate) cpu_realtime_period: i64,
-    pub(crate) cpu_realtime_runtime: i64,
-    pub(crate) cpuset_cpus: String,
-    pub(crate) cpuset_mems: String,
-    pub(crate) devices: Option<Vec<DeviceMapping>>,
-    pub(crate) device_cgroup_rules: Option<Vec<String>>,
-    pub(crate) device_requests: Option<Vec<DeviceRequest>>,
-    pub(crate) memory_reservation: i64,
-    pub(crate) memory_swap: i64,
-    pub(crate) memory_swappiness: Option<i64>,
-    pub(crate) oom_kill_disable: Option<bool>,
-    pub(crate) pids_limit: Option<i64>,
-    pub(crate) ulimits: Option<Vec<Ulimit>>,
-    pub(crate) cpu_count: i64,
-    pub(crate) cpu_percent: i64,
+    pub blkio_device_write_iops: Option<Vec<ThrottleDevice>>,
+    pub cpu_period: i64,
+    pub cpu_quota: i64,
+    pub cpu_realtime_period: i64,
+    pub cpu_realtime_runtime: i64,
+    pub cpuset_cpus: String,
+    pub cpuset_mems: String,
+    pub devices: Option<Vec<DeviceMapping>>,
+    pub device_cgroup_rules: Option<Vec<String>>,
+    pub device_requests: Option<Vec<DeviceRequest>>,
+    pub memory_reservation: i64,
+    pub memory_swap: i64,
+    pub memory_swappiness: Option<i64>,
+    pub oom_kill_disable: Option<bool>,
+    pub pids_limit: Option<i64>,
+    pub ulimits: Option<Vec<Ulimit>>,
+    pub cpu_count: i64,
+    pub cpu_percent: i64,
     #[serde(rename = "IOMaximumIOps")]
-    pub(crate) io_maximum_iops: u64,
+    pub io_maximum_iops: u64,
     #[serde(rename = "IOMaximumBandwidth")]
-    pub(crate) io_maximum_bandwidth: u64,
+    pub io_maximum_bandwidth: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) mounts: Vec<MountRequest>,
-    pub(crate) masked_paths: Option<Vec<String>>,
-    pub(crate) readonly_paths: Option<Vec<String>>,
+    pub mounts: Vec<MountRequest>,
+    pub masked_paths: Option<Vec<String>>,
+    pub readonly_paths: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) init: Option<bool>,
+    pub init: Option<bool>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct LogConfig {
-    pub(crate) r#type: String,
-    pub(crate) config: BTreeMap<String, String>,
+pub struct LogConfig {
+    pub r#type: String,
+    pub config: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct PortBinding {
-    pub(crate) host_ip: String,
-    pub(crate) host_port: String,
+pub struct PortBinding {
+    pub host_ip: String,
+    pub host_port: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct RestartPolicy {
-    pub(crate) name: String,
-    pub(crate) maximum_retry_count: i64,
+pub struct RestartPolicy {
+    pub name: String,
+    pub maximum_retry_count: i64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct WeightDevice {
-    pub(crate) path: String,
-    pub(crate) weight: u16,
+pub struct WeightDevice {
+    pub path: String,
+    pub weight: u16,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct ThrottleDevice {
-    pub(crate) path: String,
-    pub(crate) rate: u64,
+pub struct ThrottleDevice {
+    pub path: String,
+    pub rate: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct DeviceMapping {
-    pub(crate) path_on_host: String,
-    pub(crate) path_in_container: String,
-    pub(crate) cgroup_permissions: String,
+pub struct DeviceMapping {
+    pub path_on_host: String,
+    pub path_in_container: String,
+    pub cgroup_permissions: String,
 }
 
 /// A request for devices that a driver chooses, for example GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct DeviceRequest {
-    pub(crate) driver: String,
-    pub(crate) capabilities: Vec<Vec<String>>,
+pub struct DeviceRequest {
+    pub driver: String,
+    pub capabilities: Vec<Vec<String>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Ulimit {
-    pub(crate) name: String,
-    pub(crate) hard: i64,
-    pub(crate) soft: i64,
+pub struct Ulimit {
+    pub name: String,
+    pub hard: i64,
+    pub soft: i64,
 }
 
 /// A mount in the long form, with a field for each property, as in `docker run --mount`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct MountRequest {
-    pub(crate) r#type: String,
+pub struct MountRequest {
+    pub r#type: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) source: String,
-    pub(crate) target: String,
+    pub source: String,
+    pub target: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) read_only: bool,
+    pub read_only: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) consistency: String,
+    pub consistency: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) bind_options: Option<BindOptions>,
+    pub bind_options: Option<BindOptions>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) volume_options: Option<VolumeOptions>,
+    pub volume_options: Option<VolumeOptions>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) image_options: Option<ImageOptions>,
+    pub image_options: Option<ImageOptions>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) tmpfs_options: Option<TmpfsOptions>,
+    pub tmpfs_options: Option<TmpfsOptions>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct BindOptions {
+pub struct BindOptions {
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) propagation: String,
+    pub propagation: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) non_recursive: bool,
+    pub non_recursive: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) create_mountpoint: bool,
+    pub create_mountpoint: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) read_only_non_recursive: bool,
+    pub read_only_non_recursive: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) read_only_force_recursive: bool,
+    pub read_only_force_recursive: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct VolumeOptions {
+pub struct VolumeOptions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) no_copy: bool,
+    pub no_copy: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) labels: BTreeMap<String, String>,
+    pub labels: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) subpath: String,
+    pub subpath: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) driver_config: Option<VolumeDriver>,
+    pub driver_config: Option<VolumeDriver>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct VolumeDriver {
-    pub(crate) name: String,
+pub struct VolumeDriver {
+    pub name: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) options: BTreeMap<String, String>,
+    pub options: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct ImageOptions {
+pub struct ImageOptions {
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) subpath: String,
+    pub subpath: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct TmpfsOptions {
-    pub(crate) size_bytes: i64,
-    pub(crate) mode: u32,
+pub struct TmpfsOptions {
+    pub size_bytes: i64,
+    pub mode: u32,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) options: Vec<Vec<String>>,
+    pub options: Vec<Vec<String>>,
 }

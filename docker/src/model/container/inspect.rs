@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use skep_engine::container::{ContainerDetails, ContainerState, HealthState};
 use skep_runtime::container::Confinement;
 
@@ -10,18 +10,19 @@ use super::host_config::PortBinding;
 use super::networks::{EndpointSettings, endpoints, port_map};
 use super::summary::MountSummary;
 use super::{ContainerBody, HostConfig, StoredRequest};
+use crate::model::null_as_default;
 use crate::node::DaemonSettings;
 use crate::request::rfc3339_ns;
 
 /// The response body of `GET /containers/{id}/json`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct ContainerInspect {
-    id: String,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ContainerInspect {
+    pub id: String,
     created: String,
     path: String,
     args: Vec<String>,
-    state: InspectedState,
+    pub state: InspectedState,
     image: String,
     resolv_conf_path: String,
     hostname_path: String,
@@ -29,8 +30,8 @@ pub(crate) struct ContainerInspect {
     log_path: String,
     name: String,
     restart_count: u32,
-    driver: &'static str,
-    platform: &'static str,
+    driver: String,
+    platform: String,
     mount_label: String,
     process_label: String,
     app_armor_profile: String,
@@ -43,17 +44,17 @@ pub(crate) struct ContainerInspect {
     #[serde(skip_serializing_if = "Option::is_none")]
     size_root_fs: Option<u64>,
     mounts: Vec<MountSummary>,
-    config: ContainerBody,
-    network_settings: NetworkSettings,
+    pub config: ContainerBody,
+    pub network_settings: NetworkSettings,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct InspectedState {
-    status: &'static str,
-    running: bool,
-    paused: bool,
-    restarting: bool,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct InspectedState {
+    status: String,
+    pub running: bool,
+    pub paused: bool,
+    pub restarting: bool,
     #[serde(rename = "OOMKilled")]
     oom_killed: bool,
     dead: bool,
@@ -66,16 +67,16 @@ struct InspectedState {
     health: Option<Health>,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 struct Health {
-    status: &'static str,
+    status: String,
     failing_streak: u32,
     log: Vec<HealthLogItem>,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 struct HealthLogItem {
     start: String,
     end: String,
@@ -83,24 +84,25 @@ struct HealthLogItem {
     output: String,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 struct GraphDriver {
-    data: BTreeMap<&'static str, String>,
-    name: &'static str,
+    data: BTreeMap<String, String>,
+    name: String,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct NetworkSettings {
-    bridge: &'static str,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkSettings {
+    bridge: String,
     #[serde(rename = "SandboxID")]
     sandbox_id: String,
     sandbox_key: String,
-    ports: BTreeMap<String, Option<Vec<PortBinding>>>,
+    #[serde(deserialize_with = "null_as_default")]
+    pub ports: BTreeMap<String, Option<Vec<PortBinding>>>,
     hairpin_mode: bool,
     #[serde(rename = "LinkLocalIPv6Address")]
-    link_local_ipv6_address: &'static str,
+    link_local_ipv6_address: String,
     #[serde(rename = "LinkLocalIPv6PrefixLen")]
     link_local_ipv6_prefix_len: u8,
     #[serde(rename = "SecondaryIPAddresses")]
@@ -111,7 +113,7 @@ struct NetworkSettings {
     endpoint_id: String,
     gateway: String,
     #[serde(rename = "GlobalIPv6Address")]
-    global_ipv6_address: &'static str,
+    global_ipv6_address: String,
     #[serde(rename = "GlobalIPv6PrefixLen")]
     global_ipv6_prefix_len: u8,
     #[serde(rename = "IPAddress")]
@@ -119,7 +121,7 @@ struct NetworkSettings {
     #[serde(rename = "IPPrefixLen")]
     ip_prefix_len: u8,
     #[serde(rename = "IPv6Gateway")]
-    ipv6_gateway: &'static str,
+    ipv6_gateway: String,
     mac_address: String,
     networks: BTreeMap<String, EndpointSettings>,
 }
@@ -143,14 +145,17 @@ impl ContainerInspect {
             log_path: container.home.display().to_string(),
             name: format!("/{}", container.name),
             restart_count: container.restarts,
-            driver: "overlay2",
-            platform: "linux",
+            driver: "overlay2".to_owned(),
+            platform: "linux".to_owned(),
             mount_label: String::new(),
             process_label: String::new(),
             app_armor_profile: container.config.spec.apparmor.clone(),
             exec_ids: Some(container.execs.clone()).filter(|execs| !execs.is_empty()),
             host_config,
-            graph_driver: GraphDriver { data: BTreeMap::from([("UpperDir", upper)]), name: "overlay2" },
+            graph_driver: GraphDriver {
+                data: BTreeMap::from([("UpperDir".to_owned(), upper)]),
+                name: "overlay2".to_owned(),
+            },
             size_rw: None,
             size_root_fs: None,
             mounts: container.mounts.iter().map(MountSummary::from).collect(),
@@ -182,7 +187,7 @@ impl ContainerInspect {
 fn state(container: &ContainerDetails) -> InspectedState {
     let state = container.state;
     InspectedState {
-        status: state.name(),
+        status: state.name().to_owned(),
         running: matches!(state, ContainerState::Running | ContainerState::Paused | ContainerState::Restarting),
         paused: state == ContainerState::Paused,
         restarting: state == ContainerState::Restarting,
@@ -204,7 +209,7 @@ fn health(health: &HealthState) -> Health {
         exit_code: result.exit_code,
         output: result.output.clone(),
     });
-    Health { status: health.status.name(), failing_streak: health.failing_streak, log: log.collect() }
+    Health { status: health.status.name().to_owned(), failing_streak: health.failing_streak, log: log.collect() }
 }
 
 /// Returns the network settings. For old clients, the fields of the `bridge` network are also
@@ -214,22 +219,22 @@ fn network_settings(container: &ContainerDetails, settings: &DaemonSettings) -> 
     let bridge = networks.get("bridge").cloned().unwrap_or_default();
     let sandbox_key = if container.pid == 0 { String::new() } else { format!("/proc/{}/ns/net", container.pid) };
     NetworkSettings {
-        bridge: "",
+        bridge: String::new(),
         sandbox_id: if container.pid == 0 { String::new() } else { container.id.clone() },
         sandbox_key,
         ports: port_map(container),
         hairpin_mode: false,
-        link_local_ipv6_address: "",
+        link_local_ipv6_address: String::new(),
         link_local_ipv6_prefix_len: 0,
         secondary_ip_addresses: None,
         secondary_ipv6_addresses: None,
         endpoint_id: bridge.endpoint_id,
         gateway: bridge.gateway,
-        global_ipv6_address: "",
+        global_ipv6_address: String::new(),
         global_ipv6_prefix_len: 0,
         ip_address: bridge.ip_address,
         ip_prefix_len: bridge.ip_prefix_len,
-        ipv6_gateway: "",
+        ipv6_gateway: String::new(),
         mac_address: bridge.mac_address,
         networks,
     }

@@ -32,16 +32,26 @@ mod stored;
 mod summary;
 mod top;
 
-pub(crate) use body::{ContainerBody, ContainerCreated, ContainersPruned, EndpointConfig, Updated, Waited, words};
+pub(crate) use body::words;
+pub use body::{
+    ContainerBody, ContainerCreated, ContainersPruned, Empty, EndpointAddresses, EndpointConfig, NetworkingConfig,
+    TextSet, Updated, Waited,
+};
 pub(crate) use create::{CreateContext, check_name, container_config, stop_timeout};
 pub(crate) use endpoint_config::{PRIVATE_NETWORK, mac_text, optional};
 pub(crate) use filter::{CONTAINER_FILTERS, ContainerFilter, FilterContext};
-pub(crate) use host_config::HostConfig;
-pub(crate) use inspect::ContainerInspect;
+pub use host_config::{
+    BindOptions, DeviceMapping, HostConfig, LogConfig, MountRequest, PortBinding, RestartPolicy, ThrottleDevice,
+    TmpfsOptions, Ulimit, VolumeDriver, VolumeOptions, WeightDevice,
+};
+pub use inspect::{ContainerInspect, InspectedState};
 pub(crate) use limits::{resources, restart_policy};
 pub(crate) use log::{log_details, log_text};
 pub(crate) use mount::created_sources;
-pub(crate) use stats::{Stats, StatsSample};
+pub use networks::PortSummary;
+pub(crate) use stats::StatsSample;
+pub use stats::{NetworkStats, Stats};
 pub(crate) use stored::StoredRequest;
-pub(crate) use summary::ContainerSummary;
-pub(crate) use top::{ProcessTable, TopContext};
+pub use summary::ContainerSummary;
+pub use top::ProcessTable;
+pub(crate) use top::TopContext;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use skep_engine::container::{ContainerDetails, ContainerState, dns_names};
 use skep_engine::network::NetworkRequest;
 use skep_network::{NetworkDriver, Subnet};
@@ -15,9 +15,9 @@ use crate::model::{Predefined, endpoint_id};
 use crate::node::DaemonSettings;
 
 /// The connection of a container to a network.
-#[derive(Clone, Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct EndpointSettings {
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EndpointSettings {
     #[serde(rename = "IPAMConfig")]
     ipam_config: Option<EndpointAddresses>,
     links: Option<Vec<String>>,
@@ -138,15 +138,15 @@ fn port_key(port: u16, protocol: skep_runtime::Protocol) -> String {
 }
 
 /// A port of a container in the list of containers.
-#[derive(Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct PortSummary {
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PortSummary {
     #[serde(rename = "IP", skip_serializing_if = "Option::is_none")]
-    ip: Option<String>,
-    private_port: u16,
+    pub ip: Option<String>,
+    pub private_port: u16,
     #[serde(skip_serializing_if = "Option::is_none")]
-    public_port: Option<u16>,
-    r#type: String,
+    pub public_port: Option<u16>,
+    pub r#type: String,
 }
 
 /// Returns the ports of a running container for `ps`.

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use skep_runtime::container::{InterfaceUsage, MachineCpu, ResourceUsage};
 
+use crate::model::null_as_default;
 use crate::request::rfc3339_ns;
 
 /// The resource usage of a container and of the machine's CPUs at one moment.
@@ -16,34 +17,37 @@ pub(crate) struct StatsSample {
 }
 
 /// The response body of `/containers/{id}/stats`.
-#[derive(Debug, Serialize)]
-pub(crate) struct Stats {
-    name: String,
-    id: String,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stats {
+    pub name: String,
+    pub id: String,
     read: String,
     preread: String,
-    pids_stats: PidsStats,
-    blkio_stats: BlockStats,
+    pub pids_stats: PidsStats,
+    pub blkio_stats: BlockStats,
     num_procs: u32,
     storage_stats: BTreeMap<String, u64>,
-    cpu_stats: CpuStats,
-    precpu_stats: CpuStats,
-    memory_stats: MemoryStats,
+    pub cpu_stats: CpuStats,
+    pub precpu_stats: CpuStats,
+    pub memory_stats: MemoryStats,
     #[serde(skip_serializing_if = "Option::is_none")]
-    networks: Option<BTreeMap<String, NetworkStats>>,
+    pub networks: Option<BTreeMap<String, NetworkStats>>,
 }
 
-#[derive(Debug, Default, Serialize)]
-struct PidsStats {
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PidsStats {
     #[serde(skip_serializing_if = "is_zero")]
-    current: u64,
+    pub current: u64,
     #[serde(skip_serializing_if = "is_zero")]
     limit: u64,
 }
 
-#[derive(Debug, Serialize)]
-struct BlockStats {
-    io_service_bytes_recursive: Option<Vec<BlockEntry>>,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BlockStats {
+    pub io_service_bytes_recursive: Option<Vec<BlockEntry>>,
     io_serviced_recursive: Option<Vec<BlockEntry>>,
     io_queue_recursive: Option<()>,
     io_service_time_recursive: Option<()>,
@@ -53,61 +57,67 @@ struct BlockStats {
     sectors_recursive: Option<()>,
 }
 
-#[derive(Debug, Serialize)]
-struct BlockEntry {
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BlockEntry {
     major: u64,
     minor: u64,
-    op: &'static str,
-    value: u64,
+    pub op: String,
+    pub value: u64,
 }
 
-#[derive(Debug, Default, Serialize)]
-struct CpuStats {
-    cpu_usage: CpuUsage,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CpuStats {
+    pub cpu_usage: CpuUsage,
     #[serde(skip_serializing_if = "is_zero")]
-    system_cpu_usage: u64,
+    pub system_cpu_usage: u64,
     #[serde(skip_serializing_if = "is_zero")]
-    online_cpus: u64,
+    pub online_cpus: u64,
     throttling_data: Throttling,
 }
 
-#[derive(Debug, Default, Serialize)]
-struct CpuUsage {
-    total_usage: u64,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CpuUsage {
+    pub total_usage: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     percpu_usage: Vec<u64>,
     usage_in_kernelmode: u64,
     usage_in_usermode: u64,
 }
 
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 struct Throttling {
     periods: u64,
     throttled_periods: u64,
     throttled_time: u64,
 }
 
-#[derive(Debug, Default, Serialize)]
-struct MemoryStats {
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemoryStats {
     #[serde(skip_serializing_if = "is_zero")]
-    usage: u64,
+    pub usage: u64,
     #[serde(skip_serializing_if = "is_zero")]
     max_usage: u64,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    stats: BTreeMap<String, u64>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "null_as_default")]
+    pub stats: BTreeMap<String, u64>,
     #[serde(skip_serializing_if = "is_zero")]
     failcnt: u64,
     #[serde(skip_serializing_if = "is_zero")]
-    limit: u64,
+    pub limit: u64,
 }
 
-#[derive(Debug, Serialize)]
-struct NetworkStats {
-    rx_bytes: u64,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NetworkStats {
+    pub rx_bytes: u64,
     rx_packets: u64,
     rx_errors: u64,
     rx_dropped: u64,
-    tx_bytes: u64,
+    pub tx_bytes: u64,
     tx_packets: u64,
     tx_errors: u64,
     tx_dropped: u64,
@@ -171,7 +181,7 @@ fn blocks(usage: &ResourceUsage) -> BlockStats {
             let (read, write) =
                 if bytes { (block.read_bytes, block.written_bytes) } else { (block.reads, block.writes) };
             let (major, minor) = block.device;
-            [("read", read), ("write", write)].map(|(op, value)| BlockEntry { major, minor, op, value })
+            [("read", read), ("write", write)].map(|(op, value)| BlockEntry { major, minor, op: op.to_owned(), value })
         });
         Some(entries.collect())
     };

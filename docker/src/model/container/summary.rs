@@ -2,65 +2,71 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use skep_engine::container::{ContainerDetails, MountKind, MountPoint};
 
 use super::StoredRequest;
 use super::networks::{EndpointSettings, PortSummary, endpoints, port_list};
 use super::state::status_text;
+use crate::model::null_as_default;
 use crate::node::DaemonSettings;
 use crate::request::ApiVersion;
 
 /// A container in the response to `GET /containers/json`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct ContainerSummary {
-    id: String,
-    names: [String; 1],
-    image: String,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ContainerSummary {
+    pub id: String,
+    #[serde(deserialize_with = "null_as_default")]
+    pub names: Vec<String>,
+    pub image: String,
     #[serde(rename = "ImageID")]
     image_id: String,
-    command: String,
-    created: u64,
-    ports: Vec<PortSummary>,
+    pub command: String,
+    pub created: u64,
+    #[serde(deserialize_with = "null_as_default")]
+    pub ports: Vec<PortSummary>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    size_rw: Option<u64>,
+    pub size_rw: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    size_root_fs: Option<u64>,
-    labels: BTreeMap<String, String>,
-    state: &'static str,
-    status: String,
+    pub size_root_fs: Option<u64>,
+    #[serde(deserialize_with = "null_as_default")]
+    pub labels: BTreeMap<String, String>,
+    pub state: String,
+    pub status: String,
     host_config: HostConfigSummary,
-    network_settings: NetworkSettingsSummary,
-    mounts: Vec<MountSummary>,
+    pub network_settings: NetworkSettingsSummary,
+    #[serde(deserialize_with = "null_as_default")]
+    pub mounts: Vec<MountSummary>,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 struct HostConfigSummary {
     network_mode: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     annotations: BTreeMap<String, String>,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct NetworkSettingsSummary {
-    networks: BTreeMap<String, EndpointSettings>,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkSettingsSummary {
+    #[serde(deserialize_with = "null_as_default")]
+    pub networks: BTreeMap<String, EndpointSettings>,
 }
 
 /// A mount of a container.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct MountSummary {
-    r#type: &'static str,
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct MountSummary {
+    r#type: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    name: String,
-    source: String,
+    pub name: String,
+    pub source: String,
     destination: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     driver: String,
-    mode: &'static str,
+    mode: String,
     #[serde(rename = "RW")]
     is_writable: bool,
     propagation: String,
@@ -80,12 +86,12 @@ impl From<&MountPoint> for MountSummary {
             (true, _) => "",
         };
         Self {
-            r#type,
+            r#type: r#type.to_owned(),
             name: mount.name.clone(),
             source: mount.source.display().to_string(),
             destination: mount.target.clone(),
             driver: mount.driver.clone(),
-            mode,
+            mode: mode.to_owned(),
             is_writable: mount.is_writable,
             propagation: mount.propagation.clone(),
         }
@@ -103,7 +109,7 @@ impl ContainerSummary {
         let annotations = if version < ApiVersion(1, 46) { BTreeMap::new() } else { request.host_config.annotations };
         Self {
             id: container.id.clone(),
-            names: [format!("/{}", container.name)],
+            names: vec![format!("/{}", container.name)],
             image: container.config.spec.image.clone(),
             image_id: container.image_id.clone(),
             command: command_text(&container.command),
@@ -112,7 +118,7 @@ impl ContainerSummary {
             size_rw: None,
             size_root_fs: None,
             labels: request.config.labels,
-            state: container.state.name(),
+            state: container.state.name().to_owned(),
             status: status_text(container, now_ns),
             host_config: HostConfigSummary { network_mode: request.host_config.network_mode, annotations },
             network_settings: NetworkSettingsSummary { networks: endpoints(container, settings) },

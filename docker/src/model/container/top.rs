@@ -5,17 +5,19 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use skep_runtime::container::ProcessInfo;
 
 use crate::error::HttpError;
+use crate::model::null_as_default;
 
 /// The response body of `/containers/{id}/top`.
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct ProcessTable {
-    processes: Vec<Vec<String>>,
-    titles: Vec<String>,
+pub struct ProcessTable {
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub processes: Vec<Vec<String>>,
+    pub titles: Vec<String>,
 }
 
 /// The facts about the machine that the table needs.

@@ -9,6 +9,7 @@ use skep_proto::pb;
 use super::fields::{TextMap, choice, decode, ms, refuse_if, replace_set, unless_default};
 use super::mount::{FileReferenceBody, ServiceMountBody};
 use crate::error::HttpError;
+use crate::model::Ulimit;
 use crate::model::swarm::container::UNCONFINED;
 
 #[derive(Debug, Default, Deserialize)]
@@ -40,7 +41,7 @@ pub(super) struct ContainerSpecBody {
     sysctls: TextMap,
     capability_add: Vec<String>,
     capability_drop: Vec<String>,
-    ulimits: Vec<UlimitBody>,
+    ulimits: Vec<Ulimit>,
     oom_score_adj: i32,
 }
 
@@ -61,14 +62,6 @@ struct DnsBody {
     nameservers: Vec<String>,
     search: Vec<String>,
     options: Vec<String>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct UlimitBody {
-    name: String,
-    soft: i64,
-    hard: i64,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -120,7 +113,7 @@ impl ContainerSpecBody {
 
         replace_set(&mut spec.cap_add, self.capability_add);
         replace_set(&mut spec.cap_drop, self.capability_drop);
-        let ulimit = |UlimitBody { name, soft, hard }| pb::Ulimit { name, soft, hard };
+        let ulimit = |Ulimit { name, soft, hard }| pb::Ulimit { name, soft, hard };
         replace_set(&mut spec.ulimits, self.ulimits.into_iter().map(ulimit).collect());
         let mounts = self.mounts.into_iter().map(|mount| mount.apply(&spec.mounts)).collect::<Result<_, _>>()?;
         replace_set(&mut spec.mounts, mounts);
