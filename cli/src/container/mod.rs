@@ -8,7 +8,7 @@
 
 mod command;
 mod copy;
-pub(crate) mod create;
+mod create;
 mod exec;
 mod files;
 mod life;

@@ -6,10 +6,10 @@ use skep_proto::model::container::{Device, Ulimit};
 use skep_proto::model::mount::{BindOptions, TmpfsOptions, VolumeOptions, clean_path};
 use skep_proto::model::{ContainerSpec, FileReference, Mount, MountKind, ObjectKind};
 
-use crate::container::create as run;
 use crate::error::usage;
 use crate::flags::files::file_reference;
 use crate::flags::labels::{edit_labels, labels};
+use crate::flags::{limits, mounts};
 
 /// The flags of `service create`.
 #[derive(Args, Clone, Debug, Default)]
@@ -206,7 +206,7 @@ fn read<T>(texts: &[String], one: impl Fn(&str) -> anyhow::Result<T>) -> anyhow:
 }
 
 fn mount(text: &str) -> anyhow::Result<Mount> {
-    let parsed = run::mount(text)?;
+    let parsed = mounts::mount(text)?;
     let (bind, volume) = (parsed.bind_options.unwrap_or_default(), parsed.volume_options.unwrap_or_default());
     let kind = match parsed.r#type.as_str() {
         "volume" => {
@@ -241,11 +241,11 @@ fn tmpfs(text: &str) -> Mount {
 }
 
 fn ulimit(text: &str) -> anyhow::Result<Ulimit> {
-    run::ulimit(text).map(|limit| Ulimit { name: limit.name, soft: limit.soft, hard: limit.hard })
+    limits::ulimit(text).map(|limit| Ulimit { name: limit.name, soft: limit.soft, hard: limit.hard })
 }
 
 fn device(text: &str) -> anyhow::Result<Device> {
-    let device = run::device(text)?;
+    let device = limits::device(text)?;
     Ok(Device { host_path: device.path_on_host, path: device.path_in_container, access: device.cgroup_permissions })
 }
 

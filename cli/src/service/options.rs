@@ -9,9 +9,10 @@ use clap::{Args, ValueEnum};
 use skep_proto::model::container::{CONTAINER_PREFIX, Privileges, UNCONFINED};
 use skep_proto::model::{ContainerSpec, HealthCheck, HealthTest, Hook};
 
-use crate::container::create::{HealthFlags, parse_swap};
 use crate::flags::disks::DiskFlags;
+use crate::flags::health::HealthFlags;
 use crate::flags::labels::labels;
+use crate::flags::limits::parse_swap;
 use crate::flags::words::words;
 use crate::format::units::parse_size;
 

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use clap::{ArgAction, Args, ValueEnum};
 use skep_docker::model::{ContainerBody, Empty, HostConfig, LogConfig, RestartPolicy};
 
-use super::health::HealthFlags;
 use super::isolation::{IsolationFlags, some};
-use super::mounts::{absolute_source, mount};
 use super::network::NetworkFlags;
 use super::resources::{ResourceFlags, restart_policy};
 use crate::error::usage;
 use crate::flags::env::{Lookup, file_lines, variables};
+use crate::flags::health::HealthFlags;
 use crate::flags::labels::labels;
+use crate::flags::mounts::{absolute_source, mount};
 
 /// Flags of `run` and `create`.
 #[derive(Args, Clone, Debug)]

@@ -5,7 +5,7 @@ use clap::Args;
 use skep_docker::model::{HostConfig, RestartPolicy};
 
 use crate::error::usage;
-use crate::format::error::FormatError;
+use crate::flags::limits::{parse_swap, signed};
 use crate::format::units::{parse_cpus, parse_size};
 
 /// Flags for limits.
@@ -67,20 +67,6 @@ impl ResourceFlags {
     }
 }
 
-/// Parses a size, or -1 for no limit.
-pub(crate) fn parse_swap(text: &str) -> Result<i64, FormatError> {
-    if text == "-1" {
-        return Ok(-1);
-    }
-    parse_size(text).map(signed)
-}
-
-/// Converts an amount to the signed type of the API. A size always fits, because `parse_size`
-/// accepts at most 63 bits.
-pub(crate) fn signed(amount: u64) -> i64 {
-    i64::try_from(amount).unwrap_or(i64::MAX)
-}
-
 /// Parses a value of `--restart`: `no`, `always`, `unless-stopped` or `on-failure[:RETRIES]`.
 ///
 /// # Errors
@@ -110,11 +96,5 @@ mod tests {
         for text in ["always:3", "sometimes", "", "on-failure:x"] {
             assert_eq!(read(text), None, "{text}");
         }
-    }
-
-    #[test]
-    fn swap_can_be_unlimited() {
-        assert_eq!((parse_swap("-1"), parse_swap("1k")), (Ok(-1), Ok(1024)));
-        assert!(parse_swap("-2").is_err());
     }
 }

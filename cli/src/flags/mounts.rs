@@ -4,13 +4,13 @@ use std::path::{Component, Path, PathBuf};
 
 use skep_docker::model::{BindOptions, MountRequest, TmpfsOptions, VolumeDriver, VolumeOptions};
 
-use super::resources::signed;
+use super::limits::signed;
 use crate::error::usage;
 use crate::format::units::parse_size;
 
 /// Converts the source path of `--volume` to an absolute path. The client must do this, because the
 /// daemon does not know the current directory of the client. A volume name stays unchanged.
-pub(super) fn absolute_source(text: &str, current_dir: &Path) -> String {
+pub(crate) fn absolute_source(text: &str, current_dir: &Path) -> String {
     let (source, rest) = text.split_once(':').unwrap_or((text, ""));
     let is_relative = [".", ".."].contains(&source) || source.starts_with("./") || source.starts_with("../");
     if is_relative && !rest.is_empty() {
