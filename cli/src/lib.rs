@@ -20,7 +20,7 @@
 //! [`convergence`] do no I/O, and have unit tests. In the other files, only `run` and the async
 //! functions do I/O. To test these functions, `tests/cli` runs the program with a fake daemon.
 //!
-//! *Where to read next*: [`args`] for the command tree, then [`service`].
+//! *Where to read next*: [`args`] for the command tree, [`help`] for its groups, then [`service`].
 
 pub(crate) mod args;
 pub(crate) mod backup;
@@ -34,6 +34,7 @@ pub(crate) mod error;
 mod exit;
 pub(crate) mod flags;
 pub(crate) mod format;
+mod help;
 pub(crate) mod image;
 pub(crate) mod info;
 pub(crate) mod inspect;
@@ -71,7 +72,7 @@ pub use crate::exit::Exit;
 /// Parses the command line, runs the command, and prints any error. Returns the exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    let matches = usage_error::allow_hyphen_values(args::Arguments::command()).try_get_matches();
+    let matches = usage_error::allow_hyphen_values(help::with_groups(args::Arguments::command())).try_get_matches();
     let arguments = match matches.and_then(|mut found| args::Arguments::from_arg_matches_mut(&mut found)) {
         Ok(arguments) => arguments,
         Err(error) => return usage(&error),
