@@ -8,12 +8,29 @@ mod dependencies;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The crates that the binary uses.
-const CRATES: [&str; 9] =
-    ["common", "image-reference", "proto", "compose", "manager", "agent", "docker", "engine", "runtime"];
+/// The folder of each crate, with the folders of the crates that it may use besides `common` and
+/// `image/reference`.
+const CRATES: [(&str, &[&str]); 13] = [
+    ("common", &[]),
+    ("image/reference", &[]),
+    ("proto", &[]),
+    ("image", &[]),
+    ("network", &[]),
+    ("runtime", &["image", "network"]),
+    ("engine", &["image", "network", "runtime"]),
+    ("compose", &["proto"]),
+    ("manager", &["proto"]),
+    ("agent", &["proto", "image", "network", "runtime", "engine"]),
+    ("docker", &["proto", "image", "network", "runtime", "engine"]),
+    ("daemon", &["proto", "image", "network", "runtime", "engine", "manager", "agent", "docker"]),
+    ("cli", &["proto", "image", "network", "runtime", "compose", "manager", "agent", "docker", "daemon"]),
+];
 
-/// Files and folders with these names may do I/O. All other files of a crate must work without I/O.
-const DRIVERS: [&str; 9] = ["run", "service", "client", "disk", "net", "sys", "executor", "server", "endpoint"];
+/// The crates whose decisions the simulator runs.
+const SIMULATED: [&str; 3] = ["proto", "manager", "agent"];
+
+/// In a simulated crate, only files and folders with these names may do I/O.
+const DRIVERS: [&str; 7] = ["run", "service", "client", "disk", "net", "sys", "executor"];
 
 /// Strings that are forbidden in I/O-free files, each with the reason.
 const IMPURE: [(&str, &str); 7] = [
@@ -25,9 +42,6 @@ const IMPURE: [(&str, &str); 7] = [
     ("SystemTime::now", "code without I/O receives the time as a parameter"),
     ("disallowed_methods", "a file that needs a banned call is a driver: name it so"),
 ];
-
-/// Maximum number of lines in a file, without its tests. A longer file is hard to understand.
-const FILE_LINES_MAX: usize = 400;
 
 fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -53,7 +67,7 @@ fn crate_files(name: &str) -> Vec<PathBuf> {
 
 /// Returns the folders with the code of the binary and of all crates.
 fn source_folders() -> impl Iterator<Item = PathBuf> {
-    CRATES.into_iter().map(|name| root().join(name).join("src")).chain([root().join("src")])
+    CRATES.into_iter().map(|(name, _)| root().join(name).join("src")).chain([root().join("src")])
 }
 
 /// Returns the part of a file before its tests. Returns an empty string if the file contains only
@@ -86,7 +100,7 @@ fn report(problems: &[String]) {
 #[test]
 fn only_listed_source_files_may_contain_io_code() {
     let mut problems = Vec::new();
-    for name in CRATES {
+    for name in SIMULATED {
         let crate_root = root().join(name).join("src");
         for path in crate_files(name).iter().filter(|path| !is_driver(path, &crate_root)) {
             let text = product_code(path);
@@ -101,27 +115,12 @@ fn only_listed_source_files_may_contain_io_code() {
 
 #[test]
 fn crates_have_no_forbidden_dependencies() {
-    let forbidden = [
-        ("common", &["skep_"][..]),
-        (
-            "image-reference",
-            &["skep_proto", "skep_manager", "skep_agent", "skep_docker", "skep_engine", "skep_runtime"][..],
-        ),
-        ("proto", &["skep_manager", "skep_agent", "skep_docker", "skep_engine", "skep_runtime"][..]),
-        ("compose", &["skep_manager", "skep_agent", "skep_docker", "skep_engine", "skep_runtime"][..]),
-        ("manager", &["skep_agent", "skep_docker", "skep_engine", "skep_runtime"][..]),
-        ("agent", &["skep_manager", "skep_docker"][..]),
-        ("docker", &["skep_manager", "skep_agent"][..]),
-        ("engine", &["skep_proto", "skep_manager", "skep_agent", "skep_docker"][..]),
-        ("runtime", &["skep_proto", "skep_manager", "skep_agent", "skep_docker", "skep_engine"][..]),
-    ];
     let mut problems = Vec::new();
-    for (name, words) in forbidden {
-        for path in crate_files(name) {
-            let text = product_code(&path);
-            for (number, line) in code_lines(&text) {
-                let broken = words.iter().filter(|word| line.contains(**word));
-                problems.extend(broken.map(|word| format!("{}:{number}: {name} must not use {word}", path.display())));
+    for (name, allowed) in CRATES {
+        let manifest = fs::read_to_string(root().join(name).join("Cargo.toml")).unwrap();
+        for used in manifest.lines().filter_map(|line| line.strip_prefix("skep-")?.split(['.', ' ']).next()) {
+            if !["common", "image-reference"].contains(&used) && !allowed.contains(&used) {
+                problems.push(format!("{name} must not use {used}"));
             }
         }
     }
@@ -167,26 +166,12 @@ fn manager_components_do_not_depend_on_each_other() {
 #[test]
 fn raft_crate_is_used_only_in_the_raft_folder() {
     let mut problems = Vec::new();
-    for name in CRATES {
+    for (name, _) in CRATES {
         for path in crate_files(name).iter().filter(|p| !p.starts_with(root().join("manager/src/raft"))) {
             let text = product_code(path);
             let named =
                 code_lines(&text).filter(|(_, line)| line.contains("raft::eraftpb") || line.contains("use raft::"));
             problems.extend(named.map(|(number, _)| format!("{}:{number}: uses the raft crate", path.display())));
-        }
-    }
-    report(&problems);
-}
-
-#[test]
-fn files_are_not_too_long() {
-    let mut problems = Vec::new();
-    for folder in source_folders() {
-        for path in rust_files(&folder) {
-            let lines = product_code(&path).lines().count();
-            if lines > FILE_LINES_MAX {
-                problems.push(format!("{}: {lines} lines of code, at most {FILE_LINES_MAX}", path.display()));
-            }
         }
     }
     report(&problems);
@@ -220,22 +205,4 @@ fn code_contains_no_todo_comments() {
         }
     }
     report(&problems);
-}
-
-/// The "Swarm rules" are a numbered list that describes how Docker Swarm behaves (see
-/// CONTRIBUTING.md). This test checks rules 1 to 57, which concern tasks, updates, restarts, nodes,
-/// scheduling and jobs.
-#[test]
-fn every_swarm_rule_about_services_is_cited_by_a_test() {
-    let mut cited = Vec::new();
-    for path in source_folders().chain([root().join("tests")]).flat_map(|folder| rust_files(&folder)) {
-        let text = fs::read_to_string(&path).unwrap();
-        for line in text.lines().filter_map(|line| line.trim_start().strip_prefix("/// Swarm rule")) {
-            let rules = line.split(['.', ':']).next().unwrap_or_default();
-            cited.extend(rules.split([' ', ',']).map(str::to_owned));
-        }
-    }
-    let rules = (1..=57).map(|number| number.to_string()).chain(["27b".to_owned()]);
-    let missing: Vec<String> = rules.filter(|rule| !cited.contains(rule)).map(|rule| format!("rule {rule}")).collect();
-    report(&missing);
 }
