@@ -13,8 +13,8 @@ use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixListener;
 
-use crate::assert_exit_code;
-use crate::fake::{DaemonState, FakeDaemon};
+use super::assert_exit_code;
+use super::fake::{DaemonState, FakeDaemon};
 
 /// Content type of a response that contains both stdout and stderr.
 const MULTIPLEXED: &str = "application/vnd.docker.multiplexed-stream";

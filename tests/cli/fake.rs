@@ -21,7 +21,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::docker::{self, DockerAnswer};
+use super::docker::{self, DockerAnswer};
 
 /// State of the fake daemon, and its replies.
 #[derive(Default)]

@@ -9,8 +9,8 @@ use skep_proto::model::ObjectId;
 use skep_proto::pb;
 use skep_proto::pb::object_spec::Content;
 
-use crate::assert_exit_code;
-use crate::fake::{CommandResult, DaemonState, FakeDaemon};
+use super::assert_exit_code;
+use super::fake::{CommandResult, DaemonState, FakeDaemon};
 
 /// Starts a daemon that has the config `site.conf` and the secret `password`.
 fn daemon_with_objects() -> FakeDaemon {

@@ -10,6 +10,7 @@ mod data;
 mod docker_swarm;
 mod dual_stack;
 mod environment;
+mod feature_levels;
 mod followers;
 mod interrupted_joins;
 mod jobs;
@@ -37,5 +38,6 @@ mod tasks;
 mod tokens;
 mod traces;
 mod updates;
+#[path = "../upgrade/mod.rs"]
 mod upgrade;
 mod volume_moves;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
+use super::{RELEASES, fixture_text};
 use crate::support::SKEP;
-use crate::{RELEASES, fixture_text};
 
 /// Returns the lines that the binary does not accept. They have the format of `list-commands`.
 fn missing<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {

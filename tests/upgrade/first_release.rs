@@ -1,16 +1,11 @@
 //! Upgrades five nodes with running containers from the first release, which `build-release` builds
 //! from the git history.
-#![expect(clippy::unwrap_used, reason = "a test that cannot take its next step has failed")]
-
-#[path = "../support/mod.rs"]
-#[expect(dead_code, reason = "the cluster tests use the rest")]
-mod support;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use support::swarm::{Swarm, voters};
-use support::{Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
+use crate::support::swarm::{Swarm, voters};
+use crate::support::{Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
 
 /// Prints a line, serves the name of its task, and prints another line when it must stop.
 const SERVER: &str = "trap 'echo stopped; exit 0' TERM; echo started; echo $SKEP_TASK >/tmp/index.html; \
@@ -87,6 +82,7 @@ fn upgrade_managers(swarm: &mut Swarm, old: &OldClient) {
 }
 
 #[test]
+#[ignore = "builds a release; `tests/run --all` runs it"]
 fn running_containers_survive_the_upgrade_from_the_first_release() {
     if !can_run() {
         return;

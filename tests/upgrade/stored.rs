@@ -7,8 +7,8 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use super::{RELEASES, fixture, fixture_text};
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
-use crate::{RELEASES, fixture, fixture_text};
 
 /// Repeats the commands in a fixture, and compares their output with that of the release.
 fn assert_same_answers(machine: &Machine, release: &str, file: &str) {

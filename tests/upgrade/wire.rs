@@ -12,7 +12,7 @@ use prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet, MethodDescriptorProto,
 };
 
-use crate::{RELEASES, fixture};
+use super::{RELEASES, fixture};
 
 /// The services that programs of users call.
 const USER_SERVICES: [&str; 4] = ["Control", "Local", "Authority", "Tunnels"];

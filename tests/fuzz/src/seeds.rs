@@ -1,7 +1,7 @@
 //! Runs each fuzz target on its seeds, as a normal test of the root package. This ensures that the
 //! targets still compile, and that the seeds still pass input validation and reach the deeper code.
-#![expect(clippy::unwrap_used, reason = "a fuzz target reports a broken property with a panic")]
 
+#[path = "targets/mod.rs"]
 mod targets;
 
 #[test]

@@ -3,15 +3,11 @@
 //!
 //! `releases/COMMIT` contains what the binary of that commit wrote, and its interfaces.
 //! `make-fixtures` creates such a folder. So these tests need neither the git history nor the old
-//! binary. `first_release.rs` is a separate program, because it needs both.
-#![expect(clippy::unwrap_used, reason = "a test that cannot take its next step has failed")]
-
-#[path = "../support/mod.rs"]
-#[expect(dead_code, reason = "the cluster tests use the rest")]
-mod support;
+//! binary. Only `first_release.rs` needs both.
 
 mod calls;
 mod commands;
+mod first_release;
 mod stored;
 mod wire;
 

@@ -1,7 +1,6 @@
 //! Tests project rules that no lint can check: which files may do I/O, which crates may use each
 //! other, and which words are forbidden. The reason for each rule is written next to the rule.
 //! CONTRIBUTING.md explains the rules.
-#![expect(clippy::unwrap_used, reason = "a test that cannot read its own source tree has failed")]
 
 mod dependencies;
 

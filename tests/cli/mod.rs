@@ -1,6 +1,5 @@
 //! Tests the output, the errors and the exit codes of `skep` commands. Each command runs as a
 //! process and talks to a fake daemon.
-#![expect(clippy::unwrap_used, reason = "a test that cannot start its own process has failed")]
 
 mod docker;
 mod fake;
