@@ -41,8 +41,8 @@ pub(crate) struct Guest<'a> {
     /// Name of the file that receives the machine's output. Developers can read this file during
     /// the run.
     pub(crate) name: &'a str,
-    /// The program under test, with its name in the machine.
-    pub(crate) program: (&'a str, &'a Path),
+    /// The programs under test, each with its name in the machine.
+    pub(crate) programs: &'a [(&'a str, &'a Path)],
     /// The shell script with the tests.
     pub(crate) script: &'a str,
     /// Image of a disk. The machine's changes are not written to the image.
@@ -90,8 +90,9 @@ fn write_root(files: &VmFiles, guest: &Guest<'_>, file: File) -> io::Result<()> 
     }
     root.copy("bin/busybox", &files.busybox)?;
     root.link("bin/sh", "busybox")?;
-    let (name, program) = guest.program;
-    root.copy(&format!("bin/{name}"), program)?;
+    for (name, program) in guest.programs {
+        root.copy(&format!("bin/{name}"), program)?;
+    }
     root.program("init", include_bytes!("guest/init"))?;
     root.program("guest/main", include_bytes!("guest/main"))?;
     root.program("guest/tests", guest.script.as_bytes())?;

@@ -32,7 +32,7 @@ const CGROUP_TESTS: [&str; 7] = [
 ];
 
 /// The tests of the whole product, in order. Later tests use the results of earlier tests.
-const PRODUCT: &str = concat!(include_str!("guest/lib"), include_str!("guest/product"), include_str!("guest/nested"));
+const PRODUCT: &str = concat!(include_str!("guest/lib"), include_str!("guest/product"));
 
 /// The tests of two nodes with their networks.
 const NETWORKS: &str = concat!(include_str!("guest/lib"), include_str!("guest/networks"));
@@ -52,13 +52,32 @@ fn assert_all_passed(transcript: &Transcript) {
     println!("{up}; {} tests passed; {done}", results.len());
 }
 
+/// The short run: the container tests that depend on the version of cgroups, and the first tests of
+/// the product.
 #[test]
+fn limits_and_a_service_work_on_cgroup_v2() {
+    let Some(files) = VmFiles::find() else { return };
+    let (containers, skep) = (files::container_tests(), Path::new(env!("CARGO_BIN_EXE_skep")));
+    let (names, last) = ([&CGROUP_TESTS[..], &["pause", "usage"]].concat().join(" "), "published_port_serves_a_page");
+    let script = format!(
+        "for name in {names}; do SKEP_TEST_EMULATED=1 containers $name </dev/null 2>&1; done\n\
+         last_test={last}\n{PRODUCT}"
+    );
+    let programs = &[("containers", containers.as_path()), ("skep", skep)];
+    let transcript = machine::run(&files, &Guest { name: "short", programs, script: &script, disk: None });
+    assert_all_passed(&transcript);
+    let results = transcript.results();
+    assert!(CGROUP_TESTS.iter().chain([&last]).all(|name| results.contains(&(name, true))), "{transcript}");
+}
+
+#[test]
+#[ignore = "takes minutes; `tests/run --all` runs it"]
 fn container_tests_pass_on_cgroup_v2() {
     let Some(files) = VmFiles::find() else { return };
     let program = files::container_tests();
     let guest = Guest {
         name: "containers",
-        program: ("containers", &program),
+        programs: &[("containers", &program)],
         script: include_str!("guest/containers"),
         disk: None,
     };
@@ -69,27 +88,30 @@ fn container_tests_pass_on_cgroup_v2() {
 }
 
 #[test]
+#[ignore = "takes minutes; `tests/run --all` runs it"]
 fn product_tests_pass_on_cgroup_v2() {
     let Some(files) = VmFiles::find() else { return };
     let skep = Path::new(env!("CARGO_BIN_EXE_skep"));
-    let guest = Guest { name: "product", program: ("skep", skep), script: PRODUCT, disk: None };
+    let script = [PRODUCT, include_str!("guest/nested")].concat();
+    let guest = Guest { name: "product", programs: &[("skep", skep)], script: &script, disk: None };
     assert_all_passed(&machine::run(&files, &guest));
 }
 
 #[test]
+#[ignore = "takes minutes; `tests/run --all` runs it"]
 fn networks_work_with_wireguard_and_without_ipvs() {
     let Some(files) = VmFiles::find() else { return };
     let skep = Path::new(env!("CARGO_BIN_EXE_skep"));
-    let guest = Guest { name: "networks", program: ("skep", skep), script: NETWORKS, disk: None };
+    let guest = Guest { name: "networks", programs: &[("skep", skep)], script: NETWORKS, disk: None };
     assert_all_passed(&machine::run(&files, &guest));
 }
 
-/// `tests/run` skips this test, because firewalld uses Python, which is very slow in the emulator.
 #[test]
+#[ignore = "takes minutes; `tests/run --all` runs it"]
 fn networks_work_with_firewalld() {
     let Some(files) = VmFiles::find() else { return };
     let Some(disk) = files.firewalld() else { return };
     let (skep, script) = (Path::new(env!("CARGO_BIN_EXE_skep")), [NETWORKS, include_str!("guest/firewalld")].concat());
-    let guest = Guest { name: "firewalld", program: ("skep", skep), script: &script, disk: Some(&disk) };
+    let guest = Guest { name: "firewalld", programs: &[("skep", skep)], script: &script, disk: Some(&disk) };
     assert_all_passed(&machine::run(&files, &guest));
 }
