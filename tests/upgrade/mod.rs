@@ -8,6 +8,7 @@
 mod calls;
 mod commands;
 mod first_release;
+mod rust_paths;
 mod stored;
 mod wire;
 
