@@ -52,8 +52,8 @@ const OWN_PROGRAM: &str = "/proc/self/exe";
 /// message, and an object can be large.
 const MESSAGE_LEN_MAX: usize = 72 << 20;
 
-/// Address and prefix length of the container bridge. A fixed value causes no conflict, because each
-/// daemon on a machine has its own network namespace.
+/// Address and prefix length of the container bridge. A fixed value causes no conflict, because
+/// each daemon on a machine has its own network namespace.
 const BRIDGE_ADDRESS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 30, 0, 1), 16);
 
 /// The nftables table that the runtime owns.

@@ -1,8 +1,8 @@
 //! Manages the nftables tables in the kernel and our rules in the machine's firewall. Also deletes
 //! stale connections.
 //!
-//! [`ruleset`] computes chains of [`rule`]s from the published ports. [`snapshot`] holds the state in
-//! the kernel. [`change`] computes the differences, which are sent as one atomic batch.
+//! [`ruleset`] computes chains of [`rule`]s from the published ports. [`snapshot`] holds the state
+//! in the kernel. [`change`] computes the differences, which are sent as one atomic batch.
 //!
 //! The example below shows the table for the bridge `skep0`, partly in pseudocode. Two containers
 //! publish port 8080. A third container publishes port 8081, but only on 127.0.0.1.

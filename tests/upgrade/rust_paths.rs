@@ -1,5 +1,5 @@
-//! Imports the public modules, types, functions and constants of the release d8809833. The file does
-//! not compile if one of them has moved without a re-export.
+//! Imports the public modules, types, functions and constants of the release d8809833. The file
+//! does not compile if one of them has moved without a re-export.
 #![expect(unused_imports, reason = "the imports are the test")]
 
 use skep_agent::assignment::{Assignments as _, TaskAssignment as _};

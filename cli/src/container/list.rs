@@ -69,7 +69,8 @@ const COLUMNS: [Column; 8] = [
     Column { header: "SIZE", field: "Size" },
 ];
 
-/// Returns the names of a container, separated by commas. The leading slash of each name is removed.
+/// Returns the names of a container, separated by commas. The leading slash of each name is
+/// removed.
 pub(crate) fn name(container: &ContainerSummary) -> String {
     container.names.iter().map(|name| name.trim_start_matches('/')).collect::<Vec<_>>().join(",")
 }

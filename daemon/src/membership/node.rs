@@ -89,8 +89,8 @@ impl Membership {
         }));
     }
 
-    /// Replaces the state. Opens or closes the cluster API, and starts the background tasks that the
-    /// new state needs.
+    /// Replaces the state. Opens or closes the cluster API, and starts the background tasks that
+    /// the new state needs.
     fn enter(&self, state: &mut MembershipState, new: MembershipState) {
         *state = new;
         self.shared.update_gate(state);

@@ -1,5 +1,5 @@
 //! Tests the engine with real busybox containers. Most rules are tested without real containers, in
-//! `engine/src/container/run/tests`.
+//! `engine/src/container/tests`.
 //!
 //! The tests have their own main function, because the runtime starts this binary again as the shim
 //! of each container. Run as root: `cargo test -p skep-engine --test containers [NAME]`.

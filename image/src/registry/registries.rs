@@ -137,8 +137,8 @@ impl Registries {
         }
     }
 
-    /// Reports each later pull to `listener`. This applies to all clones. Only the first call has an
-    /// effect.
+    /// Reports each later pull to `listener`. This applies to all clones. Only the first call has
+    /// an effect.
     pub fn report_pulls(&self, listener: impl PullListener + 'static) {
         let _ = self.listener.set(Box::new(listener));
     }

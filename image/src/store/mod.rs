@@ -1,9 +1,9 @@
 //! Contains the public calls of the image store, and the code that changes the store.
 //!
-//! `image_store.rs` contains the store and its basic calls, and `commit.rs` applies a change. Images are
-//! added by `load.rs` (saved images, read by `archive_contents.rs`), `receive.rs` (registries),
-//! `commit_layer.rs` (containers) and `builtin.rs` (`skep/hello`). They are exported by
-//! `archive.rs` (saved images) and `send.rs` (registries). `describe.rs` returns details, and
+//! `image_store.rs` contains the store and its basic calls, and `commit.rs` applies a change.
+//! Images are added by `load.rs` (saved images, read by `archive_contents.rs`), `receive.rs`
+//! (registries), `commit_layer.rs` (containers) and `builtin.rs` (`skep/hello`). They are exported
+//! by `archive.rs` (saved images) and `send.rs` (registries). `describe.rs` returns details, and
 //! `remove.rs` removes images. `copy.rs` copies an image between the stores of two machines.
 
 mod archive;

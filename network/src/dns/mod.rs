@@ -7,7 +7,8 @@
 //! **Input and output.** [`NameServer::serve`] opens a UDP and a TCP socket inside the network
 //! namespace of each container. So the receiving socket shows which container sent a query, and a
 //! container cannot pretend to be another one. `answer.rs` answers queries for names on the
-//! sender's networks. All other queries go unchanged to the upstream servers (`server/upstream.rs`).
+//! sender's networks. All other queries go unchanged to the upstream servers
+//! (`server/upstream.rs`).
 //!
 //! **Invariants**
 //! - A container can resolve the names of its own networks, but not the names of other networks.

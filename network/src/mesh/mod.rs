@@ -28,8 +28,8 @@
 //! the forwarding peer's number as the connection's conntrack zone, and routes the replies by this
 //! zone.
 //!
-//! **IPv6 clients** (`ingress_ipv6.rs`) take the same path as IPv4 clients if both peers have IPv6. If
-//! the backends do not listen on IPv6, or if their peer has no IPv6, the daemon relays the
+//! **IPv6 clients** (`ingress_ipv6.rs`) take the same path as IPv4 clients if both peers have IPv6.
+//! If the backends do not listen on IPv6, or if their peer has no IPv6, the daemon relays the
 //! connection over IPv4. This relay is needed because the kernel cannot translate between IP
 //! versions. Each peer checks whether its own backends listen on IPv6. The other peers do not need
 //! the result. SCTP has no relay and no such check.

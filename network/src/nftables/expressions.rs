@@ -257,8 +257,8 @@ impl Expressions {
         self.in_subnet(field, Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 8).into())
     }
 
-    /// Matches packets to an address of this machine. The kernel looks the address up in the routing
-    /// table, so the rule needs no update when the machine's addresses change.
+    /// Matches packets to an address of this machine. The kernel looks the address up in the
+    /// routing table, so the rule needs no update when the machine's addresses change.
     pub(crate) fn for_this_machine(self) -> Self {
         self.equal(PacketField::DestinationType, &2_u32.to_ne_bytes())
     }

@@ -6,9 +6,9 @@
 //! methods of [`TableId`] return the requests that change a table, and list its rules and elements.
 //! `Socket::batch` sends a list of requests, which the kernel applies atomically.
 //!
-//! **Comments identify rules.** The callers give each rule a comment by which they recognise it. The
-//! kernel cannot edit a rule in place. So a rule with the expected comment also has the expected
-//! content, and the callers do not need to decode its expressions.
+//! **Comments identify rules.** The callers give each rule a comment by which they recognise it.
+//! The kernel cannot edit a rule in place. So a rule with the expected comment also has the
+//! expected content, and the callers do not need to decode its expressions.
 
 mod chain;
 mod expressions;

@@ -124,7 +124,8 @@ impl TableId {
         let notes: Vec<u8> =
             host_order.flat_map(|(kind, _)| [kind, 4].into_iter().chain(1_u32.to_ne_bytes())).collect();
         self.request(NFT_MSG_NEWSET, NLM_F_CREATE, |list| {
-            // The kernel requires an id also for a named set, but rules refer to such a set by name.
+            // The kernel requires an id also for a named set, but rules refer to such a set by
+            // name.
             let list = list.text(NFTA_SET_NAME, &name).be32(NFTA_SET_ID, anonymous.unwrap_or(0));
             let list = list.be32(NFTA_SET_FLAGS, flags).be32(NFTA_SET_KEY_TYPE, key.0).be32(NFTA_SET_KEY_LEN, key.1);
             let list = if notes.is_empty() { list } else { list.bytes(NFTA_SET_USERDATA, &notes) };

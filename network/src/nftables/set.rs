@@ -59,7 +59,8 @@ impl SetSpec {
     }
 
     /// Describes a constant map from the numbers 0, 1, 2, ... to values. The map belongs to one
-    /// rule, and the kernel removes it with this rule. `id` must be above 0 and unique in its batch.
+    /// rule, and the kernel removes it with this rule. `id` must be above 0 and unique in its
+    /// batch.
     pub(crate) fn anonymous_list(id: u32, value: DataType) -> Self {
         // The kernel replaces `%d` with an unused number.
         Self { host_order: [true, false], anonymous: Some(id), ..Self::new("__map%d", DataType::INTEGER, Some(value)) }

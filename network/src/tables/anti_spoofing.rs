@@ -39,11 +39,12 @@ use crate::nftables::{
     IPV4_FRAME, PACKET_TYPE, PREROUTING, PROTOCOL, PacketField, SOURCE_HARDWARE, SetSpec, rule, source,
 };
 
-/// Type and priority of the chain. With this priority, the chain runs before all other chains of the
-/// bridge family.
+/// Type and priority of the chain. With this priority, the chain runs before all other chains of
+/// the bridge family.
 const FIRST: (&str, i32) = ("filter", -300);
 
-/// The first five bytes of the hardware addresses that bridges do not forward. *Source:* IEEE 802.1Q.
+/// The first five bytes of the hardware addresses that bridges do not forward. *Source:* IEEE
+/// 802.1Q.
 const LINK_LOCAL: [u8; 5] = [0x01, 0x80, 0xc2, 0, 0];
 
 /// The mask and the value that identify a Skep bridge port. They cover the two highest bits of the
@@ -163,7 +164,8 @@ enum ForbiddenFrame {
     Multicast,
     /// The destination is a link-local hardware address.
     LinkLocal,
-    /// The frame has a second VLAN tag of this protocol. The kernel has already removed the first tag.
+    /// The frame has a second VLAN tag of this protocol. The kernel has already removed the first
+    /// tag.
     NestedTag([u8; 2]),
 }
 

@@ -164,8 +164,9 @@ impl Rule {
                 rule().for_this_machine().load(&[PROTOCOL, DESTINATION_PORT]).dispatch(PortMap::AnyAddress)
             }
             Self::Balance { key, backends } => {
-                // A counter spreads even a single client's connections evenly, unlike a client hash.
-                // The `prerouting` and `output` hooks share the counter, because both use this rule.
+                // A counter spreads even a single client's connections evenly, unlike a client
+                // hash. The `prerouting` and `output` hooks share the counter, because both use
+                // this rule.
                 let next = PacketField::Counter(u32::try_from(backends.len()).unwrap_or(u32::MAX));
                 let chosen = rule().equal(PROTOCOL, &[protocol_number(key.protocol)]).load(&[next]);
                 chosen.map(backend_map(map_id)).translate_with_port(V4)

@@ -57,8 +57,9 @@ pub(crate) fn adopt_all(runtime: &Arc<Runtime>) -> Result<(), RuntimeError> {
 }
 
 /// Removes the empty directories and cgroups that release d8809833 keeps ready for its next
-/// containers. `groups` are the names below the parent cgroups. The spare veth pairs of that release
-/// need no code: only its daemon holds their namespaces, so the kernel deletes them when it ends.
+/// containers. `groups` are the names below the parent cgroups. The spare veth pairs of that
+/// release need no code: only its daemon holds their namespaces, so the kernel deletes them when it
+/// ends.
 fn remove_spares(runtime: &Runtime, groups: &[String]) -> Result<(), RuntimeError> {
     let names = groups.iter().filter(|name| name.starts_with("skep.spare-"));
     let spares: Vec<_> = names.flat_map(|name| devices::possible_groups(runtime, name)).collect();

@@ -18,9 +18,9 @@
 //! container waits only if its output pipe is full.
 //!
 //! **Receivers.** The shim can also send the lines to a syslog server or to the journal of systemd
-//! ([`forward`]). The shim still writes the log files, so that users can read the log in the usual way.
-//! A slow receiver blocks the program for at most one second. While a receiver is unavailable, the
-//! shim sends no lines to it.
+//! ([`forward`]). The shim still writes the log files, so that users can read the log in the usual
+//! way. A slow receiver blocks the program for at most one second. While a receiver is unavailable,
+//! the shim sends no lines to it.
 //!
 //! To learn more, read [`codec`] first, then [`mod@file`].
 

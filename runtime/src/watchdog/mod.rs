@@ -18,7 +18,7 @@
 //! shim that hangs cannot delay the daemon. After a restart, the daemon can read the time of the
 //! last refresh.
 //!
-//! To learn more, read `policy.rs` first, then `runtime/src/shim/run/watchdog.rs`, which runs the
+//! To learn more, read `policy.rs` first, then `runtime/src/shim/watchdog.rs`, which runs the
 //! timer.
 
 mod policy;

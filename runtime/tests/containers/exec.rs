@@ -36,7 +36,8 @@ pub(crate) const TESTS: &[Test] = &[
     ("shim_frees_all_resources_of_ended_exec_programs", shim_frees_all_resources_of_ended_exec_programs),
 ];
 
-/// The tests that exist only on a machine whose cgroup v2 has controllers. `tests/vm` requires them.
+/// The tests that exist only on a machine whose cgroup v2 has controllers. `tests/vm` requires
+/// them.
 pub(crate) const V2_CONTROLLER_TESTS: &[Test] =
     &[("exec_works_if_the_container_has_created_cgroups", exec_works_if_the_container_has_created_cgroups)];
 

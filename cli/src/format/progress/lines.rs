@@ -1,4 +1,5 @@
-//! Creates the lines of the progress display from a snapshot of a service, and the bar of a transfer.
+//! Creates the lines of the progress display from a snapshot of a service, and the bar of a
+//! transfer.
 
 use std::time::Duration;
 

@@ -37,7 +37,8 @@ impl DnsSockets {
         in_namespace(netns, || add_port_alias(ALIAS, &[AliasChain::Ports]))
     }
 
-    /// Opens the sockets. Returns the container's network namespace, its UDP socket and its TCP socket.
+    /// Opens the sockets. Returns the container's network namespace, its UDP socket and its TCP
+    /// socket.
     ///
     /// # Errors
     /// If the sockets or their firewall rules cannot be created.
