@@ -117,7 +117,9 @@ fn leading_slashes_are_removed_from_archive_paths() {
 #[test]
 fn later_archive_member_replaces_an_earlier_member() {
     let fixture = Fixture::new();
-    let tar = Tar::new().file("a", b"1").file("./a", b"2").link("b", "/tmp").file("b", b"x").link("c", "a");
+    let outside = tempfile::NamedTempFile::new().unwrap();
+    let tar = Tar::new().file("a", b"1").file("./a", b"2").link("b", outside.path().to_str().unwrap());
+    let tar = tar.file("b", b"x").link("c", "a");
     let tar =
         tar.directory("c/", 0o700).directory("d/", 0o755).directory("d/e/", 0o755).file("d/e/f", b"").file("d", b"y");
     let tar = tar.file("g", b"g").hard_link("g", "g").link("h", "a").link("h", "b");
@@ -126,7 +128,7 @@ fn later_archive_member_replaces_an_earlier_member() {
         assert_eq!(fs::read_to_string(layer.join(name)).unwrap(), content, "{name}");
     }
     assert_eq!(fs::symlink_metadata(layer.join("c")).unwrap().permissions().mode(), 0o40_700);
-    assert!(!Path::new("/tmp").join("x").exists());
+    assert_eq!(fs::read(outside.path()).unwrap(), b"", "the file was written through the link");
 }
 
 /// Every root filesystem from debootstrap has devices below `/dev`. Images of name servers also
