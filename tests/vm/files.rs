@@ -103,6 +103,12 @@ pub(crate) fn container_tests() -> PathBuf {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = Command::new(cargo);
     build.current_dir(env!("CARGO_MANIFEST_DIR"));
+    // Build scripts watch the variables that cargo has set for this test, and would run again.
+    for (name, _) in env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.as_encoded_bytes().starts_with(start.as_bytes())) {
+            build.env_remove(name);
+        }
+    }
     build.args(["test", "--workspace", "--locked", "--test", "containers", "--no-run", "--message-format=json"]);
     let output = build.output().expect("run cargo");
     assert!(output.status.success(), "build the container tests: {}", String::from_utf8_lossy(&output.stderr));
