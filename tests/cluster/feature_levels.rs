@@ -7,14 +7,14 @@
 
 use std::process::Command;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use skep_manager::feature::NEWEST;
 
 use crate::support::swarm::{Swarm, voters};
-use crate::support::{Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
+use crate::support::{ELECTION, Machine, SKEP, SOON, can_run, wait_for, wait_for_value};
 
 /// The feature level of the old version.
 const OLD_LEVEL: u32 = NEWEST.0 - 1;
@@ -64,11 +64,14 @@ impl Drop for StopLoad<'_> {
 struct Load {
     /// The name of each acknowledged service, and the time of the acknowledgment.
     written: Mutex<Vec<(String, Instant)>>,
+    /// Counts the beginning and the end of each restart of a manager, so it is odd during a restart.
+    restart_steps: AtomicU64,
     done: AtomicBool,
 }
 
 impl Load {
-    /// Creates services until `done` is set. After a failure, it continues with the next manager.
+    /// Creates services until `done` is set. A write may fail only during the restart of a manager,
+    /// or in an election. The client then continues with the next manager.
     fn run(&self, sockets: &[String]) {
         let mut failures = 0;
         for number in 0..u32::MAX {
@@ -77,9 +80,14 @@ impl Load {
             }
             let (name, socket) = (format!("load{number}"), sockets[failures % sockets.len()].as_str());
             let create = ["-H", socket, "service", "create", "-d", "--replicas", "0", "--name", &name, "skep/hello"];
-            if Command::new(SKEP).args(create).output().unwrap().status.success() {
+            let steps = self.restart_steps.load(Ordering::SeqCst);
+            let output = Command::new(SKEP).args(create).output().unwrap();
+            if output.status.success() {
                 self.written.lock().unwrap().push((name, Instant::now()));
             } else {
+                let met_a_restart = steps % 2 == 1 || steps != self.restart_steps.load(Ordering::SeqCst);
+                let error = String::from_utf8_lossy(&output.stderr);
+                assert!(met_a_restart || ELECTION.iter().any(|cause| error.contains(cause)), "{output:?}");
                 failures += 1;
             }
             thread::sleep(WRITE_PAUSE);
@@ -102,6 +110,7 @@ impl Load {
 fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, is_old: bool) -> bool {
     let was_leader = swarm.leader() == index;
     let machine = &mut swarm.machines[index];
+    load.restart_steps.fetch_add(1, Ordering::SeqCst);
     machine.stop();
     load.wait_for_write("a write while a manager is down");
     install(machine, is_old);
@@ -109,6 +118,7 @@ fn replace_manager(swarm: &mut Swarm, load: &Load, index: usize, is_old: bool) -
     machine.skep_during_election(&["node", "ls"]).ok();
     swarm.wait_until("all managers to vote", |lines| voters(lines) == 3);
     load.wait_for_write("a write after the manager has returned");
+    load.restart_steps.fetch_add(1, Ordering::SeqCst);
     was_leader
 }
 
