@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
+use std::os::unix::fs::{FileTypeExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,14 +26,16 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::membership::Membership;
-use super::socket::{delay_after_error, listen};
+use super::socket::{delay_after_error, listen, remove_socket};
+use crate::docker_link;
 use crate::grpc::network::send_report;
+use crate::socket_group::admit_to_socket;
 
 /// Maximum time for the TLS handshake of a client.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The group whose members may use the Docker API, as with Docker.
-const DOCKER_GROUP: &str = "docker";
+/// File name of the socket in the run directory. If the socket is elsewhere, this file is a link to it.
+const SOCKET: &str = "docker.sock";
 
 /// Options of the Docker API.
 #[derive(Args, Clone, Debug)]
@@ -97,7 +99,7 @@ impl DockerOptions {
     /// Returns the path of the unix socket, or `None` if the socket is disabled.
     pub(crate) fn socket(&self, run_dir: &Path) -> Option<PathBuf> {
         match &self.docker_socket {
-            None => Some(run_dir.join("docker.sock")),
+            None => Some(run_dir.join(SOCKET)),
             Some(path) if path.as_os_str() == "none" => None,
             Some(path) => Some(path.clone()),
         }
@@ -107,9 +109,25 @@ impl DockerOptions {
     ///
     /// # Errors
     /// If an address or a certificate is invalid, or if a socket cannot be opened.
-    pub(crate) async fn listen(&self, run_dir: &Path, keeper: &Keeper) -> anyhow::Result<DockerListeners> {
-        let path = self.socket(run_dir);
+    pub(crate) async fn listen(
+        &self,
+        run_dir: &Path,
+        keeper: &Keeper,
+        group: Option<u32>,
+    ) -> anyhow::Result<DockerListeners> {
+        let (path, usual) = (self.socket(run_dir), run_dir.join(SOCKET));
+        if usual.is_symlink() {
+            remove_socket(&usual)?;
+        }
         let unix = path.as_ref().map(|path| listen_on_socket(path, run_dir, keeper)).transpose()?;
+        match &path {
+            Some(path) => {
+                admit_to_socket(path, group)?;
+                link_to(path, &usual)?;
+                docker_link::provide(run_dir);
+            }
+            None => self.remove_files(run_dir)?,
+        }
         keeper
             .hold_socket(path.as_deref().zip(unix.as_ref().map(AsFd::as_fd)))
             .context("keep the Docker socket open")?;
@@ -118,6 +136,12 @@ impl DockerOptions {
             None => None,
         };
         Ok(DockerListeners { unix, tcp })
+    }
+
+    /// Removes the unix socket, and the links to it.
+    pub(crate) fn remove_files(&self, run_dir: &Path) -> anyhow::Result<()> {
+        docker_link::withdraw(run_dir);
+        self.socket(run_dir).into_iter().chain([run_dir.join(SOCKET)]).try_for_each(|path| remove_socket(&path))
     }
 
     fn acceptor(&self) -> anyhow::Result<TlsAcceptor> {
@@ -165,6 +189,8 @@ async fn listen_on_tcp(host: &str) -> anyhow::Result<TcpListener> {
 /// If the file is not a socket, or if another program listens on it, for example the Docker daemon.
 fn check_is_unused(path: &Path) -> anyhow::Result<()> {
     match fs::metadata(path) {
+        // A bind mount of an earlier release may have created an empty directory.
+        Ok(file) if file.is_dir() && path.ends_with(SOCKET) && fs::remove_dir(path).is_ok() => Ok(()),
         Ok(file) if !file.file_type().is_socket() => {
             bail!("listen on {}: this file is not a socket; use another --docker-socket", path.display())
         }
@@ -178,28 +204,26 @@ fn check_is_unused(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Opens the unix socket. Members of the group `docker` may use it, if the machine has this group.
-/// Each user with access to the socket can control the whole machine.
+/// Opens the unix socket. Each user with access to the socket can control the whole machine.
 fn listen_on_socket(path: &Path, run_dir: &Path, keeper: &Keeper) -> anyhow::Result<UnixListener> {
-    let listener = match keeper.held_socket(path) {
-        Some(held) => UnixListener::from_std(held).with_context(|| format!("listen on {}", path.display()))?,
+    match keeper.held_socket(path) {
+        Some(held) => UnixListener::from_std(held).with_context(|| format!("listen on {}", path.display())),
         // Outside the run directory, another daemon may be using the socket. Inside it, no check is
         // needed, because this daemon has locked the directory.
-        None if path.starts_with(run_dir) => listen(path)?,
-        None => check_is_unused(path).and_then(|()| listen(path))?,
-    };
-    if let Some(group) = group_id(&fs::read_to_string("/etc/group").unwrap_or_default(), DOCKER_GROUP) {
-        chown(path, None, Some(group)).with_context(|| format!("set the group of {}", path.display()))?;
-        fs::set_permissions(path, fs::Permissions::from_mode(0o660))
-            .with_context(|| format!("set the mode of {}", path.display()))?;
+        None if path.starts_with(run_dir) => listen(path),
+        None => check_is_unused(path).and_then(|()| listen(path)),
     }
-    Ok(listener)
 }
 
-/// Looks up the id of a group in the content of `/etc/group`.
-fn group_id(groups: &str, name: &str) -> Option<u32> {
-    let mut lines = groups.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    lines.find(|fields| fields.first() == Some(&name))?.get(2)?.parse().ok()
+/// Makes `link` lead to `socket`, unless both are the same file. So commands and mounts find the socket
+/// wherever it is.
+fn link_to(socket: &Path, link: &Path) -> anyhow::Result<()> {
+    let socket = fs::canonicalize(socket).with_context(|| format!("find {}", socket.display()))?;
+    if fs::canonicalize(link).is_ok_and(|found| found == socket) {
+        return Ok(());
+    }
+    remove_socket(link)?;
+    symlink(&socket, link).with_context(|| format!("create the link {}", link.display()))
 }
 
 impl DockerListeners {
@@ -309,14 +333,9 @@ mod tests {
         assert!(check_is_unused(&socket).unwrap_err().to_string().contains("another program uses this socket"));
         drop(listener);
         check_is_unused(&socket).unwrap();
+        fs::remove_file(&socket).and_then(|()| fs::create_dir(&socket)).unwrap();
+        check_is_unused(&socket).unwrap();
         fs::write(&text, "").unwrap();
         assert!(check_is_unused(&text).unwrap_err().to_string().contains("not a socket"));
-    }
-
-    #[test]
-    fn group_id_is_read_from_the_group_file() {
-        let groups = "root:x:0:\ndocker-old:x:7:\ndocker:x:998:ann,bob\n";
-        assert_eq!(group_id(groups, "docker"), Some(998));
-        assert_eq!(group_id("root:x:0:\n", "docker"), None);
     }
 }

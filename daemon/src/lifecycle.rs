@@ -36,11 +36,12 @@ use super::docker::{SwarmInfo, guest_api};
 use super::gate::{Gate, is_call_of};
 use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
 use super::options::DaemonOptions;
-use super::socket::{delay_after_error, listen, remove_socket};
+use super::socket::{delay_after_error, listen, remove_socket, speaks_http2};
+use super::socket_group::{SocketGroups, admit_to_dir, admit_to_socket};
 use super::swarm_events::SwarmEvents;
 use super::{metrics, threads};
 use crate::grpc::local::LocalService;
-use crate::{KEEPER_WORD, SHIM_WORD, data_dir, telemetry};
+use crate::{KEEPER_WORD, SHIM_WORD, data_dir, docker_link, telemetry};
 
 /// Subdirectory of the run directory that holds the secrets and executor state of each task.
 const TASKS_DIR: &str = "tasks";
@@ -111,13 +112,15 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for signals")?;
     let registry_settings = options.registry_settings()?;
     let units = NodeUnits::discover(&options.node_generic_resource, &options.cdi_spec_dir)?.into();
+    let groups = options.group.read()?;
     let _lock = data_dir::lock(&options.data_dir)?;
-    let _run_lock = data_dir::lock_run_dir(&options.run_dir)?;
+    let _run_lock = open_run_dir(&options.run_dir, groups)?;
     let keeper = Keeper::take_over(&options.run_dir, vec![OWN_PROGRAM.into(), KEEPER_WORD.into()]);
     let runtime = open_runtime(options, keeper.clone()).await?;
     let registries = Registries::new(runtime.images().clone(), registry_settings);
+    // The engine starts containers, which may mount the socket.
+    let docker = options.docker.listen(&options.run_dir, &keeper, groups.docker).await?;
     let engine = LocalResources::open(options, &runtime, registries.clone()).await?;
-    let docker = options.docker.listen(&options.run_dir, &keeper).await?;
     let gate = Gate::closed("this daemon is starting");
     let (publish_api, api) = guest_api(runtime.mesh().clone());
     let networks = NodeNetworks::new(Arc::clone(&runtime), options.run_dir.join("swarm-networks"));
@@ -143,6 +146,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
         keeper: keeper.clone(),
     };
     let socket = listen(&options.run_dir.join("skep.sock"))?;
+    admit_to_socket(&options.run_dir.join("skep.sock"), groups.main)?;
     let stop = CancellationToken::new();
     let membership = Membership::resume(config, gate.clone(), SwarmEvents::new(engine.events.clone())).await;
     let metrics = match options.metrics_addr {
@@ -151,11 +155,11 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     };
     let api = engine.api(options, &runtime, &membership)?;
     let docker = docker.serve(&api);
-    publish_api.send_replace(Some(api));
+    publish_api.send_replace(Some(api.clone()));
     let containers = engine.containers.clone();
     let local =
         LocalService { runtime: Arc::clone(&runtime), containers, registries, membership: Arc::clone(&membership) };
-    let mut serving = tokio::spawn(essential("the local socket", serve(socket, local, gate, stop.clone())));
+    let mut serving = tokio::spawn(essential("the local socket", serve(socket, local, gate, api, stop.clone())));
     tracing::info!(data_dir = %options.data_dir.display(), "the node is up");
     tokio::select! {
         _ = terminate.recv() => {}
@@ -173,12 +177,21 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     close_sockets(options, &keeper)
 }
 
+/// Locks the run directory, and lets the group of the sockets enter it.
+fn open_run_dir(run_dir: &Path, groups: SocketGroups) -> anyhow::Result<data_dir::Lock> {
+    if let Some(parent) = run_dir.parent().filter(|_| groups.main.is_some()) {
+        fs::create_dir_all(parent).with_context(|| format!("create the directory {}", parent.display()))?;
+    }
+    let lock = data_dir::lock_run_dir(run_dir)?;
+    admit_to_dir(run_dir, groups.docker)?;
+    Ok(lock)
+}
+
 /// Removes the socket files. The Docker socket stays while containers run, because they may have
 /// mounted it.
 fn close_sockets(options: &DaemonOptions, keeper: &Keeper) -> anyhow::Result<()> {
     remove_socket(&options.run_dir.join("skep.sock"))?;
-    let is_kept = keeper.stay_if_needed();
-    options.docker.socket(&options.run_dir).filter(|_| !is_kept).map_or(Ok(()), |path| remove_socket(&path))
+    if keeper.stay_if_needed() { Ok(()) } else { options.docker.remove_files(&options.run_dir) }
 }
 
 /// The containers, images and volumes of users on this machine.
@@ -287,6 +300,7 @@ pub fn purge_node(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyho
         let _lock = data_dir::lock(data_dir)?;
         let _run_lock = data_dir::lock_run_dir(run_dir)?;
         skep_runtime::keeper::kill(run_dir);
+        docker_link::withdraw(run_dir);
         Runtime::open(config).await?.purge().await.context("remove the containers")?;
         remove_task_files(&run_dir.join(TASKS_DIR)).context("remove the secrets of tasks")?;
         let volumes = Volumes::open(data_dir, Events::default()).context("open the volumes")?;
@@ -296,11 +310,20 @@ pub fn purge_node(data_dir: &Path, run_dir: &Path, cgroup_parent: &str) -> anyho
 
 /// Serves the local socket until the token `stop` is cancelled. Does not use tonic's server,
 /// because its router and middleware are slow: they take longer than validating a typical call.
-async fn serve(socket: UnixListener, local: LocalService, gate: Gate, stop: CancellationToken) {
+///
+/// Clients that speak HTTP/1 get the Docker API, so that `skep` also works without a Docker socket.
+async fn serve(socket: UnixListener, local: LocalService, gate: Gate, api: DockerApi, stop: CancellationToken) {
     let local = LocalServer::new(local).max_decoding_message_size(MESSAGE_LEN_MAX);
     while let Some(accepted) = stop.run_until_cancelled(socket.accept()).await {
         if let Ok((stream, _)) = delay_after_error(accepted).await {
-            tokio::spawn(serve_connection(stream, local.clone(), gate.clone(), stop.clone()));
+            let (local, gate, api, stop) = (local.clone(), gate.clone(), api.clone(), stop.clone());
+            tokio::spawn(async move {
+                if speaks_http2(&stream).await {
+                    serve_connection(stream, local, gate, stop).await;
+                } else {
+                    api.serve(stream).await;
+                }
+            });
         }
     }
 }
@@ -317,7 +340,7 @@ async fn serve_connection(stream: UnixStream, local: LocalServer<LocalService>, 
         })
     });
     let mut builder = http2::Builder::new(TokioExecutor::new());
-    // Do not limit the number of HTTP/2 streams. Only root can connect, and the Docker API shares
+    // Do not limit the number of HTTP/2 streams. Only administrators can connect, and the Docker API shares
     // one connection among all its clients.
     builder.max_concurrent_streams(None).max_local_error_reset_streams(None).auto_date_header(false);
     let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));

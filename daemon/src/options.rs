@@ -12,6 +12,7 @@ use skep_proto::model::FeatureLevel;
 use skep_proto::model::text::ENGINE_LABELS_BYTES_MAX;
 
 use super::docker::DockerOptions;
+use crate::socket_group::GroupOptions;
 use crate::telemetry::LogFormat;
 
 /// Options of `skep daemon`.
@@ -61,6 +62,8 @@ pub struct DaemonOptions {
     pub insecure_registry: Vec<String>,
     #[command(flatten)]
     pub(crate) docker: DockerOptions,
+    #[command(flatten)]
+    pub(crate) group: GroupOptions,
     /// Serve Prometheus metrics at this address
     #[arg(long, value_name = "IP:PORT")]
     pub metrics_addr: Option<SocketAddr>,

@@ -2,12 +2,15 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use tokio::net::UnixListener;
+use nix::sys::socket::{MsgFlags, recv};
+use tokio::io::Interest;
+use tokio::net::{UnixListener, UnixStream};
 
 /// Pause after the daemon failed to accept a connection.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -39,6 +42,15 @@ pub(crate) fn remove_socket(path: &Path) -> anyhow::Result<()> {
         }
         _ => Ok(()),
     }
+}
+
+/// Waits for the first bytes of a client, and returns whether they begin an HTTP/2 connection. The
+/// bytes stay in the stream.
+pub(crate) async fn speaks_http2(stream: &UnixStream) -> bool {
+    let mut start = [0; 3];
+    let peek = || Ok(recv(stream.as_raw_fd(), &mut start, MsgFlags::MSG_PEEK)?);
+    let length = stream.async_io(Interest::READABLE, peek).await.unwrap_or(0);
+    b"PRI".starts_with(&start[..length])
 }
 
 /// Sleeps briefly if `accept` has failed, then returns the result unchanged. After an error such as
