@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::fs::XattrFlags;
-use skep_engine::volume::{ANONYMOUS, Volume, Volumes, filesystems};
+use skep_engine::container::{BindSource, Containers};
+use skep_engine::volume::{ANONYMOUS, Volume, filesystems};
 use skep_proto::model::data::{DATA_BYTES_MAX, VolumeStorage, is_shared_filesystem, is_system_path, volume_storage};
 use skep_proto::model::{DataKind, NodeData};
 use tokio::sync::watch;
@@ -34,7 +35,7 @@ type MountTable = [(PathBuf, String)];
 /// The volumes and the watched paths of this node.
 #[derive(Debug)]
 pub(super) struct Inventory {
-    volumes: Volumes,
+    containers: Containers,
     paths: watch::Sender<Vec<String>>,
     reported: Mutex<NodeData>,
     /// The watched paths that were on shared storage at some time.
@@ -42,8 +43,8 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    pub(super) fn new(volumes: Volumes) -> Self {
-        Self { volumes, paths: watch::Sender::default(), reported: Mutex::default(), shared: Mutex::default() }
+    pub(super) fn new(containers: Containers) -> Self {
+        Self { containers, paths: watch::Sender::default(), reported: Mutex::default(), shared: Mutex::default() }
     }
 
     pub(super) fn watch_paths(&self, paths: Vec<String>) {
@@ -59,7 +60,7 @@ impl Inventory {
 
     /// Waits until the data differs from the last report.
     pub(super) async fn changed(&self) {
-        let (mut volumes, mut paths) = (self.volumes.changes(), self.paths.subscribe());
+        let (mut volumes, mut paths) = (self.containers.volumes().changes(), self.paths.subscribe());
         loop {
             let data = self.read().await;
             if data != *self.reported.lock() {
@@ -74,8 +75,8 @@ impl Inventory {
     }
 
     async fn read(&self) -> NodeData {
-        let (volumes, paths) = (self.volumes.list(), self.paths.borrow().clone());
-        let mut data = tokio::task::spawn_blocking(move || read(volumes, paths)).await.unwrap_or_default();
+        let (containers, paths) = (self.containers.clone(), self.paths.borrow().clone());
+        let mut data = tokio::task::spawn_blocking(move || read(&containers, paths)).await.unwrap_or_default();
         hide_mount_points(&mut data.paths, &mut self.shared.lock());
         data
     }
@@ -94,14 +95,19 @@ fn hide_mount_points(paths: &mut BTreeMap<String, DataKind>, shared: &mut BTreeS
     }
 }
 
-fn read(mut volumes: Vec<Volume>, paths: Vec<String>) -> NodeData {
+fn read(containers: &Containers, paths: Vec<String>) -> NodeData {
+    let mut volumes = containers.volumes().list();
     volumes.retain(|volume| !volume.labels.contains_key(ANONYMOUS));
     let needs_table = !paths.is_empty() || volumes.iter().any(|volume| !volume.options.is_empty());
     let table = if needs_table { fs::read("/proc/self/mountinfo").unwrap_or_default() } else { Vec::new() };
     let table = filesystems(&table);
     let mut data = NodeData { is_complete: true, ..NodeData::default() };
     data.volumes.extend(volumes.iter().map(|volume| (volume.name.clone(), volume_kind(volume, &table))));
-    data.paths.extend(paths.iter().map(|path| (path.clone(), path_kind(Path::new(path), &table))));
+    let kind = |path: &str| match containers.bind_source(Path::new(path)) {
+        BindSource::Host(path) | BindSource::Volume(path) => path_kind(&path, &table),
+        BindSource::Daemon(_) => DataKind::Shared,
+    };
+    data.paths.extend(paths.iter().map(|path| (path.clone(), kind(path))));
     data.truncate(DATA_BYTES_MAX);
     data
 }
@@ -164,7 +170,7 @@ fn local_kind(path: &Path) -> DataKind {
 
 /// Creates the source directory of a bind mount, and marks it. Other nodes may create a directory with
 /// the same name, which they do not do for a directory that a user has filled.
-pub(super) fn create_source(path: &str) -> io::Result<()> {
+pub(super) fn create_source(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
     // Without the mark, the directory counts as the user's.
     let _ = rustix::fs::setxattr(path, CREATED_MARK, b"", XattrFlags::empty());

@@ -68,6 +68,7 @@ pub fn add_options(
         |limit: &model::container::Ulimit| Ulimit { name: limit.name.clone(), soft: limit.soft, hard: limit.hard };
     spec.ulimits = wanted.ulimits.iter().map(ulimit).collect();
     for line in &mut spec.hosts {
+        *line = line.split_whitespace().collect::<Vec<_>>().join(" ");
         if let Some(name) = line.strip_prefix("host-gateway ") {
             *line = format!("{} {name}", node.gateway);
         }
@@ -84,6 +85,8 @@ pub fn add_options(
     spec.mounts.extend(files);
     spec.relabel.extend(wanted.files().map(|(kind, file)| (targets::clean(&file.path(kind)), Relabel::Private)));
     config.health = (wanted.health != model::HealthCheck::default()).then(|| health(&wanted.health));
+    let host_ports = order.template.ports.iter().filter(|port| port.mode == model::PublishMode::Host);
+    config.exposed_ports.extend(host_ports.map(|port| format!("{}/{}", port.target, port.protocol)));
     config.stop_timeout = Some(wanted.stop_grace);
     wanted.mounts.iter().try_for_each(|mount| add_mount(config, mount, order, node))
 }
@@ -263,7 +266,7 @@ mod tests {
 
     #[test]
     fn host_gateway_becomes_the_address_of_the_node() {
-        let config = config(|spec| spec.hosts = vec!["host-gateway node".into(), "10.0.0.1 db".into()]);
-        assert_eq!(config.spec.hosts, ["172.30.0.1 node", "10.0.0.1 db"]);
+        let config = config(|spec| spec.hosts = vec!["host-gateway\tnode".into(), "10.0.0.1 db  alias".into()]);
+        assert_eq!(config.spec.hosts, ["172.30.0.1 node", "10.0.0.1 db alias"]);
     }
 }

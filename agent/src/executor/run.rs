@@ -67,7 +67,7 @@ impl RuntimeExecutor {
         let networks = settings.networks.clone();
         let supervisor = Supervisor::new(containers.clone(), settings);
         let receiver = ImageReceiver::new(runtime.images().clone());
-        let inventory = Inventory::new(containers.volumes().clone());
+        let inventory = Inventory::new(containers.clone());
         let mover = VolumeMover::new(containers.clone());
         Self { containers, runtime, registries, receiver, hostname, supervisor, networks, inventory, mover }
     }

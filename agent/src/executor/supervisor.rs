@@ -135,7 +135,8 @@ impl Supervisor {
                 MountKind::Bind(options) => {
                     let source =
                         expand(&mount.source, order, hostname).map_err(|e| fault(action, FaultKind::Task, e))?;
-                    find_source(&source, options.create_source).map_err(|why| fault(action, FaultKind::Node, why))?;
+                    find_source(&self.containers, &source, options.create_source)
+                        .map_err(|why| fault(action, FaultKind::Node, why))?;
                 }
                 MountKind::Image => {
                     let pinned = self.containers.runtime().images().pin(&mount.source, &mount_user(order.task));
@@ -360,14 +361,17 @@ fn mount_user(task: TaskId) -> String {
 
 /// Checks that the source of a bind mount exists, or creates the source if `may_create` is set. The
 /// error message is the same as Docker's.
-fn find_source(source: &str, may_create: bool) -> Result<(), String> {
-    match Path::new(source).exists() {
+fn find_source(containers: &Containers, source: &str, may_create: bool) -> Result<(), String> {
+    let path = containers.prepare_bind_source(Path::new(source), may_create);
+    let path = path.map_err(|error| format!("mount {source}: {error}"))?;
+    let shown = path.display();
+    match path.exists() {
         true => Ok(()),
         false if may_create => {
-            super::inventory::create_source(source).map_err(|error| format!("create {source}: {error}"))
+            super::inventory::create_source(&path).map_err(|error| format!("create {shown}: {error}"))
         }
         false => {
-            Err(format!("bind source path does not exist: {source}; create it on this node, or add bind-create-src"))
+            Err(format!("bind source path does not exist: {shown}; create it on this node, or add bind-create-src"))
         }
     }
 }

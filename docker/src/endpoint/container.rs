@@ -61,6 +61,7 @@ async fn prepare(call: &Call, action: &'static str) -> Result<(), HttpError> {
     let config = &call.api.config;
     config.containers.check_is_not_a_task(&call.name, action)?;
     let host = StoredRequest::of(&config.containers.get(&call.name)?).host_config;
+    let containers = config.containers.clone();
     let create = move || {
         created_sources(&host).into_iter().try_for_each(|path| {
             let failed = |error| {
@@ -68,6 +69,7 @@ async fn prepare(call: &Call, action: &'static str) -> Result<(), HttpError> {
                 HttpError::internal(format!("error while creating mount source path '{path}': {error}"))
             };
             check_responds(&path, RESPONSE_TIME_MAX).map_err(failed)?;
+            let path = containers.prepare_bind_source(&path, true).map_err(failed)?;
             if path.exists() { Ok(()) } else { fs::create_dir_all(&path).map_err(failed) }
         })
     };

@@ -3,7 +3,7 @@
 use std::thread::available_parallelism;
 
 use http::StatusCode;
-use skep_engine::container::{ContainerConfig, ContainerError, NewContainer};
+use skep_engine::container::{BindSource, ContainerConfig, ContainerError, NewContainer};
 use skep_image::Image;
 use skep_network::NetworkDriver;
 use skep_runtime::ContainerId;
@@ -38,6 +38,9 @@ async fn create(mut call: Call) -> Answer {
     })?;
     let warnings = [port_warning, label_warning].map(|warning| warning(&call.api.config, &container.config));
     let mut warnings: Vec<String> = warnings.into_iter().flatten().collect();
+    warnings.extend(
+        container.mounts.iter().filter_map(|mount| call.api.config.containers.bind_source_warning(&mount.source)),
+    );
     let resources = &container.config.spec.resources;
     if *resources != skep_runtime::Resources::default() {
         let unsupported = call.api.config.containers.runtime().unsupported_limits(resources.clone()).await;
@@ -90,8 +93,14 @@ fn translate(api: &ApiConfig, mut body: ContainerBody, platform: &str) -> Result
             ContainerId::new(id).map_err(|id| HttpError::internal(format!("container {id} has an invalid id")))
         },
         image_layers: &|name| Ok(api.images.get(name)?.image.layers),
-        // The start of the container reports a path that does not respond.
-        path_exists: &|path| check_responds(path, SHORT_RESPONSE_TIME).is_err() || path.exists(),
+        // The start of the container reports a path that does not respond, or why the daemon lacks it.
+        path_exists: &|path| match api.containers.bind_source(path) {
+            BindSource::Volume(_) if path.exists() => true,
+            BindSource::Host(path) | BindSource::Volume(path) => {
+                check_responds(&path, SHORT_RESPONSE_TIME).is_err() || path.exists()
+            }
+            BindSource::Daemon(_) => true,
+        },
     };
     let mut config = container_config(&body, &context).map_err(missing_is_invalid)?;
     config.api_data = StoredRequest::new(body, &config, &image.config).text();

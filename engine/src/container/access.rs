@@ -160,7 +160,7 @@ impl Containers {
             home,
             workdir: is_new.then(|| command::workdir(&record.config.spec, &image.config)),
             layers: image.layers,
-            mounts: record.run_spec(None, volume_dirs).mounts,
+            mounts: self.engine.redirected(&record, record.run_spec(None, volume_dirs).mounts),
             is_read_only: record.config.spec.read_only,
             reservation,
         })

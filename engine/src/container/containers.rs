@@ -14,6 +14,7 @@ use skep_runtime::logs::{LogItem, LogQuery};
 use tokio::sync::mpsc;
 
 use super::change::UpdateRequest;
+use super::docker_paths::DockerPaths;
 use super::engine::{Engine, blocking};
 use super::exec_programs::check_running;
 use super::instance::{Awaited, Container, RunStage};
@@ -95,9 +96,10 @@ impl Containers {
         events: Events,
     ) -> Result<Self, ContainerError> {
         let (host, dir, network_events) = (machine.network_host(), data_dir.clone(), events.clone());
+        let docker_paths = DockerPaths::open(&data_dir, &run_dir)?;
         let records = blocking(move || RecordStore::open(&data_dir, &run_dir)).await?;
         let networks = blocking(move || Networks::open(&dir, host, network_events)).await?;
-        let engine = Engine::new(machine, records, networks, events);
+        let engine = Engine::new(machine, records, networks, docker_paths, events);
         engine.recover().await?;
         Ok(Self { engine })
     }

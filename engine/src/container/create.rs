@@ -92,6 +92,7 @@ impl Engine {
             anonymous_volumes,
             created_ns: self.now_ns(),
             is_transient: request.is_transient || config.auto_remove,
+            redirects_docker_paths: true,
             config: Arc::new(config),
             ..Record::default()
         })

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::cluster_networks::Attachments;
+use super::docker_paths::DockerPaths;
 use super::exec_programs::Exec;
 use super::instance::Container;
 use super::machine::MachineAccess;
@@ -40,6 +41,7 @@ pub(super) struct Engine {
     pub(super) machine: Arc<dyn MachineAccess>,
     pub(super) records: RecordStore,
     pub(super) networks: Networks,
+    pub(super) docker_paths: DockerPaths,
     pub(super) attachments: Attachments,
     pub(super) events: Events,
     pub(super) index: Mutex<ContainerIndex<Arc<Container>>>,
@@ -56,12 +58,14 @@ impl Engine {
         machine: Arc<dyn MachineAccess>,
         records: RecordStore,
         networks: Networks,
+        docker_paths: DockerPaths,
         events: Events,
     ) -> Arc<Self> {
         Arc::new(Self {
             machine,
             records,
             networks,
+            docker_paths,
             attachments: Attachments::default(),
             events,
             index: Mutex::default(),

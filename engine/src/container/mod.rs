@@ -69,6 +69,7 @@
 //! - `connections.rs` connects containers to networks, and `cluster_networks.rs` to overlay
 //!   networks.
 //! - `instance.rs` defines a container in memory, and `record_files.rs` stores its record.
+//! - `docker_paths.rs` redirects mounts of Docker's socket and data directory.
 //! - `machine.rs` connects the containers to the runtime, the images and the volumes.
 //! - `files.rs` reads and writes the files of containers. `access.rs` finds these files, and
 //!   `transfer.rs` keeps slow clients from blocking a container.
@@ -83,6 +84,7 @@ mod containers;
 mod create;
 mod defaults;
 mod details;
+mod docker_paths;
 mod engine;
 mod error;
 mod exec_programs;
@@ -120,6 +122,7 @@ pub use details::{
     ContainerDetails, ContainerState, ExecDetails, HealthResult, HealthState, HealthStatus, MountKind, MountPoint,
     WaitedExit,
 };
+pub use docker_paths::BindSource;
 use engine::blocking;
 pub use error::ContainerError;
 pub use files::{CommitRequest, WriteFilesOptions};

@@ -80,6 +80,7 @@ impl Engine {
     ) -> Option<(Arc<Container>, NextStep)> {
         let StoredContainer { mut record, mut state } = stored;
         let id = ContainerId::new(record.id.clone()).ok()?;
+        self.docker_paths.adopt(&record);
         let before = state.lifecycle.clone();
         if record.is_transient {
             state.lifecycle = transient_lifecycle(run.as_ref(), record.config.auto_remove);

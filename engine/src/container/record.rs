@@ -43,6 +43,8 @@ pub(super) struct Record {
     pub(super) created_ns: u64,
     /// Whether the container is lost after a reboot.
     pub(super) is_transient: bool,
+    /// `false` for a container of a release that has mounted Docker's paths literally.
+    pub(super) redirects_docker_paths: bool,
 }
 
 /// Stores an `Arc<T>` in the same format as a `T`.

@@ -108,6 +108,7 @@ impl Engine {
             let names = record.volume_names();
             let dirs = if has_volumes { self.machine.mount_volumes(&record.id, names).await? } else { Vec::new() };
             let mut spec = record.run_spec(home, dirs);
+            self.redirect_for_run(&record, &mut spec.mounts)?;
             self.add_networks(&record, &mut spec).await?;
             Ok(self.machine.create(&container.id, spec).await?)
         };

@@ -194,11 +194,16 @@ fn move_tree(tree: &OwnedFd, target: &OwnedFd) -> io::Result<()> {
 /// Attaches one mount. Returns the path of the target, with all links resolved.
 fn attach(mount: &Mount, source: Option<OwnedFd>, label: Option<&str>) -> io::Result<String> {
     let is_directory = source.as_ref().map_or(Ok(true), is_directory)?;
-    let (target, is_new) = paths::open_mount_point(Path::new(&mount.target), is_directory)?;
+    let (mut target, is_new) = paths::open_mount_point(Path::new(&mount.target), is_directory)?;
     let real = fs::read_link(descriptor_path(&target))?.to_string_lossy().into_owned();
     let is_proc = source.as_ref().map_or(Ok(false), is_proc_root)?;
     if let Some(reason) = targets::refusal(&mount.target, &real, is_proc) {
         return Err(io::Error::other(reason));
+    }
+    // An earlier run may have left an empty mount point, if it got a directory instead of the socket.
+    let is_socket = |fd| fstat(fd).is_ok_and(|file| file.st_mode & libc::S_IFMT == libc::S_IFSOCK);
+    if source.as_ref().is_some_and(is_socket) && fs::remove_dir(&real).is_ok() {
+        (target, _) = paths::open_mount_point(Path::new(&real), false)?;
     }
     if self::is_directory(&target)? != is_directory {
         let (source, target) = if is_directory { ("directory", "file") } else { ("file", "directory") };
