@@ -13,6 +13,7 @@ use super::connect::{Daemon, HOST_DEFAULT, docker_client};
 use super::container::{self, ContainerAction, ContainerCommand, ContainersFlags};
 use super::deferred::Deferred;
 use super::docker::DockerClient;
+use super::error::usage;
 use super::image::{
     self, HistoryFlags, ImageCommand, ImageRemoveFlags, ImagesFlags, ImportFlags, LoadFlags, PullFlags, PushFlags,
     SaveFlags, TagFlags,
@@ -23,6 +24,7 @@ use super::login::{self, LoginFlags, LogoutFlags};
 use super::network::{self, DoctorFlags, NetworkCommand};
 use super::node::{self, NodeCommand};
 use super::object::{self, ObjectCommand};
+use super::remote::dial_stdio::{self, DialFlags};
 use super::service::{self, ServiceCommand};
 use super::stack::{self, StackCommand};
 use super::swarm::{self, SwarmCommand};
@@ -36,7 +38,7 @@ use crate::up::steps::{DownOptions, UpOptions};
 #[derive(Debug, Parser)]
 #[command(name = "skep", version, disable_help_subcommand = true)]
 pub(crate) struct Arguments {
-    /// Unix socket of the daemon
+    /// Address of the daemon: unix://PATH, or ssh://[USER@]HOST[:PORT][/SOCKET]
     #[arg(short = 'H', global = true, env = "SKEP_HOST", default_value = HOST_DEFAULT, value_name = "unix://PATH")]
     socket: String,
     /// Same as -H, but allowed only before the command, because `service create` has its own
@@ -70,6 +72,9 @@ enum Command {
     /// Manage stacks: groups of services from Compose files
     #[command(subcommand)]
     Stack(Deferred<StackCommand>),
+    /// Manage this machine
+    #[command(subcommand)]
+    System(Deferred<SystemGroup>),
     #[command(flatten)]
     Docker(DockerCommand),
     #[command(flatten)]
@@ -83,6 +88,16 @@ enum NetworkGroup {
     Docker(NetworkCommand),
     /// Check the connections between the nodes
     Doctor(DoctorFlags),
+}
+
+/// The subcommands of `system`. `dial-stdio` opens its own connection.
+#[derive(Debug, Subcommand)]
+enum SystemGroup {
+    #[command(flatten)]
+    Client(SystemCommand),
+    /// Connect standard input and output to the daemon, for clients that use ssh://
+    #[command(hide = true)]
+    DialStdio(DialFlags),
 }
 
 /// Commands that use only the Docker API of the daemon.
@@ -133,9 +148,6 @@ enum ClientCommand {
     /// Manage images
     #[command(subcommand)]
     Image(Deferred<ImageCommand>),
-    /// Manage this machine
-    #[command(subcommand)]
-    System(Deferred<SystemCommand>),
     /// Return low-level information on objects
     Inspect(InspectArguments),
     /// List images
@@ -166,6 +178,9 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
     let host = if host.is_empty() { HOST_DEFAULT.to_owned() } else { host };
     match arguments.command {
         Command::Daemon(options) => skep_daemon::lifecycle::main(&options).map(|()| Exit::Done),
+        Command::Up(_) | Command::Down(_) if host.starts_with("ssh://") => {
+            Err(usage("failed to use an ssh:// host: up and down change only this machine; run them on the node"))
+        }
         Command::Up(options) => block_on(crate::up::steps::up(&options)),
         Command::Down(options) => block_on(crate::up::steps::down(&options)),
         Command::Completion(flags) => completion::run(&flags),
@@ -175,6 +190,12 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Network(group) => match group.into_inner() {
             NetworkGroup::Docker(command) => block_on(network::run(&docker_client(&host)?, command)),
             NetworkGroup::Doctor(flags) => block_on(network::doctor(&host, &flags)),
+        },
+        Command::System(group) => match group.into_inner() {
+            SystemGroup::Client(command) => {
+                block_on(async { system::run(&Daemon::connect(&host).await?, command).await })
+            }
+            SystemGroup::DialStdio(flags) => block_on(dial_stdio::run(&host, &flags)),
         },
         Command::Stack(command) => block_on(stack::run(&host, command.into_inner())),
         Command::Docker(command) => block_on(call_docker(&docker_client(&host)?, &host, command)),
@@ -217,7 +238,6 @@ async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
         ClientCommand::Backup(flags) => backup::take(daemon, &flags).await,
         ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await,
         ClientCommand::Image(command) => image::run(daemon, command.into_inner()).await,
-        ClientCommand::System(command) => system::run(daemon, command.into_inner()).await,
         ClientCommand::Inspect(flags) => inspect::run(daemon, &flags).await,
         ClientCommand::Images(flags) => image::list(daemon, &flags).await,
         ClientCommand::Pull(flags) => image::pull(daemon, &flags).await,

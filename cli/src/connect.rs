@@ -1,9 +1,10 @@
-//! Connects to the unix socket of the daemon. The path comes from `-H`, `--host` or `SKEP_HOST`.
+//! Connects to the daemon.
 
 use std::error::Error;
-use std::path::PathBuf;
+use std::io::ErrorKind;
+use std::path::Path;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow};
 use hyper_util::rt::TokioIo;
 use skep_proto::pb;
 use skep_proto::pb::authority_client::AuthorityClient;
@@ -17,7 +18,10 @@ use tower::service_fn;
 
 use super::docker::DockerClient;
 use super::error::usage;
+use super::host::DaemonHost;
 use super::json::id_text;
+use super::remote::dial_stdio::DaemonApi;
+use super::remote::ssh;
 
 /// Default socket of the daemon.
 pub(crate) const HOST_DEFAULT: &str = "unix:///run/skep/skep.sock";
@@ -37,25 +41,31 @@ impl Daemon {
     /// Connects to the socket at the address `host`.
     ///
     /// # Errors
-    /// If `host` is not the path of a unix socket, or if no daemon answers there.
+    /// If `host` is not a valid address, or if no daemon answers there.
     pub(crate) async fn connect(host: &str) -> anyhow::Result<Self> {
-        let path = socket_path(host)?;
-        let connector = service_fn({
-            let path = path.clone();
-            move |_| {
-                let path = path.clone();
-                async move { UnixStream::connect(path).await.map(TokioIo::new) }
+        Self::connect_to(DaemonHost::parse(host)?).await
+    }
+
+    /// Like [`Self::connect`], for an address that is already parsed.
+    ///
+    /// # Errors
+    /// If no daemon answers.
+    pub(crate) async fn connect_to(host: DaemonHost) -> anyhow::Result<Self> {
+        // The first connection is opened here, because tonic would hide the cause of a failure.
+        let (mut first, place) = (Some(connect_main(&host).await?), host.clone());
+        let connector = service_fn(move |_| {
+            let (first, host) = (first.take(), place.clone());
+            async move {
+                match first {
+                    Some(stream) => Ok(TokioIo::new(stream)),
+                    None => connect_main(&host).await.map(TokioIo::new),
+                }
             }
         });
-        // tonic requires a well-formed address, but the connector ignores it and opens the unix
-        // socket.
+        // tonic requires a well-formed address, but the connector ignores it.
         let channel = Endpoint::from_static("http://skep").connect_with_connector(connector).await;
-        // Only the innermost error contains the cause. The outer errors only repeat that the
-        // connection failed.
-        let channel = channel.map_err(|error| innermost(&error)).with_context(|| {
-            format!("reach the skep daemon at {}; is it running? (skep daemon, or skep up)", path.display())
-        })?;
-        Ok(Self { channel, docker: DockerClient::beside(&path) })
+        let channel = channel.map_err(|error| innermost(&error)).context("greet the skep daemon")?;
+        Ok(Self { channel, docker: DockerClient::new(host) })
     }
 
     /// Returns the client of the Docker API of this daemon.
@@ -100,17 +110,32 @@ fn innermost(error: &(dyn Error + 'static)) -> anyhow::Error {
 /// Returns a Docker API client for the daemon at the address `host`. Does not connect yet.
 ///
 /// # Errors
-/// If `host` is not the path of a unix socket.
+/// If `host` is not a valid address.
 pub(crate) fn docker_client(host: &str) -> anyhow::Result<DockerClient> {
-    Ok(DockerClient::beside(&socket_path(host)?))
+    Ok(DockerClient::new(DaemonHost::parse(host)?))
 }
 
-fn socket_path(host: &str) -> anyhow::Result<PathBuf> {
-    let path = host.strip_prefix("unix://").unwrap_or(host);
-    if !path.starts_with('/') {
-        bail!("use {host:?} as the host: write it as unix:///PATH/TO/skep.sock");
+/// Opens a connection to the main socket of a daemon.
+///
+/// # Errors
+/// If no daemon answers.
+pub(crate) async fn connect_main(host: &DaemonHost) -> anyhow::Result<UnixStream> {
+    match host {
+        DaemonHost::Local(path) => connect_unix(path, "the skep daemon", "is it running?").await,
+        DaemonHost::Ssh(host) => ssh::connect(host, DaemonApi::Grpc).await,
     }
-    Ok(PathBuf::from(path))
+}
+
+/// Connects to a socket of the daemon. The error names the socket as `what`, and asks `question` if
+/// the daemon seems to be missing.
+pub(crate) async fn connect_unix(path: &Path, what: &str, question: &str) -> anyhow::Result<UnixStream> {
+    UnixStream::connect(path).await.map_err(|error| {
+        let advice = match error.kind() {
+            ErrorKind::PermissionDenied => "use sudo, or join the group of `skep daemon --group`".to_owned(),
+            _ => format!("{question} (skep daemon, or skep up)"),
+        };
+        anyhow!("{error}").context(format!("reach {what} at {}; {advice}", path.display()))
+    })
 }
 
 /// Replaces the keyword `self` with the node id of the connected daemon. Returns any other name or
@@ -129,18 +154,4 @@ pub(crate) async fn resolve_self(daemon: &Daemon, word: &str) -> anyhow::Result<
         ));
     }
     Ok(id_text(&own))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn host_option_must_be_an_absolute_path() {
-        assert_eq!(socket_path(HOST_DEFAULT).unwrap(), PathBuf::from("/run/skep/skep.sock"));
-        assert_eq!(socket_path("/x/y.sock").unwrap(), PathBuf::from("/x/y.sock"));
-        for bad in ["", "skep.sock", "tcp://1.2.3.4:1"] {
-            assert!(socket_path(bad).is_err(), "{bad}");
-        }
-    }
 }

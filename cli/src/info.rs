@@ -38,9 +38,8 @@ pub(crate) async fn run(daemon: &Daemon, flags: &InfoFlags) -> anyhow::Result<Ex
         return Ok(Exit::Done);
     }
     print(&page(&info))?;
-    let socket = daemon.docker().socket();
-    if socket.exists() {
-        print(&format!(" Docker Command: export DOCKER_HOST=unix://{}\n", socket.display()))?;
+    if let Some(host) = daemon.docker().docker_host() {
+        print(&format!(" Docker Command: export DOCKER_HOST={host}\n"))?;
     }
     for warning in warnings(&info) {
         print_to_stderr(&format!("WARNING: {warning}"))?;

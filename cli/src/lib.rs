@@ -1,5 +1,5 @@
 //! The command line of `skep`. It has the commands of Docker, and calls the daemon through a local
-//! socket.
+//! socket or through SSH ([`host`], [`remote`]).
 //!
 //! Each of these files and folders contains a group of commands: [`service`], [`node`], [`swarm`],
 //! [`object`] (for configs and secrets), [`image`], [`container`], [`volume`], [`system`],
@@ -35,6 +35,7 @@ mod exit;
 pub(crate) mod flags;
 pub(crate) mod format;
 mod help;
+pub(crate) mod host;
 pub(crate) mod image;
 pub(crate) mod info;
 pub(crate) mod inspect;
@@ -49,6 +50,7 @@ pub(crate) mod object;
 mod outcome;
 pub(crate) mod output;
 pub(crate) mod prune;
+mod remote;
 pub(crate) mod secret;
 pub(crate) mod service;
 pub(crate) mod stack;

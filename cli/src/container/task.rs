@@ -46,7 +46,7 @@ pub(super) async fn redirect(
     }
     // This connection can fail, because membership in the `docker` group gives no access to the
     // daemon's main socket. In that case, treat the argument as the name of a local container.
-    let Ok(daemon) = Daemon::connect(&client.main_socket().display().to_string()).await else { return Ok(None) };
+    let Ok(daemon) = Daemon::connect_to(client.host().clone()).await else { return Ok(None) };
     let Some(tunnel) = TaskTunnel::find(daemon.tunnels(), name, purpose).await? else { return Ok(None) };
     argument.replace_range(..length, &tunnel.container());
     Ok(Some(tunnel))

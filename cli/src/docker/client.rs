@@ -1,6 +1,4 @@
-//! Sends calls to the Docker API through its unix socket.
-
-use std::path::{Path, PathBuf};
+//! Sends calls to the Docker API.
 
 use anyhow::{Context, anyhow};
 use http_body_util::{BodyExt, Limited};
@@ -16,6 +14,10 @@ use super::lines::JsonLines;
 use super::output::{ProgramStream, has_frames};
 use super::request::ApiRequest;
 use super::tunnel::TaskTunnel;
+use crate::connect::connect_unix;
+use crate::host::DaemonHost;
+use crate::remote::dial_stdio::DaemonApi;
+use crate::remote::ssh;
 
 /// File name of the Docker API socket, which is in the same directory as the daemon's main socket.
 const SOCKET: &str = "docker.sock";
@@ -27,16 +29,15 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 20;
 /// A client of the Docker API. Each call opens its own connection.
 #[derive(Clone, Debug)]
 pub(crate) struct DockerClient {
-    socket: PathBuf,
-    main_socket: PathBuf,
-    /// If set, calls go through this tunnel to the node that runs a task, instead of to `socket`.
+    host: DaemonHost,
+    /// If set, calls go through this tunnel to the node that runs a task, instead of to `host`.
     tunnel: Option<TaskTunnel>,
 }
 
 impl DockerClient {
-    /// Creates a client for the daemon whose main socket is `main_socket`.
-    pub(crate) fn beside(main_socket: &Path) -> Self {
-        Self { socket: main_socket.with_file_name(SOCKET), main_socket: main_socket.to_owned(), tunnel: None }
+    /// Creates a client for the daemon at `host`.
+    pub(crate) fn new(host: DaemonHost) -> Self {
+        Self { host, tunnel: None }
     }
 
     /// Returns a client whose calls go through a tunnel.
@@ -44,24 +45,38 @@ impl DockerClient {
         Self { tunnel: Some(tunnel), ..self.clone() }
     }
 
-    /// Returns the path of the daemon's main socket.
-    pub(crate) fn main_socket(&self) -> &Path {
-        &self.main_socket
+    /// Returns the address of the daemon.
+    pub(crate) fn host(&self) -> &DaemonHost {
+        &self.host
     }
 
-    async fn connect(&self) -> anyhow::Result<UnixStream> {
-        if let Some(tunnel) = &self.tunnel {
-            return tunnel.connect().await;
+    /// Opens a connection to the Docker API.
+    ///
+    /// # Errors
+    /// If no daemon answers.
+    pub(crate) async fn connect(&self) -> anyhow::Result<UnixStream> {
+        let main_socket = match (&self.tunnel, &self.host) {
+            (Some(tunnel), _) => return tunnel.connect().await,
+            (None, DaemonHost::Ssh(host)) => return ssh::connect(host, DaemonApi::Docker).await,
+            (None, DaemonHost::Local(path)) => path,
+        };
+        let socket = main_socket.with_file_name(SOCKET);
+        match connect_unix(&socket, "the Docker API of the daemon", "is the daemon running?").await {
+            // The main socket also serves this API, but not in earlier releases.
+            Err(error) => UnixStream::connect(main_socket).await.map_err(|_| error),
+            connected => connected,
         }
-        let socket = self.socket.display();
-        UnixStream::connect(&self.socket).await.with_context(|| {
-            format!("reach the Docker API of the daemon at {socket}; is the daemon running? (skep daemon, or skep up)")
-        })
     }
 
-    /// Returns the path of the Docker API's socket.
-    pub(crate) fn socket(&self) -> &Path {
-        &self.socket
+    /// Returns the value of `DOCKER_HOST` for this daemon, if it has a Docker socket.
+    pub(crate) fn docker_host(&self) -> Option<String> {
+        match &self.host {
+            DaemonHost::Local(path) => {
+                let socket = path.with_file_name(SOCKET);
+                socket.exists().then(|| format!("unix://{}", socket.display()))
+            }
+            DaemonHost::Ssh(host) => Some(host.to_string()),
+        }
     }
 
     /// Sends a request and returns the response, without waiting for the whole response body.
@@ -137,7 +152,10 @@ mod tests {
 
     #[test]
     fn docker_socket_is_next_to_the_main_socket() {
-        let client = DockerClient::beside(Path::new("/run/skep/nodes/node-2/skep.sock"));
-        assert_eq!(client.socket(), Path::new("/run/skep/nodes/node-2/docker.sock"));
+        let dir = tempfile::tempdir().unwrap();
+        let client = DockerClient::new(DaemonHost::Local(dir.path().join("skep.sock")));
+        assert_eq!(client.docker_host(), None);
+        std::fs::write(dir.path().join("docker.sock"), "").unwrap();
+        assert_eq!(client.docker_host(), Some(format!("unix://{}/docker.sock", dir.path().display())));
     }
 }

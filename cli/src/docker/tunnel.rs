@@ -1,11 +1,11 @@
 //! Connects to the Docker API of another node through the managers. A tunnel gives access to the
 //! container of one task.
 
-use std::env;
 use std::sync::{Arc, OnceLock};
+use std::{env, fs};
 
 use anyhow::{Context, anyhow};
-use nix::unistd::{User, getuid};
+use nix::unistd::getuid;
 use skep_agent::executor::tunnel::{outgoing, relay};
 use skep_proto::model::TaskId;
 use skep_proto::pb;
@@ -75,8 +75,27 @@ impl TaskTunnel {
     }
 }
 
-/// Returns the name of the person who runs this program.
+/// Returns the name of the person who runs this program. The C library is not asked, because it would
+/// load modules that crash a static binary.
 fn user() -> String {
-    let own = User::from_uid(getuid()).ok().flatten().map_or_else(|| getuid().to_string(), |user| user.name);
+    let (uid, users) = (getuid().to_string(), fs::read("/etc/passwd").unwrap_or_default());
+    let own = user_name(&String::from_utf8_lossy(&users), &uid).to_owned();
     env::var("SUDO_USER").map_or_else(|_| own.clone(), |person| format!("{person} as {own}"))
+}
+
+/// Looks up a user in the content of `/etc/passwd`. Returns `uid` for an unknown user.
+fn user_name<'a>(users: &'a str, uid: &'a str) -> &'a str {
+    let line = users.lines().find(|line| line.split(':').nth(2) == Some(uid));
+    line.and_then(|line| line.split(':').next()).unwrap_or(uid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn user_without_a_line_in_the_password_file_is_named_by_its_number() {
+        let users = "root:x:0:0::/root:/bin/sh\nann:x:1000:7::/home/ann:/bin/sh\n";
+        assert_eq!(["0", "1000", "7"].map(|uid| user_name(users, uid)), ["root", "ann", "7"]);
+    }
 }

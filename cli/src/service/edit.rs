@@ -48,6 +48,9 @@ impl ListEdits {
         edit(spread, &read(&self.placement_pref_rm, preference)?, read(&self.placement_pref_add, preference)?);
         let container = &mut spec.task.container;
         let gone = read(&self.host_rm, |text| host_entries(text, &container.hosts))?.concat();
+        if !gone.is_empty() {
+            container.hosts = single_hosts(&container.hosts).collect();
+        }
         edit(&mut container.hosts, &gone, read(&self.host_add, host)?);
         edit(&mut container.dns, &read(&self.dns_rm, name_server)?, read(&self.dns_add, name_server)?);
         self.edit_ports(&mut spec.ports)?;
@@ -141,11 +144,20 @@ fn address_conflict(old: &PortConfig) -> anyhow::Error {
 /// address matches all entries for that hostname.
 fn host_entries(text: &str, hosts: &[String]) -> anyhow::Result<Vec<String>> {
     let exact = text.contains(':').then(|| host(text)).transpose()?;
-    let is_selected = |entry: &&String| match &exact {
-        Some(exact) => *entry == exact,
+    let is_selected = |entry: &String| match &exact {
+        Some(exact) => entry == exact,
         None => entry.split_once(' ').is_some_and(|(_, name)| name == text),
     };
-    Ok(hosts.iter().filter(is_selected).cloned().collect())
+    Ok(single_hosts(hosts).filter(is_selected).collect())
+}
+
+/// Returns one host entry for each name, because an entry can have aliases.
+fn single_hosts(hosts: &[String]) -> impl Iterator<Item = String> + '_ {
+    hosts.iter().flat_map(|entry| {
+        let mut words = entry.split_whitespace();
+        let address = words.next().unwrap_or_default();
+        words.map(move |name| format!("{address} {name}"))
+    })
 }
 
 /// Returns the flag values that are not in the existing list.
@@ -332,6 +344,7 @@ mod tests {
             flags.edit(&mut spec, &|_| None).unwrap();
             (spec.task.container.hosts.join(", "), warnings)
         };
+        assert_eq!(host_entries("b", &["::1 a\tb".to_owned()]).unwrap(), ["::1 b"]);
         assert_eq!(left("db"), ("10.0.0.3 mq".to_owned(), 0));
         assert_eq!(left("db:10.0.0.1"), ("10.0.0.2 db, 10.0.0.3 mq".to_owned(), 0));
         assert_eq!(left("d"), ("10.0.0.1 db, 10.0.0.2 db, 10.0.0.3 mq".to_owned(), 1));

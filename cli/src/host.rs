@@ -1,0 +1,133 @@
+//! Parses the address of a daemon, which comes from `-H`, `--host` or `SKEP_HOST`.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use anyhow::{anyhow, bail};
+use percent_encoding::percent_decode_str;
+
+/// The place of a daemon.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum DaemonHost {
+    /// The main socket of a daemon on this machine.
+    Local(PathBuf),
+    /// A daemon on another machine.
+    Ssh(SshHost),
+}
+
+/// The parts of `ssh://[USER@]HOST[:PORT][/SOCKET]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SshHost {
+    user: Option<String>,
+    name: String,
+    port: Option<u16>,
+    socket: Option<String>,
+}
+
+impl DaemonHost {
+    /// # Errors
+    /// If the text is neither the path of a unix socket nor a valid `ssh://` address.
+    pub(crate) fn parse(host: &str) -> anyhow::Result<Self> {
+        if let Some(rest) = host.strip_prefix("ssh://") {
+            // The message omits the address, because it may contain a password.
+            let invalid = |why| anyhow!("use the ssh address: {why}; write it as ssh://[USER@]HOST[:PORT][/SOCKET]");
+            return SshHost::parse(rest).map(Self::Ssh).map_err(invalid);
+        }
+        let path = host.strip_prefix("unix://").unwrap_or(host);
+        if !path.starts_with('/') {
+            bail!("use {host:?} as the host: write it as unix:///PATH/TO/skep.sock or ssh://USER@HOST");
+        }
+        Ok(Self::Local(PathBuf::from(path)))
+    }
+}
+
+/// Returns whether a name is safe as an argument of `ssh`. A `ProxyCommand` in the user's
+/// configuration passes names to a shell.
+fn is_plain(name: &str, signs: &str) -> bool {
+    !name.is_empty() && !name.starts_with('-') && name.chars().all(|c| c.is_alphanumeric() || signs.contains(c))
+}
+
+impl SshHost {
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let (authority, path) = text.split_at(text.find('/').unwrap_or(text.len()));
+        let (user, address) = authority.rsplit_once('@').map_or((None, authority), |(user, rest)| (Some(user), rest));
+        let (name, port) = match address.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            Some(parts) => parts,
+            None => address.split_at(address.find(':').unwrap_or(address.len())),
+        };
+        let number = port.strip_prefix(':').and_then(|number| number.parse().ok()).filter(|number| *number != 0);
+        let host = Self {
+            user: user.map(decode),
+            name: decode(name),
+            port: number,
+            socket: (path.len() > 1).then(|| decode(path)),
+        };
+        match &host {
+            _ if !port.is_empty() && number.is_none() => Err("the port is not a number from 1 to 65535"),
+            Self { user: Some(user), .. } if user.contains(':') => Err("it cannot contain a password"),
+            Self { user: Some(user), .. } if !is_plain(user, "._-+@") => Err("the name of the user is not valid"),
+            Self { name, .. } if !is_plain(name, "._-+:%") => Err("the name of the host is not valid"),
+            // Shells differ in how they read these characters between quotes.
+            Self { socket: Some(path), .. } if path.contains(|c: char| c.is_control() || "'\\!".contains(c)) => {
+                Err("the path of the socket contains a quote, a backslash, '!' or a control character")
+            }
+            _ => Ok(host),
+        }
+    }
+
+    /// Returns the arguments with which `ssh` runs `skep COMMAND` for this daemon. `command` is not
+    /// quoted for the remote shell.
+    pub(crate) fn arguments(&self, command: &str) -> Vec<String> {
+        let user = self.user.iter().flat_map(|user| ["-l".to_owned(), user.clone()]);
+        let port = self.port.iter().flat_map(|port| ["-p".to_owned(), port.to_string()]);
+        let socket = self.socket.as_ref().map(|path| format!(" -H 'unix://{path}'")).unwrap_or_default();
+        user.chain(port).chain(["--".to_owned(), self.name.clone(), format!("skep{socket} {command}")]).collect()
+    }
+}
+
+impl fmt::Display for SshHost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let user = self.user.as_ref().map(|user| format!("{user}@")).unwrap_or_default();
+        let name = if self.name.contains(':') { format!("[{}]", self.name) } else { self.name.clone() };
+        let port = self.port.map(|port| format!(":{port}")).unwrap_or_default();
+        write!(f, "ssh://{user}{name}{port}{}", self.socket.as_deref().unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connect::HOST_DEFAULT;
+
+    #[test]
+    fn host_option_must_be_an_absolute_path() {
+        assert_eq!(DaemonHost::parse(HOST_DEFAULT).unwrap(), DaemonHost::Local("/run/skep/skep.sock".into()));
+        assert_eq!(DaemonHost::parse("/x/y.sock").unwrap(), DaemonHost::Local("/x/y.sock".into()));
+        for bad in ["", "skep.sock", "tcp://1.2.3.4:1"] {
+            assert!(DaemonHost::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn ssh_address_becomes_the_arguments_of_ssh() {
+        for (text, arguments) in [
+            ("node", "--|node|skep info"),
+            ("ann@corp.test@node:2222/", "-l|ann@corp.test|-p|2222|--|node|skep info"),
+            ("[fd00::1]:22/run/a%20b/$(id);.sock", "-p|22|--|fd00::1|skep -H 'unix:///run/a b/$(id);.sock' info"),
+        ] {
+            assert_eq!(SshHost::parse(text).unwrap().arguments("info").join("|"), arguments);
+        }
+    }
+
+    #[test]
+    fn ssh_address_cannot_carry_options_or_commands() {
+        for bad in
+            ["", "-oX=y", "%2DoX", "-l@node", "a;b", "$(id)@node", "node:0", "node:x", "[::1]x", "node/a'b", "n/%0A"]
+        {
+            assert!(SshHost::parse(bad).is_err(), "{bad}");
+        }
+        let error = DaemonHost::parse("ssh://ann:hidden@node").unwrap_err().to_string();
+        assert!(error.contains("password") && !error.contains("hidden"), "{error}");
+    }
+}

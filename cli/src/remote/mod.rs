@@ -1,0 +1,11 @@
+//! Reaches a daemon through SSH.
+//!
+//! Each connection is one `ssh` process, which runs `system dial-stdio` on the node. Docker's client
+//! does the same, so both clients share the node's side. The user's `ssh` is used instead of a
+//! library, because it knows the user's keys, agent and jump hosts.
+//!
+//! *Files*: [`ssh`] is the client's side, and [`dial_stdio`] is the node's side.
+
+pub(crate) mod dial_stdio;
+pub(crate) mod ssh;
+mod sys;
