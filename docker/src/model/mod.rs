@@ -54,7 +54,7 @@ pub(crate) use progress::{Direction, LayerLines, PushedLine, StreamLine};
 pub use progress::{ErrorLine, ProgressLine};
 use serde::{Deserialize, Deserializer};
 pub use system::DiskUsage;
-pub(crate) use system::{AuthReply, Info, MachineSummary, ObjectCounts, VersionSummary};
+pub(crate) use system::{AuthReply, Info, MachineSummary, ObjectCounts, VersionSummary, node_plugins};
 pub(crate) use volume::{VOLUME_FILTERS, is_prunable, wants_volume};
 pub use volume::{Volume, VolumeCreate, VolumeList, VolumeUsage, VolumesPruned};
 

@@ -9,8 +9,8 @@ use super::{ContainerSummary, ImageSummary, Volume};
 use crate::node::{DaemonSettings, SwarmStatus};
 use crate::request::{ApiVersion, NEWEST, OLDEST, rfc3339_ns};
 
-/// The version of Skep, which clients see as the version of the engine.
-const SERVER_VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The version of the Docker engine that has the same API. Clients compare it with Docker's releases.
+const SERVER_VERSION: &str = "28.5.0";
 
 /// The name under which Docker's clients store the credentials for Docker Hub.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
@@ -37,7 +37,7 @@ pub(crate) struct MachineSummary {
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct VersionSummary {
     platform: PlatformName,
-    components: [Component; 1],
+    components: [Component; 2],
     version: &'static str,
     api_version: String,
     #[serde(rename = "MinAPIVersion")]
@@ -77,7 +77,10 @@ impl VersionSummary {
         ]);
         Self {
             platform: PlatformName { name: "Skep" },
-            components: [Component { name: "Engine", version: SERVER_VERSION, details }],
+            components: [
+                Component { name: "Engine", version: SERVER_VERSION, details },
+                Component { name: "Skep", version: env!("CARGO_PKG_VERSION"), details: BTreeMap::new() },
+            ],
             version: SERVER_VERSION,
             api_version: NEWEST.to_string(),
             min_api_version: OLDEST.to_string(),
@@ -195,6 +198,20 @@ struct Plugins {
     log: [&'static str; 5],
 }
 
+const PLUGINS: Plugins = Plugins {
+    volume: ["local"],
+    network: ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"],
+    authorization: None,
+    log: ["journald", "json-file", "local", "none", "syslog"],
+};
+
+/// Returns the drivers of a node, as `Engine.Plugins` lists them.
+pub(crate) fn node_plugins() -> serde_json::Value {
+    let kinds = [("Log", &PLUGINS.log[..]), ("Network", &PLUGINS.network[..]), ("Volume", &PLUGINS.volume[..])];
+    let plugins = kinds.into_iter().flat_map(|(kind, names)| names.iter().map(move |name| (kind, name)));
+    plugins.map(|(kind, name)| serde_json::json!({"Type": kind, "Name": name})).collect()
+}
+
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct RegistryConfig {
@@ -264,12 +281,7 @@ impl Info {
             images: counts.images,
             driver: "overlay2",
             driver_status: vec![["Backing Filesystem".to_owned(), machine.filesystem]],
-            plugins: Plugins {
-                volume: ["local"],
-                network: ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"],
-                authorization: None,
-                log: ["journald", "json-file", "local", "none", "syslog"],
-            },
+            plugins: PLUGINS,
             memory_limit: has_cgroups,
             swap_limit: has_cgroups,
             cpu_cfs_period: has_cgroups,

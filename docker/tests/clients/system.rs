@@ -17,7 +17,9 @@ pub(crate) const TESTS: &[Test] = &[
 fn version_and_info_describe_the_daemon(env: &TestEnv) {
     let version = env.run(&["version", "--format", "{{.Server.Version}} {{.Server.Os}} {{.Server.MinAPIVersion}}"]);
     assert!(version.ends_with(" linux 1.24"), "{version}");
-    assert!(!env.is_skep() || version.starts_with(env!("CARGO_PKG_VERSION")), "{version}");
+    assert!(version.split('.').next().unwrap().parse::<u32>().unwrap() >= 28, "{version}");
+    let parts = env.run(&["version", "--format", "{{range .Server.Components}}{{.Name}}={{.Version}} {{end}}"]);
+    assert!(!env.is_skep() || parts.contains(concat!("Skep=", env!("CARGO_PKG_VERSION"))), "{parts}");
     env.run(&["version"]);
     let info = env.run(&["info", "--format", "{{.Name}} {{.Driver}} {{.Labels}} {{.Swarm.LocalNodeState}}"]);
     assert_eq!(info, "test-machine overlay2 [zone=a] inactive");

@@ -60,7 +60,7 @@ pub enum FileError {
         source: FileTemplateError,
     },
     /// The object is still used by services.
-    #[error("remove {kind} {name}: these services use it: {users}; update or remove them, and wait for the result")]
+    #[error("remove {kind} {name}: it is in use by the following service{}: {users}; update or remove its users, and wait for the result", if users.contains(',') { "s" } else { "" })]
     InUse {
         /// The kind of object.
         kind: ObjectKind,

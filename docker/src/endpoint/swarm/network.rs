@@ -16,7 +16,8 @@ use crate::model::network_containers;
 use crate::model::swarm::body::OverlayBody;
 use crate::model::swarm::meta_id;
 use crate::model::swarm::network::{
-    built_in, containers, content, find, is_connected, overlay, services, wants_overlay, wants_overlays,
+    NodesById, built_in, containers, content, find, is_connected, overlay, peers, services, wants_overlay,
+    wants_overlays,
 };
 use crate::model::swarm::task::NetworksById;
 use crate::request::{Filters, parse_moment};
@@ -108,8 +109,14 @@ pub(in crate::endpoint) async fn inspect(call: &Call) -> Answer {
     let (id, mut shown) = (meta_id(network.meta.as_ref()), overlay(&network));
     let here = pb::ListTasksRequest { nodes: vec![call.api.config.node.swarm().node_id], ..Default::default() };
     shown["Containers"] = containers(&collect(daemon.control().list_tasks(here).await?.into_inner()).await?, &id);
-    if call.query.flag("verbose") {
-        shown["Services"] = connected_services(&daemon, &id).await?;
+    // As in Docker, a node shows the peers of the networks that it uses.
+    let is_verbose = call.query.flag("verbose");
+    if is_verbose || content(&network).ingress || shown["Containers"] != json!({}) {
+        let ((connected, tasks), nodes) = (connected_services(&daemon, &id).await?, all_nodes(&daemon).await?);
+        shown["Peers"] = peers(&network, &tasks, &nodes);
+        if is_verbose {
+            shown["Services"] = services(&connected, &tasks, &nodes, &id);
+        }
     }
     Ok(Reply::json(&shown))
 }
@@ -130,15 +137,25 @@ fn used_network(call: &Call) -> Option<pb::Object> {
     find(&call.api.config.node.used_networks(), &call.name).cloned()
 }
 
-async fn connected_services(daemon: &DaemonConnection, network_id: &str) -> Result<Value, HttpError> {
+async fn all_nodes(daemon: &DaemonConnection) -> Result<NodesById, HttpError> {
+    let entries = daemon.control().list_nodes(pb::ListNodesRequest::default()).await?.into_inner();
+    let nodes = collect(entries).await?.into_iter().filter_map(|entry| entry.node);
+    Ok(nodes.map(|node| (node.meta.clone().unwrap_or_default().id, node)).collect())
+}
+
+/// Returns the services on a network, and their tasks.
+async fn connected_services(
+    daemon: &DaemonConnection,
+    network_id: &str,
+) -> Result<(Vec<pb::Service>, Vec<pb::TaskEntry>), HttpError> {
     let mut connected = all_services(daemon).await?;
     connected.retain(|service| is_connected(service, network_id));
     if connected.is_empty() {
-        return Ok(json!({}));
+        return Ok((connected, Vec::new()));
     }
     let ids = connected.iter().map(|service| meta_id(service.meta.as_ref())).collect();
     let tasks = daemon.control().list_tasks(pb::ListTasksRequest { services: ids, ..Default::default() }).await?;
-    Ok(services(&connected, &collect(tasks.into_inner()).await?, network_id))
+    Ok((connected, collect(tasks.into_inner()).await?))
 }
 
 pub(in crate::endpoint) async fn create(call: &Call, body: OverlayBody) -> Answer {

@@ -7,6 +7,7 @@ use skep_proto::pb;
 use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
 use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
+use crate::model::node_plugins;
 use crate::model::swarm::body::NodeSpecBody;
 use crate::model::swarm::filter::{node_filters, wants_node};
 use crate::model::swarm::node::node;
@@ -30,6 +31,7 @@ fn trusted_root(call: &Call) -> Value {
 fn node_with_root(entry: &pb::NodeEntry, root: &Value) -> Value {
     let mut shown = node(entry);
     shown["Description"]["TLSInfo"] = root.clone();
+    shown["Description"]["Engine"]["Plugins"] = node_plugins();
     shown
 }
 

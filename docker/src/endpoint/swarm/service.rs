@@ -13,7 +13,7 @@ use crate::endpoint::Answer;
 use crate::error::HttpError;
 use crate::model::swarm::body::ServiceBody;
 use crate::model::swarm::filter::{service_filters, wants_service};
-use crate::model::swarm::service::{service, service_status};
+use crate::model::swarm::service::{service_for_docker, service_status};
 use crate::model::swarm::{meta_id, or_null};
 use crate::request::ApiVersion;
 use crate::status::{lookup_error, out_of_sequence};
@@ -43,7 +43,7 @@ async fn list(call: Call) -> Answer {
     let request = pb::ListServicesRequest { refs: Vec::new(), id_prefixes, name_prefixes };
     let entries = daemon.control().list_services(request).await?.into_inner();
     list_reply(&call, entries, move |entry| {
-        let mut shown = service(entry.service.as_ref().filter(|service| wants_service(&filters, service))?);
+        let mut shown = service_for_docker(entry.service.as_ref().filter(|service| wants_service(&filters, service))?);
         if has_status {
             shown["ServiceStatus"] = service_status(&entry);
         }
@@ -57,7 +57,7 @@ async fn list(call: Call) -> Answer {
 async fn inspect(call: Call) -> Answer {
     let daemon = DaemonConnection::to_manager(&call).await?;
     let stored = get(&daemon, &call.name).await?;
-    let mut shown = service(&stored);
+    let mut shown = service_for_docker(&stored);
     if !call.query.flag("insertDefaults") && stored.spec.is_some_and(|spec| spec.rollback.is_none()) {
         shown["Spec"]["RollbackConfig"] = Value::Null;
     }

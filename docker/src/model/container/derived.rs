@@ -2,10 +2,16 @@
 //! task's container.
 
 use skep_engine::container::{ContainerConfig, RestartPolicy};
+use skep_engine::volume::ANONYMOUS;
 use skep_runtime::ContainerSpec;
-use skep_runtime::container::{BlockLimitKind, LogTarget, NamespaceMode, NetworkMode, SeccompProfile, StdinMode};
+use skep_runtime::container::{
+    BlockLimitKind, LogTarget, MountAccess, MountSource, NamespaceMode, NetworkMode, SeccompProfile, StdinMode,
+};
+use skep_runtime::rootfs::targets;
 
-use super::host_config::{self, DeviceMapping, PortBinding, ThrottleDevice, Ulimit, WeightDevice};
+use super::host_config::{
+    self, DeviceMapping, MountRequest, PortBinding, ThrottleDevice, Ulimit, VolumeDriver, VolumeOptions, WeightDevice,
+};
 use super::stored::add_defaults;
 use super::{ContainerBody, HostConfig, port};
 
@@ -46,6 +52,7 @@ pub(super) fn host_config_of(config: &ContainerConfig) -> HostConfig {
     let mut host = HostConfig {
         restart_policy: restart_policy_of(config.restart),
         auto_remove: config.auto_remove,
+        mounts: mounts_of(config),
         volumes_from: list(&config.volumes_from),
         cap_add: list(&spec.cap_add),
         cap_drop: list(&spec.cap_drop),
@@ -93,6 +100,37 @@ pub(super) fn host_config_of(config: &ContainerConfig) -> HostConfig {
     }
     add_defaults(&mut host, config);
     host
+}
+
+/// Returns the named volumes, the bind mounts and the tmpfs mounts of a task.
+fn mounts_of(config: &ContainerConfig) -> Vec<MountRequest> {
+    let request = |kind: &str, source: &str, target: &str, access| MountRequest {
+        r#type: kind.to_owned(),
+        source: source.to_owned(),
+        target: target.to_owned(),
+        read_only: access != MountAccess::Writable,
+        ..MountRequest::default()
+    };
+    let volumes = config.volumes.iter().filter(|volume| !volume.labels.contains_key(ANONYMOUS)).map(|volume| {
+        let driver = VolumeDriver { name: volume.driver.clone(), options: volume.driver_options.clone() };
+        let options = VolumeOptions {
+            no_copy: volume.no_copy,
+            labels: volume.labels.clone(),
+            subpath: volume.subpath.clone(),
+            driver_config: Some(driver).filter(|driver| *driver != VolumeDriver::default()),
+        };
+        let volume_options = Some(options).filter(|options| *options != VolumeOptions::default());
+        MountRequest { volume_options, ..request("volume", &volume.name, &volume.target, volume.access) }
+    });
+    // In a task, only secrets and configs are relabelled. Docker does not list them as mounts.
+    let others =
+        config.spec.mounts.iter().filter(|mount| !config.spec.relabel.contains_key(&targets::clean(&mount.target)));
+    let others = others.filter_map(|mount| match &mount.source {
+        MountSource::Path { path, .. } => Some(request("bind", &path.to_string_lossy(), &mount.target, mount.access)),
+        MountSource::Tmpfs { .. } => Some(request("tmpfs", "", &mount.target, mount.access)),
+        MountSource::Layers { .. } => None,
+    });
+    volumes.chain(others).collect()
 }
 
 /// Returns a `HostConfig` in which only the container's resource limits are set.

@@ -1,6 +1,6 @@
 //! Converts the networks of the swarm to the JSON of Docker's `/networks`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 use skep_proto::pb;
@@ -139,11 +139,36 @@ pub(crate) fn containers(tasks: &[pb::TaskEntry], network_id: &str) -> Value {
     running.map(container).collect::<Map<_, _>>().into()
 }
 
+/// The nodes of the swarm, keyed by binary id.
+pub(crate) type NodesById = BTreeMap<Vec<u8>, pb::Node>;
+
+fn node_address(node: &pb::Node) -> &str {
+    node.status.as_ref().map_or("", |status| &status.address)
+}
+
+/// Returns the value of `Peers`: the nodes that run a task on the network. The ingress network is on
+/// every node that is ready.
+pub(crate) fn peers(network: &pb::Object, tasks: &[pb::TaskEntry], nodes: &NodesById) -> Value {
+    let (network_id, is_ingress) = (meta_id(network.meta.as_ref()), content(network).ingress);
+    let running = tasks.iter().filter(|entry| running_task(entry, &network_id).is_some());
+    let used: BTreeSet<_> = running.filter_map(|entry| Some(&entry.task.as_ref()?.node_id)).collect();
+    let is_ready = |node: &pb::Node| node.status.as_ref().is_some_and(|it| it.state() == pb::NodeState::Ready);
+    let peers = nodes.iter().filter(|(id, node)| used.contains(id) || (is_ingress && is_ready(node)));
+    let name = |node: &pb::Node| node.description.as_ref().map(|it| it.hostname.clone()).unwrap_or_default();
+    peers.map(|(_, node)| json!({"Name": name(node), "IP": node_address(node)})).collect()
+}
+
 /// Returns the value of `Services`: the virtual address and the running tasks of each service.
-pub(crate) fn services(services: &[pb::Service], tasks: &[pb::TaskEntry], network_id: &str) -> Value {
+pub(crate) fn services(
+    services: &[pb::Service],
+    tasks: &[pb::TaskEntry],
+    nodes: &NodesById,
+    network_id: &str,
+) -> Value {
     let mut by_service: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for (entry, task) in tasks.iter().filter_map(|entry| Some((entry, running_task(entry, network_id)?))) {
-        let info = json!({"Node": entry.node_name});
+        let node = entry.task.as_ref().and_then(|task| nodes.get(&task.node_id));
+        let info = json!({"Node": entry.node_name, "Host IP": node.map_or("", node_address)});
         let shown =
             json!({"Name": task.name, "EndpointID": task.id, "EndpointIP": without_prefix(task.ipv4), "Info": info});
         by_service.entry(&entry.service_name).or_default().push(shown);

@@ -5,7 +5,7 @@ use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode;
 
 use super::parts::{each_or_null, id_text, number_or_null, text_or_null, time, with_meta};
-use super::spec::{port_list, spec_or_null};
+use super::spec::{add_zero_values, port_list, spec_or_null};
 
 /// Returns a service as `service inspect` shows it.
 ///
@@ -31,6 +31,15 @@ pub fn service(service: &pb::Service) -> Value {
         "Spec": spec,
     });
     with_meta(service.meta.as_ref(), fields)
+}
+
+/// Returns a service for Docker clients, which compare its specs with their own.
+pub(crate) fn service_for_docker(stored: &pb::Service) -> Value {
+    let mut shown = service(stored);
+    for place in ["/Spec/TaskTemplate", "/PreviousSpec/TaskTemplate"] {
+        shown.pointer_mut(place).into_iter().for_each(add_zero_values);
+    }
+    shown
 }
 
 /// Returns the value of `ServiceStatus`, which contains the numbers of tasks.

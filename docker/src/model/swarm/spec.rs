@@ -83,6 +83,19 @@ pub(super) fn task_spec(spec: &pb::TaskSpec) -> Value {
     })
 }
 
+/// Adds the default values that Docker returns if a client has written them. Tools such as Ansible
+/// would take a missing value for a change.
+pub(super) fn add_zero_values(task_spec: &mut Value) {
+    for (place, value) in [("/RestartPolicy/Window", json!(0)), ("/ContainerSpec/Init", json!(false))] {
+        if let Some(field) = task_spec.pointer_mut(place).filter(|field| field.is_null()) {
+            *field = value;
+        }
+    }
+    if let Some(container) = task_spec.get_mut("ContainerSpec") {
+        container["Isolation"] = "default".into();
+    }
+}
+
 /// Converts resource amounts to JSON. An unset amount is null, and `inspect` omits null fields. So
 /// `inspect` shows `{}` if no amount is set, as Docker does.
 fn resources(part: pb::Resources) -> Value {

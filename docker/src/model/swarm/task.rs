@@ -3,19 +3,20 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use skep_proto::model::DesiredState;
+use skep_proto::model::{DesiredState, TaskId};
 use skep_proto::pb;
 
 use super::network::subnet;
 use super::parts::{each_or_null, id_text, merged, number_or_null, text_or_null, time, true_or_null, with_meta};
-use super::spec::{port_list, task_spec};
+use super::spec::{add_zero_values, port_list, task_spec};
 
 /// The swarm networks, keyed by binary id.
 pub(crate) type NetworksById = BTreeMap<Vec<u8>, pb::Object>;
 
 /// Returns a task as `inspect` shows it.
 pub fn task(entry: &pb::TaskEntry) -> Value {
-    let task = entry.task.clone().unwrap_or_default();
+    let mut task = entry.task.clone().unwrap_or_default();
+    name_container(&mut task);
     let only_image = || json!({"ContainerSpec": {"Image": entry.image}});
     let node = if task.node_id.is_empty() { &task.slot_node } else { &task.node_id };
     let fields = json!({
@@ -32,6 +33,17 @@ pub fn task(entry: &pb::TaskEntry) -> Value {
     with_meta(task.meta.as_ref(), fields)
 }
 
+/// Adds the container's id to the status of a task whose start has begun. An agent reports the id
+/// only when the task runs, but users also need the container that does not become healthy.
+fn name_container(task: &mut pb::Task) {
+    let id = task.meta.as_ref().and_then(|meta| TaskId::from_bytes(&meta.id).ok());
+    let Some((id, status)) = id.zip(task.status.as_mut()) else { return };
+    let has_begun = matches!(status.state(), pb::TaskState::Starting | pb::TaskState::Failed);
+    if status.container_id.is_empty() && (has_begun || status.exit_code.is_some()) {
+        status.container_id = id.container_id();
+    }
+}
+
 /// Returns a task for Docker clients. The result differs from [`task`] in four ways:
 /// - A task on a lost node shows its last reported state instead of `unknown`, because some clients
 ///   reject a task list that contains `unknown`. The task's error message still says that the node
@@ -41,6 +53,7 @@ pub fn task(entry: &pb::TaskEntry) -> Value {
 /// - An ended task has no addresses, so that monitoring tools do not try to connect to it.
 pub(crate) fn task_for_docker(entry: &pb::TaskEntry, networks: &NetworksById) -> Value {
     let mut shown = task(entry);
+    add_zero_values(&mut shown["Spec"]);
     let Some(task) = &entry.task else { return shown };
     let status = task.status.clone().unwrap_or_default();
     shown["Status"]["State"] = state_word(status.state).into();

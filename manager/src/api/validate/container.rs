@@ -134,10 +134,11 @@ fn capability(name: &str) -> Result<(), Invalid> {
 /// Checks an entry for `/etc/hosts`, which must be a single line. The address `host-gateway` means
 /// the node of the task.
 fn host(line: &str) -> Result<(), Invalid> {
-    let pair = line.split_once(' ').filter(|(ip, _)| *ip == "host-gateway" || ip.parse::<IpAddr>().is_ok());
-    let fine =
-        pair.is_some_and(|(_, name)| !name.is_empty() && !name.contains(|c: char| c.is_whitespace() || c == '#'));
-    if fine { Ok(()) } else { refuse("a host entry", line, "it is an IP address and a name without blanks") }
+    let mut words = line.split([' ', '\t']).filter(|word| !word.is_empty()).peekable();
+    let has_address = words.next().is_some_and(|ip| ip == "host-gateway" || ip.parse::<IpAddr>().is_ok());
+    let is_name = |name: &str| !name.contains(|c: char| c.is_whitespace() || c == '#');
+    let fine = has_address && words.peek().is_some() && words.all(is_name);
+    if fine { Ok(()) } else { refuse("a host entry", line, "it is an IP address and its names, on one line") }
 }
 
 fn name_server(text: &str) -> Result<(), Invalid> {
@@ -241,7 +242,9 @@ mod tests {
     #[test]
     fn host_entry_with_several_lines_is_refused() {
         let check = |text: &str| with(|spec| spec.hosts = vec![text.into()]);
-        assert_eq!(check("10.0.0.1 db"), Ok(()));
+        for good in ["10.0.0.1 db", "10.0.0.1 db alias", " ::1\tdb  alias "] {
+            assert_eq!(check(good), Ok(()));
+        }
         for bad in ["db", "10.0.0.1", "10.0.0.1 a\n10.0.0.2 b", "x db", "10.0.0.1 a#b"] {
             assert!(check(bad).is_err(), "{bad}");
         }
