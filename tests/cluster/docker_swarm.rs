@@ -1,7 +1,7 @@
 //! Tests that the unmodified `docker` command can manage a swarm.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_for};
@@ -31,12 +31,16 @@ configs:
   motd: {file: ./motd}
 "#;
 
-/// Runs `docker` with these space-separated arguments. Uses the binary that `tests/docker/prepare`
-/// has installed, or else the one in `PATH`.
-fn docker(machine: &Machine, arguments: &str) -> CommandResult {
+/// Returns the binary that `tests/docker/prepare` has installed, or else the name of the one in `PATH`.
+pub(crate) fn docker_program() -> PathBuf {
     let prepared = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/docker/usr/bin/docker");
+    if prepared.exists() { prepared } else { "docker".into() }
+}
+
+/// Runs `docker` with these space-separated arguments.
+pub(crate) fn docker(machine: &Machine, arguments: &str) -> CommandResult {
     let mut command = Command::new("timeout");
-    command.arg(COMMAND_SECONDS_MAX).arg(if prepared.exists() { &prepared } else { Path::new("docker") });
+    command.arg(COMMAND_SECONDS_MAX).arg(docker_program());
     command.env("DOCKER_HOST", format!("unix://{}", machine.run_dir().join("docker.sock").display()));
     command.env("DOCKER_CONFIG", machine.scratch("docker")).current_dir(machine.scratch(""));
     let output = command.args(arguments.split(' ')).stdin(Stdio::null()).output().unwrap();

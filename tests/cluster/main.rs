@@ -8,6 +8,7 @@ mod attacks;
 mod certificates;
 mod data;
 mod docker_swarm;
+mod docker_tools;
 mod dual_stack;
 mod environment;
 mod feature_levels;
@@ -37,6 +38,7 @@ mod task_logs;
 mod tasks;
 mod tokens;
 mod traces;
+mod traefik;
 mod updates;
 #[path = "../upgrade/mod.rs"]
 mod upgrade;
