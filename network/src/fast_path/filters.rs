@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use skep_common::bpf::sys::{Map, load};
 use skep_common::kernel;
 
-use super::super::fast_path::program::{self, Delivery};
+use super::super::fast_path::program::{self, Delivery, PROGRAM_TYPE};
 use super::super::fast_path::{FastPort, MapKey, MapValue, requests};
 use super::super::link::Link;
 use super::super::netlink::Message;
@@ -21,9 +21,6 @@ const ENTRIES_MAX: u32 = 16_384;
 
 /// Maximum number of ports that one reconcile works on. The other ports wait for a later reconcile.
 const PORTS_AT_ONCE: usize = 128;
-
-/// The type of programs that filter the packets of an interface (`BPF_PROG_TYPE_SCHED_CLS`).
-const PROGRAM_TYPE: u32 = 3;
 
 /// Identifies a port by the index of its bridge and the hardware address of its container.
 type PortId = (u32, [u8; 6]);

@@ -4,19 +4,22 @@
 use skep_common::bpf::Instruction;
 use skep_common::bpf::instruction::{EXIT, LOAD, RESULT};
 
+/// The type of programs that filter the packets of an interface (`BPF_PROG_TYPE_SCHED_CLS`).
+pub(crate) const PROGRAM_TYPE: u32 = 3;
+
 /// Opcodes. Operations whose name ends with `CONSTANT` take a constant instead of a second register.
 const LOAD_16: u8 = 0x69;
 const LOAD_8: u8 = 0x71;
 const LOAD_MAP: u8 = 0x18;
-const STORE: u8 = 0x63;
-const COPY: u8 = 0xbf;
-const COPY_CONSTANT: u8 = 0xb7;
-const ADD_CONSTANT: u8 = 0x07;
-const CALL: u8 = 0x85;
+pub(crate) const STORE: u8 = 0x63;
+pub(crate) const COPY: u8 = 0xbf;
+pub(crate) const COPY_CONSTANT: u8 = 0xb7;
+pub(crate) const ADD_CONSTANT: u8 = 0x07;
+pub(crate) const CALL: u8 = 0x85;
 const IF_GREATER: u8 = 0x2d;
 const IF_UNEQUAL: u8 = 0x5d;
 const IF_EQUAL_CONSTANT: u8 = 0x15;
-const IF_UNEQUAL_CONSTANT: u8 = 0x55;
+pub(crate) const IF_UNEQUAL_CONSTANT: u8 = 0x55;
 const IF_ANY_BIT_CONSTANT: u8 = 0x45;
 
 /// Numbers of the kernel's helper functions.
@@ -32,10 +35,10 @@ const SECOND: u8 = 2;
 const CONTEXT: u8 = 6;
 const FRAME: u8 = 7;
 const INTERFACE: u8 = 8;
-const STACK: u8 = 10;
+pub(crate) const STACK: u8 = 10;
 
 /// Offsets in `struct __sk_buff`.
-const MARK: i16 = 8;
+pub(crate) const MARK: i16 = 8;
 const PROTOCOL: i16 = 16;
 const PORT_INDEX: i16 = 40;
 const FRAME_START: i16 = 76;
@@ -53,7 +56,7 @@ const KEY: i16 = -12;
 const VALUE_IP: i16 = 4;
 
 /// The result that leaves the frame to other filters and to the bridge (`TC_ACT_UNSPEC`).
-const CONTINUE: i32 = -1;
+pub(crate) const CONTINUE: i32 = -1;
 
 /// A placeholder for the offset of a jump to the end of the program, where the frame is left to the
 /// bridge. [`finish`] replaces it.

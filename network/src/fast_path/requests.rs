@@ -1,4 +1,4 @@
-//! Creates the netlink requests that attach a filter to a bridge port. *Source:* tc-bpf(8),
+//! Creates the netlink requests that attach a filter to an interface. *Source:* tc-bpf(8),
 //! `linux/pkt_sched.h` and `linux/pkt_cls.h`.
 
 use super::super::netlink::wire::{NLM_F_CREATE, NLM_F_EXCL};
@@ -16,11 +16,12 @@ const TCA_BPF_FLAGS: u16 = 8;
 /// With this flag, the result of the program decides what happens to the packet.
 const DIRECT_ACTION: u32 = 1;
 
-/// The parent and the handle of the queueing discipline `clsact`, and the parent of its filters for
-/// incoming packets.
+/// The parent and the handle of the queueing discipline `clsact`, and the parents of its filters for
+/// incoming and for outgoing packets.
 const CLSACT_PARENT: u32 = 0xffff_fff1;
 const CLSACT_HANDLE: u32 = 0xffff_0000;
 const INGRESS_PARENT: u32 = 0xffff_fff2;
+const EGRESS_PARENT: u32 = 0xffff_fff3;
 
 /// Priority of the filter. It is so high that the filters of an administrator run first.
 const PRIORITY: u32 = 0xf000;
@@ -33,20 +34,29 @@ pub(crate) fn add_qdisc(index: u32) -> Message {
 
 /// Creates a request that adds or replaces the filter. `program` is a file descriptor.
 pub(crate) fn set_filter(index: u32, program: u32) -> Message {
+    attach(index, INGRESS_PARENT, program)
+}
+
+/// Like [`set_filter`], but for the packets that leave the interface.
+pub(crate) fn set_outgoing_filter(index: u32, program: u32) -> Message {
+    attach(index, EGRESS_PARENT, program)
+}
+
+fn attach(index: u32, parent: u32, program: u32) -> Message {
     let options = Attributes::new().u32(TCA_BPF_FD, program).text(TCA_BPF_NAME, "skep");
     let options = options.u32(TCA_BPF_FLAGS, DIRECT_ACTION);
     let attributes = Attributes::new().text(TCA_KIND, "bpf").nest(TCA_OPTIONS, &options);
-    Message::new(RTM_NEWTFILTER, NLM_F_CREATE, &filter_header(index, 1), &attributes)
+    Message::new(RTM_NEWTFILTER, NLM_F_CREATE, &filter_header(index, parent, 1), &attributes)
 }
 
 /// Creates a request that removes the filter.
 pub(crate) fn delete_filter(index: u32) -> Message {
-    Message::new(RTM_DELTFILTER, 0, &filter_header(index, 0), &Attributes::new())
+    Message::new(RTM_DELTFILTER, 0, &filter_header(index, INGRESS_PARENT, 0), &Attributes::new())
 }
 
-fn filter_header(index: u32, handle: u32) -> Vec<u8> {
+fn filter_header(index: u32, parent: u32, handle: u32) -> Vec<u8> {
     const ALL_PROTOCOLS: u16 = 3;
-    header(index, [handle, INGRESS_PARENT, PRIORITY << 16 | u32::from(ALL_PROTOCOLS.to_be())])
+    header(index, [handle, parent, PRIORITY << 16 | u32::from(ALL_PROTOCOLS.to_be())])
 }
 
 /// Returns a `struct tcmsg`. `fields` are its handle, its parent and its info.

@@ -92,6 +92,9 @@ impl MeshError {
     /// Returns the error and its causes as one sentence.
     pub(super) fn sentence(&self) -> String {
         let causes = std::iter::successors(self.source(), |&cause| cause.source());
-        causes.fold(format!("failed to {self}"), |text, cause| format!("{text}: {cause}"))
+        let is_unsupported = |cause: &io::Error| cause.raw_os_error() == Some(libc::EOPNOTSUPP);
+        let lacks_feature = causes.clone().filter_map(|cause| cause.downcast_ref()).any(is_unsupported);
+        let advice = if lacks_feature { "; `skep system check` on that node names the missing module" } else { "" };
+        causes.fold(format!("failed to {self}"), |text, cause| format!("{text}: {cause}")) + advice
     }
 }

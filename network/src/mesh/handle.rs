@@ -137,6 +137,13 @@ impl Mesh {
         self.change().ingress.ports.set_host((protocol, published), port);
     }
 
+    /// Makes the ingress work as on a kernel whose nftables lack the hook `egress`, so that tests
+    /// can try this on any kernel.
+    #[doc(hidden)]
+    pub fn avoid_egress_hook(&self) {
+        self.change().ingress.use_answer_filter();
+    }
+
     /// Declares that the whole desired state has been set. Before this call, the mesh does not
     /// touch the kernel objects of an earlier process. After this call, the mesh removes all
     /// objects that are not in the desired state.

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
+use super::answer_filter::AnswerFilter;
 use super::device::{DeviceRole, DeviceSpec};
 use super::entry::{EntryKey, Remote};
 use super::ingress_ipv6::Ipv6Ingress;
@@ -13,7 +14,7 @@ use super::overlays::PeerRoute;
 use super::pass::{Depth, PartStatus, Pass};
 use super::ports::{IngressPeers, IngressPorts};
 use super::routes::IngressRoutes;
-use super::table::{KernelTable, WantedTable};
+use super::table::{KernelTable, TableSupport, WantedTable};
 use super::tables::content::TableContent;
 use super::tables::ingress;
 use super::tables::layout::LayoutCache;
@@ -45,6 +46,7 @@ pub(super) struct Ingress {
     layouts: [LayoutCache<(IpAddr, u32)>; 2],
     answers: (KernelTable, TableContent),
     answers_layout: LayoutCache<()>,
+    answer_filter: AnswerFilter,
     routes: IngressRoutes,
     ipv6: Ipv6Ingress,
     pub(super) network: Arc<Network>,
@@ -60,7 +62,8 @@ impl Ingress {
         let (hop, hardware) = ANSWER_HOP;
         device.entries.set("", [(EntryKey::Neighbour(hop.into()), Remote { hardware, peer: None })].into());
         let table = |family| (KernelTable::new(family, names.table("ingress")), TableContent::default());
-        let (main, answers) = (table(TableFamily::Ip), table(TableFamily::Netdev));
+        let (main, mut answers) = (table(TableFamily::Ip), table(TableFamily::Netdev));
+        answers.0.support = TableSupport::Optional;
         let (ports, forwarding) = Default::default();
         Self {
             ports,
@@ -71,6 +74,7 @@ impl Ingress {
             layouts: [LayoutCache::new(), LayoutCache::new()],
             answers,
             answers_layout: LayoutCache::new(),
+            answer_filter: AnswerFilter::default(),
             routes: IngressRoutes::new(IpVersion::V4, names.ingress_device()),
             ipv6: Ipv6Ingress::new(names),
             network,
@@ -122,14 +126,15 @@ impl Ingress {
     /// Returns the reason why a port does not work.
     pub(super) fn problem(&self, id: PortId) -> Option<&String> {
         let shared = [self.main.0.problem(), self.device.problem(), self.routes.problem(), self.answers.0.problem()];
-        self.ports.problem(id).or_else(|| shared.into_iter().flatten().next()).or(self.forwarding.problem.as_ref())
+        let others = [&self.answer_filter.status, &self.forwarding].map(|status| status.problem.as_ref());
+        self.ports.problem(id).or_else(|| shared.into_iter().chain(others).flatten().next())
     }
 
     pub(super) fn report(&self) -> impl Iterator<Item = MeshPart> {
         let (routes, ipv6) = (self.routes.report(), [self.ipv6.routes.report(), self.ipv6.table.0.report()]);
         let forwarding = self.forwarding.report(FORWARDING.into(), None);
         let shared = [self.device.report(None), routes, forwarding, self.main.0.report(), self.answers.0.report()];
-        shared.into_iter().chain(ipv6).flatten().chain(self.ports.report())
+        shared.into_iter().chain([self.answer_filter.report()]).chain(ipv6).flatten().chain(self.ports.report())
     }
 
     /// Updates all parts of the ingress. The main table is created before the device, because the
@@ -156,7 +161,7 @@ impl Ingress {
         let spec = transport.map(|found| found.map(|transport| DeviceSpec { name, vni: INGRESS_VNI, transport, role }));
         let before = self.device.index();
         self.device.update(spec.map_err(|missing| MeshError::Dependency { missing }), route.locate, access, pass);
-        self.update_answers(before, pass);
+        self.update_answers(before, access.socket, pass);
         self.routes.update(self.device.index(), local, access, pass);
         let had_ipv6 = self.ipv6.routes.is_installed();
         let device = self.device.index().filter(|_| self.ipv6.wants_routes());
@@ -213,7 +218,7 @@ impl Ingress {
     /// Updates the nftables table for reply packets. `before` is the previous index of the ingress
     /// device. If the device was recreated, the table is replaced too. This is needed because older
     /// kernels delete the table's chain together with the old device.
-    fn update_answers(&mut self, before: Option<u32>, pass: &mut Pass<'_>) {
+    fn update_answers(&mut self, before: Option<u32>, socket: &mut Socket, pass: &mut Pass<'_>) {
         let (table, content) = &mut self.answers;
         if before != self.device.index() {
             table.forget();
@@ -223,6 +228,13 @@ impl Ingress {
         let is_needed = self.is_used && self.device.index().is_some();
         let layout = is_needed.then(|| self.answers_layout.get((), || ingress::answers_layout(self.device.name())));
         table.update(layout.map(|layout| WantedTable { layout, contents, changes }), pass);
+        let device = self.device.index().filter(|_| is_needed && table.support == TableSupport::Missing);
+        self.answer_filter.update(device, socket, pass);
+    }
+
+    /// Handles replies as on a kernel that refuses the table for them.
+    pub(super) const fn use_answer_filter(&mut self) {
+        self.answers.0.support = TableSupport::Missing;
     }
 
     /// Deletes the stale UDP flows to `ports` on this machine. A flow is stale if it does not lead

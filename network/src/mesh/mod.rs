@@ -75,12 +75,15 @@
 //! - `tunnel` manages the encrypted tunnel, and `key` manages the private key. `user_tunnel` is
 //!   used if the kernel has no WireGuard.
 //! - `probe` sends test packets to the peers.
+//! - `features` finds out what the kernel can do. `answer_filter` replaces a table on older kernels.
 
+mod answer_filter;
 mod balancers;
 mod claims;
 mod device;
 pub(crate) mod entry;
 mod error;
+mod features;
 mod flows;
 mod handle;
 mod ingress;
@@ -108,6 +111,7 @@ mod wireguard;
 
 pub use balancers::MeshMember;
 pub use error::MeshError;
+pub use features::KernelFeatures;
 pub use handle::Mesh;
 pub use model::{
     Balancer, DEFAULT_PORT, HostPort, INGRESS_VNI, IngressNetwork, IngressPort, LocalPeer, Overlay, OverlayEndpoint,

@@ -34,6 +34,16 @@ enum Known {
     Installed(Arc<TableLayout>),
 }
 
+/// Whether the kernel must support a table, and whether it does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TableSupport {
+    Required,
+    /// The owner of the table has a substitute, so it is no problem if the kernel refuses the table.
+    Optional,
+    /// The kernel has refused an optional table.
+    Missing,
+}
+
 /// A table in the kernel.
 #[derive(Debug)]
 pub(super) struct KernelTable {
@@ -49,6 +59,7 @@ pub(super) struct KernelTable {
     sizes: SetSizes,
     /// Whether the kernel can protect the table from other programs.
     can_own: bool,
+    pub(super) support: TableSupport,
     /// The value of the kernel's change counter when the table was last known to be correct.
     generation: u32,
     status: PartStatus,
@@ -66,6 +77,7 @@ impl KernelTable {
             netns: None,
             sizes: SetSizes::default(),
             can_own: true,
+            support: TableSupport::Required,
             generation: 0,
             status: PartStatus::default(),
         }
@@ -100,12 +112,19 @@ impl KernelTable {
 
     /// Updates the table, or removes it if `wanted` is `None`.
     pub(super) fn update(&mut self, wanted: Option<WantedTable<'_>>, pass: &mut Pass<'_>) {
+        let wanted = wanted.filter(|_| self.support != TableSupport::Missing);
         let result = match (wanted, std::mem::replace(&mut self.known, Known::Nothing)) {
             (Some(wanted), known) => self.install(&wanted, &known, pass).map(|()| Known::Installed(wanted.layout)),
             (None, Known::Absent) => Ok(Known::Absent),
             (None, _) => self.remove().map(|()| Known::Absent),
         };
-        let result = result.map(|known| self.known = known);
+        let result = match result.map(|known| self.known = known) {
+            Err(error) if self.support == TableSupport::Optional && error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                self.support = TableSupport::Missing;
+                Ok(())
+            }
+            other => other,
+        };
         let result = result.map_err(|source| MeshError::Table { table: self.id.name.clone(), source });
         pass.finish(&self.part, &mut self.status, result);
     }

@@ -55,6 +55,21 @@ fn ingress_preserves_the_client_address() {
 }
 
 #[test]
+fn ingress_works_without_the_egress_hook_of_nftables() {
+    let Some([one, two, three]) = machines(ipv4) else { return };
+    one.change(|mesh| mesh.avoid_egress_hook());
+    let backend = one.start(11);
+    publish(&[&one, &two, &three], &[&backend], &IngressPort::default());
+    for _ in 0..2 {
+        for entry in [ipv4(2), ipv4(3)] {
+            wait_for("an answer", || ask(entry, 8080).is_ok_and(|answer| answer == "11 sees 10.92.0.99"));
+        }
+        assert!(!one.namespace.run("nft list tables").contains("netdev"));
+        one.namespace.run("ip link del sk0-in");
+    }
+}
+
+#[test]
 fn ingress_preserves_the_address_of_an_ipv6_client() {
     let Some([one, two]) = machines(ipv4) else { return };
     let both = [&one, &two];
