@@ -3,7 +3,7 @@
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-use skep_daemon::options::DaemonOptions;
+use skep_daemon::config::DaemonFlags;
 use skep_proto::model::ObjectKind;
 use tokio::runtime::Builder;
 
@@ -28,7 +28,7 @@ use super::remote::dial_stdio::{self, DialFlags};
 use super::service::{self, ServiceCommand};
 use super::stack::{self, StackCommand};
 use super::swarm::{self, SwarmCommand};
-use super::system::{self, EventFlags, SystemCommand};
+use super::system::{self, CheckFlags, EventFlags, SystemCommand};
 use super::version::{self, VersionFlags};
 use super::volume::{self, VolumeCommand};
 use crate::exit::Exit;
@@ -52,7 +52,7 @@ pub(crate) struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a node in the foreground
-    Daemon(Deferred<DaemonOptions>),
+    Daemon(Deferred<DaemonFlags>),
     /// Start a swarm on this machine, with an example service
     Up(UpOptions),
     /// Remove everything that `up` created
@@ -69,12 +69,12 @@ enum Command {
     /// Manage networks
     #[command(subcommand)]
     Network(Deferred<NetworkGroup>),
-    /// Manage stacks: groups of services from Compose files
-    #[command(subcommand)]
-    Stack(Deferred<StackCommand>),
     /// Manage this machine
     #[command(subcommand)]
     System(Deferred<SystemGroup>),
+    /// Manage stacks: groups of services from Compose files
+    #[command(subcommand)]
+    Stack(Deferred<StackCommand>),
     #[command(flatten)]
     Docker(DockerCommand),
     #[command(flatten)]
@@ -90,9 +90,11 @@ enum NetworkGroup {
     Doctor(DoctorFlags),
 }
 
-/// The subcommands of `system`. `dial-stdio` opens its own connection.
+/// The subcommands of `system`. `check` needs no daemon, and `dial-stdio` opens its own connection.
 #[derive(Debug, Subcommand)]
 enum SystemGroup {
+    /// Check whether this machine can run a node
+    Check(CheckFlags),
     #[command(flatten)]
     Client(SystemCommand),
     /// Connect standard input and output to the daemon, for clients that use ssh://
@@ -177,7 +179,10 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
     // Treat an empty `SKEP_HOST` as unset.
     let host = if host.is_empty() { HOST_DEFAULT.to_owned() } else { host };
     match arguments.command {
-        Command::Daemon(options) => skep_daemon::lifecycle::main(&options).map(|()| Exit::Done),
+        Command::Daemon(flags) => {
+            let wrong_usage = |cause| usage(format!("failed to {}", skep_proto::chain::chain(&cause)));
+            skep_daemon::lifecycle::main(&flags.load().map_err(wrong_usage)?).map(|()| Exit::Done)
+        }
         Command::Up(_) | Command::Down(_) if host.starts_with("ssh://") => {
             Err(usage("failed to use an ssh:// host: up and down change only this machine; run them on the node"))
         }
@@ -192,6 +197,10 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
             NetworkGroup::Doctor(flags) => block_on(network::doctor(&host, &flags)),
         },
         Command::System(group) => match group.into_inner() {
+            SystemGroup::Check(_) if host.starts_with("ssh://") => {
+                Err(usage("failed to use an ssh:// host: system check examines only this machine; run it on the node"))
+            }
+            SystemGroup::Check(flags) => system::check(&flags),
             SystemGroup::Client(command) => {
                 block_on(async { system::run(&Daemon::connect(&host).await?, command).await })
             }

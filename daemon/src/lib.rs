@@ -20,8 +20,11 @@
 //!
 //! [`docker`] serves the Docker API. [`membership`] implements `swarm init`, `join` and `leave`.
 //! [`data_dir`] stores the settings of the swarm. [`lifecycle`] starts and stops everything.
+//! [`config`] completes the flags from a file. [`check`] examines the machine.
 
 pub(crate) mod address;
+pub mod check;
+pub mod config;
 pub mod data_dir;
 mod deadline;
 pub(crate) mod docker;

@@ -71,7 +71,8 @@ pub fn main(options: &DaemonOptions) -> anyhow::Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("run a node: namespaces and cgroups need root; run it as root, or with sudo");
     }
-    skep_runtime::kernel::check_release(&skep_runtime::kernel::release())?;
+    skep_runtime::features::check_system_calls()?;
+    options.check()?;
     if options.background {
         // Detach from the terminal's session, so that the node survives when the terminal closes.
         // Ignore errors: `setsid` fails only for a process group leader, which has already

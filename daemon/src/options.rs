@@ -79,6 +79,18 @@ pub struct DaemonOptions {
 const HOSTNAME_LEN_MAX: usize = 64;
 
 impl DaemonOptions {
+    /// Checks the values that clap has only read as text.
+    ///
+    /// # Errors
+    /// If a value is invalid.
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
+        self.labels()?;
+        self.node_name()?;
+        self.newest_level()?;
+        self.registry_settings()?;
+        self.checked_cgroup_parent().map(drop)
+    }
+
     /// Returns the labels of the engine.
     ///
     /// # Errors

@@ -20,6 +20,7 @@
 pub mod cgroup;
 pub mod container;
 pub mod disk;
+pub mod features;
 pub mod files;
 pub mod keeper;
 pub mod lifecycle;

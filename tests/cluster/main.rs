@@ -19,6 +19,7 @@ mod joining;
 mod keeper;
 mod leaving;
 mod locking;
+mod machine;
 mod managers;
 mod networks;
 mod nodes;

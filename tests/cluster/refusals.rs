@@ -100,19 +100,3 @@ fn second_daemon_with_the_same_directory_is_refused() {
         machine.skep(&["info"]).ok();
     }
 }
-
-#[test]
-fn daemon_refuses_an_old_kernel() {
-    if !can_run() {
-        return;
-    }
-    let (network, files) = (TestNetwork::new(), tempfile::tempdir().unwrap());
-    let dir = files.path().join("node").display().to_string();
-    // With this option, the kernel reports its version as 2.6 to the program.
-    let old = ["timeout", "60", "setarch", std::env::consts::ARCH, "--uname-2.6"];
-    let output =
-        network.run(&[&old[..], &[crate::support::SKEP, "daemon", "--data-dir", &dir, "--run-dir", &dir]].concat());
-    let sentence = String::from_utf8_lossy(&output.stderr);
-    assert!(sentence.contains("on Linux 2.6.") && sentence.contains("needs Linux 6.1 or newer"), "{output:?}");
-    assert_eq!((output.status.code(), files.path().read_dir().unwrap().count()), (Some(1), 0));
-}

@@ -83,7 +83,8 @@ fn command(node: &UpNode) -> anyhow::Result<Command> {
     command.arg("--data-dir").arg(&node.data_dir).arg("--run-dir").arg(&node.run_dir);
     command.arg("--cgroup-parent").arg(&node.cgroup_parent);
     if !node.name.is_empty() {
-        command.arg("--hostname").arg(&node.name);
+        // These nodes share one machine, so the addresses in its configuration file do not fit them.
+        command.args(["--config", "/dev/null", "--hostname", &node.name]);
     }
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
     Ok(command)

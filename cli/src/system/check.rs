@@ -1,0 +1,55 @@
+//! `skep system check`: prints the problems of this machine, with their cures.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::{Value, json};
+use skep_daemon::check::{MachineCheck, Severity, examine};
+
+use crate::error::CommandError;
+use crate::exit::Exit;
+use crate::format::inspect::{InspectFormat, render};
+use crate::format::table::align;
+use crate::output::print;
+
+/// Flags of `system check`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct CheckFlags {
+    /// Configuration file of the daemon (default: /etc/skep/daemon.yaml)
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Format the output: 'json' or a template
+    #[arg(short, long, value_name = "FORMAT")]
+    format: Option<String>,
+}
+
+/// Prints one line for each problem, and for each part of the machine that has none.
+///
+/// # Errors
+/// If a problem keeps the machine from running containers.
+pub(crate) fn run(flags: &CheckFlags) -> anyhow::Result<Exit> {
+    let format = InspectFormat::parse(flags.format.as_deref())?;
+    let checks = examine(flags.config.as_deref())?;
+    let rows: Vec<[&str; 3]> = checks.iter().flat_map(rows).collect();
+    if format == InspectFormat::Array {
+        let lines = [["CHECK", "STATUS", "PROBLEM"]].into_iter().chain(rows);
+        print(&align(&Vec::from_iter(lines.map(|row| Vec::from(row.map(str::to_owned))))))?;
+    } else {
+        let object =
+            |[check, status, problem]: [&str; 3]| json!({"Check": check, "Status": status, "Problem": problem});
+        print(&render(&rows.into_iter().map(object).collect::<Vec<Value>>(), &format)?)?;
+    }
+    if checks.iter().flat_map(|check| &check.problems).any(|problem| problem.severity == Severity::Error) {
+        let message = "this machine cannot run a node; correct the errors above".to_owned();
+        return Err(CommandError { exit: Exit::Failed, message }.into());
+    }
+    Ok(Exit::Done)
+}
+
+fn rows(check: &MachineCheck) -> Vec<[&str; 3]> {
+    if check.problems.is_empty() {
+        return vec![[check.subject, "ok", ""]];
+    }
+    let status = |severity| if severity == Severity::Error { "error" } else { "warning" };
+    check.problems.iter().map(|problem| [check.subject, status(problem.severity), &problem.text]).collect()
+}
